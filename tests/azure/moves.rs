@@ -483,6 +483,13 @@ async fn who_cannot_be_sent_is_told_of() {
         assert!(tries < 3_000, "the others are told: {:?}", moves.get().await);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+    let parent = "migrations/1".to_owned();
+    let request = v1::ListMembersRequest { parent, ..Default::default() };
+    let members = moves.migrations.list_members(request).await.unwrap().into_inner().members;
+    let hindered: Vec<_> = members.iter().filter(|member| !member.hindrance.is_empty()).collect();
+    let [kept] = hindered[..] else { panic!("{hindered:?}") };
+    assert_eq!(kept.device_id, ids("unit-", 1).next().unwrap());
+    assert!(kept.hindrance.contains("re-provisioning policy"), "{kept:?}");
     moves.stop().await;
 }
 

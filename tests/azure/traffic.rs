@@ -95,13 +95,17 @@ impl Turns {
 
     /// Writes a cut-over to the other stamp down, in two waves, stages it and releases the first one.
     async fn begin(&mut self, traffic: Vec<v1::TrafficStep>) {
+        self.begin_as(v1::MigrationMode::CutOver, traffic).await;
+    }
+
+    async fn begin_as(&mut self, mode: v1::MigrationMode, traffic: Vec<v1::TrafficStep>) {
         let hub = |name: &str| {
             Some(v1::MigrationPlace { place: Some(v1::migration_place::Place::Hub(name.to_owned())) })
         };
         let selector = v1::DeviceSelector { hub: HUBS[0].to_owned(), ..Default::default() };
         let size = |size| v1::WaveSize { size: Some(size) };
         let spec = v1::MigrationSpec {
-            mode: v1::MigrationMode::CutOver.into(),
+            mode: mode.into(),
             population: Some(v1::migration_spec::Population::Selector(selector)),
             target: hub(HUBS[2]),
             waves: vec![
@@ -120,7 +124,10 @@ impl Turns {
         let request = futures_util::stream::iter([v1::StageMigrationRequest { message }]);
         migrations.stage_migration(request).await.unwrap();
         self.moves.until(v1::MigrationPhase::Staged).await;
-        let request = v1::StartMigrationRequest { name: "migrations/1".to_owned(), ..Default::default() };
+        // Nobody can send these devices to their target.
+        let accept_no_lever = mode == v1::MigrationMode::Handover;
+        let name = "migrations/1".to_owned();
+        let request = v1::StartMigrationRequest { name, accept_no_lever, ..Default::default() };
         self.moves.migrations.start_migration(request).await.unwrap();
     }
 
@@ -233,6 +240,38 @@ async fn the_directory_and_its_route_turn_first_and_dns_is_waited_out() {
     turns.moves.complete(0).await.unwrap();
     turns.moves.until(v1::MigrationPhase::Completed).await;
     assert_eq!(turns.moves.calls(PATCH), 2, "each was written once");
+    turns.moves.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn endpoints_of_a_handover_follow_its_route_when_it_is_completed() {
+    use v1::TrafficStage::LeftAlone;
+    let mut turns = Turns::start().await;
+    turns.begin_as(v1::MigrationMode::Handover, green_for_blue()).await;
+    turns.release().await;
+    assert_eq!((turns.places().await, turns.calls()), (home(), 0));
+    // The first one is refused, and nothing goes back from here.
+    turns.refuse(PATCH, 403, 1).await;
+    turns.moves.complete(DEVICES as u64).await.unwrap();
+    while turns.calls() == 0 {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(turns.places().await.1, "t", "the route is there before ARM is asked");
+    let mut tries = 0;
+    while turns.moves.get().await.traffic.iter().all(|told| told.trouble.is_empty()) {
+        tries += 1;
+        assert!(tries < 1_500, "{:?}", turns.moves.get().await);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let held = turns.moves.get().await;
+    assert_eq!((held.phase(), held.next_steps().count()), (v1::MigrationPhase::Completing, 1), "{held:?}");
+    turns.moves.complete(0).await.unwrap();
+    let done = turns.until(&[LeftAlone, LeftAlone]).await;
+    assert!(done.traffic[0].trouble.contains("not today"), "{done:?}");
+    turns.moves.until(v1::MigrationPhase::Completed).await;
+    assert_eq!(turns.found("green").await, (Some(5), Some(EndpointStatus::Disabled)));
+    let blue = turns.found("blue").await;
+    assert_eq!(blue, (Some(100), Some(EndpointStatus::Enabled)), "one of them takes part");
     turns.moves.stop().await;
 }
 

@@ -185,11 +185,25 @@ goldens! {
             read: vec![internal::EnrollmentRead {
                 device_id: text("d"),
                 against: v1::PlanConflictClass::OfGroup as i32,
+                messages: Some(0),
             }],
             trouble: text("t"),
         })),
         no_leave: None,
-    } => "3a0a0a050a0164100d120174";
+    } => "3a0c0a070a0164100d1800120174";
+    forward_read_hindrances: internal::ForwardRequest {
+        call: Some(internal::forward_request::Call::ReadHindrances(internal::ReadHindrances {
+            device_ids: vec![text("d"), text("e")],
+            epochs: vec![1, 300],
+        })),
+    } => "3a0b0a01640a0165120301ac02";
+    forward_hindrances_read: internal::ForwardResponse {
+        answer: Some(internal::forward_response::Answer::HindrancesRead(internal::HindrancesRead {
+            reasons: vec![text("r")],
+            places: vec![0, 1],
+        })),
+        no_leave: None,
+    } => "42070a017212020001";
     forward_allocated: internal::ForwardResponse {
         answer: Some(internal::forward_response::Answer::Allocated(internal::Allocated {
             result: Some(internal::allocated::Result::Hub(text("h"))),

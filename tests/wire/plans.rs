@@ -78,7 +78,13 @@ goldens! {
             found: 3,
             ..v1::PlanConflict::default()
         }],
-        enrollments: Some(v1::PlannedEnrollments { members: 1_000, read: 50, trouble: text("t") }),
+        enrollments: Some(v1::PlannedEnrollments {
+            members: 1_000,
+            read: 50,
+            trouble: text("t"),
+            hubs_read: 49,
+            messages: 300,
+        }),
         ..v1::MigrationPlan::default()
-    } => "1a06080c103c28036a0808e80710321a0174";
+    } => "1a06080c103c28036a0d08e80710321a0174203128ac02";
 }

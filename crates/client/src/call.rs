@@ -20,7 +20,7 @@ use crate::message::{Headed, Mutation};
 use crate::mint::Mint;
 use crate::node::{Node, Nodes};
 use crate::options::Options;
-use crate::session::Session;
+use crate::session::{Mark, Session};
 
 /// Leader hints followed without a wait in between. Two nodes that name each other must not keep a client busy.
 const HINTS_MAX: u32 = 4;
@@ -113,8 +113,27 @@ impl Client {
 
     /// The same of a refusal, which may tell what it was read at.
     pub(crate) fn observe_refusal(&self, details: &[u8]) {
-        let Some(token) = token_of(details) else { return };
-        self.session.observe(Some(&v1::ResponseHeader { token: token.encode(), ..Default::default() }));
+        self.session.observe(header_of(details).as_ref());
+    }
+
+    /// Takes note of what a node has answered. False where that is of another cluster than most nodes belong to, and so says nothing
+    /// of theirs.
+    pub(crate) fn accepts(&self, header: Option<&v1::ResponseHeader>, node: &Arc<Node>) -> bool {
+        let Some(header) = header.filter(|header| !header.token.is_empty()) else { return true };
+        let mark = Mark::of(header);
+        node.answered_for(mark.cluster);
+        if self.session.observe_mark(mark, &header.token) {
+            return true;
+        }
+        // One that was set up anew has all nodes, or nobody else answers any more.
+        let is_meant = self.nodes.are_mostly_of(mark.cluster) || self.session.is_silent(Instant::now());
+        if is_meant {
+            self.session.turn_to(mark, &header.token);
+        } else {
+            node.rest();
+            self.nodes.forget_leader(node);
+        }
+        is_meant
     }
 
     /// A read, from any node.
@@ -125,9 +144,7 @@ impl Client {
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let (answer, _) = self.run(Kind::Read, &request, call).await.map_err(Stop::into_failure)?;
-        self.observe(&answer);
-        Ok(answer)
+        self.ask_own_cluster(Kind::Read, &request, call).await
     }
 
     /// A lookup: a read that many callers wait for.
@@ -138,9 +155,36 @@ impl Client {
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let (answer, _) = self.run(Kind::Lookup, &request, call).await.map_err(Stop::into_failure)?;
-        self.observe(&answer);
-        Ok(answer)
+        self.ask_own_cluster(Kind::Lookup, &request, call).await
+    }
+
+    /// Asks nodes until one answers that is of the same cluster as most: an address may have been given to a node of another one, which
+    /// knows other hubs of the same devices.
+    async fn ask_own_cluster<Q, R, F, Fut>(&self, kind: Kind<'_>, request: &Q, call: F) -> Result<R, Error>
+    where
+        Q: Clone,
+        R: Headed,
+        F: Fn(Channel, tonic::Request<Q>) -> Fut,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        let (end, options) = (Instant::now() + self.deadline, self.options());
+        let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
+        let mut again = None;
+        loop {
+            let client = again.as_ref().unwrap_or(self);
+            let (answer, node) = client.run(kind, request, &call).await.map_err(Stop::into_failure)?;
+            if self.accepts(answer.header(), &node) {
+                return Ok(answer);
+            }
+            // The others may be without a leader for a moment.
+            let left = end.saturating_duration_since(Instant::now());
+            tokio::time::sleep(backoff.next(rand::random(), None).min(left)).await;
+            let left = end.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Err(Error::Refused { code: Code::Unavailable, reason: Box::new(stranger()) });
+            }
+            again = Some(self.with_deadline(left));
+        }
     }
 
     /// A read that only the leader answers.
@@ -152,8 +196,8 @@ impl Client {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         // Nothing is written under an ID, so that there is no fate to be unknown.
-        let (answer, _) = self.run(Kind::Write(""), &request, call).await.map_err(Stop::into_failure)?;
-        self.observe(&answer);
+        let (answer, node) = self.run(Kind::Write(""), &request, call).await.map_err(Stop::into_failure)?;
+        self.accepts(answer.header(), &node);
         Ok(answer)
     }
 
@@ -166,8 +210,8 @@ impl Client {
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let (answer, _) = self.write_at(request, call).await?;
-        self.observe(&answer);
+        let (answer, node) = self.write_at(request, call).await?;
+        self.accepts(answer.header(), &node);
         Ok(answer)
     }
 
@@ -211,8 +255,8 @@ impl Client {
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let (answer, _) = self.run(Kind::Order, &request, call).await.map_err(Stop::into_failure)?;
-        self.observe(&answer);
+        let (answer, node) = self.run(Kind::Order, &request, call).await.map_err(Stop::into_failure)?;
+        self.accepts(answer.header(), &node);
         Ok(answer)
     }
 
@@ -352,7 +396,9 @@ impl Client {
                 node = next_node();
                 continue;
             }
-            if attempts >= attempts_max {
+            let is_of_no_node = matches!(&last, Some(Attempt { reason: ApiError::WrongCluster { .. }, .. }))
+                && (is_pinned || tried_in_round >= self.nodes.count());
+            if attempts >= attempts_max || is_of_no_node {
                 break;
             }
             // While no node has a quorum, one of them is asked after each wait.
@@ -417,6 +463,17 @@ impl Stop {
             Self::Failed(error) => error,
         }
     }
+}
+
+/// What a refusal was read at, where it tells that.
+pub(crate) fn header_of(details: &[u8]) -> Option<v1::ResponseHeader> {
+    let token = token_of(details)?.encode();
+    Some(v1::ResponseHeader { token, ..Default::default() })
+}
+
+/// What a node's answer comes to that is of another cluster.
+pub(crate) fn stranger() -> ApiError {
+    ApiError::NotServing { state: "it belongs to another cluster than most of the nodes".to_owned() }
 }
 
 /// An order without a request ID whose connection broke: the caller has to look before repeating it.

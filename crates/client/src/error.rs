@@ -162,8 +162,9 @@ impl Attempt {
         };
         let not_connected = was_not_connected(status);
         let (next, unreachable) = match &reason {
-            // Who has no quorum may be cut off from the others, who have one.
-            ApiError::NotLeader { .. }
+            // Who has no quorum may be cut off from the others, who have one; and who is of another cluster knows nothing of this one.
+            ApiError::WrongCluster { .. }
+            | ApiError::NotLeader { .. }
             | ApiError::NoQuorum { .. }
             | ApiError::NotServing { .. }
             | ApiError::ReplicaBehind { .. } => (Next::Elsewhere, false),

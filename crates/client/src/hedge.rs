@@ -9,10 +9,10 @@ use berth_proto::convert::ACTOR_KEY;
 use futures_util::future::{Either, select};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::transport::Channel;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::breaker::Wait;
-use crate::call::Client;
+use crate::call::{Client, header_of, stranger};
 use crate::error::{Attempt, Next};
 use crate::node::Node;
 use crate::trace;
@@ -123,8 +123,11 @@ impl Client {
 
     /// Understands a failure, and takes note of what it says of the node.
     fn failed(&self, status: &Status, node: &Arc<Node>, wait: Wait) -> Attempt {
-        self.observe_refusal(status.details());
-        let attempt = Attempt::failed(status, node);
+        let mut attempt = Attempt::failed(status, node);
+        if !self.accepts(header_of(status.details()).as_ref(), node) {
+            attempt =
+                Attempt { code: Code::Unavailable, reason: stranger(), next: Next::Elsewhere, ..attempt };
+        }
         tracing::debug!(address = %node.address, error = %attempt.reason, "attempt failed");
         let is_the_nodes = node.failed(&attempt, wait, self.options().attempt_timeout);
         if is_the_nodes && matches!(attempt.next, Next::Elsewhere | Next::Unknown) {

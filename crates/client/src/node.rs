@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use berth_proto::error::ApiError;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
+use uuid::Uuid;
 
 use crate::breaker::{Breaker, Leave, Wait};
 use crate::error::{Attempt, EndpointError};
@@ -45,6 +46,8 @@ pub(crate) struct Node {
     outrun: AtomicU32,
     /// It is known because a node named it, and forgotten when none does any more.
     is_learnt: bool,
+    /// The cluster that it belonged to when it last answered.
+    cluster: Mutex<Option<Uuid>>,
 }
 
 /// One of a node's connections, with a call on its way.
@@ -82,6 +85,7 @@ impl Node {
             quorum: Breaker::doubling(QUORUM_DOUBLINGS_MAX),
             outrun: AtomicU32::new(0),
             is_learnt,
+            cluster: Mutex::default(),
         })
     }
 
@@ -133,6 +137,11 @@ impl Node {
         if self.outrun.load(Ordering::Relaxed) > 0 {
             self.outrun.store(0, Ordering::Relaxed);
         }
+    }
+
+    /// It answered as a node of this cluster.
+    pub(crate) fn answered_for(&self, cluster: Uuid) {
+        *self.cluster.lock() = Some(cluster);
     }
 
     /// Another node, asked later, answered sooner.
@@ -205,6 +214,16 @@ impl Nodes {
     /// True where all nodes said lately that they have no quorum.
     pub(crate) fn all_lack_quorum(&self, now: Instant) -> bool {
         self.known.read().iter().all(|node| node.lacks_quorum(now))
+    }
+
+    /// Whether most nodes belong to this cluster, as far as they have answered. Those that a node has named say what that one says: only
+    /// where no more than one was given do they count.
+    pub(crate) fn are_mostly_of(&self, cluster: Uuid) -> bool {
+        let known = self.known.read();
+        let is_alone = known.iter().filter(|node| !node.is_learnt).count() < 2;
+        let counted: Vec<&Arc<Node>> = known.iter().filter(|node| is_alone || !node.is_learnt).collect();
+        let of_it = counted.iter().filter(|node| *node.cluster.lock() == Some(cluster)).count();
+        2 * of_it > counted.len()
     }
 
     /// A node other than this one that is not known to be away.
@@ -379,6 +398,28 @@ mod tests {
         assert_eq!(nodes.addresses(), "127.0.0.1:1, 127.0.0.1:3, 127.0.0.1:4");
         nodes.learn(std::iter::empty());
         assert_eq!(nodes.count(), 3, "a node that knows nobody says nothing about who is there");
+    }
+
+    #[tokio::test]
+    async fn most_of_the_nodes_that_were_given_say_which_cluster_is_meant() {
+        let (ours, strange) = (Uuid::from_u128(1), Uuid::from_u128(2));
+        let nodes = Nodes::new(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"], Options::default()).unwrap();
+        let answers = |nodes: &Nodes, port: u16, cluster| {
+            nodes.at(&format!("127.0.0.1:{port}")).unwrap().answered_for(cluster);
+        };
+        (3..6).for_each(|port| answers(&nodes, port, strange));
+        answers(&nodes, 1, ours);
+        assert!(
+            ![ours, strange].iter().any(|cluster| nodes.are_mostly_of(*cluster)),
+            "one of each was given"
+        );
+        answers(&nodes, 2, ours);
+        assert!(nodes.are_mostly_of(ours));
+        // Who knows one node by its caller, and the others by that one, keeps to them when it is given away.
+        let nodes = Nodes::new(&["127.0.0.1:1"], Options::default()).unwrap();
+        (1..4).for_each(|port| answers(&nodes, port, ours));
+        answers(&nodes, 1, strange);
+        assert!(nodes.are_mostly_of(ours));
     }
 
     #[tokio::test]

@@ -1,9 +1,15 @@
 //! The newest thing this client has seen, so that it can ask never to read below it.
 
+use std::time::Duration;
+
 use berth_proto::token::ReadToken;
 use berth_proto::v1;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use uuid::Uuid;
+
+/// For how long nothing but another cluster has to answer before it is taken for the one that is meant: an outage may take a while.
+const STRANGER_FOR: Duration = Duration::from_secs(60);
 
 /// The newest read token seen.
 #[derive(Debug, Default)]
@@ -15,6 +21,14 @@ pub(crate) struct Session {
 struct Newest {
     mark: Mark,
     token: Vec<u8>,
+    /// Since when another cluster answers, and this one does not.
+    stranger_since: Option<Instant>,
+}
+
+impl Newest {
+    fn new(mark: Mark, token: &[u8]) -> Self {
+        Self { mark, token: token.to_vec(), stranger_since: None }
+    }
 }
 
 /// What an answer was read at. Marks of one cluster are ordered.
@@ -45,15 +59,35 @@ impl Mark {
 }
 
 impl Session {
-    /// Takes note of an answer's header.
+    /// Takes note of an answer's header. What is of another cluster than those before says nothing of that one.
     pub(crate) fn observe(&self, header: Option<&v1::ResponseHeader>) {
-        let Some(header) = header.filter(|header| !header.token.is_empty()) else { return };
-        let mark = Mark::of(header);
-        let mut newest = self.newest.lock();
-        // A cluster that was set up anew behind the same addresses begins a new session.
-        if newest.as_ref().is_none_or(|newest| newest.mark.cluster != mark.cluster || newest.mark < mark) {
-            *newest = Some(Newest { mark, token: header.token.to_vec() });
+        if let Some(header) = header.filter(|header| !header.token.is_empty()) {
+            self.observe_mark(Mark::of(header), &header.token);
         }
+    }
+
+    /// The same, where it is known what the answer was read at. False where it is of another cluster.
+    pub(crate) fn observe_mark(&self, mark: Mark, token: &[u8]) -> bool {
+        let mut newest = self.newest.lock();
+        match newest.as_mut() {
+            Some(newest) if newest.mark.cluster != mark.cluster => return false,
+            Some(newest) if newest.mark >= mark => newest.stranger_since = None,
+            _ => *newest = Some(Newest::new(mark, token)),
+        }
+        true
+    }
+
+    /// Whether another cluster, which has just answered, has been the only one to do so for long.
+    pub(crate) fn is_silent(&self, now: Instant) -> bool {
+        let mut newest = self.newest.lock();
+        newest.as_mut().is_none_or(|newest| {
+            now.saturating_duration_since(*newest.stranger_since.get_or_insert(now)) >= STRANGER_FOR
+        })
+    }
+
+    /// Begins anew with another cluster.
+    pub(crate) fn turn_to(&self, mark: Mark, token: &[u8]) {
+        *self.newest.lock() = Some(Newest::new(mark, token));
     }
 
     /// Goes on with a session of an earlier process.
@@ -62,7 +96,7 @@ impl Session {
         let token = ReadToken { cluster, restore_epoch, revision: berth_core::Revision(revision) };
         let mut newest = self.newest.lock();
         if newest.as_ref().is_none_or(|newest| newest.mark.is_before(&mark)) {
-            *newest = Some(Newest { mark, token: token.encode().to_vec() });
+            *newest = Some(Newest::new(mark, &token.encode()));
         }
     }
 
@@ -113,6 +147,18 @@ mod tests {
     }
 
     #[test]
+    fn a_cluster_is_silent_once_nobody_but_another_has_answered_for_a_while() {
+        let session = Session::default();
+        let mark = |cluster| Mark { cluster: Uuid::from_u128(cluster), restore_epoch: 0, revision: 5 };
+        let began = Instant::now();
+        assert!(session.observe_mark(mark(1), b"one") && !session.observe_mark(mark(2), b"two"));
+        assert!(!session.is_silent(began) && !session.is_silent(began + STRANGER_FOR / 2));
+        assert!(session.observe_mark(mark(1), b"one"), "one of its nodes is there");
+        assert!(!session.is_silent(began + STRANGER_FOR));
+        assert!(session.is_silent(began + STRANGER_FOR * 2));
+    }
+
+    #[test]
     fn a_restored_cluster_goes_on_with_lower_revisions() {
         let session = Session::default();
         let header = |cluster, restore_epoch, revision| {
@@ -124,7 +170,7 @@ mod tests {
             v1::ResponseHeader { revision, token: token.encode(), ..Default::default() }
         };
         for (cluster, restore_epoch, revision, is_newer) in
-            [(1, 0, 50, true), (1, 1, 20, true), (1, 0, 60, false), (1, 1, 21, true), (2, 0, 3, true)]
+            [(1, 0, 50, true), (1, 1, 20, true), (1, 0, 60, false), (1, 1, 21, true), (2, 0, 70, false)]
         {
             let told = header(cluster, restore_epoch, revision);
             session.observe(Some(&told));

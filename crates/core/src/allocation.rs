@@ -41,18 +41,23 @@ pub enum Allocation {
         /// Its hub.
         hub: HubName,
     },
-    /// The device is on its way to a hub that its enrollment does not allow. Until it has come, the one that it is on has it.
+    /// The device belongs on a hub that its enrollment does not allow, or is on its way there. It keeps the one that it is on.
     Stays {
         /// The device, as the directory calls it.
         device: DeviceId,
-        /// The hub that it is on.
+        /// The hub that it is on, by the directory or else by DPS.
         hub: HubName,
         /// What disagrees.
         drift: Box<Drift>,
     },
     /// The device may be told the hub that its migration takes it to once this is committed: whoever calls the migration off
     /// has to know that it may be there. Then it is asked for anew.
-    Tell(Box<MigrationStep>),
+    Tell {
+        /// The command.
+        step: Box<MigrationStep>,
+        /// Where callers are told that it is, where its enrollment allows that: its answer while there is no room for the command.
+        meanwhile: Option<HubName>,
+    },
     /// The device gets a hub by this command. Its precondition is set: of two who ask at once one writes, and the other
     /// has to look again.
     Place {
@@ -174,13 +179,23 @@ impl<V: View> Ask<'_, V> {
         let Some(hub) = goes_to.and_then(name) else { return self.place(device, Some(mapping)) };
         if is_linked(&hub) {
             return Ok(match self.telling(&device, mapping, goes_to) {
-                Some(step) => Allocation::Tell(Box::new(step)),
+                Some(step) => {
+                    let meanwhile = mapping.hub.and_then(name).filter(is_linked);
+                    Allocation::Tell { step: Box::new(step), meanwhile }
+                }
                 None => Allocation::Held { device, hub },
             });
         }
         let mut drift = self.difference(DriftClass::HubNotLinked, Some(mapping));
         drift.ours.hub = Some(hub.clone());
-        match mapping.hub.and_then(name).filter(is_linked) {
+        // Refused, its registration would fail, and a device that works would be without a hub. Where DPS keeps it where it was, it
+        // offers no other.
+        let current = self.request.current_hub.clone().filter(|hub| {
+            let (topology, migrations) = (self.view.topology(), self.view.migrations());
+            let known = topology.hub_named(hub).filter(|hub| self.scope.linked_hubs.contains(&hub.no));
+            known.is_some_and(|hub| !migrations.is_closed_down(topology, hub))
+        });
+        match mapping.hub.and_then(name).filter(is_linked).or(current.filter(is_linked)) {
             Some(hub) => Ok(Allocation::Stays { device, hub, drift }),
             None => Err(NoAllocation::HubNotLinked { device, hub, drift }),
         }

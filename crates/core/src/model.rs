@@ -44,6 +44,8 @@ pub struct Model {
     pub forgotten_until: Option<Timestamp>,
     /// How many replies to remember.
     pub replies_max: u64,
+    /// Active feature level.
+    pub feature_level: u32,
     empty: Labels,
 }
 
@@ -57,6 +59,7 @@ impl Model {
     /// An empty directory that remembers `replies_max` replies.
     pub fn with_replies_max(replies_max: u64) -> Self {
         Self {
+            feature_level: crate::FEATURE_LEVEL,
             revision: Revision(0),
             devices: BTreeMap::new(),
             registrations: BTreeMap::new(),
@@ -147,6 +150,10 @@ fn add<K: Ord + Copy>(counts: &mut BTreeMap<K, u64>, key: K, by: i64) {
 }
 
 impl View for Model {
+    fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
     fn device(&self, id: &DeviceId) -> Option<Mapping> {
         let row = self.devices.get(id)?.clone();
         let wave = row.member.and_then(|m| self.migrations.get(m.migration)?.wave(m.wave));

@@ -516,7 +516,7 @@ pub enum Rejection {
     },
     /// A cut-over has members whose provisioning service would go on sending them elsewhere.
     #[error(
-        "migration {migration} has {members} members of which no provisioning service can be told where they go: who is cut over would be sent elsewhere, who is handed over has to come without being sent; link the target to their scope and stage them anew, or start it with that accepted"
+        "migration {migration} has {members} members of which no provisioning service can be told where they go: who is cut over would be sent elsewhere, who is handed over has to come without being sent; a plan tells what is missing: mend that, and create the migration anew, or start it with that accepted"
     )]
     NoLever {
         /// The migration.

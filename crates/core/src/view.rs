@@ -9,10 +9,14 @@ use crate::{
 /// How many accepted requests the reply table remembers.
 pub const REPLIES_MAX: u64 = 262_144;
 
-/// The newest feature level that this build knows. The nodes of a cluster run different builds while it is upgraded, and
-/// must decide alike all the same: what is decided, written or asked otherwise than before is so only from a new level on.
-/// A cluster rises to it once all its nodes know it.
-pub const FEATURE_LEVEL: u32 = 1;
+/// The newest feature level that this build supports.
+///
+/// Every build must apply a log entry in the same way, during a rolling upgrade and when it replays an old log. Any
+/// change to the result of [`crate::decide`] or to a stored format must therefore check [`View::feature_level`].
+///
+/// - Level 1: the first release.
+/// - Level 2: abort rules for cut-overs, Traffic Manager steps for handovers, and pausing a settling handover.
+pub const FEATURE_LEVEL: u32 = 2;
 
 /// How far a request ID's time may lie ahead of the leader's stamp, in milliseconds. An ID from the far future would,
 /// once evicted, make every honest ID look expired.
@@ -45,6 +49,9 @@ impl Seats {
 /// - give counters that equal a recount of the rows;
 /// - find registrations without regard to ASCII case, implied ones ([`crate::Registration::SameAsDevice`]) included.
 pub trait View {
+    /// The cluster's active feature level. See [`FEATURE_LEVEL`].
+    fn feature_level(&self) -> u32;
+
     /// The mapping of a device, as it is in force ([`Mapping::in_force`]).
     fn device(&self, id: &DeviceId) -> Option<Mapping>;
 

@@ -107,6 +107,15 @@ pub enum Command {
         /// The device's ID.
         device: String,
     },
+    /// Has messages wait for a device on its hub, as if somebody had sent them. The device never gets them.
+    Queue {
+        /// The hub's host.
+        hub: String,
+        /// The device's ID.
+        device: String,
+        /// How many; a hub holds 50 at most for each device.
+        messages: u8,
+    },
     /// Cuts all connections of a hub, which stays reachable.
     DisconnectAll {
         /// The hub's host.
@@ -194,6 +203,9 @@ pub enum CommandError {
     #[error("no `state_file` is configured")]
     NoStateFile,
 }
+
+/// Most messages that wait for a device (IoT Hub, cloud-to-device messages).
+const QUEUED_MAX: u8 = 50;
 
 fn bounded_ms(field: &'static str, ms: u64) -> Result<Duration, CommandError> {
     match ms <= MS_MAX {
@@ -342,6 +354,16 @@ impl Command {
                         true => Ok(Value::Null),
                         false => Err(unknown(&device)),
                     }
+                }
+                Command::Queue { hub, device, messages } => {
+                    let no = hub_no(&hub)?;
+                    if messages > QUEUED_MAX {
+                        let bounds = format!("0 to {QUEUED_MAX}");
+                        return Err(CommandError::OutOfBounds { field: "messages", bounds });
+                    }
+                    let identity = world.hubs[no].devices.get_mut(device.as_str());
+                    identity.ok_or_else(|| unknown(&device))?.messages = messages;
+                    Ok(Value::Null)
                 }
                 Command::Seed { dps, hub, prefix, first, count } => {
                     let no = dps_no(&dps)?;

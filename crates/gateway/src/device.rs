@@ -95,18 +95,18 @@ impl Front {
             let (name, headers) = (Operation::GetIdentity.name(), headers.clone());
             Relay::new(name, Method::GET, &segments, query, headers, Bytes::new())
         });
-        let device_look = is_of_module.then(|| {
-            let (name, segments, mut headers) =
-                (Operation::GetIdentity.name(), ["devices", device.as_str()], headers.clone());
+        let look_at_device = |mut headers: HeaderMap| {
+            let (name, segments) = (Operation::GetIdentity.name(), ["devices", device.as_str()]);
             headers.remove(IF_MATCH);
             Relay::new(name, Method::GET, &segments, query, headers, Bytes::new())
-        });
+        };
+        let module_look = is_of_module.then(|| look_at_device(headers.clone()));
+        let module_look = module_look.as_ref();
         let relay = Relay::new(operation.name(), request.method, &segments, query, headers, request.body);
         let hubs = if creates { self.hubs_in_use(due).await? } else { Vec::new() };
         let making = look.as_ref().map(|look| Making { look, hubs: &hubs });
         let (was_away, place) = (&AtomicBool::new(false), &Mutex::default());
-        let device_look = device_look.as_ref();
-        let run = Run { front: self, relay: &relay, making, operation, device_look, due, was_away, place };
+        let run = Run { front: self, relay: &relay, making, operation, module_look, due, was_away, place };
         let (repeatable, only_reads) = (operation.is_read(), operation.is_read());
         let call = Call { deadline: left, repeatable, only_reads };
         let done = self.resolver_for(operation).with_device(device.as_str(), call, |at| run.at(at));
@@ -134,17 +134,27 @@ impl Front {
             }
             Err(DeviceError::Unresolved(ResolveError::NoHub(no_hub))) => {
                 // Its hub still has the identity, and whoever enables it again has to reach it.
-                match self.hub_of_disabled(operation, &no_hub, due).await? {
-                    Some(hub) => match run.entered(device.as_str(), &hub).await {
-                        Ok(answer) => {
-                            if writes_identity {
-                                self.take_note(device, due).await;
-                            }
-                            answer
+                let Some(hub) = self.hub_of_disabled(operation, &no_hub, due).await? else {
+                    return Err(without_hub(&no_hub, creates));
+                };
+                let answered = match run.entered(device.as_str(), &hub).await {
+                    // It registers nowhere, and so has not followed its mapping.
+                    Err(missing) if missing.seen() == Seen::NotFound => {
+                        let hubs = self.hubs_in_use(due).await?;
+                        let look = look_at_device(headers::onward(&request.headers));
+                        let others = Making { look: &look, hubs: &hubs };
+                        run.elsewhere(device.as_str(), &hub, others, missing).await
+                    }
+                    answered => answered,
+                };
+                match answered {
+                    Ok(answer) => {
+                        if writes_identity {
+                            self.take_note(device, due).await;
                         }
-                        Err(failed) => return failed.answer(&hub),
-                    },
-                    None => return Err(without_hub(&no_hub, creates)),
+                        answer
+                    }
+                    Err(failed) => return failed.answer(&hub),
                 }
             }
             Err(DeviceError::Unresolved(ResolveError::Failed(error))) => return Err(unresolved(&error)),
@@ -200,7 +210,7 @@ struct Run<'a> {
     making: Option<Making<'a>>,
     operation: Operation,
     /// Of a call about a module's identity: whether its hub knows the gateway, and the device.
-    device_look: Option<&'a Relay>,
+    module_look: Option<&'a Relay>,
     due: Instant,
     /// Whether a hub has said that the device is not there, or not connected.
     was_away: &'a AtomicBool,
@@ -266,6 +276,21 @@ impl Run<'_> {
         self.ask(self.relay, hub).await
     }
 
+    /// Makes the call at the hub that has a device which `hub` does not have; fails as that did where none has it.
+    async fn elsewhere(
+        self,
+        device: &str,
+        hub: &str,
+        others: Making<'_>,
+        missing: Failed,
+    ) -> Result<Response<RelayedBody>, Failed> {
+        match (Run { making: Some(others), ..self }).check_others(device, hub).await {
+            Err(Failed::Exists { hub: other, .. }) => self.entered(device, &other).await,
+            Err(untold) => Err(untold),
+            Ok(()) => Err(missing),
+        }
+    }
+
     /// Fails where another hub has the identity that is to be made, or does not say.
     async fn check_others(self, device: &str, hub: &str) -> Result<(), Failed> {
         let Some(making) = self.making else { return Ok(()) };
@@ -295,7 +320,7 @@ impl Run<'_> {
     async fn ask(self, relay: &Relay, hub: &str) -> Result<Response<RelayedBody>, Failed> {
         let left = self.due.saturating_duration_since(Instant::now());
         let answered = self.front.hubs.ask(self.operation, hub, relay, left).await;
-        let answered = match (answered, self.device_look) {
+        let answered = match (answered, self.module_look) {
             (Err(failed), Some(look)) if failed.is_unauthorized() => {
                 // A hub that does not take the gateway's signature says the same, of whatever it is asked.
                 let left = self.due.saturating_duration_since(Instant::now()) / 2;

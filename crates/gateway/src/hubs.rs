@@ -70,7 +70,7 @@ pub(crate) enum Failed {
     #[error("a device with ID `{device}` is registered already, at {hub}")]
     Exists { device: String, hub: String },
     /// Another hub, which may have the identity that was to be made, does not say whether it does.
-    #[error("{hub} does not say whether it has the device, and nothing was made: {failed}")]
+    #[error("{hub} does not say whether it has the device, and nothing was done: {failed}")]
     Untold { hub: String, failed: Box<Failed> },
     /// Too many calls wait for it.
     #[error("too many calls are under way at {0}; come again")]

@@ -11,8 +11,8 @@ const READ_TOKEN_BYTES: usize = 1 + 16 + 4 + 8;
 /// Bytes of a snapshot token: format, node, pin, revision, page, row, filter.
 const SNAPSHOT_TOKEN_BYTES: usize = 1 + 8 + 8 + 8 + 4 + 4 + 8;
 
-/// Bytes of a plan's token: format, revision, basis, members, time.
-const PLAN_TOKEN_BYTES: usize = 1 + 5 * 8;
+/// Bytes of a plan's token: format, and its six numbers.
+const PLAN_TOKEN_BYTES: usize = 1 + 6 * 8;
 
 /// Why bytes or text are not a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -147,13 +147,15 @@ pub struct PlanToken {
     pub digest: u64,
     /// How long it would take, in milliseconds.
     pub takes_ms: u64,
+    /// How many devices were asked for, members and others.
+    pub asked: u64,
 }
 
 impl PlanToken {
     /// The token as callers see it: hexadecimal digits.
     pub fn encode(&self) -> String {
-        let Self { revision, basis, members, digest, takes_ms } = *self;
-        let numbers = [revision, basis, members, digest, takes_ms].map(u64::to_be_bytes);
+        let Self { revision, basis, members, digest, takes_ms, asked } = *self;
+        let numbers = [revision, basis, members, digest, takes_ms, asked].map(u64::to_be_bytes);
         to_hex(&[[FORMAT].as_slice(), numbers.as_flattened()].concat())
     }
 
@@ -168,13 +170,14 @@ impl PlanToken {
         let (basis, rest) = take::<8>(rest)?;
         let (members, rest) = take::<8>(rest)?;
         let (digest, rest) = take::<8>(rest)?;
-        let (takes_ms, _) = take::<8>(rest)?;
+        let (takes_ms, rest) = take::<8>(rest)?;
+        let (asked, _) = take::<8>(rest)?;
         if format != [FORMAT] {
             return Err(TokenError);
         }
-        let [revision, basis, members, digest, takes_ms] =
-            [revision, basis, members, digest, takes_ms].map(u64::from_be_bytes);
-        Ok(Self { revision, basis, members, digest, takes_ms })
+        let [revision, basis, members, digest, takes_ms, asked] =
+            [revision, basis, members, digest, takes_ms, asked].map(u64::from_be_bytes);
+        Ok(Self { revision, basis, members, digest, takes_ms, asked })
     }
 }
 
@@ -229,8 +232,9 @@ mod tests {
         }
 
         #[test]
-        fn a_plan_token_comes_back(n in any::<[u64; 5]>()) {
-            let token = PlanToken { revision: n[0], basis: n[1], members: n[2], digest: n[3], takes_ms: n[4] };
+        fn a_plan_token_comes_back(n in any::<[u64; 6]>()) {
+            let [revision, basis, members, digest, takes_ms, asked] = n;
+            let token = PlanToken { revision, basis, members, digest, takes_ms, asked };
             prop_assert_eq!(PlanToken::decode(&token.encode()), Ok(token));
         }
 

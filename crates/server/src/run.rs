@@ -153,6 +153,7 @@ impl Node {
         let mut chores = JoinSet::new();
         let broken = watch::Sender::new(None);
         let parts = chores::Chores {
+            fell_back: opened.fell_back,
             raft: Arc::clone(&raft),
             machine: machine.clone(),
             log: opened.log.clone(),

@@ -44,6 +44,27 @@ async fn a_device_that_is_enabled_again_is_reached_at_once() {
     stage.stop().await;
 }
 
+/// It does not register, and so its identity stays where it was, whatever hub it belongs on since.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disabled_device_that_was_cut_over_is_enabled_where_its_identity_is() {
+    let stage = Stage::start().await;
+    stage.connected("a-", HUBS[0], 1).await;
+    let id = device("a-000000");
+    let identity = stage.app.identity(&id).await.unwrap();
+    let disabled = Identity { status: Some(DeviceStatus::Disabled), ..identity };
+    stage.app.put_identity(&disabled, &IfMatch::Any).await.unwrap();
+    // The directory hears of it.
+    let refused = stage.app.invoke(&id, &MethodCall::new("ping")).await.unwrap_err();
+    assert!(refused.is_missing(Missing::Device), "{refused}");
+    evacuate(&stage, "a-000000").await;
+    let found = stage.app.identity(&id).await.unwrap();
+    assert!(!found.is_enabled());
+    let enabled = Identity { status: Some(DeviceStatus::Enabled), ..found };
+    stage.app.put_identity(&enabled, &IfMatch::Any).await.unwrap();
+    assert!(stage.world.hubs[HUBS[0]].identity(&id).await.unwrap().is_enabled());
+    stage.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn who_makes_a_device_is_told_how_it_gets_a_hub() {
     let stage = Stage::start().await;

@@ -1,6 +1,9 @@
 //! What a plan learns from the provisioning service.
 
+use std::time::Duration;
+
 use berth_client::v1;
+use berth_emulator::Command;
 use v1::plan_migration_request::Message;
 
 use super::{DEVICES, Moves};
@@ -49,5 +52,30 @@ async fn a_plan_tells_of_devices_that_dps_does_not_send_elsewhere() {
         (kept, reads + 50),
         "they were only read"
     );
+    moves.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plan_tells_how_many_messages_are_left_behind() {
+    let mut moves = Moves::start().await;
+    for device in ids("unit-", DEVICES) {
+        moves.world.run(Command::Queue { hub: HUBS[0].to_owned(), device, messages: 3 }).await;
+    }
+    // A hub is asked about as many as it may be beside what reports need: a new leader begins with none.
+    let mut tries = 0;
+    let read = loop {
+        let read = moves.planned(10).await.enrollments.unwrap();
+        if read.hubs_read > 0 {
+            break read;
+        }
+        tries += 1;
+        assert!(tries < 600, "{read:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    assert_eq!(read.messages, 3 * u64::from(DEVICES));
+    // Whoever plans to leave a hub that is lost learns all else.
+    moves.world.run(Command::Outage { service: HUBS[0].to_owned(), out: true }).await;
+    let read = moves.planned(10).await.enrollments.unwrap();
+    assert_eq!((read.read, read.hubs_read, read.messages, read.trouble.as_str()), (10, 0, 0, ""));
     moves.stop().await;
 }

@@ -65,6 +65,8 @@ pub(crate) enum Control {
     Connect(DeviceArgs),
     /// Cut a device's connection
     Disconnect(DeviceArgs),
+    /// Have messages wait for a device on its hub, which it never gets
+    Queue(QueueArgs),
     /// Cut all connections of a hub
     DisconnectAll(HostArgs),
     /// Make devices that are assigned to a hub, as if each had registered
@@ -223,6 +225,19 @@ pub(crate) struct DeviceArgs {
     at: At,
 }
 
+/// Messages that wait.
+#[derive(Debug, Args)]
+pub(crate) struct QueueArgs {
+    /// The hub's host
+    hub: String,
+    /// The device's ID
+    device: String,
+    /// How many
+    messages: u8,
+    #[command(flatten)]
+    at: At,
+}
+
 /// Devices to make.
 #[derive(Debug, Args)]
 pub(crate) struct SeedArgs {
@@ -337,6 +352,10 @@ impl Control {
             Self::Disconnect(args) => {
                 (json!({"command": "disconnect", "hub": args.hub, "device": args.device}), args.at)
             }
+            Self::Queue(args) => (
+                json!({"command": "queue", "hub": args.hub, "device": args.device, "messages": args.messages}),
+                args.at,
+            ),
             Self::DisconnectAll(args) => (json!({"command": "disconnect_all", "hub": args.host}), args.at),
             Self::Seed(args) => (
                 json!({

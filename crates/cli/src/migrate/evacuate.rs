@@ -1,6 +1,7 @@
 //! `berth evacuate`: everything away from a hub or stamp, with one command.
 
-use berth_client::{Client, Error, v1};
+use berth_client::{ApiError, Client, Error, v1};
+use berth_core::Rejection;
 use clap::Args;
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
@@ -65,7 +66,7 @@ pub(crate) async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen
         display_name: args.name,
     };
     let planned = args.dry_run.then(|| spec(&request));
-    let answer = client.evacuate(request).await?;
+    let answer = client.evacuate(request).await.map_err(refused)?;
     if let Some(spec) = planned {
         screen.say(&format!("{} would be closed to newcomers and emptied at one revision:", args.source))?;
         // Where a hub is lost nobody waits for a look at enrollments.
@@ -94,6 +95,18 @@ pub(crate) async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen
         screen.say(&last.reason)?;
     }
     Ok(code)
+}
+
+/// Why it was refused; where that is for lack of room, with the way past it.
+fn refused(error: Error) -> Failure {
+    let is_full = matches!(error.api_error(), Some(ApiError::Rejected(Rejection::Full { .. })));
+    let failure = Failure::from(error);
+    match is_full {
+        true => {
+            Failure { message: format!("{}, or go beyond it with --overcommit", failure.message), ..failure }
+        }
+        false => failure,
+    }
 }
 
 /// What an evacuation does, as a migration that can be planned.

@@ -68,7 +68,7 @@ const COLUMNS: [Column; 8] = [
     Column("REVISION", "/revision"),
 ];
 
-const MEMBER_COLUMNS: [Column; 9] = [
+const MEMBER_COLUMNS: [Column; 10] = [
     Column("DEVICE", "/device_id"),
     Column("WAVE", "/wave"),
     Column("FROM", "/from"),
@@ -78,6 +78,7 @@ const MEMBER_COLUMNS: [Column; 9] = [
     Column("REASON", "/reason"),
     Column("HUB", "/hub"),
     Column("EPOCH", "/epoch"),
+    Column("HINDERED BY", "/hindrance"),
 ];
 
 pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -156,5 +157,6 @@ fn member(told: &v1::MigrationMember) -> Value {
         },
         "hub": present::text(&told.hub),
         "epoch": if told.epoch == 0 { Value::Null } else { told.epoch.into() },
+        "hindrance": present::text(&told.hindrance),
     })
 }

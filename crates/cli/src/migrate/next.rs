@@ -1,4 +1,4 @@
-//! What may come next: command lines that are not refused, the one to take first of all.
+//! What may come next: command lines that fit its phase, the one to take first of all.
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
@@ -63,9 +63,7 @@ fn command(told: &v1::Migration, verb: Verb) -> Option<String> {
         }
         Verb::Stage => "stage",
         Verb::Seal => "seal",
-        Verb::Start if told.without_lever > 0 => {
-            return Some(format!("berth migrate start {number} --accept-no-lever"));
-        }
+        // Where it is refused because of members that nobody can send on, it is for people to accept that.
         Verb::Start => "start",
         Verb::Pause => "pause",
         Verb::Resume => "resume",
@@ -74,6 +72,8 @@ fn command(told: &v1::Migration, verb: Verb) -> Option<String> {
         // It would be refused, or give up members that are on their way: see `giving_up`.
         Verb::Complete if told.phase() == Phase::RollingBack || left(told) > 0 => return None,
         Verb::Complete => "complete",
+        // Its list of members is what there is to go back by.
+        Verb::Forget if told.phase() == Phase::Completed => return None,
         Verb::Forget => "forget",
         Verb::Release => "release",
     };
@@ -112,7 +112,9 @@ fn ending_without(told: &v1::Migration, waited_for: u64) -> Option<(u64, String)
     let can = told.next_steps.contains(&Verb::Complete.into()) && waited_for > 0;
     let number = number(&told.name);
     can.then(|| {
-        let way = format!("`berth migrate complete {number} --stragglers {waited_for}` ends it without them");
+        let way = format!(
+            "`berth migrate complete {number} --stragglers {waited_for}` gives them up, and ends it for good"
+        );
         (waited_for, way)
     })
 }
@@ -121,7 +123,7 @@ fn ending_without(told: &v1::Migration, waited_for: u64) -> Option<(u64, String)
 pub(super) fn giving_up(told: &v1::Migration) -> Option<String> {
     let what = match told.phase() {
         Phase::RollingBack => "have not returned yet",
-        _ => "are not settled yet, as Azure does not agree of them",
+        _ => "have not been seen at their target by Azure yet",
     };
     without_them(told).map(|(members, way)| format!("{members} members {what}; {way}"))
 }
@@ -168,14 +170,23 @@ pub(super) async fn explain(client: &Client, name: &str, error: Error) -> Failur
         Some(ApiError::Rejected(Rejection::Stragglers { stragglers, .. })) => missing = Some(*stragglers),
         _ => {}
     }
+    let lacks_lever = matches!(error.api_error(), Some(ApiError::Rejected(Rejection::NoLever { .. })));
     let failure = Failure::from(error);
     if !is_untimely {
         return failure;
+    }
+    if lacks_lever {
+        let way = format!("`berth migrate start {} --accept-no-lever` does that", number(name));
+        return Failure { message: format!("{}; {way}", failure.message), ..failure };
     }
     // Where it cannot be read now, the refusal is all there is to tell.
     let Ok(migration) = verbs::read(client, name).await else { return failure };
     match missing.and_then(|members| ending_without(&migration, members)) {
         Some((_, way)) => Failure { message: format!("{}; {way}", failure.message), ..failure },
+        None if goes_back && migration.phase() == Phase::Completed => {
+            let way = format!("`berth migrate members {}` lists whom a new one can bring back", number(name));
+            Failure { message: format!("{}; {way}", failure.message), ..failure }
+        }
         None => advise(&migration, goes_back, failure),
     }
 }
@@ -225,7 +236,11 @@ mod tests {
         );
         told.without_lever = 3;
         told.next_steps.push(Verb::Start.into());
-        assert_eq!(steps(&told)[2], "berth migrate start 17 --accept-no-lever");
+        assert_eq!(
+            steps(&told)[2],
+            "berth migrate start 17",
+            "what it would be refused for is for people to accept"
+        );
         told.spec = None;
         assert_eq!(steps(&told)[0], "berth migrate stage 17");
     }
@@ -265,6 +280,6 @@ mod tests {
         });
         assert_eq!(steps(&told), ["berth migrate forget 17", "berth hub uncordon h1.example"]);
         told.phase = Phase::Completed.into();
-        assert_eq!(steps(&told), ["berth migrate forget 17"]);
+        assert!(steps(&told).is_empty(), "its members are listed as long as it is kept");
     }
 }

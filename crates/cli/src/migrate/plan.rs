@@ -199,7 +199,15 @@ fn told(plan: &v1::MigrationPlan, places: Option<&Places>) -> Value {
             "samples": told.samples.iter().map(sample).collect::<Vec<_>>(),
         })
     };
-    let read = |told: &v1::PlannedEnrollments| json!({ "members": told.members, "read": told.read, "trouble": present::text(&told.trouble) });
+    let read = |told: &v1::PlannedEnrollments| {
+        json!({
+            "members": told.members,
+            "read": told.read,
+            "trouble": present::text(&told.trouble),
+            "hubs_read": told.hubs_read,
+            "messages": if told.hubs_read == 0 { Value::Null } else { told.messages.into() },
+        })
+    };
     let pair = |told: &v1::PlannedPair| json!({ "from": told.from, "to": told.to, "devices": told.devices });
     let waves = plan.waves.iter().enumerate().map(
         |(at, told)| json!({ "wave": at, "devices": told.devices, "takes_ms": takes(told.takes.as_ref()) }),
@@ -281,9 +289,25 @@ fn enrollments(told: &Value) -> String {
     }
 }
 
-/// Milliseconds as people read them: in the two greatest units.
+/// How many messages wait on the hubs that members leave; empty where no hub has told.
+fn messages(told: &Value) -> String {
+    let about = if told["hubs_read"].as_u64() < told["members"].as_u64() { "about " } else { "" };
+    match cell(told.get("messages")) {
+        messages if messages.is_empty() => messages,
+        messages => format!(
+            "{about}{messages} wait for devices and stay behind on their hubs, by {} of them",
+            cell(told.get("hubs_read"))
+        ),
+    }
+}
+
+/// Milliseconds as people read them.
 fn time(ms: &Value) -> String {
-    let seconds = ms.as_u64().unwrap_or(0).div_ceil(1_000);
+    span(ms.as_u64().unwrap_or(0).div_ceil(1_000))
+}
+
+/// Seconds as people read them: in the two greatest units.
+pub(super) fn span(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds} s"),
@@ -315,6 +339,7 @@ fn draw(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Result<(),
         ("population", row["population"].clone()),
         ("members", row["members"].clone()),
         ("enrolled", enrollments(&row["enrollments"]).into()),
+        ("messages", messages(&row["enrollments"]).into()),
         ("takes", takes.into()),
         ("cost", costs.into()),
     ] {

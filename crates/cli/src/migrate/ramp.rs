@@ -1,4 +1,4 @@
-//! How fast a handover goes, when it goes on by itself, and when it stops by itself.
+//! How fast a migration goes, when it goes on by itself, and when it stops by itself.
 
 use std::time::Duration;
 
@@ -10,25 +10,25 @@ use super::tell;
 use crate::failure::Failure;
 use crate::{parse, present};
 
-/// Flags of a handover.
+/// Flags of how a migration goes.
 #[derive(Debug, Args, Default, PartialEq, Eq)]
 pub(super) struct RampArgs {
     /// Of a handover: begin to move at most so many devices a minute
     #[arg(long, value_name = "DEVICES", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Of an automatic handover: the next wave begins when so much of those before has come [default: 95%]
+    /// Of an automatic migration: the next wave begins when so much of those before has come [default: 95%]
     #[arg(long, value_name = "PERCENT", value_parser = parse::share)]
     ready: Option<u32>,
-    /// Of a handover: pause it when more than this was taken to a third hub, or changed by somebody
+    /// Pause it when more than this was taken to a third hub, or changed by somebody
     #[arg(long, value_name = "PERCENT", value_parser = parse::share)]
     abort_failed: Option<u32>,
-    /// Of a handover: pause it when more than this of those DPS was told of has not come, with --late-after
+    /// Pause it when more than this of those DPS was told of has not registered at its target, with --late-after
     #[arg(long, value_name = "PERCENT", value_parser = parse::share, requires = "late_after")]
     abort_late: Option<u32>,
     /// How long after DPS was told of them devices are late, such as 30m
     #[arg(long, value_name = "TIME", value_parser = parse::duration, requires = "abort_late")]
     late_after: Option<Duration>,
-    /// Roll back, and not just pause, where it is aborted
+    /// Roll back, and not just pause, where it is aborted: what a cut-over could still be stopped by after its last wave
     #[arg(long)]
     abort_rolls_back: bool,
     /// Tell each device to register again by this direct method, once the provisioning service was told

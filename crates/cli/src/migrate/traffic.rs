@@ -7,7 +7,8 @@ use crate::present;
 
 /// The help of the flag that names one.
 pub(super) const HELP: &str = "\
-An endpoint of Traffic Manager that turns once all waves of a cut-over are at their targets, such as \
+An endpoint of Traffic Manager that turns once all waves of a cut-over are at their targets, or with a handover that is completed, \
+such as \
 SUBSCRIPTION/GROUP/fleet/external/green=weight:500: the kind is azure, external or nested, and what it becomes is \
 weight:1 to weight:1000, on, off, or both with a comma; again for the next one";
 

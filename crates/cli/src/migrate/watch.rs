@@ -210,7 +210,7 @@ fn line(migration: &v1::Migration, rate: &Rate) -> String {
     if let Some(per_second) = rate.per_second() {
         line.push_str(&format!(", {}/s", whole(per_second)));
         if let Some(left) = total.and_then(|total| rate.left(total)).filter(|left| !left.is_zero()) {
-            line.push_str(&format!(", {} s left", left.as_secs() + 1));
+            line.push_str(&format!(", {} left", plan::span(left.as_secs() + 1)));
         }
     }
     let waves: Vec<String> = migration

@@ -181,11 +181,14 @@ fn a_population_is_cut_over_wave_by_wave() {
         "#################### 50 of 50",
         "settled=300",
         "all is well",
-        "Next: berth migrate forget 1",
     ] {
         assert!(drawn.contains(fact), "no `{fact}` in: {drawn}");
     }
-    stage.refused(1, &["migrate", "rollback", "1"], &["is COMPLETED", "has ended"]);
+    stage.refused(
+        1,
+        &["migrate", "rollback", "1"],
+        &["is COMPLETED", "has ended", "`berth migrate members 1`"],
+    );
 
     assert_eq!(
         stage.json(&["migrate", "members", "1", "--outcome", "settled"]).as_array().unwrap().len(),
@@ -501,7 +504,7 @@ fn what_makes_no_sense_is_refused_in_one_sentence() {
         &create(&["h2.example", "--label", "ring=1", "--cordon-source"]),
         &["neither a hub nor a stamp"],
     );
-    stage.refused(1, &with(&["h2.example", "--rate", "100"]), &["a cut-over, which has no ramp"]);
+    stage.refused(1, &with(&["h2.example", "--rate", "100"]), &["a cut-over, which has no rate"]);
     stage.refused(2, &handover(&["--abort-rolls-back"]), &["--abort-failed or --abort-late"]);
     stage.refused(1, &handover(&["--nudge", "two words"]), &["1 to 64 plain characters"]);
     stage.refused(1, &handover(&["--abort-late", "5%", "--late-after", "999h"]), &["1 to 2592000 s"]);

@@ -58,7 +58,7 @@ fn a_plan_is_a_report_and_writes_nothing() {
     assert!(report.out.ends_with(&format!("Next: {next}\n")), "{}", report.out);
     let next: Vec<_> = next.split(' ').skip(1).collect();
     let made = stage.json(&next);
-    assert!(made["history"][0]["reason"].as_str().unwrap().contains("300 members"), "{made}");
+    assert!(made["history"][0]["reason"].as_str().unwrap().contains("300 of 300 devices"), "{made}");
     assert_eq!(
         (&made["name"], &made["spec"]["waves"]),
         (&json!("migrations/1"), &json!(["50", "10%", "rest"]))

@@ -17,9 +17,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::link::Link;
 
-/// Cluster that all tokens are of.
-const CLUSTER: uuid::Uuid = uuid::Uuid::from_u128(7);
-
 /// A mapping, as of some revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mapped {
@@ -49,11 +46,18 @@ pub struct World {
     /// Milliseconds for which a node waits for Azure when it is asked for one device that it does not have.
     pub azure_ms: AtomicU64,
     pub reports: AtomicU64,
+    /// Which cluster all tokens are of.
+    pub cluster: AtomicU64,
 }
 
 impl World {
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::SeqCst)
+    }
+
+    fn token(&self, revision: u64) -> ReadToken {
+        let cluster = uuid::Uuid::from_u128(self.cluster.load(Ordering::SeqCst).into());
+        ReadToken { cluster, restore_epoch: 0, revision: Revision(revision) }
     }
 
     /// Puts a device on a hub; `None` removes it.
@@ -213,8 +217,8 @@ impl Node {
         self.traces.lock().unwrap().push(trace);
     }
 
-    fn header(revision: u64, age: Duration) -> Option<v1::ResponseHeader> {
-        let token = token(revision).encode();
+    fn header(&self, revision: u64, age: Duration) -> Option<v1::ResponseHeader> {
+        let token = self.world.token(revision).encode();
         let age_bound = Some(age.try_into().unwrap());
         Some(v1::ResponseHeader { token, revision, age_bound, ..Default::default() })
     }
@@ -229,10 +233,6 @@ impl Node {
             ..Default::default()
         }
     }
-}
-
-fn token(revision: u64) -> ReadToken {
-    ReadToken { cluster: CLUSTER, restore_epoch: 0, revision: Revision(revision) }
 }
 
 fn unknown(device: &str) -> ApiError {
@@ -266,11 +266,11 @@ impl LookupService for Node {
             None if is_fresh => {
                 let azure = Duration::from_millis(self.world.azure_ms.load(Ordering::SeqCst));
                 tokio::time::sleep(azure).await;
-                return Err(unknown(&device).into_status(Some(token(revision))));
+                return Err(unknown(&device).into_status(Some(self.world.token(revision))));
             }
             None => v1::lookup_response::Result::Negative(negative(false)),
         };
-        Ok(Response::new(v1::LookupResponse { header: Self::header(revision, age), result: Some(result) }))
+        Ok(Response::new(v1::LookupResponse { header: self.header(revision, age), result: Some(result) }))
     }
 
     async fn batch_lookup(
@@ -283,8 +283,7 @@ impl LookupService for Node {
         let (revision, age, at) = self.read(asked.consistency.as_ref()).await?;
         let packed = berth_proto::convert::PackedIds::new(&asked.packed_device_ids);
         let packed = packed.map(|id| id.unwrap().to_owned());
-        let mut answer =
-            v1::BatchLookupResponse { header: Self::header(revision, age), ..Default::default() };
+        let mut answer = v1::BatchLookupResponse { header: self.header(revision, age), ..Default::default() };
         for (index, device) in asked.device_ids.into_iter().chain(packed).enumerate() {
             let mapped = self.world.at(&device, revision);
             self.world.read_at.lock().unwrap().insert(device, at);
@@ -333,7 +332,7 @@ impl LookupService for Node {
         let evidence = Some(v1::Evidence { time, ..Default::default() });
         let found = v1::LookupResult { evidence, ..Self::found(now) };
         Ok(Response::new(v1::ReportResponse {
-            header: Self::header(self.world.revision(), age),
+            header: self.header(self.world.revision(), age),
             result: Some(v1::report_response::Result::Found(found)),
             finding: finding as i32,
             ..Default::default()

@@ -1,8 +1,9 @@
 //! Reads at least as new as a token.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use berth_client::{Options, ResolveError, Resolver, ResolverOptions, Source, at_least, local};
+use berth_client::{Client, Options, ResolveError, Resolver, ResolverOptions, Source, at_least, local};
 
 use crate::stage::{Stage, impatient, quick};
 
@@ -32,6 +33,30 @@ async fn nobody_answers_below_the_token_that_was_asked_for() {
     let options = ResolverOptions { consistency: at_least(&token), ..impatient() };
     let resolver = Resolver::new(resolver.client().clone(), options).unwrap();
     resolver.resolve_many(&["d-1"]).await.unwrap_err();
+}
+
+/// One of the addresses was given to a node of a test cluster, which has other hubs for the same devices, or does not know them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_of_another_cluster_says_nothing_of_this_one() {
+    let (stage, other) = (Stage::start(2).await, Stage::start(1).await);
+    other.world.cluster.store(1, Ordering::SeqCst);
+    for device in ["d-1", "d-2"] {
+        stage.world.put(device, Some("hub-1"));
+    }
+    other.world.put("d-1", Some("hub-of-a-test"));
+    let addresses = [other.addresses(), stage.addresses()].concat();
+    let client = Client::connect(&addresses, quick()).unwrap();
+    let resolver = Resolver::new(client, ResolverOptions::default()).unwrap();
+    // Until two of the three have answered nobody can tell which of them is the stranger.
+    while resolver.resolve("d-1").await.unwrap().hub != "hub-1"
+        || stage.nodes.iter().any(|node| node.calls() == 0)
+    {}
+    for _ in 0..20 {
+        for device in ["d-1", "d-2"] {
+            assert_eq!(resolver.resolve(device).await.unwrap().hub, "hub-1");
+        }
+    }
+    assert!(other.calls() > 0, "it was never asked");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

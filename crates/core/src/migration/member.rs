@@ -214,6 +214,11 @@ impl Tally {
         self.0[2].saturating_add(self.0[3])
     }
 
+    /// Members at the target that DPS was told of, and of which Azure has not agreed.
+    pub fn unconfirmed(&self) -> u64 {
+        self.0[6]
+    }
+
     /// Members that have not returned: at the target, or at the source while DPS may have been told the target.
     pub fn astray(&self) -> u64 {
         self.0.iter().skip(2).fold(0, |sum, count| sum.saturating_add(*count))

@@ -16,7 +16,9 @@ mod waves;
 
 pub use lever::is_without_lever;
 pub use member::{Member, MemberOutcome, MemberPhase, Tally, Way};
-pub use next::{Next, Source, THINKING_SECONDS, check_seats, next, no_other_hub, target_for};
+pub use next::{
+    Next, Source, THINKING_SECONDS, check_seats, next, next_unless_aborted, no_other_hub, target_for,
+};
 pub use plan::{
     Conflict, ConflictFound, CostChange, Drawn, Limit, LimitKind, LimitPlace, PLAN_ENROLLMENTS_MAX,
     PLAN_LIMITS_MAX, PLAN_LISTED_MAX, PLAN_PAIRS_MAX, PLAN_PLACES_MAX, PLAN_SAMPLES_MAX, Pair, Plan,

@@ -37,16 +37,21 @@ pub enum Next {
 /// What comes next in a migration.
 pub fn next(migration: &Migration, now: Timestamp) -> Next {
     let head = &migration.head;
-    let is_selected = matches!(migration.spec.population, Population::Selected(_));
-    let is_automatic = migration.spec.is_automatic;
     if let (Some(breach), Some(rule)) = (migration.breach(now), migration.spec.ramp.abort) {
         match head.phase {
             _ if rule.rolls_back => return Next::Abort(Verb::RollBack { at_once: false }, breach),
-            Phase::Moving => return Next::Abort(Verb::Pause, breach),
-            // Nothing is left to be begun.
+            _ if migration.begins_more() => return Next::Abort(Verb::Pause, breach),
             _ => {}
         }
     }
+    next_unless_aborted(migration, now)
+}
+
+/// What comes next in a migration, whatever its abort rule says.
+pub fn next_unless_aborted(migration: &Migration, now: Timestamp) -> Next {
+    let head = &migration.head;
+    let is_selected = matches!(migration.spec.population, Population::Selected(_));
+    let is_automatic = migration.spec.is_automatic;
     match head.phase {
         Phase::Planned if is_automatic && is_selected => Next::Do(Verb::Open),
         Phase::Staging if is_selected => Next::Choose,

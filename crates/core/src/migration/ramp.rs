@@ -1,4 +1,4 @@
-//! How fast a handover goes, when it goes on by itself, and when it stops by itself.
+//! How fast a migration goes, when it goes on by itself, and when it stops by itself.
 
 use super::{Migration, MigrationHead, Mode, Phase, SHARE_PARTS, Tally};
 use crate::Timestamp;
@@ -14,10 +14,10 @@ pub const TOLD_MAX: usize = 9;
 /// What of a wave has to have come before the next one begins by itself, where nobody says otherwise.
 pub const READY_PARTS: u16 = 9_500;
 
-/// How fast a handover goes, when it goes on by itself, and when it stops by itself.
+/// How fast a migration goes, when it goes on by itself, and when it stops by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ramp {
-    /// Most devices a minute whose move is begun; none means as many as the provisioning service's budget allows.
+    /// Most devices a minute whose handover is begun; none means as many as the provisioning service's budget allows.
     pub per_minute: Option<u32>,
     /// What of the waves that are on their way has to have come before the next one begins by itself, of
     /// [`SHARE_PARTS`].
@@ -123,10 +123,20 @@ impl Migration {
         }
     }
 
+    /// Whether a pause would keep anything from being begun: a wave, or a device of a handover that most have come of.
+    pub fn begins_more(&self) -> bool {
+        let tally = self.tally();
+        match self.head.phase {
+            Phase::Moving => true,
+            Phase::Settling => self.spec.mode == Mode::Handover && tally.at(false) > tally.awaited(),
+            _ => false,
+        }
+    }
+
     /// How it breaks its abort rule, if it does.
     pub fn breach(&self, now: Timestamp) -> Option<Breach> {
         let rule = self.spec.ramp.abort?;
-        if !matches!(self.head.phase, Phase::Moving | Phase::Settling) || self.spec.mode == Mode::CutOver {
+        if !matches!(self.head.phase, Phase::Moving | Phase::Settling) {
             return None;
         }
         let (tally, failed) = (self.on_its_way(), self.failed_since());
@@ -137,21 +147,18 @@ impl Migration {
         let (most, seconds) = rule.late?;
         let after_ms = u64::from(seconds) * 1_000;
         // Remarks and further waves are kept under the phase that they were made in: the first of them in a row entered it.
-        // Of a long history the middle is gone: it may have been paused there, and resumed later than is known.
-        let mut after = None;
-        let latest = self.history.iter().rev().take_while(|(no, _)| {
-            let later = after.replace(**no);
-            later.is_none_or(|later| **no + 1 == later)
-        });
-        let latest: Vec<_> = latest.map(|(_, change)| change).collect();
-        let moving = latest.iter().skip_while(|change| change.phase != Phase::Moving);
-        // Where that is forgotten too, it was before the oldest that is known.
-        let resumed = moving.take_while(|change| change.phase == Phase::Moving).last().or(latest.last())?;
+        let since = self.history.values().rev().skip_while(|change| change.phase != Phase::Moving);
+        let resumed = since.take_while(|change| change.phase == Phase::Moving).last()?;
         // Of those told a moment ago nobody knows who has come. All of them count as awaited still, so that nobody is taken to
         // be late who is not; who is late is counted in full once the last was told long enough ago.
         let lately = self.head.told.iter().filter(|(at, _)| now.0.saturating_sub(at.0) < after_ms);
         let lately = lately.fold(0u64, |sum, (_, members)| sum.saturating_add(*members));
-        let (late, of) = (tally.awaited().saturating_sub(lately), tally.told());
+        let missing = match self.spec.mode {
+            Mode::Handover => tally.awaited(),
+            // They are at their targets for callers; whether they registered there is for Azure to tell.
+            Mode::CutOver => tally.unconfirmed(),
+        };
+        let (late, of) = (missing.saturating_sub(lately), tally.told());
         let is_late = now.0.saturating_sub(resumed.at.0) >= after_ms && exceeds(late, of, most);
         is_late.then_some(Breach::Late { members: late, of, seconds: seconds.into() })
     }
@@ -167,6 +174,14 @@ impl MigrationHead {
         match self.told.last_mut().filter(|(at, _)| part(*at) == part(now)) {
             Some((at, count)) => (*at, *count) = (now, count.saturating_add(members)),
             None => self.told.push((now, members)),
+        }
+    }
+
+    /// Takes so many of them back, the latest first: DPS was not told of them after all.
+    pub(crate) fn take_back_told(&mut self, mut members: u64) {
+        for (_, count) in self.told.iter_mut().rev() {
+            let taken = members.min(*count);
+            (*count, members) = (*count - taken, members - taken);
         }
     }
 }

@@ -15,7 +15,7 @@ pub const MIGRATIONS_MAX: usize = 4_096;
 pub const OPEN_MAX: usize = 256;
 /// Most pairs of source and target over all waves of a migration: what one flip writes.
 pub const TRIPLES_MAX: usize = 4_096;
-/// Most changes of phase that are kept of a migration: the first, and the latest.
+/// Most entries that are kept of a migration's history: changes of phase before all else, of these the first and the latest.
 pub const HISTORY_MAX: usize = 64;
 
 /// Where a migration stands.
@@ -294,7 +294,7 @@ pub struct Migration {
     pub spec: Arc<MigrationSpec>,
     /// Its waves, as many as the specification has.
     pub waves: Vec<Arc<Wave>>,
-    /// Its changes of phase by number.
+    /// Its changes of phase, waves that were begun, and remarks, by number; the latter two have the phase that they were made in.
     pub history: Arc<BTreeMap<u32, PhaseChange>>,
 }
 
@@ -429,6 +429,26 @@ impl Migrations {
     /// was evacuated and nobody has opened it since. An evacuation that had ended before the migration was written down says
     /// nothing to it: either the hub was opened in between, or the migration takes those whom the evacuation gave up.
     pub fn is_left(&self, topology: &Topology, hub: &Hub, of: &Migration) -> bool {
+        let had_ended = |other: &Migration| other.head.phase.is_terminal() && other.last() < of.first();
+        // One may return to where it has itself sent devices away from.
+        let concerns = |other: &Migration| other.head.no != of.head.no && !had_ended(other);
+        self.is_left_by(topology, hub, concerns)
+    }
+
+    /// Whether devices are sent away from a hub, for all that is known.
+    pub fn is_closed_down(&self, topology: &Topology, hub: &Hub) -> bool {
+        self.is_left_by(topology, hub, |_| true)
+    }
+
+    /// Whether all hubs that the target of a migration means are being left.
+    pub fn is_target_left(&self, topology: &Topology, migration: &Migration) -> Option<HubNo> {
+        let mut meant =
+            topology.hubs().filter(|hub| migration.spec.target.includes(topology, hub.no)).peekable();
+        let first = meant.peek()?.no;
+        meant.all(|hub| self.is_left(topology, hub, migration)).then_some(first)
+    }
+
+    fn is_left_by(&self, topology: &Topology, hub: &Hub, concerns: impl Fn(&Migration) -> bool) -> bool {
         let goes = |state| matches!(state, PlaceState::Draining | PlaceState::Offline);
         if goes(hub.state) || topology.stamp(hub.stamp).is_some_and(|stamp| goes(stamp.state)) {
             return true;
@@ -436,16 +456,16 @@ impl Migrations {
         let is_undone = |phase| {
             matches!(phase, Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled)
         };
-        let had_ended = |other: &Migration| other.head.phase.is_terminal() && other.last() < of.first();
         let empties = |other: &Migration| {
-            !is_undone(other.head.phase) && !had_ended(other) && other.spec.empties(topology, hub)
+            concerns(other) && !is_undone(other.head.phase) && other.spec.empties(topology, hub)
         };
         !topology.takes_newcomers(hub) && self.iter().any(empties)
     }
 
     /// A hub that devices are sent away from, and to which a handover is still sending some, where there is one.
     pub fn dead_end<'a>(&self, topology: &'a Topology, migration: &Migration) -> Option<&'a Hub> {
-        if (migration.spec.mode, migration.head.phase) != (Mode::Handover, Phase::Moving) {
+        let sends = matches!(migration.head.phase, Phase::Moving | Phase::Settling);
+        if migration.spec.mode != Mode::Handover || !sends {
             return None;
         }
         let released = migration.waves.iter().take(usize::from(migration.head.released));

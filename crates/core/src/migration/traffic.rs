@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use super::{Migration, Migrations, Phase};
+use super::{Migration, Migrations, Mode, Phase};
 use crate::{ArmName, Timestamp};
 
 /// Most endpoints that turn with a population.
@@ -204,7 +204,7 @@ pub enum TrafficStage {
     Returning = 3,
     /// It is as it was before.
     Returned = 4,
-    /// It was not turned back; why is kept as its trouble.
+    /// It was not turned back, or given up before it was turned; why is kept as its trouble.
     LeftAlone = 5,
 }
 
@@ -216,6 +216,11 @@ impl TrafficStage {
     /// The stage numbered `byte`, where there is one.
     pub fn from_byte(byte: u8) -> Option<Self> {
         Self::ALL.get(usize::from(byte)).copied()
+    }
+
+    /// Whether it is still to be turned.
+    pub(crate) fn is_awaited(self) -> bool {
+        matches!(self, Self::Waiting | Self::Intended)
     }
 
     /// Whether something is to be turned back.
@@ -316,7 +321,7 @@ impl TrafficStep {
         }
         let found = found.where_named_by(&self.change);
         TrafficMove::Note(TrafficEvent::Failed(format!(
-            "somebody changed it to {found}; set it to {before} or {}, then resume",
+            "somebody changed it to {found}; set it to {before} or {}, and resume the migration where it is paused",
             self.change
         )))
     }
@@ -340,6 +345,13 @@ impl TrafficStep {
 }
 
 impl Migration {
+    /// Whether something stands against a step of a handover that is being completed: whoever asks for completion again has it
+    /// done without.
+    pub fn is_held_by_traffic(&self) -> bool {
+        let is_stuck = |state: TrafficState| state.stage.is_awaited() && !state.trouble.is_empty();
+        self.head.phase == Phase::Completing && self.traffic().any(|(.., state)| is_stuck(state))
+    }
+
     /// Its steps, each with where it stands.
     pub fn traffic(&self) -> impl Iterator<Item = (u8, &TrafficStep, TrafficState)> {
         let state = |at: usize| self.head.traffic.get(at).cloned().unwrap_or_default();
@@ -351,17 +363,17 @@ impl Migration {
 
     /// What comes next of its steps; `None` where nothing is left to do, or nothing may be done now.
     pub fn traffic_due(&self, now: Timestamp) -> Option<TrafficDue> {
-        let is_back = match self.head.phase {
-            // The directory, and its routes, come first.
-            Phase::Moving if self.is_all_released() => false,
-            Phase::RollingBack => true,
+        // The directory, and its routes, come first: those of a handover turn when it is completed.
+        let is_back = match (self.spec.mode, self.head.phase) {
+            (Mode::CutOver, Phase::Moving) if self.is_all_released() => false,
+            (Mode::Handover, Phase::Completing) => false,
+            (_, Phase::RollingBack) => true,
             _ => return None,
         };
         let next = match is_back {
             false => {
                 let mut steps = self.traffic();
-                let open = |stage| matches!(stage, TrafficStage::Waiting | TrafficStage::Intended);
-                steps.find(|(.., state)| open(state.stage)).map(|(at, ..)| TrafficDue::Turn(at))
+                steps.find(|(.., state)| state.stage.is_awaited()).map(|(at, ..)| TrafficDue::Turn(at))
             }
             true => self.traffic_returning().first().copied().map(TrafficDue::Return),
         };

@@ -5,9 +5,9 @@ use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Target, WaveS
 use berth_core::model::Model;
 use berth_core::reconcile::DriftClass;
 use berth_core::{
-    Assign, ChunkNo, Command, DeviceId, EvidenceSource, Expect, HubName, Labels, MemberEvent, MemberNotes,
-    MigrationNo, MigrationStep, ObjectPatch, Origin, PlaceState, Precondition, Registration, Revision,
-    StageChunk, Status, Timestamp, Verb, View, WaveNo,
+    Assign, ChunkNo, Command, DeviceId, EvidenceSource, Expect, HubName, HubPatch, Labels, MemberEvent,
+    MemberNotes, MigrationNo, MigrationStep, ObjectPatch, Origin, PlaceState, Precondition, Registration,
+    Revision, StageChunk, Status, Timestamp, TopologyEdit, Verb, View, WaveNo,
 };
 use proptest::prelude::*;
 
@@ -115,9 +115,13 @@ proptest! {
                 }
                 prop_assert_eq!(allocate(&model, &request), Ok(Allocation::Held { device, hub }));
             }
-            Ok(moving @ (Allocation::Stays { .. } | Allocation::Tell(_))) => {
-                prop_assert!(false, "nobody is in a migration: {moving:?}");
+            Ok(Allocation::Stays { device, hub, .. }) => {
+                let own = model.device(&device).unwrap().hub.and_then(|no| model.topology.hub(no)).unwrap();
+                prop_assert!(!request.linked_hubs.contains(&own.name) && request.linked_hubs.contains(&hub));
+                prop_assert_eq!(request.current_hub, Some(hub), "DPS has it there");
+                prop_assert_eq!(model.revision, revision);
             }
+            Ok(Allocation::Tell { step, .. }) => prop_assert!(false, "nobody is in a migration: {step:?}"),
             Err(refused) => {
                 prop_assert_eq!(model.revision, revision);
                 let known = model.topology.scope_named(&request.scope);
@@ -253,9 +257,13 @@ fn a_newcomer_stays_where_dps_has_it_if_that_has_room() {
 
 /// Begins to hand a device over from one hub to another.
 fn hand_over(model: &mut Model, device: &str, from: &str, to: &str) {
+    move_over(model, Mode::Handover, device, from, to);
+}
+
+fn move_over(model: &mut Model, mode: Mode, device: &str, from: &str, to: &str) {
     let spec = MigrationSpec {
         name: String::new(),
-        mode: Mode::Handover,
+        mode,
         population: Population::Listed,
         target: Target::Hub(to.parse().unwrap()),
         waves: vec![WaveSize::Rest],
@@ -290,7 +298,7 @@ fn a_member_of_a_paused_wave_is_sent_to_the_hub_that_it_is_on() {
     go_on(&mut model, Verb::Pause);
     assert_eq!(allocate(&model, &ask("pump", None)), held("pump", HUBS[0]));
     go_on(&mut model, Verb::Resume);
-    let Ok(Allocation::Tell(step)) = allocate(&model, &ask("pump", None)) else { panic!() };
+    let Ok(Allocation::Tell { step, .. }) = allocate(&model, &ask("pump", None)) else { panic!() };
     model.propose(&anonymous(Command::Migration(*step)), late()).unwrap();
     assert_eq!(allocate(&model, &ask("pump", None)), held("pump", HUBS[1]));
     // Told and paused, it may arrive all the same.
@@ -309,7 +317,7 @@ fn a_member_is_sent_to_its_target_once_that_is_on_record() {
     let mut model = small();
     put(&mut model, "pump", Some(HUBS[0]), Some(SCOPES[0]), None);
     hand_over(&mut model, "pump", HUBS[0], HUBS[1]);
-    let Ok(Allocation::Tell(step)) = allocate(&model, &ask("pump", None)) else { panic!() };
+    let Ok(Allocation::Tell { step, .. }) = allocate(&model, &ask("pump", None)) else { panic!() };
     model.propose(&anonymous(Command::Migration(*step)), late()).unwrap();
     assert_eq!(allocate(&model, &ask("pump", None)), held("pump", HUBS[1]));
     let tally = model.migrations.get(MigrationNo(1)).unwrap().tally();
@@ -327,4 +335,24 @@ fn a_member_whose_enrollment_lacks_the_target_keeps_its_hub() {
     assert_eq!(drift.ours.hub, Some(HUBS[1].parse().unwrap()), "where it is to go");
     let neither = AllocationRequest { linked_hubs: vec![HUBS[2].parse().unwrap()], ..request };
     assert!(matches!(allocate(&model, &neither), Err(NoAllocation::HubNotLinked { .. })));
+}
+
+/// Its registration would fail otherwise, though the hub that DPS has it on is well.
+#[test]
+fn who_was_cut_over_and_is_kept_where_it_was_stays_there() {
+    let mut model = small();
+    put(&mut model, "pump", Some(HUBS[1]), Some(SCOPES[0]), None);
+    let kept = |current: Option<&str>| AllocationRequest {
+        linked_hubs: vec![HUBS[0].parse().unwrap()],
+        current_hub: current.map(|hub| hub.parse().unwrap()),
+        ..ask("pump", None)
+    };
+    let Ok(Allocation::Stays { hub, drift, .. }) = allocate(&model, &kept(Some(HUBS[0]))) else { panic!() };
+    assert_eq!((hub, drift.class), (HUBS[0].parse().unwrap(), DriftClass::HubNotLinked));
+    assert!(matches!(allocate(&model, &kept(None)), Err(NoAllocation::HubNotLinked { .. })));
+    // Nobody is sent to a hub that devices are sent away from.
+    let away = HubPatch { state: Some(PlaceState::Draining), ..HubPatch::of(HUBS[0].parse().unwrap()) };
+    let edit = TopologyEdit { patches: vec![(Expect::Any, ObjectPatch::Hub(away))], ..Default::default() };
+    model.propose(&anonymous(Command::Topology(edit)), late()).unwrap();
+    assert!(allocate(&model, &kept(Some(HUBS[0]))).is_err());
 }

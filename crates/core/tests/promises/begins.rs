@@ -1,8 +1,8 @@
 //! When a migration may begin with a wave, and when one that has stopped by itself may go on.
 
 use berth_core::migration::{
-    AbortRule, Breach, MemberOutcome, Members, Migration, MigrationSpec, Mode, Next, Phase, Population, Ramp,
-    SHARE_PARTS, Selector, THINKING_SECONDS, Target, WaveSize, digest_of, next,
+    AbortRule, Breach, HISTORY_MAX, MemberOutcome, Members, Migration, MigrationSpec, Mode, Next, Phase,
+    Population, Ramp, SHARE_PARTS, Selector, THINKING_SECONDS, Target, WaveSize, digest_of, next,
 };
 use berth_core::{
     Assign, ChunkNo, Command, DeviceId, EvidenceSource, Expect, HubName, HubPatch, MemberEvent, MemberNotes,
@@ -465,7 +465,98 @@ fn who_was_not_told_or_only_lately_is_not_late() {
 }
 
 #[test]
-fn who_resumes_gives_as_long_again_though_the_history_forgets_it() {
+fn a_handover_can_be_held_while_its_last_devices_are_still_being_sent() {
+    let rule = AbortRule { failed_parts: None, late: Some((0, 80)), rolls_back: false };
+    let ramp = Ramp { abort: Some(rule), ready_parts: SHARE_PARTS / 4, ..Ramp::default() };
+    let mut world = World::new();
+    world.stage(Mode::Handover, ramp, &["d0", "d1", "d2"], None);
+    world.verb(START_ANYWAY).expect("it may begin");
+    world.note(MemberEvent::Told, &["d0", "d1"]);
+    world.note(MemberEvent::Arrived, &["d0"]);
+    world.verb(Verb::Settle).expect("enough have come");
+    world.now.0 += 80_000;
+    assert!(matches!(world.next(), Next::Abort(Verb::Pause, _)), "nobody was told of the third");
+    world.verb(Verb::Pause).expect("one is still to be sent");
+    world.verb(Verb::Resume).expect("it is paused");
+    assert_eq!(world.next(), Next::Do(Verb::Settle));
+    world.verb(Verb::Settle).expect("enough have come");
+    world.note(MemberEvent::Told, &["d2"]);
+    world.now.0 += 80_000;
+    assert_eq!(world.next(), Next::Wait, "there is nothing to hold");
+    world.set_state(2, PlaceState::Draining);
+    let model = &world.walk.model;
+    assert!(model.migrations.dead_end(&model.topology, world.migration()).is_some());
+    world.verb(Verb::Pause).expect("two are on their way to where devices are sent away from");
+    world.verb(Verb::Complete { stragglers_max: 2 }).expect("it need not move for that");
+}
+
+#[test]
+fn abort_rules_are_refused_where_they_would_hold_nothing_or_lead_back_to_a_lost_hub() {
+    let rule = |rolls_back| AbortRule { failed_parts: Some(500), late: None, rolls_back };
+    let ramp = |rolls_back| Ramp { abort: Some(rule(rolls_back)), ..Ramp::default() };
+    let waves = vec![WaveSize::Devices(1), WaveSize::Rest];
+    for (spec, problem) in [
+        (MigrationSpec { ramp: ramp(true), ..evacuation(0, 2) }, Some("may be lost")),
+        (spec(Mode::CutOver, ramp(false)), Some("holds nothing")),
+        (spec(Mode::CutOver, ramp(true)), None),
+        (MigrationSpec { waves, ..spec(Mode::CutOver, ramp(false)) }, None),
+    ] {
+        let refused = World::new().accept(Command::CreateMigration(Box::new(spec))).err();
+        let told = refused.map(|refused| refused.to_string());
+        assert_eq!(told.is_some(), problem.is_some(), "{told:?}");
+        assert!(problem.is_none_or(|problem| told.unwrap_or_default().contains(problem)), "{problem:?}");
+    }
+}
+
+#[test]
+fn no_route_follows_a_handover_to_a_place_that_is_being_left() {
+    let mut world = World::new();
+    let key = world.walk.model.topology.routes().next().expect("there is a route").key.clone();
+    let with_route = MigrationSpec { routes: vec![key], ..spec(Mode::Handover, Ramp::default()) };
+    world.stage_in(with_route, &[("d1", 0)], None);
+    world.verb(START_ANYWAY).expect("it may begin");
+    world.set_state(2, PlaceState::Draining);
+    let complete = || Verb::Complete { stragglers_max: 1 };
+    assert!(matches!(world.verb(complete()), Err(Rejection::Closed { .. })));
+    world.set_state(2, PlaceState::Active);
+    world.verb(complete()).expect("it is open again");
+}
+
+#[test]
+fn who_was_not_told_after_all_makes_nobody_else_less_late() {
+    let rule = AbortRule { failed_parts: None, late: Some((0, 80)), rolls_back: false };
+    let mut world = World::new();
+    world.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
+    world.verb(START_ANYWAY).expect("it may begin");
+    world.note(MemberEvent::Told, &["d1"]);
+    world.now.0 += 80_000;
+    world.note(MemberEvent::Told, &["d2", "d3"]);
+    world.note(MemberEvent::Untold, &["d2", "d3"]);
+    assert_eq!(
+        world.next(),
+        Next::Abort(Verb::Pause, Breach::Late { members: 1, of: 1, seconds: 80 }),
+        "the write that should have told the others was refused"
+    );
+}
+
+#[test]
+fn a_cut_over_stops_where_too_many_have_not_registered_at_their_target() {
+    let rule = AbortRule { failed_parts: None, late: Some((SHARE_PARTS / 2, 80)), rolls_back: true };
+    let mut world = World::new();
+    world.stage(Mode::CutOver, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
+    world.verb(START_ANYWAY).expect("it may begin");
+    world.note(MemberEvent::Told, &["d1", "d2", "d3"]);
+    world.now.0 += 79_000;
+    assert!(!matches!(world.next(), Next::Abort(..)), "DPS was told of them just now");
+    world.now.0 += 1_000;
+    let late = Breach::Late { members: 3, of: 3, seconds: 80 };
+    assert_eq!(world.next(), Next::Abort(Verb::RollBack { at_once: false }, late));
+    world.note(MemberEvent::Agreed, &["d1", "d2"]);
+    assert!(!matches!(world.next(), Next::Abort(..)), "one of three is less than half");
+}
+
+#[test]
+fn who_resumes_gives_as_long_again_however_much_is_remarked_since() {
     let rule = AbortRule { failed_parts: None, late: Some((0, 3_600)), rolls_back: true };
     let mut world = World::new();
     world.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
@@ -480,8 +571,9 @@ fn who_resumes_gives_as_long_again_though_the_history_forgets_it() {
     world.verb(Verb::Resume).expect("it is paused");
     let resumed = world.now;
     (0..70).for_each(|_| remark(&mut world));
-    let is_known = world.migration().history.values().any(|change| change.phase == Phase::Paused);
-    assert!(!is_known, "the history says nothing of it any more");
+    let history = &world.migration().history;
+    assert_eq!(history.len(), HISTORY_MAX);
+    assert!(history.values().any(|change| change.phase == Phase::Paused), "remarks make room for each other");
     world.now = Timestamp(told.0 + 3_700_000);
     assert!(!matches!(world.next(), Next::Abort(..)), "it was resumed ten minutes ago");
     world.now = Timestamp(resumed.0 + 3_700_000);

@@ -109,6 +109,10 @@ struct Play {
 
 impl Play {
     fn begin(traffic: Vec<TrafficStep>) -> Self {
+        Self::begin_as(Mode::CutOver, traffic)
+    }
+
+    fn begin_as(mode: Mode, traffic: Vec<TrafficStep>) -> Self {
         let setting = |at: u16| EndpointSetting { weight: Some(5 + at), is_enabled: Some(at != 1) };
         let found: Vec<_> = (0..3).map(setting).collect();
         let mut play = Self {
@@ -124,11 +128,13 @@ impl Play {
         for command in [Command::Topology(small_world()), inhabitants()] {
             play.propose(command).expect("the world is as it should be");
         }
-        play.propose(Command::CreateMigration(Box::new(spec(traffic)))).expect("it is written down");
+        let spec = MigrationSpec { mode, ..spec(traffic) };
+        play.propose(Command::CreateMigration(Box::new(spec))).expect("it is written down");
         let member = |id: &str, wave| (id.parse::<DeviceId>().expect("a legal ID"), WaveNo(wave));
         let members = vec![member("d0", 0), member("d3", 1)];
         let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(2), members };
-        for verb in [Verb::Stage(chunk), Verb::Seal, Verb::Start { accepts_no_lever: false }] {
+        for verb in [Verb::Stage(chunk), Verb::Seal, Verb::Start { accepts_no_lever: mode == Mode::Handover }]
+        {
             play.ask(verb).expect("it goes its way");
         }
         play
@@ -163,7 +169,9 @@ impl Play {
             })
         };
         match &verb {
-            Verb::Settle | Verb::Complete { .. } if before.head.phase == Phase::Moving => {
+            Verb::Settle | Verb::Complete { .. }
+                if before.head.phase == Phase::Moving && before.spec.mode == Mode::CutOver =>
+            {
                 assert!(before.traffic().all(|(.., state)| state.stage == TrafficStage::Done));
                 assert!(waited(TrafficStage::Done), "DNS may still answer as before");
             }
@@ -190,6 +198,14 @@ impl Play {
     /// Endpoints turn when all members are at the target, and turn back when none is.
     fn is_time(&self, migration: &Migration, is_back: bool) {
         let is_there = |flips: u16| flips % 2 == 1;
+        if migration.spec.mode == Mode::Handover {
+            assert_eq!(
+                (migration.head.phase, is_back),
+                (Phase::Completing, false),
+                "it cannot be rolled back"
+            );
+            return;
+        }
         match is_back {
             false => {
                 assert_eq!(migration.head.phase, Phase::Moving);
@@ -414,6 +430,32 @@ fn a_step_keeps_completion_waiting_and_says_for_what() {
 }
 
 #[test]
+fn endpoints_of_a_handover_turn_when_it_is_completed() {
+    let mut play = Play::begin_as(Mode::Handover, steps());
+    play.ask(Verb::Release(WaveNo(1))).expect("it is next");
+    play.turn(false);
+    assert!(play.intents.is_empty(), "its devices may return yet");
+    let complete = || Verb::Complete { stragglers_max: u64::MAX };
+    play.ask(complete()).expect("nobody waits for the two");
+    (0..4).for_each(|_| play.turn(false));
+    assert_eq!((play.found[0].weight, play.found[1].weight), (Some(500), Some(7)));
+    assert!(play.ask(complete()).is_err(), "nothing stands against it");
+    let event = TrafficEvent::Failed("ARM is away".to_owned());
+    play.ask(Verb::Traffic(TrafficNote { step: 2, event })).expect("it may be told");
+    assert_eq!(play.migration().head.phase, Phase::Completing, "there is nothing to be held");
+    while let Next::Do(verb) = next(play.migration(), play.now) {
+        play.ask(verb).expect("what comes next is taken");
+    }
+    assert_eq!(next(play.migration(), play.now), Next::Traffic(TrafficDue::Turn(2)), "it is tried again");
+    play.ask(complete()).expect("somebody has given it up");
+    assert!(matches!(next(play.migration(), play.now), Next::Traffic(TrafficDue::Until(_))));
+    assert!(play.ask(Verb::Finish).is_err(), "DNS may still answer as before");
+    play.happen(Event::Pass(u64::from(TTL_SECONDS)));
+    play.ask(Verb::Finish).expect("DNS has forgotten");
+    assert_eq!(play.found[2], play.first[2]);
+}
+
+#[test]
 fn an_endpoint_that_cannot_be_turned_back_holds_up_no_other() {
     let mut play = Play::begin(steps());
     play.ask(Verb::Release(WaveNo(1))).expect("it is next");
@@ -490,8 +532,6 @@ fn what_makes_no_sense_is_refused_before_it_is_written_down() {
         let told = refused(spec(traffic));
         assert!(told.contains(problem), "{told}");
     }
-    let handover = MigrationSpec { mode: Mode::Handover, ..spec(vec![named("blue")]) };
-    assert!(refused(handover).contains("is a handover"));
     let seven: Vec<_> = (0..7).map(|n| named(&format!("{}{n}", "g".repeat(60)))).collect();
     let mut walk = Walk::new(10);
     walk.step(&anonymous(Command::Topology(small_world())), NOW_FIRST);

@@ -37,6 +37,9 @@ pub(crate) struct Identity {
     pub(crate) iot_edge: bool,
     pub(crate) twin: Twin,
     pub(crate) modules: Option<BTreeMap<Box<str>, Identity>>,
+    /// Messages that wait for it, as was asked for: none can be sent.
+    #[serde(default)]
+    pub(crate) messages: u8,
     /// What the emulator does not know, echoed as it came.
     pub(crate) kept: Option<Box<Object>>,
 }
@@ -65,6 +68,7 @@ impl Identity {
             iot_edge: false,
             twin,
             modules: None,
+            messages: 0,
             kept: None,
         }
     }
@@ -91,6 +95,7 @@ impl Identity {
             connected: false,
             connection_updated: Time::NEVER,
             last_activity: Time::NEVER,
+            messages: 0,
             ..self
         }
     }
@@ -170,7 +175,7 @@ impl Identity {
         put("connectionState", json!(self.connection()));
         put("connectionStateUpdatedTime", json!(self.connection_updated.to_string()));
         put("lastActivityTime", json!(self.last_activity.to_string()));
-        put("cloudToDeviceMessageCount", json!(0));
+        put("cloudToDeviceMessageCount", json!(self.messages));
         put("authentication", self.authentication.show());
         match of.module {
             Some(module) => {
@@ -205,7 +210,7 @@ impl Identity {
         put("statusUpdateTime", json!(self.status_updated.to_string()));
         put("connectionState", json!(self.connection()));
         put("lastActivityTime", json!(self.last_activity.to_string()));
-        put("cloudToDeviceMessageCount", json!(0));
+        put("cloudToDeviceMessageCount", json!(self.messages));
         put("authenticationType", json!(self.authentication.name()));
         let (primary, secondary) = match &self.authentication {
             Authentication::SelfSigned { primary, secondary } => (primary.as_deref(), secondary.as_deref()),

@@ -474,16 +474,25 @@ fn next_steps(migration: &Migration) -> Vec<v1::MigrationVerb> {
         // An automatic one goes on by itself once enough have come; whoever knows better may go on before.
         Phase::Moving if !migration.is_all_released() => vec![Next::Release, Next::Pause, Next::RollBack],
         // Once Traffic Manager has followed it settles by itself.
-        Phase::Moving if migration.is_all_released() && migration.spec.traffic.is_empty() => {
+        Phase::Moving if migration.spec.mode == Mode::Handover || migration.spec.traffic.is_empty() => {
             vec![Next::Complete, Next::Pause, Next::RollBack]
         }
         Phase::Moving => vec![Next::Pause, Next::RollBack],
         Phase::Paused if matches!(head.paused_in, Some(Phase::Staging | Phase::Staged)) => {
             vec![Next::Resume, Next::Cancel]
         }
+        Phase::Paused if migration.spec.mode == Mode::Handover && migration.is_all_released() => {
+            vec![Next::Resume, Next::Complete, Next::RollBack]
+        }
         Phase::Paused => vec![Next::Resume, Next::RollBack],
+        // Most have come; the others are still being sent.
+        Phase::Settling if migration.spec.mode == Mode::Handover && migration.tally().at(false) > 0 => {
+            vec![Next::Complete, Next::Pause, Next::RollBack]
+        }
         Phase::Settling => vec![Next::Complete, Next::RollBack],
         Phase::RollingBack => vec![Next::Complete],
+        // Without the endpoints that cannot be turned.
+        Phase::Completing if migration.is_held_by_traffic() => vec![Next::Complete],
         Phase::Completing | Phase::Cancelling => Vec::new(),
         Phase::Completed | Phase::RolledBack | Phase::Cancelled => vec![Next::Forget],
     }
@@ -558,6 +567,8 @@ pub fn member_message(
         straggler_reason: why as i32,
         hub: hub_text(topology, hub),
         epoch: mapping.map_or(0, |mapping| mapping.epoch.0),
+        // Whoever leads knows that.
+        hindrance: String::new(),
     })
 }
 

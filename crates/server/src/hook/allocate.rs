@@ -132,9 +132,14 @@ impl Allocator {
                     }
                     return Ok(Allocated { hub, placed: false });
                 }
-                Ok(Allocation::Tell(step)) => {
+                Ok(Allocation::Tell { step, meanwhile }) => {
                     // Whoever calls the move off meanwhile changes the answer.
-                    let told = self.propose(request, Command::Migration(*step)).await?;
+                    let told = match (self.propose(request, Command::Migration(*step)).await, meanwhile) {
+                        (Err(ApiError::DiskFull { .. }), Some(hub)) => {
+                            return Ok(Allocated { hub, placed: false });
+                        }
+                        (told, _) => told?,
+                    };
                     if let Err(rejection) = told {
                         tracing::debug!(%rejection, "a member's migration has changed; deciding anew");
                     }

@@ -8,7 +8,7 @@ use berth_core::reconcile::Absence;
 use super::course::{Course, Open, Way, stands};
 use super::follow::LOOK_EVERY;
 use crate::directory::Directory;
-use crate::reconcile::{Cause, Draft, Finding, Reconciler, Says, Survey};
+use crate::reconcile::{Cause, Draft, Finding, Reconciler, Says, Survey, UNREADABLE};
 
 /// How long a device is given to register again before DPS is asked whether it has.
 pub(super) const FIRST_LOOK_AFTER: Duration = Duration::from_secs(3);
@@ -75,6 +75,7 @@ async fn look(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
         Finding::Changed => Came::Changed,
         Finding::Confirmed if member.is_at_target() && !way.is_back() => Came::Agreed,
         Finding::NotVerified { cause: Cause::NoAccess, .. } => Came::Refused(found.again_after),
+        Finding::NotVerified { cause: Cause::Nonsense, .. } => Came::NoLever(UNREADABLE.to_owned()),
         Finding::NotVerified { .. } if !found.again_after.is_zero() => Came::NotNow(found.again_after),
         Finding::Negative { kind: Absence::Unknown, .. } => Came::Unsent(UNKNOWN),
         _ => Came::Nothing,

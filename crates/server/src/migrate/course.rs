@@ -117,8 +117,8 @@ pub(super) struct Mine<'a> {
     pub(super) scope: Option<ScopeNo>,
     /// In this chunk.
     pub(super) chunk: u32,
-    /// Chunks that have none of them.
-    pub(super) foreign: &'a mut BTreeSet<u32>,
+    /// Scopes of others that it has met there.
+    pub(super) strangers: &'a mut BTreeSet<Option<ScopeNo>>,
 }
 
 /// The next members that a pass has to do with; takes it on behind them. Who would have to be moved, and has no provisioning
@@ -131,17 +131,12 @@ pub(super) fn open_members(
     hindered: &mut Hindered,
 ) -> Result<Vec<Open>, RowDamage> {
     let mut open = Vec::new();
-    let (chunk, mut is_foreign) = (mine.chunk, pass.at == 0);
-    if mine.foreign.contains(&chunk) {
-        (pass.nth, pass.at) = (pass.nth + 1, 0);
-        return Ok(open);
-    }
-    for pointing in pointing(snapshot, course.no, chunk, pass.at) {
+    for pointing in pointing(snapshot, course.no, mine.chunk, pass.at) {
         let Pointing { at, device, mapping, member } = pointing?;
         if mapping.scope != mine.scope {
+            mine.strangers.insert(mapping.scope);
             continue;
         }
-        is_foreign = false;
         if open.len() >= most {
             pass.at = at;
             return Ok(open);
@@ -159,9 +154,6 @@ pub(super) fn open_members(
         }
         let (epoch, is_told, target, source) = (mapping.epoch, member.is_told, member.target, member.source);
         open.push(Open { at, device, epoch, hub, goes_to, is_told, target, source });
-    }
-    if is_foreign {
-        mine.foreign.insert(chunk);
     }
     (pass.nth, pass.at) = (pass.nth + 1, 0);
     Ok(open)

@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use super::attend::{Came, FIRST_LOOK_AFTER, OF_GROUP, attend};
 use super::course::{Aim, Course, Mine, Open, Way, are_all_told, courses, open_members, ramp_of};
 use super::hindered::Hindered;
+use super::homes::{self, Homes};
 use super::pace::{Bound, Paces, Passes};
 use super::record::{Notes, Written, keep, write};
 use super::{ACTOR, propose};
@@ -58,6 +59,8 @@ const PASS_LOOKS_AFTER: Duration = Duration::from_secs(5);
 const EXPECTED_MAX: usize = 10_000;
 /// Between two notes of what came of asking about members, in milliseconds.
 const KEEP_EVERY_MS: u64 = 1_000;
+/// Before a look at whether it is known by now which chunks have members of a scope, in milliseconds.
+const HOMES_WAIT_MS: u64 = 50;
 /// Longest wait before the next members where some could not be asked about.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -78,25 +81,28 @@ impl Follower {
     /// Follows while the node leads. Does not end.
     pub async fn run(self) {
         let (mut leads, mut lanes, mut begun) = (None, JoinSet::new(), BTreeSet::new());
-        let mut paces = Arc::<Mutex<Paces>>::default();
+        let (mut paces, mut homes) = (Arc::<Mutex<Paces>>::default(), Arc::<Mutex<Homes>>::default());
         loop {
             let term = self.reconciler.leading_term();
             if term != leads {
                 lanes.shutdown().await;
                 begun.clear();
-                paces = Arc::default();
+                (paces, homes) = Default::default();
                 // Whoever leads has to have seen what the leader before it did.
                 leads = match term {
                     Some(_) if self.directory.barrier().await.is_ok() => term,
                     _ => None,
                 };
+                if leads.is_some() {
+                    lanes.spawn(homes::find(self.directory.clone(), Arc::clone(&homes)));
+                }
             }
             if let Some(term) = leads {
                 // There are no more of them than scopes. Who is in none can be asked about nowhere, and is told of.
                 let snapshot = self.directory.newest();
                 let scopes = snapshot.topology().scopes().map(|scope| Some(scope.no)).chain([None]);
                 for scope in scopes.filter(|scope| begun.insert(*scope)) {
-                    lanes.spawn(Lane::new(&self, term, scope, Arc::clone(&paces)).run());
+                    lanes.spawn(Lane::new(&self, term, scope, (&paces, &homes)).run());
                 }
             }
             tokio::time::sleep(LEADER_EVERY).await;
@@ -113,10 +119,10 @@ struct Lane {
     scope: Option<ScopeNo>,
     /// Where it is in each migration that is under way.
     passes: BTreeMap<Course, Passes>,
-    /// Chunks without a member of this scope. They never get one.
-    foreign: BTreeMap<MigrationNo, BTreeSet<u32>>,
-    /// Of all lanes: a migration and a hub may have devices of several scopes.
+    /// Of all lanes, as is the next: a migration and a hub may have devices of several scopes.
     paces: Arc<Mutex<Paces>>,
+    /// Which chunks have members of this one.
+    homes: Arc<Mutex<Homes>>,
     /// Devices that are being told to register again.
     nudges: JoinSet<()>,
     /// The migration that began with devices last.
@@ -124,7 +130,12 @@ struct Lane {
 }
 
 impl Lane {
-    fn new(of: &Follower, term: u64, scope: Option<ScopeNo>, paces: Arc<Mutex<Paces>>) -> Self {
+    fn new(
+        of: &Follower,
+        term: u64,
+        scope: Option<ScopeNo>,
+        (paces, homes): (&Arc<Mutex<Paces>>, &Arc<Mutex<Homes>>),
+    ) -> Self {
         Self {
             directory: of.directory.clone(),
             reconciler: of.reconciler.clone(),
@@ -132,8 +143,8 @@ impl Lane {
             term,
             scope,
             passes: BTreeMap::new(),
-            foreign: BTreeMap::new(),
-            paces,
+            paces: Arc::clone(paces),
+            homes: Arc::clone(homes),
             nudges: JoinSet::new(),
             began_last: None,
         }
@@ -162,7 +173,6 @@ impl Lane {
     async fn look(&mut self) -> bool {
         let mut under_way = courses(&self.directory.newest());
         self.passes.retain(|course, _| under_way.contains(course));
-        self.foreign.retain(|no, _| under_way.iter().any(|course| course.no == *no));
         self.paces.lock().retain(&under_way);
         // Those of one hub take turns.
         let first = under_way.iter().position(|course| self.began_last.is_some_and(|last| *course > last));
@@ -179,11 +189,13 @@ impl Lane {
     /// Whether any migration that is under way may have members of this scope.
     fn has_members(&self) -> bool {
         let snapshot = self.directory.newest();
-        self.passes.keys().any(|course| {
-            let chunks = snapshot.migrations().get(course.no).map_or(0, |migration| migration.head.chunks);
-            let foreign = self.foreign.get(&course.no).map_or(0, BTreeSet::len);
-            foreign < usize::try_from(chunks).unwrap_or(usize::MAX)
-        })
+        self.passes.keys().any(|course| self.chunks(&snapshot, course.no) != Some(0))
+    }
+
+    /// How many chunks of a migration have members of this scope; none while that is not known yet.
+    fn chunks(&self, snapshot: &Snapshot, no: MigrationNo) -> Option<u32> {
+        let chunks = snapshot.migrations().get(no).map_or(0, |migration| migration.head.chunks);
+        self.homes.lock().count(no, chunks, self.scope)
     }
 
     /// Time that goes on whatever is done to the clock on the wall.
@@ -225,9 +237,14 @@ impl Lane {
     async fn pass_on(&mut self, course: Course, aim: Aim) -> bool {
         let now_ms = self.now_ms();
         let snapshot = self.directory.newest();
-        let Some(chunks) = snapshot.migrations().get(course.no).map(|migration| migration.head.chunks) else {
+        let Some(chunks) = self.chunks(&snapshot, course.no) else {
+            self.passes.entry(course).or_default().of(aim).wait(now_ms, HOMES_WAIT_MS);
             return false;
         };
+        if chunks == 0 {
+            self.passes.entry(course).or_default().of(aim).wait(now_ms, millis(WAIT_STEP));
+            return false;
+        }
         let mut pass = *self.passes.entry(course).or_default().of(aim);
         if pass.nth >= chunks {
             let passes = self.passes.entry(course).or_default();
@@ -267,9 +284,16 @@ impl Lane {
         // take the longer to find whom to go on with, the more were told before.
         while open.is_empty() && pass.nth < chunks {
             nth = pass.nth;
-            let foreign = self.foreign.entry(course.no).or_default();
-            let mine = Mine { scope: self.scope, chunk: pass.chunk(aim, self.term, chunks), foreign };
-            open = match open_members(&snapshot, (course, aim), mine, (&mut pass, most), &mut hindered) {
+            let chunk = self.homes.lock().chunk(course.no, self.scope, pass.chunk(aim, self.term, chunks));
+            // It has ended meanwhile.
+            let Some(chunk) = chunk else { break };
+            let mut strangers = BTreeSet::new();
+            let mine = Mine { scope: self.scope, chunk, strangers: &mut strangers };
+            let found = open_members(&snapshot, (course, aim), mine, (&mut pass, most), &mut hindered);
+            for scope in strangers {
+                self.homes.lock().add(course.no, scope, chunk);
+            }
+            open = match found {
                 Ok(open) => open,
                 Err(damage) => {
                     tracing::error!(%damage, "a chunk of members cannot be read");
@@ -382,50 +406,56 @@ impl Lane {
                 Some(is_any) = keeping.next() => Event::Kept(is_any),
             };
             match event {
-                Event::Asked(Some((member, came))) => match came {
-                    Came::Draft(draft) => drafts.push((member, *draft)),
-                    Came::Told if course.way.is_back() && !member.is_at_target() => {
-                        notes.add(MemberEvent::Untold, &member);
-                        if course.way == Way::BackAtOnce {
+                Event::Asked(Some((member, came))) => {
+                    self.keep_hindrance(&member, &came);
+                    match came {
+                        Came::Draft(draft) => drafts.push((member, *draft)),
+                        Came::Told if course.way.is_back() && !member.is_at_target() => {
+                            notes.add(MemberEvent::Untold, &member);
+                            if course.way == Way::BackAtOnce {
+                                self.nudge(course, &member, nudge, false);
+                            }
+                        }
+                        Came::Told if !course.way.is_back() && !member.is_told => {
+                            notes.add(MemberEvent::Told, &member);
+                            self.expect(course, &member);
+                            begun += 1;
                             self.nudge(course, &member, nudge, false);
                         }
+                        Came::Agreed => notes.add(MemberEvent::Agreed, &member),
+                        // Who was told a moment ago is looked for soon.
+                        Came::Changed | Came::Early => has_noted = true,
+                        // The leader before may have gone before it told the device, too.
+                        Came::Told if member.is_told => {
+                            has_noted = true;
+                            self.nudge(course, &member, nudge, false);
+                        }
+                        // It has not heard of it, or was not there.
+                        Came::Nothing if member.is_told => self.nudge(course, &member, nudge, false),
+                        Came::Told | Came::Nothing => {}
+                        Came::NoLever(why) => hindered.add(&why, &member.device),
+                        // Were there a hook, it would hear of the device then.
+                        Came::Unsent(why) => {
+                            hindered.add(why, &member.device);
+                            self.nudge(course, &member, nudge, false);
+                        }
+                        Came::NotNow(for_now) => notes.put_off(for_now, 1),
+                        Came::Refused(for_now) => {
+                            hindered.add(REFUSED, &member.device);
+                            notes.put_off(for_now, 1);
+                            is_refused = true;
+                        }
                     }
-                    Came::Told if !course.way.is_back() && !member.is_told => {
-                        notes.add(MemberEvent::Told, &member);
-                        self.expect(course, &member);
-                        begun += 1;
-                        self.nudge(course, &member, nudge, false);
-                    }
-                    Came::Agreed => notes.add(MemberEvent::Agreed, &member),
-                    // Who was told a moment ago is looked for soon.
-                    Came::Changed | Came::Early => has_noted = true,
-                    // The leader before may have gone before it told the device, too.
-                    Came::Told if member.is_told => {
-                        has_noted = true;
-                        self.nudge(course, &member, nudge, false);
-                    }
-                    // It has not heard of it, or was not there.
-                    Came::Nothing if member.is_told => self.nudge(course, &member, nudge, false),
-                    Came::Told | Came::Nothing => {}
-                    Came::NoLever(why) => hindered.add(&why, &member.device),
-                    // Were there a hook, it would hear of the device then.
-                    Came::Unsent(why) => {
-                        hindered.add(why, &member.device);
-                        self.nudge(course, &member, nudge, false);
-                    }
-                    Came::NotNow(for_now) => notes.put_off(for_now, 1),
-                    Came::Refused(for_now) => {
-                        hindered.add(REFUSED, &member.device);
-                        notes.put_off(for_now, 1);
-                        is_refused = true;
-                    }
-                },
+                }
                 Event::Asked(None) => is_done = true,
                 Event::Kept(is_any) => has_noted |= is_any,
                 Event::Written(Written { members, put_off, wait, refused }) => {
                     has_noted |= !members.is_empty();
                     is_refused |= !refused.is_empty();
-                    refused.iter().for_each(|device| hindered.add(REFUSED, device));
+                    for member in refused {
+                        hindered.add(REFUSED, &member.device);
+                        self.reconciler.keep_hindrance(&member.device, member.epoch, Some(REFUSED));
+                    }
                     for member in members {
                         self.nudge(course, &member, nudge, true);
                         self.expect(course, &member);
@@ -457,6 +487,19 @@ impl Lane {
         // One that is in trouble holds up no other.
         let wait = notes.wait.filter(|_| 2 * notes.put_off >= taken);
         Went { has_noted, begun, has_put_off: notes.put_off > 0, wait, is_refused }
+    }
+
+    /// Keeps what hinders a member, or that nothing does, for whoever lists it.
+    fn keep_hindrance(&self, member: &Open, came: &Came) {
+        let why = match came {
+            Came::NoLever(why) => Some(why.as_str()),
+            Came::Unsent(why) => Some(*why),
+            Came::Refused(_) => Some(REFUSED),
+            Came::Draft(_) | Came::Told | Came::Agreed | Came::Nothing => None,
+            // That says nothing of it.
+            Came::Changed | Came::Early | Came::NotNow(_) => return,
+        };
+        self.reconciler.keep_hindrance(&member.device, member.epoch, why);
     }
 
     /// Tells a device that is not where it is to register to do so again.

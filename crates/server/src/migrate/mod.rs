@@ -10,6 +10,7 @@ mod choose;
 mod course;
 mod follow;
 mod hindered;
+mod homes;
 mod pace;
 mod record;
 mod rest;
@@ -22,7 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::migration::{Member, Migration, Next, Phase, next};
+use berth_core::migration::{Member, Migration, Next, next, next_unless_aborted};
 use berth_core::{
     ChunkNo, Command, DeviceId, Mapping, MigrationNo, MigrationStep, Outcome, Proposal, Rejection, Revision,
     Timestamp, Verb,
@@ -170,10 +171,10 @@ impl Driver {
         all
     }
 
-    /// Takes the step that comes next. A migration that may not begin with its next wave is paused, with the reason: its
-    /// target went away, and that is for people to see.
+    /// Takes the step that comes next. A migration that may not begin with its next wave, or be completed, is paused, with the reason:
+    /// its target went away, and that is for people to see.
     async fn go_on(&self, no: MigrationNo, revision: Revision, verb: Verb, why: &str) -> Did {
-        let begins = matches!(verb, Verb::Start { .. } | Verb::Release(_));
+        let begins = matches!(verb, Verb::Start { .. } | Verb::Release(_) | Verb::Complete { .. });
         match self.take(no, Some(revision), verb, why).await {
             Err(refused) if begins => self.pause(no, &refused.to_string()).await,
             Err(_) => Did::Failed,
@@ -225,9 +226,9 @@ fn next_where(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> Nex
     }
     match next(migration, now) {
         Next::Abort(Verb::RollBack { .. }, breach) if migrations.returns_to_left(topology, migration) => {
-            match migration.head.phase {
-                Phase::Moving => Next::Abort(Verb::Pause, breach),
-                _ => Next::Wait,
+            match migration.begins_more() {
+                true => Next::Abort(Verb::Pause, breach),
+                false => next_unless_aborted(migration, now),
             }
         }
         next => next,

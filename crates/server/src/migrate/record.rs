@@ -20,7 +20,7 @@ pub(super) struct Written {
     /// When to go on, where not all could be.
     pub(super) wait: Option<Duration>,
     /// Those whose enrollments were not for want of a credential.
-    pub(super) refused: Vec<DeviceId>,
+    pub(super) refused: Vec<Open>,
 }
 
 impl Written {
@@ -44,14 +44,21 @@ pub(super) async fn write(
     // Noted before it is done: what may have been told is taken back when members return.
     let untold = members.iter().filter(|member| !member.is_told && !course.way.is_back());
     let untold: Vec<_> = untold.map(Open::row).collect();
-    if !untold.is_empty() && !note(&directory, course.no, MemberEvent::Told, untold).await {
+    if !untold.is_empty() && !note(&directory, course.no, MemberEvent::Told, untold.clone()).await {
         return Written::none(members.len(), Some(LOOK_EVERY));
     }
     let reconcile::Written { devices, wait, is_refused } = reconciler.write(drafts).await;
     let (written, others): (Vec<Open>, Vec<Open>) =
         members.into_iter().partition(|member| devices.contains(&member.row()));
     let put_off = others.len();
-    let refused = others.into_iter().filter(|_| is_refused).map(|member| member.device).collect();
+    if is_refused {
+        // So it was not, and they are told in their turn once somebody has mended the credential.
+        let still_untold = untold.into_iter().filter(|row| !devices.contains(row)).collect::<Vec<_>>();
+        if !still_untold.is_empty() {
+            note(&directory, course.no, MemberEvent::Untold, still_untold).await;
+        }
+    }
+    let refused = if is_refused { others } else { Vec::new() };
     Written { members: written, put_off, wait, refused }
 }
 

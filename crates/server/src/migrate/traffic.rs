@@ -2,16 +2,16 @@
 //!
 //! What comes next is read off the directory, as for all of a migration, and so is what was there before: it is noted before
 //! anything is written. An endpoint has no version that a write could name, so that each write follows a read that showed
-//! what was noted; what is as it should be already counts as done. What cannot be done pauses the migration, with what ARM
-//! said, and unflips nothing.
+//! what was noted; what is as it should be already counts as done. What cannot be done pauses a cut-over, with what ARM
+//! said, and unflips nothing. A handover, whose endpoints follow when it is completed, waits for them in that phase.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::migration::{
-    EndpointSetting, Migration, TROUBLE_BYTES_MAX, TrafficBefore, TrafficDue, TrafficEvent, TrafficMove,
-    TrafficNote, TrafficState, TrafficStep,
+    EndpointSetting, Migration, Phase, TROUBLE_BYTES_MAX, TrafficBefore, TrafficDue, TrafficEvent,
+    TrafficMove, TrafficNote, TrafficState, TrafficStep,
 };
 use berth_core::{MigrationNo, Rejection, Timestamp, Verb};
 use berth_store::machine::{Machine, Snapshot};
@@ -31,8 +31,8 @@ const ATTEMPTS_MAX: u32 = 5;
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
 /// Longest wait that ARM may ask for before it is said that it does.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two tries to turn an endpoint back of which it was said that it fails.
-const BACK_AGAIN_AFTER: Duration = Duration::from_secs(60);
+/// Between two tries to turn an endpoint of which it was said that it fails, where that pauses nothing.
+const TRY_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// Turns endpoints of Traffic Manager as the migrations of one node's directory ask for, while the node leads.
 pub struct Turner {
@@ -238,20 +238,22 @@ impl Turner {
         false
     }
 
-    /// Says what stands against a step. One that is to be turned pauses its migration; one that is to be turned back is
-    /// tried again after a while.
+    /// Says what stands against a step. That pauses a cut-over; while a migration is rolled back, or a handover completed, the
+    /// step is tried again after a while.
     async fn fail(&mut self, turning: Turning, state: &TrafficState, why: String) -> bool {
         let why = plain(&why);
-        if turning.is_back {
+        let phase = |migration: &Migration| migration.head.phase;
+        let pauses = self.directory.newest().migrations().get(turning.no).map(phase) == Some(Phase::Moving);
+        if !pauses {
             self.tries.remove(&turning);
-            self.wait(turning, BACK_AGAIN_AFTER);
+            self.wait(turning, TRY_AGAIN_AFTER);
             if state.trouble == why {
                 return false;
             }
         }
         tracing::warn!(migration = turning.no.0, step = turning.step, why, "an endpoint could not be turned");
         let is_noted = self.note(turning, TrafficEvent::Failed(why)).await.is_ok();
-        if !turning.is_back {
+        if pauses {
             self.tries.remove(&turning);
         }
         is_noted

@@ -244,6 +244,7 @@ impl Inner {
                 NoAnswer::NoAccess(found.because(Cause::NoAccess))
             }
             Trouble::NoAccess(_) => NoAnswer::NoAccess(found),
+            Trouble::Nonsense(_) => NoAnswer::Trouble(found.because(Cause::Nonsense)),
             _ => NoAnswer::Trouble(found),
         })
     }

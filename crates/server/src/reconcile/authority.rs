@@ -108,6 +108,15 @@ pub trait Authority: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(Trouble::NoAccess("this authority writes no twins".to_owned()))))
     }
 
+    /// How many messages wait for a device on this hub; `None` where the hub does not have it, or does not tell.
+    fn messages<'a>(
+        &'a self,
+        _hub: &'a HubName,
+        _device: &'a DeviceId,
+    ) -> BoxFuture<'a, Result<Option<u64>, Trouble>> {
+        Box::pin(std::future::ready(Err(says_nothing_of("messages"))))
+    }
+
     /// A page of the enrollments of single devices. Where an authority offers no listings, nothing is swept.
     fn enrollments<'a>(
         &'a self,
@@ -227,11 +236,12 @@ pub enum Lever {
 impl Shape {
     /// By what it can be made to assign its device to this hub alone.
     pub fn lever(&self, hub: &HubName) -> Lever {
-        if self.asks_webhook {
-            return Lever::Webhook;
-        }
+        // A webhook is offered no other hub then (DPS, custom allocation).
         if self.keeps_hub {
             return Lever::None("its re-provisioning policy keeps it where it is");
+        }
+        if self.asks_webhook {
+            return Lever::Webhook;
         }
         let names_it_alone = matches!(&self.hubs[..], [named] if named.eq_ignore_ascii_case(hub.as_str()));
         if names_it_alone && self.is_static { Lever::Already } else { Lever::Write }

@@ -163,6 +163,21 @@ impl Authority for AzureAuthority {
         })
     }
 
+    fn messages<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+    ) -> BoxFuture<'a, Result<Option<u64>, Trouble>> {
+        Box::pin(async move {
+            let asked = id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
+            match self.hub(hub)?.identity(&asked).await {
+                Ok(identity) => Ok(identity.cloud_to_device_message_count),
+                Err(error) if error.is_missing(Missing::Device) => Ok(None),
+                Err(error) => Err(trouble(error)),
+            }
+        })
+    }
+
     fn enforce<'a>(
         &'a self,
         scope: &'a Scope,

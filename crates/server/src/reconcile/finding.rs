@@ -41,8 +41,10 @@ pub enum Finding {
 /// Why Azure was of no help.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cause {
-    /// It could not be asked, or did not answer usefully or in time.
+    /// It could not be asked, or did not answer in time.
     Away,
+    /// It answered, and the answer cannot be understood: it may be so whenever it is asked about this device.
+    Nonsense,
     /// There is no credential for the provisioning service, or it does not take it: people have to mend that.
     NoAccess,
     /// It asked to be left alone.
@@ -67,7 +69,7 @@ impl Cause {
     /// What a call is refused with that has nothing to answer with instead.
     pub fn refusal(self, device: &DeviceId, problem: String, retry_after: Duration) -> ApiError {
         match self {
-            Self::Away | Self::NoAccess | Self::LeftAlone { .. } => {
+            Self::Away | Self::Nonsense | Self::NoAccess | Self::LeftAlone { .. } => {
                 ApiError::Unverified { device: device.to_string(), problem, retry_after }
             }
             Self::BudgetSpent { place, per_minute, .. } => {

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::authority::{Enrolled, Lever, REWRITE_MAX, Rewritten, Trouble};
 use super::budget::{Place, Rate, millis};
 use super::finding::Cause;
-use super::{Finding, Found, Inner, OfTerm, Question, RETRY, Reconciler, WAIT_MAX, proposal_of};
+use super::{Finding, Found, Inner, OfTerm, Question, RETRY, Reconciler, proposal_of};
 use crate::fence::NoWrite;
 
 /// How long it is known what an enrollment says, in milliseconds. Who forgets it reads the enrollment again.
@@ -32,8 +32,15 @@ const REMEMBER_NO_LEVER_MS: u64 = 5 * 60_000;
 const ALONE_MS: u64 = 24 * 3_600_000;
 /// Why nobody has a device register elsewhere whose enrollment DPS does not take.
 const REFUSED: &str = "DPS refuses its enrollment as it would have to be written";
+/// Why nobody has a device register elsewhere of which DPS says what nobody understands.
+pub const UNREADABLE: &str = "what DPS says of it cannot be understood (the log of the leader tells more)";
 /// Longest wait for leave to ask, before others get their turn.
-const LEAVE_WAIT_MAX: Duration = Duration::from_secs(10);
+///
+/// At a hundredth of a provisioning service's operations, the least that may be left to Berth, the next two take twelve seconds.
+const LEAVE_WAIT_MAX: Duration = Duration::from_secs(15);
+/// How long the answer about a member is waited for: as long as a call may take. Whoever did not wait would ask again, at the same
+/// price.
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Longest wait between two looks at whether the node still leads.
 const STEP: Duration = Duration::from_secs(1);
 /// Operations that are in the hands of one look at once: those of a record, and where there is none of the enrollment.
@@ -228,7 +235,7 @@ impl Reconciler {
             Found::not_verified("it was read for another purpose", RETRY)
         };
         let about = (&question.device, question.mapping.epoch);
-        let found = self.aboard(key, about, Instant::now() + WAIT_MAX, Why::Move, fly).await;
+        let found = self.aboard(key, about, Instant::now() + ANSWER_WAIT_MAX, Why::Move, fly).await;
         read.lock().take().ok_or(found)
     }
 
@@ -275,7 +282,7 @@ impl Reconciler {
         if let Err(found) = inner.leave_for_moves(term, &[inner.at(&question.scope)], LOOK_OPERATIONS).await {
             return found;
         }
-        self.verify_for(Why::Move, device, epoch, Instant::now() + WAIT_MAX).await
+        self.verify_for(Why::Move, device, epoch, Instant::now() + ANSWER_WAIT_MAX).await
     }
 }
 
@@ -556,6 +563,8 @@ fn not_now(retry_after: Duration) -> Survey {
 fn not_read(found: Found) -> Survey {
     match found.finding {
         Finding::NotVerified { problem, .. } if found.again_after.is_zero() => Survey::NoLever(problem),
+        // Others do not wait for one that may never be read.
+        Finding::NotVerified { cause: Cause::Nonsense, .. } => Survey::NoLever(UNREADABLE.to_owned()),
         Finding::NotVerified { cause, .. } => {
             Survey::NotNow { is_refused: cause == Cause::NoAccess, retry_after: found.again_after }
         }

@@ -12,6 +12,7 @@ mod drifts;
 mod enforce;
 mod finding;
 mod flight;
+mod hindrance;
 mod hook;
 mod instruct;
 mod levers;
@@ -56,7 +57,7 @@ pub(crate) use azure::trouble;
 pub use drifts::{Aspect, DriftKey, Listed};
 pub use enforce::Enforcement;
 pub use finding::{Cause, Finding, Found};
-pub use instruct::{Draft, Says, Survey, Written};
+pub use instruct::{Draft, Says, Survey, UNREADABLE, Written};
 pub use levers::{Against, Levers};
 pub use listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
 pub use operator::{BudgetLeft, DriftPage};
@@ -68,7 +69,7 @@ pub(crate) use budget::millis;
 pub use budget::{GRANT_LASTS, Quotas};
 use drifts::Drifts;
 use finding::{Landed, absence_of, negative};
-use flight::{Boarding, Flights};
+use flight::{Boarding, Flights, Kind};
 use memory::Memory;
 use nudge::Nudged;
 use spent::Spent;
@@ -139,6 +140,8 @@ struct OfTerm {
     hooked: BTreeSet<ScopeNo>,
     /// Devices that were told to register again.
     nudged: Memory<DeviceId, Nudged>,
+    /// What keeps members of migrations from coming.
+    hindered: Memory<DeviceId, Arc<str>>,
 }
 
 /// One device, as it stood when the question began.
@@ -285,8 +288,11 @@ impl Reconciler {
         F: Future<Output = Found> + Send + 'static,
     {
         let inner = &self.inner;
-        let Ok(_waits) = inner.waiting.try_acquire() else { return Found::crowded() };
-        let mut answer = match inner.flights.board(key) {
+        let kind = if why == Why::Move { Kind::Move } else { Kind::Call };
+        // Migrations ask about so many members at once and no more.
+        let waits = (kind == Kind::Call).then(|| inner.waiting.try_acquire()).transpose();
+        let Ok(_waits) = waits else { return Found::crowded() };
+        let mut answer = match inner.flights.board(key, kind) {
             Boarding::Full => return Found::crowded(),
             Boarding::Passenger(answer) => {
                 inner.metrics.joined();

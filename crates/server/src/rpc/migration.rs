@@ -3,6 +3,7 @@
 mod basis;
 mod enrollments;
 mod foresee;
+mod hindrances;
 mod members;
 mod plan;
 mod stage;

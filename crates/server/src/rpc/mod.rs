@@ -111,6 +111,9 @@ impl Api {
             Some(peer::forward_request::Call::ReadEnrollments(asked)) => {
                 peer::forward_response::Answer::EnrollmentsRead(self.read_enrollments(&asked).await?)
             }
+            Some(peer::forward_request::Call::ReadHindrances(asked)) => {
+                peer::forward_response::Answer::HindrancesRead(self.read_hindrances(&asked)?)
+            }
             None => return Err(ApiError::invalid("call", "is of a kind that this build does not know")),
         };
         Ok(peer::ForwardResponse { answer: Some(answer), no_leave: None })

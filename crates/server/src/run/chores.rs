@@ -46,6 +46,8 @@ const SCRUB_MAX: Duration = Duration::from_secs(3_600);
 const LET_GO_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) struct Chores {
+    /// The newest pages were damaged, and those before are in force.
+    pub(super) fell_back: bool,
     pub(super) raft: Arc<RaftNode<Machine>>,
     pub(super) machine: Handle,
     pub(super) log: LogStore,
@@ -75,7 +77,12 @@ impl Chores {
             };
             tasks.spawn(scrubbing.run(interval));
         }
-        tasks.spawn(take_checkpoints(Arc::clone(&self.raft), self.machine.clone(), self.pace));
+        tasks.spawn(take_checkpoints(
+            Arc::clone(&self.raft),
+            self.machine.clone(),
+            self.pace,
+            self.fell_back,
+        ));
         tasks.spawn(watch_disk(
             self.raft,
             self.machine.clone(),
@@ -206,7 +213,13 @@ async fn tell_writes(directory: Directory, health: Health) {
     }
 }
 
-async fn take_checkpoints(raft: Arc<RaftNode<Machine>>, machine: Handle, pace: CheckpointPace) {
+/// The first one is due at once where that is `urgent`: nothing else stands behind the pages then.
+async fn take_checkpoints(
+    raft: Arc<RaftNode<Machine>>,
+    machine: Handle,
+    pace: CheckpointPace,
+    mut urgent: bool,
+) {
     let mut ticks = interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut last = Instant::now();
@@ -214,7 +227,7 @@ async fn take_checkpoints(raft: Arc<RaftNode<Machine>>, machine: Handle, pace: C
     loop {
         ticks.tick().await;
         let waiting = machine.bytes_since_checkpoint();
-        let due = waiting >= pace.log_bytes || (waiting > 0 && last.elapsed() >= pace.interval);
+        let due = urgent || waiting >= pace.log_bytes || (waiting > 0 && last.elapsed() >= pace.interval);
         if !due {
             continue;
         }
@@ -223,14 +236,14 @@ async fn take_checkpoints(raft: Arc<RaftNode<Machine>>, machine: Handle, pace: C
         let since = *due_since.get_or_insert_with(Instant::now);
         let may_wait =
             since.elapsed() < PUT_OFF_MAX && waiting < pace.log_bytes.saturating_mul(PUT_OFF_LOGS_MAX);
-        if may_wait && raft.status().is_followed_from(KEPT_ENTRIES, ANSWERED_MAX) {
+        if !urgent && may_wait && raft.status().is_followed_from(KEPT_ENTRIES, ANSWERED_MAX) {
             continue;
         }
         due_since = None;
         if !checkpoint_all(&machine, || raft.checkpoint()).await {
             return;
         }
-        last = Instant::now();
+        (last, urgent) = (Instant::now(), false);
     }
 }
 

@@ -12,6 +12,8 @@ const CURRENT_NEXT: &str = "CURRENT.next";
 /// First line of `CURRENT`; the number is its format.
 const POINTER: &str = "berth pages 1";
 const BALLAST: &str = "BALLAST";
+/// Is a byte long for each time that opening the pages has taken too long, since it last went well.
+const SLOW: &str = "SLOW";
 const PAGES: &str = "pages-";
 const BEFORE: &str = "before pages-";
 const QUARANTINE: &str = "quarantine-";
@@ -31,7 +33,7 @@ pub struct DataDir {
 /// Where damaged pages were put.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quarantined {
-    /// The directory that holds the newest of them now, which alone is kept; none if they were missing altogether.
+    /// The directory that holds the newest of them now; none if they were missing altogether.
     pub dir: Option<PathBuf>,
 }
 
@@ -94,13 +96,18 @@ impl DataDir {
     /// [`DiskError::Io`] or [`DiskError::Sync`]. A second call goes on where the first ended.
     pub fn quarantine(&self) -> Result<Quarantined, DiskError> {
         let mut moved = None;
-        // The newest last: it is the one that is kept.
+        // The newest last: it is the one that is told of.
         let current = match self.pointer()? {
             Pointer::Names { pages, before } => before.into_iter().chain([pages]).collect(),
             Pointer::Missing | Pointer::Damaged => self.pages_dirs()?,
         };
+        let earlier = self.numbers(QUARANTINE)?;
+        // All of them are kept: one that was only slow to be read may be the last that is whole.
         for dir in current.into_iter().filter(|dir| dir.exists()) {
-            moved = Some(self.set_aside(&dir)?);
+            moved = Some(self.move_aside(&dir)?);
+        }
+        if moved.is_some() {
+            self.remove_quarantined(earlier)?;
         }
         // The pointer goes last: as long as it is there, missing pages are damage and not a new node.
         sync_dir(&self.path)?;
@@ -239,13 +246,40 @@ impl DataDir {
     /// Moves a pages directory aside, for inspection, in place of any that was there: each is as large as the whole directory.
     pub(crate) fn set_aside(&self, pages: &Path) -> Result<PathBuf, DiskError> {
         let earlier = self.numbers(QUARANTINE)?;
+        let aside = self.move_aside(pages)?;
+        self.remove_quarantined(earlier)?;
+        Ok(aside)
+    }
+
+    fn move_aside(&self, pages: &Path) -> Result<PathBuf, DiskError> {
         let aside = self.path.join(format!("{QUARANTINE}{}", self.next_number(QUARANTINE)?));
         fs::rename(pages, &aside).map_err(|e| DiskError::io("move aside", pages, e))?;
-        for number in earlier {
-            let earlier = self.path.join(format!("{QUARANTINE}{number}"));
-            fs::remove_dir_all(&earlier).map_err(|e| DiskError::io("remove", &earlier, e))?;
-        }
         Ok(aside)
+    }
+
+    fn remove_quarantined(&self, numbers: Vec<u64>) -> Result<(), DiskError> {
+        for number in numbers {
+            let aside = self.path.join(format!("{QUARANTINE}{number}"));
+            fs::remove_dir_all(&aside).map_err(|e| DiskError::io("remove", &aside, e))?;
+        }
+        Ok(())
+    }
+
+    /// How often in a row opening the pages has taken too long.
+    pub(crate) fn slow_opens(&self) -> u32 {
+        let told = fs::metadata(self.path.join(SLOW)).map_or(0, |there| there.len());
+        u32::try_from(told).unwrap_or(u32::MAX)
+    }
+
+    /// Keeps how often it has.
+    pub(crate) fn note_slow_opens(&self, count: u32) -> Result<(), DiskError> {
+        let path = self.path.join(SLOW);
+        if count == 0 {
+            return remove_file(&path);
+        }
+        // Its length says it, which takes no room on a full disk.
+        let written = File::create(&path).and_then(|file| file.set_len(count.into()));
+        written.map_err(|e| DiskError::io("write", &path, e))
     }
 
     fn pages_dir(&self, number: u64) -> PathBuf {

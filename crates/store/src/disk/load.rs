@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 /// How long opening may take by default, beside the time for its bytes: 10 M devices take a few seconds.
 const OPEN_LIMIT: Duration = Duration::from_secs(60);
+/// How often in a row opening may take too long before that counts as damage, on which sled may hang.
+const SLOW_OPENS_MAX: u32 = 2;
 /// The slowest disk that is waited for, in bytes a second: whole pages are not set aside for being read slowly.
 const SLOWEST_READ: u64 = 8 << 20;
 
@@ -26,7 +28,8 @@ pub struct OpenOptions {
     /// The newest generation that was completed, as recorded outside of sled. An older one counts as fallen back to;
     /// whether the log leads on from there is the caller's to judge.
     pub expected: Option<u64>,
-    /// Opening that takes longer, beside the time that a slow disk needs for the bytes, counts as damage.
+    /// Opening that takes longer, beside the time that a slow disk needs for the bytes, ends with an error, and at the third time counts
+    /// as damage; with each the limit doubles.
     pub open_limit: Duration,
     /// Checkpoints write at most this many bytes a second; none: as fast as they can.
     pub bytes_per_second: Option<u64>,
@@ -96,6 +99,9 @@ pub fn open(dir: &Arc<DataDir>, options: &OpenOptions) -> Result<Opened, DiskErr
             Found { tree, loaded: None, newest_damage: None, before: None }
         }
     };
+    if dir.slow_opens() > 0 {
+        dir.note_slow_opens(0)?;
+    }
     let generation = found.loaded.as_ref().map_or(0, |loaded| loaded.manifest.generation);
     let source = judge(&found, generation, options.expected);
     let loaded = found.loaded.unwrap_or_else(|| Loaded::nothing(options.row_hash));
@@ -147,32 +153,50 @@ fn find_in_force(dir: &DataDir, options: &OpenOptions) -> Result<Option<InForce>
         Pointer::Damaged => (false, "damaged"),
         Pointer::Missing => (true, "missing"),
     };
-    match (dir.pages_dirs()?, created) {
-        (none, true) if none.is_empty() => Ok(None),
-        (some, _) => match only_one(some).or_else(|some| newest_of(dir, some, options)) {
-            Ok(pages) => Ok(Some(InForce { pages, before: None, created, repoint: true })),
-            Err(_) => Err(damaged(format!("the file CURRENT is {what}"))),
+    let pages = match dir.pages_dirs()? {
+        none if none.is_empty() && created => return Ok(None),
+        some => match only_one(some) {
+            Ok(pages) => Some(pages),
+            Err(some) => newest_of(dir, some, options)?,
         },
+    };
+    match pages {
+        Some(pages) => Ok(Some(InForce { pages, before: None, created, repoint: true })),
+        None => Err(damaged(format!("the file CURRENT is {what}"))),
     }
 }
 
 /// The one of several directories that must be in force: it alone has the newest generation that was completed.
-fn newest_of(dir: &DataDir, dirs: Vec<PathBuf>, options: &OpenOptions) -> Result<PathBuf, Vec<PathBuf>> {
-    let has_newest = |pages: &PathBuf| {
-        let generation = |found: Found| found.loaded.map(|loaded| loaded.manifest.generation);
-        options.expected.is_some()
-            && read_pages(dir, pages, options).is_ok_and(|found| generation(found) == options.expected)
-    };
-    let newest: Vec<PathBuf> = dirs.iter().filter(|pages| has_newest(pages)).cloned().collect();
-    only_one(newest).map_err(|_| dirs)
+fn newest_of(dir: &DataDir, dirs: Vec<PathBuf>, options: &OpenOptions) -> Result<Option<PathBuf>, DiskError> {
+    let mut newest = Vec::new();
+    for pages in dirs.into_iter().filter(|_| options.expected.is_some()) {
+        match read_pages(dir, &pages, options) {
+            Ok(found)
+                if found.loaded.as_ref().map(|loaded| loaded.manifest.generation) == options.expected =>
+            {
+                newest.push(pages);
+            }
+            Err(error) if !error.is_damage() => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(only_one(newest).ok())
 }
 
 /// Reads the newest whole generation of one pages directory.
 fn read_pages(dir: &DataDir, pages: &Path, options: &OpenOptions) -> Result<Found, DiskError> {
-    let (at, row_hash) = (pages.to_path_buf(), options.row_hash);
+    let (at, row_hash, slow_opens) = (pages.to_path_buf(), options.row_hash, dir.slow_opens());
     let limit = options.open_limit + Duration::from_secs(bytes_below(pages)? / SLOWEST_READ);
-    under_watchdog(pages, limit, move || read_newest(&at, row_hash))
-        .map_err(|error| as_damage(dir.path(), error))
+    let limit = limit * 2u32.pow(slow_opens.min(SLOW_OPENS_MAX));
+    match under_watchdog(pages, limit, move || read_newest(&at, row_hash)) {
+        // The disks of all nodes may be slow at once, as after an outage: who took that for damage at once would leave nobody that the
+        // others could fetch from.
+        Err(DiskError::OpenTooSlow { dir: slow, seconds }) if slow_opens < SLOW_OPENS_MAX => {
+            dir.note_slow_opens(slow_opens + 1)?;
+            Err(DiskError::Slow { dir: slow, seconds })
+        }
+        read => read.map_err(|error| as_damage(dir.path(), error)),
+    }
 }
 
 /// Reads the directory in force, or the one before it if that holds nothing whole.

@@ -129,7 +129,18 @@ pub enum DiskError {
         /// What was found.
         why: String,
     },
-    /// Opening did not end within its time limit.
+    /// Opening did not end within its time limit, which may be because the disk is slow.
+    #[error(
+        "opening the pages in {} took over {seconds} s; start again, and it gets twice the time; a third time counts as damage",
+        dir.display()
+    )]
+    Slow {
+        /// The pages directory.
+        dir: PathBuf,
+        /// The limit.
+        seconds: u64,
+    },
+    /// Opening did not end within its time limit again and again.
     #[error("opening the pages in {} took over {seconds} s; quarantine them and rebuild from another node", dir.display())]
     OpenTooSlow {
         /// The pages directory.

@@ -207,6 +207,10 @@ pub(crate) fn text_id(table: TableId, bytes: &[u8]) -> Result<DeviceId, RowDamag
 }
 
 impl<R: Rows> View for Sight<'_, R> {
+    fn feature_level(&self) -> u32 {
+        self.meta.cluster.map_or(super::FIRST_LEVEL, |cluster| cluster.feature_level)
+    }
+
     fn device(&self, id: &DeviceId) -> Option<Mapping> {
         self.whole(device(self.rows, &self.meta.migrations, keys::device(id)))
     }

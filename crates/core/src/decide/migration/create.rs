@@ -26,6 +26,7 @@ pub(in crate::decide) fn create(
 ) -> Decided {
     check_room(view)?;
     check_shape(spec)?;
+    check_feature_level(view, spec)?;
     check_target(view, &spec.target)?;
     if let Population::Selected(selector) = &spec.population {
         check_selector(view, spec, selector)?;
@@ -38,12 +39,12 @@ pub(in crate::decide) fn create(
     head.traffic = vec![TrafficState::default(); spec.traffic.len()];
     delta.migrations.push(MigrationChange::Spec(migration, Arc::new(spec.clone())));
     let actor = &proposal.actor;
-    let mut history = note_change(&mut head, (actor, &proposal.reason), revision, now);
+    let mut history = vec![note_change(&mut head, (actor, &proposal.reason), revision, now)];
     if let Some(place) = deserted(view, spec) {
         // What was asked for is done: it takes no newcomers.
         head.phase = Phase::Completed;
         let reason = format!("there is no device on `{place}` to move; it takes no newcomers now");
-        history.extend(note_change(&mut head, (actor, &reason), revision, now));
+        history.push(note_change(&mut head, (actor, &reason), revision, now));
     }
     let phase = head.phase;
     delta.migrations.push(MigrationChange::Head(head));
@@ -118,15 +119,40 @@ fn check_shape(spec: &MigrationSpec) -> Result<(), Rejection> {
     Ok(())
 }
 
+/// Rejects options that the cluster's feature level does not support yet.
+fn check_feature_level(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection> {
+    let option = match spec.mode {
+        _ if view.feature_level() >= 2 => return Ok(()),
+        Mode::CutOver if (Ramp { nudge: None, ..spec.ramp.clone() }) != Ramp::default() => {
+            "is a cut-over with a ramp or an abort rule"
+        }
+        Mode::Handover if !spec.traffic.is_empty() => "is a handover with Traffic Manager steps",
+        _ => return Ok(()),
+    };
+    Err(bad(spec, format!("{option}, which needs feature level 2; upgrade all nodes and wait ten minutes")))
+}
+
 fn check_ramp(spec: &MigrationSpec) -> Result<(), Rejection> {
     let ramp = &spec.ramp;
-    let has_more = Ramp { nudge: None, ..ramp.clone() } != Ramp::default();
-    if spec.mode == Mode::CutOver && has_more {
-        let problem = "is a cut-over, which has no ramp but a nudge: its waves are at their targets at once";
-        return Err(bad(spec, problem));
+    if spec.mode == Mode::CutOver && ramp.per_minute.is_some() {
+        return Err(bad(
+            spec,
+            "is a cut-over, which has no rate: all of a wave are at their targets at once",
+        ));
     }
     if ramp.per_minute == Some(0) {
         return Err(bad(spec, "would begin with no device a minute; allow one at least, or do not say"));
+    }
+    if spec.is_evacuation() && ramp.abort.is_some() {
+        return Err(bad(
+            spec,
+            "empties a place that may be lost: it has no abort rule, which could bring devices back there",
+        ));
+    }
+    let holds_nothing = spec.mode == Mode::CutOver && spec.waves.len() == 1 && spec.traffic.is_empty();
+    if holds_nothing && ramp.abort.is_some_and(|rule| !rule.rolls_back) {
+        let problem = "is a cut-over of one wave, in which a pause holds nothing; have its abort rule roll it back, or divide it";
+        return Err(bad(spec, problem));
     }
     let late = ramp.abort.and_then(|rule| rule.late);
     let shares =
@@ -232,11 +258,6 @@ fn check_routes(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection>
 fn check_traffic(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection> {
     if spec.traffic.is_empty() {
         return Ok(());
-    }
-    if spec.mode == Mode::Handover {
-        let problem = "is a handover, whose routes turn when it is completed and cannot be rolled back any more: Traffic \
-                       Manager would have to follow after that. Cut over, or change the endpoints yourself once it is completed";
-        return Err(bad(spec, problem));
     }
     if let Some(problem) = problem_of(&spec.traffic) {
         return Err(bad(spec, problem));

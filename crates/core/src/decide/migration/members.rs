@@ -166,7 +166,7 @@ impl<V: View> Run<'_, V> {
             return Err(self.wrong_phase("noted", "members are noted while they are on their way"));
         }
         let mut draft = self.draft();
-        let mut told = 0u64;
+        let (mut told, mut untold) = (0u64, 0u64);
         let mut seen = BTreeSet::new();
         for (device, epoch) in &notes.members {
             let before = self.view.device(device).filter(|_| seen.insert(device));
@@ -175,6 +175,7 @@ impl<V: View> Run<'_, V> {
                 Some((before, after)) => {
                     draft.ledger.change(before, &after);
                     told += u64::from(notes.event == MemberEvent::Told);
+                    untold += u64::from(notes.event == MemberEvent::Untold);
                     draft.delta.devices.push((device.clone(), Some(after)));
                     draft.members = draft.members.saturating_add(1);
                 }
@@ -183,6 +184,11 @@ impl<V: View> Run<'_, V> {
         }
         if let Some(head) = draft.ledger.head(self.no()).filter(|_| told > 0) {
             head.note_told(&self.migration.spec.ramp, told, self.now);
+        }
+        if let Some(head) =
+            draft.ledger.head(self.no()).filter(|_| untold > 0 && self.view.feature_level() >= 2)
+        {
+            head.take_back_told(untold);
         }
         self.end(draft, Vec::new())
     }

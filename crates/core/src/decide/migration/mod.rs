@@ -8,6 +8,8 @@ mod traffic;
 pub(crate) use create::check_target;
 pub(super) use create::create;
 
+use std::collections::BTreeMap;
+
 use super::Decided;
 use super::ledger::Ledger;
 use crate::migration::{HISTORY_MAX, Migration, MigrationChange, MigrationHead, Phase, PhaseChange};
@@ -16,8 +18,8 @@ use crate::{
     Timestamp, Verb, View,
 };
 
-/// How many of the first changes of phase are kept for good.
-const HISTORY_FIRST: u32 = 8;
+/// How many of the first entries of a history are kept for good.
+const HISTORY_FIRST: usize = 8;
 
 /// Takes a migration a step further.
 pub(super) fn step(
@@ -108,8 +110,10 @@ impl<'v, V: View> Run<'v, V> {
         if phase != Phase::Paused {
             head.paused_in = None;
         }
-        let changes = note_change(head, (&self.proposal.actor, reason), self.revision, self.now);
-        draft.delta.migrations.extend(changes);
+        let entry = note_change(head, (&self.proposal.actor, reason), self.revision, self.now);
+        draft.delta.migrations.push(entry);
+        let evicted = entry_to_evict(&self.migration.history, self.view.feature_level());
+        draft.delta.migrations.extend(evicted.map(|old| MigrationChange::History(self.no(), old, None)));
     }
 
     fn end(&self, draft: Draft<'v, V>, over_soft: Vec<SoftLimit>) -> Decided {
@@ -121,13 +125,13 @@ impl<'v, V: View> Run<'v, V> {
     }
 }
 
-/// Keeps the change into the phase that `head` has now, who asked for it and why; of many, the first and the latest.
+/// Builds the history entry for the current phase of `head`.
 fn note_change(
     head: &mut MigrationHead,
     (actor, reason): (&str, &str),
     revision: Revision,
     now: Timestamp,
-) -> Vec<MigrationChange> {
+) -> MigrationChange {
     let at = head.next_change;
     head.next_change = at.saturating_add(1);
     let change = PhaseChange {
@@ -137,10 +141,15 @@ fn note_change(
         actor: actor.to_owned(),
         reason: reason.to_owned(),
     };
-    let mut changes = vec![MigrationChange::History(head.no, at, Some(change))];
-    let kept_late = u32::try_from(HISTORY_MAX).unwrap_or(u32::MAX) - HISTORY_FIRST;
-    if let Some(old) = at.checked_sub(kept_late).filter(|old| *old >= HISTORY_FIRST) {
-        changes.push(MigrationChange::History(head.no, old, None));
+    MigrationChange::History(head.no, at, Some(change))
+}
+
+/// Chooses the entry to drop from a full history. From feature level 2, remarks go before phase changes.
+fn entry_to_evict(history: &BTreeMap<u32, PhaseChange>, feature_level: u32) -> Option<u32> {
+    if history.len() < HISTORY_MAX {
+        return None;
     }
-    changes
+    let mut pairs = history.values().zip(history.iter().skip(1)).skip(HISTORY_FIRST - 1);
+    let remark = pairs.find(|(previous, (_, entry))| feature_level >= 2 && previous.phase == entry.phase);
+    remark.map(|(_, (at, _))| *at).or_else(|| history.keys().nth(HISTORY_FIRST).copied())
 }

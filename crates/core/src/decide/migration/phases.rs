@@ -3,7 +3,7 @@
 use super::super::Decided;
 use super::super::assign::check_open;
 use super::{Draft, Run};
-use crate::migration::{Mode, Phase, Target};
+use crate::migration::{MigrationSpec, Mode, Phase, Target};
 use crate::{Rejection, Route, RouteKey, StampNo, TopologyChange, View, WaveNo};
 
 impl<'v, V: View> Run<'v, V> {
@@ -113,14 +113,26 @@ impl<'v, V: View> Run<'v, V> {
         }
     }
 
+    /// True for a handover to which the rules of feature level 2 apply.
+    fn is_level_2_handover(&self) -> bool {
+        self.migration.spec.mode == Mode::Handover && self.view.feature_level() >= 2
+    }
+
     pub(super) fn pause(&self) -> Decided {
-        if !matches!(self.phase(), Phase::Staging | Phase::Staged | Phase::Moving) {
-            return Err(self.wrong_phase("paused", "only STAGING, STAGED and MOVING can be paused"));
-        }
+        let goes_on_in = match self.phase() {
+            phase @ (Phase::Staging | Phase::Staged | Phase::Moving) => phase,
+            // Most have come, and the others are still being sent. It settles again once it moves again.
+            Phase::Settling if self.is_level_2_handover() => Phase::Moving,
+            _ => {
+                let advice =
+                    "only STAGING, STAGED and MOVING can be paused, and a handover while it is SETTLING";
+                return Err(self.wrong_phase("paused", advice));
+            }
+        };
         let mut draft = self.draft();
         self.enter(&mut draft, Phase::Paused);
         if let Some(head) = draft.ledger.head(self.no()) {
-            head.paused_in = Some(self.phase());
+            head.paused_in = Some(goes_on_in);
         }
         self.end(draft, Vec::new())
     }
@@ -196,10 +208,25 @@ impl<'v, V: View> Run<'v, V> {
 
     /// Ends it, where Azure agrees of all but so many members, or where all but so many have returned.
     pub(super) fn complete(&self, stragglers_max: u64) -> Decided {
+        if self.migration.is_held_by_traffic() {
+            let mut draft = self.draft();
+            self.give_up_awaited(&mut draft);
+            // It stays in its phase; who has given them up, and why, is kept.
+            self.enter(&mut draft, Phase::Completing);
+            return self.end(draft, Vec::new());
+        }
         let tally = self.migration.tally();
         let stragglers = match self.phase() {
             Phase::Settling => tally.all().saturating_sub(tally.agreed()),
             Phase::Moving if self.migration.is_all_released() => tally.all().saturating_sub(tally.agreed()),
+            // Where its target was closed meanwhile it would be paused again as soon as it moves.
+            Phase::Paused
+                if self.is_level_2_handover()
+                    && self.migration.head.paused_in == Some(Phase::Moving)
+                    && self.migration.is_all_released() =>
+            {
+                tally.all().saturating_sub(tally.agreed())
+            }
             Phase::RollingBack => tally.astray(),
             _ => {
                 let advice = "it is completed once all its waves are released, or while it is ROLLING_BACK";
@@ -208,6 +235,12 @@ impl<'v, V: View> Run<'v, V> {
         };
         if self.phase() != Phase::RollingBack {
             self.check_traffic("completed")?;
+            let MigrationSpec { routes, traffic, .. } = &*self.migration.spec;
+            if self.is_level_2_handover() && !(routes.is_empty() && traffic.is_empty()) {
+                // Nobody is taken to a place that is being left.
+                let left = self.view.migrations().is_target_left(self.view.topology(), self.migration);
+                left.map_or(Ok(()), |hub| check_open(self.view, hub))?;
+            }
         }
         if stragglers > stragglers_max {
             return Err(Rejection::Stragglers { migration: self.no(), stragglers, max: stragglers_max });

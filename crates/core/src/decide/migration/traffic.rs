@@ -112,7 +112,9 @@ impl<'v, V: View> Run<'v, V> {
     pub(super) fn check_traffic(&self, verb: &str) -> Result<(), Rejection> {
         let Some(pending) = self.migration.traffic_pending(self.now) else { return Ok(()) };
         let advice = match self.phase() {
-            Phase::RollingBack => "wait, or give up with `complete` what cannot be turned back",
+            Phase::RollingBack | Phase::Completing => {
+                "wait, or give up with `complete` what cannot be turned"
+            }
             _ => "wait, or roll it back",
         };
         let (verb, advice) = (verb.to_owned(), advice.to_owned());
@@ -123,6 +125,18 @@ impl<'v, V: View> Run<'v, V> {
     pub(super) fn forget_trouble(&self, draft: &mut Draft<'v, V>) {
         let Some(head) = draft.ledger.head(self.no()) else { return };
         head.traffic.iter_mut().for_each(|state| state.trouble.clear());
+    }
+
+    /// Leaves all endpoints as they are that are not turned yet, as one of them cannot be: to turn the others could leave none that
+    /// takes part.
+    pub(super) fn give_up_awaited(&self, draft: &mut Draft<'v, V>) {
+        let Some(head) = draft.ledger.head(self.no()) else { return };
+        for state in head.traffic.iter_mut().filter(|state| state.stage.is_awaited()) {
+            if state.trouble.is_empty() {
+                "given up with another one".clone_into(&mut state.trouble);
+            }
+            (state.stage, state.at) = (TrafficStage::LeftAlone, self.now);
+        }
     }
 
     /// Leaves endpoints as they are that could not be turned back.

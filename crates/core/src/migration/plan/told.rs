@@ -50,6 +50,13 @@ impl Planner {
                 singular("device", members)
             ));
         }
+        if members > 0 && self.spec.ramp.nudge.is_none() && !self.spec.is_evacuation() {
+            warnings.push(
+                "devices that are connected stay on their old hub until they register again by themselves, which this plan takes \
+                 to be at once; where that may take long have them nudged, which can be asked for now only"
+                    .to_owned(),
+            );
+        }
         let found = |conflict: Conflict| self.conflicts.get(&conflict).map_or(0, |found| found.devices);
         let without: u64 = Conflict::ALL.iter().filter(|c| c.is_without_lever()).map(|c| found(*c)).sum();
         if without > 0 {

@@ -370,6 +370,8 @@ fn next_steps_are_those_of_the_phase() {
     assert_eq!(listed(Phase::Moving, &|head| head.released = 2), [Complete, Pause, RollBack]);
     assert_eq!(listed(Phase::Paused, &|head| head.paused_in = Some(Phase::Staging)), [Resume, Cancel]);
     assert_eq!(listed(Phase::Paused, &|head| head.paused_in = Some(Phase::Moving)), [Resume, RollBack]);
+    let held = |head: &mut MigrationHead| (head.paused_in, head.released) = (Some(Phase::Moving), 2);
+    assert_eq!(listed(Phase::Paused, &held), [Resume, Complete, RollBack], "nothing is left to be begun");
     assert_eq!(listed(Phase::RollingBack, &|_| {}), [Complete], "who cannot be brought back is given up");
     for phase in Phase::ALL {
         let ends = matches!(phase, Phase::Completing | Phase::Cancelling);

@@ -32,9 +32,9 @@ impl Api {
 
 /// The reason with the plan behind it, for the record; what does not fit is cut off the reason.
 pub(super) fn as_planned(reason: &str, plan: &PlanToken) -> String {
-    let PlanToken { revision, members, takes_ms, .. } = plan;
-    let planned =
-        format!("(planned at revision {revision}: {members} members, {} s)", takes_ms.div_ceil(1_000));
+    let PlanToken { revision, members, asked, takes_ms, .. } = plan;
+    let seconds = takes_ms.div_ceil(1_000);
+    let planned = format!("(planned at revision {revision}: {members} of {asked} devices in {seconds} s)");
     if reason.is_empty() {
         return planned;
     }
@@ -85,8 +85,9 @@ mod tests {
 
     #[test]
     fn the_plan_is_kept_with_the_reason_whatever_its_length() {
-        let plan = PlanToken { revision: 300, members: 2_000, takes_ms: 60_001, ..PlanToken::default() };
-        let planned = "(planned at revision 300: 2000 members, 61 s)";
+        let (members, asked, takes_ms) = (2_000, 2_012, 60_001);
+        let plan = PlanToken { revision: 300, members, asked, takes_ms, ..PlanToken::default() };
+        let planned = "(planned at revision 300: 2000 of 2012 devices in 61 s)";
         assert_eq!(as_planned("", &plan), planned);
         assert_eq!(as_planned("why", &plan), format!("why {planned}"));
         let long = as_planned(&"ü".repeat(128), &plan);

@@ -26,10 +26,14 @@ impl Api {
         let read = read
             .unwrap_or_else(|error| peer::EnrollmentsRead { read: Vec::new(), trouble: error.to_string() });
         plan.conflicts.extend(conflicts(&read, drawn.of, &samples));
+        let waiting: Vec<u64> = read.read.iter().filter_map(|one| one.messages).collect();
+        let messages = waiting.iter().fold(0, |sum: u64, messages| sum.saturating_add(*messages));
         plan.enrollments = Some(v1::PlannedEnrollments {
             members: drawn.of,
             read: u32::try_from(read.read.len()).unwrap_or(u32::MAX),
             trouble: read.trouble,
+            hubs_read: u32::try_from(waiting.len()).unwrap_or(u32::MAX),
+            messages: in_proportion(messages, waiting.len() as u64, drawn.of),
         });
     }
 
@@ -55,9 +59,10 @@ impl Api {
         }
         let devices: Result<Vec<_>, _> = asked.device_ids.iter().map(|id| device_of(id)).collect();
         let levers = self.reconciler.levers(devices?).await;
-        let read = levers.read.into_iter().map(|(device, against)| peer::EnrollmentRead {
-            device_id: device.to_string(),
-            against: against.map_or(v1::PlanConflictClass::Unspecified, class_of) as i32,
+        let read = levers.read.into_iter().map(|read| peer::EnrollmentRead {
+            device_id: read.device.to_string(),
+            against: read.against.map_or(v1::PlanConflictClass::Unspecified, class_of) as i32,
+            messages: read.messages,
         });
         Ok(peer::EnrollmentsRead { read: read.collect(), trouble: levers.trouble.unwrap_or_default() })
     }

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use berth_core::{ChunkNo, MigrationNo};
+use berth_core::{ChunkNo, Mapping, MigrationNo};
 use berth_proto::convert::{Consistency, Violations, known_kind, member_message, member_phase_from};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_store::machine::{RowDamage, Snapshot};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::hindrances::is_on_its_way;
 use super::{named, unknown};
 use crate::directory::data_loss;
+use crate::reconcile::why_not_asked;
 use crate::rpc::Api;
 use crate::rpc::answer::misfit_task;
 use crate::rpc::list::read_token;
@@ -81,10 +83,11 @@ impl Api {
         let place = from.map(|token| Place { page: token.page, row: token.row }).unwrap_or_default();
         let snapshot = fresh.snapshot.clone();
         let walk = move || page(&snapshot, no, &filter, place, count as usize);
-        let (members, next) = match tokio::task::spawn_blocking(walk).await {
+        let (mut members, next) = match tokio::task::spawn_blocking(walk).await {
             Ok(found) => found.map_err(|damage| data_loss(&damage))?,
             Err(error) => return Err(misfit_task(&error)),
         };
+        self.add_hindrances(&mut members).await;
         let next_page_token = self.next_token(&fresh, from, next, hash)?;
         Ok(v1::ListMembersResponse { header: Some(self.header(&fresh)), members, next_page_token })
     }
@@ -129,7 +132,13 @@ fn page(
             let outcome = snapshot.member_outcome(no, device)?;
             let Some(chunk) = &chunk else { continue };
             let told = member_message(snapshot.topology(), migration, chunk, at, mapping.as_ref(), outcome);
-            if let Some(member) = told.filter(|member| filter.fits(member)) {
+            if let Some(mut member) = told.filter(|member| filter.fits(member)) {
+                let goes_to = |mapping: &Mapping| snapshot.migrations().hub_to_register_at(mapping);
+                let is_away = |mapping: &Mapping| is_on_its_way(&member) && goes_to(mapping) != mapping.hub;
+                let mapping = mapping.filter(is_away);
+                if let Some(why) = mapping.and_then(|mapping| why_not_asked(snapshot, device, &mapping)) {
+                    why.clone_into(&mut member.hindrance);
+                }
                 bytes += prost::Message::encoded_len(&member) + 4;
                 members.push(member);
             }

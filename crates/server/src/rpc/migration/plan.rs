@@ -67,6 +67,7 @@ impl Api {
             members: plan.members,
             digest: plan.digest,
             takes_ms: plan.takes_ms,
+            asked: plan.asked,
         };
         let (header, mut message) = (self.header(&fresh), plan_message(&plan));
         message.obstacles = obstacles(&snapshot, &spec, &plan)?.into_iter().map(Into::into).collect();

@@ -239,7 +239,7 @@ async fn a_stale_plan_is_not_carried_out() {
     moves.bench.devices.assign(request).await.unwrap();
     let made = moves.create_planned(everybody(), &planned).await.unwrap().into_inner().migration.unwrap();
     let reason = &made.history[0].reason;
-    assert!(reason.starts_with("because (planned at revision ") && reason.contains("30 members"), "{reason}");
+    assert!(reason.starts_with("because (planned at revision ") && reason.contains("30 of "), "{reason}");
 
     // A device that came to the source makes it stale, and so does another migration than was planned.
     let planned = moves.planned(everybody(), &[]).await.unwrap().into_inner().plan_token;

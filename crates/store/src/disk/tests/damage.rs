@@ -226,6 +226,21 @@ fn a_damaged_pointer_is_repaired_only_where_there_is_no_choice() {
     assert!(pristine.open(pristine.at.path()).err().unwrap().is_damage());
 }
 
+/// sled may hang on damaged files, and the disks of all nodes may be slow at once.
+#[test]
+fn pages_that_take_too_long_to_read_are_damage_only_at_the_third_time() {
+    let pristine = TwoGenerations::new();
+    let dir = Arc::new(DataDir::lock(pristine.at.path()).unwrap());
+    let in_no_time = OpenOptions { open_limit: std::time::Duration::ZERO, ..pristine.options() };
+    for _ in 0..2 {
+        let slow = open(&dir, &in_no_time).err().unwrap();
+        assert!(matches!(slow, DiskError::Slow { .. }) && !slow.is_damage(), "{slow}");
+    }
+    assert!(open(&dir, &in_no_time).err().unwrap().is_damage());
+    assert_eq!(open(&dir, &pristine.options()).unwrap().source, Source::Newest);
+    assert_eq!(dir.slow_opens(), 0, "it went well");
+}
+
 #[test]
 fn pages_without_a_pointer_and_a_pointer_without_pages_are_damage() {
     let pristine = TwoGenerations::new();

@@ -1,0 +1,34 @@
+//! Why members of migrations have not come: found while DPS is made to follow, and kept for whoever lists them.
+
+use std::sync::Arc;
+
+use berth_core::{DeviceId, Epoch};
+
+use super::{OfTerm, Reconciler};
+
+/// How long it is kept, in milliseconds. Whom it still keeps is met again before, unless so many members are told first.
+const REMEMBER_MS: u64 = 6 * 3_600_000;
+
+impl Reconciler {
+    /// Keeps what hinders a member at this epoch; nothing does any more where that is `None`.
+    pub fn keep_hindrance(&self, device: &DeviceId, epoch: Epoch, why: Option<&str>) {
+        let Some(term) = self.leading_term() else { return };
+        let now_ms = self.inner.clock.now_ms();
+        let keep = |held: &mut OfTerm| match why {
+            Some(why) => held.hindered.put(device.clone(), epoch, Arc::from(why), REMEMBER_MS, now_ms),
+            None => held.hindered.forget(device),
+        };
+        self.inner.of_term(term, keep);
+    }
+
+    /// What hinders members, each at an epoch, as far as this leader knows.
+    pub fn hindrances(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Arc<str>>> {
+        let now_ms = self.inner.clock.now_ms();
+        let known = |held: &mut OfTerm| {
+            let why = |(device, epoch): &(DeviceId, Epoch)| held.hindered.get(device, *epoch, now_ms);
+            members.iter().map(|member| why(member).map(|(why, _)| why)).collect()
+        };
+        let term = self.leading_term();
+        term.and_then(|term| self.inner.of_term(term, known)).unwrap_or_else(|| vec![None; members.len()])
+    }
+}
