@@ -1,6 +1,8 @@
 //! The example files in `deploy/` are true: the configuration parses, says the defaults, and leaves nothing out.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod formats;
+
 use berth_server::config::{Config, Settings, from_toml};
 
 const EXAMPLE: &str = include_str!("../../deploy/berth.toml");

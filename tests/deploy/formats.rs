@@ -1,0 +1,97 @@
+//! Data directories of earlier versions open with all their contents. See `tests/formats`.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use berth_server::config::{Config, Settings};
+use berth_server::health::Serving;
+use berth_server::run::{Injected, Node};
+use berth_tests::process::PATIENCE;
+use serde_json::Value;
+
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        if entry.path().is_dir() {
+            copy_dir(&entry.path(), &to.join(entry.file_name()));
+        } else {
+            fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+        }
+    }
+}
+
+async fn start(data_dir: &Path) -> Node {
+    let any_port = || Some("127.0.0.1:0".to_owned());
+    let settings = Settings {
+        node_name: Some("n1".to_owned()),
+        data_dir: Some(data_dir.to_owned()),
+        listen: any_port(),
+        peer_listen: any_port(),
+        http_listen: any_port(),
+        ..Settings::default()
+    };
+    let node = Node::start(Config::from_settings([settings]).unwrap(), Injected::default()).await.unwrap();
+    let mut health = node.health().watch_read();
+    tokio::time::timeout(PATIENCE, health.wait_for(|state| *state == Serving::Yes)).await.unwrap().unwrap();
+    node
+}
+
+/// Runs `berth` against the node. Returns stdout on success, and stderr on failure.
+fn berth(node: &Node, args: &str) -> Result<String, String> {
+    let output = Command::new(env!("CARGO_BIN_EXE_berth_under_test"))
+        .args(args.split(' '))
+        .args(["--output", "jsonl", "--endpoints", &node.addresses().client.to_string()])
+        .output()
+        .unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
+
+fn rows(text: &str) -> Value {
+    text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).collect()
+}
+
+/// Compares stored values. A later version may add fields and suggest other next steps.
+fn assert_preserved(old: &Value, new: &Value, path: &str) {
+    match (old, new) {
+        (Value::Object(fields), _) => {
+            for (key, value) in fields.iter().filter(|(key, _)| *key != "next_steps") {
+                assert_preserved(value, &new[key], &format!("{path}/{key}"));
+            }
+        }
+        (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
+            old.iter().zip(new).for_each(|(old, new)| assert_preserved(old, new, path));
+        }
+        _ => assert_eq!(old, new, "{path}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn format_1_opens_with_all_its_data() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats/1");
+    let dir = tempfile::tempdir().unwrap();
+    copy_dir(&fixture.join("data"), dir.path());
+    fs::write(dir.path().join("MOVED"), "").unwrap();
+
+    // The first start replays the old log. The second reads the checkpoint that this version wrote.
+    for _ in 0..2 {
+        let node = start(dir.path()).await;
+        for kind in ["device", "migrate", "hub", "stamp", "scope", "route"] {
+            let old = fs::read_to_string(fixture.join(format!("{kind}.jsonl"))).unwrap();
+            assert_preserved(&rows(&old), &rows(&berth(&node, &format!("{kind} list")).unwrap()), kind);
+        }
+        node.directory().newest().recount().unwrap();
+        node.shutdown().await;
+    }
+    assert!(!dir.path().join("quarantine-1").exists(), "the old checkpoint was treated as damaged");
+
+    let node = start(dir.path()).await;
+    berth(&node, "migrate rollback 3").unwrap();
+    assert!(berth(&node, "lookup meter-000005").unwrap().contains(r#""hub":"test-1.azure-devices.net""#));
+    let level_2 =
+        "migrate create meter-000009 --to-stamp prod-1 --cut-over --wave 1 --abort-late 20% --late-after 1m";
+    let error = berth(&node, level_2).unwrap_err();
+    assert!(error.contains("feature level 2"), "{error}");
+    node.shutdown().await;
+}
