@@ -102,7 +102,7 @@ impl DataDir {
             Pointer::Missing | Pointer::Damaged => self.pages_dirs()?,
         };
         let earlier = self.numbers(QUARANTINE)?;
-        // All of them are kept: one that was only slow to be read may be the last that is whole.
+        // Keep both directories: the older one may be the last intact copy.
         for dir in current.into_iter().filter(|dir| dir.exists()) {
             moved = Some(self.move_aside(&dir)?);
         }

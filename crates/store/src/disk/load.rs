@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 /// How long opening may take by default, beside the time for its bytes: 10 M devices take a few seconds.
 const OPEN_LIMIT: Duration = Duration::from_secs(60);
-/// How often in a row opening may take too long before that counts as damage, on which sled may hang.
-const SLOW_OPENS_MAX: u32 = 2;
+/// Maximum number of times the open timeout doubles.
+const DOUBLINGS_MAX: u32 = 10;
 /// The slowest disk that is waited for, in bytes a second: whole pages are not set aside for being read slowly.
 const SLOWEST_READ: u64 = 8 << 20;
 
@@ -28,8 +28,7 @@ pub struct OpenOptions {
     /// The newest generation that was completed, as recorded outside of sled. An older one counts as fallen back to;
     /// whether the log leads on from there is the caller's to judge.
     pub expected: Option<u64>,
-    /// Opening that takes longer, beside the time that a slow disk needs for the bytes, ends with an error, and at the third time counts
-    /// as damage; with each the limit doubles.
+    /// Base timeout for opening. It grows with the size of the pages, and doubles after each start that timed out.
     pub open_limit: Duration,
     /// Checkpoints write at most this many bytes a second; none: as fast as they can.
     pub bytes_per_second: Option<u64>,
@@ -75,8 +74,8 @@ impl OpenOptions {
 ///
 /// # Errors
 ///
-/// [`DiskError::Damaged`] or [`DiskError::OpenTooSlow`] if no whole generation is there that the caller can use:
-/// then the directory is to be quarantined and rebuilt. [`DiskError::Io`] if the system refuses.
+/// [`DiskError::Damaged`] if no intact generation exists; the caller should quarantine and rebuild the pages.
+/// After [`DiskError::OpenTooSlow`] or [`DiskError::Io`], the pages may be intact and must stay in place.
 pub fn open(dir: &Arc<DataDir>, options: &OpenOptions) -> Result<Opened, DiskError> {
     let started = Instant::now();
     let damaged = |why: String| DiskError::Damaged { dir: dir.path().to_path_buf(), why };
@@ -187,16 +186,12 @@ fn newest_of(dir: &DataDir, dirs: Vec<PathBuf>, options: &OpenOptions) -> Result
 fn read_pages(dir: &DataDir, pages: &Path, options: &OpenOptions) -> Result<Found, DiskError> {
     let (at, row_hash, slow_opens) = (pages.to_path_buf(), options.row_hash, dir.slow_opens());
     let limit = options.open_limit + Duration::from_secs(bytes_below(pages)? / SLOWEST_READ);
-    let limit = limit * 2u32.pow(slow_opens.min(SLOW_OPENS_MAX));
-    match under_watchdog(pages, limit, move || read_newest(&at, row_hash)) {
-        // The disks of all nodes may be slow at once, as after an outage: who took that for damage at once would leave nobody that the
-        // others could fetch from.
-        Err(DiskError::OpenTooSlow { dir: slow, seconds }) if slow_opens < SLOW_OPENS_MAX => {
-            dir.note_slow_opens(slow_opens + 1)?;
-            Err(DiskError::Slow { dir: slow, seconds })
-        }
-        read => read.map_err(|error| as_damage(dir.path(), error)),
+    let limit = limit * 2u32.pow(slow_opens.min(DOUBLINGS_MAX));
+    let read = under_watchdog(pages, limit, move || read_newest(&at, row_hash));
+    if matches!(read, Err(DiskError::OpenTooSlow { .. })) && slow_opens < DOUBLINGS_MAX {
+        dir.note_slow_opens(slow_opens + 1)?;
     }
+    read.map_err(|error| as_damage(dir.path(), error))
 }
 
 /// Reads the directory in force, or the one before it if that holds nothing whole.

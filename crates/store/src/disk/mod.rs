@@ -7,7 +7,8 @@
 //! | `LOCK` | locked for as long as a process works here |
 //! | `CURRENT` | names the pages directory in force, and the closed one behind it; sealed, replaced by one rename |
 //! | `pages-<n>/` | sled: the page versions of one or two checkpoints, and their manifests |
-//! | `quarantine-<n>/` | the last pages directory that was found damaged, kept for inspection |
+//! | `quarantine-<n>/` | pages from the last time damage was found, kept for inspection |
+//! | `SLOW` | one byte for each consecutive start that timed out while reading the pages |
 //! | `BALLAST` | optional: space to give back when the disk is full |
 //!
 //! (`IDENTITY` and `log/` lie beside them and belong to others.)
@@ -129,19 +130,12 @@ pub enum DiskError {
         /// What was found.
         why: String,
     },
-    /// Opening did not end within its time limit, which may be because the disk is slow.
+    /// Reading did not finish in time. This is never treated as damage: after an outage, all nodes may have slow disks.
     #[error(
-        "opening the pages in {} took over {seconds} s; start again, and it gets twice the time; a third time counts as damage",
+        "reading the pages in {} took over {seconds} s; the files were left in place. Start the node again for a longer \
+         limit. If it never starts while the other nodes are healthy, replace it",
         dir.display()
     )]
-    Slow {
-        /// The pages directory.
-        dir: PathBuf,
-        /// The limit.
-        seconds: u64,
-    },
-    /// Opening did not end within its time limit again and again.
-    #[error("opening the pages in {} took over {seconds} s; quarantine them and rebuild from another node", dir.display())]
     OpenTooSlow {
         /// The pages directory.
         dir: PathBuf,
@@ -218,7 +212,7 @@ impl DiskError {
 
     /// Whether what is stored is damaged, so that it must be rebuilt.
     pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Damaged { .. } | Self::OpenTooSlow { .. })
+        matches!(self, Self::Damaged { .. })
     }
 
     /// Whether it failed for want of room on the disk.

@@ -150,7 +150,7 @@ impl PageTree {
 }
 
 /// Runs `work` on a thread of its own and gives up on it after `limit`. sled may panic or hang on damaged files;
-/// either is reported as damage of `dir`.
+/// a panic is reported as damage of `dir`, and a hang as a timeout.
 pub(crate) fn under_watchdog<T: Send + 'static>(
     dir: &Path,
     limit: Duration,

@@ -226,19 +226,21 @@ fn a_damaged_pointer_is_repaired_only_where_there_is_no_choice() {
     assert!(pristine.open(pristine.at.path()).err().unwrap().is_damage());
 }
 
-/// sled may hang on damaged files, and the disks of all nodes may be slow at once.
 #[test]
-fn pages_that_take_too_long_to_read_are_damage_only_at_the_third_time() {
+fn slow_disk_is_never_damage() {
     let pristine = TwoGenerations::new();
     let dir = Arc::new(DataDir::lock(pristine.at.path()).unwrap());
-    let in_no_time = OpenOptions { open_limit: std::time::Duration::ZERO, ..pristine.options() };
-    for _ in 0..2 {
-        let slow = open(&dir, &in_no_time).err().unwrap();
-        assert!(matches!(slow, DiskError::Slow { .. }) && !slow.is_damage(), "{slow}");
+    let no_time = OpenOptions { open_limit: std::time::Duration::ZERO, ..pristine.options() };
+    // While this handle holds sled's lock, no read can finish before its timeout.
+    let blocker = raw_tree(&pristine.at.path().join("pages-1"));
+    for start in 1..=4 {
+        let slow = open(&dir, &no_time).err().unwrap();
+        assert!(matches!(slow, DiskError::OpenTooSlow { .. }) && !slow.is_damage(), "{slow}");
+        assert_eq!(dir.slow_opens(), start);
     }
-    assert!(open(&dir, &in_no_time).err().unwrap().is_damage());
+    drop(blocker);
     assert_eq!(open(&dir, &pristine.options()).unwrap().source, Source::Newest);
-    assert_eq!(dir.slow_opens(), 0, "it went well");
+    assert_eq!(dir.slow_opens(), 0);
 }
 
 #[test]
