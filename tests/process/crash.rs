@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::time::Instant;
 
-use berth_tests::history::check;
+use berth_tests::history::assert_linearizable;
 use berth_tests::load::Load;
 use berth_tests::process::{Cluster, Health, PATIENCE, Tuning, eventually};
 
@@ -90,17 +90,12 @@ pub async fn all_is_well(cluster: &Cluster, load: Load, told: &str, seed: u64) {
     for at in 0..cluster.nodes().len() {
         cluster.recount(at).await;
     }
-    match check(&history) {
-        Ok(summary) => println!(
-            "{told}: {} writes acknowledged, {} of unknown fate ({} of them seen), {} lookups, digest {digest} on every \
-             node, seed {seed}",
-            summary.accepted, summary.unknown, summary.revealed, summary.lookups
-        ),
-        Err(violations) => {
-            violations.iter().for_each(|violation| eprintln!("{violation}"));
-            panic!("the history is not linearizable, seed {seed}");
-        }
-    }
+    let summary = assert_linearizable(&history, seed);
+    println!(
+        "{told}: {} writes acknowledged, {} of unknown fate ({} of them seen), {} lookups, digest {digest} on every \
+         node, seed {seed}",
+        summary.accepted, summary.unknown, summary.revealed, summary.lookups
+    );
 }
 
 /// The kills that `BERTH_KILLS` asks for.

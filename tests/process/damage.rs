@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use berth_store::log::{LogStore, PurgeGate};
-use berth_tests::history::{Seen, check};
+use berth_tests::history::{Seen, assert_linearizable};
 use berth_tests::load::{Caller, Load, read_at};
 use berth_tests::process::{Cluster, Health, Tuning, copy_dir, eventually, files_below, flip_bit};
 
@@ -30,7 +30,7 @@ async fn cluster_with_history(seed: u64, checkpoint_seconds: u64) -> (Cluster, V
         async move { done.then_some(()) }
     });
     assert!(enough.await.is_some(), "too slow a load\n{}", cluster.logs());
-    assert!(check(&load.finish().await).is_ok());
+    assert_linearizable(&load.finish().await, seed);
     // The last entry has this one write, which may have to be repeated: the disk is still busy with the load.
     write(&cluster, &Caller::new(&cluster.endpoints()), &[(DEVICES.start, 0)]).await;
     cluster.equal_digests().await;

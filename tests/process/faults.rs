@@ -1,6 +1,6 @@
 //! Nodes that are paused, cut off and left behind: lookups are never stale, and service comes back.
 
-use berth_tests::history::check;
+use berth_tests::history::assert_linearizable;
 use berth_tests::load::{Caller, HUBS, Load, read_at};
 use berth_tests::process::{Cluster, Health, Tuning, eventually};
 
@@ -89,13 +89,7 @@ async fn histories_with_pauses_are_linearizable() {
     let history = load.finish().await;
     cluster.all_ready().await;
     cluster.equal_digests().await;
-    match check(&history) {
-        Ok(summary) => println!("{PAUSES} pauses: {summary:?}"),
-        Err(violations) => {
-            violations.iter().for_each(|violation| eprintln!("{violation}"));
-            panic!("the history is not linearizable, seed {seed}");
-        }
-    }
+    println!("{PAUSES} pauses: {:?}", assert_linearizable(&history, seed));
 }
 
 /// A node that ends in good order gives leadership away first and comes back with all it had.
@@ -114,8 +108,5 @@ async fn nodes_end_in_good_order_one_after_the_other_under_load() {
     }
     let history = load.finish().await;
     cluster.equal_digests().await;
-    if let Err(violations) = check(&history) {
-        violations.iter().for_each(|violation| eprintln!("{violation}"));
-        panic!("the history is not linearizable, seed {seed}");
-    }
+    assert_linearizable(&history, seed);
 }

@@ -160,7 +160,8 @@ async fn histories_with_handovers_are_linearizable() {
         });
         assert!(
             enough.await.is_some(),
-            "nobody is handed over after kill {kill}, seed {seed}\n{}",
+            "handovers stalled after kill {kill}, seed {seed}\n{}\n{}",
+            open_migrations(&cluster).await,
             cluster.logs()
         );
         // A handover takes seconds: any of its steps may be met.
@@ -177,6 +178,21 @@ async fn histories_with_handovers_are_linearizable() {
     );
     let told = format!("{moves} cut-overs and rollbacks, {followed:?}, {INTERLEAVED_KILLS} kills");
     all_is_well(&cluster, load, &told, seed).await;
+}
+
+/// Describes every open migration and its members, for a failure message.
+async fn open_migrations(cluster: &Cluster) -> String {
+    let channel = cluster.patient_channel(cluster.leader().await);
+    let mut client = v1::migration_service_client::MigrationServiceClient::new(channel);
+    let request = v1::ListMigrationsRequest { open: true, ..Default::default() };
+    let mut lines = Vec::new();
+    for migration in client.list_migrations(request).await.unwrap().into_inner().migrations {
+        lines.push(format!("{migration:?}"));
+        let request = v1::ListMembersRequest { parent: migration.name, ..Default::default() };
+        let members = client.list_members(request).await.unwrap().into_inner().members;
+        lines.extend(members.iter().map(|member| format!("  {member:?}")));
+    }
+    lines.join("\n")
 }
 
 /// How long no enrollment is written after each kill, while there are some to write.

@@ -15,9 +15,12 @@
 //! This file names only `std`.
 
 mod check;
+mod report;
 mod sources;
 
 use std::fmt;
+
+pub use report::assert_linearizable;
 
 /// A device, by the number its test gives it.
 pub type Device = u32;

@@ -8,7 +8,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::cluster_service_client::ClusterServiceClient;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
-use berth_tests::history::check;
+use berth_tests::history::assert_linearizable;
 use berth_tests::load::{Answer, Caller, HUBS, Load, read_at};
 use berth_tests::process::{Cluster, Health, Tuning, eventually};
 use rand::RngExt;
@@ -172,13 +172,7 @@ async fn a_disk_without_any_room() {
     cluster.all_ready().await;
     cluster.equal_digests().await;
     cluster.recount(0).await;
-    match check(&history) {
-        Ok(summary) => println!("full disks: {summary:?}"),
-        Err(violations) => {
-            violations.iter().for_each(|violation| eprintln!("{violation}"));
-            panic!("the history is not linearizable, seed {seed}");
-        }
-    }
+    println!("full disks: {:?}", assert_linearizable(&history, seed));
 }
 
 /// Sees to it that the first node leads, or does not.

@@ -326,3 +326,18 @@ fn a_removed_device_is_gone_and_comes_back_above_its_former_epochs() {
     let ops = with(again, [read((60, 65), 16, &[(1, Some((8, 12, 16)))])]);
     assert!(matches!(first(&ops), Violation::Epoch { .. }));
 }
+
+#[test]
+fn failure_report_holds_the_smallest_part_and_saves_the_history() {
+    let stale = read((40, 50), 12, &[(1, Some((7, 10, 10)))]);
+    let noise = (20..200).map(|n| accepted((n * 10, n * 10 + 5), &[(1, n as Hub), (2, 3)], n));
+    let ops = with(two_writes(), noise.chain([stale.clone()]));
+    assert_eq!(report::smallest_part(&ops, &first(&ops)), with(two_writes(), [stale.clone()]));
+
+    let panic = std::panic::catch_unwind(|| assert_linearizable(&ops, 1)).unwrap_err();
+    let message = panic.downcast_ref::<String>().unwrap();
+    assert!(message.ends_with(&format!("{stale:?}")), "{message}");
+    let (_, path) = message.lines().next().unwrap().split_once("saved to ").unwrap();
+    assert_eq!(std::fs::read_to_string(path).unwrap().lines().count(), ops.len());
+    std::fs::remove_file(path).unwrap();
+}
