@@ -6,6 +6,7 @@ mod evacuations;
 mod groups;
 mod nudges;
 mod plans;
+mod retries;
 mod troubles;
 
 use std::time::Duration;
@@ -485,9 +486,14 @@ async fn who_cannot_be_sent_is_told_of() {
     }
     let parent = "migrations/1".to_owned();
     let request = v1::ListMembersRequest { parent, ..Default::default() };
-    let members = moves.migrations.list_members(request).await.unwrap().into_inner().members;
-    let hindered: Vec<_> = members.iter().filter(|member| !member.hindrance.is_empty()).collect();
-    let [kept] = hindered[..] else { panic!("{hindered:?}") };
+    // Other members may show a spent budget for a moment.
+    let only_blocked = berth_tests::process::eventually(|| async {
+        let mut members =
+            moves.migrations.clone().list_members(request.clone()).await.unwrap().into_inner().members;
+        members.retain(|member| !member.hindrance.is_empty());
+        members.pop().filter(|_| members.is_empty())
+    });
+    let kept = only_blocked.await.expect("exactly one member is blocked");
     assert_eq!(kept.device_id, ids("unit-", 1).next().unwrap());
     assert!(kept.hindrance.contains("re-provisioning policy"), "{kept:?}");
     moves.stop().await;

@@ -4,7 +4,7 @@ use berth_client::{Client, v1};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::{NameArgs, tell};
+use super::{NameArgs, tell, waiting};
 use crate::args::ReadArgs;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::listing::Listing;
@@ -82,15 +82,19 @@ const MEMBER_COLUMNS: [Column; 10] = [
 ];
 
 pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let request =
-        v1::GetMigrationRequest { name: args.migration.name, consistency: Some(args.read.consistency) };
+    let request = v1::GetMigrationRequest {
+        name: args.migration.name,
+        consistency: Some(args.read.consistency.clone()),
+    };
     let answer = client.migration(request).await?;
     let migration = answer.migration.ok_or_else(|| Failure::refused("the answer tells of no migration"))?;
+    let waiting = waiting::reasons(client, &migration, args.read.consistency).await;
     if screen.format == Format::Table {
-        tell::draw(&migration, screen)?;
+        tell::draw(&migration, &waiting, screen)?;
         return Ok(EXIT_DONE);
     }
     let mut row = tell::migration(&migration);
+    row["waiting"] = waiting.into();
     row["header"] = present::header(answer.header.as_ref());
     screen.one(&row)?;
     Ok(EXIT_DONE)

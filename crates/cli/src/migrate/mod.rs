@@ -11,6 +11,7 @@ mod stage;
 mod tell;
 mod traffic;
 mod verbs;
+mod waiting;
 mod watch;
 
 use clap::{Args, Subcommand};

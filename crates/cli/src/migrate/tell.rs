@@ -202,7 +202,7 @@ fn bar((all, done): (u64, u64)) -> String {
 }
 
 /// Draws a migration for people: what it is, its waves, its history and what may come next.
-pub(super) fn draw(told: &v1::Migration, screen: &mut Screen) -> Result<(), Failure> {
+pub(super) fn draw(told: &v1::Migration, waiting: &[Value], screen: &mut Screen) -> Result<(), Failure> {
     let row = migration(told);
     let spec = &row["spec"];
     let mut asked = vec![spec["mode"].as_str().unwrap_or_default()];
@@ -257,6 +257,10 @@ pub(super) fn draw(told: &v1::Migration, screen: &mut Screen) -> Result<(), Fail
     screen.say("")?;
     let history: Vec<Value> = told.history.iter().map(change).collect();
     screen.list(&HISTORY_COLUMNS, &history)?;
+    if !waiting.is_empty() {
+        screen.say("")?;
+        screen.list(&super::waiting::COLUMNS, waiting)?;
+    }
     if let Some(way) = next::giving_up(told) {
         screen.say(&way)?;
     }

@@ -41,7 +41,7 @@ pub(super) async fn run(client: &Client, name: String, screen: &mut Screen) -> R
     };
     view.clear();
     if screen.format == Format::Table {
-        tell::draw(&migration, screen)?;
+        tell::draw(&migration, &[], screen)?;
     } else {
         screen.one(&tell::migration(&migration))?;
     }

@@ -80,6 +80,18 @@ fn planned(stage: &Stage) -> String {
 }
 
 #[test]
+fn status_explains_why_members_wait() {
+    let stage = stage_with(3);
+    stage.json(&["migrate", "create", "d0", "d1", "--to-hub", "h2.example"]);
+    assert_eq!(status(&stage, "1")["waiting"], json!([]));
+    stage.json(&["migrate", "start", "1", "--accept-no-lever"]);
+    let waiting = &status(&stage, "1")["waiting"][0];
+    assert_eq!(waiting["members"], 2);
+    assert!(waiting["reason"].as_str().unwrap().contains("scope"), "{waiting}");
+    assert!(stage.berth(&["migrate", "status", "1"]).out.contains("WAITING BECAUSE"));
+}
+
+#[test]
 fn a_population_is_cut_over_wave_by_wave() {
     let stage = stage_with(300);
     let words = create(&[

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use berth_core::ScopeNo;
-use berth_core::reconcile::Absence;
+use berth_core::reconcile::{Absence, DriftClass};
+use berth_core::{ScopeNo, Status};
 
 use super::course::{Course, Open, Way, stands};
 use super::follow::LOOK_EVERY;
@@ -18,6 +18,11 @@ pub(super) const OF_GROUP: &str = "a group enrolled it, and DPS asks no allocati
 /// Why nobody tells a device where it goes that DPS does not know.
 const UNKNOWN: &str =
     "DPS has neither an enrollment nor a registration of it: enroll it, or let it register through its group";
+const REGISTRATION_FAILED: &str = "its last registration failed; see its registration record in DPS";
+const REGISTERING: &str = "DPS is still assigning the device to a hub";
+const DRIFT: &str = "DPS disagrees with the directory; run `berth reconcile device` with its ID";
+/// Interval at which the enrollment of a pending member is read again, in case another tool has overwritten it.
+const REREAD_AFTER: Duration = Duration::from_secs(300);
 
 /// Has Azure asked about a member, by what is known of it.
 pub(super) async fn attend(
@@ -32,13 +37,14 @@ pub(super) async fn attend(
     }
     let way = course.way;
     let known = reconciler.knows_lever(&member.device, member.epoch, member.goes_to);
+    let known = known.filter(|(says, age)| *says != Says::Hub || *age < REREAD_AFTER);
     // Only the hook of its group could tell the device where it goes, and notes it then. Where none ever asks, nobody does.
     let is_untold = !way.is_back() && !member.is_told && !member.is_at_target();
     let lacks_hook = is_untold && !scope.is_some_and(|scope| reconciler.hook_asks(scope));
     let came = match known {
         // It has to come, or to return, by itself.
         Some((Says::NoLever(why), _)) => match look(&reconciler, &member, way).await {
-            Came::Nothing => Came::NoLever(why.to_owned()),
+            Came::Nothing | Came::Blocked(_) => Came::NoLever(why.to_owned()),
             came => came,
         },
         Some((Says::OfGroup, _)) if lacks_hook => unhooked(&reconciler, &member, way).await,
@@ -78,6 +84,12 @@ async fn look(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
         Finding::NotVerified { cause: Cause::Nonsense, .. } => Came::NoLever(UNREADABLE.to_owned()),
         Finding::NotVerified { .. } if !found.again_after.is_zero() => Came::NotNow(found.again_after),
         Finding::Negative { kind: Absence::Unknown, .. } => Came::Unsent(UNKNOWN),
+        Finding::Negative { kind: Absence::Failed, .. } => Came::Blocked(REGISTRATION_FAILED),
+        Finding::Negative { kind: Absence::Enrolling, .. } => Came::Blocked(REGISTERING),
+        Finding::Drift(drift) if drift.theirs.status == Some(Status::Failed) => {
+            Came::Blocked(REGISTRATION_FAILED)
+        }
+        Finding::Drift(drift) if drift.class != DriftClass::Pending => Came::Blocked(DRIFT),
         _ => Came::Nothing,
     }
 }
@@ -85,7 +97,7 @@ async fn look(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
 /// Has DPS asked whether a member has come all the same whom only the hook of its group could send, while none is known to ask.
 async fn unhooked(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
     match look(reconciler, member, way).await {
-        Came::Nothing => Came::Unsent(OF_GROUP),
+        Came::Nothing | Came::Blocked(_) => Came::Unsent(OF_GROUP),
         came => came,
     }
 }
@@ -121,6 +133,8 @@ pub(super) enum Came {
     NoLever(String),
     /// As far as is known there is none, and this is why: it has no enrollment of its own.
     Unsent(&'static str),
+    /// The device has not arrived, and DPS shows this reason.
+    Blocked(&'static str),
     Nothing,
     NotNow(Duration),
     /// The same, for want of a credential that DPS takes.

@@ -17,6 +17,7 @@ use berth_store::machine::Snapshot;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::attend::{Came, FIRST_LOOK_AFTER, OF_GROUP, attend};
@@ -28,7 +29,7 @@ use super::record::{Notes, Written, keep, write};
 use super::{ACTOR, propose};
 use crate::directory::Directory;
 use crate::raft::Clock;
-use crate::reconcile::{REWRITE_MAX, Reconciler, Says, millis};
+use crate::reconcile::{NudgeRequest, REWRITE_MAX, Reconciler, Says, millis};
 
 /// Devices that Azure is asked about side by side.
 const SIDE_BY_SIDE: usize = 16;
@@ -48,8 +49,13 @@ const LEADER_EVERY: Duration = Duration::from_millis(100);
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Longest wait between two looks at what is under way.
 const WAIT_STEP: Duration = Duration::from_secs(1);
-/// Devices that are told to register again at once; who comes on top is told at the next look.
-const NUDGES_MAX: usize = 256;
+/// Maximum number of nudges in progress, including those that wait for a retry. The next pass sends any others.
+const NUDGES_MAX: usize = 16_384;
+/// Maximum number of concurrent nudge calls.
+const NUDGE_CALLS_MAX: usize = 256;
+/// Reason shown for a member whose DPS call was deferred.
+const DEFERRED: &str =
+    "DPS is unavailable or its budget is spent; the leader will retry (see `berth reconcile budget`)";
 /// Why nobody is told anything of the members of a scope.
 const REFUSED: &str =
     "DPS refuses the credential of its scope, or there is none: mend that (the log of the leader tells more)";
@@ -125,6 +131,7 @@ struct Lane {
     homes: Arc<Mutex<Homes>>,
     /// Devices that are being told to register again.
     nudges: JoinSet<()>,
+    nudge_calls: Arc<Semaphore>,
     /// The migration that began with devices last.
     began_last: Option<Course>,
 }
@@ -146,6 +153,7 @@ impl Lane {
             paces: Arc::clone(paces),
             homes: Arc::clone(homes),
             nudges: JoinSet::new(),
+            nudge_calls: Arc::new(Semaphore::new(NUDGE_CALLS_MAX)),
             began_last: None,
         }
     }
@@ -426,13 +434,15 @@ impl Lane {
                         // Who was told a moment ago is looked for soon.
                         Came::Changed | Came::Early => has_noted = true,
                         // The leader before may have gone before it told the device, too.
-                        Came::Told if member.is_told => {
+                        Came::Told if member.is_told || course.way.is_back() => {
                             has_noted = true;
                             self.nudge(course, &member, nudge, false);
                         }
                         // It has not heard of it, or was not there.
-                        Came::Nothing if member.is_told => self.nudge(course, &member, nudge, false),
-                        Came::Told | Came::Nothing => {}
+                        Came::Nothing | Came::Blocked(_) if member.is_told || course.way.is_back() => {
+                            self.nudge(course, &member, nudge, false);
+                        }
+                        Came::Told | Came::Nothing | Came::Blocked(_) => {}
                         Came::NoLever(why) => hindered.add(&why, &member.device),
                         // Were there a hook, it would hear of the device then.
                         Came::Unsent(why) => {
@@ -449,12 +459,15 @@ impl Lane {
                 }
                 Event::Asked(None) => is_done = true,
                 Event::Kept(is_any) => has_noted |= is_any,
-                Event::Written(Written { members, put_off, wait, refused }) => {
+                Event::Written(Written { members, unwritten, wait, is_refused: lacks_access }) => {
                     has_noted |= !members.is_empty();
-                    is_refused |= !refused.is_empty();
-                    for member in refused {
-                        hindered.add(REFUSED, &member.device);
-                        self.reconciler.keep_hindrance(&member.device, member.epoch, Some(REFUSED));
+                    is_refused |= lacks_access;
+                    for member in &unwritten {
+                        if lacks_access {
+                            hindered.add(REFUSED, &member.device);
+                        }
+                        let reason = if lacks_access { Some(REFUSED) } else { wait.map(|_| DEFERRED) };
+                        self.reconciler.keep_hindrance(&member.device, member.epoch, reason);
                     }
                     for member in members {
                         self.nudge(course, &member, nudge, true);
@@ -466,7 +479,7 @@ impl Lane {
                         }
                     }
                     if let Some(wait) = wait {
-                        notes.put_off(wait, put_off);
+                        notes.put_off(wait, unwritten.len());
                     }
                 }
             }
@@ -493,11 +506,12 @@ impl Lane {
     fn keep_hindrance(&self, member: &Open, came: &Came) {
         let why = match came {
             Came::NoLever(why) => Some(why.as_str()),
-            Came::Unsent(why) => Some(*why),
+            Came::Unsent(why) | Came::Blocked(why) => Some(*why),
+            Came::NotNow(_) => Some(DEFERRED),
             Came::Refused(_) => Some(REFUSED),
             Came::Draft(_) | Came::Told | Came::Agreed | Came::Nothing => None,
             // That says nothing of it.
-            Came::Changed | Came::Early | Came::NotNow(_) => return,
+            Came::Changed | Came::Early => return,
         };
         self.reconciler.keep_hindrance(&member.device, member.epoch, why);
     }
@@ -515,8 +529,17 @@ impl Lane {
         };
         let (Some(nudge), Some(hub)) = (nudge, hub) else { return };
         if self.nudges.len() < NUDGES_MAX {
-            let (reconciler, device, nudge) = (self.reconciler.clone(), member.device.clone(), nudge.clone());
-            self.nudges.spawn(async move { reconciler.nudge(&device, hub, &nudge, is_charged).await });
+            let request = NudgeRequest {
+                migration: course.no,
+                device: member.device.clone(),
+                epoch: member.epoch,
+                hub,
+                is_rollback: course.way.is_back(),
+                nudge: nudge.clone(),
+                is_charged,
+            };
+            let (reconciler, calls) = (self.reconciler.clone(), Arc::clone(&self.nudge_calls));
+            self.nudges.spawn(async move { reconciler.nudge(request, &calls).await });
         }
     }
 }

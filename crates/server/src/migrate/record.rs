@@ -11,22 +11,21 @@ use super::{ACTOR, propose};
 use crate::directory::Directory;
 use crate::reconcile::{self, Draft, Reconciler};
 
-/// What came of writing some enrollments.
+/// Result of updating a batch of enrollments.
 pub(super) struct Written {
-    /// Those whose enrollments were.
+    /// Members whose enrollments were updated.
     pub(super) members: Vec<Open>,
-    /// How many others there are.
-    pub(super) put_off: usize,
-    /// When to go on, where not all could be.
+    /// The other members of the batch.
+    pub(super) unwritten: Vec<Open>,
+    /// Delay before the next attempt, if the update failed.
     pub(super) wait: Option<Duration>,
-    /// Those whose enrollments were not for want of a credential.
-    pub(super) refused: Vec<Open>,
+    /// True if DPS rejected the credential.
+    pub(super) is_refused: bool,
 }
 
 impl Written {
-    /// None of so many were.
-    fn none(put_off: usize, wait: Option<Duration>) -> Self {
-        Self { members: Vec::new(), put_off, wait, refused: Vec::new() }
+    fn none(unwritten: Vec<Open>, wait: Option<Duration>) -> Self {
+        Self { members: Vec::new(), unwritten, wait, is_refused: false }
     }
 }
 
@@ -39,18 +38,17 @@ pub(super) async fn write(
 ) -> Written {
     let (members, drafts): (Vec<Open>, Vec<Draft>) = some.into_iter().unzip();
     if !stands(&directory, course) {
-        return Written::none(members.len(), None);
+        return Written::none(members, None);
     }
     // Noted before it is done: what may have been told is taken back when members return.
     let untold = members.iter().filter(|member| !member.is_told && !course.way.is_back());
     let untold: Vec<_> = untold.map(Open::row).collect();
     if !untold.is_empty() && !note(&directory, course.no, MemberEvent::Told, untold.clone()).await {
-        return Written::none(members.len(), Some(LOOK_EVERY));
+        return Written::none(members, Some(LOOK_EVERY));
     }
     let reconcile::Written { devices, wait, is_refused } = reconciler.write(drafts).await;
     let (written, others): (Vec<Open>, Vec<Open>) =
         members.into_iter().partition(|member| devices.contains(&member.row()));
-    let put_off = others.len();
     if is_refused {
         // So it was not, and they are told in their turn once somebody has mended the credential.
         let still_untold = untold.into_iter().filter(|row| !devices.contains(row)).collect::<Vec<_>>();
@@ -58,8 +56,7 @@ pub(super) async fn write(
             note(&directory, course.no, MemberEvent::Untold, still_untold).await;
         }
     }
-    let refused = if is_refused { others } else { Vec::new() };
-    Written { members: written, put_off, wait, refused }
+    Written { members: written, unwritten: others, wait, is_refused }
 }
 
 /// Notes what came of asking about members. Tells whether anything was to be noted.

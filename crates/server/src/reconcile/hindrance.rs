@@ -25,8 +25,12 @@ impl Reconciler {
     pub fn hindrances(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Arc<str>>> {
         let now_ms = self.inner.clock.now_ms();
         let known = |held: &mut OfTerm| {
-            let why = |(device, epoch): &(DeviceId, Epoch)| held.hindered.get(device, *epoch, now_ms);
-            members.iter().map(|member| why(member).map(|(why, _)| why)).collect()
+            let reason = |(device, epoch): &(DeviceId, Epoch)| match held.hindered.get(device, *epoch, now_ms)
+            {
+                Some((reason, _)) => Some(reason),
+                None => held.nudged.get(device, *epoch, now_ms)?.0.failure.map(Arc::from),
+            };
+            members.iter().map(reason).collect()
         };
         let term = self.leading_term();
         term.and_then(|term| self.inner.of_term(term, known)).unwrap_or_else(|| vec![None; members.len()])

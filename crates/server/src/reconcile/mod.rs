@@ -60,6 +60,7 @@ pub use finding::{Cause, Finding, Found};
 pub use instruct::{Draft, Says, Survey, UNREADABLE, Written};
 pub use levers::{Against, Levers};
 pub use listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
+pub use nudge::NudgeRequest;
 pub use operator::{BudgetLeft, DriftPage};
 pub use spent::no_leave;
 pub use sweep::{NoSweep, SweepOrder, SweepPhase, SweepPlan, SweepReport, SweepState};

@@ -1,117 +1,189 @@
-//! Telling devices to register again, by a direct method or a desired property that they know.
+//! Nudges: asks a device to register again, through a direct method or a desired property.
+//!
+//! A nudge often fails for a moment, because DPS assigns a device to a hub before the device connects to it. The first
+//! nudge is therefore retried within seconds. Later nudges follow a slow schedule that suits offline devices.
+
+use std::time::Duration;
 
 use berth_core::migration::Nudge;
 use berth_core::{DeviceId, Epoch, HubNo, MigrationNo};
+use tokio::sync::Semaphore;
 
 use super::budget::Place;
 use super::{Inner, OfTerm, Reconciler, Trouble};
 
 const OPERATION: &str = "nudge device";
-/// Between the first two nudges of a device at least, in milliseconds. From each to the next it is twice as long, since a
-/// device that is away for long hears none of them.
+/// Delays before the delivery attempts of one nudge, in seconds.
+const ATTEMPT_DELAYS: [u64; 6] = [0, 1, 2, 4, 8, 16];
+/// Minimum interval between the first two nudges of a device. The interval doubles with each nudge.
 const AGAIN_AFTER_MS: u64 = 60_000;
-/// How often it becomes twice as long: to four hours and a quarter.
+/// Maximum number of doublings, which gives an interval of about four hours.
 const DOUBLED_MAX: u32 = 8;
-/// Most nudges of a device at one epoch: the last comes after a week.
+/// Maximum number of nudges for one move of a device. The last is sent after about a week.
 const EACH_MAX: u32 = 48;
-/// How long a nudge is remembered, in milliseconds: longer than any handover waits for a device.
+/// How long the leader remembers a nudge.
 const REMEMBER_MS: u64 = 30 * 86_400_000;
 
-/// How often a device was told to register again, and when it was last.
+const NOT_DELIVERED: &str = "the last nudge failed: the device is offline or rejected it; check the device";
+const HUB_UNAVAILABLE: &str = "the last nudge failed: the hub or the device did not answer";
+const NO_CREDENTIAL: &str = "the last nudge failed: the hub credential is missing or lacks ServiceConnect; check azure.hub_credentials";
+
+/// A request to nudge one member of a migration.
+#[derive(Debug)]
+pub struct NudgeRequest {
+    /// The migration that moves the device.
+    pub migration: MigrationNo,
+    /// The device.
+    pub device: DeviceId,
+    /// The mapping's epoch. The nudge is dropped when the epoch changes.
+    pub epoch: Epoch,
+    /// The hub that the device should leave.
+    pub hub: HubNo,
+    /// True if the device returns to its source.
+    pub is_rollback: bool,
+    /// The method or property to use.
+    pub nudge: Nudge,
+    /// True if the registration that follows is already charged to the DPS budget.
+    pub is_charged: bool,
+}
+
+/// The nudges sent for one move of a device.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Nudged {
+    /// The migration and the hub to leave. A rollback or another migration starts a new schedule.
+    purpose: Option<(MigrationNo, HubNo)>,
     times: u32,
     at_ms: u64,
+    /// The reason why the last nudge failed.
+    pub(super) failure: Option<&'static str>,
 }
 
 impl Nudged {
-    /// What it is after one more now; none where that would be too soon, or too often.
+    /// Counts one more nudge, or returns `None` if none is due.
     fn again(self, now_ms: u64) -> Option<Self> {
         let gap_ms = AGAIN_AFTER_MS << self.times.saturating_sub(1).min(DOUBLED_MAX);
         let is_due = self.times == 0 || now_ms.saturating_sub(self.at_ms) >= gap_ms;
-        (is_due && self.times < EACH_MAX).then_some(Self { times: self.times + 1, at_ms: now_ms })
+        (is_due && self.times < EACH_MAX).then_some(Self { times: self.times + 1, at_ms: now_ms, ..self })
     }
 }
 
+/// Result of one delivery attempt.
+enum Delivery {
+    Delivered,
+    /// A budget, the write fence or throttling held the nudge back.
+    Deferred,
+    Failed(&'static str),
+}
+
 impl Reconciler {
-    /// Tells a device at this hub to register again, where the hub's budget for such calls has room for it, and, unless that is
-    /// charged already, DPS's for the registration that follows. Whether the device hears it is seen by where it registers. Of
-    /// one that was nudged lately, or often, nothing is asked.
-    pub async fn nudge(&self, device: &DeviceId, hub: HubNo, nudge: &Nudge, is_charged: bool) {
-        self.inner.nudge(device, hub, nudge, is_charged).await;
+    /// Nudges a device if a nudge is due. `calls` limits concurrent calls to hubs.
+    pub async fn nudge(&self, mut request: NudgeRequest, calls: &Semaphore) {
+        let inner = &self.inner;
+        let Some(term) = inner.leading_term() else { return };
+        let (device, epoch) = (request.device.clone(), request.epoch);
+        let (purpose, now_ms) = (Some((request.migration, request.hub)), inner.clock.now_ms());
+        let stored = |held: &OfTerm| {
+            let entry = held.nudged.get(&device, epoch, inner.clock.now_ms());
+            entry.map(|(nudged, _)| nudged).filter(|nudged| nudged.purpose == purpose)
+        };
+        let store =
+            |held: &mut OfTerm, nudged| held.nudged.put(device.clone(), epoch, nudged, REMEMBER_MS, now_ms);
+        // A nudge for a newer move may have replaced the entry.
+        let update = |nudged| inner.of_term(term, |held| stored(held).map(|_| store(held, nudged)));
+        let claim = inner.of_term(term, |held| {
+            let previous = stored(held).unwrap_or(Nudged { purpose, ..Nudged::default() });
+            let current = previous.again(now_ms)?;
+            store(held, current);
+            Some((previous, current))
+        });
+        let Some((previous, current)) = claim.flatten() else { return };
+
+        for delay in ATTEMPT_DELAYS {
+            tokio::time::sleep(Duration::from_secs(delay)).await;
+            let Ok(_permit) = calls.acquire().await else { return };
+            match inner.deliver(term, &mut request, current.times).await {
+                // The migration may be paused. It must be able to nudge at once when it resumes.
+                None => break,
+                Some(Delivery::Deferred) => {}
+                Some(Delivery::Delivered) => {
+                    update(Nudged { failure: None, ..current });
+                    return;
+                }
+                Some(Delivery::Failed(reason)) => {
+                    update(Nudged { failure: Some(reason), ..current });
+                    if current.times > 1 || ATTEMPT_DELAYS.last() == Some(&delay) {
+                        return;
+                    }
+                }
+            }
+        }
+        update(previous);
     }
 }
 
 impl Inner {
-    async fn nudge(&self, device: &DeviceId, hub: HubNo, nudge: &Nudge, is_charged: bool) {
-        let Some(term) = self.leading_term() else { return };
-        let snapshot = self.directory.newest();
-        let Some(hub) = snapshot.topology().hub(hub) else { return };
-        let Ok(Some(mapping)) = snapshot.device(device) else { return };
-        let Some(member) = mapping.member else { return };
-        let at_hub = match nudge {
+    /// Makes one delivery attempt. Returns `None` if the device no longer has to leave the hub.
+    ///
+    /// The device need not be a member any more: an immediate rollback releases members before they have reconnected.
+    async fn deliver(&self, term: u64, request: &mut NudgeRequest, times: u32) -> Option<Delivery> {
+        let (snapshot, device) = (self.directory.newest(), &request.device);
+        let mapping = snapshot.device(device).ok().flatten().filter(|now| now.epoch == request.epoch)?;
+        if snapshot.migrations().hub_to_register_at(&mapping)? == request.hub {
+            return None;
+        }
+        let hub = snapshot.topology().hub(request.hub)?;
+        let at_hub = match request.nudge {
             Nudge::Method(_) => (Place::HubMethods(hub.no), self.quotas.of_hub_methods(hub)),
             Nudge::Property(_) => (Place::HubTwins(hub.no), self.quotas.of_hub_twins(hub)),
         };
         let mut rates = vec![at_hub];
-        let scope = mapping.scope.and_then(|no| snapshot.topology().scope(no)).filter(|_| !is_charged);
+        let scope =
+            mapping.scope.and_then(|no| snapshot.topology().scope(no)).filter(|_| !request.is_charged);
         rates.extend(scope.map(|scope| self.at(scope)));
-        // What is written stays: only whoever still leads does so.
-        let within = match nudge {
-            Nudge::Method(_) => None,
+        let defer = |outcome| {
+            self.metrics.called(OPERATION, outcome);
+            Some(Delivery::Deferred)
+        };
+        // A property persists, so a deposed leader must not write it.
+        let within = match request.nudge {
+            Nudge::Method(_) => Duration::ZERO,
             Nudge::Property(_) => match self.fence.leave(term) {
-                Ok(leave) => Some(leave.within),
-                Err(_) => return self.metrics.called(OPERATION, "fenced"),
+                Ok(leave) => leave.within,
+                Err(_) => return defer("fenced"),
             },
         };
-        let now_ms = self.clock.now_ms();
-        let take = |held: &mut OfTerm| {
-            let before = held.nudged.get(device, mapping.epoch, now_ms).map(|(nudged, _)| nudged);
-            let nudged = before.unwrap_or_default().again(now_ms)?;
-            let leave = held.budgets.take(&rates, 1, now_ms);
-            if leave.is_ok() {
-                held.nudged.put(device.clone(), mapping.epoch, nudged, REMEMBER_MS, now_ms);
-            }
-            Some(leave.map(|_| (nudged.times, before)))
-        };
-        let (times, before) = match self.of_term(term, take).flatten() {
-            Some(Ok(taken)) => taken,
-            Some(Err(_)) => return self.metrics.called(OPERATION, "over_budget"),
-            None => return,
-        };
-        let told = match nudge {
+        if self.of_term(term, |held| held.budgets.take(&rates, 1, self.clock.now_ms()))?.is_err() {
+            return defer("over_budget");
+        }
+        request.is_charged = true;
+        let result = match &request.nudge {
             Nudge::Method(method) => self.authority.nudge(&hub.name, device, method).await,
             Nudge::Property(property) => {
-                let value = value_of(member.migration, mapping.epoch, times);
-                let within = within.unwrap_or_default();
+                let value = value_of(request, times);
                 self.authority.want(&hub.name, device, (property, &value), within).await
             }
         };
-        match told {
-            Ok(()) => self.metrics.called(OPERATION, "ok"),
-            Err(trouble) => {
-                self.metrics.called(OPERATION, trouble.outcome());
-                if let Trouble::Throttled { retry_after, .. } = &trouble {
-                    let now_ms = self.clock.now_ms();
-                    // The hub is left alone as it asks, and the device, which has heard nothing, is told as soon as it may be.
-                    self.of_term(term, |held| {
-                        held.budgets.close(at_hub.0, *retry_after, now_ms);
-                        held.nudged.forget(device);
-                        if let Some(before) = before {
-                            held.nudged.put(device.clone(), mapping.epoch, before, REMEMBER_MS, now_ms);
-                        }
-                    });
-                }
-                tracing::debug!(%device, hub = %hub.name, %trouble, "a device could not be told to register again");
+        self.metrics.called(OPERATION, result.as_ref().map_or_else(Trouble::outcome, |()| "ok"));
+        let Err(error) = result else { return Some(Delivery::Delivered) };
+        tracing::debug!(%device, hub = %hub.name, %error, "nudge failed");
+        Some(match error {
+            Trouble::Throttled { retry_after, .. } => {
+                self.of_term(term, |held| held.budgets.close(at_hub.0, retry_after, self.clock.now_ms()));
+                Delivery::Deferred
             }
-        }
+            Trouble::Away(_) => Delivery::Failed(HUB_UNAVAILABLE),
+            Trouble::Nonsense(_) => Delivery::Failed(NOT_DELIVERED),
+            Trouble::NoAccess(_) => Delivery::Failed(NO_CREDENTIAL),
+        })
     }
 }
 
-/// The value of a property by which a device is nudged: another one each time, since a device that has registered again may have
-/// been kept on its hub until somebody mended that. A new leader counts anew, whereupon some register once more.
-fn value_of(migration: MigrationNo, epoch: Epoch, times: u32) -> String {
-    format!("migrations/{}/{}/{times}", migration.0, epoch.0)
+/// The value of a nudge property. A device acts once on each value, so every nudge needs a new one.
+///
+/// An immediate rollback can nudge at the same epoch as the move that it undoes, so it counts in a range of its own.
+fn value_of(request: &NudgeRequest, times: u32) -> String {
+    let sequence = if request.is_rollback { EACH_MAX + times } else { times };
+    format!("migrations/{}/{}/{sequence}", request.migration.0, request.epoch.0)
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::Epoch;
+use berth_core::migration::{Migration, Phase};
+use berth_core::{Epoch, Mapping};
 use berth_proto::error::ApiError;
 use berth_proto::{internal as peer, v1};
 
@@ -13,17 +14,22 @@ use crate::rpc::{Api, device_of};
 /// How long the leader may take to tell. Members are listed without that, too.
 const WITHIN: Duration = Duration::from_secs(1);
 
-/// Whether a member has neither come nor left.
-pub(super) fn is_on_its_way(member: &v1::MigrationMember) -> bool {
-    member.outcome == 0 && member.phase() != v1::MemberPhase::Settled
+/// True if the migration still waits for this device, in either direction.
+pub(super) fn is_pending(migration: &Migration, mapping: &Mapping) -> bool {
+    let Some(member) = mapping.member.filter(|member| member.migration == migration.head.no) else {
+        return false;
+    };
+    let is_at_target = mapping.hub == Some(member.target);
+    match migration.head.phase {
+        Phase::RollingBack => is_at_target || member.is_told,
+        _ => member.wave.0 < migration.head.released && !(is_at_target && member.is_agreed),
+    }
 }
 
 impl Api {
-    /// Puts into a page of members what keeps some of them from coming.
-    pub(super) async fn add_hindrances(&self, members: &mut [v1::MigrationMember]) {
-        let is_open =
-            |member: &&mut v1::MigrationMember| is_on_its_way(member) && member.hindrance.is_empty();
-        let mut open: Vec<_> = members.iter_mut().filter(is_open).collect();
+    /// Adds the reasons that the leader has recorded for these pending members.
+    pub(super) async fn add_hindrances(&self, mut open: Vec<&mut v1::MigrationMember>) {
+        open.retain(|member| member.hindrance.is_empty());
         if open.is_empty() {
             return;
         }

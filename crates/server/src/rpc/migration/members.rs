@@ -9,7 +9,7 @@ use berth_proto::v1;
 use berth_store::machine::{RowDamage, Snapshot};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::hindrances::is_on_its_way;
+use super::hindrances::is_pending;
 use super::{named, unknown};
 use crate::directory::data_loss;
 use crate::reconcile::why_not_asked;
@@ -26,6 +26,11 @@ const PAGE_SIZE_MAX: u32 = 10_000;
 const LOOKED_MAX: usize = 200_000;
 /// Bytes of the members of a page: with its header it stays below the longest answer.
 const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+struct Row {
+    member: v1::MigrationMember,
+    is_pending: bool,
+}
 
 /// Which members.
 struct Filter {
@@ -87,7 +92,9 @@ impl Api {
             Ok(found) => found.map_err(|damage| data_loss(&damage))?,
             Err(error) => return Err(misfit_task(&error)),
         };
-        self.add_hindrances(&mut members).await;
+        let pending = members.iter_mut().filter(|row| row.is_pending).map(|row| &mut row.member).collect();
+        self.add_hindrances(pending).await;
+        let members = members.into_iter().map(|row| row.member).collect();
         let next_page_token = self.next_token(&fresh, from, next, hash)?;
         Ok(v1::ListMembersResponse { header: Some(self.header(&fresh)), members, next_page_token })
     }
@@ -114,7 +121,7 @@ fn page(
     filter: &Filter,
     from: Place,
     count: usize,
-) -> Result<(Vec<v1::MigrationMember>, Option<Place>), RowDamage> {
+) -> Result<(Vec<Row>, Option<Place>), RowDamage> {
     let Some(migration) = snapshot.migrations().get(no) else { return Ok((Vec::new(), None)) };
     let (mut members, mut bytes, mut looked) = (Vec::new(), 0, 0);
     let mut place = from;
@@ -134,13 +141,14 @@ fn page(
             let told = member_message(snapshot.topology(), migration, chunk, at, mapping.as_ref(), outcome);
             if let Some(mut member) = told.filter(|member| filter.fits(member)) {
                 let goes_to = |mapping: &Mapping| snapshot.migrations().hub_to_register_at(mapping);
-                let is_away = |mapping: &Mapping| is_on_its_way(&member) && goes_to(mapping) != mapping.hub;
+                let is_pending = mapping.as_ref().is_some_and(|mapping| is_pending(migration, mapping));
+                let is_away = |mapping: &Mapping| is_pending && goes_to(mapping) != mapping.hub;
                 let mapping = mapping.filter(is_away);
                 if let Some(why) = mapping.and_then(|mapping| why_not_asked(snapshot, device, &mapping)) {
                     why.clone_into(&mut member.hindrance);
                 }
                 bytes += prost::Message::encoded_len(&member) + 4;
-                members.push(member);
+                members.push(Row { member, is_pending });
             }
         }
         place = Place { page: place.page + 1, row: 0 };
