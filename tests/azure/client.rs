@@ -49,3 +49,20 @@ async fn with_the_cluster_down_the_provisioning_service_is_asked_within_its_gran
     let spent = resolver.resolve("d-000001").await.unwrap_err();
     assert!(matches!(&spent, ResolveError::Failed(error) if error.is_unavailable()), "{spent}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dps_fallback_does_not_return_the_device_host() {
+    let link = "hub-a.device.azure-devices.net";
+    let world = World::configured("", |config| config.dps[0].hubs[0].host = link.to_owned()).await;
+    world.agree("d-", link, 1).await;
+    let client = Client::connect(&[world.node.addresses().client.to_string()], Options::default()).unwrap();
+    let dps = vec![DpsAccess { scope: SCOPE.to_owned(), service: world.dps.clone() }];
+    let resolver = Resolver::new(client, ResolverOptions { dps, ..ResolverOptions::default() }).unwrap();
+    let granted = berth_tests::process::eventually(|| async {
+        (resolver.stats().dps_operations_left > 0).then_some(())
+    });
+    granted.await.expect("the cluster grants operations");
+    world.node.shutdown().await;
+    let found = resolver.resolve("d-000000").await.unwrap();
+    assert_eq!((found.hub.as_str(), found.source), (HUBS[0], Source::Dps));
+}

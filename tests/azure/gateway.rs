@@ -1,6 +1,7 @@
 //! Apps that know one host, and devices on several: the gateway between the emulated Azure and a directory, over real TCP.
 
 mod entra;
+mod hosts;
 mod told;
 
 use std::collections::BTreeSet;

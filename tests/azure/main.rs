@@ -9,6 +9,7 @@ mod scenarios;
 mod client;
 mod gateway;
 mod hook;
+mod hub_names;
 mod moves;
 mod sweep;
 mod traffic;

@@ -4,6 +4,7 @@
 
 mod evacuations;
 mod groups;
+mod hosts;
 mod nudges;
 mod plans;
 mod retries;

@@ -155,19 +155,25 @@ fn topology() -> v1::DesiredTopology {
 
 impl World {
     pub(super) async fn start(fleet: &str) -> Self {
-        Self::of(fleet, None).await
+        Self::of(emulator(fleet), None).await
     }
 
     /// One in which time goes as it does, and Azure's quotas are raised by this factor; `fleet` says so to the emulator.
     pub(super) async fn raised(fleet: &str, factor: u32) -> Self {
-        Self::of(fleet, Some(factor)).await
+        Self::of(emulator(fleet), Some(factor)).await
     }
 
-    async fn of(fleet: &str, factor: Option<u32>) -> Self {
+    /// Like [`Self::start`], with changes to the emulator's configuration.
+    pub(super) async fn configured(fleet: &str, edit: impl FnOnce(&mut Config)) -> Self {
+        let mut config = emulator(fleet);
+        edit(&mut config);
+        Self::of(config, None).await
+    }
+
+    async fn of(config: Config, factor: Option<u32>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let clock = Arc::new(WallClock::new());
-        let azure =
-            Emulator::start(emulator(fleet), clock.clone(), Arc::new(SystemRandomness)).await.unwrap();
+        let azure = Emulator::start(config, clock.clone(), Arc::new(SystemRandomness)).await.unwrap();
         let address = HostName::new(&azure.http_address().unwrap().to_string()).unwrap();
         let key = |host: &str, policy: &str| {
             let path = folder.path().join(host);

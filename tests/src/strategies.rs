@@ -202,7 +202,7 @@ fn hostile_edit() -> impl Strategy<Value = TopologyEdit> {
 fn hostile_device() -> impl Strategy<Value = DeviceId> {
     prop_oneof![
         named(&DEVICES),
-        "[A-Za-z0-9.+%_#*?!(),=@$':-]{1,128}".prop_filter_map("legal", |t| t.parse().ok())
+        "[A-Za-z0-9.+%_#*?!(),=@$':;-]{1,128}".prop_filter_map("legal", |t| t.parse().ok())
     ]
 }
 

@@ -183,6 +183,7 @@ goldens! {
     forward_enrollments_read: internal::ForwardResponse {
         answer: Some(internal::forward_response::Answer::EnrollmentsRead(internal::EnrollmentsRead {
             read: vec![internal::EnrollmentRead {
+lacks_policy: false,
                 device_id: text("d"),
                 against: v1::PlanConflictClass::OfGroup as i32,
                 messages: Some(0),

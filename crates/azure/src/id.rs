@@ -191,8 +191,8 @@ pub struct EnrollmentGroupId(Box<str>);
 without_case!(RegistrationId, "registration ID"; EnrollmentGroupId, "enrollment group ID");
 
 fn check_hub(kind: &'static str, text: &str) -> Result<(), IdError> {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-.+%_#*?!(),=@$':".contains(&byte);
-    check(kind, text, ID_CHARS_MAX, allowed, "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' :")
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-.+%_#*?!(),=@$':;".contains(&byte);
+    check(kind, text, ID_CHARS_MAX, allowed, "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' : ;")
 }
 
 /// Names an identity in an IoT hub. Case counts.
@@ -200,7 +200,7 @@ fn check_hub(kind: &'static str, text: &str) -> Result<(), IdError> {
 pub struct DeviceId(Box<str>);
 
 impl DeviceId {
-    /// Checks a text: 1 to 128 of ASCII letters, digits and ``-.+%_#*?!(),=@$':``.
+    /// Checks a text: 1 to 128 of ASCII letters, digits and ``-.+%_#*?!(),=@$':;``.
     pub fn new(text: &str) -> Result<Self, IdError> {
         check_hub("device ID", text)?;
         Ok(Self(text.into()))
@@ -257,6 +257,34 @@ impl HostName {
             return Err(IdError::new(KIND, text, "has a port that is no number up to 65535"));
         }
         Ok(Self(text.to_ascii_lowercase().into()))
+    }
+
+    /// Returns `true` if the hosts are equal, or are the classic, device or service host of the same IoT hub.
+    pub fn same_resource(&self, other: &Self) -> bool {
+        self == other || self.split_hub().is_some_and(|hub| Some(hub) == other.split_hub())
+    }
+
+    /// Returns the host that a back end calls instead of this one.
+    ///
+    /// A hub's service host replaces its device host, which refuses service calls. It also replaces the classic host in
+    /// Azure Government and China, whose root certificate is no longer trusted. Other hosts are returned unchanged.
+    pub fn for_service_calls(&self) -> Self {
+        let needs_service_host =
+            self.0.contains(".device.") || self.name().ends_with(".us") || self.name().ends_with(".cn");
+        match self.split_hub() {
+            Some((hub, cloud)) if needs_service_host => {
+                Self(format!("{hub}.service.azure-devices.{cloud}").into())
+            }
+            _ => self.clone(),
+        }
+    }
+
+    /// Splits an IoT hub host into the hub's name and the cloud suffix, including any port.
+    fn split_hub(&self) -> Option<(&str, &str)> {
+        let (hub, domain) = self.0.split_once('.')?;
+        let domain =
+            domain.strip_prefix("device.").or_else(|| domain.strip_prefix("service.")).unwrap_or(domain);
+        Some((hub, domain.strip_prefix("azure-devices.")?))
     }
 
     /// The name without its port.

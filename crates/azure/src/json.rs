@@ -23,6 +23,11 @@ impl Unknown {
         self.0.get(name)
     }
 
+    /// Adds the fields of `other`, replacing those with the same name.
+    pub(crate) fn extend(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
     /// True where every field was known.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -138,6 +138,7 @@ const NAMED_MAX: usize = 4;
 /// # Errors
 /// [`NoAllocation`] says why no hub is answered.
 pub fn allocate(view: &impl View, request: &AllocationRequest) -> Result<Allocation, NoAllocation> {
+    let request = &view.topology().canonical_request(request);
     let Some(scope) = view.topology().scope_named(&request.scope) else {
         return Err(NoAllocation::ScopeUnknown(request.scope.clone()));
     };

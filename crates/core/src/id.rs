@@ -126,8 +126,8 @@ macro_rules! text_id {
 static DEVICE: Shape = Shape {
     kind: "device ID",
     length_max: 128,
-    alphabet: Alphabet::alphanumeric_and(b"-.+%_#*?!(),=@$':"),
-    allowed_words: "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' :",
+    alphabet: Alphabet::alphanumeric_and(b"-.+%_#*?!(),=@$':;"),
+    allowed_words: "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' : ;",
 };
 static REGISTRATION: Shape = Shape {
     kind: "registration ID",
@@ -168,7 +168,7 @@ static ARM: Shape = Shape {
 
 text_id! {
     /// ID of a device in its hub's identity registry: case-sensitive, 1 to 128 characters of the hub's alphabet
-    /// (Azure: iot-hub-devguide-identity-registry; `:` is accepted in practice).
+    /// (Azure: iot-hub-devguide-identity-registry; `:` and `;` are accepted in practice).
     DeviceId(Box<str>), |text| DEVICE.check(text).map(|()| text.into())
 }
 text_id! {

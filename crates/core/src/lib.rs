@@ -44,6 +44,7 @@ pub use outcome::{
 pub use topology::edit::{
     Expect, HubPatch, ObjectPatch, ObjectRef, RoutePatch, ScopePatch, StampPatch, TopologyEdit,
 };
+pub use topology::hosts::HubEndpoint;
 pub use topology::{
     Capacity, CapacityError, Cost, Hub, PlaceState, RepairRule, Route, Scope, Stamp, Tier, Topology,
     TopologyChange,

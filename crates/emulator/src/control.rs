@@ -268,7 +268,7 @@ impl Command {
             let lowered = |name: &str| host_name(name).ok_or_else(|| unknown(name));
             let hub_no = |name: &str| {
                 let host = lowered(name)?;
-                world.hubs.iter().position(|hub| *hub.host == *host).ok_or_else(|| unknown(name))
+                world.hub_no(&host).ok_or_else(|| unknown(name))
             };
             let dps_no = |name: &str| {
                 let host = lowered(name)?;
@@ -368,7 +368,7 @@ impl Command {
                 Command::Seed { dps, hub, prefix, first, count } => {
                     let no = dps_no(&dps)?;
                     let host = lowered(&hub)?;
-                    let linked = world.dps[no].linked_hosts.iter().find(|linked| ***linked == *host).cloned();
+                    let linked = world.dps[no].link_to(&host);
                     let linked = linked.ok_or_else(|| unknown(&hub))?;
                     let end = first.checked_add(count).filter(|end| *end <= 1_000_000 && count <= SEED_MAX);
                     let bounds = || format!("at most {SEED_MAX} at once, and 1000000 in all");

@@ -117,7 +117,10 @@ impl Faults {
     pub(crate) fn take(&mut self, operation: &str, host: &str) -> Option<FailNext> {
         let meets = |fault: &FailNext| {
             matches(&fault.operation, operation)
-                && fault.host.as_deref().is_none_or(|told| told.eq_ignore_ascii_case(host))
+                && fault
+                    .host
+                    .as_deref()
+                    .is_none_or(|told| crate::hosts::same_hub(&told.to_ascii_lowercase(), host))
         };
         let at = self.fail_next.iter().position(meets)?;
         let met = self.fail_next[at].clone();

@@ -62,6 +62,7 @@ mod config;
 mod control;
 mod devices;
 mod faults;
+mod hosts;
 mod http;
 mod running;
 mod stop;

@@ -19,6 +19,7 @@ use crate::clock::{Clock, Randomness, Time};
 use crate::config::{Config, ConfigError};
 use crate::control::{Command, CommandError};
 use crate::devices::{Behaviours, Fleets};
+use crate::hosts::certificate_names;
 use crate::http::{ARM_HOST, GLOBAL_DEVICE_HOST, Parts, Service, Tls, TlsError, serve};
 use crate::world::{LoadError, World};
 
@@ -152,7 +153,13 @@ async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartErr
 /// The names that the certificate is for.
 fn names(config: &Config) -> Vec<String> {
     let fixed = ["localhost", "127.0.0.1", "::1", GLOBAL_DEVICE_HOST, ARM_HOST].map(str::to_owned);
-    let told = config.names.iter().chain(config.hubs.iter().map(|hub| &hub.host));
+    let distrust = config.switches.distrust_national_classic_hosts;
+    let hubs: std::collections::BTreeSet<_> = config
+        .hubs
+        .iter()
+        .flat_map(|hub| certificate_names(&hub.host.to_ascii_lowercase(), distrust))
+        .collect();
+    let told = config.names.iter().chain(&hubs);
     let told = told.chain(config.dps.iter().map(|dps| &dps.host)).map(|name| name.to_ascii_lowercase());
     let mut names: Vec<String> = fixed.into_iter().chain(told).collect();
     names.sort_unstable();
@@ -202,7 +209,7 @@ impl Running {
     /// The devices of a hub, each with whether it is enabled; none for an unknown hub. Sees past lies and lags too.
     pub fn identities(&self, hub: &str) -> Vec<(String, bool)> {
         self.service.with_world(|world, _| {
-            let hub = world.hubs.iter().find(|known| known.host.eq_ignore_ascii_case(hub));
+            let hub = world.hub_no(&hub.to_ascii_lowercase()).map(|no| &world.hubs[no]);
             let devices = hub.into_iter().flat_map(|hub| &hub.devices);
             devices.map(|(id, identity)| (id.to_string(), identity.enabled)).collect()
         })

@@ -100,7 +100,7 @@ impl Hubs {
         let service = |(host, source): (&HostName, &berth_azure::KeySource)| {
             let credential = Credential::connection_string(source.clone())?;
             // Else every call would be refused by the hub, and say less.
-            if credential.host() != Some(host) {
+            if !credential.host().is_some_and(|named| named.same_resource(host)) {
                 return Err(StartError::OtherHost { hub: host.clone() });
             }
             let methods = hub::Service::new(for_methods.clone(), host.clone(), Arc::clone(&credential));
@@ -153,7 +153,11 @@ impl Hubs {
     }
 
     fn doors(&self, hub: &str) -> Result<&Doors, Failed> {
-        let doors = HostName::new(hub).ok().and_then(|host| self.services.get(&host));
+        let doors = HostName::new(hub).ok().and_then(|host| {
+            let alias =
+                || self.services.iter().find(|(key, _)| key.same_resource(&host)).map(|(_, doors)| doors);
+            self.services.get(&host).or_else(alias)
+        });
         doors.ok_or_else(|| Failed::NoCredential(hub.to_owned()))
     }
 }

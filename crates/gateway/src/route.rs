@@ -297,7 +297,7 @@ mod tests {
     proptest! {
         /// Whatever the ID, the path that goes on is about this device and no other, and reads back as the same call.
         #[test]
-        fn an_id_stays_the_same_on_its_way(device in "[a-zA-Z0-9.+%_#*?!(),=@$':-]{1,128}", module in proptest::option::of("[a-zA-Z0-9.+%_#*?!(),=@$':-]{1,40}")) {
+        fn an_id_stays_the_same_on_its_way(device in "[a-zA-Z0-9.+%_#*?!(),=@$':;-]{1,128}", module in proptest::option::of("[a-zA-Z0-9.+%_#*?!(),=@$':;-]{1,40}")) {
             prop_assume!(DeviceId::new(&device).is_ok() && module.iter().all(|id| ModuleId::new(id).is_ok()));
             let encode = |id: &str| percent_encoding::utf8_percent_encode(id, percent_encoding::NON_ALPHANUMERIC).to_string();
             let module_path = module.as_ref().map(|id| format!("/modules/{}", encode(id))).unwrap_or_default();

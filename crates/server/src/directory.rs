@@ -3,6 +3,7 @@
 //! A read is resolved to one [`Snapshot`] here, before any handler touches data; a handler then answers from that
 //! snapshot alone. A write is encoded, grouped, replicated, and answered with what the state machine decided.
 
+mod downlevel;
 mod pins;
 mod serving;
 
@@ -300,7 +301,7 @@ impl Directory {
         proposed
     }
 
-    async fn commit(&self, proposal: Proposal) -> Result<Result<Outcome, Rejection>, ApiError> {
+    async fn commit(&self, mut proposal: Proposal) -> Result<Result<Outcome, Rejection>, ApiError> {
         if let Err(unborn) = self.check_born() {
             return match self.inner.raft.leader() {
                 Some((id, node)) if id != self.inner.node.id => {
@@ -308,6 +309,9 @@ impl Directory {
                 }
                 _ => Err(unborn),
             };
+        }
+        if let Err(refused) = downlevel::adapt(&self.newest(), &mut proposal.command) {
+            return Ok(Err(refused));
         }
         if let Some(refused) = misplaced_secret(&proposal.command) {
             return Ok(Err(refused));
@@ -374,9 +378,12 @@ impl Directory {
     /// [`ApiError`] where no fresh revision is to be had.
     pub async fn try_dry_run(
         &self,
-        proposal: Proposal,
+        mut proposal: Proposal,
     ) -> Result<(Fresh, Result<Outcome, Rejection>), ApiError> {
         let fresh = self.barrier().await?;
+        if let Err(refused) = downlevel::adapt(&fresh.snapshot, &mut proposal.command) {
+            return Ok((fresh, Err(refused)));
+        }
         let bytes = disk::encode_proposal(&proposal).map_err(|e| ApiError::invalid("request", e))?;
         // Through its bytes and back: the payload hash of a repeat is computed from them.
         let proposal = disk::decode_proposal(&bytes).map_err(|e| ApiError::invalid("request", e))?;

@@ -11,7 +11,7 @@ use crate::world::{HUBS, ids};
 
 impl Moves {
     /// Plans a handover of all devices of the first hub to the second, by so many enrollments.
-    async fn planned(&mut self, enrollments_max: u32) -> v1::MigrationPlan {
+    pub(super) async fn planned(&mut self, enrollments_max: u32) -> v1::MigrationPlan {
         let selector = v1::DeviceSelector { hub: HUBS[0].to_owned(), ..Default::default() };
         let target = v1::migration_place::Place::Hub(HUBS[1].to_owned());
         let spec = v1::MigrationSpec {

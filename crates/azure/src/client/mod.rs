@@ -6,6 +6,7 @@ mod pages;
 mod relay;
 mod request;
 mod retry;
+mod version;
 
 use std::fmt;
 use std::sync::Arc;
@@ -53,6 +54,7 @@ pub struct Client {
     budget: Option<Arc<dyn Budget>>,
     within: Duration,
     attempts_max: u32,
+    fallback: Option<Arc<version::VersionFallback>>,
 }
 
 impl fmt::Debug for Client {
@@ -68,7 +70,7 @@ impl fmt::Debug for Client {
 impl Client {
     /// Calls over `transport`, by the clock of `surroundings`; 60 s and four attempts each, without a budget.
     pub fn new(transport: Arc<Transport>, surroundings: Arc<dyn Surroundings>) -> Self {
-        Self { transport, surroundings, budget: None, within: WITHIN, attempts_max: ATTEMPTS }
+        Self { transport, surroundings, budget: None, within: WITHIN, attempts_max: ATTEMPTS, fallback: None }
     }
 
     /// Gives each call this long, at most [`WITHIN_MAX`].
@@ -86,6 +88,12 @@ impl Client {
     /// Asks this budget before each request.
     pub fn budget(mut self, budget: Arc<dyn Budget>) -> Self {
         self.budget = Some(budget);
+        self
+    }
+
+    /// Uses the API version `older` if the service refuses the one in a request. Clones share the result.
+    pub(crate) fn with_fallback_version(mut self, older: &'static str) -> Self {
+        self.fallback = Some(Arc::new(version::VersionFallback::new(older)));
         self
     }
 
@@ -132,7 +140,10 @@ struct Failed {
 impl Door {
     /// Sends a request until it is answered with yes, is not to be repeated, or time is up.
     pub(crate) async fn send(&self, request: Request) -> Result<Reply, AzureError> {
-        self.send_due(&request, self.client.due()).await
+        match &self.client.fallback {
+            Some(fallback) => fallback.send(self, request).await,
+            None => self.send_due(&request, self.client.due()).await,
+        }
     }
 
     /// Understands as a refusal what was at first taken for an answer; none where it is not the service's own.

@@ -223,7 +223,7 @@ impl Credential {
                         format!("names another host now than {host}, as when first read; restart to follow");
                     return Err(CredentialError::new(source, problem));
                 }
-                signed(&read.key, &encoded(host.as_str()), &read.policy, now)
+                signed(&read.key, &encoded(host.for_service_calls().as_str()), &read.policy, now)
             }
             Kind::Device { key, resource, registration } => {
                 signed(&key.read(registration)?, &encoded(resource), DEVICE_POLICY, now)

@@ -54,6 +54,18 @@ impl Attestation {
         }
     }
 
+    /// Adds the symmetric keys from [`super::Service::attestation`]. Keeps the unknown fields of both responses.
+    pub fn merge_keys(&mut self, with_keys: Self) {
+        self.unknown.extend(with_keys.unknown);
+        match (&mut self.symmetric_key, with_keys.symmetric_key) {
+            (Some(own), Some(keys)) => {
+                (own.primary, own.secondary) = (keys.primary, keys.secondary);
+                own.unknown.extend(keys.unknown);
+            }
+            (own, keys) => *own = keys.or(own.take()),
+        }
+    }
+
     /// These shared keys.
     pub fn symmetric(primary: Secret, secondary: Secret) -> Self {
         let keys =

@@ -22,7 +22,9 @@ pub use registration::{
 pub use service::Service;
 
 /// Version of the service API that is asked for (DPS REST API).
-pub const SERVICE_API_VERSION: &str = "2021-10-01";
+pub const SERVICE_API_VERSION: &str = "2026-11-01";
+/// Version of the service API for instances that refuse [`SERVICE_API_VERSION`].
+pub const FALLBACK_API_VERSION: &str = "2021-10-01";
 /// Version of the device API that is asked for: the one that Azure's SDKs for HTTP use.
 pub const DEVICE_API_VERSION: &str = "2019-03-31";
 /// The device API's host for all instances: the ID scope in the path picks one (DPS, "Device registration").

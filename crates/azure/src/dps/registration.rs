@@ -34,7 +34,7 @@ words! {
         Migrated = "deviceDataMigrated",
         /// It moved, and started from the initial twin.
         Reset = "deviceDataReset",
-        /// DPS held it for new, but the hub had the identity already.
+        /// The device was reprovisioned to a hub that it had been assigned to before.
         ReprovisionedToInitial = "reprovisionedToInitialAssignment",
     }
 }

@@ -7,11 +7,11 @@ use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::SERVICE_API_VERSION;
 use super::attestation::Attestation;
 use super::bulk::{self, BulkMode, BulkResult};
 use super::enrollment::{EnrollmentGroup, IndividualEnrollment};
 use super::registration::RegistrationState;
+use super::{FALLBACK_API_VERSION, SERVICE_API_VERSION};
 use crate::client::{
     Client, Door, IfMatch, Page, Query, Quoting, Repeat, Request, Subject, knobs, pages, path, same,
 };
@@ -51,6 +51,7 @@ struct Bulk<'a> {
 impl Service {
     /// The instance at `host`, such as `contoso.azure-devices-provisioning.net`.
     pub fn new(client: Client, host: HostName, credential: Arc<Credential>) -> Self {
+        let client = client.with_fallback_version(FALLBACK_API_VERSION);
         Self { door: Door { client, host, credential } }
     }
 

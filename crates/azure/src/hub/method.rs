@@ -34,8 +34,7 @@ pub struct MethodCall {
     /// the call itself more time, or its end is not known.
     #[serde(rename = "responseTimeoutInSeconds", skip_serializing_if = "Option::is_none")]
     pub response_timeout_s: Option<u32>,
-    /// How long the hub waits for a device that is not connected, in seconds: up to 300, and not more than it has for
-    /// its answer; not at all where none is given.
+    /// How long the hub waits for a device that is not connected, in seconds: 0 to 300. Defaults to 0.
     #[serde(rename = "connectTimeoutInSeconds", skip_serializing_if = "Option::is_none")]
     pub connect_timeout_s: Option<u32>,
 }
@@ -69,10 +68,9 @@ impl MethodCall {
             ));
         }
         let connect = self.connect_timeout_s.unwrap_or(0);
-        if connect > CONNECT_TIMEOUT_MAX_S || connect > response {
+        if connect > CONNECT_TIMEOUT_MAX_S {
             return Some(format!(
-                "a connect timeout of {connect} s; it is at most {CONNECT_TIMEOUT_MAX_S} s and at most the response \
-                 timeout of {response} s"
+                "a connect timeout of {connect} s; it is at most {CONNECT_TIMEOUT_MAX_S} s"
             ));
         }
         let bytes = serde_json::to_vec(&self.payload).map(|bytes| bytes.len()).unwrap_or(usize::MAX);

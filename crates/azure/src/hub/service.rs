@@ -63,7 +63,11 @@ struct QueryBody<'a> {
 
 impl Service {
     /// The hub at `host`, such as `contoso.azure-devices.net`.
+    ///
+    /// Calls go to the host name in the connection string, if there is one, subject to [`HostName::for_service_calls`].
     pub fn new(client: Client, host: HostName, credential: Arc<Credential>) -> Self {
+        let host =
+            credential.host().filter(|named| named.same_resource(&host)).unwrap_or(&host).for_service_calls();
         Self { door: Door { client, host, credential } }
     }
 

@@ -190,7 +190,8 @@ impl Endpoints {
     }
 
     fn place(&self, host: &HostName) -> Option<&Place> {
-        self.of_host.get(host).or(self.of_all.as_ref())
+        let alias = || self.of_host.iter().find(|(key, _)| key.same_resource(host)).map(|(_, place)| place);
+        self.of_host.get(host).or_else(alias).or(self.of_all.as_ref())
     }
 
     pub(crate) fn wire(&self, host: &HostName) -> Wire {

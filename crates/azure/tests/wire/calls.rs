@@ -52,7 +52,7 @@ async fn enrollments_are_read_written_and_removed() {
     stage.server.play([json(200, recorded.replace("device-4dfe3739", "dev:1")), json(200, recorded)]);
     dps.enrollment(&registration("Dev:1")).await.unwrap();
     let seen = one(&stage);
-    assert_eq!(line(&seen), "GET /enrollments/Dev%3A1?api-version=2021-10-01");
+    assert_eq!(line(&seen), "GET /enrollments/Dev%3A1?api-version=2026-11-01");
     assert_eq!(seen.header("host"), Some(DPS));
     assert_eq!(seen.header("accept"), Some("application/json"));
     assert!(seen.header("user-agent").unwrap().starts_with("berth/"));
@@ -69,7 +69,7 @@ async fn enrollments_are_read_written_and_removed() {
     stage.server.play([json(200, body!("dps/enrollment_put_reply.json"))]);
     let stored = dps.put_enrollment(&changed, &IfMatch::Etag(read.etag.unwrap())).await.unwrap();
     let seen = one(&stage);
-    assert_eq!(line(&seen), "PUT /enrollments/device-4dfe3739?api-version=2021-10-01");
+    assert_eq!(line(&seen), "PUT /enrollments/device-4dfe3739?api-version=2026-11-01");
     assert_eq!(seen.header("if-match"), Some("IjBhMDBiNzQyLTAwMDAtMDgwMC0wMDAwLTY0NjgwMWY1MDAwMCI="));
     let sent: Value = serde_json::from_slice(&seen.body).unwrap();
     let mut expected: Value = serde_json::from_str(body!("dps/enrollment_get.json")).unwrap();
@@ -110,13 +110,13 @@ async fn enrollments_are_read_written_and_removed() {
     stage.server.play([crate::faults::no_content()]);
     dps.delete_enrollment(&registration("dev-1"), &etag("ImEi")).await.unwrap();
     let seen = one(&stage);
-    assert_eq!(line(&seen), "DELETE /enrollments/dev-1?api-version=2021-10-01");
+    assert_eq!(line(&seen), "DELETE /enrollments/dev-1?api-version=2026-11-01");
     assert_eq!((seen.header("if-match"), seen.body.len()), (Some("ImEi"), 0));
 
     stage.server.play([json(200, body!("dps/attestation.json"))]);
     let attestation = dps.attestation(&registration("dev-1")).await.unwrap();
     let seen = one(&stage);
-    assert_eq!(line(&seen), "POST /enrollments/dev-1/attestationmechanism?api-version=2021-10-01");
+    assert_eq!(line(&seen), "POST /enrollments/dev-1/attestationmechanism?api-version=2026-11-01");
     assert_eq!((seen.header("content-length"), seen.header("content-type")), (Some("0"), None));
     assert_eq!(attestation.kind, dps::AttestationKind::SymmetricKey);
 
@@ -149,12 +149,12 @@ async fn groups_and_registrations_have_their_own_paths() {
     assert_eq!(
         lines,
         [
-            "GET /enrollmentGroups/group-1?api-version=2021-10-01",
-            "PUT /enrollmentGroups/group-1?api-version=2021-10-01",
-            "DELETE /enrollmentGroups/group-1?api-version=2021-10-01",
-            "POST /enrollmentGroups/group-1/attestationmechanism?api-version=2021-10-01",
-            "GET /registrations/device-4dfe3739?api-version=2021-10-01",
-            "DELETE /registrations/dev-1?api-version=2021-10-01",
+            "GET /enrollmentGroups/group-1?api-version=2026-11-01",
+            "PUT /enrollmentGroups/group-1?api-version=2026-11-01",
+            "DELETE /enrollmentGroups/group-1?api-version=2026-11-01",
+            "POST /enrollmentGroups/group-1/attestationmechanism?api-version=2026-11-01",
+            "GET /registrations/device-4dfe3739?api-version=2026-11-01",
+            "DELETE /registrations/dev-1?api-version=2026-11-01",
         ]
     );
 }
@@ -185,7 +185,7 @@ async fn bulk_is_checked_before_and_read_after() {
     let result = dps.bulk_enrollments(&dps::BulkMode::UpdateIfMatchEtag, &[with_etag]).await.unwrap();
     assert!(!result.is_successful && result.errors.len() == 2);
     let seen = one(&stage);
-    assert_eq!(line(&seen), "POST /enrollments?api-version=2021-10-01");
+    assert_eq!(line(&seen), "POST /enrollments?api-version=2026-11-01");
     assert_eq!(String::from_utf8(seen.body).unwrap(), body!("dps/bulk_request.json"));
 
     let items = [item("dev-1")];
@@ -208,7 +208,7 @@ async fn bulk_is_checked_before_and_read_after() {
     let one_group = dps::EnrollmentGroup::new(group("group-1"), dps::Attestation::symmetric_made_by_dps());
     assert!(dps.bulk_groups(&dps::BulkMode::Create, &[one_group]).await.unwrap().is_successful);
     let seen = one(&stage);
-    assert_eq!(line(&seen), "POST /enrollmentGroups?api-version=2021-10-01");
+    assert_eq!(line(&seen), "POST /enrollmentGroups?api-version=2026-11-01");
     assert_eq!(String::from_utf8(seen.body).unwrap(), body!("dps/bulk_groups_request.json"));
 }
 
@@ -361,11 +361,14 @@ async fn a_method_is_answered_by_the_device_or_refused_by_the_hub() {
         ..hub::MethodCall::new("reboot")
     };
     let large = hub::MethodCall { payload: "x".repeat(hub::PAYLOAD_BYTES_MAX).into(), ..with(30, 0) };
-    for bad in [with(4, 0), with(301, 0), with(300, 301), with(10, 11), hub::MethodCall::new(""), large] {
+    for bad in [with(4, 0), with(301, 0), with(300, 301), hub::MethodCall::new(""), large] {
         let error = hub.invoke(&device("dev-1"), &bad).await.unwrap_err();
         assert!(matches!(error, AzureError::Invalid { .. }), "{error}");
     }
     assert!(stage.server.seen().is_empty());
+
+    stage.server.play([json(200, r#"{"status":200}"#)]);
+    hub.invoke(&device("dev-1"), &with(5, 300)).await.expect("the two timeouts are independent");
 }
 
 #[tokio::test]
@@ -392,9 +395,9 @@ async fn queries_say_what_they_ask() {
     assert_eq!(
         lines,
         [
-            "POST /enrollments/query?api-version=2021-10-01",
-            "POST /enrollmentGroups/query?api-version=2021-10-01",
-            "POST /registrations/group-1/query?api-version=2021-10-01",
+            "POST /enrollments/query?api-version=2026-11-01",
+            "POST /enrollmentGroups/query?api-version=2026-11-01",
+            "POST /registrations/group-1/query?api-version=2026-11-01",
             "POST /devices/query?api-version=2021-04-12",
             "POST /devices/query?api-version=2021-04-12",
         ]

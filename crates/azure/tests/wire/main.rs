@@ -16,3 +16,4 @@ mod scenarios;
 mod stage;
 mod stand_in;
 mod tls;
+mod versions;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use berth_azure::Missing;
 use berth_azure::dps::{self, RegistrationStatus};
 use berth_azure::id::RegistrationId;
+use berth_core::{HubEndpoint, HubName};
 use berth_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -219,8 +220,13 @@ impl Leave {
 fn read(device_id: &str, state: &dps::RegistrationState, known: &LastKnown) -> Option<Resolved> {
     let is_it = state.status == RegistrationStatus::Assigned
         && state.device_id.as_ref().is_some_and(|id| id.as_str() == device_id);
-    let hub = state.assigned_hub.as_ref().filter(|_| is_it)?.as_str().to_ascii_lowercase();
-    if let Some((said_before, Some(last_hub))) = known.last_said(device_id)
+    let assigned = HubName::parse(state.assigned_hub.as_ref().filter(|_| is_it)?.as_str()).ok()?;
+    // DPS may report the device host, which back ends cannot call. Prefer the name that the cluster uses.
+    let last_said = known.last_said(device_id);
+    let hub = (last_said.iter().filter_map(|(_, hub)| hub.clone()).chain(known.hubs()))
+        .find(|hub| HubName::parse(hub).is_ok_and(|hub| hub.same_hub(&assigned)))
+        .unwrap_or_else(|| assigned.with_endpoint(HubEndpoint::Classic).to_string());
+    if let Some((said_before, Some(last_hub))) = last_said
         && last_hub != hub
     {
         // DPS names a device's old hub until it registers again.

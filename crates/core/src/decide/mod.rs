@@ -18,7 +18,8 @@ pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Ti
     if let Some(known) = repeat::check(view, proposal, now) {
         return known;
     }
-    let decided = match &proposal.command {
+    let canonical = (view.feature_level() >= 2).then(|| view.topology().canonical_command(&proposal.command));
+    let decided = match canonical.as_deref().unwrap_or(&proposal.command) {
         Command::Assign(assign) => assign::one(view, assign, revision, now),
         Command::BatchAssign(batch) => assign::batch(view, batch, revision, now),
         Command::Remove(remove) => assign::remove(view, remove, revision),

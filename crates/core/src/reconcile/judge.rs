@@ -37,7 +37,9 @@ struct Known<'a> {
 impl Known<'_> {
     fn judge(&self) -> Verdict {
         match self.case.registration {
-            RegistrationSeen::Assigned { hub, device, updated } => self.assigned(hub, device, *updated),
+            RegistrationSeen::Assigned { hub, device, updated } => {
+                self.assigned(&self.topology.canonical_hub(hub), device, *updated)
+            }
             RegistrationSeen::Assigning => self.without_hub(Status::Enrolling, Absence::Enrolling, None),
             RegistrationSeen::Unassigned => self.without_hub(Status::Unassigned, Absence::Unassigned, None),
             RegistrationSeen::Failed { updated }
@@ -61,7 +63,7 @@ impl Known<'_> {
     /// What is to be noted of a member that moves as it registers, where DPS has it on the other of its two hubs.
     fn has_come(&self, member: &Member, way: Way) -> Option<MemberEvent> {
         let RegistrationSeen::Assigned { hub, device, .. } = self.case.registration else { return None };
-        let at = self.topology.hub_named(hub).map(|hub| hub.no).filter(|_| device == self.case.device)?;
+        let at = self.topology.resolve_hub(hub).map(|hub| hub.no).filter(|_| device == self.case.device)?;
         match way {
             Way::CutOver => None,
             _ if self.mapping.hub == Some(at) => None,
@@ -228,6 +230,7 @@ fn newcomer(topology: &Topology, case: &Case<'_>) -> Verdict {
     let negative = |kind, remember_ms| Verdict::Negative { kind, remember_ms, drift: None };
     match case.registration {
         RegistrationSeen::Assigned { hub, device, .. } => {
+            let hub = &topology.canonical_hub(hub);
             let drift = |class| {
                 let theirs = Side { hub: Some(hub.clone()), status: Some(Status::Assigned) };
                 Verdict::Drift(Drift { class, ours: Side::default(), theirs })

@@ -1,6 +1,7 @@
 //! Stamps, hubs, scopes and routes: the places a device can be, and how they are named and numbered.
 
 pub mod edit;
+pub mod hosts;
 
 use std::collections::BTreeMap;
 
@@ -282,7 +283,7 @@ impl Topology {
         self.hubs.get(&no)
     }
 
-    /// The hub called `name`.
+    /// The hub stored under exactly this name. Use [`Self::resolve_hub`] for names from users or Azure.
     pub fn hub_named(&self, name: &HubName) -> Option<&Hub> {
         self.hub_names.get(name).and_then(|no| self.hubs.get(no))
     }

@@ -6,6 +6,8 @@ use thiserror::Error;
 
 use super::{Config, PolicyConfig};
 use crate::auth::decode_key;
+use crate::hosts::{classic, same_hub};
+use crate::version::is_version_since;
 
 /// Most hubs of one configuration: a DPS instance is linked to at most 50 (DPS, limits), and a few instances do.
 const HUBS_MAX: usize = 1_000;
@@ -60,6 +62,12 @@ pub enum ConfigError {
         host: String,
         /// The policy.
         policy: String,
+    },
+    /// A malformed API version.
+    #[error("`{version}` is not an API version: write a date such as 2021-10-01")]
+    ApiVersion {
+        /// The configured value.
+        version: String,
     },
     /// A number out of its bounds.
     #[error("`{field}` is {value}: write {least} to {most}")]
@@ -118,6 +126,13 @@ impl Config {
         bounded("switches.query_page_default", self.switches.query_page_default, 1, 10_000)?;
         bounded("switches.query_page_max", self.switches.query_page_max, 1, 10_000)?;
         bounded("hubs", self.hubs.len(), 0, HUBS_MAX)?;
+        let fleet_versions = self.fleets.iter().filter_map(|fleet| fleet.api_version.as_ref());
+        if let Some(version) = fleet_versions
+            .chain(&self.switches.dps_api_version_max)
+            .find(|version| !is_version_since(version, ""))
+        {
+            return Err(ConfigError::ApiVersion { version: version.clone() });
+        }
         let mut names = BTreeSet::new();
         let mut once = |name: String| match names.insert(name.clone()) {
             true => Ok(()),
@@ -128,7 +143,7 @@ impl Config {
             host(name)?;
         }
         for hub in &self.hubs {
-            once(host(&hub.host)?)?;
+            once(classic(&host(&hub.host)?))?;
             bounded("hubs.units", hub.units, 1, 200)?;
             bounded("hubs.query_lag_ms", hub.query_lag_ms, 0, WAIT_MS_MAX)?;
             check_policies(&hub.host, &hub.policies)?;
@@ -146,7 +161,8 @@ impl Config {
             bounded("dps.retry_after_s", dps.retry_after_s, 0, WAIT_MS_MAX / 1_000)?;
             for linked in &dps.hubs {
                 bounded("dps.hubs.weight", linked.weight, 1, 1_000)?;
-                if !self.hubs.iter().any(|hub| hub.host.eq_ignore_ascii_case(&linked.host)) {
+                let link = linked.host.to_ascii_lowercase();
+                if !self.hubs.iter().any(|hub| same_hub(&hub.host.to_ascii_lowercase(), &link)) {
                     let (id_scope, host) = (dps.id_scope.clone(), linked.host.clone());
                     return Err(ConfigError::UnknownHub { id_scope, host });
                 }

@@ -206,7 +206,7 @@ pub struct DpsConfig {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LinkedHub {
-    /// The hub's host name.
+    /// The hub's classic or device host name. A hub can be linked once by each.
     pub host: String,
     /// Its share of hashed allocation, 1 to 1,000. Default 1.
     #[serde(default = "one")]
@@ -294,6 +294,9 @@ pub struct FleetConfig {
     /// an individual enrollment, which is created likewise.
     #[serde(default)]
     pub enrollment_group: Option<String>,
+    /// The DPS API version that the devices register with. Use `2018-04-01` to simulate old SDKs.
+    #[serde(default)]
+    pub api_version: Option<String>,
     /// How they answer direct methods. Default echo.
     #[serde(default)]
     pub behaviour: crate::devices::Behaviour,

@@ -43,6 +43,15 @@ pub struct Switches {
     pub register_while_assigning: RegisterWhileAssigning,
     /// `updateHubAssignment` false with `migrateDeviceData` true, which no document lists. Default 400.
     pub invalid_reprovision_policy: InvalidReprovisionPolicy,
+    /// Whether reprovisioning with data migration fails while the old hub is down. Default true.
+    pub migrate_needs_old_hub: bool,
+    /// Whether reprovisioning with a data reset fails while the old hub is down. Default true.
+    pub reset_needs_old_hub: bool,
+    /// The newest version that the DPS service API accepts. Unlimited by default.
+    pub dps_api_version_max: Option<String>,
+    /// Whether TLS verification fails for classic hub hosts in Azure Government and China, as it does for clients that
+    /// no longer trust DigiCert Global Root G1. Default false.
+    pub distrust_national_classic_hosts: bool,
 }
 
 impl Default for Switches {
@@ -65,6 +74,10 @@ impl Default for Switches {
             accept_scheme_in_resource: false,
             register_while_assigning: RegisterWhileAssigning::Conflict,
             invalid_reprovision_policy: InvalidReprovisionPolicy::BadRequest,
+            migrate_needs_old_hub: true,
+            reset_needs_old_hub: true,
+            dps_api_version_max: None,
+            distrust_national_classic_hosts: false,
         }
     }
 }

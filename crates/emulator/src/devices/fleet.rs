@@ -61,6 +61,7 @@ struct Fleet {
     dps_no: usize,
     id_scope: String,
     prefix: String,
+    api_version: String,
     group: Option<Key>,
     back_off: BackOffConfig,
     devices: Vec<Device>,
@@ -121,6 +122,7 @@ impl Fleets {
             dps_no,
             id_scope,
             prefix: config.prefix.clone(),
+            api_version: config.api_version.as_deref().unwrap_or(VERSION).to_owned(),
             group: config.enrollment_group.as_deref().map(Key::of),
             back_off: config.back_off.clone(),
             devices: (0..config.devices).map(|_| new()).collect(),
@@ -197,7 +199,8 @@ impl Fleets {
             (State::Polling, Some(operation)) => format!("operations/{operation}"),
             _ => "register".to_owned(),
         };
-        let target = format!("/{}/registrations/{id}/{path}?api-version={VERSION}", fleet.id_scope);
+        let target =
+            format!("/{}/registrations/{id}/{path}?api-version={}", fleet.id_scope, fleet.api_version);
         let service = Arc::clone(&self.service);
         let (dps_no, group) = (fleet.dps_no, fleet.group.clone());
         async move {
@@ -265,9 +268,7 @@ impl Fleets {
             }
             200 => {
                 let hub = body["registrationState"]["assignedHub"].as_str().unwrap_or_default();
-                let hub_no = self
-                    .service
-                    .with_world(|world, _| world.hubs.iter().position(|known| *known.host == *hub));
+                let hub_no = self.service.with_world(|world, _| world.hub_no(hub));
                 let hub_no =
                     hub_no.filter(|_| body["status"] == "assigned").and_then(|no| u16::try_from(no).ok());
                 self.device(no).operation = None;

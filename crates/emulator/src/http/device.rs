@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 
 use super::answer::{Answer, Trace};
 use super::call::{Call, is_version_since};
-use super::dps_service::{BODY_BYTES_MAX, VERSION_FIRST};
+use super::dps_service::BODY_BYTES_MAX;
 use super::{Service, webhook};
 use crate::auth::{Covers, SasToken};
 use crate::world::{DpsMetered, DpsRefusal, Key, Registered, operation_id};
 
-/// The first api-version that tells `reprovisionedToInitialAssignment`.
-const VERSION_MODERN: &str = "2019-04-15";
+/// The oldest version of the device API.
+const VERSION_FIRST: &str = "2017-08-31";
 
 /// What a call asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,8 +111,7 @@ fn act(
         match operation {
             Operation::Register { .. } => {
                 let payload = read_body(call, id)?;
-                let modern = is_version_since(version, VERSION_MODERN);
-                let (registered, question) = world.register(dps_no, id, attested, payload, modern, now)?;
+                let (registered, question) = world.register(dps_no, id, attested, payload, version, now)?;
                 let answer = match registered {
                     Registered::Disabled => Answer::json(200, &disabled(id)),
                     Registered::Assigning { operation } => {

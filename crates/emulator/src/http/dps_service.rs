@@ -9,10 +9,19 @@ use super::answer::{Answer, Trace};
 use super::call::{Call, is_version_since};
 use crate::auth::Right;
 use crate::config::ErrorBody;
-use crate::world::{DpsMetered, DpsRefusal, Kind};
+use crate::world::{DpsMetered, DpsRefusal, Kind, Object};
 
 /// The first api-version that is taken (DPS REST API, versions).
-pub(super) const VERSION_FIRST: &str = "2018-09-01";
+const VERSION_FIRST: &str = "2018-09-01";
+
+/// Enrollment fields that older API versions lack, each with the version that introduced it.
+const VERSIONED_FIELDS: [(&str, &str); 5] = [
+    ("credentialPolicyName", "2025-07-01"),
+    ("certificatePolicyResourceId", "2026-07-01"),
+    ("namespaceName", "2026-11-01"),
+    ("certificateAuthorityName", "2026-11-01"),
+    ("certificatePolicyName", "2026-11-01"),
+];
 
 /// Largest body, in bytes (DPS, limits: message size 96 KB).
 pub(super) const BODY_BYTES_MAX: usize = 96 * 1_024;
@@ -148,7 +157,9 @@ pub(super) fn answer(
 }
 
 fn act(service: &Service, dps_no: usize, operation: &Operation, call: &Call) -> Result<Answer, DpsRefusal> {
-    if !call.parameter("api-version").is_some_and(|version| is_version_since(version, VERSION_FIRST)) {
+    let version = call.parameter("api-version").unwrap_or_default();
+    let is_too_new = service.switches.dps_api_version_max.as_deref().is_some_and(|max| version > max);
+    if !is_version_since(version, VERSION_FIRST) || is_too_new {
         return Err(DpsRefusal::new(400, 400_001, "The api-version is missing or not supported."));
     }
     service.with_world(|world, now| {
@@ -177,22 +188,44 @@ fn act(service: &Service, dps_no: usize, operation: &Operation, call: &Call) -> 
         world.with_dps(dps_no, now, |dps, env| {
             let wrong = |problem: super::call::NoObject| DpsRefusal::argument(problem.0);
             let object = |object| Ok(Answer::json(200, &Value::Object(object)));
+            // An older version hides newer fields in reads and drops them in writes.
+            let strip = |enrollment: &mut Object| {
+                for (field, since) in VERSIONED_FIELDS {
+                    if !is_version_since(version, since) {
+                        enrollment.remove(field);
+                    }
+                }
+            };
             let query = || {
                 let body = call.object_or_empty().map_err(wrong)?;
                 Ok::<_, DpsRefusal>(body.get("query").and_then(Value::as_str).unwrap_or_default().to_owned())
             };
             match operation {
-                Operation::Get(kind, id) => object(dps.get(*kind, id, env)?),
+                Operation::Get(kind, id) => {
+                    let mut enrollment = dps.get(*kind, id, env)?;
+                    strip(&mut enrollment);
+                    object(enrollment)
+                }
                 Operation::Put(kind, id) => {
-                    let body = call.object().map_err(wrong)?;
+                    let mut body = call.object().map_err(wrong)?;
+                    strip(&mut body);
                     object(dps.put(*kind, id, body, call.if_match(), env)?)
                 }
                 Operation::Delete(kind, id) => {
                     dps.delete(*kind, id, call.if_match(), env)?;
                     Ok(Answer::empty(204))
                 }
-                Operation::Query(kind) => Ok(Answer::page(dps.query(*kind, &query()?, &call.page(), env)?)),
-                Operation::Bulk(kind) => object(dps.bulk(*kind, call.object().map_err(wrong)?, env)?),
+                Operation::Query(kind) => {
+                    let mut page = dps.query(*kind, &query()?, &call.page(), env)?;
+                    page.rows.iter_mut().filter_map(Value::as_object_mut).for_each(strip);
+                    Ok(Answer::page(page))
+                }
+                Operation::Bulk(kind) => {
+                    let mut body = call.object().map_err(wrong)?;
+                    let items = body.get_mut(kind.bulk_field()).and_then(Value::as_array_mut);
+                    items.into_iter().flatten().filter_map(Value::as_object_mut).for_each(strip);
+                    object(dps.bulk(*kind, body, env)?)
+                }
                 Operation::Attestation(kind, id) => object(dps.attestation(*kind, id)?),
                 Operation::GetRegistration(id) => object(dps.get_registration(id, env)?),
                 Operation::DeleteRegistration(id) => {

@@ -51,8 +51,8 @@ fn read(call: &Call) -> Result<Invocation, HubRefusal> {
     if !(RESPONSE_SECONDS.0..=RESPONSE_SECONDS.1).contains(&response) {
         return Err(bad("`responseTimeoutInSeconds` must be 5 to 300"));
     }
-    if connect > CONNECT_SECONDS_MAX || connect > response {
-        return Err(bad("`connectTimeoutInSeconds` must be at most 300, and at most the response timeout"));
+    if connect > CONNECT_SECONDS_MAX {
+        return Err(bad("`connectTimeoutInSeconds` must be at most 300"));
     }
     let payload = body.get("payload").cloned().unwrap_or(Value::Null);
     let (response, connect) = (Duration::from_secs(response), Duration::from_secs(connect));

@@ -36,6 +36,7 @@ use crate::clock::{Clock, Randomness, Time};
 use crate::config::Switches;
 use crate::devices::{Behaviours, Word};
 use crate::faults::FailNext;
+use crate::hosts::is_device_host;
 use crate::stop::Stop;
 use crate::world::{ArmRefusal, DpsRefusal, HubCode, HubRefusal, World};
 
@@ -270,7 +271,13 @@ fn failed(routed: &Routed, fault: Option<&FailNext>, trace: &Trace) -> Answer {
 
 /// Finds the service by `Host`, and the operation by path and method.
 fn route(world: &World, call: &Call, trace: &Trace) -> Routed {
-    let hub_no = world.hubs.iter().position(|hub| *hub.host == *call.host);
+    let hub_no = world.hub_no(&call.host);
+    if hub_no.is_some() && is_device_host(&call.host) {
+        let message =
+            "The device endpoint does not serve the service API. Use the service or classic host name.";
+        let refusal = HubRefusal::new(HubCode::IotHubUnauthorizedAccess, message);
+        return Routed::Refused(Answer::hub_refusal(&refusal, trace));
+    }
     let dps_no = world.dps.iter().position(|dps| dps.host == call.host);
     let local = matches!(call.host.as_str(), "localhost" | "127.0.0.1" | "::1");
     let first = call.path.first().map(|first| first.to_ascii_lowercase()).unwrap_or_default();

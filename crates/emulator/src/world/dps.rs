@@ -21,6 +21,7 @@ use super::registration::Registration;
 use crate::auth::Policies;
 use crate::clock::{Randomness, Time};
 use crate::config::{Allocation, BulkOverLimit, IdCase, Moving, Switches, WriteToMissing};
+use crate::hosts::same_hub;
 use crate::throttle::Bucket;
 
 pub(crate) use registrations::registration_conflict;
@@ -116,6 +117,15 @@ impl Dps {
             former_registrations: Default::default(),
             former_enrollments: Default::default(),
         }
+    }
+
+    /// Finds the link to a hub by any of its host names. An exact match takes precedence.
+    pub(crate) fn link_to(&self, host: &str) -> Option<Arc<str>> {
+        self.linked_hosts
+            .iter()
+            .filter(|link| same_hub(link, host))
+            .min_by_key(|link| ***link != *host)
+            .cloned()
     }
 
     fn book(&self, kind: Kind) -> &BTreeMap<Key, Enrollment> {

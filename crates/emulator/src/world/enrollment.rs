@@ -18,6 +18,9 @@ use crate::version::is_version_since;
 /// The first api-version that webhooks are asked in (DPS, custom allocation policies).
 const WEBHOOK_VERSION_FIRST: &str = "2018-09-01";
 
+/// The first device API version that reprovisions by default.
+const REPROVISION_VERSION_FIRST: &str = "2018-09-01";
+
 /// Which of the two kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -308,9 +311,11 @@ impl Enrollment {
         shown
     }
 
-    /// The policy in force: entries without one behave as *migrate* since api-version 2018-09-01-preview.
-    pub(crate) fn reprovision(&self) -> Reprovision {
-        self.reprovision.unwrap_or(Reprovision::Migrate)
+    /// Returns the policy for a device that registers with `api_version`. Without an explicit policy, devices on older
+    /// versions stay on their hub (DPS, reprovisioning concepts, backwards compatibility).
+    pub(crate) fn reprovision(&self, api_version: &str) -> Reprovision {
+        let moves = is_version_since(api_version, REPROVISION_VERSION_FIRST);
+        self.reprovision.unwrap_or(if moves { Reprovision::Migrate } else { Reprovision::Never })
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) fn is_registration_id(text: &str) -> bool {
 
 /// Whether a hub takes `text` as a device ID (IoT Hub, identity registry).
 pub(crate) fn is_device_id(text: &str) -> bool {
-    let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-.+%_#*?!(),:=@$'".contains(&byte);
+    let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-.+%_#*?!(),:;=@$'".contains(&byte);
     (1..=ID_BYTES_MAX).contains(&text.len()) && text.bytes().all(legal)
 }
 

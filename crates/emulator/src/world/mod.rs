@@ -50,6 +50,7 @@ use crate::auth::{Policies, Policy, Right};
 use crate::clock::{Randomness, Time};
 use crate::config::{Config, DpsConfig, PolicyConfig, Switches};
 use crate::faults::Faults;
+use crate::hosts::same_hub;
 use crate::throttle::{Rate, Verdict};
 use allocation::Linked;
 
@@ -101,7 +102,7 @@ impl World {
                 Hub::new(&host, hub.tier, hub.units, lag, policies(&hub.policies))
             })
             .collect();
-        let dps = config.dps.iter().map(|dps| new_dps(dps, &hubs)).collect();
+        let dps = config.dps.iter().map(new_dps).collect();
         let profiles = config
             .profiles
             .iter()
@@ -142,8 +143,13 @@ impl World {
         }
     }
 
+    /// Finds a hub by any of its host names, in lower case.
+    pub(crate) fn hub_no(&self, host: &str) -> Option<usize> {
+        self.hubs.iter().position(|hub| same_hub(&hub.host, host))
+    }
+
     fn hub_mut(&mut self, host: &str) -> Option<&mut Hub> {
-        self.hubs.iter_mut().find(|hub| &*hub.host == host)
+        self.hubs.iter_mut().find(|hub| same_hub(&hub.host, host))
     }
 
     fn schedule(&mut self, at: Time, due: Due) {
@@ -244,13 +250,14 @@ fn policies(told: &[PolicyConfig]) -> Policies {
     Policies::new(made.collect())
 }
 
-fn new_dps(told: &DpsConfig, hubs: &[Hub]) -> Dps {
+fn new_dps(told: &DpsConfig) -> Dps {
     let linked: Vec<Linked> = told
         .hubs
         .iter()
-        .filter_map(|link| {
-            let hub = hubs.iter().find(|hub| hub.host.eq_ignore_ascii_case(&link.host))?;
-            Some(Linked { host: Arc::clone(&hub.host), weight: link.weight, latency_ms: link.latency_ms })
+        .map(|link| Linked {
+            host: link.host.to_ascii_lowercase().into(),
+            weight: link.weight,
+            latency_ms: link.latency_ms,
         })
         .collect();
     Dps::new(dps::Plan {

@@ -19,9 +19,14 @@ use super::{Due, World};
 use crate::auth::{DeviceKey, decode_key, derive_key};
 use crate::clock::Time;
 use crate::config::{Allocation, Moving, RegisterWhileAssigning};
+use crate::hosts::same_hub;
+use crate::version::is_version_since;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+
+/// The first API version that reports `reprovisionedToInitialAssignment`.
+const VERSION_MODERN: &str = "2019-04-15";
 
 /// By what a device was recognised.
 #[derive(Debug, Clone)]
@@ -121,7 +126,7 @@ impl World {
         id: &str,
         attested: Attested,
         payload: Option<Value>,
-        modern: bool,
+        api_version: &str,
         now: Time,
     ) -> Result<(Registered, Option<WebhookCall>), DpsRefusal> {
         check_id(id, &self.switches)?;
@@ -152,7 +157,7 @@ impl World {
             ));
         }
         let current = former.and_then(|former| former.hub.clone());
-        let reprovision = enrollment.reprovision();
+        let reprovision = enrollment.reprovision(api_version);
         let candidates = candidates(dps, enrollment, current.as_ref(), reprovision);
         let custom = enrollment.policy == Some(Policy::Custom);
         let choice: Vec<Arc<str>> = match custom {
@@ -186,7 +191,7 @@ impl World {
             keys: attested.keys,
             group: (kind == Kind::Group).then(|| enrollment.id.clone()),
             payload: None,
-            modern,
+            modern: is_version_since(api_version, VERSION_MODERN),
             taken: None,
             admitted: false,
             choice,
@@ -273,7 +278,7 @@ impl World {
         let operation = registration.operation;
         let Some(pending) = registration.pending.as_mut() else { return };
         let leaves = match (&registration.hub, &pending.target) {
-            (Some(from), Some(target)) if from != target && moving == Moving::Neither => {
+            (Some(from), Some(target)) if !same_hub(from, target) && moving == Moving::Neither => {
                 Some(Arc::clone(from))
             }
             _ => None,
@@ -301,7 +306,7 @@ impl World {
         let Some(target) = pending.target.clone() else { return };
         let from = registration.hub.clone();
         let old_id = registration.device_id.clone();
-        let moves = from.as_ref().is_some_and(|from| *from != target);
+        let moves = from.as_ref().is_some_and(|from| !same_hub(from, &target));
         let creates = from.is_none() || moves || old_id != pending.device_id;
         if let Some(failure) = self.out_of_reach(&target, from.as_ref().filter(|_| moves), &pending) {
             return self.finish_failed(dps_no, key, *pending, failure, now);
@@ -356,11 +361,15 @@ impl World {
 
     /// Why the hubs cannot be reached, as DPS passes it on.
     fn out_of_reach(&self, target: &Arc<str>, from: Option<&Arc<str>>, pending: &Pending) -> Option<Failure> {
-        let out = |host: &Arc<str>| self.hubs.iter().any(|hub| hub.host == *host && hub.out);
-        let migrates = pending.reprovision == Reprovision::Migrate && pending.taken.is_none();
+        let out = |host: &Arc<str>| self.hubs.iter().any(|hub| same_hub(&hub.host, host) && hub.out);
+        let needs_old_hub = match pending.reprovision {
+            Reprovision::Migrate => self.switches.migrate_needs_old_hub,
+            Reprovision::Reset => self.switches.reset_needs_old_hub,
+            Reprovision::Never => false,
+        };
         let host = match from {
             _ if out(target) => target,
-            Some(from) if migrates && out(from) => from,
+            Some(from) if needs_old_hub && pending.taken.is_none() && out(from) => from,
             _ => return None,
         };
         let message =

@@ -13,6 +13,7 @@ use super::registration::{Registration, Substatus};
 use super::{DpsRefusal, Key, World};
 use crate::auth::mint_key;
 use crate::clock::Time;
+use crate::hosts::same_hub;
 
 /// Most devices that are made at one time: the world stands still meanwhile.
 pub(crate) const SEED_MAX: u32 = 200_000;
@@ -85,7 +86,7 @@ impl World {
         let random = Arc::clone(&self.random);
         let key = Key::of(id);
         let dps = &self.dps[dps_no];
-        let Some(host) = dps.linked_hosts.iter().find(|linked| ***linked == *host).cloned() else {
+        let Some(host) = dps.link_to(host) else {
             return false;
         };
         let found = dps.registrations.get(&key).filter(|found| found.pending.is_none());
@@ -94,7 +95,7 @@ impl World {
         else {
             return false;
         };
-        if from != host {
+        if !same_hub(&from, &host) {
             let moved = self.hub_mut(&from).and_then(|hub| hub.remove(&device_id, now));
             let moved = moved.map(|identity| identity.moved(&*random, now));
             let fresh = || {

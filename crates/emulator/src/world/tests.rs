@@ -285,12 +285,12 @@ impl Real {
                     Ok(attested) => attested,
                     Err(refusal) => return refusal.status,
                 };
-                status(self.world.register(0, &id, attested, None, true, now).map(|(registered, _)| {
-                    match registered {
+                status(self.world.register(0, &id, attested, None, "2021-10-01", now).map(
+                    |(registered, _)| match registered {
                         super::Registered::Assigning { .. } => 202,
                         super::Registered::Disabled => 200,
-                    }
-                }))
+                    },
+                ))
             }
             Step::Advance { ms } => {
                 self.now = now.plus(Duration::from_millis(ms));

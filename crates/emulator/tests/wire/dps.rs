@@ -54,7 +54,7 @@ async fn an_enrollment_is_created_read_replaced_and_deleted() {
 async fn unknown_fields_are_stored_and_null_ones_are_not() {
     let stage = Stage::new().await;
     let mut sent = body("dev-1");
-    sent["credentialPolicyName"] = json!("later");
+    sent["futureField"] = json!("later");
     sent["capabilities"] = json!({ "iotEdge": true, "more": 1 });
     sent["deviceId"] = json!(null);
     sent["provisioningStatus"] = json!(null);
@@ -63,7 +63,7 @@ async fn unknown_fields_are_stored_and_null_ones_are_not() {
     assert_eq!(put["provisioningStatus"], json!(null));
     assert!(put.as_object().unwrap().contains_key("provisioningStatus"));
     let read = stage.call("GET", DPS, "/enrollments/dev-1", ask()).await.expect(200).body;
-    assert_eq!(read["credentialPolicyName"], "later");
+    assert_eq!(read["futureField"], "later");
     assert_eq!(read["capabilities"], json!({ "iotEdge": true, "more": 1 }));
     assert_eq!(read["optionalDeviceInformation"], json!({ "floor": 3 }));
     assert!(read.get("deviceId").is_none());

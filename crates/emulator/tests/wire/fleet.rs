@@ -68,7 +68,7 @@ async fn a_fleet_registers_connects_and_moves_when_it_is_told_to() {
 
 #[tokio::test]
 async fn a_fleet_comes_back_to_its_hub_or_finds_another() {
-    let stage = fleet(100, |_| {}).await;
+    let stage = fleet(100, |config| config.switches.reset_needs_old_hub = false).await;
     rehome(&stage, json!([HUB_A])).await;
     until(&stage, 1_000, |now| now == [100, 0]).await;
     let before = stage.command(Command::Calls).await["device.register 202"].clone();

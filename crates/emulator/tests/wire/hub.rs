@@ -151,6 +151,8 @@ async fn devices_answer_methods_as_they_were_told_to() {
         }
     });
     slow.expect(200);
+    behave(Behaviour::Echo).await;
+    invoke(json!({ "connectTimeoutInSeconds": 300 })).await.expect(200);
     behave(Behaviour::Silent).await;
     let (late, ()) = tokio::join!(invoke(json!({})), async {
         while stage.command(Command::Calls).await.get("hub.method 504").is_none() {
@@ -163,7 +165,7 @@ async fn devices_answer_methods_as_they_were_told_to() {
         json!({ "methodName": "" }),
         json!({ "responseTimeoutInSeconds": 4 }),
         json!({ "responseTimeoutInSeconds": 301 }),
-        json!({ "connectTimeoutInSeconds": 6 }),
+        json!({ "connectTimeoutInSeconds": 301 }),
     ] {
         let refused = invoke(bad.clone()).await.expect(400);
         assert_eq!(refused.header("iothub-errorcode"), Some("ArgumentInvalid"), "{bad}");

@@ -5,6 +5,7 @@ mod device;
 mod dps;
 mod faults;
 mod fleet;
+mod hosts;
 mod hub;
 mod shapes;
 mod support;

@@ -16,7 +16,7 @@ use proptest::sample::select;
 use super::*;
 
 fn device() -> impl Strategy<Value = DeviceId> {
-    "[a-zA-Z0-9+%_#*?!(),=@$':.-]{1,128}".prop_map(|text| DeviceId::parse(&text).unwrap())
+    "[a-zA-Z0-9+%_#*?!(),=@$':;.-]{1,128}".prop_map(|text| DeviceId::parse(&text).unwrap())
 }
 
 fn registration() -> impl Strategy<Value = RegistrationId> {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use berth_core::HubName;
 use berth_proto::error::ApiError;
 use berth_proto::internal::AllocationRefusal;
 use serde_json::{Value, json};
@@ -141,8 +140,8 @@ impl From<Unallocated> for Refusal {
 }
 
 /// The answer that DPS wants.
-pub(super) fn hub(name: &HubName) -> Response {
-    json_answer(StatusCode::OK, &json!({ "iotHubHostName": name.as_str() }))
+pub(super) fn hub(name: &str) -> Response {
+    json_answer(StatusCode::OK, &json!({ "iotHubHostName": name }))
 }
 
 /// The answer that it does not want.

@@ -16,6 +16,8 @@ const PROBLEM_BYTES_MAX: usize = 300;
 pub struct Call {
     /// What is asked.
     pub request: AllocationRequest,
+    /// The entries of `request.linked_hubs` as DPS spelled them.
+    offered: Vec<String>,
 }
 
 /// What is wrong with a call.
@@ -96,7 +98,19 @@ impl Call {
                 current_hub,
                 stamp_labels,
             },
+            offered: body.linked_hubs,
         })
+    }
+
+    /// Returns the string under which DPS offered `hub`.
+    ///
+    /// If the hub is linked twice, a registered device keeps its current endpoint and a new device gets the topology's.
+    pub(super) fn offered_name<'a>(&'a self, hub: &'a HubName) -> &'a str {
+        let endpoint = self.request.current_hub.as_ref().unwrap_or(hub).endpoint();
+        let links = self.request.linked_hubs.iter().zip(&self.offered).filter(|(link, _)| link.same_hub(hub));
+        links
+            .min_by_key(|(link, _)| link.endpoint() != endpoint)
+            .map_or(hub.as_str(), |(_, text)| text.as_str())
     }
 }
 

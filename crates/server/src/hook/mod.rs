@@ -76,9 +76,9 @@ impl Hook {
             },
         };
         match answered {
-            Ok(allocated) => {
+            Ok((call, allocated)) => {
                 self.metrics.answered(if allocated.placed { "placed" } else { "held" });
-                answer::hub(&allocated.hub)
+                answer::hub(call.offered_name(&allocated.hub))
             }
             Err(refusal) => {
                 self.metrics.answered(refusal.outcome());
@@ -89,7 +89,7 @@ impl Hook {
         }
     }
 
-    async fn take(&self, request: Request) -> Result<Allocated, Refusal> {
+    async fn take(&self, request: Request) -> Result<(Call, Allocated), Refusal> {
         let (parts, body) = request.into_parts();
         self.check_secret(&parts.uri).await?;
         let body = read(body).await?;
@@ -98,7 +98,8 @@ impl Hook {
         let Some(allocator) = self.allocator.get() else {
             return Err(Refusal::unavailable("this node is starting"));
         };
-        allocator.allocate(&call.request).await.map_err(Refusal::from)
+        let allocated = allocator.allocate(&call.request).await?;
+        Ok((call, allocated))
     }
 
     async fn check_secret(&self, uri: &Uri) -> Result<(), Refusal> {

@@ -42,6 +42,13 @@ fn what_dps_posts_is_understood() {
 }
 
 #[test]
+fn answer_repeats_the_offered_spelling() {
+    let mut body = body();
+    body["linkedHubs"][0] = json!("Hub-1.Device.azure-devices.net");
+    assert_eq!(read(&body).unwrap().offered_name(&HUB.parse().unwrap()), "Hub-1.Device.azure-devices.net");
+}
+
+#[test]
 fn the_device_id_is_that_of_its_enrollment_unless_it_keeps_another() {
     let mut told = body();
     told["individualEnrollment"]["deviceId"] = json!("Pump #1");

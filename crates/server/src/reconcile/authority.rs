@@ -15,7 +15,8 @@ use crate::fence::{NoWrite, WriteLeave};
 /// What an authority does not answer, it refuses: nothing then follows from it.
 ///
 /// Obligations: each call sends at most one request, as its caller has taken leave from a budget for exactly one; it
-/// ends by itself within some seconds; no error tells a secret.
+/// ends by itself within some seconds; no error tells a secret. As an exception, a request that DPS refuses for its API
+/// version or for a hub's host name is repeated with the alternative.
 pub trait Authority: Send + Sync + 'static {
     /// How DPS has a registration; `None` where it has no record of one.
     fn registration<'a>(
@@ -209,13 +210,15 @@ impl Enrolled {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Shape {
     /// The hubs that it names; none means all that are linked.
-    pub hubs: Vec<String>,
+    pub hubs: Vec<HubName>,
     /// Whether it says so in the way that Berth writes it: by a list, and with the static policy.
     pub is_static: bool,
     /// Whether a webhook chooses the hub.
     pub asks_webhook: bool,
     /// Whether the device stays where it is once it was assigned.
     pub keeps_hub: bool,
+    /// Whether the reprovisioning policy is unset. Devices with old SDKs then stay on their hub.
+    pub lacks_policy: bool,
     /// Whether it has symmetric keys, which a write has to give.
     pub has_keys: bool,
 }
@@ -243,14 +246,18 @@ impl Shape {
         if self.asks_webhook {
             return Lever::Webhook;
         }
-        let names_it_alone = matches!(&self.hubs[..], [named] if named.eq_ignore_ascii_case(hub.as_str()));
-        if names_it_alone && self.is_static { Lever::Already } else { Lever::Write }
+        let names_it_alone = self.only_hub().is_some_and(|named| named.same_hub(hub));
+        if names_it_alone && self.is_static && !self.lacks_policy { Lever::Already } else { Lever::Write }
     }
 
     /// Whether it names one hub, and that is none of these: somebody has decided otherwise.
     pub fn is_elsewhere(&self, hubs: [&HubName; 2]) -> bool {
-        let [named] = &self.hubs[..] else { return false };
-        !hubs.iter().any(|hub| named.eq_ignore_ascii_case(hub.as_str()))
+        self.only_hub().is_some_and(|named| !hubs.iter().any(|hub| named.same_hub(hub)))
+    }
+
+    /// Returns the hub if all listed host names address the same one.
+    fn only_hub(&self) -> Option<&HubName> {
+        self.hubs.first().filter(|first| self.hubs.iter().all(|hub| hub.same_hub(first)))
     }
 }
 

@@ -1,12 +1,11 @@
 //! The real Azure as an [`Authority`].
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::dps::{
-    AllocationPolicy, AttestationKind, BulkMode, IndividualEnrollment, ProvisioningStatus, RegistrationState,
+    AllocationPolicy, AttestationKind, IndividualEnrollment, ProvisioningStatus, RegistrationState,
     RegistrationStatus,
 };
 use berth_azure::hub::{MethodCall, TwinChange};
@@ -22,6 +21,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::authority::{Authority, Enforced, Enrolled, Lever, MayWrite, Rewritten, Shape, Trouble};
+use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
 use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
 use crate::config::{AzureConfig, key_source};
 
@@ -33,8 +33,6 @@ const CALL_WITHIN: Duration = Duration::from_secs(10);
 /// How long a device has for its answer to a nudge, in seconds: the least that a hub allows (IoT Hub REST API, direct
 /// methods).
 const NUDGE_WITHIN_S: u32 = 5;
-/// Azure's numbers of what is wrong with a request itself: an HTTP status, and three digits more.
-const BAD_REQUESTS: Range<u32> = 400_000..401_000;
 /// Longest status of a registration that is repeated, in characters: those known have up to ten.
 const STATUS_CHARS_MAX: usize = 20;
 
@@ -44,6 +42,7 @@ pub struct AzureAuthority {
     hub_credentials: BTreeMap<HubName, KeySource>,
     /// One for each scope and hub of the topology that was ever asked.
     doors: Mutex<Doors>,
+    writer: EnrollmentWriter,
 }
 
 #[derive(Default)]
@@ -67,9 +66,10 @@ impl AzureAuthority {
     /// As [`AzureAuthority::new`].
     pub fn on(config: &AzureConfig, surroundings: Arc<dyn Surroundings>) -> Result<Self, EndpointError> {
         let transport = Transport::new(config.endpoints()?)?;
+        let writer = EnrollmentWriter::new(Arc::clone(&surroundings));
         // The budget is taken by the caller, for one request a question.
         let client = Client::new(transport, surroundings).within(CALL_WITHIN).attempts(1);
-        Ok(Self { client, hub_credentials: config.hub_credentials.clone(), doors: Mutex::default() })
+        Ok(Self { client, hub_credentials: config.hub_credentials.clone(), doors: Mutex::default(), writer })
     }
 
     fn dps(&self, scope: &Scope) -> Result<dps::Service, Trouble> {
@@ -93,10 +93,11 @@ impl AzureAuthority {
             return Ok(service.clone());
         }
         let refused = |problem: String| Trouble::NoAccess(format!("hub `{name}`: {problem}"));
-        let source = self.hub_credentials.get(name).ok_or_else(|| {
+        let entries = self.hub_credentials.iter().filter(|(key, _)| key.same_hub(name));
+        let (key, source) = entries.min_by_key(|(key, _)| *key != name).ok_or_else(|| {
             refused("no credential is configured; name one in [azure.hub_credentials]".to_owned())
         })?;
-        let host = id::HostName::new(name.as_str()).map_err(|error| refused(error.to_string()))?;
+        let host = id::HostName::new(key.as_str()).map_err(|error| refused(error.to_string()))?;
         let credential = credential(source.clone(), &host).map_err(&refused)?;
         let service = hub::Service::new(self.client.clone(), host, credential);
         self.doors.lock().hubs.insert(name.clone(), service.clone());
@@ -109,7 +110,7 @@ fn credential(source: KeySource, host: &id::HostName) -> Result<Arc<Credential>,
     let credential =
         Credential::connection_string(source.clone()).map_err(|error: CredentialError| error.to_string())?;
     match credential.host() {
-        Some(named) if named == host => Ok(credential),
+        Some(named) if named.same_resource(host) => Ok(credential),
         Some(named) => Err(format!("{source} is for host {named}, not for {host}")),
         None => Err(format!("{source} names no host")),
     }
@@ -210,20 +211,9 @@ impl Authority for AzureAuthority {
             };
             if enrollment.attestation.kind == AttestationKind::SymmetricKey {
                 // A write replaces the whole object, and reads leave the keys out.
-                enrollment.attestation = service.attestation(&asked).await.map_err(trouble)?;
+                enrollment.attestation.merge_keys(service.attestation(&asked).await.map_err(trouble)?);
             }
-            assign_to(&mut enrollment, hub)?;
-            let within = match leave() {
-                Ok(leave) => leave.within,
-                Err(no_write) => return Ok(Enforced::Fenced(no_write)),
-            };
-            match service.within(within).put_enrollment(&enrollment, &IfMatch::Etag(etag)).await {
-                Ok(_) => Ok(Enforced::Written),
-                Err(AzureError::PreconditionFailed { .. } | AzureError::NotFound { .. }) => {
-                    Ok(Enforced::Changed)
-                }
-                Err(error) => Err(trouble(error)),
-            }
+            self.writer.put(&service, scope.no, (enrollment, etag), hub, leave).await
         })
     }
 
@@ -257,7 +247,7 @@ impl Authority for AzureAuthority {
             let asked = registration_id(&enrolled.registration)?;
             let attestation = self.dps(scope)?.attestation(&asked).await.map_err(trouble)?;
             if let Some(body) = &mut enrolled.body {
-                body.attestation = attestation;
+                body.attestation.merge_keys(attestation);
             }
             Ok(enrolled)
         })
@@ -270,36 +260,9 @@ impl Authority for AzureAuthority {
         leave: &'a MayWrite<'a>,
     ) -> BoxFuture<'a, Result<Rewritten, Trouble>> {
         Box::pin(async move {
-            let mut enrollments = Vec::with_capacity(changes.len());
-            for (enrolled, hub) in changes {
-                let Some(mut body) = enrolled.body else { continue };
-                assign_to(&mut body, &hub)?;
-                enrollments.push(*body);
-            }
-            let service = self.dps(scope)?;
-            let within = match leave() {
-                Ok(leave) => leave.within,
-                Err(no_write) => return Ok(Rewritten::Fenced(no_write)),
-            };
-            let mode = BulkMode::UpdateIfMatchEtag;
-            let result =
-                service.within(within).bulk_enrollments(&mode, &enrollments).await.map_err(trouble)?;
-            let failed = |id: &str| RegistrationId::parse(id).ok();
-            let (mut changed, mut refused) = (Vec::new(), Vec::new());
-            if result.errors.iter().any(|error| error.registration_id.is_none())
-                || (result.errors.is_empty() && !result.is_successful)
-            {
-                // It is not told which of them: who reads them again will see.
-                changed.extend(enrollments.iter().filter_map(|one| failed(one.registration_id.as_str())));
-                return Ok(Rewritten::AllBut { changed, refused });
-            }
-            for error in &result.errors {
-                let Some(id) = &error.registration_id else { continue };
-                tracing::debug!(%id, code = error.error_code, "an enrollment was not rewritten");
-                let is_refused = error.error_code.is_some_and(|code| BAD_REQUESTS.contains(&code));
-                if is_refused { &mut refused } else { &mut changed }.extend(failed(id.as_str()));
-            }
-            Ok(Rewritten::AllBut { changed, refused })
+            let changes =
+                changes.into_iter().filter_map(|(enrolled, hub)| Some((*enrolled.body?, hub))).collect();
+            self.writer.bulk(&self.dps(scope)?, scope.no, changes, leave).await
         })
     }
 
@@ -434,25 +397,16 @@ fn seen_in(
 
 /// What of an enrollment decides where its device is assigned.
 fn shape_of(enrollment: &IndividualEnrollment) -> Shape {
-    let listed = enrollment.iot_hubs.iter().flatten().map(|hub| hub.as_str().to_owned());
     let policy = enrollment.reprovision_policy.as_ref();
     Shape {
-        hubs: listed.chain(enrollment.iot_hub_host_name.iter().map(|hub| hub.as_str().to_owned())).collect(),
+        hubs: listed_hubs(enrollment),
         is_static: enrollment.allocation_policy == Some(AllocationPolicy::Static)
             && enrollment.iot_hub_host_name.is_none(),
         asks_webhook: enrollment.allocation_policy == Some(AllocationPolicy::Custom),
         keeps_hub: policy.is_some_and(|policy| !policy.update_hub_assignment),
+        lacks_policy: policy.is_none(),
         has_keys: enrollment.attestation.kind == AttestationKind::SymmetricKey,
     }
-}
-
-/// Has an enrollment name this hub, and no other.
-fn assign_to(enrollment: &mut IndividualEnrollment, hub: &HubName) -> Result<(), Trouble> {
-    let hub = id::HostName::new(hub.as_str()).map_err(|error| Trouble::Nonsense(error.to_string()))?;
-    enrollment.allocation_policy = Some(AllocationPolicy::Static);
-    enrollment.iot_hubs = Some(vec![hub]);
-    enrollment.iot_hub_host_name = None;
-    Ok(())
 }
 
 /// One page of a query, from where an earlier one ended.

@@ -176,7 +176,7 @@ impl Reconciler {
         let is_there = match &enrolled.seen {
             _ if returns => true,
             // The directory has it back, wherever it is.
-            RegistrationSeen::Assigned { hub: at, .. } => question.is_rolled_back() && *at == hub,
+            RegistrationSeen::Assigned { hub: at, .. } => question.is_rolled_back() && at.same_hub(&hub),
             _ => false,
         };
         let is_kept_there = is_there && question.mapping.hub == Some(hub_no) && enrolled.shape.keeps_hub;

@@ -46,6 +46,8 @@ pub struct Read {
     pub against: Option<Against>,
     /// Messages that wait for it on its hub, where that has told.
     pub messages: Option<u64>,
+    /// Whether its individual enrollment has no reprovisioning policy.
+    pub lacks_policy: bool,
 }
 
 /// What some enrollments say.
@@ -127,7 +129,8 @@ impl Inner {
             Some(hub) => self.messages(term, &hub, &device, troubles).await,
             None => None,
         };
-        Ok(Read { device, against, messages })
+        let lacks_policy = enrolled.is_some_and(|enrolled| enrolled.shape.lacks_policy);
+        Ok(Read { device, against, messages, lacks_policy })
     }
 
     /// Messages that wait for a device on its hub. Whoever plans can do without.

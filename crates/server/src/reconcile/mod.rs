@@ -10,6 +10,7 @@ mod azure;
 mod budget;
 mod drifts;
 mod enforce;
+mod enrollment_writer;
 mod finding;
 mod flight;
 mod hindrance;

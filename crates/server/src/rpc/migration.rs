@@ -347,7 +347,7 @@ impl Question for SeatsFor<'_> {
     type Answer = Result<(), Rejection>;
 
     fn ask(self, view: &impl View) -> Self::Answer {
-        check_seats(view, self.0)
+        check_seats(view, &view.topology().canonical_spec(self.0))
     }
 }
 

@@ -106,7 +106,7 @@ pub(super) fn negative(mapping: Option<&Mapping>) -> Option<(NegativeKind, Durat
 }
 
 pub(super) fn hub_no(snapshot: &Snapshot, name: &HubName) -> Result<HubNo, ApiError> {
-    let hub = snapshot.topology().hub_named(name);
+    let hub = snapshot.topology().resolve_hub(name);
     hub.map(|hub| hub.no).ok_or_else(|| unknown(ObjectKind::Hub, name))
 }
 

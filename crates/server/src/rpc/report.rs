@@ -55,7 +55,7 @@ impl Report {
             return Ok(Some(ReportFinding::Stale));
         }
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| &hub.name);
-        if hub != Some(&self.hub) {
+        if !hub.is_some_and(|hub| hub.same_hub(&self.hub)) {
             let told = hub.map_or("no hub", HubName::as_str);
             let problem = format!(
                 "`{}` is not the hub of epoch {}, which is {told}; report what was called",

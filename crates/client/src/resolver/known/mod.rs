@@ -168,6 +168,13 @@ impl LastKnown {
         Ok(known)
     }
 
+    /// Returns the hub names in recent answers of the cluster. Names can repeat.
+    pub(super) fn hubs(&self) -> impl Iterator<Item = String> {
+        self.parts
+            .iter()
+            .flat_map(|part| part.lock().places.values().map(|place| place.hub.clone()).collect::<Vec<_>>())
+    }
+
     /// The part that a device belongs to.
     fn part_of(&self, device_id: &str) -> &Mutex<Memory> {
         let spread = |sum: usize, byte: u8| sum.wrapping_mul(31).wrapping_add(byte.into());

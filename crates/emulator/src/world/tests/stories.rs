@@ -16,7 +16,7 @@ fn a_group_knows_its_registrations_and_no_other() {
     }
     let register = |real: &mut Real, id: &str, group: &str| {
         let attested = super::super::register::Attested::by(Some(group), KEY);
-        real.world.register(0, id, attested, None, true, real.now).unwrap();
+        real.world.register(0, id, attested, None, "2021-10-01", real.now).unwrap();
         real.step(&Step::Advance { ms: ASSIGNING_MS });
     };
     let rows = |real: &mut Real, group: &str| {
@@ -83,7 +83,7 @@ fn a_hundred_groups_of_each_attestation_fit_and_the_last_is_tried_first() {
     };
     let (attested, first) = tries(&real);
     assert_eq!(first, 100);
-    real.world.register(0, "dev", attested, None, true, now).unwrap();
+    real.world.register(0, "dev", attested, None, "2021-10-01", now).unwrap();
     assert_eq!(tries(&real).1, 1, "while it is being assigned");
     real.step(&Step::Advance { ms: ASSIGNING_MS });
     assert_eq!(tries(&real).1, 1);
@@ -99,7 +99,7 @@ fn a_state_file_throttles_nobody() {
         .with_dps(0, start, |dps, env| dps.put(Kind::Individual, "dev", object(body), None, env))
         .unwrap();
     let attested = real.world.attest(0, "dev", |_| true).unwrap();
-    real.world.register(0, "dev", attested, None, true, start).unwrap();
+    real.world.register(0, "dev", attested, None, "2021-10-01", start).unwrap();
     let key = Key::of("dev");
     while real.world.meter_poll(0, &key, start).is_ok() {}
     let directory = tempfile::tempdir().unwrap();
@@ -123,7 +123,7 @@ fn two_hundred_thousand_devices_fit() {
         let now = real.now;
         real.world.with_dps(0, now, |dps, env| dps.put(Kind::Individual, &id, body, None, env)).unwrap();
         let attested = real.world.attest(0, &id, |_| true).unwrap();
-        real.world.register(0, &id, attested, None, true, now).unwrap();
+        real.world.register(0, &id, attested, None, "2021-10-01", now).unwrap();
     }
     real.step(&Step::Advance { ms: ASSIGNING_MS });
     assert_eq!(real.world.hubs[0].devices.len(), 200_000);

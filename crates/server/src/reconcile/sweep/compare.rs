@@ -81,7 +81,7 @@ pub fn registration(
     }
     match seen {
         RegistrationSeen::Assigned { hub, .. } => {
-            let named = topology.hub_named(hub).map(|hub| hub.no);
+            let named = topology.resolve_hub(hub).map(|hub| hub.no);
             let agrees = named.is_some() && named == mapping.hub;
             // That a device is disabled in the very hub, the hub shows.
             let is_there = matches!(mapping.status, Status::Assigned | Status::Disabled);

@@ -35,7 +35,7 @@ impl Question for Surplus<'_> {
         let topology = view.topology();
         let (mut places, mut trips) = (BTreeMap::new(), Vec::with_capacity(self.0.len()));
         for (index, assign) in self.0.iter().enumerate() {
-            let to = assign.hub.as_ref().and_then(|name| topology.hub_named(name));
+            let to = assign.hub.as_ref().and_then(|name| topology.resolve_hub(name));
             let from = view.device(&assign.device).and_then(|held| held.hub).and_then(|no| topology.hub(no));
             let trip = to.map_or_else(Vec::new, |to| trip(from, to));
             for (left, entered) in &trip {

@@ -16,7 +16,7 @@ use crate::rpc::Api;
 
 /// What a plan for `spec` is judged by at this revision.
 pub(super) fn basis(snapshot: &Snapshot, spec: &MigrationSpec) -> Result<u64, ApiError> {
-    snapshot.view(Basis(spec)).map_err(|damage| data_loss(&damage))
+    snapshot.view(Basis(&snapshot.topology().canonical_spec(spec))).map_err(|damage| data_loss(&damage))
 }
 
 impl Api {

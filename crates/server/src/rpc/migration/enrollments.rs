@@ -26,6 +26,7 @@ impl Api {
         let read = read
             .unwrap_or_else(|error| peer::EnrollmentsRead { read: Vec::new(), trouble: error.to_string() });
         plan.conflicts.extend(conflicts(&read, drawn.of, &samples));
+        plan.warnings.extend(policy_warning(&read.read));
         let waiting: Vec<u64> = read.read.iter().filter_map(|one| one.messages).collect();
         let messages = waiting.iter().fold(0, |sum: u64, messages| sum.saturating_add(*messages));
         plan.enrollments = Some(v1::PlannedEnrollments {
@@ -63,9 +64,22 @@ impl Api {
             device_id: read.device.to_string(),
             against: read.against.map_or(v1::PlanConflictClass::Unspecified, class_of) as i32,
             messages: read.messages,
+            lacks_policy: read.lacks_policy,
         });
         Ok(peer::EnrollmentsRead { read: read.collect(), trouble: levers.trouble.unwrap_or_default() })
     }
+}
+
+fn policy_warning(sample: &[peer::EnrollmentRead]) -> Option<String> {
+    let count = sample.iter().filter(|read| read.lacks_policy).count();
+    (count > 0).then(|| {
+        format!(
+            "{count} of {} sampled enrollments have no reprovisioning policy, so devices with SDKs from before \
+             September 2018 would stay on their hub; Berth sets \"reprovision and migrate data\" on the enrollments \
+             that it rewrites; set a policy yourself on those that use a webhook",
+            sample.len()
+        )
+    })
 }
 
 fn class_of(against: Against) -> v1::PlanConflictClass {

@@ -34,6 +34,7 @@ impl Api {
         if !change.validate_only() {
             self.directory.check_writes()?;
         }
+        let spec = &self.directory.barrier().await?.snapshot.topology().canonical_spec(spec);
         let (snapshot, foreseen) = self.foresee(Foreseen::New(spec)).await?;
         if let Some(plan) =
             plan.filter(|plan| (plan.members, plan.digest) != (foreseen.members, foreseen.digest))

@@ -51,11 +51,13 @@ impl Api {
         let spec = migration_spec_from("", start.spec)?;
         let quota_factor = self.reconciler.quota_factor();
         let begin = |snapshot: &Snapshot| {
+            let spec = snapshot.topology().canonical_spec(&spec);
             let begun = snapshot.view(Begin(&spec, quota_factor)).map_err(|damage| data_loss(&damage))?;
             begun.map_err(ApiError::from)
         };
         let (fresh, planner) = self.directory.find(consistency, begin).await?;
         let snapshot = fresh.snapshot.clone();
+        let spec = snapshot.topology().canonical_spec(&spec);
         let planner = match spec.population {
             Population::Listed => listed(&snapshot, planner, messages).await?,
             Population::Selected(_) => selected(&snapshot, planner).await?,

@@ -17,7 +17,7 @@ pub(in crate::rpc) fn stamp(snapshot: &Snapshot, name: &str) -> Result<v1::Stamp
 pub(in crate::rpc) fn hub(snapshot: &Snapshot, name: &str) -> Result<v1::Hub, ApiError> {
     let name = HubName::parse(name).map_err(|error| ApiError::invalid("name", error))?;
     let topology = snapshot.topology();
-    let found = topology.hub_named(&name).map(|hub| hub_message(topology, hub));
+    let found = topology.resolve_hub(&name).map(|hub| hub_message(topology, hub));
     found.ok_or_else(|| names::unknown(ObjectKind::Hub, &name))
 }
 

@@ -1,0 +1,50 @@
+//! Keeps proposals compatible with older nodes while the cluster is at feature level 1.
+
+use std::borrow::Cow;
+
+use berth_core::{Command, DeviceId, ItemRejection, ObjectKind, Rejection, Verb};
+use berth_store::machine::Snapshot;
+
+/// Adapts `command` to the cluster's feature level, or rejects it before it reaches the log.
+///
+/// At level 1, `decide` matches hub names exactly, and older nodes cannot decode a device ID that contains `;`.
+pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Rejection> {
+    if snapshot.cluster().is_some_and(|cluster| cluster.feature_level >= 2) {
+        return Ok(());
+    }
+    if let Cow::Owned(canonical) = snapshot.topology().canonical_command(command) {
+        *command = canonical;
+    }
+    match command {
+        Command::Assign(assign) => check_id(&assign.device),
+        Command::Remove(remove) => check_id(&remove.device),
+        Command::BatchAssign(batch) => check_batch(batch.iter().map(|assign| &assign.device)),
+        Command::Migration(step) => match &step.verb {
+            Verb::Stage(chunk) => check_batch(chunk.members.iter().map(|(device, _)| device)),
+            Verb::Note(notes) => check_batch(notes.members.iter().map(|(device, _)| device)),
+            _ => Ok(()),
+        },
+        Command::Topology(_) | Command::CreateMigration(_) => Ok(()),
+    }
+}
+
+fn check_id(device: &DeviceId) -> Result<(), Rejection> {
+    if !device.as_str().contains(';') {
+        return Ok(());
+    }
+    let problem =
+        "contains ';', which needs feature level 2; retry ten minutes after the last node is upgraded";
+    Err(Rejection::Invalid {
+        kind: ObjectKind::Device,
+        name: device.to_string(),
+        problem: problem.to_owned(),
+    })
+}
+
+fn check_batch<'a>(devices: impl Iterator<Item = &'a DeviceId>) -> Result<(), Rejection> {
+    let items: Vec<_> = (0..)
+        .zip(devices)
+        .filter_map(|(index, device)| Some(ItemRejection { index, rejection: check_id(device).err()? }))
+        .collect();
+    if items.is_empty() { Ok(()) } else { Err(Rejection::Batch { items }) }
+}

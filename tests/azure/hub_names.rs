@@ -1,0 +1,109 @@
+//! Hub aliases and device IDs with `;` in commands, at both feature levels.
+
+use berth_client::{Client, Options, v1};
+use berth_core::model::Model;
+use berth_core::{
+    Command, Expect, HubName, HubPatch, ObjectPatch, Proposal, StampPatch, Timestamp, TopologyEdit, View as _,
+};
+use berth_server::config::{Config, Settings};
+use berth_server::health::Serving;
+use berth_server::run::{Injected, Node};
+use berth_store::machine::MachineOptions;
+
+const NAMES: [&str; 3] = ["a.device.azure-devices.us", "A.azure-devices.us", "a.service.azure-devices.us"];
+
+#[test]
+fn similar_names_are_different_hubs() {
+    let names = [
+        "a.azure-devices.net",
+        "a.device.azure-devices.us",
+        "device.azure-devices.net",
+        "service.azure-devices.net",
+        "a.device.service.azure-devices.net",
+        "a.example.com",
+        "a.device.example.com",
+    ]
+    .map(|name| HubName::parse(name).unwrap());
+    for a in &names {
+        assert_eq!(names.iter().filter(|b| a.same_hub(b)).count(), 1, "{a}");
+    }
+}
+
+#[test]
+fn level_1_log_replays_with_exact_names() {
+    for (level, hubs) in [(1, 3), (2, 1)] {
+        let mut model = Model::with_replies_max(1);
+        model.feature_level = level;
+        for name in NAMES {
+            let stamp = StampPatch::of("s".parse().unwrap());
+            let hub = HubPatch { stamp: Some(stamp.name.clone()), ..HubPatch::of(name.parse().unwrap()) };
+            let patches =
+                vec![(Expect::Any, ObjectPatch::Stamp(stamp)), (Expect::Any, ObjectPatch::Hub(hub))];
+            let command = Command::Topology(TopologyEdit { patches, ..TopologyEdit::default() });
+            let proposal = Proposal {
+                request_id: None,
+                payload_hash: 0,
+                actor: String::new(),
+                reason: String::new(),
+                command,
+            };
+            model.propose(&proposal, Timestamp(1)).unwrap();
+        }
+        assert_eq!(model.topology().hubs().count(), hubs);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn aliases_work_at_both_levels_and_semicolons_need_level_2() {
+    for feature_level in [1, 2] {
+        let dir = tempfile::tempdir().unwrap();
+        let any = || Some("127.0.0.1:0".to_owned());
+        let settings = Settings {
+            data_dir: Some(dir.path().join("data")),
+            listen: any(),
+            peer_listen: any(),
+            http_listen: any(),
+            ..Settings::default()
+        };
+        let injected = Injected {
+            machine: MachineOptions { feature_level, ..MachineOptions::default() },
+            ..Injected::default()
+        };
+        let node = Node::start(Config::from_settings([settings]).unwrap(), injected).await.unwrap();
+        node.health().watch_write().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
+        let client = Client::connect(&[node.addresses().client.to_string()], Options::default()).unwrap();
+        let linked_hubs = Some(v1::DesiredLinkedHubs { hubs: NAMES.map(str::to_owned).into() });
+        let desired = Some(v1::DesiredTopology {
+            stamps: vec![v1::DesiredStamp { name: "s".to_owned(), ..Default::default() }],
+            hubs: vec![v1::DesiredHub {
+                name: NAMES[0].to_owned(),
+                stamp: Some("s".to_owned()),
+                ..Default::default()
+            }],
+            scopes: vec![v1::DesiredScope { name: "0ne1".to_owned(), linked_hubs, ..Default::default() }],
+            ..Default::default()
+        });
+        client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
+        let assign = |prefix: &str| {
+            let item = |hub: &str| v1::DeviceAssignment {
+                device_id: format!("{prefix}{hub}"),
+                hub: hub.to_owned(),
+                ..Default::default()
+            };
+            client
+                .batch_assign(v1::BatchAssignRequest { items: NAMES.map(item).into(), ..Default::default() })
+        };
+        assert_eq!(assign("pump-").await.unwrap().created, 3);
+
+        let applied = node.directory().position().applied;
+        let result = assign("line=4;").await;
+        if feature_level == 1 {
+            let error = format!("{:?}", result.unwrap_err());
+            assert!(error.contains("feature level 2"), "{error}");
+            assert_eq!(node.directory().position().applied, applied, "the command must not reach the log");
+        } else {
+            assert_eq!(result.unwrap().created, 3);
+        }
+        node.shutdown().await;
+    }
+}
