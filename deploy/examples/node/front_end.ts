@@ -6,6 +6,7 @@
 //     npx tsc
 //     BERTH_ENDPOINTS=127.0.0.1:7400 BERTH_PROTO=../../../proto node build/front_end.js meter-000001 meter-000002
 
+import { lookup } from 'node:dns/promises';
 import * as grpc from '@grpc/grpc-js';
 import * as protoLoader from '@grpc/proto-loader';
 import type { LookupResponse__Output } from './generated/berth/v1/LookupResponse';
@@ -34,6 +35,29 @@ const DEADLINE_MS = 10_000;
 /** What an operation throws when a hub said 404001: it does not have the device, and nothing ran. */
 export class DeviceNotFound extends Error {}
 
+/**
+ * Builds a gRPC target from HOST:PORT endpoints. A host is a name, an IPv4 address or an IPv6 address in brackets.
+ * gRPC resolves a single name again when it reconnects. Names in a list are resolved once, here.
+ */
+async function channelTarget(endpoints: string[]): Promise<string> {
+  if (endpoints.length === 1) return `dns:${endpoints[0].trim()}`;
+  const addresses = [];
+  for (const endpoint of endpoints) {
+    const [, host, port] = /^\[?(.+?)\]?:(\d+)$/.exec(endpoint.trim()) ?? [];
+    if (!host) throw new Error(`endpoint ${endpoint} is not HOST:PORT`);
+    try {
+      for (const found of await lookup(host, { all: true })) addresses.push({ ...found, port });
+    } catch (error) {
+      // A node that is down may have no DNS record.
+      console.error(`cannot resolve ${endpoint}: ${error}`);
+    }
+  }
+  if (addresses.length === 0) throw new Error('no endpoint has an address; check the host names');
+  if (addresses.every((a) => a.family === 4)) return `ipv4:${addresses.map((a) => `${a.address}:${a.port}`).join(',')}`;
+  // A target has one address family, so IPv4 addresses are mapped to IPv6.
+  return `ipv6:${addresses.map((a) => `[${a.family === 4 ? '::ffff:' : ''}${a.address}]:${a.port}`).join(',')}`;
+}
+
 /** Asks the directory with each call, and keeps nothing: a device may have moved since. */
 export class Devices {
   private readonly lookups;
@@ -42,17 +66,21 @@ export class Devices {
     const options = { keepCase: true, longs: String, enums: String, oneofs: true, defaults: true };
     const read = protoLoader.loadSync('berth/v1/lookup_service.proto', { ...options, includeDirs: [protoFolder] });
     const { berth } = grpc.loadPackageDefinition(read) as unknown as ProtoGrpcType;
-    this.lookups = new berth.v1.LookupService(`ipv4:${endpoints.join(',')}`, grpc.credentials.createInsecure(), {
+    const channelOptions = {
       'grpc.service_config': JSON.stringify(SERVICE_CONFIG),
       // Without a name of its own a call would carry the whole list as its host, which no server takes.
       'grpc.default_authority': 'berth',
-    });
+    };
+    this.lookups = channelTarget(endpoints).then(
+      (target) => new berth.v1.LookupService(target, grpc.credentials.createInsecure(), channelOptions),
+    );
   }
 
   /** The hub to call now, and the epoch that fences it. Rejects with a grpc.ServiceError where there is none. */
   async hubOf(deviceId: string): Promise<LookupResult__Output> {
+    const lookups = await this.lookups;
     const answer = await new Promise<LookupResponse__Output>((resolve, reject) => {
-      this.lookups.Lookup({ device_id: deviceId }, ...this.call(resolve, reject));
+      lookups.Lookup({ device_id: deviceId }, ...this.call(resolve, reject));
     });
     return answer.found!;
   }
@@ -66,16 +94,17 @@ export class Devices {
       if (!(error instanceof DeviceNotFound)) throw error;
       // The directory has Azure asked, once for all who report the device.
       const seen = { device_id: deviceId, hub: at.hub, epoch: at.epoch, observation: 'HUB_OBSERVATION_NOT_FOUND' } as const;
+      const lookups = await this.lookups;
       const told = await new Promise<ReportResponse__Output>((resolve, reject) => {
-        this.lookups.Report(seen, ...this.call(resolve, reject));
+        lookups.Report(seen, ...this.call(resolve, reject));
       });
       if (!told.found || told.found.hub === at.hub) throw error;
       return operation(told.found.hub);
     }
   }
 
-  close() {
-    this.lookups.close();
+  async close() {
+    (await this.lookups).close();
   }
 
   private call<T>(
@@ -95,7 +124,7 @@ async function main() {
     // In life: a direct method by the connection string of that hub.
     console.log(device, await devices.withDevice(device, async (hub) => hub));
   }
-  devices.close();
+  await devices.close();
 }
 
 if (require.main === module) {

@@ -7,6 +7,7 @@
 
 import json
 import os
+import socket
 import sys
 
 import grpc
@@ -36,13 +37,36 @@ class DeviceNotFound(Exception):
     """What an operation raises when a hub said 404001: it does not have the device, and nothing ran."""
 
 
+def channel_target(endpoints):
+    """Builds a gRPC target from HOST:PORT endpoints. A host is a name, an IPv4 address or an IPv6 address in brackets.
+
+    gRPC resolves a single name again when it reconnects. Names in a list are resolved once, here.
+    """
+    if len(endpoints) == 1:
+        return f"dns:///{endpoints[0].strip()}"
+    addresses = set()
+    for endpoint in endpoints:
+        host, _, port = endpoint.strip().rpartition(":")
+        try:
+            addresses.update(info[4][:2] for info in socket.getaddrinfo(host.strip("[]"), port))
+        except socket.gaierror as error:
+            # A node that is down may have no DNS record.
+            print(f"cannot resolve {endpoint}: {error.strerror}", file=sys.stderr)
+    if not addresses:
+        raise ValueError("no endpoint has an address; write each as HOST:PORT")
+    if not any(":" in ip for ip, _ in addresses):
+        return "ipv4:" + ",".join(f"{ip}:{port}" for ip, port in addresses)
+    # A target has one address family, so IPv4 addresses are mapped to IPv6.
+    return "ipv6:" + ",".join(f"[{ip if ':' in ip else '::ffff:' + ip}]:{port}" for ip, port in addresses)
+
+
 class Devices:
     """Asks the directory with each call, and keeps nothing: a device may have moved since."""
 
     def __init__(self, endpoints):
         # Without a name of its own a call would carry the whole list as its host, which no server takes.
         options = [("grpc.service_config", json.dumps(SERVICE_CONFIG)), ("grpc.default_authority", "berth")]
-        channel = grpc.insecure_channel(f"ipv4:{','.join(endpoints)}", options=options)
+        channel = grpc.insecure_channel(channel_target(endpoints), options=options)
         self._lookups = services.LookupServiceStub(channel)
 
     def hub_of(self, device_id):
@@ -67,7 +91,12 @@ class Devices:
 
 
 if __name__ == "__main__":
-    devices = Devices(os.environ.get("BERTH_ENDPOINTS", "127.0.0.1:7400").split(","))
-    for device in sys.argv[1:]:
-        # In life: a direct method by the connection string of that hub.
-        print(device, devices.with_device(device, lambda hub: hub))
+    try:
+        devices = Devices(os.environ.get("BERTH_ENDPOINTS", "127.0.0.1:7400").split(","))
+        for device in sys.argv[1:]:
+            # In life: a direct method by the connection string of that hub.
+            print(device, devices.with_device(device, lambda hub: hub))
+    except grpc.RpcError as error:
+        sys.exit(f"{error.code().name}: {error.details()}")
+    except ValueError as error:
+        sys.exit(str(error))
