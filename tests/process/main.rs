@@ -9,6 +9,8 @@
 //! | `moves` | the leader killed while populations are cut over |
 //! | `handover` | the leader killed while a population is handed over, beside an emulated Azure |
 //! | `membership` | joined, promoted, killed two of five, removed |
+//! | `forwarding` | called through a follower |
+//! | `limits` | overloaded by one client |
 //! | `restarts` | restarted in good order, one after another, under lookups of the client library |
 //! | `surroundings` | a port in use, a full disk, files that are not theirs, bad input |
 //!
@@ -22,7 +24,9 @@ mod common;
 mod crash;
 mod damage;
 mod faults;
+mod forwarding;
 mod handover;
+mod limits;
 mod membership;
 mod moves;
 mod restarts;

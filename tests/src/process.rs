@@ -229,10 +229,19 @@ impl Cluster {
 
     /// Resident memory of the node's process.
     pub fn resident_bytes(&self, at: usize) -> u64 {
+        self.memory_bytes(at, "VmRSS:")
+    }
+
+    /// Peak resident memory of the node's process.
+    pub fn peak_resident_bytes(&self, at: usize) -> u64 {
+        self.memory_bytes(at, "VmHWM:")
+    }
+
+    fn memory_bytes(&self, at: usize, field: &str) -> u64 {
         let node = &self.nodes[at];
         let child = node.child.as_ref().unwrap_or_else(|| panic!("{} does not run", node.name));
         let status = fs::read_to_string(format!("/proc/{}/status", child.id())).expect("a process of ours");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a resident size");
+        let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("a resident size");
         1_024 * line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number of kB")
     }
 

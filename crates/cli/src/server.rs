@@ -48,6 +48,10 @@ pub(crate) struct ServerArgs {
     #[arg(long, env = "BERTH_INSECURE", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1,
         require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     insecure: Option<bool>,
+    /// Forward writes and other leader-only calls to the leader [default: true]
+    #[arg(long, env = "BERTH_FORWARD_TO_LEADER", value_parser = clap::builder::BoolishValueParser::new(),
+        value_name = "BOOL")]
+    forward_to_leader: Option<bool>,
 }
 
 impl ServerArgs {
@@ -64,6 +68,7 @@ impl ServerArgs {
             bootstrap: self.bootstrap.clone(),
             join: self.join.clone(),
             insecure: self.insecure,
+            forward_to_leader: self.forward_to_leader,
             ..Settings::default()
         }
     }

@@ -341,7 +341,9 @@ impl Client {
             let attempt = match answer {
                 Ok(answer) => {
                     node.wake();
-                    if matches!(kind, Kind::Write(_) | Kind::Order) {
+                    if matches!(kind, Kind::Write(_) | Kind::Order)
+                        && !self.observe_forwarding(&node, answer.metadata())
+                    {
                         self.nodes.set_leader(&node);
                     }
                     return Ok((answer.into_inner(), node));

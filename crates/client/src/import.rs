@@ -2,6 +2,7 @@
 //! after the last acknowledged chunk.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Instant;
 
 use berth_proto::error::ApiError;
@@ -15,6 +16,7 @@ use tonic::Streaming;
 use crate::backoff::Backoff;
 use crate::call::Client;
 use crate::error::{Attempt, Error, Next};
+use crate::node::Node;
 
 /// Rows that a chunk should have at most: large enough to amortise a disk sync, small enough to be one log entry.
 pub const CHUNK_ROWS_MAX: usize = 2_000;
@@ -109,12 +111,14 @@ impl Client {
         loop {
             let chunks_before = run.totals.chunks;
             let node = self.nodes.leader();
-            let status = match run.stream(node.channel(), &start, &mut chunks, &mut acknowledged, self).await
-            {
+            let status = match run.stream(&node, &start, &mut chunks, &mut acknowledged, self).await {
                 Ok(()) => {
-                    self.nodes.set_leader(&node);
+                    if !run.is_forwarded {
+                        self.nodes.set_leader(&node);
+                    }
                     return Ok(run.totals);
                 }
+                Err(Broken::LeaderFound) => continue,
                 Err(Broken::Protocol(problem)) => return Err(Error::Protocol { problem }),
                 Err(Broken::Status(status)) => *status,
             };
@@ -152,12 +156,18 @@ impl Client {
                 continue;
             }
             if attempts >= options.attempts_max || stuck_since.elapsed() >= self.deadline() {
+                if run.in_doubt == 0 && run.totals.chunks == 0 {
+                    let (tried, last) = (self.addresses(), attempt.reason.to_string());
+                    return Err(Error::Unavailable { attempts, tried, last });
+                }
                 let last =
                     format!("{}; {} chunks are acknowledged and durable", attempt.reason, run.totals.chunks);
                 return Err(Error::OutcomeUnknown { request_id: start.import_id, last });
             }
             let hint = match &attempt.reason {
-                ApiError::NotLeader { leader: Some(leader) } => self.nodes.at(&leader.address),
+                ApiError::NotLeader { leader: Some(leader) } => {
+                    self.nodes.at(&leader.address).filter(|leader| !leader.is_resting(Instant::now().into()))
+                }
                 _ => None,
             };
             match hint {
@@ -172,6 +182,8 @@ impl Client {
 enum Broken {
     Status(Box<tonic::Status>),
     Protocol(String),
+    /// A follower forwarded the stream, and the leader is directly reachable. No chunk is in flight.
+    LeaderFound,
 }
 
 /// An import over all its streams.
@@ -183,6 +195,8 @@ struct Run {
     in_doubt: usize,
     /// True once the caller's last chunk was taken.
     is_last_seen: bool,
+    /// Whether a follower forwards the current stream.
+    is_forwarded: bool,
     totals: ImportTotals,
 }
 
@@ -190,7 +204,7 @@ impl Run {
     /// One stream, from the oldest unacknowledged chunk on.
     async fn stream(
         &mut self,
-        channel: tonic::transport::Channel,
+        node: &Arc<Node>,
         start: &v1::ImportStart,
         chunks: &mut mpsc::Receiver<v1::ImportChunk>,
         acknowledged: &mut impl FnMut(&v1::ImportResponse),
@@ -206,14 +220,21 @@ impl Run {
                 let _ = sender.try_send(v1::ImportRequest { message: Some(message) });
             }
         }
-        let mut service = DeviceServiceClient::new(channel).max_encoding_message_size(CHUNK_BYTES_MAX);
+        let mut service = DeviceServiceClient::new(node.channel()).max_encoding_message_size(CHUNK_BYTES_MAX);
         let opening = service.import(client.signed(ReceiverStream::new(queue)));
         let opened = tokio::time::timeout(client.options().attempt_timeout, opening).await;
         let opened =
             opened.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the stream did not open")));
-        let mut answers: Streaming<v1::ImportResponse> = opened.map_err(boxed)?.into_inner();
+        let opened = opened.map_err(boxed)?;
+        self.is_forwarded = client.observe_forwarding(node, opened.metadata());
+        let mut answers: Streaming<v1::ImportResponse> = opened.into_inner();
         loop {
-            let has_room = self.waiting.len() < CHUNKS_IN_FLIGHT_MAX && !self.is_last_seen;
+            let switching =
+                self.is_forwarded && !self.is_last_seen && client.nodes.has_leader_other_than(node);
+            if switching && self.waiting.is_empty() {
+                return Err(Broken::LeaderFound);
+            }
+            let has_room = self.waiting.len() < CHUNKS_IN_FLIGHT_MAX && !self.is_last_seen && !switching;
             if self.is_last_seen {
                 // Nothing is left to say: the server ends the stream after the last acknowledgement.
                 requests = None;

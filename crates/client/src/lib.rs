@@ -25,6 +25,7 @@ mod device;
 mod error;
 mod hedge;
 mod import;
+mod leader;
 mod lookup;
 mod message;
 mod migration;

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use crate::breaker::{Breaker, Leave, Wait};
 use crate::error::{Attempt, EndpointError};
+use crate::leader::Probes;
 use crate::options::Options;
 
 /// Most nodes that are known, those learnt from leader hints included: a cluster has far fewer.
@@ -69,6 +70,7 @@ pub(crate) struct Nodes {
     options: Options,
     known: RwLock<Vec<Arc<Node>>>,
     leader: RwLock<Option<Arc<Node>>>,
+    pub(crate) probes: Probes,
     turn: AtomicUsize,
 }
 
@@ -184,7 +186,13 @@ impl Nodes {
         }
         // Many clients that start together shall not all ask the first node of their list.
         let turn = AtomicUsize::new(rand::random_range(0..known.len()));
-        Ok(Self { options, known: RwLock::new(known), leader: RwLock::new(None), turn })
+        Ok(Self {
+            options,
+            known: RwLock::new(known),
+            leader: RwLock::new(None),
+            probes: Probes::default(),
+            turn,
+        })
     }
 
     pub(crate) fn options(&self) -> &Options {
@@ -261,6 +269,11 @@ impl Nodes {
         leader.unwrap_or_else(|| self.any())
     }
 
+    /// Returns whether a node other than `node` is known to lead.
+    pub(crate) fn has_leader_other_than(&self, node: &Arc<Node>) -> bool {
+        self.leader.read().as_ref().is_some_and(|leader| !Arc::ptr_eq(leader, node))
+    }
+
     /// The node at this address, known before or not. `None` where it is not an address, or too many are known.
     pub(crate) fn at(&self, address: &str) -> Option<Arc<Node>> {
         if let Some(node) = self.known.read().iter().find(|node| node.address == address) {
@@ -296,7 +309,7 @@ impl Nodes {
     }
 }
 
-fn endpoint(address: &str, options: &Options) -> Result<Endpoint, EndpointError> {
+pub(crate) fn endpoint(address: &str, options: &Options) -> Result<Endpoint, EndpointError> {
     let refuse = |problem: &str| EndpointError { value: address.to_owned(), problem: problem.to_owned() };
     let rest = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
     if rest.contains("://") {

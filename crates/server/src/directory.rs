@@ -317,11 +317,18 @@ impl Directory {
             return Ok(Err(refused));
         }
         // Who leads has room, or says that nobody has: a follower that is short itself would keep callers from finding it.
-        if self.inner.raft.leads() {
-            self.inner.space.check(&proposal.command)?;
+        if self.inner.raft.leads()
+            && let Err(full) = self.inner.space.check(&proposal.command)
+        {
+            if !self.has_reply(proposal.request_id)? {
+                return Err(full);
+            }
+            // A dry run returns the first outcome of a repeat and needs no disk space.
+            return Ok(Box::pin(self.try_dry_run(proposal)).await?.1);
         }
         let request_id = proposal.request_id;
         let bytes = disk::encode_proposal(&proposal).map_err(|e| ApiError::invalid("request", e))?;
+        drop(proposal);
         // A handler that is dropped gives up waiting; the grouper has the command by then and sees it through.
         let committed = match tokio::time::timeout(WRITE_WAIT_MAX, self.inner.raft.propose(bytes)).await {
             Ok(Ok(committed)) => committed,
@@ -330,6 +337,22 @@ impl Directory {
         };
         tracing::debug!(index = committed.log_id.index(), accepted = committed.result.is_ok(), "committed");
         Ok(committed.result)
+    }
+
+    /// Returns the outcome of an accepted request, if this node has applied it and still remembers it.
+    ///
+    /// # Errors
+    /// Fails if the reply table is damaged.
+    pub fn reply(&self, id: RequestId) -> Result<Option<Outcome>, ApiError> {
+        self.newest().view(ReplyTo(id)).map_err(|damage| data_loss(&damage))
+    }
+
+    /// Returns whether [`Directory::reply`] finds an outcome for `id`.
+    ///
+    /// # Errors
+    /// Fails if the reply table is damaged.
+    pub fn has_reply(&self, id: Option<RequestId>) -> Result<bool, ApiError> {
+        id.map_or(Ok(false), |id| Ok(self.reply(id)?.is_some()))
     }
 
     /// Refuses where this node neither takes writes nor knows who does.
@@ -453,6 +476,17 @@ fn devices_of(command: &Command) -> u64 {
             _ => 0,
         },
         Command::Topology(_) | Command::CreateMigration(_) => 0,
+    }
+}
+
+/// Looks up a request in the reply table.
+struct ReplyTo(RequestId);
+
+impl Question for ReplyTo {
+    type Answer = Option<Outcome>;
+
+    fn ask(self, view: &impl View) -> Self::Answer {
+        view.reply(&self.0).map(|reply| reply.outcome)
     }
 }
 

@@ -11,6 +11,7 @@ mod machine;
 mod open;
 #[cfg(test)]
 pub(crate) mod tests;
+mod upstream;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ use crate::hook::Hook;
 use crate::metrics::Metrics;
 use crate::migrate::{Arm, Driver, Follower, Turner};
 use crate::raft::node::Ended;
-use crate::raft::{RaftNode, RaftNodeOptions, Timing};
+use crate::raft::{Forwarded, MachineView, RaftNode, RaftNodeOptions, Timing};
 use crate::reconcile::{Authority, AzureAuthority, Quotas, Reconciler};
 use crate::rpc::{Api, ClusterApi};
 use crate::{edge, http};
@@ -110,8 +111,12 @@ impl Node {
             client_addr: config.client_addr(addresses.client),
         };
         let hook = Hook::new(config.azure.hook_secret.clone(), Arc::clone(&metrics.hook));
-        let sources =
-            http::Sources { metrics: Arc::clone(&metrics), health: health.clone(), hook: Arc::clone(&hook) };
+        let sources = http::Sources {
+            metrics: Arc::clone(&metrics),
+            health: health.clone(),
+            hook: Arc::clone(&hook),
+            client_addr: own.client_addr.clone(),
+        };
         listeners.spawn(http::serve(http_listener, sources, until(stopping.clone())));
 
         let opened = open::open(&config, &injected, &own).await?;
@@ -122,7 +127,7 @@ impl Node {
             metrics.store.fell_back.inc();
         }
         let machine = opened.machine.handle();
-        let view = Arc::new(MachineAdaptor::new(machine.clone()));
+        let view: Arc<dyn MachineView> = Arc::new(MachineAdaptor::new(machine.clone()));
         let options = RaftNodeOptions {
             start: config.start.clone(),
             node: own,
@@ -138,7 +143,14 @@ impl Node {
             snapshot_bytes_per_second: config.checkpoint.bytes_per_second,
             work: Arc::clone(&metrics.work),
         };
-        let raft = RaftNode::start(options, opened.keeper, opened.log.clone(), opened.machine, view).await?;
+        let raft = RaftNode::start(
+            options,
+            Arc::clone(&opened.keeper),
+            opened.log.clone(),
+            opened.machine,
+            Arc::clone(&view),
+        )
+        .await?;
         let raft = Arc::new(raft);
 
         let space = SpaceGate::default();
@@ -187,7 +199,6 @@ impl Node {
         chores.spawn(Turner::new(directory.clone(), Arc::clone(&raft), fence, arm, clock).run());
 
         let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), turns_traffic));
-        raft.answer_forwarded(api.forwarded());
         hook.serve(api.allocator());
         let cluster = ClusterApi::new(
             Api::clone(&api),
@@ -197,15 +208,17 @@ impl Node {
             opened.log,
         );
         let routes = routes(&api, cluster, &health)?;
-        let limits = config.limits;
-        let client_listener = client_port.listen()?;
-        listeners.spawn({
-            let lookups = api.lookup_service();
-            async move {
-                edge::serve_clients(client_listener, &limits, &metrics, lookups, routes, until(stopping))
-                    .await;
-            }
+        let link: Arc<dyn edge::Upstream> = Arc::new(upstream::LeaderLink {
+            raft: Arc::clone(&raft),
+            keeper: opened.keeper,
+            view,
+            dial: Arc::clone(&injected.dial),
+            channels: Default::default(),
         });
+        let upstream = config.forward_to_leader.then_some(link);
+        let clients = edge::ClientEdge::new(&config.limits, &metrics, api.lookup_service(), routes, upstream);
+        raft.answer_forwarded(Forwarded { internal: api.forwarded(), public: clients.proxy_target() });
+        listeners.spawn(clients.serve(client_port.listen()?, until(stopping)));
         Ok(Self {
             raft,
             machine,

@@ -135,12 +135,12 @@ async fn a_leader_whose_disk_is_nearly_full_hands_over_to_one_that_has_room() {
     });
     assert!(taken.await.is_some(), "no node with room takes writes\n{}", cluster.logs());
     assert!(cluster.runs(0), "the node without room follows");
-    // It leads callers to where there is room, and does not turn them away.
+    // The full node forwards writes to the leader.
     let told = eventually(|| async {
         let answer = caller.write(0, &uuid::Uuid::now_v7().to_string(), &[(7, 2)]).await;
-        matches!(answer, Answer::NotLeader(Some(_))).then_some(())
+        matches!(answer, Answer::Done(_)).then_some(())
     });
-    assert!(told.await.is_some(), "it does not say who takes writes\n{}", cluster.logs());
+    assert!(told.await.is_some(), "it does not forward writes\n{}", cluster.logs());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

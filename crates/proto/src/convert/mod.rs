@@ -40,6 +40,10 @@ use crate::v1;
 
 /// Key of the metadata in which a caller may say who asks, in ASCII. Nobody checks it: there is no authentication yet.
 pub const ACTOR_KEY: &str = "berth-actor";
+/// Response metadata of a forwarded call: the leader's client address.
+pub const LEADER_KEY: &str = "berth-leader";
+/// Response metadata of a forwarded call: the cluster's ID.
+pub const CLUSTER_KEY: &str = "berth-cluster-id";
 
 /// Malformed fields that are collected before a request is given up.
 const VIOLATIONS_MAX: usize = 16;

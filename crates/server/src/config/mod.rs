@@ -40,6 +40,8 @@ pub struct Config {
     pub peer_advertise: Option<String>,
     /// How the node finds its cluster, if its data directory knows none.
     pub start: Start,
+    /// Whether a follower forwards leader-only calls instead of refusing them.
+    pub forward_to_leader: bool,
     /// Listen on addresses other than loopback although there is no authentication.
     pub insecure: bool,
     /// Raft's timers.
@@ -93,6 +95,10 @@ pub struct Limits {
     pub admin: usize,
     /// Client connections.
     pub connections: usize,
+    /// Client connections from one IP address.
+    pub connections_per_address: usize,
+    /// Bytes of buffered requests and unsent responses.
+    pub buffer_bytes: usize,
 }
 
 /// Why settings make no configuration.

@@ -29,6 +29,7 @@ pub struct Settings {
     pub bootstrap: Option<String>,
     /// Peer addresses, separated by commas.
     pub join: Option<String>,
+    pub forward_to_leader: Option<bool>,
     pub insecure: Option<bool>,
     #[serde(default)]
     pub raft: RaftSettings,
@@ -73,6 +74,8 @@ pub struct LimitSettings {
     pub bulk: Option<usize>,
     pub admin: Option<usize>,
     pub connections: Option<usize>,
+    pub connections_per_address: Option<usize>,
+    pub buffer_mib: Option<u64>,
 }
 
 /// Table `[store]`.
@@ -142,6 +145,7 @@ impl Settings {
             // A flag that says how to start replaces the file's word on it as a whole.
             bootstrap: if joins { self.bootstrap } else { self.bootstrap.or(later.bootstrap) },
             join: if founds { self.join } else { self.join.or(later.join) },
+            forward_to_leader: self.forward_to_leader.or(later.forward_to_leader),
             insecure: self.insecure.or(later.insecure),
             raft: RaftSettings {
                 heartbeat_ms: self.raft.heartbeat_ms.or(later.raft.heartbeat_ms),
@@ -160,6 +164,11 @@ impl Settings {
                 bulk: self.limits.bulk.or(later.limits.bulk),
                 admin: self.limits.admin.or(later.limits.admin),
                 connections: self.limits.connections.or(later.limits.connections),
+                connections_per_address: self
+                    .limits
+                    .connections_per_address
+                    .or(later.limits.connections_per_address),
+                buffer_mib: self.limits.buffer_mib.or(later.limits.buffer_mib),
             },
             store: StoreSettings {
                 ballast_mib: self.store.ballast_mib.or(later.store.ballast_mib),
@@ -189,6 +198,7 @@ impl Settings {
             advertise: self.advertise,
             peer_advertise: self.peer_advertise,
             start,
+            forward_to_leader: self.forward_to_leader.unwrap_or(true),
             insecure: self.insecure.unwrap_or(false),
             raft: RaftTimers {
                 heartbeat: ms(self.raft.heartbeat_ms, timers.heartbeat),
@@ -215,6 +225,18 @@ impl Settings {
                 bulk: limit("limits.bulk", self.limits.bulk, 32)?,
                 admin: limit("limits.admin", self.limits.admin, 32)?,
                 connections: limit("limits.connections", self.limits.connections, 4_096)?,
+                connections_per_address: limit(
+                    "limits.connections_per_address",
+                    self.limits.connections_per_address,
+                    (self.limits.connections.unwrap_or(0) / 4).max(1_024),
+                )?,
+                buffer_bytes: usize::try_from(mib(
+                    "limits.buffer_mib",
+                    self.limits.buffer_mib,
+                    96,
+                    16..=65_536,
+                )?)
+                .unwrap_or(usize::MAX / 2),
             },
             ballast_bytes: mib("store.ballast_mib", self.store.ballast_mib, 0, 0..=65_536)?,
             scrub_interval: match bounded("store.scrub_hours", self.store.scrub_hours, 24, 0..=8_760)? {

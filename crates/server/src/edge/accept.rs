@@ -12,7 +12,8 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::limit::{Gate, Pass};
+use super::budget::Account;
+use super::registry::{ListenerLimits, Registry};
 
 /// Connections that the kernel holds ready while we are busy.
 const BACKLOG: u32 = 1_024;
@@ -30,6 +31,8 @@ const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 const TELL_EVERY: Duration = Duration::from_secs(60);
 /// Unanswered questions that end the connection.
 const KEEPALIVE_TRIES: u32 = 3;
+/// Time between checks for stalled connections.
+const STALL_CHECK: Duration = Duration::from_secs(1);
 
 /// Why an address cannot be listened on.
 #[derive(Debug, thiserror::Error)]
@@ -62,10 +65,12 @@ pub struct Stopping(watch::Receiver<bool>);
 /// A connection that was taken in, set up so that small messages are not delayed.
 #[derive(Debug)]
 pub struct Accepted {
-    stream: TcpStream,
-    peer: SocketAddr,
-    stopping: Stopping,
-    pass: Pass,
+    /// The socket.
+    pub stream: TcpStream,
+    /// Signals that the listener stops.
+    pub stopping: Stopping,
+    /// The connection's address and resource usage.
+    pub account: Arc<Account>,
 }
 
 /// A port that is bound and not listened on yet: who comes is refused at once, and turns to another node. Whoever else is about to
@@ -124,22 +129,36 @@ fn refused(addr: SocketAddr, source: io::Error) -> ListenError {
 }
 
 /// Runs `serve` for every connection until `stop`; then no more are taken, those there are told, and what has not
-/// ended five seconds later is cut. Connections past the limit of `gate` are closed at once.
-pub async fn accept<S, F>(listener: TcpListener, gate: Arc<Gate>, stop: impl Future<Output = ()>, serve: S)
-where
+/// ended five seconds later is cut. At a connection limit, a new connection replaces an idle one or is closed.
+pub async fn accept<S, F>(
+    listener: TcpListener,
+    limits: ListenerLimits,
+    stop: impl Future<Output = ()>,
+    serve: S,
+) where
     S: Fn(Accepted) -> F,
     F: Future<Output = ()> + Send + 'static,
 {
     let (tell, stopping) = watch::channel(false);
-    let mut connections = JoinSet::new();
+    let mut connections = JoinSet::<()>::new();
     let mut stop = pin!(stop);
     let (mut backoff, mut told) = (BACKOFF_MIN, None);
+    let (limit, per_address, budget) =
+        (limits.connections.limit(), limits.per_address, Arc::clone(&limits.budget));
+    let mut registry = Registry::new(limits);
+    let mut stall_check = tokio::time::interval(STALL_CHECK);
+    stall_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let accepted = tokio::select! {
             biased;
             () = &mut stop => break,
-            Some(ended) = connections.join_next() => {
-                report(ended);
+            Some(ended) = connections.join_next_with_id() => {
+                registry.close(ended.as_ref().map_or_else(tokio::task::JoinError::id, |(id, ())| *id));
+                report(ended.map(drop));
+                continue;
+            }
+            _ = stall_check.tick() => {
+                registry.close_stalled();
                 continue;
             }
             accepted = listener.accept() => accepted,
@@ -147,10 +166,10 @@ where
         match accepted {
             Ok((stream, peer)) => {
                 backoff = BACKOFF_MIN;
-                let Some(pass) = gate.enter(1) else {
+                let Some(pass) = registry.admit(peer.ip()) else {
                     if told.is_none_or(|told: Instant| told.elapsed() >= TELL_EVERY) {
                         told = Some(Instant::now());
-                        tracing::warn!(%peer, limit = gate.limit(), "connections are refused: the limit is reached");
+                        tracing::warn!(%peer, limit, per_address, "connections are refused: the limit is reached");
                     }
                     continue;
                 };
@@ -159,7 +178,10 @@ where
                     continue;
                 }
                 let stopping = Stopping(stopping.clone());
-                connections.spawn(serve(Accepted { stream, peer, stopping, pass }));
+                let account = budget.account(peer);
+                let task =
+                    connections.spawn(serve(Accepted { stream, stopping, account: Arc::clone(&account) }));
+                registry.insert(account, task, pass);
             }
             Err(error) if is_of_one_connection(&error) => {}
             Err(error) => {
@@ -210,13 +232,6 @@ fn report(ended: Result<(), tokio::task::JoinError>) {
         && error.is_panic()
     {
         tracing::error!(%error, "a connection's task panicked");
-    }
-}
-
-impl Accepted {
-    /// Its parts; the last is its place among the listener's connections, to be held as long as it lives.
-    pub fn into_parts(self) -> (TcpStream, SocketAddr, Stopping, Pass) {
-        (self.stream, self.peer, self.stopping, self.pass)
     }
 }
 

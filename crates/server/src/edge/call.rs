@@ -1,57 +1,42 @@
-//! A request on its way through the layers, and the outermost layer, which makes it.
+//! A request as the layers see it.
 
-use std::task::{Context, Poll};
+use std::sync::Arc;
 
 use http::Request;
 use tokio::time::Instant;
-use tower::{Layer, Service};
+use tonic::transport::server::TcpConnectInfo;
 
+use super::budget::Account;
 use super::method::{Method, Methods};
+use super::send::Backlog;
 
-/// A request with what every layer needs to know of it, found once.
+/// A request and the context that all layers share.
 #[derive(Debug)]
 pub struct Call<B> {
     /// Which method it calls.
     pub method: Method,
     /// When its headers were read.
     pub arrived: Instant,
+    /// The account of its connection.
+    pub account: Arc<Account>,
+    /// Unsent responses, if the call is a bidirectional stream.
+    pub backlog: Option<Arc<Backlog>>,
     /// The request itself.
     pub request: Request<B>,
 }
 
-/// Finds the method of a request.
-#[derive(Debug, Clone, Copy)]
-pub struct ClassifyLayer;
-
-/// See [`ClassifyLayer`].
-#[derive(Debug, Clone)]
-pub struct Classify<S> {
-    inner: S,
-    methods: &'static Methods,
-}
-
-impl<S> Layer<S> for ClassifyLayer {
-    type Service = Classify<S>;
-
-    fn layer(&self, inner: S) -> Self::Service {
-        Classify { inner, methods: Methods::of_this_build() }
-    }
-}
-
-impl<S, B> Service<Request<B>> for Classify<S>
-where
-    S: Service<Call<B>>,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = S::Future;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.inner.poll_ready(cx)
-    }
-
-    fn call(&mut self, request: Request<B>) -> Self::Future {
-        let method = self.methods.find(request.uri().path());
-        self.inner.call(Call { method, arrived: Instant::now(), request })
+impl<B> Call<B> {
+    /// Classifies a request that has just arrived.
+    pub fn new(mut request: Request<B>, account: Arc<Account>) -> Self {
+        let method = Methods::of_this_build().find(request.uri().path());
+        let arrived = Instant::now();
+        account.record_call(arrived);
+        // The client's address is the default actor of a change. Lookups record no actor.
+        if !method.hot {
+            let from = TcpConnectInfo { local_addr: None, remote_addr: Some(account.remote()) };
+            request.extensions_mut().insert(from);
+        }
+        let backlog = (method.client_streams && !method.answers_once).then(Arc::default);
+        Self { method, arrived, account, backlog, request }
     }
 }

@@ -1,22 +1,17 @@
 //! The life of one gRPC connection: it shows that it speaks HTTP/2, is served, grows old, and ends.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::{Request, Response};
-use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
-use tonic::body::Body;
-use tonic::transport::server::TcpConnectInfo;
-use tower::Service;
 
+use super::Handler;
 use super::accept::Accepted;
 use super::protocol::Http2;
 
@@ -33,9 +28,6 @@ const AGE: Duration = Duration::from_secs(3_600);
 /// How long a call may go on on a connection that is too old.
 const AGE_GRACE: Duration = Duration::from_secs(600);
 
-/// Begins the paths of all lookups.
-const LOOKUPS: &str = "/berth.v1.LookupService/";
-
 /// Who is at the other end, which decides how long they may stay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -46,12 +38,9 @@ pub enum Kind {
 }
 
 /// Serves one connection to its end.
-pub(super) async fn serve<S>(accepted: Accepted, service: S, kind: Kind)
-where
-    S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send + 'static,
-{
-    let (mut stream, peer, mut stopping, _pass) = accepted.into_parts();
+pub(super) async fn serve(accepted: Accepted, handler: Handler, kind: Kind) {
+    let Accepted { mut stream, mut stopping, account } = accepted;
+    let peer = account.remote();
     let preface = tokio::select! {
         preface = tokio::time::timeout(PREFACE_MAX, expect_preface(&mut stream)) => preface,
         () = stopping.wait() => return,
@@ -66,7 +55,8 @@ where
         Kind::Peers => Http2::PEERS,
     };
     let io = TokioIo::new(Prefaced { pending: PREFACE, stream });
-    let mut connection = pin!(settings.hyper().serve_connection(io, Ready { service, peer }));
+    let service = hyper::service::service_fn(move |request| handler(request, Arc::clone(&account)));
+    let mut connection = pin!(settings.hyper().serve_connection(io, service));
     let mut old = pin!(grow_old(kind, peer.port()));
     let mut told = false;
     loop {
@@ -148,32 +138,6 @@ impl Future for GrowOld {
         sleep.as_mut().reset(grace_end);
         this.old = true;
         Poll::Ready(Age::Old)
-    }
-}
-
-/// A tower service as hyper calls it. Every service of the stack is always ready: what is too much is refused by an
-/// answer, never held back.
-#[derive(Debug, Clone)]
-struct Ready<S> {
-    service: S,
-    peer: SocketAddr,
-}
-
-impl<S> hyper::service::Service<Request<Incoming>> for Ready<S>
-where
-    S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible> + Clone,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = S::Future;
-
-    fn call(&self, mut request: Request<Incoming>) -> S::Future {
-        // Who changes something and does not say who it is is recorded by its address. Lookups record nobody.
-        if !request.uri().path().starts_with(LOOKUPS) {
-            let from = TcpConnectInfo { local_addr: None, remote_addr: Some(self.peer) };
-            request.extensions_mut().insert(from);
-        }
-        self.service.clone().call(request)
     }
 }
 

@@ -83,11 +83,22 @@ where
 }
 
 /// The timeout that the caller set.
-fn asked(headers: &HeaderMap) -> Result<Option<Duration>, Box<Status>> {
+pub(super) fn asked(headers: &HeaderMap) -> Result<Option<Duration>, Box<Status>> {
     let Some(value) = headers.get(TIMEOUT) else { return Ok(None) };
     match parse(value.as_bytes()) {
         Some(timeout) => Ok(Some(timeout)),
         None => Err(Box::new(refusal::bad_timeout(value.as_bytes()))),
+    }
+}
+
+/// Replaces the timeout with the time left until `deadline`, rounded up.
+pub(super) fn set(headers: &mut HeaderMap, deadline: Instant) {
+    let millis = (deadline.saturating_duration_since(Instant::now()).as_millis() + 1).to_string();
+    // A timeout of more than a day does not fit in milliseconds and stays as it is.
+    if millis.len() <= TIMEOUT_DIGITS_MAX
+        && let Ok(value) = format!("{millis}m").parse()
+    {
+        headers.insert(TIMEOUT, value);
     }
 }
 

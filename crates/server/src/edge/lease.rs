@@ -7,7 +7,7 @@
 //! What comes in moves a stream as well. Only its handler sees that, and tells it through [`Movement`].
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use bytes::Bytes;
 use http::Response;
 use hyper::body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tonic::Status;
@@ -32,9 +33,22 @@ pub struct Movement(Arc<Mutex<Received>>);
 struct Received {
     last: Option<Instant>,
     unanswered: u64,
+    permit: Weak<Option<OwnedSemaphorePermit>>,
 }
 
+/// Memory reserved for one decoded message. A small message needs no reservation.
+pub type DecodePermit = Arc<Option<OwnedSemaphorePermit>>;
+
 impl Movement {
+    /// Returns the permit of the latest message. A handler that reads ahead keeps it until that message is processed.
+    pub fn permit(&self) -> DecodePermit {
+        self.0.lock().permit.upgrade().unwrap_or_default()
+    }
+
+    pub(super) fn share_permit(&self, permit: &DecodePermit) {
+        self.0.lock().permit = Arc::downgrade(permit);
+    }
+
     /// A message came in that is going to be answered.
     pub fn received(&self) {
         let mut received = self.0.lock();

@@ -70,10 +70,15 @@ impl Gate {
         let weight = u64::from(weight).min(self.limit);
         let take = |used: u64| used.checked_add(weight).filter(|used| *used <= self.limit);
         if self.used.fetch_update(Ordering::AcqRel, Ordering::Relaxed, take).is_err() {
-            self.refused.fetch_add(1, Ordering::Relaxed);
+            self.count_refusal();
             return None;
         }
         Some(Pass { gate: Arc::clone(self), weight })
+    }
+
+    /// Counts one refusal.
+    pub(super) fn count_refusal(&self) {
+        self.refused.fetch_add(1, Ordering::Relaxed);
     }
 
     /// What is taken now.
@@ -195,8 +200,8 @@ where
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.project() {
             LimitFutureProjection::Passed { inner, pass, method } => inner.poll(cx).map_ok(|response| {
-                // A large answer holds its share until it is sent, a small one until it is made.
-                match pass.take().filter(|_| method.holds_until_sent() || method.weight > 1) {
+                // A stream holds its permit until it ends. The buffer budget covers unsent unary responses.
+                match pass.take().filter(|_| method.streams) {
                     Some(pass) => Ended::wrap(response, pass),
                     None => response,
                 }

@@ -52,6 +52,10 @@ pub struct Method {
     pub class: Class,
     /// Either side streams.
     pub streams: bool,
+    /// The request is a stream.
+    pub client_streams: bool,
+    /// Only the leader can answer, so followers forward the call.
+    pub leader_only: bool,
     /// Only the caller streams: the one answer comes when all has been read.
     pub answers_once: bool,
     /// It belongs to the lookup service.
@@ -116,7 +120,7 @@ impl Method {
         METHODS.name(self)
     }
 
-    /// Whether its answer is a stream or a list: it holds its place until it is sent.
+    /// Whether its answer is a stream or a list: the response body has a deadline too.
     pub(crate) fn holds_until_sent(self) -> bool {
         self.streams || self.class == Class::Bulk
     }
@@ -137,6 +141,8 @@ impl Methods {
             index: 0,
             class: Class::Standard,
             streams: false,
+            client_streams: false,
+            leader_only: false,
             answers_once: false,
             // A method of the lookup service that this build lacks is refused by the route table all the same.
             hot: false,
@@ -170,7 +176,7 @@ impl Methods {
         }
         for (path, streams) in STANDARD {
             if let Some((service, method)) = path.split_once('/') {
-                methods.add("", service, method, (false, streams));
+                methods.add("", service, method, (method == "ServerReflectionInfo", streams));
             }
         }
         methods
@@ -189,6 +195,8 @@ impl Methods {
             index,
             class,
             streams,
+            client_streams: sends,
+            leader_only: mutates(class, method) || service == "ReconcileService",
             answers_once: sends && !answers,
             hot: service == HOT_SERVICE,
             mutates: mutates(class, method),

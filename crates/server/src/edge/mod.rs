@@ -1,21 +1,26 @@
 //! The edge: where calls come in, are measured and bounded, before any of them is understood.
 //!
-//! [`serve_clients`] and [`serve_peers`] run a listener from its first connection to its last. What stands between
-//! a client's connection and a service is one expression, `stack`. The edge knows methods by name and nothing of
-//! what they do; what it refuses it refuses in the words of `refusal`.
+//! [`ClientEdge::serve`] and [`serve_peers`] run the listeners. [`ClientEdge::new`] lists the layers between a client's
+//! connection and a service. The edge knows methods only by their descriptors. `refusal` defines its errors.
 
 pub mod accept;
+mod budget;
 mod call;
 mod catch;
 mod connection;
+mod cost;
 mod deadline;
 mod ending;
+mod forward;
 mod lease;
 mod limit;
 mod measure;
 mod method;
 mod protocol;
+mod receive;
 mod refusal;
+mod registry;
+mod send;
 mod services;
 mod trace;
 
@@ -26,86 +31,196 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 
+use futures_util::future::{BoxFuture, Either};
+use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use tokio::net::TcpListener;
+use tonic::Status;
 use tonic::body::Body;
-use tower::{Service, ServiceBuilder};
+use tower::{Service, ServiceBuilder, service_fn};
 
 pub use accept::{ListenError, Port, listen};
-pub use lease::Movement;
+pub use budget::{Account, Budget, Charge, WaitsFor};
+pub use forward::{FORWARDED_FOR, ProxyTarget, Route, Upstream};
+pub use lease::{DecodePermit, Movement};
 pub use limit::{Gate, Gates, LookupGate, Pass};
 pub use method::{Class, Method, Methods};
 pub use protocol::Http2;
+pub use receive::REQUEST_BYTES_MAX;
+pub use registry::ListenerLimits;
 pub use services::Services;
 pub use trace::TraceContext;
 
 use crate::config::Limits;
 use crate::metrics::Metrics;
+use call::Call;
 use connection::Kind;
-use services::Front;
+use receive::DecodePools;
+use services::{Front, FrontFuture};
 
-/// Connections of peers: three from each of the nodes a cluster may have, and as many that are being replaced.
-const PEER_CONNECTIONS_MAX: usize = 192;
+/// Maximum number of connections to the peer port. Each peer opens up to six.
+const PEER_CONNECTIONS_MAX: usize = 256;
+/// Maximum number of connections to the peer port from one address.
+const PEER_CONNECTIONS_PER_ADDRESS: usize = 128;
+/// Buffer budget of the peer port for callers that are not cluster members.
+const PEER_BUFFER_BYTES: usize = 16 * 1024 * 1024;
 
-/// Serves clients on `listener` until `stop`: lookups by `lookups`, a generated server, and all else by `rest`.
-/// Returns when the last connection is gone, at most five seconds after `stop`.
-pub async fn serve_clients<H>(
-    listener: TcpListener,
-    limits: &Limits,
-    metrics: &Metrics,
-    lookups: H,
-    rest: Services,
-    stop: impl Future<Output = ()>,
-) where
-    H: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    H::Future: Send + 'static,
-{
-    let gates = Gates::new(limits);
-    let connections = Gate::new(limits.connections);
-    metrics.watch_edge(gates.clone(), Arc::clone(&connections));
-    let service = stack(gates, metrics, Front::new(lookups, rest));
-    accept::accept(listener, connections, stop, |accepted| {
-        connection::serve(accepted, service.clone(), Kind::Clients)
-    })
-    .await;
+/// Answers the requests of a listener. The second argument is the account of the request's connection.
+pub type Handler = Arc<HandlerFn>;
+/// The function behind a [`Handler`].
+pub type HandlerFn = dyn Fn(Request<Incoming>, Arc<Account>) -> ResponseFuture + Send + Sync;
+/// The future that a [`Handler`] returns.
+pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+/// The public services behind their layers.
+pub struct ClientEdge {
+    handler: Handler,
+    limits: ListenerLimits,
 }
 
-/// Serves peers on `listener` by `service`, a generated server, until the future is dropped; its connections are
-/// closed with it. Peers' calls are bounded by their connections and pass none of the layers that clients' do: a vote
-/// that is refused for load would cost a leader, and deadlines are Raft's to set.
-pub async fn serve_peers<S>(listener: TcpListener, service: S)
-where
-    S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send + 'static,
-{
-    // Nobody drains it: a node that stops has handed over before, and its peers call it no more.
-    let stop = std::future::pending();
-    accept::accept(listener, Gate::new(PEER_CONNECTIONS_MAX), stop, |accepted| {
-        connection::serve(accepted, service.clone(), Kind::Peers)
-    })
-    .await;
+impl ClientEdge {
+    /// Builds the stack over `lookups`, a generated server, and `rest`. Without `upstream`, no call is forwarded.
+    pub fn new<H>(
+        limits: &Limits,
+        metrics: &Metrics,
+        lookups: H,
+        rest: Services,
+        upstream: Option<Arc<dyn Upstream>>,
+    ) -> Self
+    where
+        H: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
+            + Clone
+            + Send
+            + Sync
+            + 'static,
+        H::Future: Send + 'static,
+    {
+        let gates = Gates::new(limits);
+        let limits = ListenerLimits {
+            connections: Gate::new(limits.connections),
+            per_address: limits.connections_per_address,
+            budget: Budget::new(limits.buffer_bytes),
+        };
+        metrics.watch_edge(gates.clone(), Arc::clone(&limits.connections), Arc::clone(&limits.budget));
+        let router =
+            Arc::new(Router { services: Front::new(lookups, rest), pools: DecodePools::new(), upstream });
+        let pools = Arc::clone(&router.pools);
+        // The inner layers see a unary request only after it has arrived completely.
+        let inner = ServiceBuilder::new()
+            .layer(limit::LimitLayer(gates)) // refuses excess calls before decoding
+            .service_fn(move |call| router.route(call));
+        let shared = Arc::new((pools, inner));
+        let receive = service_fn(move |call: Call<Incoming>| {
+            let shared = Arc::clone(&shared);
+            async move {
+                let (pools, inner) = &*shared;
+                let (call, _reservation) = match pools.receive(call).await {
+                    Ok(received) => received,
+                    Err(status) => return Ok(refusal::answer(status)),
+                };
+                let response = inner.clone().call(call);
+                response.await
+            }
+            .boxed()
+        });
+        let stack = ServiceBuilder::new()
+            .layer(trace::TraceLayer) // opens a span and logs failures
+            .layer(measure::MeasureLayer(metrics.rpc())) // also counts refusals of the layers below
+            .layer(catch::CatchLayer) // turns a panic into INTERNAL
+            .layer(deadline::DeadlineLayer) // bounds every wait
+            .service(receive);
+        let handler: Handler = Arc::new(move |request, account| {
+            let call = Call::new(request, Arc::clone(&account));
+            let (method, backlog) = (call.method, call.backlog.clone());
+            let meter = move |body| send::meter(body, method, account, backlog);
+            // Every layer is always ready: it refuses excess load with a response.
+            stack.clone().call(call).map_ok(|response| response.map(meter)).boxed()
+        });
+        Self { handler, limits }
+    }
+
+    /// Returns the entry point for calls that other nodes forward. They run on the current runtime.
+    pub fn proxy_target(&self) -> ProxyTarget {
+        ProxyTarget::new(&self.handler, Arc::clone(&self.limits.budget))
+    }
+
+    /// Serves clients on `listener` until `stop`, then drains connections for at most five seconds.
+    pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
+        let Self { handler, limits } = self;
+        let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), Kind::Clients);
+        accept::accept(listener, limits, stop, serve).await;
+    }
 }
 
-/// What a call goes through, from the outside in.
-fn stack<H>(
-    gates: Gates,
-    metrics: &Metrics,
+/// Sends a call to the leader or to a local service.
+struct Router<H> {
     services: Front<H>,
-) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
-+ Clone
-+ Send
-+ 'static
+    pools: Arc<DecodePools>,
+    upstream: Option<Arc<dyn Upstream>>,
+}
+
+impl<H> Router<H>
 where
-    H: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    H: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     H::Future: Send + 'static,
 {
-    ServiceBuilder::new()
-        .layer(call::ClassifyLayer) // which method, once for all
-        .layer(trace::TraceLayer) // a span around everything, and what went wrong, once
-        .layer(measure::MeasureLayer(metrics.rpc())) // refusals of the layers below count as well
-        .layer(catch::CatchLayer) // a bug answers INTERNAL
-        .layer(deadline::DeadlineLayer) // nobody waits for ever
-        .layer(limit::LimitLayer(gates)) // what is too much is refused before it is decoded
-        .service(services)
+    fn route(self: &Arc<Self>, mut call: Call<Body>) -> Either<FrontFuture<H::Future>, ResponseFuture> {
+        let Some(upstream) = self.upstream.as_ref().filter(|_| call.method.leader_only) else {
+            return Either::Left(self.local(call));
+        };
+        let (router, upstream) = (Arc::clone(self), Arc::clone(upstream));
+        Either::Right(Box::pin(async move {
+            match forward::forward(upstream.as_ref(), &mut call).await {
+                Some(response) => Ok(response),
+                None => router.local(call).await,
+            }
+        }))
+    }
+
+    fn local(&self, call: Call<Body>) -> FrontFuture<H::Future> {
+        self.services.clone().call(self.pools.admit_stream(call))
+    }
+}
+
+/// Serves peers on `listener` until the future is dropped, which also closes the connections.
+///
+/// Raft's calls skip the client layers. A vote that is refused under load could cost the cluster its leader, and Raft
+/// sets its own deadlines.
+pub async fn serve_peers(listener: TcpListener, handler: Handler) {
+    let limits = ListenerLimits {
+        connections: Gate::new(PEER_CONNECTIONS_MAX),
+        per_address: PEER_CONNECTIONS_PER_ADDRESS,
+        budget: Budget::new(PEER_BUFFER_BYTES),
+    };
+    let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), Kind::Peers);
+    // The listener needs no drain, because a node hands over leadership before it stops.
+    accept::accept(listener, limits, std::future::pending(), serve).await;
+}
+
+/// Runs a unary call from an unverified peer within the listener's budget.
+pub(crate) async fn call_metered(
+    request: Request<Incoming>,
+    account: Arc<Account>,
+    service: impl FnOnce(Request<Body>) -> ResponseFuture,
+) -> Result<Response<Body>, Status> {
+    let Call { method, account, request, .. } = Call::new(request, account);
+    let (request, mut charge) = receive::read_unary(request, &account).await?;
+    charge.resize(charge.bytes(), WaitsFor::Server)?;
+    let Ok(response) = service(request.map(receive::full_body)).await;
+    Ok(response.map(|body| send::meter(body, method, account, None)))
+}
+
+/// Answers every gRPC call on an HTTP/2 connection with `status`.
+pub(crate) async fn refuse_grpc(accepted: accept::Accepted, status: Status) {
+    let handler: Handler = Arc::new(move |request, _| {
+        let mut response = refusal::answer(status.clone());
+        let content_type = request.headers().get(http::header::CONTENT_TYPE);
+        // gRPC errors use status 200, which an HTTP probe would take for success.
+        if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+            *response.status_mut() = http::StatusCode::HTTP_VERSION_NOT_SUPPORTED;
+        }
+        std::future::ready(Ok(response)).boxed()
+    });
+    connection::serve(accepted, handler, Kind::Clients).await;
 }

@@ -30,9 +30,9 @@ impl Http2 {
     /// For clients: many connections, small requests, a batch or an import chunk now and then.
     pub const CLIENTS: Self =
         Self { streams_max: 256, stream_window: 1_024 * 1_024, connection_window: 2 * 1_024 * 1_024 };
-    /// For peers: few connections, which carry entries of up to 3 MiB and snapshots.
+    /// For peers: few connections, which carry entries of up to 3 MiB, snapshots and forwarded calls.
     pub const PEERS: Self =
-        Self { streams_max: 64, stream_window: 4 * 1_024 * 1_024, connection_window: 16 * 1_024 * 1_024 };
+        Self { streams_max: 1_024, stream_window: 4 * 1_024 * 1_024, connection_window: 16 * 1_024 * 1_024 };
 
     /// A connection builder with these settings.
     pub fn hyper(self) -> http2::Builder<TokioExecutor> {

@@ -21,6 +21,12 @@ pub(super) fn overloaded(class: Class, limit: u64) -> ApiError {
     ApiError::Overloaded { what, limit, retry_after: RETRY_AFTER }
 }
 
+/// The connection has used up its share of the buffer budget.
+pub(super) fn buffers_full(limit: usize) -> Status {
+    let what = "bytes of buffered requests and unread responses".to_owned();
+    ApiError::Overloaded { what, limit: limit as u64, retry_after: RETRY_AFTER }.into()
+}
+
 /// The call took longer than its deadline.
 pub(super) fn overdue(method: Method, allowed: Duration, movement: Option<&Movement>) -> Status {
     late(method, movement, format!("{} was under way, after {} ms", method.name(), allowed.as_millis()))

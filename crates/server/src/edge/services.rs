@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use http::{Request, Response};
-use hyper::body::Incoming;
 use pin_project_lite::pin_project;
 use tonic::body::Body;
 use tonic::server::NamedService;
@@ -20,7 +19,7 @@ use tower::util::BoxCloneSyncService;
 use super::call::Call;
 use super::refusal;
 
-type Boxed = BoxCloneSyncService<Request<Incoming>, Response<Body>, Infallible>;
+type Boxed = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 type Answer = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// Services by name.
@@ -44,7 +43,7 @@ impl Services {
     #[must_use]
     pub fn with<S>(mut self, service: S) -> Self
     where
-        S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
             + NamedService
             + Clone
             + Send
@@ -62,7 +61,7 @@ impl Services {
     }
 }
 
-impl Service<Request<Incoming>> for Services {
+impl Service<Request<Body>> for Services {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Answer;
@@ -72,7 +71,7 @@ impl Service<Request<Incoming>> for Services {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Incoming>) -> Self::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
         match self.find(request.uri().path()) {
             Some(service) => service.clone().call(request),
             None => Box::pin(std::future::ready(Ok(refusal::answer(refusal::no_such_service())))),
@@ -87,9 +86,9 @@ impl<H> Front<H> {
     }
 }
 
-impl<H> Service<Call<Incoming>> for Front<H>
+impl<H> Service<Call<Body>> for Front<H>
 where
-    H: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>,
+    H: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
     type Response = Response<Body>;
     type Error = Infallible;
@@ -99,7 +98,7 @@ where
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, call: Call<Incoming>) -> Self::Future {
+    fn call(&mut self, call: Call<Body>) -> Self::Future {
         if call.method.hot {
             FrontFuture::Hot { inner: self.hot.call(call.request) }
         } else {

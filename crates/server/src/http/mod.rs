@@ -12,13 +12,14 @@ use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use berth_proto::error::ApiError;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tower::Service;
 
-use crate::edge::Gate;
 use crate::edge::accept::{Accepted, accept};
+use crate::edge::{self, Budget, Gate, ListenerLimits, WaitsFor};
 use crate::health::{Health, Serving};
 use crate::hook::{self, Hook};
 use crate::metrics::Metrics;
@@ -26,6 +27,8 @@ use crate::metrics::Metrics;
 /// Connections of scrapers and probes, and of what stands before the hook: 1,000 calls a minute, each on a connection of
 /// its own that stays open for as long as it may, are 500.
 const CONNECTIONS_MAX: usize = 640;
+/// Maximum number of connections from one address.
+const CONNECTIONS_PER_ADDRESS: usize = 512;
 /// How long a request's headers may take; with keep-alive also how long a connection may be idle.
 const HEADERS_MAX: Duration = Duration::from_secs(30);
 /// How long an answer may take.
@@ -46,10 +49,15 @@ pub struct Sources {
     pub health: Health,
     /// For DPS.
     pub hook: Arc<Hook>,
+    /// The address to suggest to gRPC clients that connect to this port.
+    pub client_addr: String,
 }
 
 /// Serves `/metrics`, `/healthz`, `/readyz` and the allocation hook on `listener` until `stop`.
 pub async fn serve(listener: TcpListener, sources: Sources, stop: impl Future<Output = ()>) {
+    let state =
+        format!("this is the HTTP port for metrics and probes; clients must use {}", sources.client_addr);
+    let wrong_port = ApiError::NotServing { state };
     let routes = Router::new()
         .route("/metrics", get(show_metrics))
         .route("/healthz", get(healthz))
@@ -58,17 +66,40 @@ pub async fn serve(listener: TcpListener, sources: Sources, stop: impl Future<Ou
         .fallback(not_found)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(sources);
-    accept(listener, Gate::new(CONNECTIONS_MAX), stop, |accepted| serve_connection(accepted, routes.clone()))
+    let limits = ListenerLimits {
+        connections: Gate::new(CONNECTIONS_MAX),
+        per_address: CONNECTIONS_PER_ADDRESS,
+        budget: Budget::new(CONNECTIONS_MAX * BUFFER_BYTES_MAX),
+    };
+    accept(listener, limits, stop, |accepted| detect_protocol(accepted, routes.clone(), wrong_port.clone()))
         .await;
 }
 
+/// Serves HTTP/1, and answers gRPC clients with `wrong_port`.
+async fn detect_protocol(mut accepted: Accepted, routes: Router, wrong_port: ApiError) {
+    let mut start = [0; 3];
+    let peeked = tokio::select! {
+        peeked = tokio::time::timeout(HEADERS_MAX, accepted.stream.peek(&mut start)) => peeked,
+        () = accepted.stopping.wait() => return,
+    };
+    match peeked {
+        Ok(Ok(_)) if &start == b"PRI" => edge::refuse_grpc(accepted, wrong_port.into()).await,
+        Ok(Ok(_)) => serve_connection(accepted, routes).await,
+        _ => {}
+    }
+}
+
 async fn serve_connection(accepted: Accepted, routes: Router) {
-    let (stream, peer, mut stopping, _pass) = accepted.into_parts();
+    let Accepted { stream, mut stopping, account } = accepted;
+    let peer = account.remote();
     let service = hyper::service::service_fn(move |request| {
+        account.record_call(tokio::time::Instant::now());
+        let active = account.charge(BUFFER_BYTES_MAX, WaitsFor::Server);
         // Routes are always ready.
         let answer = routes.clone().call(request);
         async move {
             let answered = tokio::time::timeout(ANSWER_MAX, answer).await;
+            drop(active);
             Ok::<_, Infallible>(match answered {
                 Ok(Ok(response)) => response,
                 Ok(Err(never)) => match never {},

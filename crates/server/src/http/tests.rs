@@ -18,7 +18,7 @@ async fn start() -> (SocketAddr, Health, oneshot::Sender<()>, tokio::task::JoinH
         let _ = stopped.await;
     };
     let hook = Hook::new(None, Arc::clone(&metrics.hook));
-    let sources = Sources { metrics, health: health.clone(), hook };
+    let sources = Sources { client_addr: String::new(), metrics, health: health.clone(), hook };
     let server = tokio::spawn(serve(listener, sources, stopped));
     (addr, health, stop, server)
 }

@@ -9,13 +9,14 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use crate::edge::{Class, Gate, Gates};
+use crate::edge::{Budget, Class, Gate, Gates};
 
 /// Reads the gates of the client listener.
 #[derive(Debug)]
 pub(super) struct EdgeCollector {
     pub(super) gates: Gates,
     pub(super) connections: Arc<Gate>,
+    pub(super) budget: Arc<Budget>,
 }
 
 impl EdgeCollector {
@@ -50,6 +51,10 @@ impl Collector for EdgeCollector {
         let shed = ("berth_rpc_shed", "Calls refused because their class was full");
         self.family(encoder, shed, MetricType::Counter, Gate::refused)?;
 
+        let help = "Bytes reserved for buffered requests and unsent responses";
+        let buffered =
+            encoder.encode_descriptor("berth_rpc_buffered_bytes", help, None, MetricType::Gauge)?;
+        gauge(self.budget.used() as u64).encode(buffered)?;
         let help = "Client connections that are open";
         let open = encoder.encode_descriptor("berth_connections_open", help, None, MetricType::Gauge)?;
         gauge(self.connections.used()).encode(open)?;

@@ -30,7 +30,7 @@ pub use reconcile::ReconcileMetrics;
 pub use rpc::RpcMetrics;
 pub use work::{LookupOutcome, WorkMetrics};
 
-use crate::edge::{Gate, Gates};
+use crate::edge::{Budget, Gate, Gates};
 
 /// Sets gauges from what they stand for, just before they are shown.
 pub type Sampler = Box<dyn Fn(&Metrics) + Send + Sync>;
@@ -83,8 +83,8 @@ impl Metrics {
     }
 
     /// Shows what is in flight at the client listener.
-    pub(crate) fn watch_edge(&self, gates: Gates, connections: Arc<Gate>) {
-        self.registry.lock().register_collector(Box::new(edge::EdgeCollector { gates, connections }));
+    pub(crate) fn watch_edge(&self, gates: Gates, connections: Arc<Gate>, budget: Arc<Budget>) {
+        self.registry.lock().register_collector(Box::new(edge::EdgeCollector { gates, connections, budget }));
     }
 
     /// Everything, as OpenMetrics text.

@@ -6,18 +6,22 @@ use std::time::{Duration, Instant};
 
 use berth_proto::error::ApiError;
 use berth_proto::internal as pb;
-use berth_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
+use berth_proto::internal::peer_service_server::{PeerService, PeerServiceServer, SERVICE_NAME};
 use berth_store::machine::FIRST_LEVEL;
 use berth_store::raft::{BerthConfig, BerthNode, Snapshot, SnapshotHandle};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt};
+use hyper::body::Incoming;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tonic::body::Body;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
+use tower::Service;
 use uuid::Uuid;
 
 use super::identity::{Caller, Refusal, read_uuid, refuse, uuid_bytes};
@@ -27,6 +31,7 @@ use super::quorum::role_of;
 use super::read_index::{ReadError, ReadIndex, Role};
 use super::room::Room;
 use super::{snapshot, wire};
+use crate::edge::{self, Account, FORWARDED_FOR, Handler, ProxyTarget};
 use crate::metrics::WorkMetrics;
 
 /// Snapshots sent to nodes that lost their pages, at once: each reads the disk at full speed.
@@ -41,8 +46,16 @@ const FOUNDING_INDEX: u64 = 0;
 const FORWARDED_RETRY: Duration = Duration::from_millis(200);
 
 /// Answers clients' calls that another node has sent on. It shall not block: it runs on Raft's threads.
-pub type Forwarded =
+pub type ForwardHandler =
     Box<dyn Fn(pb::ForwardRequest) -> BoxFuture<'static, Result<pb::ForwardResponse, Status>> + Send + Sync>;
+
+/// The handlers for work that followers send to the leader.
+pub struct Forwarded {
+    /// Answers the `Forward` RPC.
+    pub internal: ForwardHandler,
+    /// Runs proxied calls of the public API.
+    pub public: ProxyTarget,
+}
 
 /// What the service of a node needs. The Raft instance comes when the node has an ID.
 pub struct PeerPort<SM: Machine> {
@@ -117,11 +130,51 @@ impl<SM: Machine> PeerPort<SM> {
         let _ = self.running.set(running);
     }
 
-    /// The port as a gRPC service.
-    pub fn service(self: &Arc<Self>) -> PeerServiceServer<Self> {
-        PeerServiceServer::from_arc(Arc::clone(self))
+    /// Returns the handler of the peer listener.
+    pub fn service(self: &Arc<Self>) -> Handler {
+        let port = Arc::clone(self);
+        Arc::new(move |request, account| {
+            let routed = Arc::clone(&port).route(request, account);
+            Box::pin(async move { Ok(routed.await.unwrap_or_else(Status::into_http)) })
+        })
+    }
+
+    async fn route(
+        self: Arc<Self>,
+        request: http::Request<Incoming>,
+        account: Arc<Account>,
+    ) -> Result<http::Response<Body>, Status> {
+        let mut server = PeerServiceServer::from_arc(Arc::clone(&self))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
+        match request.uri().path().trim_start_matches('/').split_once('/') {
+            // These callers need not be members yet.
+            Some((SERVICE_NAME, "Hello" | "Join")) => {
+                edge::call_metered(request, account, move |request| server.call(request)).await
+            }
+            Some((SERVICE_NAME, _)) => {
+                self.verify(request.headers(), &account)?;
+                let Ok(response) = server.call(request.map(Body::new)).await;
+                Ok(response)
+            }
+            _ if request.headers().contains_key(FORWARDED_FOR) => {
+                let forwarded = self.forwarded.get().ok_or(ApiError::NotLeader { leader: None })?;
+                self.verify(request.headers(), &account)?;
+                forwarded.public.call(request).await
+            }
+            _ => Err(Status::unimplemented(format!(
+                "clients must use {}; this is the peer port of node `{}`",
+                self.node.client_addr, self.node.name
+            ))),
+        }
+    }
+
+    /// Checks the envelope before the body is read, and protects a member's connection from eviction.
+    fn verify(&self, headers: &http::HeaderMap, account: &Account) -> Result<(), Status> {
+        self.running()?;
+        self.links.keeper().check(&MetadataMap::from_headers(headers.clone()), self.links.view().as_ref())?;
+        account.pin();
+        Ok(())
     }
 
     fn running(&self) -> Result<&Running<SM>, Status> {
@@ -331,7 +384,7 @@ impl<SM: Machine> PeerService for PeerPort<SM> {
             }
             .into());
         };
-        forwarded(request.into_inner()).await.map(Response::new)
+        (forwarded.internal)(request.into_inner()).await.map(Response::new)
     }
 
     async fn fetch_snapshot(

@@ -36,7 +36,7 @@ use super::Api;
 use super::answer::misfit;
 use super::device::check_batch_size;
 use crate::directory::{Fresh, data_loss};
-use crate::edge::Movement;
+use crate::edge::{DecodePermit, Movement};
 
 /// Parsed chunks that wait for the one being written.
 const CHUNKS_AHEAD_MAX: usize = 2;
@@ -122,12 +122,12 @@ impl Api {
     async fn write_chunks(
         &self,
         plan: Plan,
-        mut parsed: mpsc::Receiver<Result<Chunk, Status>>,
+        mut parsed: mpsc::Receiver<Result<(Chunk, DecodePermit), Status>>,
         answers: mpsc::Sender<Result<ImportResponse, Status>>,
     ) {
         while let Some(chunk) = parsed.recv().await {
             let answer = match chunk {
-                Ok(chunk) => self.write_chunk(&plan, chunk).await.map_err(Status::from),
+                Ok((chunk, _permit)) => self.write_chunk(&plan, chunk).await.map_err(Status::from),
                 Err(status) => Err(status),
             };
             let is_last = answer
@@ -413,7 +413,7 @@ impl Plan {
 async fn read_chunks(
     plan: Plan,
     mut messages: Streaming<ImportRequest>,
-    chunks: mpsc::Sender<Result<Chunk, Status>>,
+    chunks: mpsc::Sender<Result<(Chunk, DecodePermit), Status>>,
     movement: Movement,
 ) {
     let mut due = None;
@@ -422,7 +422,8 @@ async fn read_chunks(
             Ok(None) => return,
             Ok(Some(ImportRequest { message: Some(Message::Chunk(chunk)) })) => {
                 movement.received();
-                let parsed = plan.parse(due, &chunk).map_err(Status::from);
+                let parsed =
+                    plan.parse(due, &chunk).map(|chunk| (chunk, movement.permit())).map_err(Status::from);
                 due = chunk.chunk_no.checked_add(1);
                 parsed
             }
@@ -444,7 +445,7 @@ fn known<T, E>(number: i32, read: impl FnOnce(i32) -> Result<T, E>) -> Result<T,
 
 /// The request ID of a chunk: the import's time, and bits that follow from import and number. All attempts at the chunk share
 /// it: what is refused is not remembered, and of those that could be accepted only the first in the log is.
-fn chunk_request_id(import: &RequestId, chunk_no: u64) -> RequestId {
+pub(super) fn chunk_request_id(import: &RequestId, chunk_no: u64) -> RequestId {
     let mut seed = import.as_bytes().to_vec();
     seed.extend_from_slice(&chunk_no.to_be_bytes());
     // Earlier versions numbered the attempts: this was the first, and stays it while a cluster is upgraded.

@@ -10,7 +10,9 @@ mod stage;
 mod watch;
 
 use berth_core::migration::{Members, MigrationSpec, Population, check_seats};
-use berth_core::{Command, MigrationNo, ObjectKind, Outcome, Rejection, RequestId, Verb, View, WaveNo};
+use berth_core::{
+    Command, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection, Verb, View, WaveNo,
+};
 use berth_proto::PlanToken;
 use berth_proto::convert::{
     Consistency, evacuation_from, migration_message, migration_name, migration_no, migration_spec_from,
@@ -24,6 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Api;
 use super::answer::{Asked, actor_of, misfit};
+use super::import::chunk_request_id;
 use crate::directory::data_loss;
 use crate::edge::Movement;
 
@@ -64,7 +67,7 @@ impl MigrationService for Api {
         let asked = request.into_inner();
         let mut change = Asked::read(actor.clone(), &asked.request_id, &asked.reason, asked.validate_only)?;
         let mut spec = migration_spec_from(&asked.display_name, asked.spec)?;
-        self.check_traffic(&spec, "spec.traffic")?;
+        self.unless_repeat(&change, self.check_traffic(&spec, "spec.traffic"))?;
         let plan = match asked.plan_token.as_str() {
             "" => None,
             token => {
@@ -73,7 +76,7 @@ impl MigrationService for Api {
             }
         };
         if !self.is_repeat(&change)? {
-            self.check_creation(&change, &spec, plan.as_ref()).await?;
+            self.unless_repeat(&change, self.check_creation(&change, &spec, plan.as_ref()).await)?;
         }
         if let Some(plan) = plan {
             let reason = basis::as_planned(&asked.reason, &plan);
@@ -94,9 +97,9 @@ impl MigrationService for Api {
         let asked = request.into_inner();
         let change = Asked::read(actor, &asked.request_id, &asked.reason, asked.validate_only)?;
         let spec = evacuation_from(&asked)?;
-        self.check_traffic(&spec, "traffic")?;
+        self.unless_repeat(&change, self.check_traffic(&spec, "traffic"))?;
         if !self.is_repeat(&change)? {
-            self.check_seats(&spec).await?;
+            self.unless_repeat(&change, self.check_seats(&spec).await)?;
         }
         let (header, migration) = self.create(&change, spec).await?;
         Ok(Response::new(v1::EvacuateResponse { header: Some(header), migration }))
@@ -240,21 +243,13 @@ impl MigrationService for Api {
         let asked = request.into_inner();
         let change = Asked::read(actor, &asked.request_id, &asked.reason, asked.validate_only)?;
         let no = named(&asked.name)?;
-        let mut step = step_from(&asked.name, asked.expected_revision, Verb::Forget)?;
-        if change.validate_only() {
-            let (header, _) = self.changed(&change, Command::Migration(step)).await?;
-            return Ok(Response::new(v1::ForgetMigrationResponse { header: Some(header) }));
+        let (mut header, _) = self.take(&change, &asked.name, asked.expected_revision, Verb::Forget).await?;
+        if !change.validate_only()
+            && let Some(last) = self.forget_rest(&change, no).await?
+        {
+            header = self.written_header(last.revision());
         }
-        loop {
-            // A step for each chunk: one request ID would let only the first of them through.
-            let outcome = self.directory.propose(change.anonymous(Command::Migration(step.clone()))).await?;
-            if self.directory.newest().migrations().get(no).is_none() {
-                let header = Some(self.written_header(outcome.revision()));
-                return Ok(Response::new(v1::ForgetMigrationResponse { header }));
-            }
-            // Each step changes it.
-            step.expected = None;
-        }
+        Ok(Response::new(v1::ForgetMigrationResponse { header: Some(header) }))
     }
 
     async fn watch_migration(
@@ -285,6 +280,26 @@ impl Api {
         self.changed(change, Command::Migration(step)).await
     }
 
+    /// Removes what the first `Forget` step left, one chunk per step. Returns the outcome of the last step, if any.
+    ///
+    /// Each step derives its request ID from the number of chunks left, so all attempts of a call share their steps.
+    async fn forget_rest(&self, change: &Asked, no: MigrationNo) -> Result<Option<Outcome>, ApiError> {
+        let step_id = |chunks: u32| change.request_id().map(|id| chunk_request_id(&id, chunks.into()));
+        let steps = self.directory.newest().migrations().get(no).map_or(0, |found| found.head.chunks + 1);
+        let mut last = None;
+        for chunks in (0..steps).rev() {
+            let step = MigrationStep { migration: no, expected: None, verb: Verb::Forget };
+            let proposal =
+                Proposal { request_id: step_id(chunks), ..change.proposal(Command::Migration(step)) };
+            match self.directory.try_propose(proposal).await? {
+                // Another call finished the job.
+                Err(Rejection::Unknown { .. }) => break,
+                outcome => last = Some(outcome?),
+            }
+        }
+        step_id(0).map_or(Ok(last), |id| self.directory.reply(id))
+    }
+
     async fn create(
         &self,
         change: &Asked,
@@ -307,8 +322,12 @@ impl Api {
 impl Api {
     /// Whether a change was made before, and only its answer is asked for.
     fn is_repeat(&self, change: &Asked) -> Result<bool, ApiError> {
-        let Some(id) = change.request_id() else { return Ok(false) };
-        self.directory.newest().view(Repeat(id)).map_err(|damage| data_loss(&damage))
+        self.directory.has_reply(change.request_id())
+    }
+
+    /// Ignores a failed check if the request has been applied. Its own first attempt may have caused the failure.
+    fn unless_repeat(&self, change: &Asked, checked: Result<(), ApiError>) -> Result<(), ApiError> {
+        if checked.is_err() && self.is_repeat(change)? { Ok(()) } else { checked }
     }
 
     /// Refuses what nobody could carry out: every node has the same configuration.
@@ -326,17 +345,6 @@ impl Api {
         let fresh = self.directory.barrier().await?;
         let checked = fresh.snapshot.view(SeatsFor(spec)).map_err(|damage| data_loss(&damage))?;
         checked.map_err(ApiError::from)
-    }
-}
-
-/// Whether the reply to a request is remembered.
-struct Repeat(RequestId);
-
-impl Question for Repeat {
-    type Answer = bool;
-
-    fn ask(self, view: &impl View) -> Self::Answer {
-        view.reply(&self.0).is_some()
     }
 }
 

@@ -12,6 +12,7 @@ mod migration;
 mod moves;
 mod names;
 mod reconcile;
+mod replies;
 mod report;
 mod scan;
 mod size;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use berth_core::{DeviceId, Epoch};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
+use berth_proto::v1;
 use berth_proto::v1::device_service_server::DeviceServiceServer;
 use berth_proto::v1::lookup_service_server::LookupServiceServer;
 use berth_proto::v1::migration_service_server::MigrationServiceServer;
@@ -34,16 +36,16 @@ pub use cluster::ClusterApi;
 pub use size::SizedLookup;
 
 use crate::directory::Directory;
+use crate::edge::REQUEST_BYTES_MAX;
 use crate::hook::Allocator;
-use crate::raft::Forwarded;
+use crate::raft::peer_service::ForwardHandler;
 use crate::reconcile::Reconciler;
+use replies::LocalReplies;
 
 /// Longest request of a single lookup, in bytes: an ID, a token, and room for fields to come.
 const LOOKUP_BYTES_MAX: usize = 64 * 1024;
 /// Longest batch lookup, in bytes: 10,000 IDs of 128 bytes are 1.3 MB.
 const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Longest other request, in bytes: a chunk or batch of 10,000 devices with all their fields.
-const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Longest answer, in bytes: 10,000 results that each name another hub.
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -54,19 +56,27 @@ pub struct Api {
     reconciler: Reconciler,
     /// Whether endpoints of Traffic Manager may be turned.
     turns_traffic: bool,
+    resolved_drift: LocalReplies<v1::ResolveDriftResponse>,
+    started_sweeps: LocalReplies<v1::StartSweepResponse>,
 }
 
 impl Api {
     /// Services over `directory`; what callers saw at hubs goes to `reconciler`. `turns_traffic` says whether there is a
     /// credential by which endpoints of Traffic Manager are turned.
     pub fn new(directory: Directory, reconciler: Reconciler, turns_traffic: bool) -> Self {
-        Self { directory, reconciler, turns_traffic }
+        Self {
+            directory,
+            reconciler,
+            turns_traffic,
+            resolved_drift: LocalReplies::default(),
+            started_sweeps: LocalReplies::default(),
+        }
     }
 
     /// What answers the calls that other nodes send on, on the current runtime, for as long as somebody holds these
     /// services. Raft keeps it, and the services keep Raft: held here as well, neither would ever end, and with them
     /// the lock on the data directory.
-    pub fn forwarded(self: &Arc<Self>) -> Forwarded {
+    pub fn forwarded(self: &Arc<Self>) -> ForwardHandler {
         let (api, runtime) = (Arc::downgrade(self), tokio::runtime::Handle::current());
         Box::new(move |request| {
             let Some(api) = api.upgrade() else {

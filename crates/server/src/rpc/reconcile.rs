@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use berth_core::reconcile::{Absence, Drift, Side, adopt};
 use berth_core::{
-    Command, DeviceId, Hub, HubName, HubNo, Mapping, ObjectKind, Outcome, Scope, ScopeName, ScopeNo,
-    Topology, View,
+    Command, DeviceId, Hub, HubName, HubNo, Mapping, ObjectKind, Outcome, Scope, ScopeName, ScopeNo, Topology,
 };
 use berth_proto::convert::{
     Consistency, absence_message, drift_from, drift_message, duration_message, known_kind, mapping_message,
@@ -16,7 +15,7 @@ use berth_proto::v1;
 use berth_proto::v1::azure_budget::Place;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::{DriftEnd, DriftResolution, ReportFinding};
-use berth_store::machine::{Question, Snapshot};
+use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
 use super::answer::{Asked, actor_of, misfit};
@@ -52,7 +51,12 @@ impl ReconcileService for Api {
         request: Request<v1::ResolveDriftRequest>,
     ) -> Result<Response<v1::ResolveDriftResponse>, Status> {
         let actor = actor_of(&request);
-        Ok(Response::new(self.end_drift(actor, &request.into_inner()).await?))
+        let asked = request.into_inner();
+        let arguments = format!("{} {}", asked.device_id, asked.how);
+        let call = Box::pin(self.end_drift(actor, &asked));
+        Ok(Response::new(
+            self.resolved_drift.once(&asked.request_id, asked.validate_only, arguments, call).await?,
+        ))
     }
 
     async fn start_sweep(
@@ -60,7 +64,15 @@ impl ReconcileService for Api {
         request: Request<v1::StartSweepRequest>,
     ) -> Result<Response<v1::StartSweepResponse>, Status> {
         let actor = actor_of(&request);
-        Ok(Response::new(self.start(actor, &request.into_inner()).await?))
+        let asked = request.into_inner();
+        let arguments = format!("{} {}", asked.scope, asked.hub);
+        let call = Box::pin(self.start(actor, &asked));
+        let mut response =
+            self.started_sweeps.once(&asked.request_id, asked.validate_only, arguments, call).await?;
+        if let Some(sweep) = &mut response.sweep {
+            self.refresh_sweep(sweep);
+        }
+        Ok(Response::new(response))
     }
 
     async fn get_sweep(
@@ -234,8 +246,12 @@ impl Api {
         device: &DeviceId,
     ) -> Result<v1::ResolveDriftResponse, ApiError> {
         // With the adoption the drift has gone from the list: a repeat finds its outcome in the directory.
-        let earlier = |id| fresh.snapshot.view(EarlierOutcome(id)).map_err(|damage| data_loss(&damage));
-        if let Some(outcome) = change.request_id().map(earlier).transpose()?.flatten() {
+        if let Some(id) = change.request_id()
+            && let Some(outcome) = self.directory.reply(id)?
+        {
+            if !matches!(outcome, Outcome::Assigned { .. }) {
+                return Err(berth_core::Rejection::RequestIdReused { request_id: id.to_string() }.into());
+            }
             return Ok(adopted(self.written_header(outcome.revision()), &outcome)?.0);
         }
         let mut drifts = self.reconciler.drifts_of(device);
@@ -414,17 +430,6 @@ impl Api {
 enum Asking<'a> {
     Hub(&'a Hub),
     Scope(&'a Scope),
-}
-
-/// What came of a command under this request ID.
-struct EarlierOutcome(berth_core::RequestId);
-
-impl Question for EarlierOutcome {
-    type Answer = Option<Outcome>;
-
-    fn ask(self, view: &impl View) -> Self::Answer {
-        view.reply(&self.0).map(|reply| reply.outcome)
-    }
 }
 
 fn adopted(

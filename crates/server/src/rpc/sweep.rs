@@ -59,6 +59,13 @@ impl Api {
         })
     }
 
+    /// Updates `sweep` with its current progress, if it is still the latest sweep.
+    pub(super) fn refresh_sweep(&self, sweep: &mut v1::Sweep) {
+        if let Some(report) = self.reconciler.sweep().filter(|report| report.number == sweep.number) {
+            *sweep = sweep_message(&report);
+        }
+    }
+
     pub(super) async fn cancel(
         &self,
         actor: String,

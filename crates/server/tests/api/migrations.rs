@@ -2,6 +2,7 @@
 
 mod evacuations;
 mod plan;
+mod repeats;
 mod watch;
 
 use std::collections::BTreeMap;

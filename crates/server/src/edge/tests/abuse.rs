@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::node::{Desk, LIMITS, Node, PATIENCE, device};
 use crate::config::Limits;
-use crate::edge::{Methods, serve_peers};
+use crate::edge::{Handler, Methods, serve_peers};
 use crate::metrics::resident_bytes;
 
 const LOOKUP: &str = "/berth.v1.LookupService/Lookup";
@@ -170,12 +170,15 @@ async fn peers_are_served_with_their_own_bounds_and_none_of_the_clients_layers()
     let addr = listener.local_addr().unwrap();
     let release = Arc::new(Semaphore::new(0));
     let desk = LookupServiceServer::new(Desk(Arc::clone(&release)));
-    let served = tokio::spawn(serve_peers(listener, desk));
+    let handler: Handler = Arc::new(move |request, _| {
+        tower::Service::call(&mut desk.clone(), request.map(tonic::body::Body::new))
+    });
+    let served = tokio::spawn(serve_peers(listener, handler));
     let stream = TcpStream::connect(addr).await.unwrap();
     let (send, connection) = h2::client::handshake(stream).await.unwrap();
     let connection = tokio::spawn(connection);
     assert_eq!(call(&send, &[], "d").await.code(), Code::Ok);
-    assert_eq!(send.current_max_send_streams(), 64);
+    assert_eq!(send.current_max_send_streams(), 1_024);
 
     // A client's call would have been ended by its deadline.
     let waiting = tokio::spawn(async move { call(&send, &[("grpc-timeout", "1m")], "wait").await.code() });
@@ -210,10 +213,18 @@ async fn headers_without_end_are_refused() {
 }
 
 #[tokio::test]
-async fn connections_past_the_limit_are_closed_and_room_comes_back() {
-    let node = Node::start(Limits { connections: 1, ..LIMITS });
+async fn busy_connections_are_not_evicted_at_a_limit() {
+    refuses_second_connection(Limits { connections: 1, ..LIMITS }).await;
+    refuses_second_connection(Limits { connections_per_address: 1, ..LIMITS }).await;
+}
+
+async fn refuses_second_connection(limits: Limits) {
+    let node = Node::start(limits);
     let first = connect(&node).await;
-    node.wait_for("berth_connections_open 1").await;
+    let mut send = first.0.ready().await.unwrap();
+    let (_answer, mut body) = send.send_request(request(LOOKUP, &[("grpc-timeout", "30S")]), false).unwrap();
+    body.send_data(message("wait"), true).unwrap();
+    node.wait_for("berth_rpc_permits_in_use{class=\"lookups\"} 1").await;
     let mut second = TcpStream::connect(node.addr).await.unwrap();
     let mut buffer = [0; 16];
     let closed = tokio::time::timeout(PATIENCE, second.read(&mut buffer)).await.unwrap();
@@ -251,4 +262,17 @@ async fn a_port_in_use_is_told_with_its_address() {
     let node = Node::start(LIMITS);
     let refused = crate::edge::listen(node.addr).unwrap_err().to_string();
     assert!(refused.contains(&node.addr.to_string()) && refused.contains("in use"), "{refused}");
+}
+
+#[tokio::test]
+async fn message_split_into_single_bytes_is_reassembled() {
+    let node = Node::start(LIMITS);
+    let (send, _connection) = connect(&node).await;
+    let (answer, mut body) = send.ready().await.unwrap().send_request(request(LOOKUP, &[]), false).unwrap();
+    for byte in message("device") {
+        body.send_data(vec![byte].into(), false).unwrap();
+    }
+    body.send_data(Bytes::new(), true).unwrap();
+    assert_eq!(status(answer.await.unwrap()).await.code(), Code::Ok);
+    node.wait_for("berth_rpc_buffered_bytes 0").await;
 }

@@ -19,14 +19,23 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::Limits;
-use crate::edge::{Services, listen, serve_clients};
+use crate::edge::{ClientEdge, Services, listen};
 use crate::health::Health;
 use crate::metrics::Metrics;
 
 /// How long a test waits for a state before it says that it never came.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-pub const LIMITS: Limits = Limits { lookups: 64, streams: 2, writes: 4, bulk: 2, admin: 2, connections: 16 };
+pub const LIMITS: Limits = Limits {
+    lookups: 64,
+    streams: 2,
+    writes: 4,
+    bulk: 2,
+    admin: 2,
+    connections: 16,
+    connections_per_address: 16,
+    buffer_bytes: 16 << 20,
+};
 
 /// Answers at once, waits for a permit (`wait`), or panics (`panic`).
 #[derive(Clone)]
@@ -55,7 +64,7 @@ impl Node {
             let stopped = async {
                 let _ = stopped.await;
             };
-            serve_clients(listener, &limits, &counted, lookups, rest, stopped).await;
+            ClientEdge::new(&limits, &counted, lookups, rest, None).serve(listener, stopped).await;
         });
         Self { addr, metrics, release, stop: Some(stop), served }
     }

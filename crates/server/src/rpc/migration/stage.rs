@@ -86,11 +86,14 @@ impl Api {
         // Only the leader takes members in; whoever asks another node is told so before it sends them.
         self.directory.check_writes()?;
         let fresh = self.directory.barrier().await?;
-        let Some(migration) = fresh.snapshot.migrations().get(no) else { return Err(unknown(no).into()) };
-        if matches!(migration.spec.population, Population::Selected(_)) {
-            let answer = self.open(&change, no).await?;
-            return Ok(futures_util::stream::iter([Ok(answer)]).boxed());
-        }
+        let migration = match fresh.snapshot.migrations().get(no) {
+            Some(migration) if migration.spec.population == Population::Listed => migration,
+            None if !self.is_repeat(&change)? => return Err(unknown(no).into()),
+            _ => {
+                let answer = self.open(&change, no).await?;
+                return Ok(futures_util::stream::iter([Ok(answer)]).boxed());
+            }
+        };
         check_phase(migration.head.phase, no)?;
         let who = (change.actor(), change.reason());
         let stager = Stager::new(&self.directory, no, who, Arrival::Anyhow);
@@ -128,7 +131,7 @@ impl Api {
         if let Some(spec) = planned
             && !self.is_repeat(change)?
         {
-            self.check_staging(&spec).await?;
+            self.unless_repeat(change, self.check_staging(&spec).await)?;
         }
         let step = MigrationStep { migration: no, expected: None, verb: Verb::Open };
         let (header, migration) = self.changed(change, Command::Migration(step)).await?;

@@ -234,7 +234,12 @@ async fn nothing_is_adopted_that_azure_no_longer_says() {
         assert_eq!(play.stage.bench.get(&format!("d-{n}")).await.unwrap().hub, HUB_1);
     }
     assert_eq!(play.listed().await, ["d-2", "d-3", "d-4"]);
-    assert_eq!(play.resolve(dismiss("d-2")).await.unwrap().end(), DriftEnd::Dismissed);
+    let once = v1::ResolveDriftRequest { request_id: crate::request_id(), ..dismiss("d-2") };
+    for _ in 0..2 {
+        assert_eq!(play.resolve(once.clone()).await.unwrap().end(), DriftEnd::Dismissed);
+    }
+    let reused = v1::ResolveDriftRequest { device_id: "d-3".to_owned(), ..once };
+    assert_eq!(play.resolve(reused).await.unwrap_err().reason(), "REQUEST_ID_REUSED");
     let tried = v1::ResolveDriftRequest { validate_only: true, ..dismiss("d-3") };
     assert_eq!(play.resolve(tried).await.unwrap().end(), DriftEnd::Dismissed);
     assert_eq!(play.listed().await, ["d-3", "d-4"]);

@@ -255,7 +255,7 @@ async fn one_sweep_at_a_time_and_bad_orders_are_refused() {
     play.stage.authority.asked(1).await;
     let busy = play.order(v1::StartSweepRequest::default()).await.unwrap_err();
     assert_eq!((busy.code(), busy.reason()), (Code::FailedPrecondition, "SWEEP_RUNNING"));
-    let repeated = play.order(order).await.unwrap().sweep.unwrap();
+    let repeated = play.order(order.clone()).await.unwrap().sweep.unwrap();
     assert_eq!((repeated.number, repeated.state()), (first.number, SweepState::Running));
     assert!(repeated.left.is_some());
     play.stage.authority.release();
@@ -263,6 +263,9 @@ async fn one_sweep_at_a_time_and_bad_orders_are_refused() {
         tokio::task::yield_now().await;
     }
     assert_eq!(play.told().await.unwrap().scope, SCOPE);
+    // A repeat starts nothing, even after another sweep.
+    play.order(v1::StartSweepRequest::default()).await.unwrap();
+    assert_eq!(play.order(order).await.unwrap().sweep.unwrap().number, first.number);
     let refused = [
         (v1::StartSweepRequest { scope: "0ne00000009".to_owned(), ..Default::default() }, Code::NotFound),
         (v1::StartSweepRequest { hub: "nowhere.example".to_owned(), ..Default::default() }, Code::NotFound),

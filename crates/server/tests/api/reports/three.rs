@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::reconcile::IdentitySeen;
-use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
@@ -160,14 +159,6 @@ impl Three {
         for node in self.nodes.iter().filter(|node| !node.raft().leads()) {
             let address = format!("http://{}", node.addresses().client);
             let mut calls = ReconcileServiceClient::connect(address).await.unwrap();
-            let refused = calls.list_drift(v1::ListDriftRequest::default()).await;
-            let refused = refused.map(drop).map_err(|status| ApiError::from(&status));
-            let Err(ApiError::NotLeader { leader: Some(leader) }) = refused else {
-                lists.push(Err(format!("{refused:?}")));
-                continue;
-            };
-            let mut calls =
-                ReconcileServiceClient::connect(format!("http://{}", leader.address)).await.unwrap();
             let listed = calls.list_drift(v1::ListDriftRequest::default()).await;
             let listed = listed.map(|listed| listed.into_inner().drifts).map_err(|status| status.to_string());
             lists.push(listed.map(|rows| rows.iter().map(v1::DriftRecord::class).collect::<Vec<_>>()));

@@ -1,0 +1,259 @@
+//! Proxies leader-only calls from a follower to the leader's peer port.
+//!
+//! The follower sends the client's request with two more headers: its peer envelope and the client's address. The
+//! leader checks the envelope and runs the call through its client stack. A call is forwarded at most once.
+//!
+//! If the leader certainly did not run the call, the local handler runs instead and answers `NOT_LEADER`. After any
+//! other failure, the outcome of a write is unknown.
+
+use std::error::Error;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use berth_proto::convert::{CLUSTER_KEY, LEADER_KEY};
+use berth_proto::error::ApiError;
+use bytes::{Bytes, BytesMut};
+use http::{HeaderMap, HeaderValue, Request, Response, Uri};
+use http_body_util::BodyExt;
+use hyper::body::{Body as _, Frame, Incoming};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use tower::ServiceExt;
+
+use super::budget::Budget;
+use super::call::Call;
+use super::catch::trailers;
+use super::ending::head_code;
+use super::lease::Movement;
+use super::method::{Class, Method};
+use super::receive::{PREFIX_BYTES, full_body, message_size, stream_body};
+use super::{Handler, HandlerFn, deadline, refusal};
+use crate::raft::identity::is_refusal;
+
+/// Carries the client's address. Only the peer port reads it, together with the sender's envelope.
+pub const FORWARDED_FOR: &str = "berth-forwarded-for";
+/// How often a waiting call checks whether the leader has changed.
+const LEADER_POLL: Duration = Duration::from_millis(50);
+/// How long a replaced leader may still take to answer.
+const REPLACED_GRACE: Duration = Duration::from_millis(500);
+
+/// A node's view of the leader.
+pub trait Upstream: Send + Sync {
+    /// Returns the ID of the leader, which may be this node.
+    fn leader_id(&self) -> Option<u64>;
+
+    /// Returns a route for a unary or streaming call, if another node leads.
+    fn route(&self, streaming: bool) -> Option<Route>;
+}
+
+/// How to reach the leader.
+pub struct Route {
+    /// The leader's node ID.
+    pub leader_id: u64,
+    /// The leader's advertised client address.
+    pub client_addr: String,
+    /// The ID of the cluster.
+    pub cluster_id: String,
+    /// A connection to the leader's peer port.
+    pub channel: Channel,
+    /// Headers that identify this node to the leader.
+    pub envelope: HeaderMap,
+}
+
+/// Marks a request that came through the peer port. Clients cannot set request extensions.
+#[derive(Debug, Clone, Copy)]
+struct FromPeer;
+
+/// Runs forwarded calls on the leader.
+///
+/// Raft owns this value and the client stack owns Raft, so the reference to the stack is weak.
+pub struct ProxyTarget {
+    handler: Weak<HandlerFn>,
+    budget: Arc<Budget>,
+    runtime: Handle,
+}
+
+impl ProxyTarget {
+    pub(super) fn new(handler: &Handler, budget: Arc<Budget>) -> Self {
+        Self { handler: Arc::downgrade(handler), budget, runtime: Handle::current() }
+    }
+
+    /// Runs a call from a verified peer on the client runtime, away from Raft's threads.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping or the request names no client.
+    pub async fn call(&self, mut request: Request<Incoming>) -> Result<Response<Body>, Status> {
+        let handler = self.handler.upgrade().ok_or(ApiError::NotLeader { leader: None })?;
+        let client: SocketAddr = request
+            .headers()
+            .get(FORWARDED_FOR)
+            .and_then(|value| value.to_str().ok()?.parse().ok())
+            .ok_or_else(|| ApiError::invalid(FORWARDED_FOR, "is not an IP address and port"))?;
+        request.extensions_mut().insert(FromPeer);
+        let mut task = JoinSet::new();
+        task.spawn_on(handler(request, self.budget.account(client)), &self.runtime);
+        let Some(Ok(Ok(response))) = task.join_next().await else {
+            let cause = "the leader stopped".to_owned();
+            return Err(ApiError::OutcomeUnknown { request_id: None, cause, timed_out: false }.into());
+        };
+        Ok(response)
+    }
+}
+
+/// Forwards `call` to the leader. Returns `None`, with `call` intact, if this node must handle it.
+pub(super) async fn forward(upstream: &dyn Upstream, call: &mut Call<Body>) -> Option<Response<Body>> {
+    if call.request.extensions().get::<FromPeer>().is_some() {
+        return None;
+    }
+    let method = call.method;
+    let route = upstream.route(method.streams)?;
+    let deadline = deadline::asked(call.request.headers()).ok().flatten().map(|asked| call.arrived + asked);
+    let result = tokio::select! {
+        biased;
+        result = exchange(&route, call, deadline) => result,
+        // Membership calls replace the leader on purpose.
+        () = replaced(upstream, route.leader_id), if method.class != Class::Admin => {
+            Err(Status::unavailable("another node became leader"))
+        }
+    };
+    let mut response = match result {
+        Ok(response) => response?,
+        Err(error) => return Some(refusal::answer(lost(method, deadline, error.message()))),
+    };
+    for (key, value) in [(LEADER_KEY, route.client_addr), (CLUSTER_KEY, route.cluster_id)] {
+        if let Ok(value) = HeaderValue::try_from(value) {
+            response.headers_mut().insert(key, value);
+        }
+    }
+    Some(response)
+}
+
+async fn replaced(upstream: &dyn Upstream, leader_id: u64) {
+    while upstream.leader_id().is_none_or(|id| id == leader_id) {
+        tokio::time::sleep(LEADER_POLL).await;
+    }
+    tokio::time::sleep(REPLACED_GRACE).await;
+}
+
+async fn exchange(
+    route: &Route,
+    call: &mut Call<Body>,
+    deadline: Option<Instant>,
+) -> Result<Option<Response<Body>>, Status> {
+    let (method, uri) = (call.method, call.request.uri().clone());
+    let mut headers = call.request.headers().clone();
+    headers.remove(http::header::CONTENT_LENGTH);
+    // These replace any headers of the same names that the client sent.
+    headers.extend(route.envelope.clone());
+    let Ok(client) = HeaderValue::try_from(call.account.remote().to_string()) else { return Ok(None) };
+    headers.insert(FORWARDED_FOR, client);
+
+    if !method.streams {
+        let message = std::mem::take(call.request.body_mut()).collect().await?.to_bytes();
+        *call.request.body_mut() = full_body(message.clone());
+        let Some(response) = send(route, uri, headers, deadline, full_body(message)).await? else {
+            return Ok(None);
+        };
+        if response.body().is_end_stream() {
+            return Ok(Some(response));
+        }
+        // Read all of it now, so that a slow client cannot block the shared connection.
+        let (parts, body) = response.into_parts();
+        let body = body.collect().await?;
+        let end = body.trailers().cloned().ok_or_else(|| Status::unavailable("the response was cut off"))?;
+        let frames = [Ok(Frame::data(body.to_bytes())), Ok(Frame::trailers(end))];
+        return Ok(Some(Response::from_parts(parts, stream_body(futures_util::stream::iter(frames)))));
+    }
+
+    // A stream cannot be replayed for the local handler. First check that the leader accepts forwarded calls.
+    let probe = Uri::from_static("/grpc.health.v1.Health/Check");
+    let empty = full_body(Bytes::from_static(&[0; PREFIX_BYTES]));
+    let Ok(Some(probed)) = send(route, probe, headers.clone(), deadline, empty).await else {
+        return Ok(None);
+    };
+    // Dropping an unread response would reset its stream, and HTTP/2 limits resets.
+    let _ = probed.into_body().collect().await;
+    // No message is ever marked as answered, so a timeout on this node reports an unknown outcome.
+    let movement = call.request.extensions().get::<Movement>().cloned().unwrap_or_default();
+    let body = std::mem::take(call.request.body_mut()).map_frame(move |frame| {
+        movement.received();
+        frame
+    });
+    Ok(Some(match send(route, uri, headers, deadline, Body::new(body)).await? {
+        Some(response) => response.map(|body| relay(body, method, deadline)),
+        None => refusal::answer(ApiError::NotLeader { leader: None }.into()),
+    }))
+}
+
+/// Sends one request. Returns `None` if the leader certainly did not run it.
+async fn send(
+    route: &Route,
+    uri: Uri,
+    mut headers: HeaderMap,
+    deadline: Option<Instant>,
+    body: Body,
+) -> Result<Option<Response<Body>>, Status> {
+    if let Some(deadline) = deadline {
+        deadline::set(&mut headers, deadline);
+    }
+    let mut request = Request::new(body);
+    *request.method_mut() = http::Method::POST;
+    *request.uri_mut() = uri;
+    *request.headers_mut() = headers;
+    let response = match route.channel.clone().oneshot(request).await {
+        Ok(response) => response,
+        Err(error) if is_connect_error(&error) => return Ok(None),
+        Err(error) => return Err(Status::from_error(Box::new(error))),
+    };
+    let not_run = match head_code(&response) {
+        Code::Ok => return Ok(Some(response)),
+        // The leader runs a release without forwarding.
+        Code::Unimplemented => true,
+        _ => Status::from_header_map(response.headers()).is_some_and(|status| is_refusal(&status)),
+    };
+    Ok((!not_run).then(|| response.map(|_| Body::empty())))
+}
+
+fn is_connect_error(error: &(dyn Error + 'static)) -> bool {
+    error.is::<tonic::ConnectError>() || error.source().is_some_and(is_connect_error)
+}
+
+/// Relays whole messages only, so that the client can read the status that follows a broken connection.
+fn relay(mut body: Body, method: Method, deadline: Option<Instant>) -> Body {
+    if body.is_end_stream() {
+        return body;
+    }
+    stream_body(async_stream::stream! {
+        let mut buffer = BytesMut::new();
+        let end = loop {
+            let Some(Ok(frame)) = body.frame().await else {
+                break trailers(&lost(method, deadline, "the stream was interrupted"));
+            };
+            match frame.into_data() {
+                Ok(data) => buffer.extend_from_slice(&data),
+                Err(end) => break end,
+            }
+            while let Some(size) = message_size(&buffer).filter(|size| *size <= buffer.len()) {
+                yield Ok(Frame::data(buffer.split_to(size).freeze()));
+            }
+        };
+        yield Ok(end);
+    })
+}
+
+/// Returns the status of a call that may have reached the leader.
+fn lost(method: Method, deadline: Option<Instant>, cause: &str) -> Status {
+    let cause = format!("the call was forwarded to the leader, but no response arrived: {cause}");
+    let timed_out = deadline.is_some_and(|deadline| deadline <= Instant::now());
+    match (method.mutates, timed_out) {
+        (true, _) => ApiError::OutcomeUnknown { request_id: None, cause, timed_out },
+        (false, true) => ApiError::DeadlineExceeded { waiting_for: "the leader's response".to_owned() },
+        (false, false) => ApiError::NoQuorum { cause },
+    }
+    .into()
+}

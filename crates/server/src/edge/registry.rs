@@ -1,0 +1,106 @@
+//! Tracks the open connections of a listener and chooses which to close when a limit is reached.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tokio::task::{AbortHandle, Id};
+
+use super::budget::{Account, Budget};
+use super::limit::{Gate, Pass};
+
+/// The limits of one listener.
+#[derive(Debug)]
+pub struct ListenerLimits {
+    /// Limits the total number of connections.
+    pub connections: Arc<Gate>,
+    /// Maximum number of connections from one IP address.
+    pub per_address: usize,
+    /// Limits buffered bytes.
+    pub budget: Arc<Budget>,
+}
+
+/// The open connections of a listener.
+pub(super) struct Registry {
+    limits: ListenerLimits,
+    open: HashMap<Id, Entry>,
+    per_address: HashMap<IpAddr, usize>,
+}
+
+struct Entry {
+    account: Arc<Account>,
+    task: AbortHandle,
+    _pass: Pass,
+}
+
+impl Registry {
+    pub(super) fn new(limits: ListenerLimits) -> Self {
+        Self { limits, open: HashMap::new(), per_address: HashMap::new() }
+    }
+
+    /// Reserves a slot for a connection from `ip`. At a limit, the new connection replaces an idle one.
+    pub(super) fn admit(&mut self, ip: IpAddr) -> Option<Pass> {
+        let gate = Arc::clone(&self.limits.connections);
+        if self.per_address.get(&ip).is_some_and(|count| *count >= self.limits.per_address) {
+            if !self.evict_idle(Some(ip)) {
+                gate.count_refusal();
+                return None;
+            }
+        } else if gate.used() >= gate.limit() {
+            self.evict_idle(None);
+        }
+        gate.enter(1)
+    }
+
+    pub(super) fn insert(&mut self, account: Arc<Account>, task: AbortHandle, pass: Pass) {
+        *self.per_address.entry(account.remote().ip()).or_default() += 1;
+        self.open.insert(task.id(), Entry { account, task, _pass: pass });
+    }
+
+    /// Closes a connection if it is still open, and frees its slot.
+    pub(super) fn close(&mut self, id: Id) {
+        let Some(entry) = self.open.remove(&id) else { return };
+        entry.task.abort();
+        let ip = entry.account.remote().ip();
+        if let Some(count @ 2..) = self.per_address.remove(&ip) {
+            self.per_address.insert(ip, count - 1);
+        }
+    }
+
+    /// Closes stalled connections, largest first, until the rest hold at most half of the budget.
+    ///
+    /// Bytes are stalled if they have waited for the client since before the previous call.
+    pub(super) fn close_stalled(&mut self) {
+        let all = self.open.iter().map(|(id, entry)| (entry.account.tick(), entry.account.remote(), *id));
+        let mut stalled: Vec<_> = all.filter(|(bytes, ..)| *bytes > 0).collect();
+        stalled.sort_unstable_by_key(|(bytes, ..)| Reverse(*bytes));
+        let mut total: usize = stalled.iter().map(|(bytes, ..)| bytes).sum();
+        for (index, (bytes, peer, id)) in stalled.into_iter().enumerate() {
+            if total <= self.limits.budget.limit() / 2 {
+                break;
+            }
+            if index == 0 {
+                tracing::warn!(%peer, bytes, "closing connections with unread responses or incomplete requests");
+            }
+            self.close(id);
+            total -= bytes;
+        }
+    }
+
+    /// Closes the least recently used idle connection of `ip`, or of any address. Returns whether there was one.
+    fn evict_idle(&mut self, ip: Option<IpAddr>) -> bool {
+        let idle: Vec<_> = self
+            .open
+            .iter()
+            .filter(|(_, entry)| ip.is_none_or(|ip| ip == entry.account.remote().ip()))
+            .filter_map(|(id, entry)| Some((*id, entry.account.idle()?)))
+            .collect();
+        // A few unused connections are new clients about to call. If most are unused, those go first.
+        let mostly_unused = 2 * idle.iter().filter(|(_, last)| !last.has_called).count() > idle.len();
+        let oldest = idle.iter().min_by_key(|(_, last)| (mostly_unused && last.has_called, last.at));
+        let Some((id, _)) = oldest else { return false };
+        self.close(*id);
+        true
+    }
+}

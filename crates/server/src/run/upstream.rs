@@ -1,0 +1,51 @@
+//! Provides the connections over which a follower forwards calls to the leader.
+
+use std::sync::Arc;
+
+use berth_store::machine::Machine;
+use parking_lot::Mutex;
+use tonic::metadata::MetadataMap;
+use tonic::transport::Channel;
+
+use crate::edge::{Route, Upstream};
+use crate::raft::dial::lazy_channel;
+use crate::raft::identity::SharedKeeper;
+use crate::raft::{Dial, MachineView, RaftNode};
+
+/// Follows the leader that Raft reports.
+pub(super) struct LeaderLink {
+    pub(super) raft: Arc<RaftNode<Machine>>,
+    pub(super) keeper: SharedKeeper,
+    pub(super) view: Arc<dyn MachineView>,
+    pub(super) dial: Arc<dyn Dial>,
+    /// The peer address and channel for unary calls and for streams. Imports must not delay single writes.
+    pub(super) channels: [Mutex<Option<(String, Channel)>>; 2],
+}
+
+impl Upstream for LeaderLink {
+    fn leader_id(&self) -> Option<u64> {
+        self.raft.leadership().map(|leadership| leadership.leader)
+    }
+
+    fn route(&self, streaming: bool) -> Option<Route> {
+        let (leader_id, leader) = self.raft.leader().filter(|(id, _)| *id != self.raft.id())?;
+        let addr = self.keeper.peer_addr(leader_id).unwrap_or(leader.peer_addr);
+        let channel = match &mut *self.channels[usize::from(streaming)].lock() {
+            Some((known, channel)) if *known == addr => channel.clone(),
+            slot => {
+                let channel = lazy_channel(&self.dial, &addr).ok()?;
+                *slot = Some((addr, channel.clone()));
+                channel
+            }
+        };
+        let mut envelope = MetadataMap::new();
+        self.keeper.sign(leader_id, self.view.as_ref(), &mut envelope);
+        Some(Route {
+            leader_id,
+            client_addr: leader.client_addr,
+            cluster_id: self.view.cluster_id()?.to_string(),
+            channel,
+            envelope: envelope.into_headers(),
+        })
+    }
+}

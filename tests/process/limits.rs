@@ -1,0 +1,183 @@
+//! A node stays under 512 MiB and serves other clients while one client exceeds a resource limit.
+
+use std::net::SocketAddr;
+
+use berth_proto::v1;
+use berth_proto::v1::lookup_service_client::LookupServiceClient;
+use berth_tests::load::{Answer, Caller};
+use berth_tests::process::{Cluster, Tuning, eventually};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{Stream, StreamExt, stream};
+use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use prost::Message;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+use crate::common::binary;
+
+const BATCH_ASSIGN: &str = "v1.DeviceService/BatchAssign";
+const BATCH_LOOKUP: &str = "v1.LookupService/BatchLookup";
+
+async fn start() -> Cluster {
+    let cluster = Cluster::start(binary(), 1, Tuning::default());
+    cluster.all_ready().await;
+    Caller::new(&cluster.endpoints()).create_hubs(2).await;
+    cluster
+}
+
+/// Checks that a new client is served at its first attempt, and that peak memory is within the limit.
+async fn assert_healthy(cluster: &Cluster, case: &str) {
+    let mut lookups = LookupServiceClient::new(cluster.patient_channel(0));
+    let served = lookups.batch_lookup(batch(10)).await;
+    let peak = cluster.peak_resident_bytes(0) >> 20;
+    println!("{case}: peak {peak} MiB");
+    assert!(peak < 512, "{case}: peak {peak} MiB");
+    assert_eq!(served.unwrap().into_inner().epochs.len(), 10);
+    let (caller, id) = (Caller::new(&cluster.endpoints()), uuid::Uuid::now_v7().to_string());
+    let write = || async { matches!(caller.write(0, &id, &[(1, 1)]).await, Answer::Done(_)).then_some(()) };
+    eventually(write).await.expect("the node accepts writes");
+}
+
+async fn wait_for_stalled_connections_to_close(cluster: &Cluster) {
+    let closed = || async {
+        let buffered = cluster.metric(0, "berth_rpc_buffered_bytes")?;
+        (cluster.log(0).contains("closing connections with") && buffered < 50 << 20).then_some(())
+    };
+    eventually(closed).await.expect("the node closes stalled connections");
+}
+
+fn batch(count: usize) -> v1::BatchLookupRequest {
+    let packed_device_ids = berth_proto::convert::pack_ids(vec!["d"; count]);
+    v1::BatchLookupRequest { packed_device_ids, ..Default::default() }
+}
+
+/// Adds the gRPC prefix.
+fn framed(message: &[u8]) -> Bytes {
+    [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat().into()
+}
+
+/// Encodes a length-delimited field.
+fn field(number: u32, content: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    prost::encoding::bytes::encode(number, &content.to_vec(), &mut encoded);
+    encoded
+}
+
+/// Connects with a small receive window, so that unread responses stay on the server.
+fn connect(addr: SocketAddr) -> Channel {
+    Endpoint::from_shared(format!("http://{addr}")).unwrap().initial_stream_window_size(1_024).connect_lazy()
+}
+
+/// Starts a call and returns its unread response, unless the connection was closed.
+async fn call(
+    mut channel: Channel,
+    method: &'static str,
+    data: impl Stream<Item = Bytes> + Send + 'static,
+) -> Option<http::Response<Body>> {
+    let frames = data.flat_map(|data| BodyStream::new(Full::new(data)));
+    let body = Body::new(StreamBody::new(frames));
+    let request = http::Request::post(format!("/berth.{method}")).header("content-type", "application/grpc");
+    let request = request.body(body).unwrap();
+    std::future::poll_fn(|cx| channel.poll_ready(cx)).await.ok()?;
+    channel.call(request).await.ok()
+}
+
+async fn code(addr: SocketAddr, method: &'static str, data: Vec<Bytes>) -> Option<Code> {
+    let (head, body) = call(connect(addr), method, stream::iter(data)).await?.into_parts();
+    if let Some(status) = Status::from_header_map(&head.headers) {
+        return Some(status.code());
+    }
+    Some(Status::from_header_map(body.collect().await.ok()?.trailers()?)?.code())
+}
+
+#[tokio::test]
+async fn empty_items_are_refused_before_decoding() {
+    let cluster = start().await;
+    let node = &cluster.nodes()[0];
+    let items = |number| field(number, &[]).repeat(2_000_000);
+    let start = v1::ImportStart { import_id: uuid::Uuid::now_v7().to_string(), ..Default::default() };
+    let import = vec![framed(&field(1, &start.encode_to_vec())), framed(&field(2, &items(2)))];
+    for (addr, method, data, expected) in [
+        (node.client, BATCH_ASSIGN, vec![framed(&items(4))], Code::InvalidArgument),
+        (node.client, "v1.TopologyService/Apply", vec![framed(&field(4, &items(2)))], Code::InvalidArgument),
+        (node.client, "v1.DeviceService/Import", import, Code::InvalidArgument),
+        (node.peer, "internal.PeerService/Append", vec![framed(&items(5))], Code::PermissionDenied),
+    ] {
+        assert_eq!(code(addr, method, data.clone()).await, Some(expected), "{method}");
+        let codes = join_all((0..32).map(|_| code(addr, method, data.clone()))).await;
+        assert!(!codes.contains(&Some(Code::Ok)), "{method}");
+        assert_healthy(&cluster, method).await;
+    }
+}
+
+#[tokio::test]
+async fn unread_responses_are_bounded() {
+    let cluster = start().await;
+    let request = framed(&batch(10_000).encode_to_vec());
+    let channels: Vec<_> = (0..16).map(|_| connect(cluster.nodes()[0].client)).collect();
+    let calls = channels.iter().cycle().take(4_000);
+    let _unread =
+        join_all(calls.map(|to| call(to.clone(), BATCH_LOOKUP, stream::iter([request.clone()])))).await;
+    assert_healthy(&cluster, "unread responses").await;
+}
+
+#[tokio::test]
+async fn unread_streams_are_bounded() {
+    let cluster = start().await;
+    let device = Some(v1::lookup_request::Device::DeviceId("d".repeat(128)));
+    let lookup = Some(v1::LookupRequest { device, consistency: None });
+    let lookups =
+        Bytes::from(framed(&v1::LookupStreamRequest { tag: 1, lookup }.encode_to_vec()).repeat(100));
+    let open = |_| {
+        let channel = connect(cluster.nodes()[0].client);
+        call(channel, "v1.LookupService/LookupStream", stream::repeat(lookups.clone()))
+    };
+    let _unread = join_all((0..100).map(open)).await;
+    wait_for_stalled_connections_to_close(&cluster).await;
+    assert_healthy(&cluster, "unread streams").await;
+}
+
+#[tokio::test]
+async fn incomplete_requests_are_bounded() {
+    let cluster = start().await;
+    let partial = framed(&vec![0; 2_000_000]).slice(..2_000_000);
+    let channels: Vec<_> = (0..16).map(|_| connect(cluster.nodes()[0].client)).collect();
+    let mut calls = JoinSet::new();
+    for (n, channel) in channels.iter().cycle().take(1_200).enumerate() {
+        let data = stream::iter([partial.clone()]).chain(stream::pending());
+        calls.spawn(call(channel.clone(), [BATCH_ASSIGN, BATCH_LOOKUP][n % 2], data));
+    }
+    calls.join_next().await;
+    assert_healthy(&cluster, "incomplete requests").await;
+    wait_for_stalled_connections_to_close(&cluster).await;
+    assert_healthy(&cluster, "incomplete requests").await;
+}
+
+#[tokio::test]
+async fn idle_connections_do_not_lock_out_their_address() {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
+    let mut cluster = start().await;
+    let node = &cluster.nodes()[0];
+    let mut idle = Vec::new();
+    for (addr, count) in [(node.client, 4_200), (node.peer, 300), (node.http, 700)] {
+        for _ in 0..count {
+            let mut socket = TcpStream::connect(addr).await.unwrap();
+            // The HTTP/2 preface and an empty SETTINGS frame.
+            socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+            idle.push(socket);
+        }
+    }
+    assert_healthy(&cluster, "idle connections").await;
+    assert_eq!(code(node.peer, "internal.PeerService/Hello", vec![framed(&[])]).await, Some(Code::Ok));
+    assert!(cluster.metric(0, "berth_connections_open").unwrap() <= 1_024);
+    cluster.join();
+    cluster.all_ready().await;
+}
