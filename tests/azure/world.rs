@@ -197,7 +197,7 @@ impl World {
                 .collect(),
             hub_credentials: hub_keys
                 .iter()
-                .map(|(host, key)| (host.parse().unwrap(), key.clone()))
+                .map(|(host, key)| (host.parse().unwrap(), berth_azure::CredentialRef::Stored(key.clone())))
                 .collect(),
             ..AzureConfig::default()
         };

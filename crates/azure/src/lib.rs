@@ -5,7 +5,7 @@
 //!   [`traffic_manager::Service`] changes what DNS answers.
 //! - A [`Client`] holds what they share: a [`Transport`] with its connections, and the [`Surroundings`] that give time
 //!   and chance.
-//! - A [`Credential`] is made from a file or an environment variable, never from a text in a configuration.
+//! - A [`CredentialLoader`] loads a [`Credential`] from a file, an environment variable or a Microsoft Entra identity.
 //! - Every call ends within its time, is repeated a bounded number of times where that is safe, and asks a [`Budget`]
 //!   before each request. [`AzureError`] keeps what Azure said and says what it means.
 //!
@@ -33,6 +33,7 @@
 //! Not here: devices with certificates, modules, jobs, and messages to devices (those go by AMQP).
 
 mod client;
+mod cloud;
 mod credential;
 pub mod dps;
 mod error;
@@ -51,9 +52,11 @@ pub use client::{
     REQUEST_BYTES_MAX, RETRY_AFTER_MAX, Relay, RelayedBody, RelayedBodyError, Spent, WAIT_FIRST, WAIT_MAX,
     WITHIN, WITHIN_MAX,
 };
+pub use cloud::Cloud;
 pub use credential::{
-    ARM_SCOPE, Credential, DPS_SCOPE, DeviceKey, HUB_SCOPE, PRESENTED_BYTES_MAX, Presented, PresentedError,
-    RENEW_BEFORE, SIGNATURE_LIFE, StoredToken, TOKEN_REREAD, Token, TokenSource,
+    ARM_SCOPE, Credential, CredentialLoader, CredentialRef, DPS_SCOPE, DeviceKey, EntraIdentity, HUB_SCOPE,
+    PRESENTED_BYTES_MAX, Presented, PresentedError, RENEW_BEFORE, SIGNATURE_LIFE, StoredToken, TOKEN_REREAD,
+    Token, TokenSource,
 };
 pub use error::{
     AzureError, Conflicting, MESSAGE_CHARS_MAX, Missing, NAME_CHARS_MAX, Place, RETRY_AFTER_TOLD_MAX, Told,

@@ -56,11 +56,17 @@ pub(crate) struct Screen {
     pub(crate) format: Format,
     out: BufWriter<Box<dyn Write + Send>>,
     err: Remarks,
+    attached: serde_json::Map<String, Value>,
 }
 
 impl Screen {
     pub(crate) fn new(format: Format, out: Box<dyn Write + Send>, err: Remarks) -> Self {
-        Self { format, out: BufWriter::new(out), err }
+        Self { format, out: BufWriter::new(out), err, attached: serde_json::Map::new() }
+    }
+
+    /// Adds a field to the next JSON object that [`Screen::one`] prints.
+    pub(crate) fn attach(&mut self, key: &str, value: Value) {
+        self.attached.insert(key.to_owned(), value);
     }
 
     /// Prints many things of one kind: rows of a table, one array, or a line each.
@@ -105,6 +111,11 @@ impl Screen {
                     writeln!(self.out, "{}", format!("{key:width$}  {}", cell(Some(value))).trim_end())?;
                 }
                 Ok(())
+            }
+            (_, Some(fields)) if !self.attached.is_empty() => {
+                let mut fields = fields.clone();
+                fields.append(&mut self.attached);
+                self.one(&fields.into())
             }
             (Format::Jsonl, _) => self.lines(std::slice::from_ref(thing)),
             _ => {

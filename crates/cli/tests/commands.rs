@@ -5,12 +5,16 @@
 mod bench;
 #[path = "commands/emulator.rs"]
 mod emulator;
+#[path = "commands/entra.rs"]
+mod entra;
 #[path = "commands/first_steps.rs"]
 mod first_steps;
 #[path = "commands/migrate.rs"]
 mod migrate;
 #[path = "commands/plan.rs"]
 mod plan;
+#[path = "commands/warnings.rs"]
+mod warnings;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -1,11 +1,16 @@
 //! Azure's limits that Berth reckons with, and the share of them that is its own.
 
-use crate::{Hub, Scope, Tier};
+use std::collections::BTreeMap;
 
-/// Operations of one DPS instance a minute: calls of its service API, and registrations of devices (DPS, quotas and
-/// limits).
+use crate::{Hub, HubName, Scope, ScopeName, Tier};
+
+/// Service API calls per minute of one DPS instance (DPS, quotas and limits).
 pub const DPS_OPERATIONS_PER_MINUTE: u64 = 1_000;
-/// Most enrollments of one bulk operation, which counts as one (DPS REST API, bulk enrollment operation).
+/// Device registrations per minute of one DPS instance (DPS, quotas and limits).
+pub const DPS_REGISTRATIONS_PER_MINUTE: u64 = 1_000;
+/// Maximum number of devices and modules in one hub (IoT Hub, quotas and throttling).
+pub const HUB_DEVICES_MAX: u64 = 1_000_000;
+/// Maximum enrollments per bulk call. Berth assumes that the call counts as one operation; Azure does not document it.
 pub const DPS_BULK_ENROLLMENTS_MAX: u64 = 10;
 /// Messages that a hub keeps at most for a device that is away (IoT Hub, quotas and throttling).
 pub const QUEUED_MESSAGES_MAX: u64 = 50;
@@ -23,9 +28,55 @@ const CONNECTIONS_PER_SECOND_TIER_2: u64 = 120;
 /// The same a unit in tiers B3 and S3.
 const CONNECTIONS_PER_SECOND_TIER_3: u64 = 6_000;
 
-/// Operations a minute that Berth may use of a DPS instance.
-pub fn share_of_scope(scope: &Scope) -> u64 {
-    DPS_OPERATIONS_PER_MINUTE * u64::from(scope.budget_percent) / 100
+/// Quotas that differ from Azure's documented values.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct QuotaConfig {
+    /// Multiplier for every quota that has no entry below. 0 means 1.
+    pub factor: u32,
+    /// DPS operations per minute, by scope.
+    pub operations: BTreeMap<ScopeName, u32>,
+    /// Device registrations per minute, by scope.
+    pub registrations: BTreeMap<ScopeName, u32>,
+    /// Multiplier for the throttles of a hub.
+    pub hub_factors: BTreeMap<HubName, u32>,
+}
+
+impl QuotaConfig {
+    /// Returns the operation limit of a DPS instance, per minute.
+    pub fn dps_operations(&self, scope: &Scope) -> u64 {
+        self.dps_limit(&self.operations, scope, DPS_OPERATIONS_PER_MINUTE)
+    }
+
+    /// Returns the registration limit of a DPS instance, per minute.
+    pub fn dps_registrations(&self, scope: &Scope) -> u64 {
+        self.dps_limit(&self.registrations, scope, DPS_REGISTRATIONS_PER_MINUTE)
+    }
+
+    /// Returns the operations per minute that Berth may use.
+    pub fn operation_budget(&self, scope: &Scope) -> u64 {
+        self.dps_operations(scope) * u64::from(scope.budget_percent) / 100
+    }
+
+    /// Returns the registrations per minute that migrations may cause.
+    pub fn registration_budget(&self, scope: &Scope) -> u64 {
+        self.dps_registrations(scope) * u64::from(scope.budget_percent) / 100
+    }
+
+    /// Returns the multiplier for the throttles of a hub.
+    pub fn hub_factor(&self, hub: &Hub) -> u64 {
+        let entry = self.hub_factors.iter().find(|(name, _)| name.same_hub(&hub.name));
+        entry.map_or(self.factor, |(_, factor)| *factor).max(1).into()
+    }
+
+    /// Returns the registry operation limit of a hub, per minute.
+    pub fn hub_registry(&self, hub: &Hub) -> u64 {
+        registry_of_hub(hub).saturating_mul(self.hub_factor(hub))
+    }
+
+    fn dps_limit(&self, limits: &BTreeMap<ScopeName, u32>, scope: &Scope, documented: u64) -> u64 {
+        let entry = limits.iter().find(|(name, _)| name.as_str().eq_ignore_ascii_case(scope.name.as_str()));
+        entry.map_or(documented * u64::from(self.factor.max(1)), |(_, limit)| (*limit).into())
+    }
 }
 
 /// Registry operations a minute that a hub allows for each of its units; one of unknown tier counts as the smallest.
@@ -61,7 +112,7 @@ pub fn units_of_hub(hub: &Hub) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Capacity, HubName, HubNo, PlaceState, Revision, StampNo};
+    use crate::{Capacity, HubNo, PlaceState, Revision, StampNo};
 
     #[test]
     fn limits_follow_tier_and_units() {

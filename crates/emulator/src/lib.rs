@@ -70,6 +70,7 @@ mod throttle;
 mod version;
 mod world;
 
+pub use auth::EntraConfig;
 pub use clock::{Clock, Randomness, SeededRandomness, SteppedClock, SystemRandomness, Time, Wait, WallClock};
 pub use config::{
     Allocation, BackOffConfig, BearerConfig, BulkOverLimit, Config, ConfigError, ControlConfig, DpsConfig,

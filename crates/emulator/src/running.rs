@@ -20,7 +20,7 @@ use crate::config::{Config, ConfigError};
 use crate::control::{Command, CommandError};
 use crate::devices::{Behaviours, Fleets};
 use crate::hosts::certificate_names;
-use crate::http::{ARM_HOST, GLOBAL_DEVICE_HOST, Parts, Service, Tls, TlsError, serve};
+use crate::http::{ARM_HOSTS, GLOBAL_DEVICE_HOST, Parts, Service, Tls, TlsError, serve};
 use crate::world::{LoadError, World};
 
 /// Why an emulator did not start.
@@ -108,7 +108,6 @@ impl Emulator {
             None => None,
             Some(address) => Some(bind(address).await?),
         };
-        let bearers = config.bearers.iter().map(|bearer| (bearer.token.clone(), bearer.read_only));
         let fleets = config.fleets.iter().map(|fleet| (fleet.prefix.clone(), fleet.behaviour));
         let (words, heard) = match config.fleets.is_empty() {
             true => (None, None),
@@ -121,7 +120,7 @@ impl Emulator {
             world,
             clock,
             random,
-            bearers: Bearers::new(bearers.collect()),
+            bearers: Bearers::new(&config),
             behaviours: Behaviours::new(fleets.collect()),
             words,
             control: config.control.enabled.then(|| config.control.token.clone()),
@@ -152,7 +151,8 @@ async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartErr
 
 /// The names that the certificate is for.
 fn names(config: &Config) -> Vec<String> {
-    let fixed = ["localhost", "127.0.0.1", "::1", GLOBAL_DEVICE_HOST, ARM_HOST].map(str::to_owned);
+    let fixed =
+        ["localhost", "127.0.0.1", "::1", GLOBAL_DEVICE_HOST].into_iter().chain(ARM_HOSTS).map(str::to_owned);
     let distrust = config.switches.distrust_national_classic_hosts;
     let hubs: std::collections::BTreeSet<_> = config
         .hubs
@@ -161,7 +161,7 @@ fn names(config: &Config) -> Vec<String> {
         .collect();
     let told = config.names.iter().chain(&hubs);
     let told = told.chain(config.dps.iter().map(|dps| &dps.host)).map(|name| name.to_ascii_lowercase());
-    let mut names: Vec<String> = fixed.into_iter().chain(told).collect();
+    let mut names: Vec<String> = fixed.chain(told).collect();
     names.sort_unstable();
     names.dedup();
     names

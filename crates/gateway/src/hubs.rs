@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use berth_azure::id::HostName;
 use berth_azure::{
-    AzureError, Client, Credential, Endpoints, NotRelayed, Relay, RelayedBody, System, Transport, hub,
+    AzureError, Client, CredentialLoader, CredentialRef, Endpoints, NotRelayed, Relay, RelayedBody, System,
+    Transport, hub,
 };
 use berth_client::{HubFailure, Seen};
 use http::header::RETRY_AFTER;
@@ -91,18 +92,15 @@ impl Hubs {
             let transport = Transport::with_connections(endpoints, limits.connections_per_hub)?;
             Ok::<_, StartError>(Client::new(transport, Arc::new(System::new())))
         };
+        let loader = CredentialLoader::new(config.cloud, endpoints.clone(), Arc::new(System::new()));
         let (for_methods, for_others) = (client(endpoints.clone())?, client(endpoints)?);
         let has_others = config.hub_credentials.len() > 1;
         let places = |all: usize| {
             let kept = if has_others { all / KEPT_FOR_OTHERS } else { 0 };
             Arc::new(Semaphore::new(all - kept))
         };
-        let service = |(host, source): (&HostName, &berth_azure::KeySource)| {
-            let credential = Credential::connection_string(source.clone())?;
-            // Else every call would be refused by the hub, and say less.
-            if !credential.host().is_some_and(|named| named.same_resource(host)) {
-                return Err(StartError::OtherHost { hub: host.clone() });
-            }
+        let service = |(host, source): (&HostName, &CredentialRef)| {
+            let credential = loader.hub(source, host)?;
             let methods = hub::Service::new(for_methods.clone(), host.clone(), Arc::clone(&credential));
             let others = hub::Service::new(for_others.clone(), host.clone(), credential);
             let places = Places {
@@ -112,7 +110,7 @@ impl Hubs {
             };
             Ok((host.clone(), Doors { methods, others, places }))
         };
-        let services = config.hub_credentials.iter().map(service).collect::<Result<_, _>>()?;
+        let services = config.hub_credentials.iter().map(service).collect::<Result<_, StartError>>()?;
         Ok(Self { services })
     }
 

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::id::HostName;
 use berth_azure::{CredentialError, EndpointError};
 use berth_client::{Client, Options, Resolver, ResolverError, ResolverOptions, Source, v1};
 use prometheus_client::metrics::gauge::Gauge;
@@ -44,12 +43,6 @@ pub enum StartError {
     /// A credential of a hub, a key of a policy or the file with the keys of access tokens cannot be used.
     #[error(transparent)]
     Credential(#[from] CredentialError),
-    /// A connection string is of another hub than it stands for.
-    #[error("the connection string that azure.hub_credentials names for {hub} is of another host")]
-    OtherHost {
-        /// The hub.
-        hub: HostName,
-    },
     /// How Azure is reached makes no sense.
     #[error(transparent)]
     Endpoints(#[from] EndpointError),

@@ -186,7 +186,7 @@ impl Node {
             authority,
             Arc::clone(&injected.clock),
             Arc::clone(&metrics.reconcile),
-            Quotas::times(config.azure.quota_factor),
+            Quotas(config.azure.quotas.clone()),
         );
         parts.sample_into(&metrics, &reconciler);
         parts.spawn(&mut chores);

@@ -45,7 +45,9 @@ async fn every_mix_of_host_names_reaches_the_hub() {
             .as_mut()
             .unwrap()
             .insert(key.clone(), format!("file:{}", path.display()));
-        server.hub_credentials.insert(key.parse().unwrap(), KeySource::File(path));
+        server
+            .hub_credentials
+            .insert(key.parse().unwrap(), berth_azure::CredentialRef::Stored(KeySource::File(path)));
         desired.hubs.push(v1::DesiredHub {
             name: name.clone(),
             stamp: Some("s".to_owned()),

@@ -29,7 +29,7 @@ pub(crate) use pages::pages;
 pub(crate) use request::{Quoting, Reply, Request, Subject, path};
 pub(crate) use retry::Repeat;
 
-use crate::credential::Credential;
+use crate::credential::{Authorization, Credential};
 use crate::error::{AzureError, Place, Refusal};
 use crate::id::HostName;
 use crate::secret::CredentialError;
@@ -303,20 +303,21 @@ impl Door {
         Err(Failed { error, refused: was_kept.filter(|_| status == 401) })
     }
 
-    /// Leave and a credential for one request.
-    async fn made_ready(&self, request: &Request, place: &Place, attempt: u32) -> Result<Ready, AzureError> {
-        let unusable = |source: CredentialError| AzureError::Credential {
-            place: place.clone(),
-            source,
-            perhaps_served: false,
-        };
+    /// Returns the `Authorization` header. Bearer tokens require TLS.
+    async fn authorization(&self, place: &Place) -> Result<Authorization, AzureError> {
+        let unusable =
+            |source| AzureError::Credential { place: place.clone(), source, perhaps_served: false };
         if self.credential.is_bearer() && self.client.transport.is_plain(&self.host) {
             let problem = "a bearer token is not sent over plain http; use TLS or a shared access key";
             return Err(unusable(CredentialError::new("bearer token", problem)));
         }
+        self.credential.authorization(&self.client.surroundings).await.map_err(unusable)
+    }
+
+    /// Leave and a credential for one request.
+    async fn made_ready(&self, request: &Request, place: &Place, attempt: u32) -> Result<Ready, AzureError> {
         // Before leave is asked: what cannot be sent shall not be counted.
-        let authorization =
-            self.credential.authorization(&self.client.surroundings).await.map_err(unusable)?;
+        let authorization = self.authorization(place).await?;
         let was_kept = (!authorization.is_fresh).then(|| authorization.header.clone());
         let wire = self.wire(request, authorization.header)?;
         let permit = match &self.client.budget {

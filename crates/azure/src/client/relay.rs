@@ -140,9 +140,7 @@ impl Door {
         let surroundings = &self.client.surroundings;
         let transport = &self.client.transport;
         let ready = Box::pin(async {
-            let authorization = self.credential.authorization(surroundings).await.map_err(|source| {
-                AzureError::Credential { place: place.clone(), source, perhaps_served: false }
-            })?;
+            let authorization = self.authorization(&place).await?;
             let room = transport.room(&self.host).await;
             Ok((authorization, room.map_err(|failure| no_answer(place.clone(), failure))?))
         });

@@ -1,7 +1,11 @@
 //! Who the client says it is: a shared access signature made from a key, or a bearer token from elsewhere.
 
 mod connection_string;
+mod identity;
+mod loader;
 mod presented;
+mod reference;
+mod renewal;
 mod sas;
 mod token;
 
@@ -12,7 +16,9 @@ use futures_util::future::{BoxFuture, Either, FutureExt as _, Shared, select};
 use http::HeaderValue;
 use parking_lot::Mutex;
 
+pub use loader::CredentialLoader;
 pub use presented::{PRESENTED_BYTES_MAX, Presented, PresentedError};
+pub use reference::{CredentialRef, EntraIdentity};
 pub use token::{StoredToken, TOKEN_REREAD, Token, TokenSource};
 
 pub(crate) use connection_string::ConnectionString;

@@ -56,7 +56,8 @@ impl TokenSource for StoredToken {
             let text = self.source.read()?;
             let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte);
             if !text.expose().bytes().all(legal) {
-                return Err(CredentialError::new(&self.source, "holds more than one bare bearer token"));
+                let problem = "must contain only the token; use `az account get-access-token --query accessToken -o tsv`";
+                return Err(CredentialError::new(&self.source, problem));
             }
             // The caller stops using it the margin before its end.
             Ok(Token { text, ends: self.surroundings.since_epoch() + RENEW_BEFORE + TOKEN_REREAD })

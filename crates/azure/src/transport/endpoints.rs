@@ -1,6 +1,7 @@
 //! Where a host really is, and whom to trust there: for emulators, proxies and private links.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use rustls::RootCertStore;
@@ -189,6 +190,32 @@ impl Endpoints {
         Ok(roots)
     }
 
+    /// Returns true if the settings list an address for this host.
+    pub(crate) fn has_address(&self, host: &HostName) -> bool {
+        self.of_host.contains_key(host)
+    }
+
+    /// Returns endpoints that reach a token endpoint with the scheme of its URL.
+    ///
+    /// `all_at` does not apply to loopback. It blocks other plain HTTP endpoints, so a node that is configured for
+    /// an emulator never calls the machine's metadata service.
+    pub(crate) fn for_token_endpoint(&self, host: &HostName, is_plain: bool) -> Result<Self, String> {
+        let is_loopback =
+            host.name() == "localhost" || host.name().parse::<Ipv4Addr>().is_ok_and(|ip| ip.is_loopback());
+        let address = match (self.of_host.get(host), self.of_all.as_ref().filter(|_| !is_loopback)) {
+            (None, Some(_)) if is_plain => {
+                return Err(format!(
+                    "azure.all_at blocks the token endpoint {host}; list it in azure.addresses, or set \
+                     IDENTITY_ENDPOINT to a loopback URL and set IDENTITY_HEADER"
+                ));
+            }
+            (Some(place), _) | (None, Some(place)) => place.address.clone(),
+            (None, None) => host.clone(),
+        };
+        let of_all = Some(Place { address, wire: if is_plain { Wire::Plain } else { Wire::Tls } });
+        Ok(Self { of_host: BTreeMap::new(), of_all, authorities: self.authorities.clone() })
+    }
+
     fn place(&self, host: &HostName) -> Option<&Place> {
         let alias = || self.of_host.iter().find(|(key, _)| key.same_resource(host)).map(|(_, place)| place);
         self.of_host.get(host).or_else(alias).or(self.of_all.as_ref())
@@ -234,6 +261,26 @@ mod tests {
         let public = Endpoints::public();
         assert_eq!(public.address(&host("a.azure-devices.net")), ("a.azure-devices.net".into(), 443));
         assert_eq!(public.address(&host("localhost:8443")), ("localhost".into(), 8443));
+    }
+
+    #[test]
+    fn token_endpoint_keeps_its_scheme_and_obeys_overrides() {
+        let direct = Endpoints::public();
+        let emulated = Endpoints::public().all_at(host("emulator")).plain_at(host("listed"), host("mock:1"));
+        for (endpoints, name, wire, expected) in [
+            (&direct, "metadata.example", Wire::Plain, Some(("metadata.example", 80))),
+            (&direct, "login.example", Wire::Tls, Some(("login.example", 443))),
+            (&emulated, "metadata.example", Wire::Plain, None),
+            (&emulated, "login.example", Wire::Tls, Some(("emulator", 443))),
+            (&emulated, "127.0.0.1:9", Wire::Plain, Some(("127.0.0.1", 9))),
+            (&emulated, "listed", Wire::Plain, Some(("mock", 1))),
+            (&emulated, "listed", Wire::Tls, Some(("mock", 1))),
+        ] {
+            let name = host(name);
+            let found = endpoints.for_token_endpoint(&name, wire == Wire::Plain).ok();
+            let found = found.map(|found| (found.address(&name), found.wire(&name)));
+            assert_eq!(found, expected.map(|(at, port)| ((at.to_owned(), port), wire)), "{name}");
+        }
     }
 
     #[test]

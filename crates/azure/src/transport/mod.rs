@@ -163,16 +163,26 @@ impl Transport {
             StatusCode::OK => Bound::Whole(bytes_max),
             _ => Bound::Begin(0),
         };
-        let answer = async { self.exchange(self.room(host).await?, request, bound).await };
-        let answer = answer.await.map_err(|failure| match failure {
-            Failure::Connect(problem) => format!("{host} cannot be reached: {problem}"),
-            Failure::Broken(problem) => format!("{host} gave no whole answer: {problem}"),
-            Failure::TooLong(max) => format!("{host} answers more than {max} bytes"),
-        })?;
+        let answer = self.send(host, request, bound).await?;
         match answer.status {
             StatusCode::OK => Ok(answer.body.to_vec()),
             status => Err(format!("{host} answers {status}")),
         }
+    }
+
+    /// Sends one request and reads the response. The caller sets the timeout.
+    pub(crate) async fn send(
+        &self,
+        host: &HostName,
+        request: Request<Full<Bytes>>,
+        bound: impl Fn(StatusCode) -> Bound,
+    ) -> Result<Answer, String> {
+        let answer = async { self.exchange(self.room(host).await?, request, bound).await };
+        answer.await.map_err(|failure| match failure {
+            Failure::Connect(problem) => format!("{host} cannot be reached: {problem}"),
+            Failure::Broken(problem) => format!("{host} gave no whole answer: {problem}"),
+            Failure::TooLong(max) => format!("{host} answers more than {max} bytes"),
+        })
     }
 
     /// Sends a request, and gives the answer once its head is there. The caller holds the room until it is done with the

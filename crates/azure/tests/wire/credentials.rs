@@ -120,6 +120,18 @@ async fn a_bearer_token_never_goes_over_plain_http() {
 }
 
 #[tokio::test]
+async fn relayed_call_sends_no_token_over_plain_http() {
+    let stage = Stage::new().await;
+    let credential = Credential::bearer(Tokens::new(), berth_azure::HUB_SCOPE);
+    let hub = berth_azure::hub::Service::new(stage.client.clone(), host(HUB), credential);
+    let (headers, body) = Default::default();
+    let call = berth_azure::Relay::new("get twin", http::Method::GET, &["twins", "d"], None, headers, body);
+    let error = hub.relay(&call, Duration::from_secs(5)).await.unwrap_err().error;
+    assert!(error.to_string().contains("plain http"), "{error}");
+    assert_eq!(stage.server.connections().opened, 0);
+}
+
+#[tokio::test]
 async fn a_stored_token_is_read_again_after_a_minute() {
     let stage = crate::tls::stage(&[DPS], |endpoints, address| endpoints.at(host(DPS), address)).await;
     let path = stage.file("token", "first\n");

@@ -47,7 +47,7 @@ const OPERATIONS_PER_MINUTE: f64 = 600.0;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The fleet's devices are simulated: they register, connect to their hub, and register anew when a direct method tells them to.
-The share counts every operation of the provisioning service, of the nodes and of the devices, from five seconds after the
+The share counts DPS service API calls, not device registrations, from five seconds after the
 start until one device in fifty is left to be told.")]
 pub(super) struct HandoverBench {
     /// Devices, all on one hub

@@ -9,7 +9,7 @@ use v1::wave_size::Size;
 use super::ids::{IdArgs, Ids};
 use super::ramp::RampArgs;
 use super::stage::{OnError, Staging};
-use super::{traffic, verbs};
+use super::{hub_limit, traffic, verbs};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::parse;
@@ -132,7 +132,9 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
     if let Some(ids) = named.as_ref().filter(|_| dry_run || on_error == OnError::Stop) {
         check(ids, dry_run, screen)?;
     }
+    let warnings = hub_limit::check(client, request.spec.clone(), named.as_ref()).await?;
     let answer = client.create_migration(request).await?;
+    hub_limit::report(warnings, screen);
     let (header, migration) = (answer.header.as_ref(), answer.migration.as_ref());
     match (migration, named) {
         // Asked once more under its request ID, a creation is told as it was; what it has made may be gone since.

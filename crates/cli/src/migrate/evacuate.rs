@@ -6,10 +6,14 @@ use clap::Args;
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
 
-use super::{plan, traffic, verbs, watch};
+use super::{hub_limit, plan, traffic, verbs, watch};
 use crate::args::Common;
 use crate::failure::{EXIT_NOT_FOUND, Failure};
 use crate::screen::{Format, Screen};
+
+/// Advice for operators who evacuate because of a regional outage.
+const FAILOVER_NOTE: &str = "a manual IoT Hub failover (`az iot hub manual-failover`) keeps the hub's host names and \
+                             needs no migration; consider it if the hub's region is down";
 
 /// Flags of `berth evacuate`.
 #[derive(Debug, Args)]
@@ -66,7 +70,14 @@ pub(crate) async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen
         display_name: args.name,
     };
     let planned = args.dry_run.then(|| spec(&request));
+    // A dry run prints the plan, which has the same warnings.
+    let warnings = match args.dry_run {
+        true => Vec::new(),
+        false => hub_limit::check(&client, Some(spec(&request)), None).await?,
+    };
     let answer = client.evacuate(request).await.map_err(refused)?;
+    screen.attach("notes", vec![FAILOVER_NOTE].into());
+    let note = format!("Note: {FAILOVER_NOTE}");
     if let Some(spec) = planned {
         screen.say(&format!("{} would be closed to newcomers and emptied at one revision:", args.source))?;
         // Where a hub is lost nobody waits for a look at enrollments.
@@ -75,8 +86,11 @@ pub(crate) async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen
             consistency: berth_client::linearizable(),
             ..Default::default()
         };
-        return plan::report(&client, start, None, |_, _| None, screen).await;
+        let code = plan::report(&client, start, None, |_, _| None, screen).await?;
+        screen.say(&note)?;
+        return Ok(code);
     }
+    hub_limit::report(warnings, screen);
     let (header, migration) = (answer.header.as_ref(), answer.migration.as_ref());
     let name = match migration {
         Some(migration) => migration.name.clone(),
@@ -85,6 +99,7 @@ pub(crate) async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen
     if args.watch {
         if screen.format == Format::Table {
             screen.remark(&format!("{} is evacuated by {name}", args.source));
+            screen.remark(&note);
         }
         return watch::run(&client, name, screen).await;
     }
@@ -94,6 +109,7 @@ pub(crate) async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen
     if let Some(last) = ended.and_then(|told| told.history.last()) {
         screen.say(&last.reason)?;
     }
+    screen.say(&note)?;
     Ok(code)
 }
 

@@ -2,6 +2,7 @@
 
 mod create;
 mod evacuate;
+mod hub_limit;
 mod ids;
 mod look;
 mod next;

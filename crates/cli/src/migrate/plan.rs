@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_client::{ApiError, Client, v1};
+use berth_client::{ApiError, Client, Error, v1};
 use clap::Args;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -86,15 +86,12 @@ pub(super) async fn run(client: &Client, args: PlanArgs, screen: &mut Screen) ->
     report(client, start, named.as_ref(), next, screen).await
 }
 
-/// Has a migration planned, and tells what comes of it; `next` is the command line that does it.
-pub(super) async fn report(
+/// Requests a plan. Also returns the line numbers of the listed devices.
+pub(super) async fn request(
     client: &Client,
     start: v1::PlanMigrationStart,
     named: Option<&Ids>,
-    next: impl FnOnce(&v1::MigrationPlan, &str) -> Option<String>,
-    screen: &mut Screen,
-) -> Result<u8, Failure> {
-    let mode = start.spec.as_ref().map_or(v1::MigrationMode::Unspecified, v1::MigrationSpec::mode);
+) -> Result<(v1::PlanMigrationResponse, Arc<Places>), Error> {
     // Where another node is asked the devices are read again, and stand where they stood.
     let places = Mutex::new(Arc::<Places>::default());
     let chunks = || {
@@ -109,8 +106,21 @@ pub(super) async fn report(
         chunks
     };
     let answer = client.plan_migration(start, chunks).await?;
+    Ok((answer, places.into_inner()))
+}
+
+/// Has a migration planned, and tells what comes of it; `next` is the command line that does it.
+pub(super) async fn report(
+    client: &Client,
+    start: v1::PlanMigrationStart,
+    named: Option<&Ids>,
+    next: impl FnOnce(&v1::MigrationPlan, &str) -> Option<String>,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
+    let mode = start.spec.as_ref().map_or(v1::MigrationMode::Unspecified, v1::MigrationSpec::mode);
+    let (answer, places) = request(client, start, named).await?;
     let plan = answer.plan.ok_or_else(|| Failure::refused("the answer tells of no plan"))?;
-    let places = named.map(|_| places.into_inner());
+    let places = named.map(|_| places);
     let next = next(&plan, &answer.plan_token);
     let mut row = told(&plan, places.as_deref());
     if !plan.costs.is_empty() {

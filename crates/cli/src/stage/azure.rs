@@ -276,11 +276,9 @@ impl Azure {
         self.calls(|operation, _| asked.contains(&operation))
     }
 
-    /// Operations of all provisioning services so far, refused ones included: those of their administrators, and
-    /// registrations of devices.
+    /// Counts DPS service API calls, including rejected ones.
     pub(crate) fn operations(&self) -> u64 {
-        let is_counted = |operation: &str| operation.starts_with("dps.") || operation == "device.register";
-        self.calls(|operation, _| is_counted(operation))
+        self.calls(|operation, _| operation.starts_with("dps."))
     }
 
     /// Calls that were refused for their number so far.

@@ -21,7 +21,8 @@ pub(crate) struct ScopeFields {
     /// Host name of its service API
     #[arg(long, value_name = "HOST")]
     service_host: Option<String>,
-    /// Where each node finds its connection string, file:PATH or env:NAME; never the credential itself
+    /// DPS credential: file:PATH or env:NAME (connection string), token-file:PATH, managed-identity or
+    /// workload-identity (both take an optional :CLIENT_ID); never the secret itself
     #[arg(long, value_name = "REFERENCE")]
     credential_ref: Option<String>,
     /// A hub that is linked to it; all hubs given replace the ones there are

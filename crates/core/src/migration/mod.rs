@@ -22,7 +22,7 @@ pub use next::{
 pub use plan::{
     Conflict, ConflictFound, CostChange, Drawn, Limit, LimitKind, LimitPlace, PLAN_ENROLLMENTS_MAX,
     PLAN_LIMITS_MAX, PLAN_LISTED_MAX, PLAN_PAIRS_MAX, PLAN_PLACES_MAX, PLAN_SAMPLES_MAX, Pair, Plan,
-    PlannedSeats, PlannedTraffic, PlannedWave, Planner, Sample,
+    PlannedSeats, PlannedTraffic, PlannedWave, Planner, Sample, hub_limit_warning,
 };
 pub use ramp::{AbortRule, Breach, LATE_SECONDS_MAX, NUDGE_BYTES_MAX, Nudge, READY_PARTS, Ramp, TOLD_MAX};
 pub use spec::{

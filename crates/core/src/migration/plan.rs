@@ -13,10 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use self::conflict::{Conflict, ConflictFound, Sample};
 pub use self::drawn::{Drawn, PLAN_ENROLLMENTS_MAX};
 use self::reckon::{Moves, Rates, Scopes};
+pub use self::told::hub_limit_warning;
 use super::lever::lever;
 use super::next::{Source, target_among};
 use super::spec::{digest_of, mixed};
 use super::{MigrationSpec, Population, TRIPLES_MAX, Target, TrafficStep, WaveCursor};
+use crate::limits::QuotaConfig;
 use crate::{
     BATCH_DEVICES_MAX, Capacity, Command, Decision, DeviceId, HubName, HubNo, Labels, Mapping, ObjectKind,
     Proposal, Rejection, Revision, ScopeName, ScopeNo, Seats, StampNo, Status, Timestamp, Topology, View,
@@ -83,8 +85,10 @@ impl PlannedSeats {
 pub enum LimitKind {
     /// Berth's share of the operations of a DPS instance.
     ScopeShare,
-    /// All operations of a DPS instance, the registrations of devices included.
+    /// All service API operations of a DPS instance.
     ScopeQuota,
+    /// Berth's share of the device registrations of a DPS instance.
+    ScopeRegistrations,
     /// Registry operations of a hub, by which DPS moves identities.
     HubRegistry,
     /// New connections of a hub.
@@ -193,7 +197,7 @@ impl Plan {
 #[derive(Debug)]
 pub struct Planner {
     spec: MigrationSpec,
-    quota_factor: u64,
+    quotas: QuotaConfig,
     waves: WaveCursor,
     asked: u64,
     members: u64,
@@ -229,11 +233,11 @@ struct Waiting {
 }
 
 impl Planner {
-    /// Begins with a plan, where Azure's documented quotas are raised by this factor.
+    /// Starts a plan with Azure's documented quotas.
     ///
     /// # Errors
     /// The [`Rejection`] by which such a migration would not even be written down.
-    pub fn new(view: &impl View, spec: MigrationSpec, quota_factor: u64) -> Result<Self, Rejection> {
+    pub fn new(view: &impl View, spec: MigrationSpec) -> Result<Self, Rejection> {
         let proposal = Proposal {
             request_id: None,
             payload_hash: 0,
@@ -243,7 +247,7 @@ impl Planner {
         };
         match decide(view, &proposal, Revision(1), Timestamp(0)) {
             Decision::Refused(rejection) => Err(rejection),
-            Decision::Accepted { .. } | Decision::Repeated(_) => Ok(Self::begin(view, spec, quota_factor)),
+            Decision::Accepted { .. } | Decision::Repeated(_) => Ok(Self::begin(view, spec)),
         }
     }
 
@@ -251,18 +255,18 @@ impl Planner {
     ///
     /// # Errors
     /// [`Rejection`] where its target takes nobody now.
-    pub fn of_written(view: &impl View, spec: MigrationSpec, quota_factor: u64) -> Result<Self, Rejection> {
+    pub fn of_written(view: &impl View, spec: MigrationSpec) -> Result<Self, Rejection> {
         decide::check_target(view, &spec.target)?;
-        Ok(Self::begin(view, spec, quota_factor))
+        Ok(Self::begin(view, spec))
     }
 
     /// For what is left to do of a migration whose members have their seats; they are shown as if they were in none.
-    pub fn of_rest(view: &impl View, spec: &MigrationSpec, quota_factor: u64) -> Self {
+    pub fn of_rest(view: &impl View, spec: &MigrationSpec) -> Self {
         let rest = MigrationSpec { population: Population::Listed, overcommits: true, ..spec.clone() };
-        Self::begin(view, rest, quota_factor)
+        Self::begin(view, rest)
     }
 
-    fn begin(view: &impl View, spec: MigrationSpec, quota_factor: u64) -> Self {
+    fn begin(view: &impl View, spec: MigrationSpec) -> Self {
         let topology = view.topology();
         let targets = topology.hubs().filter(|hub| spec.target.includes(topology, hub.no));
         let (mut hub_seats, mut stamp_seats) = (BTreeMap::new(), BTreeMap::new());
@@ -274,7 +278,7 @@ impl Planner {
             waves: WaveCursor::new(&spec),
             by_wave: vec![0; spec.waves.len()],
             spec,
-            quota_factor: quota_factor.max(1),
+            quotas: QuotaConfig::default(),
             asked: 0,
             members: 0,
             digest: 0,
@@ -290,6 +294,12 @@ impl Planner {
             has_too_many_triples: false,
             scopes: BTreeMap::new(),
         }
+    }
+
+    /// Uses these quotas for the time estimates.
+    #[must_use]
+    pub fn with_quotas(self, quotas: QuotaConfig) -> Self {
+        Self { quotas, ..self }
     }
 
     /// Devices of the population so far.
@@ -315,7 +325,7 @@ impl Planner {
         let sample = Sample { ordinal: self.asked, device: device.clone() };
         self.asked += 1;
         match self.judge(topology, device, mapping) {
-            Ok((source, mapping)) => self.take(topology, source, mapping, sample),
+            Ok((source, mapping)) => self.take(topology, source, mapping, labels, sample),
             Err(conflict) => self.conflicts.entry(conflict).or_default().note(sample),
         }
     }
@@ -344,7 +354,14 @@ impl Planner {
     }
 
     /// Takes up a member.
-    fn take(&mut self, topology: &Topology, source: Source, mapping: &Mapping, sample: Sample) {
+    fn take(
+        &mut self,
+        topology: &Topology,
+        source: Source,
+        mapping: &Mapping,
+        labels: Option<&Labels>,
+        sample: Sample,
+    ) {
         self.members += 1;
         let digest = digest_of(&sample.device);
         self.digest = self.digest.wrapping_add(digest);
@@ -353,6 +370,12 @@ impl Planner {
             *count += 1;
         }
         let mut noted = |conflict| self.conflicts.entry(conflict).or_default().note(sample.clone());
+        for (label, conflict) in [("iot-edge", Conflict::IotEdge), ("iot-edge-child", Conflict::IotEdgeChild)]
+        {
+            if labels.and_then(|labels| labels.get(label)) == Some("true") {
+                noted(conflict);
+            }
+        }
         if mapping.status == Status::Disabled {
             noted(Conflict::Disabled);
         }
@@ -469,7 +492,7 @@ impl Planner {
             Some(Pair { source: name(source)?, target: name(target)?, devices })
         });
         let pairs = pairs.take(PLAN_PAIRS_MAX).collect();
-        let rates = Rates { quota_factor: self.quota_factor, per_minute: self.spec.ramp.per_minute };
+        let rates = Rates { quotas: &self.quotas, per_minute: self.spec.ramp.per_minute };
         let reckoned = reckon::reckon(topology, rates, &self.by_wave, &self.moves, &self.scopes);
         Plan {
             asked: self.asked,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_core::limits::DPS_OPERATIONS_PER_MINUTE;
+use berth_core::limits::{DPS_OPERATIONS_PER_MINUTE, QuotaConfig};
 use berth_core::migration::{
     Conflict, CostChange, LimitKind, MigrationSpec, Mode, Plan, Planner, Population, Ramp, Selector, Source,
     Target, WaveCursor, WaveSize, target_for,
@@ -73,7 +73,7 @@ fn device(id: &str) -> DeviceId {
 }
 
 fn plan(model: &Model, spec: &MigrationSpec, listed: &[DeviceId]) -> Result<Plan, Rejection> {
-    let mut planner = Planner::new(model, spec.clone(), 1)?;
+    let mut planner = Planner::new(model, spec.clone())?;
     let all: Vec<DeviceId> = match spec.population {
         Population::Listed => listed.to_vec(),
         Population::Selected(_) => model.devices.keys().cloned().collect(),
@@ -321,11 +321,11 @@ fn target(tier: Tier, units: u32) -> HubPatch {
 }
 
 fn plan_of(model: &Model, waves: Vec<WaveSize>, devices: u64) -> Plan {
-    plan_with(model, waves, devices, Ramp::default(), 1)
+    plan_with(model, waves, devices, Ramp::default(), QuotaConfig::default())
 }
 
 /// A plan for so many devices that are all alike.
-fn plan_with(model: &Model, waves: Vec<WaveSize>, devices: u64, ramp: Ramp, factor: u64) -> Plan {
+fn plan_with(model: &Model, waves: Vec<WaveSize>, devices: u64, ramp: Ramp, quotas: QuotaConfig) -> Plan {
     let spec = MigrationSpec {
         name: String::new(),
         mode: Mode::Handover,
@@ -353,7 +353,7 @@ fn plan_with(model: &Model, waves: Vec<WaveSize>, devices: u64, ramp: Ramp, fact
         labels: LabelSetNo::EMPTY,
         member: None,
     };
-    let mut planner = Planner::new(model, spec, factor).unwrap();
+    let mut planner = Planner::new(model, spec).unwrap().with_quotas(quotas);
     for no in 0..devices {
         planner.add(topology, &device(&format!("d{no}")), Some(&mapping), None);
     }
@@ -369,16 +369,17 @@ fn limit(plan: &Plan, kind: LimitKind) -> (u64, u64, u64) {
 fn operations_are_counted_as_they_will_be_sent() {
     let model = two_stamps(target(Tier::S3, 1));
     let plan = plan_of(&model, vec![WaveSize::Rest], 25_000);
-    // Read, keys, arrival, a tenth of a write; and the device's own registration, for which room is left.
-    assert_eq!(limit(&plan, LimitKind::ScopeShare), (102_500, 600, 10_250_000));
-    assert_eq!(limit(&plan, LimitKind::ScopeQuota), (102_500, DPS_OPERATIONS_PER_MINUTE, 6_150_000));
+    // Read, keys, arrival, a tenth of a write. Registrations have their own limit.
+    assert_eq!(limit(&plan, LimitKind::ScopeRegistrations), (25_000, 600, 2_500_000));
+    assert_eq!(limit(&plan, LimitKind::ScopeShare), (77_500, 600, 7_750_000));
+    assert_eq!(limit(&plan, LimitKind::ScopeQuota), (77_500, DPS_OPERATIONS_PER_MINUTE, 4_650_000));
     assert_eq!(limit(&plan, LimitKind::HubConnections), (25_000, 360_000, 4_167));
-    assert_eq!((plan.limits[0].kind, plan.takes_ms), (LimitKind::ScopeShare, 10_250_000));
+    assert_eq!((plan.limits[0].kind, plan.takes_ms), (LimitKind::ScopeShare, 7_750_000));
     assert_eq!(
         plan.limits[0].arithmetic,
         [
-            "25,000 devices × 3 (enrollment read, keys read, arrival read) + 1 write for every 10 of them + 25,000 registrations of the devices = 102,500 operations",
-            "60 % of 1,000 a minute, Berth's share, = 600 a minute: 2 h 50 min",
+            "25,000 devices × 3 (enrollment read, keys read, arrival read) + 1 write for every 10 of them = 77,500 operations",
+            "60 % of 1,000 a minute, Berth's share, = 600 a minute: 2 h 9 min",
         ]
     );
     assert_eq!(plan.costs, [CostChange { currency: "EUR".to_owned(), micros: -50_000_000_000 }]);
@@ -387,17 +388,47 @@ fn operations_are_counted_as_they_will_be_sent() {
     // Bulks are of ten, and each wave ends with its own.
     let waves = vec![WaveSize::Devices(15), WaveSize::Rest];
     let plan = plan_of(&model, waves, 30);
-    assert_eq!(limit(&plan, LimitKind::ScopeShare), (2 * (45 + 2 + 15), 600, 2 * 6_200));
-    assert_eq!(plan.waves.iter().map(|wave| wave.takes_ms).collect::<Vec<_>>(), [6_200, 6_200]);
+    assert_eq!(limit(&plan, LimitKind::ScopeShare), (2 * (45 + 2), 600, 2 * 4_700));
+    assert_eq!(plan.waves.iter().map(|wave| wave.takes_ms).collect::<Vec<_>>(), [4_700, 4_700]);
 
     // Where Azure has raised its quotas all goes faster, but not faster than the migration itself says.
     let ramp = Ramp { per_minute: Some(20_000), ..Ramp::default() };
-    let plan = plan_with(&model, vec![WaveSize::Rest], 25_000, ramp, 100);
-    assert_eq!(limit(&plan, LimitKind::ScopeShare), (102_500, 60_000, 102_500));
+    let plan = plan_with(
+        &model,
+        vec![WaveSize::Rest],
+        25_000,
+        ramp,
+        QuotaConfig { factor: 100, ..Default::default() },
+    );
+    assert_eq!(limit(&plan, LimitKind::ScopeShare), (77_500, 60_000, 77_500));
     assert_eq!(limit(&plan, LimitKind::Rate), (25_000, 20_000, 75_000));
     let ramp = Ramp { per_minute: Some(5_000), ..Ramp::default() };
-    let plan = plan_with(&model, vec![WaveSize::Rest], 25_000, ramp, 100);
+    let plan = plan_with(
+        &model,
+        vec![WaveSize::Rest],
+        25_000,
+        ramp,
+        QuotaConfig { factor: 100, ..Default::default() },
+    );
     assert_eq!((plan.limits[0].kind, plan.takes_ms), (LimitKind::Rate, 300_000));
+}
+
+#[test]
+fn each_quota_is_raised_separately() {
+    let model = two_stamps(target(Tier::S1, 1));
+    let slowest = |quotas: &QuotaConfig| {
+        let plan = plan_with(&model, vec![WaveSize::Rest], 100, Ramp::default(), quotas.clone());
+        (plan.limits[0].kind, plan.limits[0].per_minute)
+    };
+    let mut quotas = QuotaConfig::default();
+    quotas.operations.insert("0ne1".parse().unwrap(), 5_000);
+    assert_eq!(slowest(&quotas), (LimitKind::HubRegistry, 100));
+    quotas.hub_factors.insert("b.example".parse().unwrap(), 20);
+    assert_eq!(slowest(&quotas), (LimitKind::ScopeRegistrations, 600));
+    quotas.registrations.insert("0ne1".parse().unwrap(), 5_000);
+    assert_eq!(slowest(&quotas), (LimitKind::ScopeShare, 3_000));
+    quotas.factor = 100;
+    assert_eq!(slowest(&quotas), (LimitKind::ScopeShare, 3_000), "explicit figures override the factor");
 }
 
 #[test]
@@ -405,7 +436,7 @@ fn the_narrowest_place_binds() {
     for (tier, units, binding, takes_ms) in [
         // A hundred identities a minute, where Berth could have 1,500 devices follow in ten.
         (Tier::S1, 1, LimitKind::HubRegistry, 900_000),
-        (Tier::S2, 3, LimitKind::ScopeShare, 615_000),
+        (Tier::S2, 3, LimitKind::ScopeShare, 465_000),
         (Tier::Unknown, 0, LimitKind::HubRegistry, 900_000),
     ] {
         let model = two_stamps(target(tier, units.max(1)));

@@ -492,7 +492,7 @@ fn a_route_goes_with_one_migration() {
 fn a_plan_adds_the_time_to_live_that_a_migration_has_noted() {
     let mut play = Play::begin(vec![step_of("blue", Some(500), None)]);
     let plan = |play: &Play| {
-        let planner = Planner::new(&play.walk.model, spec(vec![step_of("green", Some(7), None)]), 1);
+        let planner = Planner::new(&play.walk.model, spec(vec![step_of("green", Some(7), None)]));
         planner.expect("it could be written down").finish(&play.walk.model)
     };
     let is_unknown = |warning: &String| warning.contains("is not known before");

@@ -18,6 +18,12 @@ impl Secret {
         Self(text.into())
     }
 
+    /// Compares in constant time for texts of equal length.
+    pub(crate) fn is(&self, text: &str) -> bool {
+        self.0.len() == text.len()
+            && self.0.bytes().zip(text.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
+    }
+
     pub(crate) fn expose(&self) -> &str {
         &self.0
     }
@@ -92,33 +98,6 @@ impl Policies {
     }
 }
 
-/// The bearer tokens that are taken, as tokens of Microsoft Entra ID would be.
-#[derive(Clone, Default)]
-pub(crate) struct Bearers(Vec<(Secret, bool)>);
-
-impl Bearers {
-    /// Tokens, each with whether it may only read.
-    pub(crate) fn new(tokens: Vec<(Secret, bool)>) -> Self {
-        Self(tokens)
-    }
-
-    /// Whether the header's token is known, and whether it may only read.
-    pub(crate) fn read_only(&self, header: &str) -> Option<bool> {
-        let told = header.strip_prefix("Bearer ")?.trim();
-        // The emulator's tokens guard nothing real, yet an early end of the comparison would be a bad example.
-        let mut found = None;
-        for (token, read_only) in &self.0 {
-            let token = token.expose().as_bytes();
-            let differs = token.len() != told.len()
-                || token.iter().zip(told.as_bytes()).fold(0, |sum, (a, b)| sum | (a ^ b)) != 0;
-            if !differs {
-                found = Some(*read_only);
-            }
-        }
-        found
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -126,14 +105,5 @@ mod tests {
     #[test]
     fn a_secret_does_not_show_itself() {
         assert!(!format!("{:?}", Secret::new("hidden text")).contains("hidden"));
-    }
-
-    #[test]
-    fn bearers_are_compared_whole() {
-        let bearers = Bearers::new(vec![(Secret::new("abc"), false), (Secret::new("reader"), true)]);
-        assert_eq!(bearers.read_only("Bearer abc"), Some(false));
-        assert_eq!(bearers.read_only("Bearer reader"), Some(true));
-        assert_eq!(bearers.read_only("Bearer ab"), None);
-        assert_eq!(bearers.read_only("SharedAccessSignature abc"), None);
     }
 }

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
+use crate::auth::EntraConfig;
 pub use crate::auth::{Right, Secret};
 pub use check::ConfigError;
 pub(crate) use check::host_name;
@@ -50,6 +51,9 @@ pub struct Config {
     /// Tokens that are taken as Microsoft Entra ID's.
     #[serde(default)]
     pub bearers: Vec<BearerConfig>,
+    /// Token endpoints for managed and workload identities.
+    #[serde(default)]
+    pub entra: EntraConfig,
     /// IoT hubs. The first also answers as `localhost`.
     #[serde(default)]
     pub hubs: Vec<HubConfig>,
@@ -119,6 +123,12 @@ pub struct BearerConfig {
     /// Whether it stands for a reader's role. Default false.
     #[serde(default)]
     pub read_only: bool,
+    /// The only audience that accepts it, such as `https://iothubs.azure.net`. Default: any.
+    #[serde(default)]
+    pub audience: Option<String>,
+    /// Expiry in Unix seconds. Default: never.
+    #[serde(default)]
+    pub expires_at: Option<u64>,
 }
 
 /// A shared access policy.
@@ -152,6 +162,9 @@ pub struct HubConfig {
     /// How long its queries lag behind its registry, in milliseconds. Default 0; live hubs took about 1,400.
     #[serde(default)]
     pub query_lag_ms: u64,
+    /// Rejects shared access signatures on the service API. Default false.
+    #[serde(default)]
+    pub disable_local_auth: bool,
     /// Its policies. Without any, only bearer tokens open it.
     #[serde(default)]
     pub policies: Vec<PolicyConfig>,
@@ -185,6 +198,9 @@ pub struct DpsConfig {
     /// The hubs it may assign devices to.
     #[serde(default)]
     pub hubs: Vec<LinkedHub>,
+    /// Rejects shared access signatures on the service API. Default false.
+    #[serde(default)]
+    pub disable_local_auth: bool,
     /// Its policies. Without any, only bearer tokens open its service API.
     #[serde(default)]
     pub policies: Vec<PolicyConfig>,

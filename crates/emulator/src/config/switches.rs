@@ -26,6 +26,10 @@ pub struct Switches {
     pub registration_id_case: IdCase,
     /// A bulk request of more than ten enrollments. Default 400.
     pub bulk_over_limit: BulkOverLimit,
+    /// Charges a bulk request one DPS operation per enrollment. Default false, as migration plans assume.
+    pub bulk_counts_each_enrollment: bool,
+    /// Charges device registrations to the operation limit too. Default false, as migration plans assume.
+    pub registrations_count_as_operations: bool,
     /// Rows of a query's page where none are asked for. Default 1,000.
     pub query_page_default: usize,
     /// Most rows of a query's page. Default 1,000.
@@ -66,6 +70,8 @@ impl Default for Switches {
             write_without_keys: WriteWithoutKeys::Regenerate,
             registration_id_case: IdCase::Preserve,
             bulk_over_limit: BulkOverLimit::BadRequest,
+            bulk_counts_each_enrollment: false,
+            registrations_count_as_operations: false,
             query_page_default: 1_000,
             query_page_max: 1_000,
             failed_registration: FailedRegistration::NotFound,

@@ -21,6 +21,8 @@ pub(crate) enum Access {
 pub(crate) struct Asked<'a> {
     pub(crate) policies: &'a Policies,
     pub(crate) bearers: &'a Bearers,
+    /// Required audience of a bearer token.
+    pub(crate) audience: &'a str,
     pub(crate) right: Right,
     /// Whether a reader's role suffices.
     pub(crate) reads: bool,
@@ -34,7 +36,7 @@ pub(crate) struct Asked<'a> {
 pub(crate) fn check(call: &Call, asked: &Asked<'_>) -> Access {
     let Some(header) = call.header("authorization") else { return Access::Missing };
     if header.starts_with("Bearer ") {
-        return match asked.bearers.read_only(header) {
+        return match asked.bearers.read_only(header, asked.audience, asked.now) {
             None => Access::Unauthorized,
             Some(true) if !asked.reads => Access::Forbidden,
             Some(_) => Access::Granted,

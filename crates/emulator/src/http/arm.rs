@@ -3,9 +3,9 @@
 use http::Method;
 use serde_json::Value;
 
-use super::Service;
 use super::answer::Answer;
 use super::call::Call;
+use super::{ARM_HOSTS, Service};
 use crate::world::ArmRefusal;
 
 /// What stands between a resource group and a profile, compared without case.
@@ -65,8 +65,9 @@ fn act(service: &Service, operation: &Operation, call: &Call) -> Result<Answer, 
     let denied = |message: &str| ArmRefusal::new(401, "AuthenticationFailed", message);
     let header =
         call.header("authorization").ok_or_else(|| denied("The Authorization header is missing."))?;
-    let read_only =
-        service.bearers.read_only(header).ok_or_else(|| denied("The access token is invalid."))?;
+    let host = ARM_HOSTS.into_iter().find(|host| *host == call.host).unwrap_or(ARM_HOSTS[0]);
+    let read_only = service.bearers.read_only(header, &format!("https://{host}"), service.clock.now());
+    let read_only = read_only.ok_or_else(|| denied("The access token is invalid."))?;
     if read_only && call.method != Method::GET {
         let message = "The client does not have authorization to perform this action.";
         return Err(ArmRefusal::new(403, "AuthorizationFailed", message));

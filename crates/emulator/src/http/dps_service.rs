@@ -166,6 +166,7 @@ fn act(service: &Service, dps_no: usize, operation: &Operation, call: &Call) -> 
         let asked = Asked {
             policies: &world.dps[dps_no].policies,
             bearers: &service.bearers,
+            audience: crate::auth::DPS_AUDIENCE,
             right: operation.right(),
             reads: operation.reads(),
             host: &world.dps[dps_no].host,
@@ -178,7 +179,15 @@ fn act(service: &Service, dps_no: usize, operation: &Operation, call: &Call) -> 
             Access::Unauthorized => return Err(DpsRefusal::unauthorized()),
             Access::Forbidden => return Err(DpsRefusal::forbidden(&world.switches)),
         }
-        world.meter_dps(dps_no, DpsMetered::Service, now)?;
+        let operations = match operation {
+            Operation::Bulk(_) if world.switches.bulk_counts_each_enrollment => {
+                let body = call.json().unwrap_or_default();
+                let items = body["enrollments"].as_array().or(body["enrollmentGroups"].as_array());
+                items.map_or(1, |items| items.len().max(1) as u64)
+            }
+            _ => 1,
+        };
+        world.meter_dps(dps_no, DpsMetered::Service(operations), now)?;
         if call.body.len() > BODY_BYTES_MAX {
             return Err(DpsRefusal::new(413, 413_000, "The request body is too large."));
         }

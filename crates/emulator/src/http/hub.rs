@@ -208,6 +208,7 @@ fn admit(
     let asked = Asked {
         policies: &hub.policies,
         bearers: &service.bearers,
+        audience: crate::auth::HUB_AUDIENCE,
         right: operation.right(),
         reads: operation.reads(),
         host: &hub.host,

@@ -13,6 +13,7 @@ mod hub;
 mod listen;
 mod methods;
 mod tls;
+mod token;
 mod webhook;
 
 #[cfg(test)]
@@ -43,8 +44,9 @@ use crate::world::{ArmRefusal, DpsRefusal, HubCode, HubRefusal, World};
 /// The host of the device API, for all DPS instances (DPS, global device endpoint).
 pub(crate) const GLOBAL_DEVICE_HOST: &str = "global.azure-devices-provisioning.net";
 
-/// The host of Azure Resource Manager.
-pub(crate) const ARM_HOST: &str = "management.azure.com";
+/// Resource Manager hosts of the public, Government and China clouds.
+pub(crate) const ARM_HOSTS: [&str; 3] =
+    ["management.azure.com", "management.usgovcloudapi.net", "management.chinacloudapi.cn"];
 
 /// The first segment of the control API's paths. No service has it.
 pub(crate) const CONTROL_PREFIX: &str = "_emulator";
@@ -189,6 +191,9 @@ pub(crate) async fn answer(service: &Arc<Service>, call: &Call, trace: &Trace) -
     if call.path.first().is_some_and(|first| first == CONTROL_PREFIX) {
         return control::answer(service, call).await;
     }
+    if let Some(answer) = token::answer(service, call) {
+        return answer;
+    }
     let routed = service.with_world(|world, _| route(world, call, trace));
     let name = match &routed {
         Routed::Dps(_, operation) => operation.name(),
@@ -290,7 +295,7 @@ fn route(world: &World, call: &Call, trace: &Trace) -> Routed {
             )),
         };
     }
-    if call.host == ARM_HOST || (local && first == "subscriptions") {
+    if ARM_HOSTS.contains(&call.host.as_str()) || (local && first == "subscriptions") {
         return match arm::route(call) {
             Some(operation) => Routed::Arm(operation),
             None => Routed::Refused(Answer::arm_refusal(&ArmRefusal::not_found(&call.path.join("/")))),

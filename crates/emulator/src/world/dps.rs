@@ -55,7 +55,7 @@ pub(crate) struct Dps {
     pub(crate) registrations: BTreeMap<Key, Registration>,
     /// The registrations of each group that has any: a query of a group walks over no other's.
     members: BTreeMap<Key, BTreeSet<Key>>,
-    /// Every call of the service API, and every register (DPS, limits).
+    /// Calls of the service API (DPS, limits).
     pub(crate) operations: Bucket,
     /// Registers (DPS, limits).
     pub(crate) registers: Bucket,

@@ -85,9 +85,9 @@ pub(crate) struct World {
 /// What a DPS instance meters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DpsMetered {
-    /// A call of the service API.
-    Service,
-    /// A register: it counts as an operation, and as a registration.
+    /// A call of the service API that costs this many operations.
+    Service(u64),
+    /// A device registration.
     Register,
 }
 
@@ -99,7 +99,7 @@ impl World {
             .iter()
             .map(|hub| {
                 let (host, lag) = (hub.host.to_ascii_lowercase(), Duration::from_millis(hub.query_lag_ms));
-                Hub::new(&host, hub.tier, hub.units, lag, policies(&hub.policies))
+                Hub::new(&host, hub.tier, hub.units, lag, policies(&hub.policies, hub.disable_local_auth))
             })
             .collect();
         let dps = config.dps.iter().map(new_dps).collect();
@@ -200,11 +200,17 @@ impl World {
         }
         let rate = Rate::per(DPS_PER_MINUTE, Duration::from_secs(60), self.throttle.factor);
         let tells = match what {
-            DpsMetered::Service => self.throttle.service_retry_after,
+            DpsMetered::Service(_) => self.throttle.service_retry_after,
             DpsMetered::Register => self.throttle.device_retry_after,
         };
         let dps = &mut self.dps[dps];
-        let mut verdict = dps.operations.take(rate, 1, now);
+        let mut verdict = match what {
+            DpsMetered::Service(operations) => dps.operations.take(rate, operations, now),
+            DpsMetered::Register if self.switches.registrations_count_as_operations => {
+                dps.operations.take(rate, 1, now)
+            }
+            DpsMetered::Register => Verdict::Admitted,
+        };
         if what == DpsMetered::Register && verdict == Verdict::Admitted {
             verdict = dps.registers.take(rate, 1, now);
         }
@@ -229,7 +235,10 @@ impl World {
     }
 }
 
-fn policies(told: &[PolicyConfig]) -> Policies {
+fn policies(told: &[PolicyConfig], disable_local_auth: bool) -> Policies {
+    if disable_local_auth {
+        return Policies::default();
+    }
     let all = [
         Right::ServiceConfig,
         Right::EnrollmentRead,
@@ -263,7 +272,7 @@ fn new_dps(told: &DpsConfig) -> Dps {
     Dps::new(dps::Plan {
         id_scope: told.id_scope.clone(),
         host: told.host.to_ascii_lowercase(),
-        policies: policies(&told.policies),
+        policies: policies(&told.policies, told.disable_local_auth),
         allocation: told.allocation,
         linked,
         assigning: Duration::from_millis(told.assigning_ms),

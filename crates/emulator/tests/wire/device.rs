@@ -229,7 +229,7 @@ async fn hubs_are_allocated_by_the_enrollments_policy() {
 
 #[tokio::test]
 async fn registers_and_polls_have_their_own_quotas() {
-    let stage = Stage::new().await;
+    let stage = Stage::changed(|config| config.switches.registrations_count_as_operations = true).await;
     stage.enroll("dev-1", json!({ "iotHubs": [HUB_A] })).await;
     let begun = stage.device("PUT", "dev-1", "/register", &key(), json!({})).await.expect(202).body;
     let rest = format!("/operations/{}", begun["operationId"].as_str().unwrap());

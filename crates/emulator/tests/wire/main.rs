@@ -3,10 +3,12 @@
 
 mod device;
 mod dps;
+mod entra;
 mod faults;
 mod fleet;
 mod hosts;
 mod hub;
+mod quotas;
 mod shapes;
 mod support;
 mod switches;

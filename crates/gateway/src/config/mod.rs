@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use berth_azure::KeySource;
 use berth_azure::id::HostName;
+use berth_azure::{Cloud, CredentialRef};
 
 pub use crate::entra::{Caller, EntraConfig, KeysAt};
 pub use crate::policy::{Permission, PolicyConfig};
@@ -60,6 +60,8 @@ pub struct Limits {
 /// Where hubs are, and by which credentials they are called.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AzureConfig {
+    /// The Azure cloud.
+    pub cloud: Cloud,
     /// A PEM file with certificate authorities that are trusted besides the public ones.
     pub authority_file: Option<PathBuf>,
     /// Where every host is dialled that has no address of its own.
@@ -68,8 +70,8 @@ pub struct AzureConfig {
     pub addresses: BTreeMap<HostName, HostName>,
     /// Speak plain http to the hosts in `addresses`.
     pub plain_http: bool,
-    /// Where the connection string of each hub is kept.
-    pub hub_credentials: BTreeMap<HostName, KeySource>,
+    /// The credential of each hub.
+    pub hub_credentials: BTreeMap<HostName, CredentialRef>,
 }
 
 /// A setting that is not allowed.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use berth_azure::id::HostName;
-use berth_azure::{KeySource, OVERRIDES_MAX};
+use berth_azure::{Cloud, CredentialRef, KeySource, OVERRIDES_MAX};
 use serde::Deserialize;
 
 use super::entra::{EntraSettings, callers};
@@ -81,6 +81,7 @@ pub struct LimitSettings {
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs)]
 pub struct AzureSettings {
+    pub cloud: Option<Cloud>,
     pub authority_file: Option<PathBuf>,
     pub all_at: Option<String>,
     pub addresses: Option<BTreeMap<String, String>>,
@@ -114,6 +115,7 @@ impl Settings {
                 connections_per_hub: limits.connections_per_hub.or(later.limits.connections_per_hub),
             },
             azure: AzureSettings {
+                cloud: azure.cloud.or(later.azure.cloud),
                 authority_file: azure.authority_file.or(later.azure.authority_file),
                 all_at: azure.all_at.or(later.azure.all_at),
                 addresses: azure.addresses.or(later.azure.addresses),
@@ -217,11 +219,12 @@ impl AzureSettings {
             let hub = HostName::new(hub).map_err(|_| {
                 ConfigError::new(SETTING, "(not shown)", "each is written as \"HOST\" = \"file:PATH\"")
             })?;
-            let source =
-                KeySource::named(reference).map_err(|problem| ConfigError::new(SETTING, &hub, problem))?;
+            let source = CredentialRef::parse(reference)
+                .map_err(|problem| ConfigError::new(SETTING, &hub, problem))?;
             Ok((hub, source))
         });
         Ok(AzureConfig {
+            cloud: self.cloud.unwrap_or_default(),
             authority_file: self.authority_file,
             all_at: self.all_at.map(|at| host("azure.all_at", &at)).transpose()?,
             addresses: placed.collect::<Result<_, ConfigError>>()?,

@@ -1,12 +1,14 @@
 //! Table `[azure]`: where Azure is, by which credentials hubs are asked, and by which secret Azure may ask.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use berth_azure::id::HostName;
-use berth_azure::{EndpointError, Endpoints, KeySource, OVERRIDES_MAX};
-use berth_core::HubName;
+use berth_azure::{Cloud, CredentialRef, EndpointError, Endpoints, KeySource, OVERRIDES_MAX};
+use berth_core::limits::QuotaConfig;
+use berth_core::{HubName, IdError, ScopeName};
 use serde::Deserialize;
 
 use super::{ConfigError, value};
@@ -14,17 +16,19 @@ use super::{ConfigError, value};
 /// How often devices are swept where nothing is said.
 const SWEEP_EVERY: Duration = Duration::from_secs(24 * 3_600);
 /// How often they may be.
-const SWEEP_RANGE: std::ops::RangeInclusive<Duration> =
-    Duration::from_secs(600)..=Duration::from_secs(720 * 3_600);
+const SWEEP_RANGE: RangeInclusive<Duration> = Duration::from_secs(600)..=Duration::from_secs(720 * 3_600);
 
 /// By how much Azure's quotas may be raised.
 const QUOTA_FACTOR_MAX: u32 = 10_000;
+/// Allowed DPS limits, per minute.
+const DPS_QUOTA_RANGE: RangeInclusive<u32> = 100..=10_000_000;
 
 /// Table `[azure]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs)]
 pub struct AzureSettings {
+    pub cloud: Option<Cloud>,
     pub authority_file: Option<PathBuf>,
     pub all_at: Option<String>,
     pub addresses: Option<BTreeMap<String, String>>,
@@ -32,6 +36,9 @@ pub struct AzureSettings {
     pub hub_credentials: Option<BTreeMap<String, String>>,
     pub sweep_every: Option<String>,
     pub quota_factor: Option<u32>,
+    pub dps_operations_per_minute: Option<BTreeMap<String, u32>>,
+    pub dps_registrations_per_minute: Option<BTreeMap<String, u32>>,
+    pub hub_quota_factors: Option<BTreeMap<String, u32>>,
     pub hook_secret: Option<String>,
     pub arm_credential: Option<String>,
 }
@@ -39,6 +46,8 @@ pub struct AzureSettings {
 /// Where Azure is, by which credentials hubs are asked, and by which secret Azure may ask.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AzureConfig {
+    /// The Azure cloud.
+    pub cloud: Cloud,
     /// A PEM file with certificate authorities that are trusted besides the public ones.
     pub authority_file: Option<PathBuf>,
     /// Where every host is dialled that has no address of its own.
@@ -47,22 +56,22 @@ pub struct AzureConfig {
     pub addresses: BTreeMap<HostName, HostName>,
     /// Speak plain http to the hosts in `addresses`.
     pub plain_http: bool,
-    /// Where the connection string of each hub is kept.
-    pub hub_credentials: BTreeMap<HubName, KeySource>,
+    /// The credential of each hub.
+    pub hub_credentials: BTreeMap<HubName, CredentialRef>,
     /// How long after the start of one sweep the next one starts by itself; never, where it is none.
     pub sweep_every: Option<Duration>,
-    /// By how much Azure's documented quotas are raised for these instances; 0 and 1 mean that they are not.
-    pub quota_factor: u32,
+    /// Quotas that differ from Azure's documented values.
+    pub quotas: QuotaConfig,
     /// Where the secrets of the allocation hook are kept; without one it is off.
     pub hook_secret: Option<KeySource>,
-    /// Where a bearer token for Azure Resource Manager is kept, which somebody else keeps fresh; without one no endpoint of
-    /// Traffic Manager turns with a migration.
-    pub arm_credential: Option<KeySource>,
+    /// The Resource Manager credential. Traffic Manager steps require it.
+    pub arm_credential: Option<CredentialRef>,
 }
 
 impl AzureSettings {
     pub(super) fn or(self, later: Self) -> Self {
         Self {
+            cloud: self.cloud.or(later.cloud),
             authority_file: self.authority_file.or(later.authority_file),
             all_at: self.all_at.or(later.all_at),
             addresses: self.addresses.or(later.addresses),
@@ -70,6 +79,11 @@ impl AzureSettings {
             hub_credentials: self.hub_credentials.or(later.hub_credentials),
             sweep_every: self.sweep_every.or(later.sweep_every),
             quota_factor: self.quota_factor.or(later.quota_factor),
+            dps_operations_per_minute: self.dps_operations_per_minute.or(later.dps_operations_per_minute),
+            dps_registrations_per_minute: self
+                .dps_registrations_per_minute
+                .or(later.dps_registrations_per_minute),
+            hub_quota_factors: self.hub_quota_factors.or(later.hub_quota_factors),
             hook_secret: self.hook_secret.or(later.hook_secret),
             arm_credential: self.arm_credential.or(later.arm_credential),
         }
@@ -94,25 +108,37 @@ impl AzureSettings {
             let name = HubName::parse(hub).map_err(|error| {
                 value(setting, "(not shown)", format!("the name of a hub {}", error.problem))
             })?;
-            let source = key_source(reference).map_err(|problem| value(setting, hub, problem))?;
+            let source = CredentialRef::parse(reference).map_err(|problem| value(setting, hub, problem))?;
             Ok((name, source))
         };
         let hub_credentials = self.hub_credentials.unwrap_or_default();
         let hub_credentials = hub_credentials.iter().map(credential).collect::<Result<_, ConfigError>>()?;
-        let kept = |setting: &'static str, reference: Option<String>| {
-            let source = reference.map(|reference| key_source(&reference));
-            source.transpose().map_err(|problem| value(setting, "(not shown)", problem))
+        let hook_secret = self.hook_secret.as_deref().map(KeySource::named).transpose();
+        let arm_credential = self.arm_credential.as_deref().map(CredentialRef::parse).transpose();
+        let by_scope = |setting, table| quota_table(setting, table, ScopeName::parse, DPS_QUOTA_RANGE);
+        let quotas = QuotaConfig {
+            factor: quota_factor(self.quota_factor)?,
+            operations: by_scope("azure.dps_operations_per_minute", self.dps_operations_per_minute)?,
+            registrations: by_scope("azure.dps_registrations_per_minute", self.dps_registrations_per_minute)?,
+            hub_factors: quota_table(
+                "azure.hub_quota_factors",
+                self.hub_quota_factors,
+                HubName::parse,
+                1..=QUOTA_FACTOR_MAX,
+            )?,
         };
         Ok(AzureConfig {
+            cloud: self.cloud.unwrap_or_default(),
             authority_file: self.authority_file,
             all_at,
             addresses,
             plain_http: self.plain_http.unwrap_or(false),
             hub_credentials,
             sweep_every: sweep_every(self.sweep_every.as_deref())?,
-            quota_factor: quota_factor(self.quota_factor)?,
-            hook_secret: kept("azure.hook_secret", self.hook_secret)?,
-            arm_credential: kept("azure.arm_credential", self.arm_credential)?,
+            quotas,
+            hook_secret: hook_secret.map_err(|problem| value("azure.hook_secret", "(not shown)", problem))?,
+            arm_credential: arm_credential
+                .map_err(|problem| value("azure.arm_credential", "(not shown)", problem))?,
         })
     }
 }
@@ -126,6 +152,24 @@ impl AzureConfig {
         let (authority, all_at) = (self.authority_file.as_deref(), self.all_at.as_ref());
         Endpoints::configured(authority, all_at, &self.addresses, self.plain_http)
     }
+}
+
+/// Validates a table of quota figures by scope or hub name.
+fn quota_table<K: Ord>(
+    setting: &'static str,
+    table: Option<BTreeMap<String, u32>>,
+    parse: fn(&str) -> Result<K, IdError>,
+    allowed: RangeInclusive<u32>,
+) -> Result<BTreeMap<K, u32>, ConfigError> {
+    let entry = |(name, figure): (String, u32)| {
+        let key = parse(&name).map_err(|error| value(setting, &name, error.to_string()))?;
+        if !allowed.contains(&figure) {
+            let problem = format!("expected {} to {} for `{name}`", allowed.start(), allowed.end());
+            return Err(value(setting, figure, problem));
+        }
+        Ok((key, figure))
+    };
+    table.into_iter().flatten().map(entry).collect()
 }
 
 fn quota_factor(factor: Option<u32>) -> Result<u32, ConfigError> {
@@ -156,12 +200,4 @@ fn sweep_every(text: Option<&str>) -> Result<Option<Duration>, ConfigError> {
         Some(every) => Ok(Some(every)),
         None => Err(value("azure.sweep_every", text, "write 10m to 720h, as in 90m or 24h, or 0 for never")),
     }
-}
-
-/// The place that a reference to a credential names: `file:PATH` or `env:NAME`.
-///
-/// # Errors
-/// See [`KeySource::named`].
-pub fn key_source(reference: &str) -> Result<KeySource, String> {
-    KeySource::named(reference)
 }

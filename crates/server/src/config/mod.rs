@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use crate::raft::Start;
-pub use azure::{AzureConfig, AzureSettings, key_source};
+pub use azure::{AzureConfig, AzureSettings};
 pub use settings::{
     CheckpointSettings, LimitSettings, RaftSettings, Settings, StoreSettings, from_file, from_toml,
 };

@@ -32,6 +32,15 @@ fn a_flag_to_join_overrides_the_files_bootstrap() {
 }
 
 #[test]
+fn quota_out_of_range_is_rejected() {
+    for setting in ["dps_operations_per_minute", "dps_registrations_per_minute", "hub_quota_factors"] {
+        let settings = Settings::from_toml(&format!("[azure.{setting}]\nname = 0")).unwrap();
+        let error = Config::from_settings([settings]).unwrap_err().to_string();
+        assert!(error.contains(setting) && error.contains("for `name`"), "{error}");
+    }
+}
+
+#[test]
 fn unknown_settings_are_refused() {
     let problem = Settings::from_toml("node_nam = \"x\"").unwrap_err();
     assert!(problem.contains("node_nam"), "{problem}");

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use berth_azure::id::{ArmName, HostName};
 use berth_azure::traffic_manager::{
-    ARM_HOST, EndpointChange, EndpointKind as Kind, EndpointProperties, EndpointStatus, ProfileName, Service,
+    EndpointChange, EndpointKind as Kind, EndpointProperties, EndpointStatus, ProfileName, Service,
 };
 use berth_azure::{
-    ARM_SCOPE, AzureError, Client, Credential, EndpointError, Missing, StoredToken, System, Transport,
+    AzureError, Client, Credential, CredentialLoader, EndpointError, Missing, System, Transport,
 };
 use berth_core::migration::{EndpointKind, EndpointSetting, TrafficStep};
 use parking_lot::Mutex;
@@ -76,13 +76,14 @@ impl Arm {
         metrics: Arc<ReconcileMetrics>,
     ) -> Result<Option<Self>, EndpointError> {
         let Some(source) = &config.arm_credential else { return Ok(None) };
-        let Ok(host) = HostName::new(ARM_HOST) else { return Ok(None) };
+        let Ok(host) = HostName::new(config.cloud.arm_host()) else { return Ok(None) };
         let surroundings = Arc::new(System::new());
-        let transport = Transport::new(config.endpoints()?)?;
+        let endpoints = config.endpoints()?;
+        let transport = Transport::new(endpoints.clone())?;
         // Who asks decides about repeats, and what has not ended by then is looked at again.
         let client = Client::new(transport, surroundings.clone()).within(READ_WITHIN).attempts(1);
-        let token = Arc::new(StoredToken::new(source.clone(), surroundings));
-        let credential = Credential::bearer(token, ARM_SCOPE);
+        let credential =
+            CredentialLoader::new(config.cloud, endpoints, surroundings).resource_manager(source);
         Ok(Some(Self { client, host, credential, clock, metrics, bucket: Mutex::default() }))
     }
 

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::limits::{registry_of_hub, share_of_scope};
 use berth_core::migration::{Mode, Nudge, Ramp};
 use berth_core::{MemberEvent, MigrationNo, ScopeNo, Verb};
 use berth_store::machine::Snapshot;
@@ -351,7 +350,7 @@ impl Lane {
     /// How many members are taken on together: as many as Azure may be asked about within some seconds.
     fn together(&self, snapshot: &Snapshot) -> usize {
         let scope = self.scope.and_then(|no| snapshot.topology().scope(no));
-        let per_minute = scope.map_or(0, |scope| share_of_scope(scope) * self.reconciler.quota_factor());
+        let per_minute = scope.map_or(0, |scope| self.reconciler.quotas().operation_budget(scope));
         let devices = per_minute * TOGETHER_SECONDS / 60 / OPERATIONS_EACH;
         usize::try_from(devices).unwrap_or(TOGETHER_MAX).clamp(TOGETHER_MIN, TOGETHER_MAX)
     }
@@ -377,7 +376,7 @@ impl Lane {
         let hubs = open.first().filter(|_| leaves_a_hub).map(|member| [member.source, member.target]);
         let hubs = hubs.into_iter().flatten().filter_map(|no| snapshot.topology().hub(no));
         let registries =
-            hubs.map(|hub| (Bound::Registry(hub.no), registry_of_hub(hub) * self.reconciler.quota_factor()));
+            hubs.map(|hub| (Bound::Registry(hub.no), self.reconciler.quotas().hub_registry(hub)));
         let ramp = ramp.per_minute.map(|per_minute| (Bound::Ramp(course), per_minute.into()));
         ramp.into_iter().chain(registries).collect()
     }

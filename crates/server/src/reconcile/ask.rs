@@ -88,7 +88,7 @@ impl Inner {
         scope: &Scope,
         registration: &RegistrationId,
     ) -> Result<RegistrationSeen, NoAnswer> {
-        let rates = DpsRates::of(self.quotas, why, scope);
+        let rates = DpsRates::of(&self.quotas, why, scope);
         let (place, name, rates) = (Place::Scope(scope.no), scope.name.as_str(), rates.as_slice());
         self.take_leave(term, rates, DPS_OPERATIONS, name, "get registration")?;
         let record = self.authority.registration(scope, registration);
@@ -107,7 +107,7 @@ impl Inner {
     /// Why DPS may not be asked about anything of a scope now, where that is so. Takes nothing: who learns it here has
     /// begun nothing yet.
     pub(super) fn shut(&self, term: u64, why: Why, scope: &Scope) -> Option<Found> {
-        let (rates, now_ms) = (DpsRates::of(self.quotas, why, scope), self.clock.now_ms());
+        let (rates, now_ms) = (DpsRates::of(&self.quotas, why, scope), self.clock.now_ms());
         let lacking = |held: &mut OfTerm| held.budgets.lacking(rates.as_slice(), DPS_OPERATIONS, now_ms);
         let no_leave = self.of_term(term, lacking).flatten()?;
         Some(self.refused(no_leave, rates.as_slice(), scope.name.as_str(), "get registration"))
@@ -263,7 +263,7 @@ struct DpsRates {
 }
 
 impl DpsRates {
-    fn of(quotas: Quotas, why: Why, scope: &Scope) -> Self {
+    fn of(quotas: &Quotas, why: Why, scope: &Scope) -> Self {
         let all = (Place::Scope(scope.no), quotas.of_scope(scope));
         let share = (Place::ReadThrough(scope.no), quotas.of_read_through(scope));
         Self { rates: [all, share], count: if why == Why::ReadThrough { 2 } else { 1 } }

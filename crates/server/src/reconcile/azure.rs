@@ -10,8 +10,8 @@ use berth_azure::dps::{
 };
 use berth_azure::hub::{MethodCall, TwinChange};
 use berth_azure::{
-    AzureError, Client, Continuation, Credential, CredentialError, EndpointError, IfMatch, KeySource,
-    Missing, Page, Query, Surroundings, System, Transport, dps, hub, id,
+    AzureError, Client, Continuation, CredentialLoader, CredentialRef, EndpointError, IfMatch, Missing, Page,
+    Query, Surroundings, System, Transport, dps, hub, id,
 };
 use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope, ScopeNo, Timestamp};
@@ -23,7 +23,7 @@ use serde_json::Value;
 use super::authority::{Authority, Enforced, Enrolled, Lever, MayWrite, Rewritten, Shape, Trouble};
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
 use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
-use crate::config::{AzureConfig, key_source};
+use crate::config::AzureConfig;
 
 /// What is asked of a hub's registry: so little that a page of a thousand rows is small.
 const IDENTITIES: &str = "SELECT deviceId, status FROM devices";
@@ -39,7 +39,8 @@ const STATUS_CHARS_MAX: usize = 20;
 /// DPS instances and hubs, as the topology and the configuration name them.
 pub struct AzureAuthority {
     client: Client,
-    hub_credentials: BTreeMap<HubName, KeySource>,
+    hub_credentials: BTreeMap<HubName, CredentialRef>,
+    credentials: CredentialLoader,
     /// One for each scope and hub of the topology that was ever asked.
     doors: Mutex<Doors>,
     writer: EnrollmentWriter,
@@ -65,11 +66,19 @@ impl AzureAuthority {
     /// # Errors
     /// As [`AzureAuthority::new`].
     pub fn on(config: &AzureConfig, surroundings: Arc<dyn Surroundings>) -> Result<Self, EndpointError> {
-        let transport = Transport::new(config.endpoints()?)?;
+        let endpoints = config.endpoints()?;
+        let transport = Transport::new(endpoints.clone())?;
+        let credentials = CredentialLoader::new(config.cloud, endpoints, Arc::clone(&surroundings));
         let writer = EnrollmentWriter::new(Arc::clone(&surroundings));
         // The budget is taken by the caller, for one request a question.
         let client = Client::new(transport, surroundings).within(CALL_WITHIN).attempts(1);
-        Ok(Self { client, hub_credentials: config.hub_credentials.clone(), doors: Mutex::default(), writer })
+        Ok(Self {
+            client,
+            hub_credentials: config.hub_credentials.clone(),
+            credentials,
+            doors: Mutex::default(),
+            writer,
+        })
     }
 
     fn dps(&self, scope: &Scope) -> Result<dps::Service, Trouble> {
@@ -80,9 +89,9 @@ impl AzureAuthority {
         }
         let refused = |problem: String| Trouble::NoAccess(format!("scope `{}`: {problem}", scope.name));
         let host = id::HostName::new(&scope.service_host).map_err(|error| refused(error.to_string()))?;
-        let credential = key_source(&scope.credential_ref)
-            .map_err(&refused)
-            .and_then(|source| credential(source, &host).map_err(&refused))?;
+        let reference = CredentialRef::parse(&scope.credential_ref).map_err(&refused)?;
+        let credential =
+            self.credentials.dps(&reference, &host).map_err(|error| refused(error.to_string()))?;
         let service = dps::Service::new(self.client.clone(), host, credential);
         self.doors.lock().scopes.insert(scope.no, (scope.clone(), service.clone()));
         Ok(service)
@@ -98,21 +107,10 @@ impl AzureAuthority {
             refused("no credential is configured; name one in [azure.hub_credentials]".to_owned())
         })?;
         let host = id::HostName::new(key.as_str()).map_err(|error| refused(error.to_string()))?;
-        let credential = credential(source.clone(), &host).map_err(&refused)?;
+        let credential = self.credentials.hub(source, &host).map_err(|error| refused(error.to_string()))?;
         let service = hub::Service::new(self.client.clone(), host, credential);
         self.doors.lock().hubs.insert(name.clone(), service.clone());
         Ok(service)
-    }
-}
-
-/// The credential in `source`, which has to be one for `host`: what is signed for one host shall not go to another.
-fn credential(source: KeySource, host: &id::HostName) -> Result<Arc<Credential>, String> {
-    let credential =
-        Credential::connection_string(source.clone()).map_err(|error: CredentialError| error.to_string())?;
-    match credential.host() {
-        Some(named) if named.same_resource(host) => Ok(credential),
-        Some(named) => Err(format!("{source} is for host {named}, not for {host}")),
-        None => Err(format!("{source} names no host")),
     }
 }
 

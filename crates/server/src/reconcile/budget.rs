@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_core::limits::{registry_of_hub, share_of_scope, units_of_hub};
+use berth_core::limits::{QuotaConfig, units_of_hub};
 use berth_core::{Hub, HubNo, Scope, ScopeNo, Tier};
 
 /// Berth's share of a hub's registry operations, in percent: devices that move need the rest.
@@ -53,6 +53,8 @@ const OPERATION: u64 = 60_000;
 pub enum Place {
     /// A DPS instance.
     Scope(ScopeNo),
+    /// Device registrations that migrations cause at a DPS instance.
+    Registrations(ScopeNo),
     /// A hub.
     Hub(HubNo),
     /// A hub's queries, which have a quota of their own.
@@ -70,69 +72,59 @@ pub enum Place {
     Writes(ScopeNo),
 }
 
-/// Azure's documented quotas, times a factor where Azure has raised them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Quotas(u64);
+/// Berth's share of each Azure quota.
+#[derive(Debug, Default)]
+pub struct Quotas(pub QuotaConfig);
 
 impl Quotas {
-    /// The documented quotas times `factor`.
-    pub fn times(factor: u32) -> Self {
-        Self(factor.max(1).into())
-    }
-
-    /// By how much they are raised.
-    pub fn factor(self) -> u64 {
-        self.0
-    }
-
     /// Operations a minute that Berth may use of a DPS instance.
-    pub fn of_scope(self, scope: &Scope) -> u64 {
-        self.0 * share_of_scope(scope)
+    pub fn of_scope(&self, scope: &Scope) -> u64 {
+        self.0.operation_budget(scope)
     }
 
     /// Of these, the operations a minute that lookups of unknown devices may use.
-    pub fn of_read_through(self, scope: &Scope) -> u64 {
+    pub fn of_read_through(&self, scope: &Scope) -> u64 {
         self.of_scope(scope) * READ_THROUGH_PERCENT / 100
     }
 
     /// Of these, the operations a minute that clients may be granted.
-    fn of_grants(self, scope: &Scope) -> u64 {
+    fn of_grants(&self, scope: &Scope) -> u64 {
         self.of_scope(scope) * GRANTS_PERCENT / 100
     }
 
     /// Queries a minute that Berth may use of a hub; one of unknown tier counts as the smallest.
-    pub fn of_hub_queries(self, hub: &Hub) -> u64 {
+    pub fn of_hub_queries(&self, hub: &Hub) -> u64 {
         let of_unit = match hub.tier {
             Tier::B3 | Tier::S3 => QUERIES_PER_MINUTE_TIER_3,
             _ => QUERIES_PER_MINUTE,
         };
-        self.0 * of_unit * units_of_hub(hub) * HUB_PERCENT / 100
+        self.0.hub_factor(hub) * of_unit * units_of_hub(hub) * HUB_PERCENT / 100
     }
 
     /// Direct methods a minute that Berth may call of a hub; one of unknown tier counts as the smallest.
-    pub fn of_hub_methods(self, hub: &Hub) -> u64 {
+    pub fn of_hub_methods(&self, hub: &Hub) -> u64 {
         let of_unit = match hub.tier {
             Tier::B3 | Tier::S3 => METHODS_PER_SECOND_TIER_3,
             Tier::B2 | Tier::S2 => METHODS_PER_SECOND_TIER_2,
             _ => METHODS_PER_SECOND,
         };
-        self.0 * 60 * of_unit * units_of_hub(hub) * HUB_PERCENT / 100
+        self.0.hub_factor(hub) * 60 * of_unit * units_of_hub(hub) * HUB_PERCENT / 100
     }
 
     /// Writes to twins a minute that Berth may use of a hub; one of unknown tier counts as the smallest.
-    pub fn of_hub_twins(self, hub: &Hub) -> u64 {
+    pub fn of_hub_twins(&self, hub: &Hub) -> u64 {
         let units = units_of_hub(hub);
         let per_second = match hub.tier {
             Tier::B3 | Tier::S3 => TWINS_PER_SECOND_TIER_3 * units,
             Tier::B2 | Tier::S2 => TWINS_PER_SECOND.max(TWINS_PER_SECOND_TIER_2 * units),
             _ => TWINS_PER_SECOND,
         };
-        self.0 * 60 * per_second * HUB_PERCENT / 100
+        self.0.hub_factor(hub) * 60 * per_second * HUB_PERCENT / 100
     }
 
     /// Registry operations a minute that Berth may use of a hub; one of unknown tier counts as the smallest.
-    pub fn of_hub(self, hub: &Hub) -> u64 {
-        self.0 * registry_of_hub(hub) * HUB_PERCENT / 100
+    pub fn of_hub(&self, hub: &Hub) -> u64 {
+        self.0.hub_registry(hub) * HUB_PERCENT / 100
     }
 }
 
@@ -159,6 +151,7 @@ impl Place {
             | Self::HubTwins(_)
             | Self::ReadThrough(_)
             | Self::Grants(_)
+            | Self::Registrations(_)
             | Self::Writes(_) => None,
         }
     }
@@ -230,7 +223,7 @@ impl Budgets {
     /// may hold stays for reports. Tells when there may be more where there were fewer.
     pub fn grant(
         &mut self,
-        quotas: Quotas,
+        quotas: &Quotas,
         scope: &Scope,
         asked: u32,
         now_ms: u64,
@@ -420,11 +413,11 @@ mod tests {
             percent in 1..=100u8,
         ) {
             let scope = Scope { budget_percent: percent, ..scope() };
-            let (quotas, per_minute) = (Quotas::times(1), Quotas::times(1).of_scope(&scope));
+            let (quotas, per_minute) = (Quotas::default(), Quotas::default().of_scope(&scope));
             let (mut budgets, mut now, mut granted, mut used) = (Budgets::beginning(1_000_000), 1_000_000, Vec::new(), Vec::new());
             for (step, asked, own) in steps {
                 now += step;
-                let (got, again) = budgets.grant(quotas, &scope, asked, now);
+                let (got, again) = budgets.grant(&quotas, &scope, asked, now);
                 prop_assert_eq!(again.is_none(), got == asked);
                 granted.extend((0..got).map(|_| now));
                 used.extend((0..got).map(|_| now));

@@ -46,9 +46,6 @@ const STEP: Duration = Duration::from_secs(1);
 /// Operations that are in the hands of one look at once: those of a record, and where there is none of the enrollment.
 const LOOK_OPERATIONS: u64 = 2;
 
-/// What a device asks of DPS itself to register again.
-const REGISTRATIONS: u64 = 1;
-
 /// What an enrollment says of where its device is to register.
 #[derive(Debug)]
 pub enum Survey {
@@ -388,8 +385,7 @@ impl Inner {
         self.of_term(draft.term, alone).unwrap_or(false)
     }
 
-    /// Reads the keys that a write has to give, where there are any. Leave is taken for the device too, which will register
-    /// again once it is told, unless it stays where it is: that is an operation of the same quota.
+    /// Reserves a registration unless the device stays on its hub, then reads the keys that the update must include.
     async fn make_ready(
         &self,
         term: u64,
@@ -397,18 +393,22 @@ impl Inner {
         enrolled: Enrolled,
         stays: bool,
     ) -> Result<Enrolled, Found> {
-        let rates = [self.at(scope)];
-        let operations = if stays { 0 } else { REGISTRATIONS } + u64::from(enrolled.shape.has_keys);
-        if operations == 0 {
-            return Ok(enrolled);
+        if !stays {
+            let rates = [(Place::Registrations(scope.no), self.quotas.0.registration_budget(scope))];
+            self.leave_for_moves(term, &rates, 1).await?;
+            let now_ms = self.clock.now_ms();
+            if let Some(Err(spent)) = self.of_term(term, |held| held.budgets.take(&rates, 1, now_ms)) {
+                return Err(Found::not_verified("the registration budget is spent", spent.wait()));
+            }
         }
-        self.leave_for_moves(term, &rates, operations).await?;
-        let (name, operation) = (scope.name.as_str(), "get attestation");
-        let told = |no_answer: super::ask::NoAnswer| no_answer.told().0;
-        self.take_leave(term, &rates, operations, name, operation).map_err(told)?;
         if !enrolled.shape.has_keys {
             return Ok(enrolled);
         }
+        let rates = [self.at(scope)];
+        self.leave_for_moves(term, &rates, 1).await?;
+        let (name, operation) = (scope.name.as_str(), "get attestation");
+        let told = |no_answer: super::ask::NoAnswer| no_answer.told().0;
+        self.take_leave(term, &rates, 1, name, operation).map_err(told)?;
         let keys = self.authority.keys(scope, enrolled);
         self.send(term, (Place::Scope(scope.no), name), operation, keys).await.map_err(told)
     }

@@ -188,9 +188,9 @@ impl Reconciler {
         Self { inner: Arc::new(inner) }
     }
 
-    /// By how much Azure's documented quotas are raised.
-    pub fn quota_factor(&self) -> u64 {
-        self.inner.quotas.factor()
+    /// Returns the configured Azure quotas.
+    pub fn quotas(&self) -> &berth_core::limits::QuotaConfig {
+        &self.inner.quotas.0
     }
 
     /// Watches for terms that begin, so that what a new leader waits for counts from their beginning. Does not end.

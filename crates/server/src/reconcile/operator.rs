@@ -147,7 +147,7 @@ impl Reconciler {
     /// it gets fewer; `None` where this node does not lead.
     pub fn grant(&self, scope: &Scope, operations: u32) -> Option<(u32, Option<Duration>)> {
         let (term, now_ms) = (self.inner.leading_term()?, self.inner.clock.now_ms());
-        self.inner.of_term(term, |held| held.budgets.grant(self.inner.quotas, scope, operations, now_ms))
+        self.inner.of_term(term, |held| held.budgets.grant(&self.inner.quotas, scope, operations, now_ms))
     }
 
     /// How often a hub may be asked; `None` where this node does not lead.

@@ -28,6 +28,10 @@ pub enum Conflict {
     NoRegistration,
     /// Its target is not linked to its scope.
     TargetNotLinked,
+    /// The device has the label `iot-edge=true`. Its modules and deployments do not move.
+    IotEdge,
+    /// The device has the label `iot-edge-child=true`. Its parent relationship does not move.
+    IotEdgeChild,
 }
 
 impl Conflict {
@@ -44,6 +48,8 @@ impl Conflict {
         Self::ScopeNotServed,
         Self::NoRegistration,
         Self::TargetNotLinked,
+        Self::IotEdge,
+        Self::IotEdgeChild,
     ];
 
     /// Whether staging passes the device over or refuses it: it would be no member. Who finds no seat is counted among the

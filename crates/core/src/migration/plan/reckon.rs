@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use super::told::{duration, figure, singular};
 use super::{CostChange, Limit, LimitKind, LimitPlace, PLAN_LIMITS_MAX, PlannedWave};
 use crate::limits::{
-    DPS_BULK_ENROLLMENTS_MAX, DPS_OPERATIONS_PER_MINUTE, connections_of_hub, registry_of_hub,
-    registry_of_unit, share_of_scope, units_of_hub,
+    DPS_BULK_ENROLLMENTS_MAX, QuotaConfig, connections_of_hub, registry_of_unit, units_of_hub,
 };
 use crate::{Hub, HubNo, Scope, ScopeNo, Tier, Topology, WaveNo};
 
@@ -36,9 +35,8 @@ pub(super) struct Reckoned {
 
 /// What the times depend on beside the topology.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Rates {
-    /// By how much Azure has raised its documented quotas.
-    pub(super) quota_factor: u64,
+pub(super) struct Rates<'a> {
+    pub(super) quotas: &'a QuotaConfig,
     /// Devices a minute whose move may be begun, where the migration says.
     pub(super) per_minute: Option<u32>,
 }
@@ -48,6 +46,7 @@ pub(super) struct Rates {
 enum Limited {
     Share(ScopeNo),
     Quota(ScopeNo),
+    Registrations(ScopeNo),
     Arrivals(HubNo),
     Departures(HubNo),
     Connections(HubNo),
@@ -57,7 +56,7 @@ enum Limited {
 /// What each limit has to do, and how long each wave takes.
 pub(super) fn reckon(
     topology: &Topology,
-    rates: Rates,
+    rates: Rates<'_>,
     by_wave: &[u64],
     moves: &Moves,
     scopes: &Scopes,
@@ -72,6 +71,7 @@ pub(super) fn reckon(
     for (&(wave, scope), devices) in scopes {
         add(Limited::Share(scope), wave, *devices);
         add(Limited::Quota(scope), wave, *devices);
+        add(Limited::Registrations(scope), wave, *devices);
         if rates.per_minute.is_some() {
             add(Limited::Rate, wave, *devices);
         }
@@ -117,14 +117,14 @@ fn own_operations(devices: u64) -> u64 {
 }
 
 impl Limited {
-    fn limit(self, topology: &Topology, rates: Rates) -> Option<Limit> {
-        let at_scope = |no, kind, per_minute: fn(&Scope) -> u64| {
+    fn limit(self, topology: &Topology, rates: Rates<'_>) -> Option<Limit> {
+        let at_scope = |no, kind, per_minute: fn(&QuotaConfig, &Scope) -> u64| {
             let scope = topology.scope(no)?;
-            Some((kind, LimitPlace::Scope(scope.name.clone()), per_minute(scope)))
+            Some((kind, LimitPlace::Scope(scope.name.clone()), per_minute(rates.quotas, scope)))
         };
-        let at_hub = |no, kind, per_minute: fn(&Hub) -> u64| {
+        let at_hub = |no, kind, per_minute: fn(&QuotaConfig, &Hub) -> u64| {
             let hub = topology.hub(no)?;
-            Some((kind, LimitPlace::Hub(hub.name.clone()), per_minute(hub)))
+            Some((kind, LimitPlace::Hub(hub.name.clone()), per_minute(rates.quotas, hub)))
         };
         let (kind, place, per_minute) = match self {
             Self::Rate => {
@@ -139,55 +139,64 @@ impl Limited {
                     arithmetic: Vec::new(),
                 });
             }
-            Self::Share(no) => at_scope(no, LimitKind::ScopeShare, share_of_scope),
-            Self::Quota(no) => at_scope(no, LimitKind::ScopeQuota, |_| DPS_OPERATIONS_PER_MINUTE),
-            Self::Arrivals(no) | Self::Departures(no) => at_hub(no, LimitKind::HubRegistry, registry_of_hub),
-            Self::Connections(no) => {
-                at_hub(no, LimitKind::HubConnections, |hub| connections_of_hub(hub).saturating_mul(60))
+            Self::Share(no) => at_scope(no, LimitKind::ScopeShare, QuotaConfig::operation_budget),
+            Self::Quota(no) => at_scope(no, LimitKind::ScopeQuota, QuotaConfig::dps_operations),
+            Self::Registrations(no) => {
+                at_scope(no, LimitKind::ScopeRegistrations, QuotaConfig::registration_budget)
             }
+            Self::Arrivals(no) | Self::Departures(no) => {
+                at_hub(no, LimitKind::HubRegistry, QuotaConfig::hub_registry)
+            }
+            Self::Connections(no) => at_hub(no, LimitKind::HubConnections, |quotas, hub| {
+                connections_of_hub(hub).saturating_mul(60 * quotas.hub_factor(hub))
+            }),
         }?;
-        let per_minute = per_minute.saturating_mul(rates.quota_factor);
         Some(Limit { kind, place, per_minute, units: 0, takes_ms: 0, arithmetic: Vec::new() })
     }
 
     fn units(self, devices: u64) -> u64 {
         match self {
-            // The driver leaves room in Berth's share for the registration of each device that it has DPS tell.
-            Self::Share(_) | Self::Quota(_) => own_operations(devices).saturating_add(devices),
-            Self::Arrivals(_) | Self::Departures(_) | Self::Connections(_) | Self::Rate => devices,
+            Self::Share(_) | Self::Quota(_) => own_operations(devices),
+            Self::Registrations(_)
+            | Self::Arrivals(_)
+            | Self::Departures(_)
+            | Self::Connections(_)
+            | Self::Rate => devices,
         }
     }
 
     /// How a limit's figures come about.
-    fn arithmetic(self, topology: &Topology, rates: Rates, devices: u64, limit: &Limit) -> Vec<String> {
+    fn arithmetic(self, topology: &Topology, rates: Rates<'_>, devices: u64, limit: &Limit) -> Vec<String> {
         let (count, units, per_minute) = (figure(devices), figure(limit.units), figure(limit.per_minute));
         let takes = duration(limit.takes_ms);
         let own = format!(
             "{count} devices × {READS} (enrollment read, keys read, arrival read) + 1 write for every \
              {DPS_BULK_ENROLLMENTS_MAX} of them"
         );
-        let raised = match rates.quota_factor {
-            0 | 1 => String::new(),
+        let raised = |hub: &Hub| match rates.quotas.hub_factor(hub) {
+            1 => String::new(),
             factor => format!(" × {} as raised", figure(factor)),
+        };
+        let share = |no, quota: fn(&QuotaConfig, &Scope) -> u64| {
+            let (percent, quota) =
+                topology.scope(no).map_or((0, 0), |scope| (scope.budget_percent, quota(rates.quotas, scope)));
+            format!(
+                "{percent} % of {} a minute, Berth's share, = {per_minute} a minute: {takes}",
+                figure(quota)
+            )
         };
         let hub = |no| topology.hub(no);
         match self {
             Self::Share(no) => {
-                let percent = topology.scope(no).map_or(0, |scope| scope.budget_percent);
-                vec![
-                    format!("{own} + {count} registrations of the devices = {units} operations"),
-                    format!(
-                        "{percent} % of {}{raised} a minute, Berth's share, = {per_minute} a minute: {takes}",
-                        figure(DPS_OPERATIONS_PER_MINUTE)
-                    ),
-                ]
+                vec![format!("{own} = {units} operations"), share(no, QuotaConfig::dps_operations)]
             }
             Self::Quota(_) => vec![
-                format!("{own} + {count} registrations of the devices = {units} operations"),
-                format!(
-                    "{}{raised} = {per_minute} a minute, whoever asks: {takes}",
-                    figure(DPS_OPERATIONS_PER_MINUTE)
-                ),
+                format!("{own} = {units} operations"),
+                format!("{per_minute} a minute for all callers: {takes}"),
+            ],
+            Self::Registrations(no) => vec![
+                format!("{count} devices register again = {units} registrations"),
+                share(no, QuotaConfig::dps_registrations),
             ],
             Self::Rate => {
                 vec![format!("{count} devices, of which {per_minute} are begun with a minute: {takes}")]
@@ -198,7 +207,7 @@ impl Limited {
                     _ => "deletes the identity of each here",
                 };
                 let rate = hub(no).map(|hub| {
-                    let units = units_of_hub(hub);
+                    let (units, raised) = (units_of_hub(hub), raised(hub));
                     let of_unit = figure(registry_of_unit(hub));
                     format!("{}{units} {} × {of_unit}{raised} = ", tier(hub), singular("unit", units))
                 });
@@ -209,7 +218,7 @@ impl Limited {
             }
             Self::Connections(no) => {
                 let rate = hub(no).map(|hub| {
-                    let units = units_of_hub(hub);
+                    let (units, raised) = (units_of_hub(hub), raised(hub));
                     let unit = singular("unit", units);
                     format!(
                         "{}{units} {unit}: {}{raised} a second = ",

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Conflict, PlannedSeats, PlannedTraffic, Planner};
-use crate::limits::QUEUED_MESSAGES_MAX;
+use crate::limits::{HUB_DEVICES_MAX, QUEUED_MESSAGES_MAX};
 use crate::migration::next::full;
 use crate::migration::{Mode, Population, TRIPLES_MAX};
 use crate::{HubNo, ObjectKind, Rejection, Topology};
@@ -86,6 +86,35 @@ impl Planner {
                     .to_owned(),
             );
         }
+        if !self.scopes.is_empty() {
+            warnings.push(
+                "the estimate counts a bulk enrollment update as one DPS operation, which Azure does not document; if \
+                 each enrollment counts, the migration uses up to 29% more operations"
+                    .to_owned(),
+            );
+        }
+        for (conflict, noun, consequence) in [
+            (
+                Conflict::IotEdge,
+                "IoT Edge device",
+                "module identities, module twins and automatic deployments do not move; create the deployments on \
+                 the target hub first",
+            ),
+            (
+                Conflict::IotEdgeChild,
+                "child device",
+                "parent relationships do not move; move each child with its IoT Edge gateway and set the parent again \
+                 on the target hub",
+            ),
+        ] {
+            let count = found(conflict);
+            if count > 0 {
+                warnings.push(format!("{} {}: {consequence}", figure(count), singular(noun, count)));
+            }
+        }
+        for hub in seats.iter().filter(|place| place.kind == ObjectKind::Hub) {
+            warnings.extend(hub_limit_warning(&hub.name, hub.seats.taken(), hub.needed));
+        }
         warnings.extend(self.uncordoned(topology));
         if traffic.iter().any(|planned| planned.ttl_seconds.is_none()) {
             warnings.push(
@@ -139,6 +168,19 @@ impl Planner {
             )
         })
     }
+}
+
+/// Returns a warning if adding devices leaves a hub above Azure's device limit.
+pub fn hub_limit_warning(hub: &str, used: u64, added: u64) -> Option<String> {
+    let total = used.saturating_add(added);
+    (added > 0 && total > HUB_DEVICES_MAX).then(|| {
+        format!(
+            "hub `{hub}` would hold {} devices, above Azure's limit of {} devices and modules per hub; use more \
+             hubs or ask Azure support to raise the limit",
+            figure(total),
+            figure(HUB_DEVICES_MAX)
+        )
+    })
 }
 
 /// The hub or stamp that has fewer seats than are needed for so many members.

@@ -55,6 +55,8 @@ fn conflict_message((conflict, found): (&Conflict, &ConflictFound)) -> v1::PlanC
         Conflict::ScopeNotServed => Class::ScopeNotServed,
         Conflict::NoRegistration => Class::NoRegistration,
         Conflict::TargetNotLinked => Class::TargetNotLinked,
+        Conflict::IotEdge => Class::IotEdge,
+        Conflict::IotEdgeChild => Class::IotEdgeChild,
     };
     let samples = found
         .samples
@@ -91,6 +93,7 @@ fn limit_message(limit: &Limit) -> v1::PlannedLimit {
     let kind = match limit.kind {
         LimitKind::ScopeShare => v1::PlanLimitKind::ScopeShare,
         LimitKind::ScopeQuota => v1::PlanLimitKind::ScopeQuota,
+        LimitKind::ScopeRegistrations => v1::PlanLimitKind::ScopeRegistrations,
         LimitKind::HubRegistry => v1::PlanLimitKind::HubRegistry,
         LimitKind::HubConnections => v1::PlanLimitKind::HubConnections,
         LimitKind::Rate => v1::PlanLimitKind::Rate,

@@ -69,7 +69,7 @@ impl Run {
     }
 
     async fn list_enrollments(&self, scope: &Scope, shown: &mut Shown) -> Result<(), Stop> {
-        let (place, at) = (Listed::Scope(scope.no), at_scope(self.inner.quotas, scope));
+        let (place, at) = (Listed::Scope(scope.no), at_scope(&self.inner.quotas, scope));
         let mut cursor = None;
         for _ in 0..PAGES_MAX {
             let ask = || self.inner.authority.enrollments(scope, cursor.as_ref());
@@ -98,7 +98,7 @@ impl Run {
         while groups.len() <= GROUPS_MAX {
             let ask = || self.inner.authority.groups(scope, cursor.as_ref());
             let page = self
-                .page(Listed::Scope(scope.no), at_scope(self.inner.quotas, scope), "query groups", ask)
+                .page(Listed::Scope(scope.no), at_scope(&self.inner.quotas, scope), "query groups", ask)
                 .await?;
             groups.extend(page.rows);
             cursor = page.next;
@@ -110,7 +110,7 @@ impl Run {
     }
 
     async fn list_registrations(&self, scope: &Scope, group: &str, shown: &mut Shown) -> Result<(), Stop> {
-        let (place, at) = (Listed::Scope(scope.no), at_scope(self.inner.quotas, scope));
+        let (place, at) = (Listed::Scope(scope.no), at_scope(&self.inner.quotas, scope));
         let mut cursor = None;
         for _ in 0..PAGES_MAX {
             let ask = || self.inner.authority.registrations(scope, group, cursor.as_ref());
@@ -229,7 +229,7 @@ struct Shown {
 }
 
 /// The DPS instance of a scope.
-pub(super) fn at_scope(quotas: Quotas, scope: &Scope) -> At<'_> {
+pub(super) fn at_scope<'a>(quotas: &Quotas, scope: &'a Scope) -> At<'a> {
     At { place: Place::Scope(scope.no), name: scope.name.as_str(), per_minute: quotas.of_scope(scope) }
 }
 

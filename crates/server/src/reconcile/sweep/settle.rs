@@ -116,7 +116,7 @@ impl Run {
         };
         for _ in 0..TRIES_MAX {
             self.inner
-                .spare(self.term, at_scope(self.inner.quotas, scope), ENFORCE_READS + ENFORCE_WRITES)
+                .spare(self.term, at_scope(&self.inner.quotas, scope), ENFORCE_READS + ENFORCE_WRITES)
                 .await?;
             match self.inner.enforce(self.term, device, mapping.epoch).await {
                 Enforcement::Written => self.tell(|report| report.enforced += 1),
@@ -142,7 +142,7 @@ impl Run {
     ) -> Result<Found, Stop> {
         let mut last = Found::not_verified("it was not asked", Duration::ZERO);
         for _ in 0..TRIES_MAX {
-            self.inner.spare(self.term, at_scope(self.inner.quotas, scope), READS_OF_DPS).await?;
+            self.inner.spare(self.term, at_scope(&self.inner.quotas, scope), READS_OF_DPS).await?;
             last = self
                 .reconciler()
                 .search_scope(self.term, device, registration.clone(), scope, deadline())
@@ -293,7 +293,7 @@ impl Run {
     async fn leave_for(&self, snapshot: &Snapshot, mapping: &Mapping) -> Result<(), Stop> {
         let topology = snapshot.topology();
         if let Some(scope) = mapping.scope.and_then(|no| topology.scope(no)) {
-            self.inner.spare(self.term, at_scope(self.inner.quotas, scope), READS_OF_DPS).await?;
+            self.inner.spare(self.term, at_scope(&self.inner.quotas, scope), READS_OF_DPS).await?;
         }
         match mapping.hub.and_then(|no| topology.hub(no)) {
             Some(hub) => self.leave_of_hub(hub).await,

@@ -164,7 +164,7 @@ impl Run {
                     if scope.no != no {
                         return Ok(None);
                     }
-                    self.inner.spare(self.term, at_scope(self.inner.quotas, scope), READS_OF_DPS).await?;
+                    self.inner.spare(self.term, at_scope(&self.inner.quotas, scope), READS_OF_DPS).await?;
                     let record = self.inner.ask_dps(self.term, Why::Sweep, scope, &registration).await;
                     record.map(|seen| seen != RegistrationSeen::NotEnrolled)
                 }

@@ -108,9 +108,8 @@ impl Question for Foreseen<'_> {
 
     fn ask(self, view: &impl View) -> Self::Answer {
         match self {
-            // How long it takes is not asked for.
-            Self::New(spec) => Planner::new(view, spec.clone(), 1),
-            Self::Written(spec) => Planner::of_written(view, spec.clone(), 1),
+            Self::New(spec) => Planner::new(view, spec.clone()),
+            Self::Written(spec) => Planner::of_written(view, spec.clone()),
         }
     }
 }

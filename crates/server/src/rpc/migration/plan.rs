@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_core::limits::QuotaConfig;
 use berth_core::migration::{
     MigrationSpec, PLAN_ENROLLMENTS_MAX, PLAN_LISTED_MAX, Plan, Planner, Population,
 };
@@ -49,10 +50,10 @@ impl Api {
             return Ok(self.plan_rest(&start.migration, consistency).await?);
         }
         let spec = migration_spec_from("", start.spec)?;
-        let quota_factor = self.reconciler.quota_factor();
+        let quotas = self.reconciler.quotas();
         let begin = |snapshot: &Snapshot| {
             let spec = snapshot.topology().canonical_spec(&spec);
-            let begun = snapshot.view(Begin(&spec, quota_factor)).map_err(|damage| data_loss(&damage))?;
+            let begun = snapshot.view(Begin(&spec, quotas)).map_err(|damage| data_loss(&damage))?;
             begun.map_err(ApiError::from)
         };
         let (fresh, planner) = self.directory.find(consistency, begin).await?;
@@ -92,11 +93,10 @@ impl Api {
         consistency: Consistency,
     ) -> Result<v1::PlanMigrationResponse, ApiError> {
         let no = migration_no(name).map_err(|problem| ApiError::invalid("start.migration", problem))?;
-        let quota_factor = self.reconciler.quota_factor();
+        let quotas = self.reconciler.quotas();
         let begin = |snapshot: &Snapshot| {
             let migration = snapshot.migrations().get(no).ok_or_else(|| unknown(no))?;
-            let begun =
-                snapshot.view(Rest(&migration.spec, quota_factor)).map_err(|damage| data_loss(&damage))?;
+            let begun = snapshot.view(Rest(&migration.spec, quotas)).map_err(|damage| data_loss(&damage))?;
             Ok((begun, migration.head.chunks))
         };
         let (fresh, (mut planner, chunks)) = self.directory.find(consistency, begin).await?;
@@ -124,7 +124,7 @@ fn left_of(
     for (device, mapping, member) in members_of(snapshot, no, chunk)? {
         if !member.is_agreed {
             let mapping = Mapping { hub: Some(member.source), member: None, ..mapping };
-            planner.add(snapshot.topology(), &device, Some(&mapping), None);
+            planner.add(snapshot.topology(), &device, Some(&mapping), snapshot.labels(mapping.labels));
         }
     }
     Ok(planner)
@@ -197,31 +197,32 @@ async fn listed(
                 ApiError::invalid("packed_device_ids", format!("position {}: {problem}", planner.asked()))
             })?;
             let mapping = snapshot.device(&device).map_err(|damage| data_loss(&damage))?;
-            planner.add(snapshot.topology(), &device, mapping.as_ref(), None);
+            let labels = mapping.as_ref().and_then(|mapping| snapshot.labels(mapping.labels));
+            planner.add(snapshot.topology(), &device, mapping.as_ref(), labels);
         }
     }
     Ok(planner)
 }
 
 /// Begins with a plan.
-struct Begin<'a>(&'a MigrationSpec, u64);
+struct Begin<'a>(&'a MigrationSpec, &'a QuotaConfig);
 
 impl Question for Begin<'_> {
     type Answer = Result<Planner, Rejection>;
 
     fn ask(self, view: &impl View) -> Self::Answer {
-        Planner::new(view, self.0.clone(), self.1)
+        Ok(Planner::new(view, self.0.clone())?.with_quotas(self.1.clone()))
     }
 }
 
 /// Begins with what is left of a migration.
-struct Rest<'a>(&'a MigrationSpec, u64);
+struct Rest<'a>(&'a MigrationSpec, &'a QuotaConfig);
 
 impl Question for Rest<'_> {
     type Answer = Planner;
 
     fn ask(self, view: &impl View) -> Self::Answer {
-        Planner::of_rest(view, self.0, self.1)
+        Planner::of_rest(view, self.0).with_quotas(self.1.clone())
     }
 }
 

@@ -1,0 +1,51 @@
+//! Warns when a new migration takes a hub past Azure's device limit.
+
+use berth_client::{Client, Error, v1};
+use berth_core::limits::HUB_DEVICES_MAX;
+use berth_core::migration::hub_limit_warning;
+
+use super::ids::Ids;
+use super::plan;
+use crate::failure::Failure;
+use crate::screen::Screen;
+
+/// Returns one warning per affected hub. Call it before the migration reserves capacity.
+pub(super) async fn check(
+    client: &Client,
+    spec: Option<v1::MigrationSpec>,
+    ids: Option<&Ids>,
+) -> Result<Vec<String>, Failure> {
+    // A plan scans the directory, so skip it if the whole fleet fits on one hub.
+    if used_capacity(client).await? <= HUB_DEVICES_MAX {
+        return Ok(Vec::new());
+    }
+    let start = v1::PlanMigrationStart { spec, ..Default::default() };
+    let seats = match plan::request(client, start, ids).await {
+        Ok((response, _)) => response.plan.unwrap_or_default().seats,
+        // A failed plan must not block an evacuation.
+        Err(error) => return Ok(vec![format!("could not check Azure's device limit per hub: {error}")]),
+    };
+    let hubs = seats.iter().filter(|seats| seats.kind() == v1::TopologyKind::Hub);
+    Ok(hubs.filter_map(|hub| hub_limit_warning(&hub.name, hub.devices + hub.reserved, hub.needed)).collect())
+}
+
+/// Prints the warnings and adds them to the JSON result.
+pub(super) fn report(warnings: Vec<String>, screen: &mut Screen) {
+    for warning in &warnings {
+        screen.complain(&format!("warning: {warning}"));
+    }
+    screen.attach("warnings", warnings.into());
+}
+
+/// Counts the devices and reservations on all hubs.
+async fn used_capacity(client: &Client) -> Result<u64, Error> {
+    let (mut request, mut used) = (v1::GetCapacityRequest::default(), 0);
+    loop {
+        let page = client.get_capacity(request.clone()).await?;
+        used += page.hubs.iter().map(|hub| hub.devices + hub.reserved).sum::<u64>();
+        if page.next_page_token.is_empty() {
+            return Ok(used);
+        }
+        request.page_token = page.next_page_token;
+    }
+}

@@ -1,0 +1,28 @@
+//! The cost of bulk calls and registrations in DPS operations.
+
+use serde_json::json;
+
+use crate::support::*;
+
+#[tokio::test]
+async fn switches_set_the_cost_of_bulk_calls_and_registrations() {
+    for (bulk, registrations, remaining) in [(false, false, 18), (true, false, 9), (false, true, 17)] {
+        let stage = Stage::changed(|config| {
+            // 20 operations per minute.
+            config.throttle.factor = 0.02;
+            config.switches.bulk_counts_each_enrollment = bulk;
+            config.switches.registrations_count_as_operations = registrations;
+        })
+        .await;
+        stage.enroll("dev-1", json!({})).await;
+        stage.device("PUT", "dev-1", "/register", &key(), json!({})).await.expect(202);
+        let item =
+            |no| json!({ "registrationId": format!("x{no}"), "attestation": { "type": "symmetricKey" } });
+        let body = json!({ "mode": "create", "enrollments": (0..10).map(item).collect::<Vec<_>>() });
+        stage.call("POST", DPS, "/enrollments", ask().body(body)).await.expect(200);
+        for _ in 0..remaining {
+            stage.call("GET", DPS, "/enrollments/x0", ask()).await.expect(200);
+        }
+        stage.call("GET", DPS, "/enrollments/x0", ask()).await.expect(429);
+    }
+}
