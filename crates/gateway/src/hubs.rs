@@ -127,6 +127,11 @@ impl Hubs {
         service.relay(call, within).await.map_err(Failed::Hub)
     }
 
+    /// Returns true if a credential is configured for `hub`.
+    pub(crate) fn has_credential(&self, hub: &str) -> bool {
+        self.doors(hub).is_ok()
+    }
+
     /// Takes a place among the calls of a hub, instead of one at the hub before it. A call keeps it while it waits for the hub.
     pub(crate) fn enter(
         &self,

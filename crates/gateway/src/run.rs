@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use berth_azure::{CredentialError, EndpointError};
 use berth_client::{Client, Options, Resolver, ResolverError, ResolverOptions, Source, v1};
@@ -25,6 +25,8 @@ use crate::tls::{Certificate, TlsError};
 const OBSERVERS_MAX: usize = 64;
 /// Pause between two tries to reach the directory at the start.
 const DIRECTORY_EVERY: Duration = Duration::from_millis(500);
+/// Interval between checks for hubs that have no credential.
+const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +75,7 @@ pub struct Gateway {
     stop_observed: watch::Sender<bool>,
     calls: Task,
     observed: Task,
-    _chores: [Task; 3],
+    _chores: [Task; 4],
 }
 
 /// A task that ends with its owner.
@@ -131,6 +133,7 @@ impl Gateway {
             timeout: config.timeout,
         };
         let front = Arc::new(front);
+        let credentials = Task::spawn(check_credentials(Arc::clone(&front), serving.subscribe()));
         let listener = Listener {
             socket: calls.0,
             certificate: certificate.clone(),
@@ -157,7 +160,7 @@ impl Gateway {
                 entra.follow().await;
             }
         });
-        let _chores = [Task::spawn(reach(client, serving.clone())), renewal, keys];
+        let _chores = [Task::spawn(reach(client, serving.clone())), renewal, keys, credentials];
         Ok(Self { addresses, metrics, serving, stop, stop_observed, calls, observed, _chores })
     }
 
@@ -212,4 +215,21 @@ async fn reach(client: Client, serving: watch::Sender<Serving>) {
         }
         is_first
     });
+}
+
+/// Logs one warning for each hub that has no credential, including hubs that are added later.
+async fn check_credentials(front: Arc<Front>, mut serving: watch::Receiver<Serving>) {
+    // The sender outlives this task.
+    let _ = serving.wait_for(|serving| *serving == Serving::Yes).await;
+    let mut reported = Vec::new();
+    loop {
+        if let Ok(mut hubs) = front.hubs_in_use(Instant::now() + front.timeout).await {
+            hubs.retain(|hub| !front.hubs.has_credential(hub));
+            for hub in hubs.iter().filter(|hub| !reported.contains(*hub)) {
+                tracing::warn!(%hub, "the hub has no credential, so calls to it will fail; add it to azure.hub_credentials");
+            }
+            reported = hubs;
+        }
+        tokio::time::sleep(CREDENTIAL_CHECK_INTERVAL).await;
+    }
 }

@@ -1,7 +1,14 @@
 //! Shared access signatures (IoT Hub developer guide, "Control access"; DPS, "Control access").
 
 use crate::id::encoded;
-use crate::secret::SharedKey;
+use crate::secret::{Secret, SharedKey};
+
+impl SharedKey {
+    /// Creates a shared access signature for `resource`. `expiry` is in seconds since the Unix epoch.
+    pub fn sas_token(&self, resource: &str, policy: &str, expiry: u64) -> Secret {
+        Secret::new(signature(self, &encoded(resource), policy, expiry))
+    }
+}
 
 /// `SharedAccessSignature sr=…&sig=…&se=…&skn=…`. `resource` is percent-encoded already: what is signed is the text
 /// as it stands in the header, then a line feed, then the end in seconds since 1970.
@@ -17,7 +24,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::secret::Secret;
 
     const VECTOR_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     const VECTOR_END: u64 = 1_767_225_600;
