@@ -63,6 +63,12 @@ pub fn berth<S: AsRef<std::ffi::OsStr>>(words: &[S]) -> Ended {
 fn refused(what: &str, code: i32, told: Option<i32>, err: &str, facts: &[&str]) {
     assert_eq!(told, Some(code), "{what}: {err}");
     assert!(!err.contains("panicked"), "{what}: {err}");
+    // A server reports its fatal error as a JSON log record.
+    let message = |line: &str| {
+        let record: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+        record["fields"]["message"].as_str().unwrap_or(line).to_owned()
+    };
+    let err = err.lines().map(message).collect::<Vec<_>>().join("\n");
     let sentences: Vec<&str> = err.lines().filter(|line| line.starts_with("berth: ")).collect();
     let [sentence] = sentences[..] else { panic!("{what}: {} sentences: {err}", sentences.len()) };
     assert_eq!(err.lines().next_back(), Some(sentence), "{what}: the sentence is the last word");

@@ -13,7 +13,7 @@ use crate::screen::{Format, Remarks};
 use crate::topology::ObjectArgs;
 use crate::{
     apply, awaited, bench, cluster, demo, device, emulator, export, gateway, import, lookup, migrate, parse,
-    place, present, reconcile, report, server, shell,
+    place, present, reconcile, report, server, shell, usage,
 };
 
 /// Most results go to stdout; what is going on goes to stderr.
@@ -31,6 +31,9 @@ those of `berth server` go without the command, such as BERTH_DATA_DIR.",
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) common: Common,
+    /// Short for --output json
+    #[arg(long, global = true, hide = true)]
+    json: bool,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -42,11 +45,17 @@ impl Cli {
         I: IntoIterator<Item = T>,
         T: Into<OsString> + Clone,
     {
-        let mut matches = full_command().try_get_matches_from(args)?;
+        let mut matches = full_command()
+            .try_get_matches_from(args)
+            .map_err(|error| usage::improve(error, full_command()))?;
+        let output_given = matches.value_source("output") == Some(ValueSource::CommandLine);
         let by_default = matches.value_source("endpoints") == Some(ValueSource::DefaultValue);
         let read = Self::from_arg_matches_mut(&mut matches);
         let mut cli = read.map_err(|error| error.format(&mut full_command()))?;
         cli.common.endpoints_given = !by_default;
+        if cli.json && !output_given {
+            cli.common.output = Format::Json;
+        }
         Ok(cli)
     }
 }
@@ -54,7 +63,7 @@ impl Cli {
 /// All commands, with a variable of the environment behind every flag: `BERTH_` and the words of command and flag,
 /// unless the flag names its own.
 pub(crate) fn full_command() -> clap::Command {
-    with_environment(Cli::command(), "BERTH")
+    with_environment(usage::with_aliases(Cli::command()), "BERTH")
 }
 
 fn with_environment(mut command: clap::Command, prefix: &str) -> clap::Command {
@@ -139,7 +148,7 @@ pub(crate) struct Common {
     /// Whether somebody named them; else a configuration file may.
     #[arg(skip)]
     pub(crate) endpoints_given: bool,
-    /// How results are printed: table, json (one value) or jsonl (a value a line)
+    /// Output format: table, json (or --json) or jsonl (one value per line)
     #[arg(
         long,
         short,
@@ -182,7 +191,7 @@ pub(crate) struct Common {
 impl Common {
     /// A client of these endpoints.
     pub(crate) fn client(&self) -> Result<Client, Error> {
-        let actor = self.actor.clone().or_else(user).unwrap_or_default();
+        let actor = self.actor.clone().unwrap_or_else(user);
         let options = berth_client::Options { deadline: self.timeout, actor, ..Default::default() };
         let client = Client::connect(&self.endpoints, options)?;
         awaited::tell(self.endpoints.clone(), self.timeout, self.remarks.clone());
@@ -190,9 +199,15 @@ impl Common {
     }
 }
 
-/// Whom the system says that this process is run by.
-fn user() -> Option<String> {
-    ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok()).filter(|name| !name.is_empty())
+/// Returns the operating-system user, which is the default actor.
+fn user() -> String {
+    let from_environment = |variable: &str| std::env::var(variable).ok().filter(|name| !name.is_empty());
+    from_environment("USER").or_else(|| from_environment("LOGNAME")).unwrap_or_else(|| {
+        let uid = rustix::process::getuid().as_raw().to_string();
+        let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+        let entry = passwd.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()));
+        entry.and_then(|line| line.split(':').next()).map_or_else(|| format!("uid-{uid}"), str::to_owned)
+    })
 }
 
 /// How long a node may take to say how far it is, where a read has failed already.
@@ -201,7 +216,7 @@ const STATUS_WAIT: Duration = Duration::from_secs(1);
 /// What every read takes.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReadArgs {
-    /// How fresh the answer has to be: linearizable, local, bounded:DURATION or at-least:TOKEN
+    /// Read consistency: linearizable, local, bounded:DURATION (at most 10m) or at-least:TOKEN
     #[arg(long, value_name = "LEVEL", default_value = "linearizable", value_parser = parse::consistency)]
     pub(crate) consistency: v1::Consistency,
 }
@@ -242,16 +257,19 @@ pub(crate) enum Command {
     /// Play the main job on a cluster in this process, and check it
     Demo(demo::DemoArgs),
     /// Say which hub devices are on now
+    #[command(visible_alias = "get")]
     Lookup(lookup::LookupArgs),
     /// Tell what was seen at a hub, and have the mapping verified where that contradicts it
     Report(report::ReportArgs),
     /// Compare devices with Azure, and see and end disagreements
     Reconcile(reconcile::ReconcileArgs),
     /// Move a population of devices to another hub or stamp, and back
+    #[command(aliases = ["migration", "migrations"])]
     Migrate(Box<migrate::MigrateArgs>),
     /// Empty a hub or stamp in an emergency: closed to newcomers, and all its devices moved at one revision
     Evacuate(migrate::EvacuateArgs),
-    /// Assign, read, list and remove devices
+    /// Assign, move, read, list and remove devices
+    #[command(alias = "devices")]
     Device(device::DeviceArgs),
     /// Import devices from a file
     Import(import::ImportArgs),
@@ -260,12 +278,16 @@ pub(crate) enum Command {
     /// Make the topology as a file describes it, in one revision
     Apply(apply::ApplyArgs),
     /// List and change stamps
+    #[command(alias = "stamps")]
     Stamp(ObjectArgs<v1::Stamp>),
     /// List and change hubs
+    #[command(alias = "hubs")]
     Hub(ObjectArgs<v1::Hub>),
     /// List and change provisioning scopes
+    #[command(alias = "scopes")]
     Scope(ObjectArgs<v1::Scope>),
     /// List and change routes from an app key to a stamp
+    #[command(alias = "routes")]
     Route(ObjectArgs<v1::Route>),
     /// Say how full stamps and hubs are, and what they cost
     Capacity(place::CapacityArgs),
@@ -273,6 +295,8 @@ pub(crate) enum Command {
     Suggest(place::SuggestArgs),
     /// Look at the cluster and change who is in it
     Cluster(cluster::ClusterArgs),
+    /// Show the nodes and their health; short for `cluster status`
+    Status,
     /// Generate load and measure it
     Bench(bench::BenchArgs),
     /// The bare service that `bench` compares with
@@ -282,6 +306,8 @@ pub(crate) enum Command {
     Completions(shell::CompletionsArgs),
     /// Write the manual pages into a folder
     Man(shell::ManArgs),
+    /// Print the version
+    Version,
 }
 
 #[cfg(test)]

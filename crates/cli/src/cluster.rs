@@ -17,6 +17,11 @@ pub(crate) struct ClusterArgs {
     command: ClusterCommand,
 }
 
+impl ClusterArgs {
+    /// Arguments of the `berth status` shortcut.
+    pub(crate) const STATUS: Self = Self { command: ClusterCommand::Status };
+}
+
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
     /// Show the cluster as one node sees it
@@ -75,7 +80,7 @@ struct DigestArgs {
     /// Recount every row on each node and compare
     #[arg(long)]
     recount: bool,
-    /// How fresh the answers have to be: linearizable, local, bounded:DURATION or at-least:TOKEN
+    /// Read consistency: linearizable, local, bounded:DURATION (at most 10m) or at-least:TOKEN
     #[arg(long, value_name = "LEVEL", default_value = "linearizable", value_parser = parse::consistency)]
     consistency: v1::Consistency,
 }

@@ -1,6 +1,10 @@
-//! `berth device`: assign, get, list and remove devices.
+//! `berth device`: assign, move, get, list and remove devices.
 
-use berth_client::v1;
+mod remove;
+
+use berth_client::{ApiError, Client, Error, v1};
+use berth_core::Rejection;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -10,6 +14,8 @@ use crate::listing::Listing;
 use crate::parse;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
+
+pub(crate) use remove::Selection;
 
 /// Devices a page of a list, where no limit asks for fewer.
 const PAGE_SIZE: u32 = 5_000;
@@ -24,25 +30,52 @@ pub(crate) struct DeviceArgs {
 #[derive(Debug, Subcommand)]
 enum DeviceCommand {
     /// Create or move a device
+    #[command(after_help = "\
+A new device's epoch starts at the cluster's revision, not at 1, so an ID that is removed and created again never reuses
+an epoch. Each change of hub or status adds 1.")]
     Assign(AssignArgs),
+    /// Move an existing device to another hub in the directory
+    #[command(
+        visible_alias = "mv",
+        after_help = "This changes the mapping only. Use `berth migrate` to update DPS too and track re-registration."
+    )]
+    Move(MoveArgs),
     /// Read a device with everything known of it
+    #[command(alias = "status")]
     Get(GetArgs),
     /// List devices, all at one revision
     List(ListArgs),
-    /// Remove a device from the directory
-    Remove(RemoveArgs),
+    /// Remove devices from the directory
+    Remove(remove::RemoveArgs),
 }
 
 #[derive(Debug, Args)]
+struct MoveArgs {
+    /// Device ID
+    id: String,
+    /// Host name of the target hub
+    #[arg(long, aliases = ["hub", "to-hub"], value_name = "HUB", value_parser = NonEmptyStringValueParser::new())]
+    to: String,
+    /// Only if the mapping is at this epoch
+    #[arg(long, value_name = "EPOCH")]
+    if_epoch: Option<u64>,
+    #[command(flatten)]
+    write: WriteArgs,
+}
+
+#[derive(Debug, Default, Args)]
 struct AssignArgs {
     /// Device ID
     id: String,
     /// Host name of the hub; without it an existing device stays where it is
-    #[arg(long)]
+    #[arg(long, alias = "to")]
     hub: Option<String>,
     /// Only if the device has no mapping yet
-    #[arg(long, conflicts_with = "if_epoch")]
+    #[arg(long, visible_alias = "create", conflicts_with = "if_epoch")]
     if_absent: bool,
+    /// Only if the device exists, so that a mistyped ID creates nothing
+    #[arg(long, conflicts_with = "if_absent")]
+    if_exists: bool,
     /// Only if the mapping is at this epoch
     #[arg(long, value_name = "EPOCH")]
     if_epoch: Option<u64>,
@@ -66,7 +99,7 @@ struct AssignArgs {
 }
 
 /// What every change takes.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(crate) struct WriteArgs {
     /// Why, for the record
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -97,9 +130,12 @@ struct GetArgs {
 struct ListArgs {
     #[command(flatten)]
     filter: FilterArgs,
-    /// Most devices to list; 0 lists all
-    #[arg(long, default_value_t = 0)]
-    limit: u64,
+    /// Maximum number of devices to list; 0 or no limit lists all
+    #[arg(long)]
+    limit: Option<u64>,
+    /// Print one ID per line instead of the table
+    #[arg(long, short = 'q')]
+    ids_only: bool,
     #[command(flatten)]
     read: ReadArgs,
 }
@@ -137,17 +173,6 @@ impl FilterArgs {
     }
 }
 
-#[derive(Debug, Args)]
-struct RemoveArgs {
-    /// Device ID
-    id: String,
-    /// Only if the mapping is at this epoch
-    #[arg(long, value_name = "EPOCH")]
-    if_epoch: Option<u64>,
-    #[command(flatten)]
-    write: WriteArgs,
-}
-
 const COLUMNS: [Column; 12] = [
     Column("DEVICE", "/device_id"),
     Column("HUB", "/hub"),
@@ -166,9 +191,14 @@ const COLUMNS: [Column; 12] = [
 pub(crate) async fn run(common: &Common, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     match args.command {
         DeviceCommand::Assign(args) => assign(common, args, screen).await,
+        DeviceCommand::Move(MoveArgs { id, to, if_epoch, write }) => {
+            let args =
+                AssignArgs { id, hub: Some(to), if_exists: true, if_epoch, write, ..Default::default() };
+            assign(common, args, screen).await
+        }
         DeviceCommand::Get(args) => get(common, args, screen).await,
         DeviceCommand::List(args) => list(common, args, screen).await,
-        DeviceCommand::Remove(args) => remove(common, args, screen).await,
+        DeviceCommand::Remove(args) => remove::run(common, args, screen).await,
     }
 }
 
@@ -194,7 +224,17 @@ async fn assign(common: &Common, args: AssignArgs, screen: &mut Screen) -> Resul
         validate_only: args.write.dry_run,
         assignment: Some(assignment),
     };
-    let answer = common.client()?.assign(request).await?;
+    let client = common.client()?;
+    let answer = match args.if_exists && args.if_epoch.is_none() {
+        true => assign_existing(&client, &args.id, &request).await?,
+        false => client.assign(request).await?,
+    };
+    if answer.created && !args.if_absent && screen.format == Format::Table {
+        screen.complain(&format!(
+            "warning: `{}` is a new device; use --if-exists to reject unknown IDs, or --create to skip this warning",
+            args.id
+        ));
+    }
     for warning in &answer.warnings {
         screen.complain(&format!("warning: {}", present::told(warning)));
     }
@@ -218,6 +258,40 @@ async fn assign(common: &Common, args: AssignArgs, screen: &mut Screen) -> Resul
         }))?;
     }
     Ok(EXIT_DONE)
+}
+
+/// Assigns a device on the condition that it is still at the epoch just read.
+async fn assign_existing(
+    client: &Client,
+    id: &str,
+    request: &v1::AssignRequest,
+) -> Result<v1::AssignResponse, Error> {
+    let assign_at = |epoch| {
+        let mut request = request.clone();
+        request.assignment.get_or_insert_default().precondition = Some(at_epoch(epoch));
+        client.assign(request)
+    };
+    let epoch = read(client, id).await?.epoch;
+    match assign_at(epoch).await {
+        // An earlier run with this request ID may have moved the device. Resend that run's request to get its result.
+        Err(error)
+            if matches!(error.api_error(), Some(ApiError::Rejected(Rejection::RequestIdReused { .. }))) =>
+        {
+            assign_at(epoch.saturating_sub(1)).await
+        }
+        result => result,
+    }
+}
+
+fn at_epoch(epoch: u64) -> v1::Precondition {
+    v1::Precondition { condition: Some(v1::precondition::Condition::Epoch(epoch)) }
+}
+
+/// Reads the current mapping of a device.
+pub(crate) async fn read(client: &Client, id: &str) -> Result<v1::Mapping, Error> {
+    let device = Some(v1::get_request::Device::DeviceId(id.to_owned()));
+    let response = client.get(v1::GetRequest { device, consistency: berth_client::linearizable() }).await?;
+    response.mapping.ok_or_else(|| Error::Protocol { problem: "the mapping is missing".to_owned() })
 }
 
 async fn get(common: &Common, args: GetArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -245,7 +319,10 @@ async fn get(common: &Common, args: GetArgs, screen: &mut Screen) -> Result<u8, 
 }
 
 async fn list(common: &Common, args: ListArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let mut listing = Listing::new(&COLUMNS, args.limit, screen);
+    let remarks = screen.remarks();
+    let mut needs_hint = args.limit.is_none() && !args.ids_only && screen.format == Format::Table;
+    let mut listing =
+        Listing::new(&COLUMNS, args.limit.unwrap_or(0), screen).first_column_only(args.ids_only);
     let mut pages = common.client()?.list(v1::ListRequest {
         page_size: listing.page_size(PAGE_SIZE),
         filter: Some(args.filter.into_filter()),
@@ -255,31 +332,13 @@ async fn list(common: &Common, args: ListArgs, screen: &mut Screen) -> Result<u8
     while !listing.is_full()
         && let Some(page) = pages.next().await?
     {
+        if page.devices.len() == PAGE_SIZE as usize && std::mem::take(&mut needs_hint) {
+            remarks.line(&format!(
+                "berth: listing {PAGE_SIZE} or more devices; use --limit or a filter for fewer, or --ids-only"
+            ));
+        }
         listing.put(&page.devices, present::mapping)?;
     }
     listing.end()?;
-    Ok(EXIT_DONE)
-}
-
-async fn remove(common: &Common, args: RemoveArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let condition = args.if_epoch.map(v1::precondition::Condition::Epoch);
-    let request = v1::RemoveRequest {
-        request_id: args.write.request_id,
-        reason: args.write.reason,
-        validate_only: args.write.dry_run,
-        device_id: args.id.clone(),
-        precondition: condition.map(|condition| v1::Precondition { condition: Some(condition) }),
-    };
-    let answer = common.client()?.remove(request).await?;
-    let done = if args.write.dry_run { "would be removed" } else { "removed" };
-    screen.say(&format!("{}: {done}, its last epoch was {}", args.id, answer.epoch))?;
-    if screen.format != Format::Table {
-        screen.one(&json!({
-            "device_id": args.id,
-            "epoch": answer.epoch,
-            "dry_run": args.write.dry_run,
-            "header": present::header(answer.header.as_ref()),
-        }))?;
-    }
     Ok(EXIT_DONE)
 }

@@ -1,15 +1,18 @@
 //! `berth gateway`: serves apps until it is told to stop.
 
+mod token;
+
 use std::path::PathBuf;
 
 use berth_gateway::config::TlsSettings;
 use berth_gateway::{Config, Gateway, Settings};
 use berth_server::config::from_file;
 use berth_server::notify::Notifier;
-use clap::Args;
+use clap::{Args, Subcommand};
 
 use crate::args::Common;
 use crate::failure::{EXIT_DONE, Failure};
+use crate::screen::Screen;
 use crate::signals::Signals;
 
 /// Flags of `berth gateway`. Each stands above the environment, that above the file, that above the default.
@@ -19,7 +22,7 @@ Policies, by whose keys apps sign their calls, and the credentials of hubs stand
 deploy/gateway.toml. --endpoints names the directory.")]
 pub(crate) struct GatewayArgs {
     /// Configuration file, in TOML
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Address for apps [default: 127.0.0.1:7443]
     #[arg(long, value_name = "ADDR")]
@@ -34,15 +37,29 @@ pub(crate) struct GatewayArgs {
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// Names by which apps call the gateway [default: localhost,127.0.0.1]
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
+    #[arg(long, global = true, value_name = "A,B,C", value_delimiter = ',')]
     hosts: Option<Vec<String>>,
     /// Listen on addresses other than loopback without TLS, and for probes
     #[arg(long)]
     insecure: bool,
+    #[command(subcommand)]
+    command: Option<GatewayCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum GatewayCommand {
+    /// Print a SAS token for the Authorization header of calls to the gateway
+    Token(token::TokenArgs),
 }
 
 impl GatewayArgs {
-    fn config(&self, common: &Common) -> Result<Config, Failure> {
+    /// Returns true if the command runs a gateway.
+    pub(crate) fn is_service(&self) -> bool {
+        self.command.is_none()
+    }
+
+    /// Returns the settings in order of precedence.
+    fn settings(&self, common: &Common) -> Result<Vec<Settings>, Failure> {
         let given = Settings {
             listen: self.listen.clone(),
             http_listen: self.http_listen.clone(),
@@ -59,12 +76,19 @@ impl GatewayArgs {
         if let Some(file) = &self.config {
             sources.push(from_file(file).map_err(|error| Failure::usage(error.to_string()))?);
         }
-        Config::from_settings(sources).map_err(|error| Failure::usage(error.to_string()))
+        Ok(sources)
     }
 }
 
-pub(crate) async fn run(common: &Common, args: Box<GatewayArgs>) -> Result<u8, Failure> {
-    let config = args.config(common)?;
+pub(crate) async fn run(common: &Common, args: Box<GatewayArgs>, screen: &mut Screen) -> Result<u8, Failure> {
+    let settings = args.settings(common)?;
+    if let Some(GatewayCommand::Token(token)) = &args.command {
+        if args.config.is_none() {
+            return Err(Failure::usage("a token needs the gateway's policies; specify --config FILE"));
+        }
+        return token::run(token, settings, screen);
+    }
+    let config = Config::from_settings(settings).map_err(|error| Failure::usage(error.to_string()))?;
     crate::logging::start().map_err(Failure::usage)?;
     let mut signals = Signals::new().map_err(|error| Failure::refused(error.to_string()))?;
     let notifier = Notifier::new(std::env::var_os("NOTIFY_SOCKET"));

@@ -34,6 +34,7 @@ mod signals;
 mod stage;
 mod topology;
 mod topology_file;
+mod usage;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -91,6 +92,11 @@ fn perform(read: Result<Cli, clap::Error>, out: Box<dyn Write + Send>, mut err: 
     // What a failed node still closes is logged, and the reason why it ended shall be the last word. Tasks of other
     // commands may wait for a node, which shall not keep them from ending.
     let end_wait = if matches!(cli.command, Command::Server(_)) { SERVER_END_WAIT } else { Duration::ZERO };
+    let is_service = match &cli.command {
+        Command::Server(_) => true,
+        Command::Gateway(args) => args.is_service(),
+        _ => false,
+    };
     cli.common.remarks = Remarks::to(err);
     let mut screen = Screen::new(cli.common.output, out, cli.common.remarks.clone());
     let result = runtime.block_on(dispatch(cli, &mut screen)).and_then(|code| {
@@ -101,7 +107,10 @@ fn perform(read: Result<Cli, clap::Error>, out: Box<dyn Write + Send>, mut err: 
     match result {
         Ok(code) => code,
         Err(failure) => {
-            if !failure.is_silent() {
+            // Usage errors occur before logging starts.
+            if is_service && failure.code != EXIT_USAGE && !screen::stderr_is_terminal() {
+                screen.remark(&logging::fatal_record(&failure.message));
+            } else if !failure.is_silent() {
                 screen.complain(&failure.message);
             }
             failure.code
@@ -114,7 +123,7 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
     match cli.command {
         Command::Server(args) => server::run(args).await,
         Command::Emulator(args) => emulator::run(args, screen).await,
-        Command::Gateway(args) => gateway::run(&common, args).await,
+        Command::Gateway(args) => gateway::run(&common, args, screen).await,
         Command::Demo(args) => demo::run(&common, args, screen).await,
         Command::Lookup(args) => lookup::run(&common, args, screen).await,
         Command::Report(args) => report::run(&common, args, screen).await,
@@ -132,9 +141,11 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         Command::Capacity(args) => place::capacity(&common, args, screen).await,
         Command::Suggest(args) => place::suggest(&common, args, screen).await,
         Command::Cluster(args) => cluster::run(&common, args, screen).await,
+        Command::Status => cluster::run(&common, cluster::ClusterArgs::STATUS, screen).await,
         Command::Bench(args) => bench::run(&common, args, screen).await,
         Command::BenchEcho(args) => bench::echo::serve(args, screen).await,
         Command::Completions(args) => shell::completions(&args, screen),
+        Command::Version => shell::version(screen),
         Command::Man(args) => shell::man(&args, screen),
     }
 }

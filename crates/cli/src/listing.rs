@@ -5,7 +5,7 @@ use std::io;
 use serde_json::Value;
 
 use crate::present;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::{Column, Format, Screen, cell};
 
 /// Rows of one table: its columns are as wide as their widest cells, so that these rows are kept until it is printed.
 const TABLE_ROWS_MAX: usize = 10_000;
@@ -19,13 +19,19 @@ pub(crate) struct Listing<'a> {
     rows: Vec<Value>,
     /// Whether anything is printed yet.
     is_begun: bool,
+    first_column_only: bool,
 }
 
 impl<'a> Listing<'a> {
     /// A list of at most `limit` rows; 0 is all there are.
     pub(crate) fn new(columns: &'static [Column], limit: u64, screen: &'a mut Screen) -> Self {
         let left = if limit == 0 { u64::MAX } else { limit };
-        Self { columns, screen, left, rows: Vec::new(), is_begun: false }
+        Self { columns, screen, left, rows: Vec::new(), is_begun: false, first_column_only: false }
+    }
+
+    /// Replaces the table with the values of its first column, one per line.
+    pub(crate) fn first_column_only(self, first_column_only: bool) -> Self {
+        Self { first_column_only, ..self }
     }
 
     /// How many rows the next page needs, where `most` fit.
@@ -62,6 +68,9 @@ impl<'a> Listing<'a> {
     fn print(&mut self) -> io::Result<()> {
         let rows = std::mem::take(&mut self.rows);
         self.is_begun = true;
+        if let Some(column) = self.columns.first().filter(|_| self.first_column_only) {
+            return rows.iter().try_for_each(|row| self.screen.say(&cell(row.pointer(column.1))));
+        }
         self.screen.list(present::with_moves(self.columns, &rows), &rows)
     }
 

@@ -64,6 +64,10 @@ pub(crate) async fn run(common: &Common, args: LookupArgs, screen: &mut Screen) 
             screen.list(present::with_moves(&COLUMNS, rows), rows)?;
         } else {
             screen.one(&row)?;
+            // A pipeline hides the exit code, and `jq -r .hub` would silently print `null`.
+            if let (Value::Null, Some(status)) = (&row["hub"], row["status"].as_str()) {
+                screen.complain(&format!("no hub for device `{id}`: its status is {status}"));
+            }
         }
         return Ok(verdict(std::slice::from_ref(&row)));
     }

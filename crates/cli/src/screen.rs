@@ -82,7 +82,7 @@ impl Screen {
                 table.load_style(presets::NOTHING).force_no_tty();
                 table.set_header(columns.iter().map(|column| column.0));
                 for row in rows {
-                    table.add_row(columns.iter().map(|column| cell(row.pointer(column.1))));
+                    table.add_row(columns.iter().map(|column| field(column.1, row.pointer(column.1))));
                 }
                 for line in table.lines() {
                     writeln!(self.out, "{}", line.trim_end())?;
@@ -108,7 +108,11 @@ impl Screen {
             (Format::Table, Some(fields)) => {
                 let width = fields.keys().map(String::len).max().unwrap_or(0);
                 for (key, value) in fields {
-                    writeln!(self.out, "{}", format!("{key:width$}  {}", cell(Some(value))).trim_end())?;
+                    writeln!(
+                        self.out,
+                        "{}",
+                        format!("{key:width$}  {}", field(key, Some(value))).trim_end()
+                    )?;
                 }
                 Ok(())
             }
@@ -169,6 +173,16 @@ impl Screen {
 /// True where remarks go to a person's terminal.
 pub(crate) fn stderr_is_terminal() -> bool {
     io::stderr().is_terminal()
+}
+
+/// Formats the field with this key or JSON pointer. A capacity limit of `null` is shown as `unlimited`.
+fn field(name: &str, value: Option<&Value>) -> String {
+    let limit = |value: &Value| if value.is_null() { "unlimited".to_owned() } else { cell(Some(value)) };
+    match (name, value) {
+        ("/capacity/soft" | "/capacity/hard" | "/headroom", Some(value)) => limit(value),
+        ("capacity", Some(value)) => format!("hard={} soft={}", limit(&value["hard"]), limit(&value["soft"])),
+        _ => cell(value),
+    }
 }
 
 /// A JSON value as a table shows it.

@@ -1,6 +1,6 @@
 //! `berth server`: runs a node until it is told to stop.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use berth_server::config::{Config, Settings};
 use berth_server::health::Serving;
@@ -91,6 +91,12 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
     let mut signals = Signals::new().map_err(|error| refused(&error))?;
     let notifier = Notifier::new(std::env::var_os("NOTIFY_SOCKET"));
     let data_dir = config.data_dir.display().to_string();
+    if has_unrelated_files(&config.data_dir) {
+        tracing::warn!(
+            data_dir,
+            "the new data directory is not empty; use a dedicated directory for --data-dir"
+        );
+    }
     let node = tokio::select! {
         node = Node::start(config, Injected::default()) => node.map_err(|error| refused(&error))?,
         name = signals.next() => {
@@ -137,4 +143,10 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
             Err(Failure::refused(told))
         }
     }
+}
+
+/// Returns true if `dir` has entries but has never been used by a node.
+fn has_unrelated_files(dir: &Path) -> bool {
+    let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    !dir.join("LOCK").exists() && entries.any(|entry| entry.file_name() != "lost+found")
 }

@@ -1,4 +1,4 @@
-//! Completions and manual pages, generated from the command line itself.
+//! Shell completions, manual pages and the version.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use clap_complete::Shell;
 
 use crate::args::full_command;
 use crate::failure::{EXIT_DONE, Failure};
-use crate::screen::Screen;
+use crate::screen::{Format, Screen};
 
 /// Flags of `berth completions`.
 #[derive(Debug, Args)]
@@ -38,5 +38,14 @@ pub(crate) fn man(args: &ManArgs, screen: &mut Screen) -> Result<u8, Failure> {
     clap_mangen::generate_to(full_command(), &args.out)
         .map_err(|e| Failure::file("write manual pages into", &args.out, &e))?;
     screen.say(&format!("Manual pages are in {}.", args.out.display()))?;
+    Ok(EXIT_DONE)
+}
+
+pub(crate) fn version(screen: &mut Screen) -> Result<u8, Failure> {
+    let version = env!("CARGO_PKG_VERSION");
+    match screen.format {
+        Format::Table => screen.say(&format!("berth {version}"))?,
+        Format::Json | Format::Jsonl => screen.one(&serde_json::json!({ "version": version }))?,
+    }
     Ok(EXIT_DONE)
 }

@@ -7,10 +7,14 @@ mod bench;
 mod emulator;
 #[path = "commands/entra.rs"]
 mod entra;
+#[path = "commands/environment.rs"]
+mod environment;
 #[path = "commands/first_steps.rs"]
 mod first_steps;
 #[path = "commands/migrate.rs"]
 mod migrate;
+#[path = "commands/operators.rs"]
+mod operators;
 #[path = "commands/plan.rs"]
 mod plan;
 #[path = "commands/warnings.rs"]

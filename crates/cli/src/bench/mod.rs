@@ -2,6 +2,7 @@
 //! two seconds, and can measure a bare service of the same message sizes in turns, so that a ratio means something
 //! on any machine.
 
+mod clean;
 mod cutover;
 pub(crate) mod echo;
 mod gateway;
@@ -41,6 +42,7 @@ const IN_FLIGHT_MAX: usize = 16_384;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 A bench writes: it makes a stamp and hubs called bench-…, and devices called bench-… and import-…. Use it on a test cluster.
+`berth bench clean` removes them.
 With --compare-echo, rounds of two seconds alternate between the cluster and a bare gRPC service in another process
 that takes the same requests and gives one recorded answer; the figures are medians of these rounds. It reads and writes
 the messages, as every service has to; with --compare-echo=bytes it moves their bytes unread.")]
@@ -69,6 +71,9 @@ enum BenchCommand {
     Handover(handover::HandoverBench),
     /// Twins read through a gateway and right from their hub in turns, on a cluster and an emulated Azure of its own
     Gateway(gateway::GatewayBench),
+    /// Remove the devices, hubs and stamp that benchmarks created
+    #[command(long_flag = "clean")]
+    Clean(clean::CleanArgs),
 }
 
 /// What all of them take.
@@ -92,7 +97,7 @@ pub(crate) struct LoadArgs {
 struct LookupBench {
     #[command(flatten)]
     load: LoadArgs,
-    /// How fresh the answers have to be: linearizable, local, bounded:DURATION or at-least:TOKEN
+    /// Read consistency: linearizable, local, bounded:DURATION (at most 10m) or at-least:TOKEN
     #[arg(long, value_name = "LEVEL", default_value = "linearizable", value_parser = parse::consistency)]
     consistency: v1::Consistency,
     /// Measure a bare gRPC service of the same messages in turns
@@ -136,6 +141,12 @@ struct ImportBench {
 }
 
 pub(crate) async fn run(common: &Common, args: BenchArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    use BenchCommand::{Assign, Batch, Import, Lookup, Resolve};
+    if matches!(args.command, Lookup(_) | Batch(_) | Resolve(_) | Assign(_) | Import(_)) {
+        screen.remark(
+            "This benchmark adds hubs and devices to the cluster. Remove them with `berth bench clean`.",
+        );
+    }
     match args.command {
         BenchCommand::Lookup(args) => lookup(common, &args, None, screen).await,
         BenchCommand::Batch(args) => lookup(common, &args.lookup, Some(args.batch), screen).await,
@@ -145,6 +156,7 @@ pub(crate) async fn run(common: &Common, args: BenchArgs, screen: &mut Screen) -
         BenchCommand::Reconcile(args) => reconcile::run(common, &args, screen).await,
         BenchCommand::Cutover(args) => cutover::run(common, &args, screen).await,
         BenchCommand::Handover(args) => handover::run(common, &args, screen).await,
+        BenchCommand::Clean(args) => clean::run(common, &args, screen).await,
         BenchCommand::Gateway(args) => gateway::run(common, &args, screen).await,
     }
 }

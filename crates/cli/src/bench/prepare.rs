@@ -9,7 +9,7 @@ use crate::screen::Screen;
 /// Hubs that a bench spreads its devices over.
 pub(super) const HUBS: u64 = 4;
 /// The stamp that they belong to.
-const STAMP: &str = "bench";
+pub(super) const STAMP: &str = "bench";
 /// Devices of one preparing batch.
 const BATCH: u64 = 10_000;
 

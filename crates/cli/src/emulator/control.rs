@@ -71,7 +71,7 @@ pub(crate) enum Control {
     DisconnectAll(HostArgs),
     /// Make devices that are assigned to a hub, as if each had registered
     Seed(SeedArgs),
-    /// Move a device to another hub at once, behind everybody's back
+    /// Register a device on a hub, regardless of its enrollment; simulates its arrival in a handover
     Place(PlaceArgs),
     /// Move the emulator's clock forward
     Advance(AdvanceArgs),

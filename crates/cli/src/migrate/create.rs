@@ -9,7 +9,7 @@ use v1::wave_size::Size;
 use super::ids::{IdArgs, Ids};
 use super::ramp::RampArgs;
 use super::stage::{OnError, Staging};
-use super::{hub_limit, traffic, verbs};
+use super::{evacuate, hub_limit, traffic, verbs};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::parse;
@@ -42,9 +42,9 @@ pub(super) struct CreateArgs {
 #[derive(Debug, Args)]
 #[command(
     group(ArgGroup::new("population").required(true).multiple(true)
-        .args(["ids", "ids_file", "hub", "stamp", "scope", "labels", "status", "percent", "all"])),
+        .args(["ids", "ids_file", "from", "hub", "stamp", "scope", "labels", "status", "percent", "all"])),
     group(ArgGroup::new("selector").multiple(true).conflicts_with_all(["ids", "ids_file"])
-        .args(["hub", "stamp", "scope", "labels", "status", "percent", "all", "cordon_source"]))
+        .args(["from", "hub", "stamp", "scope", "labels", "status", "percent", "all", "cordon_source"]))
 )]
 pub(super) struct SpecArgs {
     #[command(flatten)]
@@ -80,11 +80,14 @@ pub(super) struct SpecArgs {
 #[derive(Debug, Args)]
 struct SelectorArgs {
     /// Devices on this hub
-    #[arg(long)]
+    #[arg(long, alias = "from-hub")]
     hub: Option<String>,
     /// Devices on any hub of this stamp
-    #[arg(long)]
+    #[arg(long, alias = "from-stamp")]
     stamp: Option<String>,
+    /// Devices on this hub or stamp
+    #[arg(long, value_name = "HUB|STAMP", conflicts_with_all = ["hub", "stamp"])]
+    from: Option<String>,
     /// Devices of this scope
     #[arg(long)]
     scope: Option<String>,
@@ -105,6 +108,9 @@ struct SelectorArgs {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct TargetArgs {
+    /// Target hub or stamp
+    #[arg(long, value_name = "HUB|STAMP")]
+    to: Option<String>,
     /// Host name of the hub that they go to
     #[arg(long, value_name = "HUB")]
     to_hub: Option<String>,
@@ -128,11 +134,20 @@ struct ModeArgs {
 
 pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let (write, on_error, dry_run) = (args.write.clone(), args.on_error, args.write.dry_run);
-    let (request, named) = args.into_request()?;
+    let (request, named) = args.into_request(client).await?;
     if let Some(ids) = named.as_ref().filter(|_| dry_run || on_error == OnError::Stop) {
         check(ids, dry_run, screen)?;
     }
     let warnings = hub_limit::check(client, request.spec.clone(), named.as_ref()).await?;
+    // A retry under the same request ID would find its devices in its own migration.
+    if let (Some(ids), Some(spec)) = (&named, &request.spec)
+        && !dry_run
+        && on_error == OnError::Stop
+        && write.request_id.is_empty()
+    {
+        let staging = Staging { client, name: "the migration", ids, on_error, write: &write, is_new: true };
+        staging.preflight(spec, screen).await?;
+    }
     let answer = client.create_migration(request).await?;
     hub_limit::report(warnings, screen);
     let (header, migration) = (answer.header.as_ref(), answer.migration.as_ref());
@@ -188,8 +203,11 @@ fn check(ids: &Ids, dry_run: bool, screen: &mut Screen) -> Result<(), Failure> {
 
 impl CreateArgs {
     /// What the cluster is asked for, and the devices that are named beside it.
-    fn into_request(self) -> Result<(v1::CreateMigrationRequest, Option<Ids>), Failure> {
-        let (spec, named) = self.spec.into_spec()?;
+    async fn into_request(
+        self,
+        client: &Client,
+    ) -> Result<(v1::CreateMigrationRequest, Option<Ids>), Failure> {
+        let (spec, named) = self.spec.into_spec(client).await?;
         let request = v1::CreateMigrationRequest {
             request_id: self.write.request_id,
             reason: self.write.reason,
@@ -204,7 +222,16 @@ impl CreateArgs {
 
 impl SpecArgs {
     /// What the migration is to do, and the devices that are named beside it.
-    pub(super) fn into_spec(self) -> Result<(v1::MigrationSpec, Option<Ids>), Failure> {
+    pub(super) async fn into_spec(
+        mut self,
+        client: &Client,
+    ) -> Result<(v1::MigrationSpec, Option<Ids>), Failure> {
+        if let Some(source) = &self.selector.from {
+            match evacuate::find(client, source).await? {
+                Place::Hub(hub) => self.selector.hub = Some(hub),
+                Place::Stamp(stamp) => self.selector.stamp = Some(stamp),
+            }
+        }
         let named = self.named.named()?;
         let population = match named {
             Some(_) => Population::Listed(v1::ListedPopulation {}),
@@ -214,7 +241,10 @@ impl SpecArgs {
             true => v1::MigrationMode::CutOver,
             false => v1::MigrationMode::Handover,
         };
-        let target = self.target.to_hub.map(Place::Hub).or(self.target.to_stamp.map(Place::Stamp));
+        let target = match &self.target.to {
+            Some(name) => Some(evacuate::find(client, name).await?),
+            None => self.target.to_hub.map(Place::Hub).or(self.target.to_stamp.map(Place::Stamp)),
+        };
         let spec = v1::MigrationSpec {
             mode: mode.into(),
             population: Some(population),

@@ -146,7 +146,7 @@ fn spec(asked: &v1::EvacuateRequest) -> v1::MigrationSpec {
 }
 
 /// Finds out whether a name is a hub's or a stamp's.
-async fn find(client: &Client, name: &str) -> Result<Place, Failure> {
+pub(super) async fn find(client: &Client, name: &str) -> Result<Place, Failure> {
     if let Some(hub) = name.strip_prefix("hub:") {
         return Ok(Place::Hub(hub.to_owned()));
     }

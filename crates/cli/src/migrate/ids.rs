@@ -18,7 +18,7 @@ const STRETCHES_MAX: usize = 1_000_000;
 
 /// Flags that name devices.
 #[derive(Debug, Clone, Args)]
-pub(super) struct IdArgs {
+pub(crate) struct IdArgs {
     /// Device IDs
     #[arg(value_name = "ID")]
     ids: Vec<String>,
@@ -28,8 +28,13 @@ pub(super) struct IdArgs {
 }
 
 impl IdArgs {
+    /// Returns the ID if exactly one was given as an argument.
+    pub(crate) fn single(&self) -> Option<&str> {
+        self.ids.first().filter(|_| self.ids.len() == 1).map(String::as_str)
+    }
+
     /// The devices that are named, where any are.
-    pub(super) fn named(self) -> Result<Option<Ids>, Failure> {
+    pub(crate) fn named(self) -> Result<Option<Ids>, Failure> {
         match self.ids_file {
             Some(path) => Ids::of_file(path).map(Some),
             None if self.ids.is_empty() => Ok(None),
@@ -40,7 +45,7 @@ impl IdArgs {
 
 /// Devices that are named.
 #[derive(Debug, Clone)]
-pub(super) struct Ids {
+pub(crate) struct Ids {
     source: Source,
 }
 
@@ -74,7 +79,7 @@ impl Ids {
     }
 
     /// What people call the one at this line.
-    pub(super) fn place(&self, line: u64) -> String {
+    pub(crate) fn place(&self, line: u64) -> String {
         match &self.source {
             Source::Words(_) => format!("ID {line}"),
             _ => format!("{} line {line}", self.told()),
@@ -126,7 +131,7 @@ impl Ids {
     }
 
     /// Reads all of them, calls `bad` for each that is malformed, and counts the others.
-    pub(super) fn scan(&self, mut bad: impl FnMut(BadLine)) -> Result<u64, Failure> {
+    pub(crate) fn scan(&self, mut bad: impl FnMut(BadLine)) -> Result<u64, Failure> {
         let mut good = 0;
         self.walk(|(line, id)| {
             match id {
@@ -195,11 +200,11 @@ fn checked(id: &str) -> Result<String, String> {
 
 /// A line that names no device, or one that was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct BadLine {
+pub(crate) struct BadLine {
     /// Its number, from 1.
-    pub(super) line: u64,
+    pub(crate) line: u64,
     /// Why.
-    pub(super) problem: String,
+    pub(crate) problem: String,
 }
 
 /// From which line each device came, by its position among all that were sent.

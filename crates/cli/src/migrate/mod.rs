@@ -3,8 +3,9 @@
 mod create;
 mod evacuate;
 mod hub_limit;
-mod ids;
+pub(crate) mod ids;
 mod look;
+pub(crate) mod mappings;
 mod next;
 mod plan;
 mod ramp;
@@ -60,6 +61,7 @@ enum MigrateCommand {
     /// List migrations
     List(look::ListArgs),
     /// Say how far it is, and what can be done with it
+    #[command(aliases = ["get", "show"])]
     Status(look::StatusArgs),
     /// List its members, with how far they are or how they left
     Members(look::MembersArgs),

@@ -82,13 +82,26 @@ fn command(told: &v1::Migration, verb: Verb) -> Option<String> {
 
 /// What the migration had closed takes devices again only when somebody says so.
 fn reopening(told: &v1::Migration) -> Option<String> {
-    let spec = told.spec.as_ref().filter(|spec| spec.cordon_source)?;
+    uncordon_command(told).filter(|_| matches!(told.phase(), Phase::RolledBack | Phase::Cancelled))
+}
+
+/// Returns the command that uncordons the source, if the migration cordoned it.
+fn uncordon_command(migration: &v1::Migration) -> Option<String> {
+    let spec = migration.spec.as_ref().filter(|spec| spec.cordon_source)?;
     let Some(Population::Selector(selector)) = &spec.population else { return None };
-    match (told.phase(), selector.hub.as_str(), selector.stamp.as_str()) {
-        (Phase::RolledBack | Phase::Cancelled, "", "") => None,
-        (Phase::RolledBack | Phase::Cancelled, "", stamp) => Some(format!("berth stamp uncordon {stamp}")),
-        (Phase::RolledBack | Phase::Cancelled, hub, _) => Some(format!("berth hub uncordon {hub}")),
-        _ => None,
+    match (selector.hub.as_str(), selector.stamp.as_str()) {
+        ("", "") => None,
+        ("", stamp) => Some(format!("berth stamp uncordon {stamp}")),
+        (hub, _) => Some(format!("berth hub uncordon {hub}")),
+    }
+}
+
+/// Warns that a rollback or cancellation does not uncordon the source.
+pub(super) fn warn_of_cordon(migration: Option<&v1::Migration>, screen: &mut Screen) {
+    if let Some(command) = migration.and_then(uncordon_command) {
+        screen.complain(&format!(
+            "warning: the source stays cordoned and accepts no new devices until you run `{command}`"
+        ));
     }
 }
 

@@ -72,7 +72,7 @@ pub(super) struct PlanArgs {
 }
 
 pub(super) async fn run(client: &Client, args: PlanArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let (spec, named) = args.spec.into_spec()?;
+    let (spec, named) = args.spec.into_spec(client).await?;
     if let Some(ids) = &named {
         check(ids, screen)?;
     }

@@ -1,6 +1,8 @@
 //! `berth migrate stage`: who is in. Devices that are named are checked as a whole before the first of them becomes a
 //! member, unless the refused ones may be passed over.
 
+mod preflight;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -212,11 +214,7 @@ impl Staging<'_> {
             }
             let (bad, all) = (passed.bad(), passed.sent + passed.malformed);
             if self.is_new {
-                let failure = Failure::refused(format!(
-                    "{bad} of {all} devices of {told} are refused, so nothing is written; mend them, or pass them over with \
-                     --on-error continue"
-                ));
-                return Err(self.withdrawn(failure).await);
+                return Err(self.withdrawn(self.rejected_list(&passed)).await);
             }
             return Err(Failure::refused(format!(
                 "{bad} of {all} devices of {told} are refused, so none is staged; mend it and use `berth migrate stage \
@@ -246,6 +244,15 @@ impl Staging<'_> {
             )));
         }
         Ok(if passed.bad() > 0 { EXIT_REFUSED } else { EXIT_DONE })
+    }
+
+    fn rejected_list(&self, passed: &Passed) -> Failure {
+        Failure::refused(format!(
+            "{} of {} devices of {} are refused, so nothing is written; correct them, or skip them with --on-error continue",
+            passed.bad(),
+            passed.sent + passed.malformed,
+            self.ids.told()
+        ))
     }
 
     /// Takes back a migration that was written down for devices that are refused, and says where that fails.

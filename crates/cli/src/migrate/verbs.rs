@@ -97,6 +97,7 @@ plain! {
 pub(super) async fn cancel(client: &Client, step: StepArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let answer = client.cancel_migration(step!(CancelMigrationRequest, step)).await;
     let answer = understood(client, &step, answer).await?;
+    next::warn_of_cordon(answer.migration.as_ref(), screen);
     let is_returning = |told: &v1::Migration| told.phase() == v1::MigrationPhase::RollingBack;
     let done = match answer.migration.as_ref().is_some_and(is_returning) {
         true => "cancelled, and ends once DPS names the hubs of its members again",
@@ -155,6 +156,7 @@ pub(super) async fn roll_back(
     let step = args.step;
     let answer = client.roll_back_migration(step!(RollBackMigrationRequest, step, at_once: args.now)).await;
     let answer = understood(client, &step, answer).await?;
+    next::warn_of_cordon(answer.migration.as_ref(), screen);
     tell(&step, "on its way back", answer.header.as_ref(), answer.migration.as_ref(), screen)
 }
 

@@ -226,6 +226,10 @@ fn line(migration: &v1::Migration, rate: &Rate) -> String {
     if !waves.is_empty() && has_moved(migration) {
         line.push_str(&format!("; {}", waves.join(", ")));
     }
+    let instructed = migration.members.unwrap_or_default().instructed;
+    if instructed > 0 && is_bound(migration) {
+        line.push_str(&format!("; waiting for {instructed} devices to re-register with DPS"));
+    }
     if rate.per_second() == Some(0.0)
         && let Some(remark) = remark(migration)
     {

@@ -184,6 +184,14 @@ async fn drift(common: &Common, args: DriftArgs, screen: &mut Screen) -> Result<
                 screen.complain(&format!("warning: the list was full, {dropped} others are no longer in it"));
             }
             screen.list(&DRIFT_COLUMNS, &rows)?;
+            if rows.is_empty() && screen.format == Format::Table {
+                let filter =
+                    if request.class != 0 || !request.scope.is_empty() { " for this filter" } else { "" };
+                screen.flush()?;
+                screen.remark(&format!(
+                    "No drift is recorded{filter}. `berth reconcile sweep` compares all devices with Azure."
+                ));
+            }
             return Ok(EXIT_DONE);
         }
     }

@@ -1,0 +1,53 @@
+//! Reads the current mapping of each device in a list.
+
+use std::sync::Arc;
+
+use berth_client::{Client, v1};
+use futures_util::StreamExt;
+use tokio::sync::mpsc;
+
+use super::ids::{Ids, Places};
+use crate::failure::Failure;
+
+/// Maximum number of concurrent reads.
+const IN_FLIGHT: usize = 128;
+
+/// Calls `visit` with the line number, ID and mapping of each well-formed ID, in input order.
+pub(crate) async fn for_each(
+    client: &Client,
+    ids: &Ids,
+    mut visit: impl FnMut(u64, String, Option<v1::Mapping>),
+) -> Result<(), Failure> {
+    let places = Arc::new(Places::default());
+    let (sender, mut chunks) = mpsc::channel(1);
+    let reader = {
+        let (ids, places) = (ids.clone(), Arc::clone(&places));
+        tokio::task::spawn_blocking(move || ids.send(&sender, &places, |_| ()))
+    };
+    let mut ordinal = 0;
+    while let Some(chunk) = chunks.recv().await {
+        let reads = unpack(&chunk.packed_device_ids)
+            .map(|id| async move { (crate::device::read(client, &id).await, id) });
+        let mut results = futures_util::stream::iter(reads).buffered(IN_FLIGHT);
+        while let Some((result, id)) = results.next().await {
+            let mapping = match result {
+                Ok(mapping) => Some(mapping),
+                Err(error) if error.is_not_found() => None,
+                Err(error) => return Err(error.into()),
+            };
+            visit(places.line(ordinal), id, mapping);
+            ordinal += 1;
+        }
+    }
+    reader.await.map_err(|error| Failure::refused(format!("cannot read {}: {error}", ids.told())))?
+}
+
+/// Splits length-prefixed IDs.
+fn unpack(mut packed: &[u8]) -> impl Iterator<Item = String> {
+    std::iter::from_fn(move || {
+        let (length, rest) = packed.split_first()?;
+        let (id, rest) = rest.split_at_checked(usize::from(*length))?;
+        packed = rest;
+        Some(String::from_utf8_lossy(id).into_owned())
+    })
+}

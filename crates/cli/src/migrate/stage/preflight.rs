@@ -1,0 +1,96 @@
+//! Checks listed devices before their migration is created, so that a rejected list does not consume a migration number.
+//!
+//! The check is best effort. Staging validates every device again.
+
+use std::time::Instant;
+
+use berth_client::{ApiError, v1};
+use berth_core::Rejection;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use v1::PlanConflictClass::{AtTarget, InMigration, NoHub, Unknown};
+use v1::migration_place::Place;
+
+use super::{CHUNKS_AHEAD, Passed, Staging};
+use crate::failure::Failure;
+use crate::migrate::ids::{BadLine, Places};
+use crate::migrate::{mappings, tell};
+use crate::screen::Screen;
+
+impl Staging<'_> {
+    /// Fails if the cluster's plan for `spec` shows that staging would fail.
+    pub(in crate::migrate) async fn preflight(
+        &self,
+        spec: &v1::MigrationSpec,
+        screen: &mut Screen,
+    ) -> Result<(), Failure> {
+        let started = Instant::now();
+        let start = v1::PlanMigrationStart { spec: Some(spec.clone()), ..Default::default() };
+        let readers = Mutex::new(Vec::new());
+        let chunks = || {
+            let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
+            let ids = self.ids.clone();
+            let read = move || ids.send(&sender, &Places::default(), |_| ());
+            readers.lock().push(tokio::task::spawn_blocking(read));
+            chunks
+        };
+        let result = self.client.plan_migration(start, chunks).await;
+        // Passes over piped input share a file offset, so this one must end before the next starts.
+        futures_util::future::join_all(readers.into_inner()).await;
+        let response = match result {
+            Ok(response) => response,
+            Err(error @ berth_client::Error::Unavailable { .. }) => return Err(error.into()),
+            // A list may be too long to plan and still be valid. Creation reports an invalid spec.
+            Err(_) => return Ok(()),
+        };
+        let plan = response.plan.unwrap_or_default();
+        if !plan
+            .conflicts
+            .iter()
+            .any(|conflict| matches!(conflict.class(), Unknown | InMigration | AtTarget | NoHub))
+        {
+            let obstacle = plan.obstacles.into_iter().next().map(ApiError::from);
+            return obstacle.map_or(Ok(()), |error| Err(Failure::refused(error.to_string())));
+        }
+        // A plan has only a few samples per conflict. Read every device to report all rejected lines.
+        let mut summary = Passed { header: response.header, taken: plan.members, ..Passed::default() };
+        mappings::for_each(self.client, self.ids, |line, id, mapping| {
+            summary.sent += 1;
+            if let Some(problem) = problem(id, mapping, spec) {
+                summary.refused += 1;
+                summary.note(self.ids, BadLine { line, problem });
+                summary.remarks.drain(..).for_each(|remark| screen.remark(&remark));
+            }
+        })
+        .await?;
+        if summary.refused == 0 {
+            return Ok(());
+        }
+        let repeated =
+            plan.conflicts.iter().find(|conflict| conflict.class() == v1::PlanConflictClass::Repeated);
+        summary.repeated = repeated.map_or(0, |conflict| conflict.devices);
+        summary.received = summary.sent;
+        summary.seconds = started.elapsed().as_secs_f64();
+        self.tell(&summary, None, screen)?;
+        Err(self.rejected_list(&summary))
+    }
+}
+
+/// Returns the reason why a device cannot join the migration, if any.
+fn problem(device: String, mapping: Option<v1::Mapping>, spec: &v1::MigrationSpec) -> Option<String> {
+    let Some(mapping) = mapping else { return Some(Rejection::DeviceUnknown { device }.to_string()) };
+    if let Some(active) = &mapping.r#move {
+        let number = tell::number(&active.migration);
+        return Some(format!(
+            "device `{device}` is in migration {number} already; wait for it to end or cancel it"
+        ));
+    }
+    if mapping.hub.is_empty() {
+        return Some(Rejection::HubRequired { device }.to_string());
+    }
+    let is_at_target = match spec.target.as_ref()?.place.as_ref()? {
+        Place::Hub(hub) => hub.eq_ignore_ascii_case(&mapping.hub),
+        Place::Stamp(stamp) => *stamp == mapping.stamp,
+    };
+    is_at_target.then(|| format!("device `{device}` is at the target already; remove it from the list"))
+}
