@@ -25,6 +25,7 @@ mod crash;
 mod damage;
 mod faults;
 mod forwarding;
+mod getting_started;
 mod handover;
 mod limits;
 mod membership;

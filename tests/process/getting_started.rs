@@ -1,0 +1,106 @@
+//! Runs the `sh` blocks of docs/getting-started.md and checks the output against its `text` blocks. Needs curl and jq.
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use berth_tests::process::copy_dir;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+
+use crate::common::binary;
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const TIMEOUT: Duration = Duration::from_secs(240);
+/// Printed after each `sh` block.
+const SEPARATOR: &str = "=== end of block ===";
+/// Each port that the page uses, and the variables that override it.
+const PORTS: [(u16, &[&str]); 7] = [
+    (7400, &["BERTH_LISTEN", "BERTH_ENDPOINTS"]),
+    (7401, &["BERTH_PEER_LISTEN"]),
+    (7402, &["BERTH_HTTP_LISTEN"]),
+    (7443, &["BERTH_GATEWAY_LISTEN"]),
+    (7444, &["BERTH_GATEWAY_HTTP_LISTEN"]),
+    (8080, &["BERTH_EMULATOR_CONTROL"]),
+    (8443, &[]),
+];
+
+#[test]
+fn walkthrough_prints_documented_output() {
+    let page = fs::read_to_string(format!("{ROOT}/docs/getting-started.md")).unwrap();
+    let (mut script, mut expected) = (String::new(), Vec::new());
+    for block in page.split("```").skip(1).step_by(2) {
+        match block.split_once('\n').unwrap() {
+            ("sh", commands) => {
+                script.push_str(&format!("{commands}echo '{SEPARATOR}'\n"));
+                expected.push("");
+            }
+            ("text", output) => *expected.last_mut().unwrap() = output,
+            (language, _) => panic!("unexpected block type `{language}`"),
+        }
+    }
+    assert!(expected.iter().any(|output| !output.is_empty()));
+
+    let output = run(&script);
+    println!("{output}");
+    assert_eq!(output.matches(SEPARATOR).count(), expected.len());
+    for (actual, expected) in output.split(SEPARATOR).zip(expected) {
+        let mut lines = actual.lines();
+        for line in expected.lines().filter(|line| *line != "...") {
+            assert!(lines.any(|actual| actual == line), "`{line}` is missing from:\n{actual}");
+        }
+    }
+}
+
+/// Runs the script on a copy of the example files, with free ports. Returns stdout and stderr.
+fn run(script: &str) -> String {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, emulated) = (temp.path(), temp.path().join("deploy/emulated"));
+    let listeners = PORTS.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
+    let with_free_ports = |text: &str| {
+        let pairs = PORTS.iter().zip(&addresses);
+        pairs.fold(text.to_owned(), |text, ((port, _), address)| {
+            text.replace(&format!("127.0.0.1:{port}"), address)
+        })
+    };
+    fs::create_dir_all(&emulated).unwrap();
+    copy_dir(&Path::new(ROOT).join("deploy/emulated/keys"), &emulated.join("keys"));
+    for file in [
+        "topology.toml",
+        "export.txt",
+        "emulated/berth.toml",
+        "emulated/emulator.toml",
+        "emulated/gateway.toml",
+    ] {
+        let text = fs::read_to_string(format!("{ROOT}/deploy/{file}")).unwrap();
+        fs::write(dir.join("deploy").join(file), with_free_ports(&text)).unwrap();
+    }
+    std::os::unix::fs::symlink(fs::canonicalize(binary()).unwrap(), dir.join("berth")).unwrap();
+
+    let output = File::create(dir.join("output")).unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-euc", &with_free_ports(script)]).current_dir(dir).process_group(0);
+    command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
+    command.env_clear().env("PATH", format!("{}:{}", dir.display(), std::env::var("PATH").unwrap()));
+    for ((_, variables), address) in PORTS.iter().zip(&addresses) {
+        command.envs(variables.iter().map(|variable| (variable, address)));
+    }
+    drop(listeners);
+    let mut shell = command.spawn().unwrap();
+    let started = Instant::now();
+    while shell.try_wait().unwrap().is_none() && started.elapsed() < TIMEOUT {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    // Stops the services if the script failed. The group is empty otherwise.
+    let _ = killpg(Pid::from_raw(shell.id().try_into().unwrap()), Signal::SIGKILL);
+    let status = shell.wait().unwrap();
+    let output = fs::read_to_string(dir.join("output")).unwrap();
+    let logs = ["emulator.log", "server.log", "gateway.log"]
+        .map(|log| fs::read_to_string(emulated.join(log)).unwrap_or_default());
+    assert!(status.success(), "{status}\n{output}\n{}", logs.concat());
+    output
+}
