@@ -179,7 +179,7 @@ pub(crate) fn stderr_is_terminal() -> bool {
 fn field(name: &str, value: Option<&Value>) -> String {
     let limit = |value: &Value| if value.is_null() { "unlimited".to_owned() } else { cell(Some(value)) };
     match (name, value) {
-        ("/capacity/soft" | "/capacity/hard" | "/headroom", Some(value)) => limit(value),
+        ("/capacity/soft" | "/capacity/hard", Some(value)) => limit(value),
         ("capacity", Some(value)) => format!("hard={} soft={}", limit(&value["hard"]), limit(&value["soft"])),
         _ => cell(value),
     }
