@@ -94,6 +94,7 @@ pub(super) async fn request(
 ) -> Result<(v1::PlanMigrationResponse, Arc<Places>), Error> {
     // Where another node is asked the devices are read again, and stand where they stood.
     let places = Mutex::new(Arc::<Places>::default());
+    let readers = Mutex::new(Vec::new());
     let chunks = || {
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
         if let Some(ids) = named.cloned() {
@@ -101,12 +102,14 @@ pub(super) async fn request(
             *places.lock() = Arc::clone(&stand);
             // A line that became malformed since they were checked is passed over, and a file that went away ends the list:
             // the plan tells how many devices it is of.
-            tokio::task::spawn_blocking(move || ids.send(&sender, &stand, |_| ()));
+            readers.lock().push(tokio::task::spawn_blocking(move || ids.send(&sender, &stand, |_| ())));
         }
         chunks
     };
-    let answer = client.plan_migration(start, chunks).await?;
-    Ok((answer, places.into_inner()))
+    let answer = client.plan_migration(start, chunks).await;
+    // Passes over piped input share a file offset, so this one must end before the next starts.
+    futures_util::future::join_all(readers.into_inner()).await;
+    Ok((answer?, places.into_inner()))
 }
 
 /// Has a migration planned, and tells what comes of it; `next` is the command line that does it.

@@ -5,16 +5,14 @@
 use std::time::Instant;
 
 use berth_client::{ApiError, v1};
-use berth_core::Rejection;
-use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use berth_core::{HubName, Rejection};
 use v1::PlanConflictClass::{AtTarget, InMigration, NoHub, Unknown};
 use v1::migration_place::Place;
 
-use super::{CHUNKS_AHEAD, Passed, Staging};
+use super::{Passed, Staging};
 use crate::failure::Failure;
-use crate::migrate::ids::{BadLine, Places};
-use crate::migrate::{mappings, tell};
+use crate::migrate::ids::BadLine;
+use crate::migrate::{mappings, plan, tell};
 use crate::screen::Screen;
 
 impl Staging<'_> {
@@ -26,19 +24,8 @@ impl Staging<'_> {
     ) -> Result<(), Failure> {
         let started = Instant::now();
         let start = v1::PlanMigrationStart { spec: Some(spec.clone()), ..Default::default() };
-        let readers = Mutex::new(Vec::new());
-        let chunks = || {
-            let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-            let ids = self.ids.clone();
-            let read = move || ids.send(&sender, &Places::default(), |_| ());
-            readers.lock().push(tokio::task::spawn_blocking(read));
-            chunks
-        };
-        let result = self.client.plan_migration(start, chunks).await;
-        // Passes over piped input share a file offset, so this one must end before the next starts.
-        futures_util::future::join_all(readers.into_inner()).await;
-        let response = match result {
-            Ok(response) => response,
+        let response = match plan::request(self.client, start, Some(self.ids)).await {
+            Ok((response, _)) => response,
             Err(error @ berth_client::Error::Unavailable { .. }) => return Err(error.into()),
             // A list may be too long to plan and still be valid. Creation reports an invalid spec.
             Err(_) => return Ok(()),
@@ -89,7 +76,7 @@ fn problem(device: String, mapping: Option<v1::Mapping>, spec: &v1::MigrationSpe
         return Some(Rejection::HubRequired { device }.to_string());
     }
     let is_at_target = match spec.target.as_ref()?.place.as_ref()? {
-        Place::Hub(hub) => hub.eq_ignore_ascii_case(&mapping.hub),
+        Place::Hub(hub) => HubName::parse(hub).ok()?.same_hub(&HubName::parse(&mapping.hub).ok()?),
         Place::Stamp(stamp) => *stamp == mapping.stamp,
     };
     is_at_target.then(|| format!("device `{device}` is at the target already; remove it from the list"))
