@@ -41,7 +41,7 @@ pub enum Allocation {
         /// Its hub.
         hub: HubName,
     },
-    /// The device belongs on a hub that its enrollment does not allow, or is on its way there. It keeps the one that it is on.
+    /// The enrollment allows no hub that the directory wants for the device, so the device keeps its current hub.
     Stays {
         /// The device, as the directory calls it.
         device: DeviceId,
@@ -166,6 +166,21 @@ pub fn allocate(view: &impl View, request: &AllocationRequest) -> Result<Allocat
     }
 }
 
+/// Like [`allocate`], but finds a known device by its device ID alone. The caller has verified the registration ID,
+/// which the directory may not store yet.
+///
+/// # Errors
+/// [`NoAllocation`] gives the reason for a refusal.
+pub fn allocate_verified(view: &impl View, request: &AllocationRequest) -> Result<Allocation, NoAllocation> {
+    if let Some(scope) = view.topology().scope_named(&request.scope)
+        && let Some(device) = &request.device
+        && let Some(mapping) = view.device(device).filter(|mapping| mapping.scope == Some(scope.no))
+    {
+        return Ask { view, request, scope }.known(device.clone(), &mapping);
+    }
+    allocate(view, request)
+}
+
 struct Ask<'a, V> {
     view: &'a V,
     request: &'a AllocationRequest,
@@ -189,17 +204,29 @@ impl<V: View> Ask<'_, V> {
         }
         let mut drift = self.difference(DriftClass::HubNotLinked, Some(mapping));
         drift.ours.hub = Some(hub.clone());
-        // Refused, its registration would fail, and a device that works would be without a hub. Where DPS keeps it where it was, it
-        // offers no other.
-        let current = self.request.current_hub.clone().filter(|hub| {
-            let (topology, migrations) = (self.view.topology(), self.view.migrations());
-            let known = topology.hub_named(hub).filter(|hub| self.scope.linked_hubs.contains(&hub.no));
-            known.is_some_and(|hub| !migrations.is_closed_down(topology, hub))
-        });
-        match mapping.hub.and_then(name).filter(is_linked).or(current.filter(is_linked)) {
+        match mapping.hub.and_then(name).filter(is_linked).or_else(|| self.current_hub()) {
             Some(hub) => Ok(Allocation::Stays { device, hub, drift }),
             None => Err(NoAllocation::HubNotLinked { device, hub, drift }),
         }
+    }
+
+    /// Returns the device's current hub if DPS offers it. This is the last resort whatever the hub's state in the
+    /// topology, because a refusal fails the registration and takes a working device offline.
+    fn current_hub(&self) -> Option<HubName> {
+        self.request.current_hub.clone().filter(|hub| self.request.linked_hubs.contains(hub))
+    }
+
+    /// Places a device that has no hub in the directory. If no hub accepts it, it stays on its current one.
+    fn place(&self, device: DeviceId, mapping: Option<&Mapping>) -> Result<Allocation, NoAllocation> {
+        self.choose_hub(device.clone(), mapping).or_else(|refusal| {
+            let hub = self.current_hub().ok_or(refusal)?;
+            let class = match self.view.topology().hub_named(&hub) {
+                None => DriftClass::HubUnknown,
+                Some(known) if self.scope.linked_hubs.contains(&known.no) => DriftClass::WrongHub,
+                Some(_) => DriftClass::HubNotLinked,
+            };
+            Ok(Allocation::Stays { device, hub, drift: self.difference(class, mapping) })
+        })
     }
 
     /// What has to be noted before a device is told this hub, where that is not the one that it is on.
@@ -214,7 +241,7 @@ impl<V: View> Ask<'_, V> {
     }
 
     /// Gives a hub to a device that has none.
-    fn place(&self, device: DeviceId, mapping: Option<&Mapping>) -> Result<Allocation, NoAllocation> {
+    fn choose_hub(&self, device: DeviceId, mapping: Option<&Mapping>) -> Result<Allocation, NoAllocation> {
         let request = self.request;
         let topology = self.view.topology();
         let linked: Vec<HubNo> = request

@@ -40,6 +40,20 @@ pub enum Command {
     CreateMigration(Box<MigrationSpec>),
     /// Take a migration a step further.
     Migration(MigrationStep),
+    /// Store registration IDs that were read from DPS. Must not be proposed below feature level 2.
+    Learn(Learn),
+}
+
+/// Registration IDs that were read from DPS. Storing them changes no epoch and no migration membership.
+///
+/// A device that holds one of the IDs as a guess loses it. A pair is skipped if another device holds its ID for certain.
+/// No device is created, and devices of other scopes are not changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Learn {
+    /// The DPS instance.
+    pub scope: ScopeName,
+    /// Up to [`BATCH_DEVICES_MAX`] devices, each with its registration ID.
+    pub devices: Vec<(DeviceId, RegistrationId)>,
 }
 
 /// What must hold for a command to be accepted.

@@ -26,8 +26,8 @@ mod topology;
 mod view;
 
 pub use command::{
-    Assign, BATCH_DEVICES_MAX, Command, MemberEvent, MemberNotes, MigrationStep, Precondition, Proposal,
-    Remove, StageChunk, Verb,
+    Assign, BATCH_DEVICES_MAX, Command, Learn, MemberEvent, MemberNotes, MigrationStep, Precondition,
+    Proposal, Remove, StageChunk, Verb,
 };
 pub use decide::{decide, misplaced_secret};
 pub use delta::{Decision, Delta};

@@ -105,6 +105,11 @@ pub enum Registration {
 }
 
 impl Registration {
+    /// Returns the stored form of a device's registration ID.
+    pub fn new(device: &DeviceId, id: &RegistrationId) -> Self {
+        if id.same_as(device.as_str()) { Self::SameAsDevice } else { Self::Explicit(id.clone()) }
+    }
+
     /// The registration ID of the device whose this is.
     pub fn of(&self, device: &DeviceId) -> Option<RegistrationId> {
         match self {
@@ -138,4 +143,15 @@ pub struct Mapping {
     pub labels: LabelSetNo,
     /// The migration that it is in.
     pub member: Option<Member>,
+}
+
+impl Mapping {
+    /// Returns true if the registration ID is missing or may have been derived from the device ID.
+    pub fn registration_is_guess(&self) -> bool {
+        match self.registration {
+            Registration::None => true,
+            Registration::SameAsDevice => self.evidence.source != EvidenceSource::Hook,
+            Registration::Explicit(_) => false,
+        }
+    }
 }

@@ -17,6 +17,7 @@ pub const REPLIES_MAX: u64 = 262_144;
 /// - Level 1: the first release.
 /// - Level 2: abort rules for cut-overs, Traffic Manager steps for handovers, and pausing a settling handover.
 ///   Commands can use any host name of a hub, and device IDs can contain `;`.
+///   Also [`crate::Learn`], and imports of devices whose guessed registration ID is taken.
 pub const FEATURE_LEVEL: u32 = 2;
 
 /// How far a request ID's time may lie ahead of the leader's stamp, in milliseconds. An ID from the far future would,

@@ -470,6 +470,7 @@ fn devices_of(command: &Command) -> u64 {
     match command {
         Command::Assign(_) | Command::Remove(_) => 1,
         Command::BatchAssign(assigns) => assigns.len() as u64,
+        Command::Learn(learn) => learn.devices.len() as u64,
         Command::Migration(step) => match &step.verb {
             Verb::Stage(chunk) => chunk.members.len() as u64,
             Verb::Note(notes) => notes.members.len() as u64,

@@ -7,8 +7,8 @@ use super::ledger::{Ledger, bump, nonzero};
 use crate::broken::{differs, is_broken};
 use crate::migration::MemberOutcome;
 use crate::{
-    Assign, BATCH_DEVICES_MAX, DEVICE_TWINS_MAX, Delta, DeviceId, Epoch, Evidence, HubName, HubNo,
-    ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Origin, Outcome, PlaceState, Precondition,
+    Assign, BATCH_DEVICES_MAX, DEVICE_TWINS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
+    HubNo, ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Origin, Outcome, PlaceState, Precondition,
     Registration, RegistrationId, Rejection, Remove, Revision, ScopeNo, SoftLimit, Status, Timestamp, View,
 };
 
@@ -286,8 +286,7 @@ impl<'v, V: View> Plan<'v, V> {
             };
         };
         let registration = match &assign.registration {
-            Some(id) if id.same_as(device.as_str()) => Registration::SameAsDevice,
-            Some(id) => Registration::Explicit(id.clone()),
+            Some(id) => Registration::new(device, id),
             None => match held.filter(|m| m.scope.is_some()) {
                 Some(m) => m.registration.clone(),
                 None if device.as_registration().is_some() => Registration::SameAsDevice,
@@ -300,6 +299,11 @@ impl<'v, V: View> Plan<'v, V> {
             let holder =
                 holder.or_else(|| self.claims.get(&(scope, id.folded())).filter(|h| *h != device).cloned());
             if let Some(holder) = holder {
+                // The import named no ID, and the guess belongs to another device. The real ID is learned later.
+                let is_guess = assign.registration.is_none() && assign.evidence == EvidenceSource::Import;
+                if is_guess && self.view.feature_level() >= 2 {
+                    return Ok((Some(scope), Registration::None));
+                }
                 return Err(Rejection::RegistrationTaken {
                     registration: id.to_string(),
                     scope: self.scope_name(scope),

@@ -1,6 +1,7 @@
 //! The one door by which state changes.
 
 mod assign;
+mod learn;
 mod ledger;
 mod migration;
 mod repeat;
@@ -23,6 +24,7 @@ pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Ti
         Command::Assign(assign) => assign::one(view, assign, revision, now),
         Command::BatchAssign(batch) => assign::batch(view, batch, revision, now),
         Command::Remove(remove) => assign::remove(view, remove, revision),
+        Command::Learn(learn) => learn::registrations(view, learn, revision),
         Command::Topology(edit) => topology::edit(view, edit, revision),
         Command::CreateMigration(spec) => migration::create(view, spec, proposal, revision, now),
         Command::Migration(step) => migration::step(view, step, proposal, revision, now),
@@ -44,6 +46,7 @@ pub fn misplaced_secret(command: &Command) -> Option<Rejection> {
         Command::Assign(_)
         | Command::BatchAssign(_)
         | Command::Remove(_)
+        | Command::Learn(_)
         | Command::CreateMigration(_)
         | Command::Migration(_) => None,
     }

@@ -435,11 +435,6 @@ impl Migrations {
         self.is_left_by(topology, hub, concerns)
     }
 
-    /// Whether devices are sent away from a hub, for all that is known.
-    pub fn is_closed_down(&self, topology: &Topology, hub: &Hub) -> bool {
-        self.is_left_by(topology, hub, |_| true)
-    }
-
     /// Whether all hubs that the target of a migration means are being left.
     pub fn is_target_left(&self, topology: &Topology, migration: &Migration) -> Option<HubNo> {
         let mut meant =

@@ -53,7 +53,7 @@ fn world(history: &[(berth_core::Proposal, Timestamp)]) -> Model {
     model
 }
 
-fn late() -> Timestamp {
+pub(crate) fn late() -> Timestamp {
     Timestamp(NOW_FIRST.0 + 1_000_000)
 }
 
@@ -116,14 +116,20 @@ proptest! {
                 prop_assert_eq!(allocate(&model, &request), Ok(Allocation::Held { device, hub }));
             }
             Ok(Allocation::Stays { device, hub, .. }) => {
-                let own = model.device(&device).unwrap().hub.and_then(|no| model.topology.hub(no)).unwrap();
-                prop_assert!(!request.linked_hubs.contains(&own.name) && request.linked_hubs.contains(&hub));
+                match model.device(&device).and_then(|mapping| model.topology.hub(mapping.hub?)) {
+                    Some(own) => prop_assert!(!request.linked_hubs.contains(&own.name)),
+                    None => prop_assert!(takers(&model, &request).is_empty()),
+                }
+                prop_assert!(request.linked_hubs.contains(&hub));
                 prop_assert_eq!(request.current_hub, Some(hub), "DPS has it there");
                 prop_assert_eq!(model.revision, revision);
             }
             Ok(Allocation::Tell { step, .. }) => prop_assert!(false, "nobody is in a migration: {step:?}"),
             Err(refused) => {
                 prop_assert_eq!(model.revision, revision);
+                let can_stay = request.current_hub.as_ref().is_some_and(|hub| request.linked_hubs.contains(hub));
+                let is_about_identity = matches!(refused, NoAllocation::ScopeUnknown(_) | NoAllocation::Duplicate { .. });
+                prop_assert!(!can_stay || is_about_identity, "locked out of its current hub: {refused}");
                 let known = model.topology.scope_named(&request.scope);
                 match &refused {
                     NoAllocation::ScopeUnknown(_) => prop_assert!(known.is_none()),
@@ -165,12 +171,18 @@ fn ask(id: &str, device: Option<&str>) -> AllocationRequest {
     }
 }
 
-fn small() -> Model {
+pub(crate) fn small() -> Model {
     let edit = crate::strategies::small_world();
     world(&[(anonymous(Command::Topology(edit)), NOW_FIRST)])
 }
 
-fn put(model: &mut Model, device: &str, hub: Option<&str>, scope: Option<&str>, registration: Option<&str>) {
+pub(crate) fn put(
+    model: &mut Model,
+    device: &str,
+    hub: Option<&str>,
+    scope: Option<&str>,
+    registration: Option<&str>,
+) {
     let assign = Assign {
         device: device.parse().unwrap(),
         hub: hub.map(|name| name.parse().unwrap()),
@@ -260,7 +272,7 @@ fn hand_over(model: &mut Model, device: &str, from: &str, to: &str) {
     move_over(model, Mode::Handover, device, from, to);
 }
 
-fn move_over(model: &mut Model, mode: Mode, device: &str, from: &str, to: &str) {
+pub(crate) fn move_over(model: &mut Model, mode: Mode, device: &str, from: &str, to: &str) {
     let spec = MigrationSpec {
         name: String::new(),
         mode,
@@ -284,7 +296,7 @@ fn move_over(model: &mut Model, mode: Mode, device: &str, from: &str, to: &str) 
     }
 }
 
-fn go_on(model: &mut Model, verb: Verb) {
+pub(crate) fn go_on(model: &mut Model, verb: Verb) {
     let step = MigrationStep { migration: MigrationNo(1), expected: None, verb };
     model.propose(&anonymous(Command::Migration(step)), late()).unwrap();
 }
@@ -350,9 +362,10 @@ fn who_was_cut_over_and_is_kept_where_it_was_stays_there() {
     let Ok(Allocation::Stays { hub, drift, .. }) = allocate(&model, &kept(Some(HUBS[0]))) else { panic!() };
     assert_eq!((hub, drift.class), (HUBS[0].parse().unwrap(), DriftClass::HubNotLinked));
     assert!(matches!(allocate(&model, &kept(None)), Err(NoAllocation::HubNotLinked { .. })));
-    // Nobody is sent to a hub that devices are sent away from.
+    // A draining hub is better than none.
     let away = HubPatch { state: Some(PlaceState::Draining), ..HubPatch::of(HUBS[0].parse().unwrap()) };
     let edit = TopologyEdit { patches: vec![(Expect::Any, ObjectPatch::Hub(away))], ..Default::default() };
     model.propose(&anonymous(Command::Topology(edit)), late()).unwrap();
-    assert!(allocate(&model, &kept(Some(HUBS[0]))).is_err());
+    let Ok(Allocation::Stays { hub, .. }) = allocate(&model, &kept(Some(HUBS[0]))) else { panic!() };
+    assert_eq!(hub.as_str(), HUBS[0]);
 }

@@ -7,6 +7,7 @@ mod histories;
 mod identity;
 #[path = "../../../../tests/src/moves.rs"]
 mod intentions;
+mod learn;
 mod moves;
 mod plans;
 mod reconcile;

@@ -234,6 +234,18 @@ fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp
             assert_eq!(before.devices, after.devices, "a topology edit touches no device");
             BTreeMap::new()
         }
+        Command::Learn(_) => {
+            let without_ids = |model| {
+                let mut rows = in_force(model);
+                for row in rows.values_mut() {
+                    (row.registration, row.revision) = (Registration::None, before.revision);
+                    row.member.iter_mut().for_each(|member| member.is_agreed = false);
+                }
+                rows
+            };
+            assert_eq!(without_ids(before), without_ids(after), "only registration IDs change");
+            return;
+        }
         // What becomes of members is followed one by one where devices are moved.
         Command::CreateMigration(_) | Command::Migration(_) => return,
     };
@@ -286,11 +298,16 @@ fn check_assigned(before: &Model, after: &Model, assign: &Assign, row: &Mapping,
         held_scope.is_none() || asked_scope.is_none() || held_scope == asked_scope,
         "scopes never change"
     );
+    let is_guess_taken = || {
+        let holder = |model: &Model| model.registration(row.scope?, &assign.device.as_registration()?);
+        [before, after].into_iter().filter_map(holder).any(|holder| holder != assign.device)
+    };
     let registration = match (&assign.registration, held.filter(|m| m.scope.is_some())) {
         _ if row.scope.is_none() => Registration::None,
         (Some(id), _) if id.same_as(assign.device.as_str()) => Registration::SameAsDevice,
         (Some(id), _) => Registration::Explicit(id.clone()),
         (None, Some(held)) => held.registration.clone(),
+        (None, None) if assign.evidence == EvidenceSource::Import && is_guess_taken() => Registration::None,
         (None, None) if assign.device.as_registration().is_some() => Registration::SameAsDevice,
         (None, None) => Registration::None,
     };

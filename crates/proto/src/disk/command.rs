@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! byte       format = 1
-//! byte       kind: 1 assign, 2 batch assign, 3 remove, 4 topology, 5 new migration, 6 step of a migration
+//! byte       kind: 1 assign, 2 batch assign, 3 remove, 4 topology, 5 new migration, 6 step of a migration,
+//!            7 learned registration IDs (feature level 2)
 //! byte       bit 0 set: a request ID follows
 //! 16 bytes   request ID
 //! 1 + n      who asked
@@ -17,8 +18,8 @@
 use std::collections::BTreeMap;
 
 use berth_core::{
-    Assign, BATCH_DEVICES_MAX, Command, DeviceId, Epoch, EvidenceSource, HubName, LABELS_MAX, Labels, Origin,
-    Precondition, Proposal, RegistrationId, Remove, RequestId, ScopeName, Status,
+    Assign, BATCH_DEVICES_MAX, Command, DeviceId, Epoch, EvidenceSource, HubName, LABELS_MAX, Labels, Learn,
+    Origin, Precondition, Proposal, RegistrationId, Remove, RequestId, ScopeName, Status,
 };
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
@@ -41,6 +42,7 @@ const KIND_REMOVE: u8 = 3;
 const KIND_TOPOLOGY: u8 = 4;
 const KIND_CREATE_MIGRATION: u8 = 5;
 const KIND_MIGRATION: u8 = 6;
+const KIND_LEARN: u8 = 7;
 
 const HAS_HUB: u8 = 1;
 const HAS_STATUS: u8 = 1 << 1;
@@ -66,6 +68,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
         Command::Topology(_) => KIND_TOPOLOGY,
         Command::CreateMigration(_) => KIND_CREATE_MIGRATION,
         Command::Migration(_) => KIND_MIGRATION,
+        Command::Learn(_) => KIND_LEARN,
     });
     out.push(u8::from(proposal.request_id.is_some()));
     if let Some(id) = &proposal.request_id {
@@ -83,6 +86,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
         Command::Topology(edit) => encode_topology_edit(edit, &mut out),
         Command::CreateMigration(spec) => out.extend_from_slice(&encode_migration_spec(spec)),
         Command::Migration(step) => put_step(&mut out, step)?,
+        Command::Learn(learn) => put_learn(&mut out, learn)?,
     }
     Ok(Bytes::from(out))
 }
@@ -125,6 +129,7 @@ pub fn decode_proposal(bytes: &[u8]) -> Result<Proposal, CodecError> {
             Command::CreateMigration(Box::new(spec))
         }
         KIND_MIGRATION => Command::Migration(take_step(&mut reader)?),
+        KIND_LEARN => Command::Learn(take_learn(&mut reader)?),
         _ => return Err(CodecError::Unknown { what: WHAT, found: u64::from(kind) }),
     };
     reader.end()?;
@@ -355,6 +360,31 @@ fn take_labels(reader: &mut Reader<'_>) -> Result<Labels, CodecError> {
         pairs.push((reader.short_text()?, reader.short_text()?));
     }
     legal(WHAT, Labels::parse(pairs))
+}
+
+fn put_learn(out: &mut Vec<u8>, learn: &Learn) -> Result<(), CodecError> {
+    if learn.devices.len() > BATCH_DEVICES_MAX {
+        let problem =
+            format!("{} registration IDs; at most {BATCH_DEVICES_MAX} are allowed", learn.devices.len());
+        return Err(CodecError::Illegal { what: WHAT, problem });
+    }
+    put_short_text(out, WHAT, learn.scope.as_str())?;
+    put_varint(out, learn.devices.len() as u64);
+    for (device, id) in &learn.devices {
+        put_short_text(out, WHAT, device.as_str())?;
+        put_short_text(out, WHAT, id.as_str())?;
+    }
+    Ok(())
+}
+
+fn take_learn(reader: &mut Reader<'_>) -> Result<Learn, CodecError> {
+    let scope = legal(WHAT, ScopeName::parse(reader.short_text()?))?;
+    let mut devices = Vec::new();
+    for _ in 0..reader.count(BATCH_DEVICES_MAX)? {
+        let device = legal(WHAT, DeviceId::parse(reader.short_text()?))?;
+        devices.push((device, legal(WHAT, RegistrationId::parse(reader.short_text()?))?));
+    }
+    Ok(Learn { scope, devices })
 }
 
 fn put_remove(out: &mut Vec<u8>, remove: &Remove) -> Result<(), CodecError> {

@@ -181,6 +181,9 @@ fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         assign().prop_map(Command::Assign),
         vec(assign(), 0..30).prop_map(Command::BatchAssign),
+        vec((device(), registration()), 0..30).prop_map(|devices| {
+            Command::Learn(berth_core::Learn { scope: "0ne00000001".parse().unwrap(), devices })
+        }),
         remove,
         edit,
         migration::spec().prop_map(|spec| Command::CreateMigration(Box::new(spec))),

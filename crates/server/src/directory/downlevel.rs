@@ -24,6 +24,11 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
             Verb::Note(notes) => check_batch(notes.members.iter().map(|(device, _)| device)),
             _ => Ok(()),
         },
+        Command::Learn(learn) => Err(Rejection::Invalid {
+            kind: ObjectKind::Scope,
+            name: learn.scope.to_string(),
+            problem: "cannot store learned registration IDs below feature level 2".to_owned(),
+        }),
         Command::Topology(_) | Command::CreateMigration(_) => Ok(()),
     }
 }

@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use berth_core::allocation::{Allocation, AllocationRequest, LINKED_HUBS_MAX, NoAllocation, allocate};
+use berth_core::allocation::{
+    Allocation, AllocationRequest, LINKED_HUBS_MAX, NoAllocation, allocate, allocate_verified,
+};
 use berth_core::{
     Command, DeviceId, HubName, LABELS_MAX, Labels, Outcome, Proposal, RegistrationId, Rejection, ScopeName,
     ScopeNo, View,
@@ -112,6 +114,7 @@ impl Allocator {
     }
 
     async fn decide(&self, request: &AllocationRequest) -> Result<Allocated, Unallocated> {
+        let mut is_verified = false;
         for _ in 0..DECISIONS_MAX {
             let fresh = self.directory.barrier().await?;
             if fresh.role != Role::Leader {
@@ -120,7 +123,14 @@ impl Allocator {
             if let Some(scope) = fresh.snapshot.topology().scope_named(&request.scope) {
                 self.reconciler.note_hook(scope.no);
             }
-            let decided = fresh.snapshot.view(Allocating(request)).map_err(|damage| data_loss(&damage))?;
+            if !is_verified && self.reconciler.learn_from_hook(&fresh.snapshot, request).await {
+                is_verified = true;
+                continue;
+            }
+            let decided = fresh
+                .snapshot
+                .view(Allocating { request, is_verified })
+                .map_err(|damage| data_loss(&damage))?;
             let (hub, assign) = match decided {
                 Ok(Allocation::Held { device, hub }) => {
                     self.reconciler.settle_allocation(&device);
@@ -202,13 +212,17 @@ impl Allocator {
 }
 
 /// What the core says of a call, on one revision.
-struct Allocating<'a>(&'a AllocationRequest);
+struct Allocating<'a> {
+    request: &'a AllocationRequest,
+    /// Whether the reconciler has accepted the call's registration ID.
+    is_verified: bool,
+}
 
 impl Question for Allocating<'_> {
     type Answer = Result<Allocation, NoAllocation>;
 
     fn ask(self, view: &impl View) -> Self::Answer {
-        allocate(view, self.0)
+        if self.is_verified { allocate_verified(view, self.request) } else { allocate(view, self.request) }
     }
 }
 

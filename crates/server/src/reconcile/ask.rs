@@ -1,5 +1,6 @@
 //! The questions themselves: each within the budgets of its place, and none for a term that is over.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::reconcile::{Case, IdentitySeen, RegistrationSeen, Verdict, Why, judge};
@@ -9,11 +10,12 @@ use futures_util::future::BoxFuture;
 use super::authority::Enrolled;
 use super::budget::{NoLeave, Place, Quotas, Rate, millis};
 use super::finding::{Cause, Found};
+use super::learn::Freshness;
 use super::{Inner, OfTerm, Question, REMEMBER_TROUBLE, Trouble};
 
 /// Operations that a question of DPS may need: the record of the registration, and where there is none the enrollment.
 /// Leave is taken for both at once: who gets it for the first alone would ask that again and again.
-const DPS_OPERATIONS: u64 = 2;
+pub(super) const DPS_OPERATIONS: u64 = 2;
 /// What the enrollment alone is asked.
 const ENROLLMENT_OPERATIONS: u64 = 1;
 /// What a hub is asked.
@@ -43,9 +45,10 @@ impl NoAnswer {
 }
 
 impl Inner {
-    pub(super) async fn ask(&self, question: &Question) -> Result<Verdict, NoAnswer> {
+    pub(super) async fn ask(self: &Arc<Self>, question: &Question) -> Result<Verdict, NoAnswer> {
         let Question { term, why, scope, registration, .. } = question;
-        let registration = self.ask_dps(*term, *why, scope, registration).await?;
+        let (_, registration) =
+            self.read_registration(*term, *why, scope, &question.device, Some(registration)).await?;
         let topology = question.snapshot.topology();
         let verdict = |identity| {
             let case = Case {
@@ -146,8 +149,28 @@ impl Inner {
         self.send(term, (place, name), "get enrollment", enrollment).await
     }
 
-    /// An enrollment of its own, so that it may be written again.
+    /// Reads a device's individual enrollment, first under `id` and then under the ID that a scan finds.
+    ///
+    /// Never returns an enrollment that names another device.
     pub(super) async fn ask_enrolled(
+        self: &Arc<Self>,
+        term: u64,
+        scope: &Scope,
+        device: &DeviceId,
+        id: &RegistrationId,
+    ) -> Result<Option<Enrolled>, NoAnswer> {
+        let is_own = |enrolled: &Enrolled| enrolled.belongs_to(device);
+        if let Some(enrolled) = self.get_enrolled(term, scope, id).await?.filter(is_own) {
+            return Ok(Some(enrolled));
+        }
+        let found = self.find_registration(term, scope, device, Freshness::ThisTerm).await;
+        match found.map_err(NoAnswer::NotAsked)? {
+            Some(found) if found != *id => Ok(self.get_enrolled(term, scope, &found).await?.filter(is_own)),
+            _ => Ok(None),
+        }
+    }
+
+    async fn get_enrolled(
         &self,
         term: u64,
         scope: &Scope,

@@ -204,6 +204,15 @@ impl Enrolled {
     pub fn new(registration: RegistrationId, seen: RegistrationSeen, shape: Shape) -> Self {
         Self { registration, seen, shape, body: None }
     }
+
+    /// Returns false if the registration or the enrollment names another device.
+    pub(super) fn belongs_to(&self, device: &DeviceId) -> bool {
+        if let RegistrationSeen::Assigned { device: named, .. } = &self.seen {
+            return named == device;
+        }
+        let named = self.body.as_ref().and_then(|body| body.device_id.as_ref());
+        named.is_none_or(|named| named.as_str() == device.as_str())
+    }
 }
 
 /// What of an enrollment decides where its device is assigned.

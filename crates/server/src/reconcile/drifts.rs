@@ -16,6 +16,8 @@ pub enum Aspect {
     Own,
     /// Its enrollment is disabled.
     Barred,
+    /// A second enrollment names the same device ID.
+    SecondEnrollment,
     /// An identity on a hub that is not its own.
     Left(HubNo),
 }

@@ -1,16 +1,67 @@
-//! What the allocation hook finds in disagreement: listed like all other drift, on the leader.
+//! Records what the allocation hook finds: drift and registration IDs.
 
-use berth_core::reconcile::{Drift, DriftClass};
+use std::time::Duration;
+
+use berth_core::allocation::AllocationRequest;
+use berth_core::reconcile::{Drift, DriftClass, RegistrationSeen, Why};
 use berth_core::{DeviceId, ScopeNo};
+use berth_store::machine::Snapshot;
+use tokio::time::{Instant, timeout_at};
 
 use super::Reconciler;
 use super::drifts::Aspect;
+use super::learn::{Freshness, holder};
+
+/// How long a hook call waits for DPS before it replaces a guessed registration ID.
+const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// What the hook lists, and takes from the list when it has a hub to answer.
 const OF_THE_HOOK: [DriftClass; 3] =
     [DriftClass::HubNotLinked, DriftClass::HubUnknown, DriftClass::Duplicate];
 
 impl Reconciler {
+    /// Learns the registration ID in a hook call if the directory has only guesses against it.
+    ///
+    /// Returns false if there is nothing to learn or the call is a true duplicate.
+    pub async fn learn_from_hook(&self, snapshot: &Snapshot, request: &AllocationRequest) -> bool {
+        let (inner, id) = (&self.inner, &request.registration);
+        let scope = snapshot.topology().scope_named(&request.scope);
+        let (Some(term), Some(scope), Some(device)) = (inner.leading_term(), scope, &request.device) else {
+            return false;
+        };
+        let Ok(mapping) = snapshot.device(device) else { return false };
+        let other = holder(snapshot, scope.no, id);
+        let is_new = mapping.as_ref().is_none_or(|mapping| mapping.scope.is_none());
+        let has_nothing_to_learn = match &other {
+            Some((other, _)) => other == device || is_new && id.same_as(device.as_str()),
+            None => is_new,
+        };
+        if has_nothing_to_learn {
+            return false;
+        }
+        let (deadline, is_served) = (Instant::now() + CHECK_WAIT_MAX, !scope.service_host.is_empty());
+        let own = mapping.filter(|_| !is_new).map(|mapping| (device.clone(), mapping));
+        for (affected, mapping) in own.into_iter().chain(other) {
+            if mapping.scope != Some(scope.no) || !mapping.registration_is_guess() {
+                return false;
+            }
+            // The guess may be right. If DPS does not confirm it in time, the call wins and the next sweep checks.
+            let Some(guess) = mapping.registration.of(&affected).filter(|_| is_served) else { continue };
+            let seen = timeout_at(deadline, inner.ask_dps(term, Why::Sweep, scope, &guess)).await;
+            if matches!(seen, Ok(Ok(RegistrationSeen::Assigned { device, .. })) if device == affected) {
+                return false;
+            }
+        }
+        // The device gets its hub even if the write fails.
+        let _ = inner.store_ids(term, scope, vec![(device.clone(), id.clone())]).await;
+        if is_new && is_served {
+            // At feature level 1, the ID is free only after its holder's real ID is stored.
+            let _ =
+                timeout_at(deadline, inner.find_registration(term, scope, device, Freshness::Recent)).await;
+        }
+        true
+    }
+
     /// Keeps that the allocation hook was asked for a device of this scope.
     pub fn note_hook(&self, scope: ScopeNo) {
         if let Some(term) = self.inner.leading_term() {

@@ -224,8 +224,9 @@ impl Reconciler {
         let key = (term, scope.no, question.registration.folded());
         let read = Arc::new(Mutex::new(None));
         let (put, registration) = (Arc::clone(&read), question.registration.clone());
+        let device = question.device.clone();
         let fly = |inner: Arc<Inner>| async move {
-            match inner.ask_enrolled(term, &scope, &registration).await {
+            match inner.ask_enrolled(term, &scope, &device, &registration).await {
                 Ok(enrolled) => *put.lock() = Some(enrolled),
                 Err(no_answer) => return no_answer.told().0,
             }

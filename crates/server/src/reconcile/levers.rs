@@ -100,7 +100,7 @@ struct Troubles {
 impl Inner {
     /// What keeps DPS from sending a device elsewhere, or why that cannot be told.
     async fn read_lever(
-        &self,
+        self: &Arc<Self>,
         term: u64,
         device: DeviceId,
         troubles: &Mutex<Troubles>,
@@ -117,7 +117,9 @@ impl Inner {
         }
         let asked = async {
             self.leave_for_moves(term, &[self.at(&scope)], 1).await?;
-            self.ask_enrolled(term, &scope, &registration).await.map_err(|no_answer| no_answer.told().0)
+            self.ask_enrolled(term, &scope, &device, &registration)
+                .await
+                .map_err(|no_answer| no_answer.told().0)
         };
         let enrolled = asked.await.map_err(|found| {
             *troubles.lock().scopes.entry(scope.no).or_default() += 1;

@@ -6,6 +6,9 @@ use berth_core::{DeviceId, RegistrationId};
 /// Rows that a page is asked for (IoT Hub, query: at most 1,000; DPS does not say, and may give fewer).
 pub const PAGE_ROWS: u32 = 1_000;
 
+/// Maximum pages of one listing: ten times the largest hub, if pages are full (IoT Hub, quotas).
+pub const PAGES_MAX: u32 = 10_000;
+
 /// Where a listing goes on; means something to who gave it only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cursor(pub String);
@@ -32,6 +35,13 @@ pub struct EnrollmentRow {
     pub is_disabled: bool,
     /// What DPS has of its registration, where it says so: its queries leave that out (DPS REST API, query).
     pub seen: Option<RegistrationSeen>,
+}
+
+impl EnrollmentRow {
+    /// Returns the device ID and the registration ID.
+    pub(super) fn ids(&self) -> (DeviceId, RegistrationId) {
+        (self.device.clone(), self.registration.clone())
+    }
 }
 
 /// The record of a registration.

@@ -16,6 +16,7 @@ mod flight;
 mod hindrance;
 mod hook;
 mod instruct;
+mod learn;
 mod levers;
 mod listing;
 mod memory;
@@ -96,6 +97,7 @@ const RETRY: Duration = Duration::from_secs(1);
 const REMEMBER_TROUBLE: Duration = Duration::from_secs(5);
 /// Who the reconciler is in the records of commands.
 const ACTOR: &str = "reconciler";
+const NO_REGISTRATION: &str = "the device has no registration ID";
 
 /// Questions about one registration, in one term.
 type FlightKey = (u64, ScopeNo, String);
@@ -133,6 +135,8 @@ struct OfTerm {
     /// What was found of devices that the directory does not have.
     absent: Memory<(ScopeNo, DeviceId)>,
     drifts: Drifts,
+    ids: learn::IdCache,
+    scans: learn::Scans,
     /// Devices of which it is known whether DPS has them register at this hub; forgotten before any write, whose fate may
     /// stay unknown.
     enforced: Memory<DeviceId, (HubNo, Says)>,
@@ -204,8 +208,14 @@ impl Reconciler {
 
     /// Breaks off the questions on their way, and waits until they have let go of the node.
     pub async fn stop(&self) {
-        let mut under_way = std::mem::take(&mut *self.inner.under_way.lock());
-        under_way.shutdown().await;
+        // A task may start a scan while it is being aborted.
+        loop {
+            let mut under_way = std::mem::take(&mut *self.inner.under_way.lock());
+            if under_way.is_empty() {
+                return;
+            }
+            under_way.shutdown().await;
+        }
     }
 
     /// Sends a call on to the leader, which alone asks Azure.
@@ -242,8 +252,8 @@ impl Reconciler {
     }
 
     /// Whether Azure may be asked why this device has no hub to call.
-    pub fn may_recheck(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> bool {
-        can_be_asked_of(snapshot, device, mapping)
+    pub fn may_recheck(&self, snapshot: &Snapshot, mapping: &Mapping) -> bool {
+        served_scope(snapshot, mapping).is_ok()
     }
 
     /// Has Azure asked about a device that was looked up and has no hub to call, unless that was done lately, within the
@@ -260,7 +270,11 @@ impl Reconciler {
         if let Some(found) = inner.remembered(term, why, device, epoch) {
             return found;
         }
-        let question = match inner.question(term, why, device, epoch) {
+        let question = match timeout_at(deadline, inner.ensure_registration(term, device)).await {
+            Ok(scanned) => scanned.and_then(|_| inner.question(term, why, device, epoch)),
+            Err(_) => Err(Found::not_verified("Azure has not answered yet", RETRY)),
+        };
+        let question = match question {
             Ok(question) => question,
             Err(found) if why == Why::Report => {
                 return self.seek(term, device, epoch, deadline).await.unwrap_or(found);
@@ -303,9 +317,7 @@ impl Reconciler {
             Boarding::Pilot(pilot, answer) => {
                 let (device, flight) = (device.clone(), fly(Arc::clone(inner)));
                 // On its own: whoever waits may give up, and the answer is worth having all the same.
-                let mut under_way = inner.under_way.lock();
-                while under_way.try_join_next().is_some() {}
-                under_way.spawn(async move {
+                inner.spawn(async move {
                     let found = flight.await;
                     pilot.land(Landed { device, epoch, why, found });
                 });
@@ -340,6 +352,13 @@ impl Inner {
     /// The term in which this node leads, if it does.
     fn leading_term(&self) -> Option<u64> {
         self.raft.leading_term()
+    }
+
+    /// Runs a task until it ends or the node stops.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut under_way = self.under_way.lock();
+        while under_way.try_join_next().is_some() {}
+        under_way.spawn(task);
     }
 
     /// Runs on what belongs to `term`; `None` where a later one has begun.
@@ -378,14 +397,15 @@ impl Inner {
             Err(damage) => return Err(Found::not_verified(damage, RETRY)),
         };
         let way = snapshot.migrations().way_of(&mapping);
-        let (scope, registration) = whom_to_ask(&snapshot, device, &mapping)
-            .map_err(|problem| Found::not_verified(problem, Duration::ZERO))?;
-        let scope = scope.clone();
+        let unverifiable = |problem: &str| Found::not_verified(problem, Duration::ZERO);
+        let scope = served_scope(&snapshot, &mapping).map_err(unverifiable)?.clone();
+        let registration = self.registration_of(term, scope.no, device, Some(&mapping));
+        let registration = registration.ok_or_else(|| unverifiable(NO_REGISTRATION))?;
         Ok(Question { term, why, device: device.clone(), mapping, way, scope, registration, snapshot })
     }
 
     /// Asks, judges, and does what follows.
-    async fn resolve(&self, question: Question) -> Found {
+    async fn resolve(self: &Arc<Self>, question: Question) -> Found {
         // Between the look into memory and this flight another one may have landed.
         let (term, epoch) = (question.term, question.mapping.epoch);
         if let Some(found) = self.remembered(term, question.why, &question.device, epoch) {
@@ -527,11 +547,15 @@ fn whom_to_ask<'a>(
     device: &DeviceId,
     mapping: &Mapping,
 ) -> Result<(&'a Scope, RegistrationId), &'static str> {
+    Ok((served_scope(snapshot, mapping)?, mapping.registration.of(device).ok_or(NO_REGISTRATION)?))
+}
+
+/// Returns the device's scope if it has a DPS host.
+fn served_scope<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Result<&'a Scope, &'static str> {
     let scope = mapping.scope.and_then(|no| snapshot.topology().scope(no));
-    let scope = scope
+    scope
         .filter(|scope| !scope.service_host.is_empty())
-        .ok_or("the device is in no scope whose provisioning service may be asked")?;
-    Ok((scope, mapping.registration.of(device).ok_or("the device has no registration ID")?))
+        .ok_or("the device is in no scope whose provisioning service may be asked")
 }
 
 /// How Azure and the directory disagree where the directory may not take over what Azure says.

@@ -45,8 +45,12 @@ impl Reconciler {
         let inner = &self.inner;
         let Some(term) = inner.leading_term() else { return Found::superseded() };
         inner.of_term(term, |held| held.memory.forget(device));
+        let has_id = match inner.ensure_registration(term, device).await {
+            Ok(has_id) => has_id,
+            Err(found) => return found,
+        };
         match inner.directory.newest().device(device) {
-            Ok(Some(mapping)) if mapping.epoch == epoch && !inner.can_ask_dps(device, &mapping) => {
+            Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
                 inner.verify_by_hub(term, device, &mapping).await
             }
             _ => self.verify_for(Why::Sweep, device, epoch, Instant::now() + WAIT_MAX).await,

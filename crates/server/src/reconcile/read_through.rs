@@ -27,7 +27,8 @@ const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 struct Search {
     term: u64,
     device: DeviceId,
-    registration: RegistrationId,
+    /// The ID to try first. `None` if it is unknown and the device ID is not a legal guess.
+    registration: Option<RegistrationId>,
     /// The scope that was asked first: whoever looks for the device again begins there.
     first: ScopeNo,
     scope: Scope,
@@ -37,8 +38,8 @@ struct Search {
 
 impl Reconciler {
     /// Whether a device that is not in this snapshot may be looked for in DPS.
-    pub fn reads_through(&self, snapshot: &Snapshot, device: &DeviceId) -> bool {
-        snapshot.topology().scopes().any(allows) && device.as_registration().is_some()
+    pub fn reads_through(&self, snapshot: &Snapshot) -> bool {
+        snapshot.topology().scopes().any(allows)
     }
 
     /// Looks for a device that the directory does not have, in the scopes that allow it. Where this goes well, the
@@ -52,12 +53,12 @@ impl Reconciler {
         let deadline = Instant::now() + WAIT_MAX;
         let Some(term) = self.inner.leading_term() else { return Err(ApiError::NotLeader { leader: None }) };
         let snapshot = self.inner.directory.newest();
-        let Some(registration) = device.as_registration() else { return Err(unknown(device)) };
         let scopes: Vec<Scope> =
             snapshot.topology().scopes().filter(|scope| allows(scope)).cloned().collect();
         let (mut trouble, mut elsewhere, mut no_hub_there) = (None, None, None);
         for scope in scopes {
-            let (of, registration, snapshot) = (device.clone(), registration.clone(), snapshot.clone());
+            let (of, snapshot) = (device.clone(), snapshot.clone());
+            let registration = self.inner.registration_of(term, scope.no, device, None);
             let why = Why::ReadThrough;
             let search = Search { term, why, device: of, registration, first: scope.no, scope, snapshot };
             let found = self.search(search, deadline).await;
@@ -102,10 +103,7 @@ impl Reconciler {
         scope: &Scope,
         deadline: Instant,
     ) -> Found {
-        let Some(registration) = registration.or_else(|| device.as_registration()) else {
-            let problem = "its ID is not one that a provisioning service knows devices by";
-            return Found::not_verified(problem, Duration::ZERO);
-        };
+        let registration = registration.or_else(|| self.inner.registration_of(term, scope.no, device, None));
         let (device, scope, snapshot) = (device.clone(), scope.clone(), self.inner.directory.newest());
         let (why, first) = (Why::Sweep, scope.no);
         self.search(Search { term, why, device, registration, first, scope, snapshot }, deadline).await
@@ -115,8 +113,9 @@ impl Reconciler {
         if let Some(found) = self.inner.known_absent(&search) {
             return found;
         }
-        let (key, device) =
-            ((search.term, search.scope.no, search.registration.folded()), search.device.clone());
+        let device = search.device.clone();
+        let id = search.registration.as_ref().map_or_else(|| device.to_string(), RegistrationId::folded);
+        let key = (search.term, search.scope.no, id);
         if let Some(found) = self.inner.shut_to(&key, search.why, &search.scope) {
             // A question may have landed since the looks into memory and directory.
             return self.inner.known(&search).unwrap_or(found);
@@ -148,13 +147,17 @@ impl Inner {
         })
     }
 
-    async fn find(&self, search: Search) -> Found {
+    async fn find(self: &Arc<Self>, mut search: Search) -> Found {
         if let Some(found) = self.known(&search) {
             return found;
         }
-        let asked = self.ask_dps(search.term, search.why, &search.scope, &search.registration).await;
+        let id = search.registration.as_ref();
+        let asked = self.read_registration(search.term, search.why, &search.scope, &search.device, id).await;
         let registration = match asked {
-            Ok(registration) => registration,
+            Ok((id, registration)) => {
+                search.registration = id;
+                registration
+            }
             Err(no_answer) => {
                 let (found, remember_ms) = no_answer.told();
                 if let Some(for_ms) = remember_ms {
@@ -179,9 +182,7 @@ impl Inner {
         };
         match judge(search.snapshot.topology(), &case) {
             Verdict::Write(mut assign) => {
-                if !search.registration.same_as(search.device.as_str()) {
-                    assign.registration = Some(search.registration.clone());
-                }
+                assign.registration.clone_from(&search.registration);
                 let theirs = Side { hub: assign.hub.clone(), status: assign.status };
                 let proposal = proposal("what Azure says of a device that was looked up", *assign);
                 match self.directory.try_propose(proposal).await {
@@ -228,15 +229,19 @@ impl Inner {
             if matches!(known, Some((Finding::Negative { .. }, _))) {
                 continue;
             }
+            // A device usually has the same registration ID in every scope.
+            let known = self.registration_of(search.term, scope.no, &search.device, None);
+            let known = known.filter(|id| !id.same_as(search.device.as_str()));
+            let Some(id) = known.or_else(|| search.registration.clone()) else { continue };
             // One that gives no answer holds nobody up for long: most devices are in one scope.
-            let asked = self.ask_dps(search.term, search.why, &scope, &search.registration);
+            let asked = self.ask_dps(search.term, search.why, &scope, &id);
             let told = timeout_at(until, asked).await;
             if let Ok(Ok(RegistrationSeen::Assigned { hub, device, updated })) = told
                 && device == search.device
                 && updated > last
             {
                 last = updated;
-                search.scope = scope;
+                (search.scope, search.registration) = (scope, Some(id));
                 seen = RegistrationSeen::Assigned { hub, device, updated };
             }
         }

@@ -13,7 +13,7 @@ use berth_proto::v1::{ReportFinding, ReportRequest, ReportResponse};
 use berth_store::machine::Snapshot;
 
 use super::registry::other_hub;
-use super::{Found, Reconciler, whom_to_ask};
+use super::{Found, Reconciler, served_scope};
 use crate::raft::Leadership;
 
 /// Longest time that this is remembered, whatever the leader has told: a scope may be given more budget meanwhile.
@@ -86,8 +86,8 @@ impl Reconciler {
     /// about the device, or that nobody may be now. `snapshot` has passed a barrier, so that whoever led by then is the
     /// leader that this node knows.
     pub fn without_leader(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<Found> {
-        let scope = match whom_to_ask(snapshot, device, mapping) {
-            Ok((scope, _)) => scope.no,
+        let scope = match served_scope(snapshot, mapping) {
+            Ok(scope) => scope.no,
             // The leader may ask a hub.
             Err(_) if other_hub(snapshot, device, mapping).is_some() => return None,
             Err(problem) => return Some(Found::not_verified(problem, Duration::ZERO)),

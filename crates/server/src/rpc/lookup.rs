@@ -159,15 +159,14 @@ impl Api {
         found: Found,
     ) -> Result<(Fresh, Found), ApiError> {
         let look_again = match (named, &found.mapping) {
-            (Named::Device(device), None) if self.reconciler.reads_through(&fresh.snapshot, device) => {
+            (Named::Device(device), None) if self.reconciler.reads_through(&fresh.snapshot) => {
                 self.read_through(device, fresh.role).await?;
                 true
             }
             (_, None) => false,
             (_, Some(mapping)) => {
                 let device = DeviceId::parse(&found.name).ok();
-                let may = |device: &DeviceId| self.reconciler.may_recheck(&fresh.snapshot, device, mapping);
-                match device.filter(may) {
+                match device.filter(|_| self.reconciler.may_recheck(&fresh.snapshot, mapping)) {
                     Some(device) => self.recheck(&device, mapping.epoch, fresh.role).await,
                     None => false,
                 }

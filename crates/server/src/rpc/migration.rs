@@ -77,6 +77,9 @@ impl MigrationService for Api {
         };
         if !self.is_repeat(&change)? {
             self.unless_repeat(&change, self.check_creation(&change, &spec, plan.as_ref()).await)?;
+            if !change.validate_only() {
+                self.reconciler.learn_registrations().await;
+            }
         }
         if let Some(plan) = plan {
             let reason = basis::as_planned(&asked.reason, &plan);

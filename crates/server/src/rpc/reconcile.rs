@@ -463,6 +463,7 @@ fn token_of((device, aspect): &DriftKey) -> String {
     match aspect {
         Aspect::Own => device.to_string(),
         Aspect::Barred => format!("{device} b"),
+        Aspect::SecondEnrollment => format!("{device} e"),
         Aspect::Left(HubNo(no)) => format!("{device} {no}"),
     }
 }
@@ -472,6 +473,7 @@ fn key_of(token: &str) -> Option<DriftKey> {
     let (device, aspect) = match token.split_once(' ') {
         None => (token, Aspect::Own),
         Some((device, "b")) => (device, Aspect::Barred),
+        Some((device, "e")) => (device, Aspect::SecondEnrollment),
         Some((device, no)) => (device, Aspect::Left(HubNo(no.parse().ok()?))),
     };
     Some((DeviceId::parse(device).ok()?, aspect))

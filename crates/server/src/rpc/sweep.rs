@@ -43,7 +43,12 @@ impl Api {
             true => None,
             false => match self.reconciler.start_sweep(order) {
                 Ok(report) => {
-                    tracing::info!(who = ?change, number = report.number, "a sweep is ordered");
+                    tracing::info!(
+                        who = change.actor(),
+                        reason = change.reason(),
+                        number = report.number,
+                        "sweep requested"
+                    );
                     Some(sweep_message(&report))
                 }
                 Err(NoSweep::NotLeader) => return Err(self.led_elsewhere()),
@@ -75,7 +80,7 @@ impl Api {
         let fresh = self.led().await?;
         let number = (asked.number != 0).then_some(asked.number);
         let Ok(report) = self.reconciler.cancel_sweep(number) else { return Err(self.led_elsewhere()) };
-        tracing::info!(who = ?change, number, "the sweep is called off");
+        tracing::info!(who = change.actor(), reason = change.reason(), number, "sweep cancelled");
         let sweep = report.as_ref().map(sweep_message);
         Ok(v1::CancelSweepResponse { header: Some(self.header(&fresh)), sweep })
     }

@@ -1,19 +1,19 @@
 //! Listing one place, page by page; what is odd is verified before the next page.
 
-use berth_core::{DeviceId, Hub, Scope};
+use berth_core::reconcile::{DriftClass, RegistrationSeen};
+use berth_core::{DeviceId, Hub, RegistrationId, Scope};
 use futures_util::future::BoxFuture;
 
-use super::super::Trouble;
 use super::super::budget::{Place, Quotas};
 use super::super::finding::PROBLEM_BYTES_MAX;
-use super::super::listing::Listing;
+use super::super::learn::Pass;
+use super::super::listing::{EnrollmentRow, Listing, PAGES_MAX};
+use super::super::{Finding, Trouble};
 use super::compare::{self, Suspect};
 use super::pace::{At, Patience, Stop};
 use super::run::Run;
 use super::seen::{Listed, hash};
 
-/// Pages of one listing: with full ones, ten times the largest hub (IoT Hub, quotas).
-const PAGES_MAX: u32 = 10_000;
 /// Groups of one DPS instance: 100 of each attestation are allowed (DPS, quotas and limits).
 const GROUPS_MAX: usize = 1_000;
 /// Odd devices that wait until a page has been read to its end and more come with it; then they are verified first.
@@ -61,25 +61,37 @@ impl Run {
 
     async fn list_scope(&self, scope: &Scope) -> Result<Vec<u64>, Stop> {
         let mut shown = Shown::default();
-        self.list_enrollments(scope, &mut shown).await?;
+        let mut pass = Pass::new(&self.inner, self.term, scope);
+        self.list_enrollments(scope, &mut pass, &mut shown).await?;
         for group in self.groups(scope).await? {
-            self.list_registrations(scope, &group, &mut shown).await?;
+            self.list_registrations(scope, &group, &mut pass, &mut shown).await?;
         }
         Ok(shown.hashes)
     }
 
-    async fn list_enrollments(&self, scope: &Scope, shown: &mut Shown) -> Result<(), Stop> {
+    async fn list_enrollments(
+        &self,
+        scope: &Scope,
+        pass: &mut Pass<'_>,
+        shown: &mut Shown,
+    ) -> Result<(), Stop> {
         let (place, at) = (Listed::Scope(scope.no), at_scope(&self.inner.quotas, scope));
         let mut cursor = None;
         for _ in 0..PAGES_MAX {
             let ask = || self.inner.authority.enrollments(scope, cursor.as_ref());
             let page = self.page(place, at, "query enrollments", ask).await?;
+            self.learn(pass, page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
+            if page.next.is_none() {
+                pass.finish();
+            }
             let snapshot = self.inner.directory.newest();
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
                 shown.hashes.push(hash(self.seed, place, &row.registration.folded()));
-                if mapping.is_none() {
-                    self.note_alias(&row.device, scope.no, &row.registration);
+                let stored = mapping.as_ref().and_then(|mapping| mapping.registration.of(&row.device));
+                if let Some(stored) = stored.filter(|stored| !stored.same_as(row.registration.as_str())) {
+                    // The device is enrolled, although the directory stores another ID for it.
+                    shown.hashes.push(hash(self.seed, place, &stored.folded()));
                 }
                 let suspect = compare::enrollment(snapshot.topology(), scope, &row, mapping.as_ref());
                 shown.suspects.extend(suspect);
@@ -109,19 +121,32 @@ impl Run {
         Err(Stop::Gap(format!("it has more than {GROUPS_MAX} enrollment groups")))
     }
 
-    async fn list_registrations(&self, scope: &Scope, group: &str, shown: &mut Shown) -> Result<(), Stop> {
+    async fn list_registrations(
+        &self,
+        scope: &Scope,
+        group: &str,
+        pass: &mut Pass<'_>,
+        shown: &mut Shown,
+    ) -> Result<(), Stop> {
         let (place, at) = (Listed::Scope(scope.no), at_scope(&self.inner.quotas, scope));
         let mut cursor = None;
         for _ in 0..PAGES_MAX {
             let ask = || self.inner.authority.registrations(scope, group, cursor.as_ref());
             let page = self.page(place, at, "query registrations", ask).await?;
+            let mut ids = Vec::new();
+            for row in &page.rows {
+                if let RegistrationSeen::Assigned { device, .. } = &row.seen {
+                    ids.push((device.clone(), row.registration.clone()));
+                }
+            }
+            self.learn(pass, ids).await?;
             let snapshot = self.inner.directory.newest();
             for row in page.rows {
                 shown.hashes.push(hash(self.seed, place, &row.registration.folded()));
                 // In a group a device is called in its hub as it registers (DPS, concepts).
                 let Ok(enrolled) = DeviceId::parse(row.registration.as_str()) else { continue };
                 let device = match &row.seen {
-                    berth_core::reconcile::RegistrationSeen::Assigned { device, .. } => device,
+                    RegistrationSeen::Assigned { device, .. } => device,
                     _ => &enrolled,
                 };
                 let mapping = snapshot.device(device).map_err(damaged)?;
@@ -142,6 +167,24 @@ impl Run {
             }
         }
         Err(endless())
+    }
+
+    /// Stores the registration IDs of a page and counts the duplicates among them.
+    async fn learn(&self, pass: &mut Pass<'_>, ids: Vec<(DeviceId, RegistrationId)>) -> Result<(), Stop> {
+        let result = tokio::select! {
+            result = pass.add_page(ids) => result,
+            () = self.inner.sweeps.cancelled() => return Err(Stop::Ended),
+        };
+        self.check()?;
+        match result.map_err(|error| error.finding) {
+            Ok(0) => {}
+            Ok(count) => self.tell(|report| *report.found.entry(DriftClass::Duplicate).or_default() += count),
+            Err(Finding::NotVerified { problem, .. }) => {
+                return Err(Stop::Gap(format!("cannot store registration IDs: {problem}")));
+            }
+            Err(_) => return Err(Stop::Ended),
+        }
+        Ok(())
     }
 
     /// Verifies what is odd once there is enough of it, or no more comes; and sees to the room for hashes.

@@ -171,6 +171,7 @@ impl Reconciler {
                 let _ = tokio::time::timeout(LOOK_EVERY, inner.sweeps.ordered.notified()).await;
                 continue;
             };
+            inner.scan_for_migrations(term);
             if let Some(every) = every {
                 let first_ms = first_after(term, inner.directory.node().id);
                 let (_, at_ms) = *due.filter(|(of, _)| *of == term).get_or_insert((term, now_ms + first_ms));

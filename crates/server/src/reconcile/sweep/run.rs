@@ -1,10 +1,10 @@
 //! One sweep, from its beginning to its end.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use berth_core::{DeviceId, RegistrationId, Revision, ScopeNo};
+use berth_core::{DeviceId, Revision, ScopeNo};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -21,9 +21,6 @@ use super::{SweepOrder, seen};
 const PLACES_MAX: usize = 16;
 /// Devices of the directory that are looked at before others get the processor.
 pub(super) const STEP_DEVICES: usize = 20_000;
-/// Names of devices at DPS that are not their IDs, kept of devices that the directory lacks; beyond it they are searched
-/// for by their IDs only.
-const ALIASES_MAX: usize = 100_000;
 /// Devices that are known to have been verified in this sweep; beyond it some are verified twice.
 const VERIFIED_MAX: usize = 1_000_000;
 
@@ -33,11 +30,8 @@ pub(super) struct Run {
     pub(super) term: u64,
     pub(super) seed: u64,
     pub(super) began_ms: u64,
-    /// What changed after this was compared by whoever changed it.
-    pub(super) began: Revision,
     /// Hashes held, of all places that are listed now.
     held: AtomicUsize,
-    aliases: Mutex<HashMap<DeviceId, (ScopeNo, RegistrationId)>>,
     verified: Mutex<HashSet<u64>>,
     /// Pages still expected, and how many may be read a minute.
     expected: Mutex<BTreeMap<Listed, (u64, u64)>>,
@@ -53,9 +47,7 @@ impl Inner {
             term,
             seed: seen::hash(began_ms, Listed::Scope(ScopeNo(0)), "seed"),
             began_ms,
-            began: snapshot.revision(),
             held: AtomicUsize::new(0),
-            aliases: Mutex::default(),
             verified: Mutex::default(),
             expected: Mutex::new(plan.iter().map(|at| (at.place, (at.pages, at.per_minute))).collect()),
         };
@@ -126,6 +118,8 @@ impl Run {
     async fn together(&self, places: Vec<SweepPlan>) -> Result<(), Stop> {
         self.tell(|report| report.phase = SweepPhase::Listing);
         self.held.store(0, Ordering::Relaxed);
+        // Rows that change after this revision are newer than the listings.
+        let began = self.inner.directory.newest().revision();
         let mut listing = FuturesUnordered::new();
         for at in &places {
             listing.push(async move { (at, self.list(at.place).await) });
@@ -141,11 +135,11 @@ impl Run {
             }
         }
         drop(listing);
-        self.walk(&places, Seen::new(self.seed, shown)).await?;
+        self.walk(&places, Seen::new(self.seed, shown), began).await?;
         for at in alone {
             self.held.store(0, Ordering::Relaxed);
             match self.list(at.place).await {
-                Ok(hashes) => self.walk(&places, Seen::new(self.seed, [(at.place, hashes)])).await?,
+                Ok(hashes) => self.walk(&places, Seen::new(self.seed, [(at.place, hashes)]), began).await?,
                 Err(Stop::Full) => self.gap(at, "it shows more than any such service may have"),
                 Err(Stop::Gap(problem)) => self.gap(at, &problem),
                 Err(Stop::Ended) => return Err(Stop::Ended),
@@ -156,12 +150,12 @@ impl Run {
 
     /// Walks over all devices for those that places which were listed to their end did not show. Each step looks at the
     /// newest revision: where a page splits meanwhile, its rows move to a page that is still to come.
-    async fn walk(&self, places: &[SweepPlan], seen: Seen) -> Result<(), Stop> {
+    async fn walk(&self, places: &[SweepPlan], seen: Seen, began: Revision) -> Result<(), Stop> {
         if seen.is_empty() {
             return Ok(());
         }
         self.tell(|report| report.phase = SweepPhase::Walking);
-        let seen = self.trusted(places, seen).await?;
+        let seen = self.trusted(places, seen, began).await?;
         let mut page = 0;
         loop {
             let snapshot = self.inner.directory.newest();
@@ -170,7 +164,7 @@ impl Run {
                 let visited = snapshot.devices_in_page(page, |device, mapping| {
                     looked += 1;
                     // What changed since then is newer than what was listed.
-                    if mapping.revision <= self.began
+                    if mapping.revision <= began
                         && let Ok(device) = DeviceId::parse(device)
                     {
                         suspects.extend(compare::unseen(&seen, &device, &mapping, now_ms));
@@ -215,25 +209,6 @@ impl Run {
         }
         let reads = expected.values().map(|(_, per_minute)| *per_minute).min().unwrap_or(1);
         self.tell(|report| report.guess(expected.values().copied(), reads));
-    }
-
-    /// Notes under which name DPS enrolls a device that the directory lacks, where that is not its ID.
-    pub(super) fn note_alias(&self, device: &DeviceId, scope: ScopeNo, registration: &RegistrationId) {
-        if registration.same_as(device.as_str()) {
-            return;
-        }
-        let mut aliases = self.aliases.lock();
-        if aliases.len() < ALIASES_MAX {
-            aliases.insert(device.clone(), (scope, registration.clone()));
-        }
-    }
-
-    /// Under which name a scope enrolls a device.
-    pub(super) fn registration_in(&self, scope: ScopeNo, device: &DeviceId) -> Option<RegistrationId> {
-        match self.aliases.lock().get(device) {
-            Some((of, registration)) if *of == scope => Some(registration.clone()),
-            _ => device.as_registration(),
-        }
     }
 
     /// True the first time that a device comes up in this sweep.

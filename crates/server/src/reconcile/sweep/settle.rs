@@ -81,12 +81,7 @@ impl Run {
         self.tell(|report| report.verified += 1);
         for _ in 0..TRIES_MAX {
             self.leave_for(snapshot, mapping).await?;
-            // What was found just before may be what has been put right since.
-            self.inner.of_term(self.term, |held| held.memory.forget(device));
-            let found = match self.inner.can_ask_dps(device, mapping) {
-                true => self.reconciler().verify_for(Why::Sweep, device, mapping.epoch, deadline()).await,
-                false => self.inner.verify_by_hub(self.term, device, mapping).await,
-            };
+            let found = self.reconciler().verify_now(device, mapping.epoch).await;
             if let Some(wait) = worth_a_try(&found) {
                 self.inner.wait(self.term, wait).await?;
                 continue;
@@ -160,8 +155,7 @@ impl Run {
         self.tell(|report| report.verified += 1);
         let is_asked = |scope: &&Scope| !scope.service_host.is_empty() && scope.linked_hubs.contains(&hub);
         for scope in snapshot.topology().scopes().filter(is_asked) {
-            let Some(registration) = self.registration_in(scope.no, device) else { continue };
-            let found = self.search(device, scope, Some(registration)).await?;
+            let found = self.search(device, scope, None).await?;
             if matches!(found.finding, Finding::Negative { kind: Absence::Unknown, drift: None }) {
                 continue;
             }
@@ -264,8 +258,8 @@ impl Run {
                 Aspect::Barred if has_mapping => suspects.push(Suspect::Barred(device)),
                 Aspect::Own if has_mapping => suspects.push(Suspect::Known(device)),
                 Aspect::Own => self.recheck_absent(&snapshot, &device).await?,
-                Aspect::Barred => {
-                    self.inner.settle(self.term, &device, Aspect::Barred);
+                Aspect::Barred | Aspect::SecondEnrollment => {
+                    self.inner.settle(self.term, &device, aspect);
                 }
             }
         }
@@ -280,8 +274,7 @@ impl Run {
             self.inner.settle(self.term, device, Aspect::Own);
             return Ok(());
         };
-        let registration = self.registration_in(scope.no, device);
-        let found = self.search(device, scope, registration).await?;
+        let found = self.search(device, scope, None).await?;
         if !matches!(found.finding, Finding::Drift(_) | Finding::NotVerified { .. }) {
             self.inner.settle(self.term, device, Aspect::Own);
         }

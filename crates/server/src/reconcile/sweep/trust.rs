@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_core::DeviceId;
 use berth_core::reconcile::{IdentitySeen, RegistrationSeen, Why};
+use berth_core::{DeviceId, Revision};
 
 use super::super::whom_to_ask;
 use super::compare;
@@ -80,8 +80,13 @@ impl Sampled {
 
 impl Run {
     /// What was seen, without the listings that their place's own word on single devices contradicts.
-    pub(super) async fn trusted(&self, places: &[SweepPlan], mut seen: Seen) -> Result<Seen, Stop> {
-        for (place, tally) in self.tally(&seen).await? {
+    pub(super) async fn trusted(
+        &self,
+        places: &[SweepPlan],
+        mut seen: Seen,
+        began: Revision,
+    ) -> Result<Seen, Stop> {
+        for (place, tally) in self.tally(&seen, began).await? {
             if !tally.is_doubtful() {
                 continue;
             }
@@ -98,7 +103,7 @@ impl Run {
     }
 
     /// Walks over all devices and counts, for each place that was listed to its end, what it did not show.
-    async fn tally(&self, seen: &Seen) -> Result<BTreeMap<Listed, Tally>, Stop> {
+    async fn tally(&self, seen: &Seen, began: Revision) -> Result<BTreeMap<Listed, Tally>, Stop> {
         let (mut tallies, mut page) = (BTreeMap::<Listed, Tally>::new(), 0);
         loop {
             self.check()?;
@@ -108,7 +113,7 @@ impl Run {
                 let _ = snapshot.devices_in_page(page, |device, mapping| {
                     looked += 1;
                     let Ok(device) = DeviceId::parse(device) else { return };
-                    if mapping.revision > self.began {
+                    if mapping.revision > began {
                         return;
                     }
                     for (place, name) in compare::shown_by(&device, &mapping) {

@@ -38,6 +38,11 @@ impl Api {
         });
     }
 
+    /// Asks the leader to learn missing registration IDs. The plan proceeds if that fails.
+    pub(super) async fn learn_registrations(&self) {
+        let _ = self.enrollments(peer::ReadEnrollments::default()).await;
+    }
+
     async fn enrollments(&self, asked: peer::ReadEnrollments) -> Result<peer::EnrollmentsRead, ApiError> {
         if self.reconciler.leading_term().is_some() {
             return self.read_enrollments(&asked).await;
@@ -49,7 +54,7 @@ impl Api {
         }
     }
 
-    /// Reads enrollments, on the leader.
+    /// Reads enrollments, on the leader. A request without devices only learns registration IDs.
     pub(in crate::rpc) async fn read_enrollments(
         &self,
         asked: &peer::ReadEnrollments,
@@ -57,6 +62,9 @@ impl Api {
         if asked.device_ids.len() > PLAN_ENROLLMENTS_MAX {
             let problem = format!("more than {PLAN_ENROLLMENTS_MAX} devices");
             return Err(ApiError::invalid("device_ids", problem));
+        }
+        if asked.device_ids.is_empty() {
+            self.reconciler.learn_registrations().await;
         }
         let devices: Result<Vec<_>, _> = asked.device_ids.iter().map(|id| device_of(id)).collect();
         let levers = self.reconciler.levers(devices?).await;

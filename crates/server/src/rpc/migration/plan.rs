@@ -50,6 +50,9 @@ impl Api {
             return Ok(self.plan_rest(&start.migration, consistency).await?);
         }
         let spec = migration_spec_from("", start.spec)?;
+        if start.enrollments_max > 0 {
+            self.learn_registrations().await;
+        }
         let quotas = self.reconciler.quotas();
         let begin = |snapshot: &Snapshot| {
             let spec = snapshot.topology().canonical_spec(&spec);

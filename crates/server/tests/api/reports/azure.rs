@@ -95,6 +95,7 @@ async fn reports_are_verified_by_dps_and_the_hub() {
     };
     let of_dps = |id: &str| format!("{DPS}/registrations/{id}");
     let of_hub = |id: &str| format!("{HUB_1}/devices/{id}");
+    put(format!("{DPS}/enrollments/query"), 200, "", "[]".to_owned());
     put(of_dps("fine"), 200, "", registration("fine", HUB_1));
     put(of_hub("fine"), 200, "", identity("fine", "enabled"));
     put(of_dps("barred"), 200, "", registration("barred", HUB_1));

@@ -98,7 +98,11 @@ async fn what_dps_does_not_have_is_remembered_and_nothing_else_is_taken_in() {
             let (kind, remember_for) = no_hub(look_up(&mut stage, "nobody").await);
             assert_eq!((kind, remember_for), (NegativeKind::Unknown, Duration::from_secs(60)));
         }
-        assert_eq!((stage.authority.registrations(), stage.authority.calls()), (round, 2 * round));
+        assert_eq!(
+            (stage.authority.registrations(), stage.authority.calls()),
+            (round, 3 * round),
+            "the registration, the enrollment and one scan"
+        );
         stage.clock.advance(Duration::from_secs(61));
     }
     for (device, seen, kind) in [
@@ -112,8 +116,8 @@ async fn what_dps_does_not_have_is_remembered_and_nothing_else_is_taken_in() {
         assert_eq!(stage.bench.get(device).await.unwrap_err().code(), Code::NotFound);
         stage.clock.advance(Duration::from_secs(1));
     }
-    // DPS's alphabet has no such name.
-    let calls = stage.authority.calls();
+    // Only a scan can find a device whose ID is not a legal registration ID.
+    let calls = stage.authority.calls() + 1;
     no_hub(look_up(&mut stage, "a+b").await);
     assert_eq!(stage.authority.calls(), calls);
     // A scope that does not allow it is not asked.
@@ -169,9 +173,10 @@ async fn each_call_for_a_device_that_nobody_knows_is_charged_to_the_share_of_loo
         }
         stage.clock.advance(Duration::from_millis(200));
     }
-    assert_eq!((unknown + spent, stage.authority.calls()), (500, 2 * unknown));
+    assert_eq!((unknown + spent, stage.authority.device_calls()), (500, 2 * unknown));
     // Two a second for 20 seconds, and two at the start.
-    assert!((36..=42).contains(&stage.authority.calls()), "{} calls", stage.authority.calls());
+    assert!((36..=42).contains(&stage.authority.device_calls()), "{} calls", stage.authority.calls());
+    assert!(stage.authority.enrollment_pages() <= 20, "scans use at most a tenth of the budget");
     stage.stop().await;
 }
 

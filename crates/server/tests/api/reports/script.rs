@@ -27,6 +27,8 @@ struct Script {
     enrollments: HashMap<String, RegistrationSeen>,
     /// Questions after registrations, and all questions.
     asked: (usize, usize),
+    /// Pages of enrollments that were read. They also count in `asked`.
+    enrollment_pages: usize,
     /// Enrollments that were rewritten.
     written: usize,
 }
@@ -142,6 +144,15 @@ impl Scripted {
         self.script.lock().written
     }
 
+    pub fn enrollment_pages(&self) -> usize {
+        self.script.lock().enrollment_pages
+    }
+
+    /// Returns the number of calls, without pages of enrollments.
+    pub fn device_calls(&self) -> usize {
+        self.calls() - self.enrollment_pages()
+    }
+
     pub fn calls(&self) -> usize {
         self.script.lock().asked.1
     }
@@ -225,6 +236,7 @@ impl Authority for Scripted {
         _: &'a Scope,
         from: Option<&Cursor>,
     ) -> BoxFuture<'a, Result<Listing<EnrollmentRow>, Trouble>> {
+        self.script.lock().enrollment_pages += 1;
         let from = from.cloned();
         Box::pin(async move { Ok(self.page(from.as_ref(), |script| script.enrolled.clone()).await) })
     }

@@ -1,0 +1,124 @@
+//! Compares a scope's enrollments with the stored registration IDs, one page at a time.
+
+use std::collections::HashSet;
+
+use berth_core::reconcile::{Drift, DriftClass, RegistrationSeen, Side, Why};
+use berth_core::{DeviceId, RegistrationId, Scope, Status, Timestamp};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::scan::Coverage;
+use crate::reconcile::ask::DPS_OPERATIONS;
+use crate::reconcile::{Aspect, Found, Inner};
+
+/// Maximum number of devices tracked for duplicates. DPS allows 1,000,000 individual enrollments.
+const TRACKED_MAX: usize = 1_500_000;
+
+/// One pass over a scope's enrollments, made by a scan or a sweep.
+pub(in crate::reconcile) struct Pass<'a> {
+    inner: &'a Inner,
+    term: u64,
+    scope: &'a Scope,
+    began_ms: u64,
+    coverage: Coverage,
+    /// Hashes of the device IDs seen so far.
+    devices: HashSet<u64>,
+}
+
+/// How well a registration matches a device, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Match {
+    None,
+    Enrolled,
+    Registered(Option<Timestamp>),
+}
+
+impl<'a> Pass<'a> {
+    pub(in crate::reconcile) fn new(inner: &'a Inner, term: u64, scope: &'a Scope) -> Self {
+        let coverage = Coverage::new(&inner.directory.newest(), scope.no);
+        Self { inner, term, scope, began_ms: inner.clock.now_ms(), coverage, devices: HashSet::new() }
+    }
+
+    /// Stores the IDs of one page. Returns the number of devices listed as duplicates.
+    pub(in crate::reconcile) async fn add_page(
+        &mut self,
+        rows: Vec<(DeviceId, RegistrationId)>,
+    ) -> Result<u64, Found> {
+        self.coverage.pages += 1;
+        let (mut learned, mut conflicts) = (Vec::new(), Vec::new());
+        for (device, id) in rows {
+            let is_repeat =
+                self.devices.len() < TRACKED_MAX && !self.devices.insert(xxh3_64(device.as_str().as_bytes()));
+            let mapping = self.inner.mapping(&device)?;
+            let stored =
+                mapping.as_ref().map_or_else(|| device.as_registration(), |m| m.registration.of(&device));
+            match mapping {
+                Some(mapping) if mapping.scope != Some(self.scope.no) => {}
+                _ if is_repeat || self.is_duplicate(&device) => conflicts.push((device, id)),
+                _ if stored.is_some_and(|stored| stored.same_as(id.as_str())) => {}
+                Some(mapping) if !mapping.registration_is_guess() => conflicts.push((device, id)),
+                _ => learned.push((device, id)),
+            }
+        }
+        self.inner.store_ids(self.term, self.scope, learned).await?;
+        let mut duplicates = 0;
+        for (device, id) in conflicts {
+            // A registration that cannot be read must not block the rest of the scope. The next pass retries it.
+            duplicates += u64::from(self.resolve_conflict(device, id).await.unwrap_or(false));
+        }
+        Ok(duplicates)
+    }
+
+    /// Records that all individual enrollments were read, and drops cached IDs that DPS no longer lists.
+    pub(in crate::reconcile) fn finish(&self) {
+        let (no, now_ms) = (self.scope.no, self.inner.clock.now_ms());
+        self.inner.of_term(self.term, |state| {
+            state.ids.retain(|(scope, _), (_, read_ms)| *scope != no || *read_ms >= self.began_ms);
+            state.scans.entry(no).or_default().completed = Some((self.coverage, now_ms));
+        });
+    }
+
+    fn is_duplicate(&self, device: &DeviceId) -> bool {
+        self.inner.of_term(self.term, |state| state.drifts.get(device, Aspect::SecondEnrollment).is_some())
+            == Some(true)
+    }
+
+    /// Keeps the better of a device's current ID and `other`. Lists a duplicate and returns true if both are in use.
+    async fn resolve_conflict(&self, device: DeviceId, other: RegistrationId) -> Result<bool, Found> {
+        let (inner, term, scope) = (self.inner, self.term, self.scope);
+        let mapping = inner.mapping(&device)?;
+        let current = match inner.registration_of(term, scope.no, &device, mapping.as_ref()) {
+            Some(current) if current.same_as(other.as_str()) => return Ok(false),
+            Some(current) => self.read(&device, &current).await?,
+            None => (Match::None, Side::default()),
+        };
+        let mut worse = self.read(&device, &other).await?;
+        if worse.0 > current.0 {
+            inner.store_ids(term, scope, vec![(device.clone(), other)]).await?;
+            worse = current;
+        }
+        let Some(mapping) = mapping.filter(|_| worse.0 != Match::None) else { return Ok(false) };
+        let snapshot = inner.directory.newest();
+        let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| hub.name.clone());
+        let ours = Side { hub, status: Some(mapping.status) };
+        let (drift, now_ms) =
+            (Drift { class: DriftClass::Duplicate, ours, theirs: worse.1 }, inner.clock.now_ms());
+        inner.of_term(term, |state| {
+            state.drifts.list(&device, Aspect::SecondEnrollment, &drift, Some(scope.no), now_ms);
+        });
+        Ok(true)
+    }
+
+    async fn read(&self, device: &DeviceId, id: &RegistrationId) -> Result<(Match, Side), Found> {
+        self.inner.leave_for_moves(self.term, &[self.inner.at(self.scope)], DPS_OPERATIONS).await?;
+        let seen = self.inner.ask_dps(self.term, Why::Sweep, self.scope, id).await;
+        Ok(match seen.map_err(|error| error.told().0)? {
+            RegistrationSeen::Assigned { hub, device: named, updated } if named == *device => {
+                (Match::Registered(updated), Side { hub: Some(hub), status: Some(Status::Assigned) })
+            }
+            RegistrationSeen::Assigned { .. }
+            | RegistrationSeen::NotEnrolled
+            | RegistrationSeen::Disabled => (Match::None, Side::default()),
+            _ => (Match::Enrolled, Side { hub: None, status: Some(Status::Unassigned) }),
+        })
+    }
+}
