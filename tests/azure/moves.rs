@@ -7,6 +7,7 @@ mod groups;
 mod hosts;
 mod nudges;
 mod plans;
+mod registration_ids;
 mod retries;
 mod troubles;
 

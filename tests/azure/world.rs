@@ -259,6 +259,22 @@ impl World {
         Self { node, client, ..self }
     }
 
+    /// Replaces the node with an empty one that supports only this feature level.
+    pub(super) async fn recreate_at_level(mut self, level: u32) -> Self {
+        let injected = self.injected;
+        self.injected = Box::new(move || {
+            let mut injected = injected();
+            injected.machine.feature_level = level;
+            injected
+        });
+        self.settings.data_dir = Some(self.folder.path().join("recreated"));
+        let world = self.restart().await;
+        let mut desired = topology();
+        desired.scopes[0].credential_ref = Some(format!("file:{}", world.folder.path().join(DPS).display()));
+        world.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
+        world
+    }
+
     pub(super) async fn run(&self, command: Command) -> serde_json::Value {
         let told = format!("{command:?}");
         self.azure.command(command).await.unwrap_or_else(|problem| panic!("{told}: {problem}"))
@@ -267,7 +283,7 @@ impl World {
     /// Devices that DPS has put on a hub. The directory does not know of them.
     pub(super) async fn seed(&self, prefix: &str, hub: &str, count: u32) {
         let (dps, hub, prefix) = (DPS.to_owned(), hub.to_owned(), prefix.to_owned());
-        self.run(Command::Seed { dps, hub, prefix, first: 0, count }).await;
+        self.run(Command::Seed { dps, hub, prefix, registration_prefix: None, first: 0, count }).await;
     }
 
     /// Devices that both know to be on this hub.

@@ -176,6 +176,7 @@ pub fn allocate_verified(view: &impl View, request: &AllocationRequest) -> Resul
         && let Some(device) = &request.device
         && let Some(mapping) = view.device(device).filter(|mapping| mapping.scope == Some(scope.no))
     {
+        let request = &view.topology().canonical_request(request);
         return Ask { view, request, scope }.known(device.clone(), &mapping);
     }
     allocate(view, request)

@@ -129,6 +129,9 @@ pub enum Command {
         hub: String,
         /// Their IDs are this and a number of six digits.
         prefix: String,
+        /// Prefix of the registration IDs. Defaults to `prefix`.
+        #[serde(default)]
+        registration_prefix: Option<String>,
         /// The first number. Default 0.
         #[serde(default)]
         first: u32,
@@ -365,7 +368,7 @@ impl Command {
                     identity.ok_or_else(|| unknown(&device))?.messages = messages;
                     Ok(Value::Null)
                 }
-                Command::Seed { dps, hub, prefix, first, count } => {
+                Command::Seed { dps, hub, prefix, registration_prefix, first, count } => {
                     let no = dps_no(&dps)?;
                     let host = lowered(&hub)?;
                     let linked = world.dps[no].link_to(&host);
@@ -374,7 +377,7 @@ impl Command {
                     let bounds = || format!("at most {SEED_MAX} at once, and 1000000 in all");
                     let end =
                         end.ok_or_else(|| CommandError::OutOfBounds { field: "count", bounds: bounds() })?;
-                    match world.seed(no, &linked, &prefix, first..end, now) {
+                    match world.seed(no, &linked, &prefix, registration_prefix.as_deref(), first..end, now) {
                         Ok(made) => Ok(json!({ "made": made })),
                         Err(refusal) => Err(CommandError::Refused { reason: refusal.message }),
                     }

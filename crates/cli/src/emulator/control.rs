@@ -250,6 +250,9 @@ pub(crate) struct SeedArgs {
     /// Their IDs are this and a number of six digits
     #[arg(long, value_name = "TEXT", default_value = "dev-")]
     prefix: String,
+    /// Prefix of the registration IDs, if they differ from the device IDs
+    #[arg(long, value_name = "TEXT")]
+    registration_prefix: Option<String>,
     /// The first number
     #[arg(long, value_name = "N", default_value_t = 0)]
     first: u32,
@@ -360,7 +363,7 @@ impl Control {
             Self::Seed(args) => (
                 json!({
                     "command": "seed", "dps": args.dps, "hub": args.hub, "prefix": args.prefix, "first": args.first,
-                    "count": args.count,
+                    "count": args.count, "registration_prefix": args.registration_prefix,
                 }),
                 args.at,
             ),
@@ -457,7 +460,7 @@ mod tests {
             "connect hub-a.azure-devices.net dev-1",
             "disconnect hub-a.azure-devices.net dev-1",
             "disconnect-all hub-a.azure-devices.net",
-            "seed dps-a.azure-devices-provisioning.net hub-a.azure-devices.net 10 --prefix x-",
+            "seed dps-a.azure-devices-provisioning.net hub-a.azure-devices.net 10 --prefix x- --registration-prefix sn-",
             "place dps-a.azure-devices-provisioning.net dev-1 hub-b.azure-devices.net",
             "advance 90s",
         ];

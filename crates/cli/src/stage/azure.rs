@@ -32,6 +32,8 @@ const PILOT_DPS: &str = "contoso-pilot.azure-devices-provisioning.net";
 pub(crate) const TEST: &str = "contoso-test-1.azure-devices.net";
 /// The hub that it goes to for production.
 pub(crate) const PROD: &str = "contoso-prod-1c.azure-devices.net";
+/// The device host name by which DPS links that hub.
+pub(crate) const PROD_LINK: &str = "contoso-prod-1c.device.azure-devices.net";
 /// Devices of the fleet.
 pub(crate) const FLEET: u32 = 20;
 
@@ -101,7 +103,7 @@ host = "contoso-pilot.azure-devices-provisioning.net"
 allocation = "static"
 hubs = [
     { host = "contoso-test-1.azure-devices.net" },
-    { host = "contoso-prod-1c.azure-devices.net" },
+    { host = "contoso-prod-1c.device.azure-devices.net" },
 ]
 assigning_ms = 100
 retry_after_s = 1
@@ -113,6 +115,7 @@ primary_key = "KEY"
 id_scope = "0ne000DEMO2"
 devices = FLEET
 prefix = "sensor-"
+registration_prefix = "serial-"
 back_off = { start_spread_ms = SPREAD, first_ms = 100, max_ms = 1000 }
 "#;
 
@@ -150,6 +153,11 @@ pub(crate) fn device_id(no: u32) -> String {
 /// ID of the fleet's device of this number, below a million.
 pub(crate) fn fleet_id(no: u32) -> String {
     format!("{FLEET_PREFIX}{no:06}")
+}
+
+/// Returns the registration ID of a fleet device. The import file does not contain it.
+pub(crate) fn fleet_registration_id(device: &str) -> String {
+    device.replace(FLEET_PREFIX, "serial-")
 }
 
 /// Writes a file for an import: so many devices, all in the first hub.
@@ -246,7 +254,7 @@ impl Azure {
     /// [`device_id`]'s.
     pub(crate) async fn seed(&self, first: u32, count: u32) -> Result<(), Failure> {
         let (dps, hub, prefix) = (DPS.to_owned(), FIELD_1.to_owned(), PREFIX.to_owned());
-        self.command(Command::Seed { dps, hub, prefix, first, count }).await
+        self.command(Command::Seed { dps, hub, prefix, registration_prefix: None, first, count }).await
     }
 
     /// Drives it.
@@ -320,11 +328,12 @@ impl Azure {
             Failure::refused(format!("{PILOT_DPS} does not tell of {device}: {e}"))
         };
         let host = HostName::new(PILOT_DPS).map_err(|e| failed(&e))?;
-        let id = RegistrationId::new(device).map_err(|e| failed(&e))?;
+        let id = RegistrationId::new(&fleet_registration_id(device)).map_err(|e| failed(&e))?;
         let service = dps::Service::new(self.client.clone(), host, self.credential(PILOT_DPS)?);
         let enrollment = service.enrollment(&id).await.map_err(|e| failed(&e))?;
         let hubs = enrollment.iot_hubs.unwrap_or_default();
-        Ok(hubs.len() == 1 && hubs.iter().all(|named| named.as_str() == hub))
+        let link = if hub == PROD { PROD_LINK } else { hub };
+        Ok(hubs.len() == 1 && hubs.iter().all(|named| named.as_str() == link))
     }
 
     /// Whether a device answers a direct method at a hub now.

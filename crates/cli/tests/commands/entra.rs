@@ -293,7 +293,14 @@ fn plan_uses_the_quota_of_each_scope_and_hub() {
 fn migration_stays_within_the_registration_budget() {
     let deployment = Deployment::start(("public", "net"), "token-file:token");
     let (dps, hub) = ("dps.azure-devices-provisioning.net".to_owned(), "a.azure-devices.net".to_owned());
-    let seed = berth_emulator::Command::Seed { dps, hub, prefix: "d".to_owned(), first: 0, count: 9 };
+    let seed = berth_emulator::Command::Seed {
+        dps,
+        hub,
+        prefix: "d".to_owned(),
+        registration_prefix: None,
+        first: 0,
+        count: 9,
+    };
     deployment.runtime.block_on(deployment.emulator.command(seed)).unwrap();
     for no in 0..9 {
         deployment

@@ -95,6 +95,14 @@ pub enum ConfigError {
         /// As it was written.
         prefix: String,
     },
+    /// A fleet prefix that is not legal in a device ID.
+    #[error("the fleet prefix `{0}` makes no device ID: use at most 122 characters that IoT Hub allows")]
+    DevicePrefix(String),
+    /// A group fleet with separate registration IDs.
+    #[error(
+        "devices of enrollment group `{0}` register under their device IDs: remove `registration_prefix`"
+    )]
+    GroupRegistrationPrefix(String),
 }
 
 /// A host name, lower-cased; none where it is none.
@@ -183,9 +191,15 @@ impl Config {
             if !self.dps.iter().any(|dps| dps.id_scope.eq_ignore_ascii_case(&fleet.id_scope)) {
                 return Err(ConfigError::UnknownScope { id_scope: fleet.id_scope.clone() });
             }
-            let made = crate::world::is_registration_id(&format!("{}000000", fleet.prefix));
-            if !made || fleet.prefix.len() > 100 {
-                return Err(ConfigError::Prefix { prefix: fleet.prefix.clone() });
+            let prefix = fleet.registration_prefix.as_ref().unwrap_or(&fleet.prefix);
+            if !crate::world::is_registration_id(&format!("{prefix}000000")) || prefix.len() > 100 {
+                return Err(ConfigError::Prefix { prefix: prefix.clone() });
+            }
+            if !crate::world::is_device_id(&format!("{}000000", fleet.prefix)) {
+                return Err(ConfigError::DevicePrefix(fleet.prefix.clone()));
+            }
+            if let (Some(group), Some(_)) = (&fleet.enrollment_group, &fleet.registration_prefix) {
+                return Err(ConfigError::GroupRegistrationPrefix(group.clone()));
             }
         }
         Ok(())

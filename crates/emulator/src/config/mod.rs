@@ -303,9 +303,12 @@ pub struct FleetConfig {
     pub id_scope: String,
     /// How many: at most 1,000,000.
     pub devices: u32,
-    /// Their registration IDs are this and a number of six digits. Default `sim-`.
+    /// Their device IDs are this and a number of six digits. Default `sim-`.
     #[serde(default = "sim")]
     pub prefix: String,
+    /// Prefix of the registration IDs. Defaults to `prefix`. Not allowed with `enrollment_group`.
+    #[serde(default)]
+    pub registration_prefix: Option<String>,
     /// Their symmetric-key enrollment group, which is created at the start if it is not there. Without one, each has
     /// an individual enrollment, which is created likewise.
     #[serde(default)]

@@ -61,6 +61,7 @@ struct Fleet {
     dps_no: usize,
     id_scope: String,
     prefix: String,
+    registration_prefix: String,
     api_version: String,
     group: Option<Key>,
     back_off: BackOffConfig,
@@ -122,6 +123,7 @@ impl Fleets {
             dps_no,
             id_scope,
             prefix: config.prefix.clone(),
+            registration_prefix: registration_prefix(config).to_owned(),
             api_version: config.api_version.as_deref().unwrap_or(VERSION).to_owned(),
             group: config.enrollment_group.as_deref().map(Key::of),
             back_off: config.back_off.clone(),
@@ -193,14 +195,17 @@ impl Fleets {
     fn step(&self, no: No) -> impl Future<Output = (No, u32, Done)> + use<> {
         let fleet = &self.fleets[no.fleet as usize];
         let device = &fleet.devices[no.device as usize];
+        let registration = id(&fleet.registration_prefix, no.device);
         let id = id(&fleet.prefix, no.device);
         let (state, turn, hub) = (device.state, device.turn, device.hub as usize);
         let path = match (state, &device.operation) {
             (State::Polling, Some(operation)) => format!("operations/{operation}"),
             _ => "register".to_owned(),
         };
-        let target =
-            format!("/{}/registrations/{id}/{path}?api-version={}", fleet.id_scope, fleet.api_version);
+        let target = format!(
+            "/{}/registrations/{registration}/{path}?api-version={}",
+            fleet.id_scope, fleet.api_version
+        );
         let service = Arc::clone(&self.service);
         let (dps_no, group) = (fleet.dps_no, fleet.group.clone());
         async move {
@@ -215,7 +220,7 @@ impl Fleets {
                 }),
                 State::Registering | State::Polling => {
                     let method = if state == State::Polling { Method::GET } else { Method::PUT };
-                    call(&service, method, &target, dps_no, group.as_ref(), &id).await
+                    call(&service, method, &target, dps_no, group.as_ref(), &registration).await
                 }
             };
             (no, turn, done)
@@ -336,6 +341,10 @@ impl Fleets {
     }
 }
 
+fn registration_prefix(config: &FleetConfig) -> &str {
+    config.registration_prefix.as_ref().unwrap_or(&config.prefix)
+}
+
 fn id(prefix: &str, device: u32) -> String {
     format!("{prefix}{device:06}")
 }
@@ -343,9 +352,12 @@ fn id(prefix: &str, device: u32) -> String {
 /// Creates what the fleet registers by, as an operator would have: it counts against no quota.
 fn enroll(world: &mut World, dps_no: usize, config: &FleetConfig, now: Time) {
     world.with_dps(dps_no, now, |dps, env| {
-        let mut put = |kind: Kind, id: &str| {
+        let mut put = |kind: Kind, id: &str, device_id: Option<String>| {
             let body = json!({ kind.id_field(): id, "attestation": { "type": "symmetricKey" } });
-            let body = body.as_object().cloned().unwrap_or_default();
+            let mut body = body.as_object().cloned().unwrap_or_default();
+            if let Some(device_id) = device_id.filter(|device_id| device_id != id) {
+                body.insert("deviceId".to_owned(), json!(device_id));
+            }
             // What is there already stays as it is.
             if let Err(refusal) = dps.put(kind, id, body, None, env)
                 && refusal.status != 409
@@ -354,8 +366,14 @@ fn enroll(world: &mut World, dps_no: usize, config: &FleetConfig, now: Time) {
             }
         };
         match &config.enrollment_group {
-            Some(group) => put(Kind::Group, group),
-            None => (0..config.devices).for_each(|device| put(Kind::Individual, &id(&config.prefix, device))),
+            Some(group) => put(Kind::Group, group, None),
+            None => (0..config.devices).for_each(|device| {
+                put(
+                    Kind::Individual,
+                    &id(registration_prefix(config), device),
+                    Some(id(&config.prefix, device)),
+                );
+            }),
         }
     });
 }

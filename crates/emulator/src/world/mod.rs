@@ -35,7 +35,7 @@ pub(crate) use dps::{Dps, Env, check_id};
 pub(crate) use enrollment::Kind;
 pub(crate) use fields::Object;
 pub(crate) use hub::{Hub, LIST_MAX, Metered, NotConnected, Of, Throttle};
-pub(crate) use id::{Key, is_registration_id};
+pub(crate) use id::{Key, is_device_id, is_registration_id};
 pub(crate) use page::{Page, PageRequest};
 pub(crate) use refusal::{DpsRefusal, Envelope, HubCode, HubRefusal};
 pub(crate) use register::{Registered, WebhookAnswer, WebhookCall};

@@ -26,27 +26,32 @@ impl World {
         dps_no: usize,
         host: &Arc<str>,
         prefix: &str,
+        registration_prefix: Option<&str>,
         numbers: std::ops::Range<u32>,
         now: Time,
     ) -> Result<usize, DpsRefusal> {
         let mut made = 0;
         for number in numbers {
-            let id = format!("{prefix}{number:06}");
+            let device_id = format!("{prefix}{number:06}");
+            let id = format!("{}{number:06}", registration_prefix.unwrap_or(prefix));
             let attestation = json!({ "type": "symmetricKey" });
             let body = json!({ "registrationId": id, "attestation": attestation, "iotHubs": [host] });
-            let body = body.as_object().cloned().unwrap_or_default();
+            let mut body = body.as_object().cloned().unwrap_or_default();
+            if device_id != id {
+                body.insert("deviceId".to_owned(), json!(device_id));
+            }
             let put = self.with_dps(dps_no, now, |dps, env| dps.put(Kind::Individual, &id, body, None, env));
             match put {
                 Ok(_) => made += 1,
                 Err(refusal) if refusal.status == 409 => continue,
                 Err(refusal) => return Err(refusal),
             }
-            self.assign(dps_no, &id, host, now);
+            self.assign(dps_no, &id, &device_id, host, now);
         }
         Ok(made)
     }
 
-    fn assign(&mut self, dps_no: usize, id: &str, host: &Arc<str>, now: Time) {
+    fn assign(&mut self, dps_no: usize, id: &str, device_id: &str, host: &Arc<str>, now: Time) {
         let random = Arc::clone(&self.random);
         let key = Key::of(id);
         let keys = match self.dps[dps_no].individual.get(&key).map(|found| &found.attestation) {
@@ -57,11 +62,11 @@ impl World {
         };
         let identity = Identity::of_dps(keys, None, None, &*random, now);
         if let Some(hub) = self.hub_mut(host) {
-            hub.insert(id, identity, now);
+            hub.insert(device_id, identity, now);
         }
         let registration = Registration {
             id: id.into(),
-            device_id: id.into(),
+            device_id: device_id.into(),
             hub: Some(Arc::clone(host)),
             substatus: Some(Substatus::InitialAssignment),
             created: now,

@@ -269,6 +269,7 @@ async fn devices_are_made_and_moved_behind_everybodys_back() {
         dps: DPS.into(),
         hub: hub.into(),
         prefix: "s-".into(),
+        registration_prefix: None,
         first: 0,
         count,
     };

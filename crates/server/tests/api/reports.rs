@@ -311,7 +311,7 @@ async fn many_devices_stay_within_the_budget() {
         }
     }
     // 60 % of 1,000 a minute are 10 a second, and the clock stands. A question needs leave for two.
-    assert_eq!((verified, stage.authority.registrations()), (9, 9));
+    assert_eq!((verified, stage.authority.registrations(), stage.authority.enrollment_pages()), (8, 8, 1));
     stage.stop().await;
 }
 

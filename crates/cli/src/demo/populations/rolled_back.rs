@@ -19,7 +19,9 @@ use crate::failure::Failure;
 use crate::import::{Acks, ImportArgs, perform};
 use crate::present;
 use crate::screen::Screen;
-use crate::stage::azure::{FLEET, PILOT_SCOPE, PROD, TEST, fleet_id, write_fleet_file};
+use crate::stage::azure::{
+    FLEET, PILOT_SCOPE, PROD, PROD_LINK, TEST, fleet_id, fleet_registration_id, write_fleet_file,
+};
 use crate::stage::{Azure, Nodes};
 
 /// Devices of the canary.
@@ -51,6 +53,18 @@ pub(super) async fn play(
         return Err(Failure::refused(format!("the waves are {waves:?}")));
     };
     let kept: Vec<String> = waves.keys().filter(|id| id != removed && id != moved).cloned().collect();
+    wait_for("registration IDs are learned from DPS", async || {
+        let found = mappings(cluster, &kept).await?;
+        Ok(found.values().all(|mapping| mapping.registration_id == fleet_registration_id(&mapping.device_id)))
+    })
+    .await?;
+    say(
+        screen,
+        &format!(
+            "{FLEET} simulated devices were imported without their registration IDs. Berth learned them from DPS: {moved} registers as {}.",
+            fleet_registration_id(moved)
+        ),
+    )?;
     let before = mappings(cluster, &kept).await?;
     let asking = Asking::start(cluster, nodes, CALLERS, kept.clone()).await?;
     front_ends.call(&kept).await?;
@@ -68,6 +82,10 @@ pub(super) async fn play(
     for id in &canary {
         wait_for("the canary answers in production", async || azure.answers(PROD, id).await).await?;
     }
+    say(
+        screen,
+        &format!("DPS links hub {PROD} by its device host name. Berth wrote {PROD_LINK} to the enrollments."),
+    )?;
 
     // All of them and the route; the leader dies while it tells DPS, and somebody changes two devices.
     let request = v1::ReleaseWaveRequest {

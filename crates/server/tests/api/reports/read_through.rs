@@ -196,7 +196,8 @@ async fn a_spent_budget_is_not_remembered_of_a_device() {
     no_hub(look_up(&mut stage, "nobody").await);
     stage.authority.registration("new-1", Ok(Some(assigned("new-1", HUB_1, None))));
     let spent = look_up(&mut stage, "new-1").await.unwrap_err();
-    assert_eq!(spent.retry_after(), Some(Duration::from_secs(60)), "{spent:?}");
+    // The scan for `nobody` waited 6 s of that minute for its one operation.
+    assert_eq!(spent.retry_after(), Some(Duration::from_secs(54)), "{spent:?}");
     stage.bench.topology.apply(percent(100)).await.unwrap();
     stage.clock.advance(Duration::from_secs(1));
     assert_eq!(look_up(&mut stage, "new-1").await.unwrap(), HUB_1);

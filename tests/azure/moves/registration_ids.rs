@@ -1,0 +1,280 @@
+//! Fleets whose registration IDs differ from their device IDs, imported without registration IDs.
+
+use std::time::Duration;
+
+use berth_azure::IfMatch;
+use berth_azure::id::RegistrationId;
+use berth_client::v1;
+use berth_client::v1::{DriftClass, MigrationPhase, ReportFinding};
+use berth_emulator::Command;
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::Moves;
+use crate::world::{DPS, HOOK_SECRET, HUBS, SCOPE, World, device, fail, ids};
+
+/// Prefixes of device IDs and registration IDs: different, not a legal guess, swapped, and equal.
+const KINDS: [(&str, &str); 5] = [
+    ("boiler-", "sn-"),
+    ("device@product", "imei-"),
+    ("left-", "right-"),
+    ("right-", "left-"),
+    ("same-", "same-"),
+];
+const PER_KIND: u32 = 3;
+const DEVICES: u32 = 15;
+
+/// Returns every device ID with its registration ID.
+fn fleet() -> impl Iterator<Item = (String, String)> {
+    KINDS.into_iter().flat_map(|(device, id)| ids(device, PER_KIND).zip(ids(id, PER_KIND)))
+}
+
+/// Starts a node at a feature level, beside simulated devices on the first hub. The directory is empty.
+async fn enrolled(level: u32) -> Moves {
+    let mut config = "[throttle]\nfactor = 100.0\n[switches]\nquery_page_max = 4\n".to_owned();
+    for (device, id) in KINDS {
+        config += &format!(
+            "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {PER_KIND}\nprefix = \"{device}\"\n\
+             registration_prefix = \"{id}\"\nback_off = {{ start_spread_ms = 1 }}\n"
+        );
+    }
+    let world = World::raised(&config, 100).await.recreate_at_level(level).await;
+    for hub in HUBS {
+        world.run(Command::QueryLag { hub: hub.to_owned(), ms: 0 }).await;
+    }
+    let moves = Moves::over(world).await;
+    moves.connected(0, DEVICES).await;
+    moves
+}
+
+async fn imported(level: u32) -> Moves {
+    let moves = enrolled(level).await;
+    assert_eq!(import(&moves.world).await.created, u64::from(DEVICES));
+    moves
+}
+
+async fn import(world: &World) -> berth_client::ImportTotals {
+    let (default_hub, default_scope) = (HUBS[0].to_owned(), SCOPE.to_owned());
+    let rows = fleet().map(|(device_id, _)| v1::DeviceAssignment { device_id, ..Default::default() });
+    let (sender, chunks) = tokio::sync::mpsc::channel(1);
+    sender.send(v1::ImportChunk { chunk_no: 1, rows: rows.collect(), ..Default::default() }).await.unwrap();
+    drop(sender);
+    let start = v1::ImportStart { default_hub, default_scope, ..Default::default() };
+    world.client.import(start, chunks, |_| ()).await.unwrap()
+}
+
+async fn drift_after_sweep(world: &World) -> Vec<(String, DriftClass)> {
+    let sweep = world.sweep(v1::StartSweepRequest::default()).await;
+    assert_eq!((sweep.state(), sweep.unverified), (v1::SweepState::Completed, 0), "{sweep:?}");
+    drift(world).await
+}
+
+async fn drift(world: &World) -> Vec<(String, DriftClass)> {
+    let drifts = world.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
+    drifts.iter().map(|drift| (drift.device_id.clone(), drift.class())).collect()
+}
+
+async fn report(world: &World, device: &str) -> ReportFinding {
+    let v1::Mapping { device_id, hub, epoch, .. } = world.mapping(device).await;
+    let observation = v1::HubObservation::NotFound.into();
+    world.client.report(v1::ReportRequest { device_id, hub, epoch, observation }).await.unwrap().finding()
+}
+
+async fn verified_report(world: &World, device: &str) -> ReportFinding {
+    for _ in 0..300 {
+        match report(world, device).await {
+            ReportFinding::NotVerified => tokio::time::sleep(Duration::from_millis(100)).await,
+            finding => return finding,
+        }
+    }
+    panic!("{device} was not verified")
+}
+
+/// Calls the hook for a device whose enrollment allows only the first hub. Returns the HTTP status.
+async fn call_hook(world: &World, device: &str, id: &str) -> u16 {
+    let body = json!({
+        "individualEnrollment": { "registrationId": id, "deviceId": device },
+        "deviceRuntimeContext": { "registrationId": id, "currentIotHubHostName": HUBS[0] },
+        "linkedHubs": [HUBS[0]],
+    })
+    .to_string();
+    let request = format!(
+        "POST /hooks/dps/allocate?scope={SCOPE}&code={HOOK_SECRET} HTTP/1.1\r\nhost: berth\r\nconnection: close\r\n\
+         content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let mut stream = tokio::net::TcpStream::connect(world.node.addresses().http).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    let status = response[9..12].parse().unwrap();
+    assert!(status != 200 || response.contains(HUBS[0]), "{response}");
+    status
+}
+
+async fn assert_learned(world: &World) {
+    for (device, id) in fleet() {
+        assert_eq!(world.mapping(&device).await.registration_id, id, "{device}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sweep_learns_ids_and_reports_only_real_drift() {
+    for level in [1, 2] {
+        let moves = imported(level).await;
+        let (world, gone) = (&moves.world, "boiler-000001");
+        let epoch = world.mapping("boiler-000000").await.epoch;
+        world.hubs[HUBS[0]].delete_identity(&device(gone), &IfMatch::Any).await.unwrap();
+        assert_eq!(drift_after_sweep(world).await, [(gone.to_owned(), DriftClass::Missing)]);
+        assert_eq!(import(world).await.unchanged, u64::from(DEVICES));
+        let mapping = world.mapping("boiler-000000").await;
+        assert_eq!((mapping.registration_id.as_str(), mapping.epoch), ("sn-000000", epoch));
+        if level == 2 {
+            assert_learned(world).await;
+        }
+        moves.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reports_follow_moves_with_one_scan() {
+    for (level, first) in [(1, "left-000000"), (2, "boiler-000000"), (2, "device@product000000")] {
+        let moves = imported(level).await;
+        moves.register_all(&fleet().map(|(_, id)| id).collect::<Vec<_>>(), HUBS[1]).await;
+        let others = fleet().map(|(device, _)| device).filter(|device| device != first);
+        for device in std::iter::once(first.to_owned()).chain(others) {
+            verified_report(&moves.world, &device).await;
+            assert_eq!(moves.world.mapping(&device).await.hub, HUBS[1], "{device}");
+        }
+        assert_eq!(moves.calls("dps.enrollment.query"), 4, "one scan of four pages");
+        assert_eq!(drift(&moves.world).await, []);
+        moves.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_scan_reports_no_orphan() {
+    let moves = imported(2).await;
+    moves.world.run(fail("dps.enrollment.query", 503, None, 1)).await;
+    assert_eq!(report(&moves.world, "boiler-000000").await, ReportFinding::NotVerified);
+    assert_eq!(drift(&moves.world).await, []);
+    assert_eq!(verified_report(&moves.world, "boiler-000000").await, ReportFinding::Confirmed);
+    moves.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lookups_read_through() {
+    let moves = enrolled(2).await;
+    let scope = v1::DesiredScope { name: SCOPE.to_owned(), read_through: Some(true), ..Default::default() };
+    let desired = Some(v1::DesiredTopology { scopes: vec![scope], ..Default::default() });
+    moves.world.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
+    for (device, _) in fleet() {
+        moves.world.client.lookup(&device, berth_client::linearizable()).await.unwrap();
+    }
+    assert_learned(&moves.world).await;
+    moves.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hook_learns_ids_and_refuses_duplicates() {
+    for level in [1, 2] {
+        let moves = imported(level).await;
+        for (device, id) in fleet() {
+            assert_eq!(call_hook(&moves.world, &device, &id).await, 200, "{device}");
+        }
+        assert_eq!(drift(&moves.world).await, []);
+        for (device, id) in [("boiler-000000", "new"), ("same-000000", "new"), ("new", "same-000001")] {
+            assert_eq!(call_hook(&moves.world, device, id).await, 409, "{device}");
+        }
+        if level == 2 {
+            assert_learned(&moves.world).await;
+        }
+        moves.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_enrollment_is_a_duplicate_until_the_first_is_deleted() {
+    let moves = imported(2).await;
+    let world = &moves.world;
+    // One is listed before the device's own enrollment, and one after it.
+    let spares = [("boiler-000000", "z-spare"), ("same-000000", "a-spare")];
+    for (device, id) in spares {
+        let body =
+            json!({ "registrationId": id, "deviceId": device, "attestation": { "type": "symmetricKey" } });
+        world.dps.put_enrollment(&serde_json::from_value(body).unwrap(), &IfMatch::Absent).await.unwrap();
+    }
+    let duplicates = spares.map(|(device, _)| (device.to_owned(), DriftClass::Duplicate));
+    for _ in 0..2 {
+        assert_eq!(drift_after_sweep(world).await, duplicates);
+        assert_learned(world).await;
+    }
+    let old = RegistrationId::new("sn-000000").unwrap();
+    world.dps.delete_registration(&old, &IfMatch::Any).await.unwrap();
+    world.dps.delete_enrollment(&old, &IfMatch::Any).await.unwrap();
+    assert_eq!(drift_after_sweep(world).await, duplicates[1..]);
+    assert_eq!(world.mapping("boiler-000000").await.registration_id, "z-spare");
+    moves.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sweep_adopts_seeded_devices() {
+    let world = World::start("").await;
+    let (dps, hub, prefix) = (DPS.to_owned(), HUBS[0].to_owned(), "pump@".to_owned());
+    let registration_prefix = Some("sn-".to_owned());
+    world.run(Command::Seed { dps, hub, prefix, registration_prefix, first: 7, count: 1 }).await;
+    world.run(Command::Advance { ms: 60_000 }).await;
+    assert_eq!(drift_after_sweep(&world).await, []);
+    assert_eq!(world.mapping("pump@000007").await.registration_id, "sn-000007");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_finds_every_enrollment() {
+    let mut moves = imported(2).await;
+    let plan = moves.planned(50).await;
+    assert_eq!((plan.conflicts, plan.enrollments.unwrap().read), (Vec::new(), DEVICES));
+    moves.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn handover_and_rollback_need_no_sweep() {
+    for level in [1, 2] {
+        let mut moves = imported(level).await;
+        let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
+        moves.hand_over(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
+        moves.settled(DEVICES).await;
+        moves.connected(1, DEVICES).await;
+        moves.roll_back(false).await;
+        let outcomes = moves.until(MigrationPhase::RolledBack).await.outcomes.unwrap();
+        assert_eq!(outcomes.rolled_back, u64::from(DEVICES));
+        moves.connected(0, DEVICES).await;
+        moves.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn evacuation_learns_ids_of_members_and_locks_none_out() {
+    let mut moves = imported(2).await;
+    let epoch = moves.world.mapping("boiler-000000").await.epoch;
+    let outage = |out| Command::Outage { service: DPS.to_owned(), out };
+    moves.world.run(outage(true)).await;
+    moves.evacuate().await;
+    // Members without a registration ID settle without DPS at first.
+    moves.settled(PER_KIND).await;
+    assert_eq!(call_hook(&moves.world, "boiler-000000", "sn-000000").await, 200);
+    assert_eq!(drift(&moves.world).await, [("boiler-000000".to_owned(), DriftClass::HubNotLinked)]);
+    moves.world.run(outage(false)).await;
+    let updated = async {
+        while moves.writes().await != (u64::from(DEVICES), 1) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(90), updated).await.expect("every enrollment is updated once");
+    moves.register_all(&fleet().map(|(_, id)| id).collect::<Vec<_>>(), HUBS[1]).await;
+    moves.settled(DEVICES).await;
+    for (device, _) in fleet() {
+        assert_eq!(moves.world.mapping(&device).await.epoch, epoch + 1, "{device}");
+    }
+    moves.stop().await;
+}
