@@ -1,8 +1,6 @@
 //! `berth apply`: the topology as a file describes it, in one revision.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use berth_client::v1;
 use clap::Args;
@@ -14,13 +12,10 @@ use crate::present;
 use crate::screen::{Format, Screen};
 use crate::topology_file;
 
-/// Largest file that is read: ten thousand objects, the most that one call takes, need less.
-const FILE_BYTES_MAX: u64 = 16 << 20;
-
 /// Flags of `berth apply`.
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArgs {
-    /// The file, in TOML or (named .yaml or .yml) YAML; - reads TOML from stdin
+    /// The file, in TOML, JSON or (named .yaml or .yml) YAML; - reads TOML or JSON from stdin
     #[arg(long, short, value_name = "FILE")]
     file: PathBuf,
     /// Show the difference, but write nothing
@@ -29,6 +24,9 @@ pub(crate) struct ApplyArgs {
     /// Delete the objects that the file leaves out
     #[arg(long)]
     prune: bool,
+    /// Let --prune delete the whole topology if the file has no objects
+    #[arg(long, requires = "prune")]
+    allow_empty: bool,
     /// Why, for the record
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
@@ -38,8 +36,14 @@ pub(crate) struct ApplyArgs {
 }
 
 pub(crate) async fn run(common: &Common, args: ApplyArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let text = read(&args.file)?;
+    let text = crate::text::read_file(&args.file)?;
     let desired = topology_file::read(&args.file.display().to_string(), &text).map_err(Failure::refused)?;
+    if args.prune && !args.allow_empty && desired == v1::DesiredTopology::default() {
+        return Err(Failure::refused(format!(
+            "{} is empty, so --prune would delete the whole topology; add --allow-empty to confirm",
+            args.file.display()
+        )));
+    }
     let request = v1::ApplyRequest {
         request_id: args.request_id,
         reason: args.reason,
@@ -71,26 +75,6 @@ pub(crate) async fn run(common: &Common, args: ApplyArgs, screen: &mut Screen) -
         (_, false) => format!("{count} objects changed at revision {revision}."),
     })?;
     Ok(EXIT_DONE)
-}
-
-fn read(path: &Path) -> Result<String, Failure> {
-    if path == Path::new("-") {
-        return bounded(io::stdin().lock())
-            .map_err(|e| Failure::refused(format!("cannot read the topology from stdin: {e}")));
-    }
-    File::open(path).and_then(bounded).map_err(|e| Failure::file("read", path, &e))
-}
-
-/// Reads a text to its end. Its length is not asked for beforehand, since a pipe does not know its own.
-fn bounded(from: impl Read) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    from.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!(
-            "it has more than {FILE_BYTES_MAX} bytes, the most that is read"
-        )));
-    }
-    String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
 }
 
 fn tell(change: &v1::TopologyChange, screen: &mut Screen) -> Result<(), Failure> {
@@ -125,20 +109,4 @@ fn change(change: &v1::TopologyChange) -> Value {
         "name": change.name,
         "fields": change.fields.iter().map(field).collect::<Value>(),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn files_are_read_as_far_as_they_are_text_of_a_bounded_size() {
-        assert_eq!(bounded(&b"[[stamps]]"[..]).unwrap(), "[[stamps]]");
-        assert!(bounded(&b"\xff"[..]).unwrap_err().to_string().contains("not UTF-8"));
-        let most = bounded(io::repeat(b' ').take(FILE_BYTES_MAX)).unwrap();
-        assert_eq!(most.len() as u64, FILE_BYTES_MAX);
-        // The character that the bound would cut is no reason to blame the text.
-        let more = bounded(io::repeat(b' ').take(FILE_BYTES_MAX).chain("é".as_bytes())).unwrap_err();
-        assert!(more.to_string().contains("more than"), "{more}");
-    }
 }

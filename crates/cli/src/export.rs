@@ -10,8 +10,8 @@ use tokio::sync::mpsc;
 
 use crate::args::{Common, ReadArgs};
 use crate::device::FilterArgs;
+use crate::device_list::labels_text;
 use crate::failure::{EXIT_DONE, Failure};
-use crate::import::labels_text;
 use crate::present;
 use crate::progress::Progress;
 use crate::screen::{Format, Screen};
@@ -46,7 +46,7 @@ enum ExportFormat {
     Csv,
     /// One JSON object a line
     Jsonl,
-    /// One JSON array, which `berth import` does not read
+    /// One JSON array
     Json,
 }
 
@@ -157,7 +157,7 @@ struct Sheet {
     before: &'static [u8],
 }
 
-const CSV_HEADER: [&str; 10] = [
+pub(crate) const CSV_HEADER: [&str; 10] = [
     "device_id",
     "hub",
     "stamp",

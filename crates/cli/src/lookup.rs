@@ -1,14 +1,13 @@
 //! `berth lookup`: which hub devices are on now.
 
 use berth_client::{ApiError, Client, v1};
-use berth_core::{DeviceId, RegistrationId};
 use clap::Args;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::args::{Common, ReadArgs};
+use crate::device_list::{DeviceList, IdListArgs, Options, Purpose, Warnings};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
-use crate::lines::TextLines;
 use crate::listing::Listing;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
@@ -37,9 +36,11 @@ pub(crate) struct LookupArgs {
     scope: Option<String>,
     #[command(flatten)]
     read: ReadArgs,
-    /// Read further IDs from stdin, one a line
+    /// Read further IDs from stdin: one per line, CSV, a hub export or JSON from `az`
     #[arg(long)]
     stdin: bool,
+    #[command(flatten)]
+    list: IdListArgs,
 }
 
 const COLUMNS: [Column; 10] = [
@@ -91,7 +92,8 @@ async fn all(
         code = worse(code, verdict(&rows));
         listing.put(&rows, Value::clone)?;
     }
-    let mut more = ids_from_stdin(args);
+    let warnings = Warnings::default();
+    let mut more = ids_from_stdin(args, warnings.clone());
     while let Some(read) = more.recv().await {
         let Read { ids, bad } = read?;
         for (line, problem) in bad {
@@ -105,6 +107,7 @@ async fn all(
         }
     }
     listing.end()?;
+    warnings.print(&remarks);
     Ok(code)
 }
 
@@ -229,9 +232,6 @@ fn worse(a: u8, b: u8) -> u8 {
     if a == EXIT_NOT_FOUND || b == EXIT_NOT_FOUND { EXIT_NOT_FOUND } else { a.max(b) }
 }
 
-/// Makes an ID of a line.
-type ReadId = fn(&str) -> Result<String, String>;
-
 /// Some lines of stdin.
 #[derive(Default)]
 struct Read {
@@ -241,41 +241,42 @@ struct Read {
 }
 
 /// IDs from stdin in batches, read on a thread of their own; nothing where they are not asked for.
-fn ids_from_stdin(args: &LookupArgs) -> mpsc::Receiver<Result<Read, Failure>> {
+fn ids_from_stdin(args: &LookupArgs, warnings: Warnings) -> mpsc::Receiver<Result<Read, Failure>> {
     let (batches, receiver) = mpsc::channel(BATCHES_AHEAD);
     if args.stdin {
-        let id_of = match args.registration_id {
-            true => {
-                |text: &str| RegistrationId::parse(text).map(|_| text.to_owned()).map_err(|e| e.to_string())
+        let options = args.list.options(if args.registration_id {
+            Purpose::RegistrationIds
+        } else {
+            Purpose::DeviceIds
+        });
+        std::thread::spawn(move || {
+            if let Err(error) = read_ids(options, warnings, &batches) {
+                let failure = Failure::refused(format!("cannot read IDs from stdin: {error}"));
+                let _ = batches.blocking_send(Err(failure));
             }
-            false => |text: &str| DeviceId::parse(text).map(|_| text.to_owned()).map_err(|e| e.to_string()),
-        };
-        std::thread::spawn(move || read_ids(TextLines::new(std::io::stdin().lock(), id_of), &batches));
+        });
     }
     receiver
 }
 
-fn read_ids<R: std::io::Read>(
-    mut lines: TextLines<R, ReadId>,
+fn read_ids(
+    options: Options,
+    warnings: Warnings,
     batches: &mpsc::Sender<Result<Read, Failure>>,
-) {
+) -> std::io::Result<()> {
+    let mut list = DeviceList::open(Box::new(std::io::stdin()), options, warnings)?;
     let mut read = Read::default();
-    loop {
-        match lines.next_line() {
-            Ok(Some((_, Ok(id)))) => read.ids.push(id),
-            Ok(Some((line, Err(problem)))) => read.bad.push((line, problem)),
-            Ok(None) => break,
-            Err(error) => {
-                let failure = Failure::refused(format!("cannot read IDs from stdin: {error}"));
-                let _ = batches.blocking_send(Err(failure));
-                return;
-            }
+    while let Some((line, id)) = list.next_id()? {
+        match id {
+            Ok(id) => read.ids.push(id),
+            Err(problem) => read.bad.push((line, problem)),
         }
         let is_full = read.ids.len() + read.bad.len() == BATCH_MAX;
         if is_full && batches.blocking_send(Ok(std::mem::take(&mut read))).is_err() {
-            return;
+            return Ok(());
         }
     }
     // Where nobody takes the last batch the command has failed already.
     let _ = batches.blocking_send(Ok(read));
+    Ok(())
 }

@@ -1,20 +1,24 @@
-//! A topology file: stamps, hubs, scopes and routes as they are to be, in TOML or YAML. Only names are required, and of a cost
-//! all three figures; what is left out stays as it is. An unknown key is an error, so that a typing mistake does not pass for a wish.
+//! Parses a topology file in TOML, YAML or JSON: the desired stamps, hubs, scopes and routes.
+//!
+//! Omitted fields keep their values. Unknown keys are errors, so that typos are noticed.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use berth_client::v1;
 use serde::Deserialize;
 use serde::de::{Deserializer, Error as _};
 
+use crate::device_list::describe_json_error;
 use crate::parse;
+use crate::text::has_extension;
 
-/// The whole file.
+/// The whole file. `L` is the type of a label value; the YAML parser reads any scalar as a `String`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct TopologyFile {
-    #[serde(default)]
-    stamps: Vec<StampEntry>,
+struct TopologyFile<L> {
+    #[serde(default = "Vec::new")]
+    stamps: Vec<StampEntry<L>>,
     #[serde(default)]
     hubs: Vec<HubEntry>,
     #[serde(default)]
@@ -25,11 +29,11 @@ struct TopologyFile {
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct StampEntry {
+struct StampEntry<L> {
     name: String,
     #[serde(default, deserialize_with = "state")]
     state: Option<v1::AcceptState>,
-    labels: Option<BTreeMap<String, String>>,
+    labels: Option<BTreeMap<String, L>>,
     capacity: Option<CapacityEntry>,
     app_endpoint: Option<String>,
     cost: Option<CostEntry>,
@@ -94,22 +98,46 @@ struct Amount(u64);
 
 /// Reads a file; `name` decides the format by its ending, and stands in errors.
 pub(crate) fn read(name: &str, text: &str) -> Result<v1::DesiredTopology, String> {
-    let is_yaml = [".yaml", ".yml"].iter().any(|ending| name.ends_with(ending));
-    let file = if is_yaml { from_yaml(text) } else { from_toml(text) };
-    file.map(desired).map_err(|(line, problem)| match line {
+    let path = Path::new(name);
+    let topology = if has_extension(path, &["yaml", "yml"]) {
+        from_yaml(text).map(desired)
+    } else if text.trim_start().starts_with('{')
+        || (has_extension(path, &["json"]) && !text.trim().is_empty())
+    {
+        from_json(text).map(desired)
+    } else {
+        from_toml(text).map(desired)
+    };
+    topology.map_err(|(line, problem)| match line {
         Some(line) => format!("{name} line {line}: {problem}"),
         None => format!("{name}: {problem}"),
     })
 }
 
-fn from_toml(text: &str) -> Result<TopologyFile, (Option<usize>, String)> {
+fn from_json(text: &str) -> Result<TopologyFile<LabelValue>, (Option<usize>, String)> {
+    if text.trim_start().starts_with('[') {
+        return Err((
+            None,
+            "expected a JSON object with stamps, hubs, scopes or routes, not an array".to_owned(),
+        ));
+    }
+    serde_json::from_str(text).map_err(|error| {
+        let message = match error.is_data() {
+            true => error.to_string(),
+            false => describe_json_error(&error, text.as_bytes()),
+        };
+        (Some(error.line()), one_line(message.rsplit_once(" at line ").map_or(&message, |(start, _)| start)))
+    })
+}
+
+fn from_toml(text: &str) -> Result<TopologyFile<LabelValue>, (Option<usize>, String)> {
     toml::from_str(text).map_err(|error| {
         let line = error.span().map(|span| line_of(text, span.start));
         (line, one_line(error.message()))
     })
 }
 
-fn from_yaml(text: &str) -> Result<TopologyFile, (Option<usize>, String)> {
+fn from_yaml(text: &str) -> Result<TopologyFile<String>, (Option<usize>, String)> {
     if text.trim().is_empty() {
         return Ok(TopologyFile::default());
     }
@@ -129,7 +157,7 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn desired(file: TopologyFile) -> v1::DesiredTopology {
+fn desired<L: Into<String>>(file: TopologyFile<L>) -> v1::DesiredTopology {
     let capacity = |entry: CapacityEntry| v1::DesiredCapacity {
         soft: entry.soft.map(|limit| v1::DesiredLimit { devices: limit.0 }),
         hard: entry.hard.map(|limit| v1::DesiredLimit { devices: limit.0 }),
@@ -139,10 +167,12 @@ fn desired(file: TopologyFile) -> v1::DesiredTopology {
         fixed_micros_per_month: entry.fixed_per_month.0,
         device_micros_per_month: entry.per_device_month.0,
     };
-    let stamp = |entry: StampEntry| v1::DesiredStamp {
+    let stamp = |entry: StampEntry<L>| v1::DesiredStamp {
         name: entry.name,
         state: entry.state.map(i32::from),
-        labels: entry.labels.map(|labels| v1::DesiredLabels { labels }),
+        labels: entry.labels.map(|labels| v1::DesiredLabels {
+            labels: labels.into_iter().map(|(key, value)| (key, value.into())).collect(),
+        }),
         capacity: entry.capacity.map(capacity),
         app_endpoint: entry.app_endpoint,
         cost: entry.cost.map(cost),
@@ -183,6 +213,25 @@ fn tier<'de, D: Deserializer<'de>>(from: D) -> Result<Option<v1::HubTier>, D::Er
 
 fn repair<'de, D: Deserializer<'de>>(from: D) -> Result<Option<v1::RepairRule>, D::Error> {
     parse::repair(&String::deserialize(from)?).map(Some).map_err(D::Error::custom)
+}
+
+/// A label value in TOML or JSON. Floats are refused, because `1.10` would become `1.1`.
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "a label value must be a string, an integer or a boolean; put it in quotes")]
+enum LabelValue {
+    Text(String),
+    Integer(i64),
+    Boolean(bool),
+}
+
+impl From<LabelValue> for String {
+    fn from(value: LabelValue) -> Self {
+        match value {
+            LabelValue::Text(text) => text,
+            LabelValue::Integer(number) => number.to_string(),
+            LabelValue::Boolean(flag) => flag.to_string(),
+        }
+    }
 }
 
 /// A number or a text, as both formats know them.
@@ -281,6 +330,20 @@ stamps:
         let yaml = told("t.yaml", "stamps:\n  - name: a\n    stat: active\n");
         assert!(yaml.starts_with("t.yaml line "), "{yaml}");
         assert!(yaml.contains("unknown field `stat`"), "{yaml}");
+    }
+
+    #[test]
+    fn formats_agree_on_scalar_labels() {
+        let yaml = read("T.YAML", "stamps: [{name: a, labels: {ring: 1, live: true, v: 1.10}}]").unwrap();
+        assert_eq!(yaml.stamps[0].labels.as_ref().unwrap().labels["v"], "1.10");
+        let json = r#"{"stamps": [{"name": "a", "labels": {"ring": 1, "live": true, "v": "1.10"}}]}"#;
+        let toml = "[[stamps]]\nname = 'a'\nlabels = { ring = 1, live = true, v = '1.10' }";
+        for (name, text) in [("t.Json", json), ("-", json), ("T.TOML", toml)] {
+            assert_eq!(read(name, text).unwrap(), yaml, "{name}");
+        }
+        assert!(read("t.toml", &toml.replace("'1.10'", "1.10")).unwrap_err().contains("put it in quotes"));
+        assert!(read("t.json", "{\n\"stamp\": []}").unwrap_err().contains("line 2: unknown field `stamp`"));
+        assert!(read("t.json", "[]").unwrap_err().contains("not an array"));
     }
 
     #[test]

@@ -9,6 +9,8 @@ mod emulator;
 mod entra;
 #[path = "commands/environment.rs"]
 mod environment;
+#[path = "commands/files.rs"]
+mod files;
 #[path = "commands/first_steps.rs"]
 mod first_steps;
 #[path = "commands/migrate.rs"]

@@ -381,7 +381,7 @@ impl Control {
 pub(super) async fn run(control: Control, screen: &mut Screen) -> Result<u8, Failure> {
     let (command, at) = control.into_command();
     let token = match &at.token_file {
-        Some(file) => Some(std::fs::read_to_string(file).map_err(|e| Failure::file("read", file, &e))?),
+        Some(file) => Some(crate::text::read_file(file)?),
         None => None,
     };
     let unavailable = |problem: String| Failure {

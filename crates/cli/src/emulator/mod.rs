@@ -49,7 +49,7 @@ pub(crate) async fn run(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, F
 fn read_config(args: &EmulatorArgs) -> Result<Config, Failure> {
     let (text, from) = match &args.config {
         Some(file) => {
-            let text = std::fs::read_to_string(file).map_err(|e| Failure::file("read", file, &e))?;
+            let text = crate::text::read_file(file)?;
             (text, file.as_path())
         }
         None => (EXAMPLE.to_owned(), Path::new("the built-in configuration")),

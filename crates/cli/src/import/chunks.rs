@@ -2,7 +2,6 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,18 +11,20 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use super::csv::CsvLines;
-use super::iothub::LabelTag;
+use super::labels::EdgeRole;
 use super::line::Line;
-use super::{FileFormat, ImportArgs, OnError, format, iothub, jsonl};
+use super::source::Source;
+use super::{ImportArgs, OnError};
+use crate::device_list::Skip;
 use crate::failure::Failure;
-use crate::lines::{NumberedLine, TextLines, open};
 
 /// Devices of earlier chunks that are kept in mind, lest one is written twice: a third of a gigabyte. A larger file is checked
 /// against its first so many.
 const DEVICES_KEPT_MAX: usize = 1 << 25;
 /// Bytes of rows after which a chunk is full; the server takes 2 MiB.
 const CHUNK_BYTES_FULL: usize = 3 << 19;
+/// Maximum encoded size of a label set. A chunk reserves it for each row that gets its labels later.
+const LABEL_SET_BYTES_MAX: usize = 1_100;
 
 /// A line that was not imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,19 +53,12 @@ pub(super) enum ReaderEnd {
     NotTaken,
 }
 
-/// A line with its number, read or refused.
-pub(super) type Numbered = NumberedLine<Line>;
-
-/// A source of numbered lines.
-pub(super) trait LineSource {
-    /// The next line; `None` after the last one.
-    fn next(&mut self) -> Result<Option<Numbered>, std::io::Error>;
-}
-
-impl<R: Read, F: Fn(&str) -> Result<Line, String>> LineSource for TextLines<R, F> {
-    fn next(&mut self) -> Result<Option<Numbered>, std::io::Error> {
-        self.next_line()
-    }
+/// A chunk before the IoT Edge labels are added.
+#[derive(Debug, PartialEq)]
+pub(super) struct Chunk {
+    pub(super) message: v1::ImportChunk,
+    /// Indexes of the rows that get IoT Edge labels.
+    pub(super) edge_rows: Vec<(usize, EdgeRole)>,
 }
 
 /// Which lines went into which chunk, and how far everything is.
@@ -72,7 +66,7 @@ impl<R: Read, F: Fn(&str) -> Result<Line, String>> LineSource for TextLines<R, F
 pub(super) struct Ledger {
     sent: Mutex<VecDeque<(u64, Vec<u64>)>>,
     lines_read: AtomicU64,
-    modules: AtomicU64,
+    skipped: [AtomicU64; Skip::ALL.len()],
     passed_over: AtomicU64,
     settled_lines: AtomicU64,
 }
@@ -107,14 +101,14 @@ impl Ledger {
         self.passed_over.load(Ordering::Relaxed)
     }
 
-    pub(super) fn modules(&self) -> u64 {
-        self.modules.load(Ordering::Relaxed)
+    pub(super) fn skipped(&self, kind: Skip) -> u64 {
+        self.skipped[kind as usize].load(Ordering::Relaxed)
     }
 }
 
 /// Reads a file into chunks.
 pub(super) struct Reader {
-    source: Box<dyn LineSource + Send>,
+    source: Source,
     ledger: Arc<Ledger>,
     stops: bool,
     from_chunk: u64,
@@ -140,57 +134,27 @@ impl Earlier {
 }
 
 impl Reader {
-    /// Opens the file that the flags name.
-    pub(super) fn open(args: &ImportArgs, ledger: Arc<Ledger>) -> Result<Self, Failure> {
-        let tags: Result<Vec<_>, _> = args.label_tags.iter().map(|tag| LabelTag::parse(tag)).collect();
-        let tags = tags.map_err(Failure::usage)?;
-        let file = open(&args.file)?;
-        let found = format::find(&args.file, file).map_err(|e| Failure::file("read", &args.file, &e))?;
-        let (format, file) = (args.format.unwrap_or(found.0), found.1);
-        if format != FileFormat::Iothub && !args.label_tags.is_empty() {
-            let problem = "--label-tag goes with --format iothub only; other formats carry labels themselves";
-            return Err(Failure::usage(problem));
-        }
-        if format == FileFormat::Iothub && args.hub.is_none() {
-            return Err(Failure::usage(format!(
-                "{} is what an IoT hub exports, and names no hub; name it with --hub (--format says what else the file is)",
-                args.file.display()
-            )));
-        }
-        let source: Box<dyn LineSource + Send> = match format {
-            FileFormat::Csv => {
-                let wrong = |problem: String| {
-                    let hint = match args.format {
-                        None => "; it was read as csv, and --format says what else it is",
-                        Some(_) => "",
-                    };
-                    Failure::refused(format!("{}: {problem}{hint}", args.file.display()))
-                };
-                Box::new(CsvLines::open(file).map_err(wrong)?)
-            }
-            FileFormat::Jsonl => Box::new(TextLines::new(file, jsonl::read)),
-            FileFormat::Iothub => Box::new(TextLines::new(file, move |text: &str| iothub::read(text, &tags))),
-        };
+    pub(super) fn new(source: Source, args: &ImportArgs, ledger: Arc<Ledger>) -> Self {
         let stops = args.on_error == OnError::Stop && !args.dry_run;
         let (from_chunk, earlier) = (args.from_chunk.unwrap_or(1), Earlier::default());
-        Ok(Self { source, ledger, stops, from_chunk, earlier })
+        Self { source, ledger, stops, from_chunk, earlier }
     }
 
     /// Reads to the end, or to the first bad line where that ends the import.
     pub(super) fn run(
         mut self,
-        chunks: &mpsc::Sender<v1::ImportChunk>,
+        chunks: &mpsc::Sender<Chunk>,
         bad: &mut dyn FnMut(BadLine),
     ) -> Result<ReaderEnd, Failure> {
         let mut chunk = Filling { chunk_no: 1, ..Default::default() };
         loop {
-            let next = self.source.next();
+            let next = self.source.next_line();
             let next = next.map_err(|e| Failure::refused(format!("cannot read the import file: {e}")))?;
             let Some((number, line)) = next else { break };
             self.ledger.lines_read.fetch_add(1, Ordering::Relaxed);
             match line.and_then(|line| self.once(line, &mut chunk)) {
-                Ok(Line::Module) => {
-                    self.ledger.modules.fetch_add(1, Ordering::Relaxed);
+                Ok(Line::Skipped(kind)) => {
+                    self.ledger.skipped[kind as usize].fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(line) => chunk.put(number, line),
                 // What came before a chunk that is passed over was told the first time.
@@ -216,8 +180,8 @@ impl Reader {
     fn once(&self, line: Line, chunk: &mut Filling) -> Result<Line, String> {
         let device = match &line {
             Line::Plain(id) => id.as_str(),
-            Line::Row(row) => row.device_id.as_str(),
-            Line::Module => return Ok(line),
+            Line::Row(row, _) => row.device_id.as_str(),
+            Line::Skipped(_) => return Ok(line),
         };
         let hash = self.earlier.hasher.hash_one(device);
         if self.earlier.has(hash) {
@@ -227,7 +191,7 @@ impl Reader {
         Ok(line)
     }
 
-    fn send(&mut self, chunk: &mut Filling, chunks: &mpsc::Sender<v1::ImportChunk>) -> bool {
+    fn send(&mut self, chunk: &mut Filling, chunks: &mpsc::Sender<Chunk>) -> bool {
         self.earlier.take_in(std::mem::take(&mut chunk.devices));
         let (chunk_no, lines, message) = chunk.take();
         if chunk_no < self.from_chunk {
@@ -245,6 +209,7 @@ struct Filling {
     chunk_no: u64,
     rows: Vec<v1::DeviceAssignment>,
     row_lines: Vec<u64>,
+    edge_rows: Vec<(usize, EdgeRole)>,
     packed: Vec<u8>,
     packed_lines: Vec<u64>,
     /// Hashes of its devices.
@@ -262,12 +227,16 @@ impl Filling {
                 self.packed_lines.push(number);
                 self.bytes += id.len() + 1;
             }
-            Line::Row(row) => {
+            Line::Row(row, role) => {
+                if role.has_labels() {
+                    self.edge_rows.push((self.rows.len(), role));
+                    self.bytes += LABEL_SET_BYTES_MAX;
+                }
                 self.bytes += row.encoded_len() + 4;
                 self.rows.push(*row);
                 self.row_lines.push(number);
             }
-            Line::Module => {}
+            Line::Skipped(_) => {}
         }
     }
 
@@ -280,32 +249,35 @@ impl Filling {
     }
 
     /// The chunk's number, its lines in the order of its rows, and the chunk; the next one begins.
-    fn take(&mut self) -> (u64, Vec<u64>, v1::ImportChunk) {
+    fn take(&mut self) -> (u64, Vec<u64>, Chunk) {
         let full = std::mem::take(self);
         self.chunk_no = full.chunk_no + 1;
         let mut lines = full.row_lines;
         lines.extend(full.packed_lines);
-        let chunk = v1::ImportChunk {
+        let message = v1::ImportChunk {
             chunk_no: full.chunk_no,
             rows: full.rows,
             packed_device_ids: full.packed.into(),
         };
-        (full.chunk_no, lines, chunk)
+        (full.chunk_no, lines, Chunk { message, edge_rows: full.edge_rows })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lines::LINE_BYTES_MAX;
+    use crate::device_list::{LINE_BYTES_MAX, Warnings};
 
     fn read_all(
         text: &str,
         stops: bool,
         from_chunk: u64,
-    ) -> (Vec<v1::ImportChunk>, Vec<BadLine>, ReaderEnd, Arc<Ledger>) {
+    ) -> (Vec<Chunk>, Vec<BadLine>, ReaderEnd, Arc<Ledger>) {
         let ledger = Arc::new(Ledger::default());
-        let source = Box::new(TextLines::new(std::io::Cursor::new(text.to_owned()), jsonl::read));
+        let file = tempfile::NamedTempFile::with_suffix(".jsonl").unwrap();
+        std::fs::write(&file, text).unwrap();
+        let args = ImportArgs { format: None, ..ImportArgs::of_csv(file.path().to_owned()) };
+        let source = Source::open(&args, &Warnings::default()).unwrap();
         let earlier = Earlier::default();
         let reader = Reader { source, ledger: Arc::clone(&ledger), stops, from_chunk, earlier };
         let (sender, mut receiver) = mpsc::channel(1_000);
@@ -326,7 +298,7 @@ mod tests {
         let (chunks, bad, end, ledger) = read_all(&text, true, 1);
         assert!(bad.is_empty());
         assert_eq!(end, ReaderEnd::Done);
-        assert_eq!(chunks.iter().map(|c| c.chunk_no).collect::<Vec<_>>(), [1, 2]);
+        assert_eq!(chunks.iter().map(|c| c.message.chunk_no).collect::<Vec<_>>(), [1, 2]);
         assert_eq!(ledger.settle(1)[0], 2, "the blank first line is counted");
         assert_eq!(ledger.settle(2).len(), 5);
         assert_eq!(ledger.settled_lines(), CHUNK_ROWS_MAX as u64 + 5);

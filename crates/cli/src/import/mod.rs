@@ -3,11 +3,10 @@
 //! that broke off can go on where it stopped.
 
 mod chunks;
-mod csv;
-mod format;
-mod iothub;
-mod jsonl;
+mod compare;
+mod labels;
 mod line;
+mod source;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,14 +20,16 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 
 use crate::args::Common;
+use crate::device_list::{FileFormat, ListArgs, Skip, Warnings};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::present;
 use crate::progress::{Progress, rate, whole};
 use crate::screen::{Format, Screen};
 use crate::signals::Signals;
-pub(crate) use line::labels_text;
 
 use chunks::{BadLine, Ledger, Reader, ReaderEnd};
+use compare::Comparison;
+use source::Source;
 
 /// Chunks that are read ahead of the ones in flight.
 const CHUNKS_AHEAD: usize = 4;
@@ -40,17 +41,20 @@ const BAD_LINES_LISTED_MAX: usize = 1_000;
 /// Flags of `berth import`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
-Formats:
-  csv     a header line, then device_id, hub, status, registration_id, scope, labels (k=v;k=v) or label.KEY;
-          labels that are named replace all that a device has
-  jsonl   one object a line: {\"device_id\":…,\"hub\":…,\"status\":…,\"labels\":{…},\"scope\":…,\"registration_id\":…}
-  iothub  the file that an IoT hub's export job writes; name its hub with --hub. Keys in it are never read.
-Without --format the file's name tells, or its first line.
-Exit code 1 where any line was refused.")]
+The format, encoding and separator are detected:
+  csv     a header, then device_id, hub, status, registration_id, scope, labels (k=v;k=v) or label.KEY.
+          Label columns replace all labels of a device. Other columns are reported and ignored.
+  jsonl   the JSON of `berth export`, or the JSON that `az` prints for devices and twins (use --hub),
+          a hub's state (use --hub), or DPS enrollments and registrations (use --scope)
+  iothub  the devices.txt of an IoT Hub export job (use --hub)
+  ids     one device ID per line (use --hub)
+Keys in these files are never stored or printed.
+IoT Edge devices get the label iot-edge=true. Devices with a parent get iot-edge-child=true.
+The exit code is 1 if any line was refused.")]
 pub(crate) struct ImportArgs {
     /// The file; - reads stdin
     file: PathBuf,
-    /// Format of the file; by default what its name or its first line says
+    /// Format of the file; detected by default
     #[arg(long)]
     format: Option<FileFormat>,
     /// Host name of the hub for lines that name none; needed for iothub
@@ -59,7 +63,7 @@ pub(crate) struct ImportArgs {
     /// Provisioning scope for lines that name none
     #[arg(long)]
     scope: Option<String>,
-    /// A tag that becomes a label (iothub only): its path, such as region or site.ring, or LABEL=PATH. What is named here replaces
+    /// A twin tag that becomes a label: its path, such as region or site.ring, or LABEL=PATH. What is named here replaces
     /// all labels that a device has
     #[arg(long = "label-tag", value_name = "TAG")]
     label_tags: Vec<String>,
@@ -81,17 +85,8 @@ pub(crate) struct ImportArgs {
     /// First chunk to send, when going on with an import; under a new import ID where none is given
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     from_chunk: Option<u64>,
-}
-
-/// Format of an import file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum FileFormat {
-    /// Comma-separated values with a header line
-    Csv,
-    /// One JSON object a line
-    Jsonl,
-    /// What an IoT hub's export job writes
-    Iothub,
+    #[command(flatten)]
+    list: ListArgs,
 }
 
 /// What to do with a bad line.
@@ -192,6 +187,7 @@ impl ImportArgs {
             reason: String::new(),
             import_id: None,
             from_chunk: None,
+            list: ListArgs::default(),
         }
     }
 
@@ -271,9 +267,15 @@ async fn perform_until(
     let client = common.client()?;
     let import_id = args.import_id.clone().unwrap_or_else(|| client.new_request_id());
     let (ledger, report) = (Arc::new(Ledger::default()), Arc::new(Mutex::new(Report::default())));
-    let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-    let reader = Reader::open(args, Arc::clone(&ledger))?;
+    let warnings = Warnings::default();
+    let source = Source::open(args, &warnings)?;
+    let start = start(args, &import_id, source.default_hub());
+    let reader = Reader::new(source, args, Arc::clone(&ledger));
     check_hub(&client, args.hub.as_deref()).await?;
+    let comparison = &Comparison::begin(&client, warnings.clone()).await?;
+    let (sender, parsed) = mpsc::channel(CHUNKS_AHEAD);
+    let (completed, chunks) = mpsc::channel(1);
+    let comparing = Box::pin(comparison.run(&client, &start, parsed, completed));
     let (found, mut bad_lines) = mpsc::channel(BAD_LINES_AHEAD);
     let reading = tokio::task::spawn_blocking(move || {
         // Where nobody listens the whole command is over.
@@ -286,19 +288,25 @@ async fn perform_until(
         let (progress, goes_on) = (&mut progress, args.goes_on());
         move |ack: &v1::ImportResponse| {
             acks.note();
+            comparison.acknowledge(ack);
             report.lock().acknowledge(ack, &ledger, goes_on, progress);
             news.notify_one();
         }
     };
     let importing = Box::pin(async {
         match &args.import_id {
-            Some(_) => client.resume_import(start(args, &import_id), chunks, acknowledged).await,
-            None => client.import(start(args, &import_id), chunks, acknowledged).await,
+            Some(_) => client.resume_import(start.clone(), chunks, acknowledged).await,
+            None => client.import(start.clone(), chunks, acknowledged).await,
         }
     });
-    let both = async { (importing.await, reading.await) };
+    let both = async {
+        let (imported, compared) = tokio::join!(importing, comparing);
+        (imported.and_then(|totals| compared.map(|()| totals)), reading.await)
+    };
     let ended = watch(both, &mut bad_lines, &news, &report, signals, screen).await;
     progress.finish();
+    comparison.warn_of_full_hubs();
+    warnings.print(&screen.remarks());
     let from = report.lock().last_chunk.max(args.from_chunk.map_or(0, |from| from - 1)) + 1;
     let go_on = format!("--import-id {import_id} --from-chunk {from}");
     let (outcome, end) = match ended {
@@ -343,8 +351,9 @@ async fn perform_until(
     let written = totals.created + totals.moved + totals.touched + totals.unchanged + totals.skipped;
     // Where the import stopped, lines had been read ahead, or stood in one chunk with the bad one.
     let passed_over = ledger.passed_over();
-    let left_out = lines.saturating_sub(written + report.bad_count + ledger.modules() + passed_over);
-    Ok(json!({
+    let not_devices: u64 = Skip::ALL.into_iter().map(|kind| ledger.skipped(kind)).sum();
+    let left_out = lines.saturating_sub(written + report.bad_count + not_devices + passed_over);
+    let mut summary = json!({
         "import_id": import_id,
         "dry_run": args.dry_run,
         "lines": lines,
@@ -356,7 +365,7 @@ async fn perform_until(
         "bad": report.bad_count,
         "left_out": left_out,
         "passed_over": passed_over,
-        "modules": ledger.modules(),
+        "warnings": warnings.messages(),
         "chunks": totals.chunks,
         "stopped": stopped,
         "stopped_at": report.stopped_at.as_ref().filter(|_| stopped).map(BadLine::to_json),
@@ -365,7 +374,11 @@ async fn perform_until(
         "seconds": (seconds * 1_000.0).round() / 1_000.0,
         "lines_per_second": whole(rate(lines - passed_over, seconds)),
         "bad_lines": report.bad.iter().map(BadLine::to_json).collect::<Value>(),
-    }))
+    });
+    for kind in Skip::ALL {
+        summary[kind.key()] = ledger.skipped(kind).into();
+    }
+    Ok(summary)
 }
 
 /// Says once, and before any line is sent, that the hub of all lines is not there.
@@ -391,11 +404,16 @@ fn problem(error: v1::ItemError, lines: &[u64]) -> String {
             let first = lines.get(first as usize).copied().unwrap_or(0);
             format!("device `{device}` stands on line {first} already; leave one of the two out")
         }
+        ApiError::Rejected(Rejection::ScopeRequired { device }) => {
+            format!(
+                "device `{device}` has a registration ID but no scope; name its DPS ID scope with --scope"
+            )
+        }
         other => other.to_string(),
     }
 }
 
-fn start(args: &ImportArgs, import_id: &str) -> v1::ImportStart {
+fn start(args: &ImportArgs, import_id: &str, default_hub: &str) -> v1::ImportStart {
     let on_error = if args.goes_on() { v1::OnError::Continue } else { v1::OnError::Stop };
     let if_exists = match args.if_exists {
         IfExists::Update => v1::IfExists::Update,
@@ -408,7 +426,7 @@ fn start(args: &ImportArgs, import_id: &str) -> v1::ImportStart {
         validate_only: args.dry_run,
         on_error: on_error.into(),
         if_exists: if_exists.into(),
-        default_hub: args.hub.clone().unwrap_or_default(),
+        default_hub: default_hub.to_owned(),
         default_scope: args.scope.clone().unwrap_or_default(),
     }
 }
@@ -490,11 +508,11 @@ fn tell(summary: &Value, args: &ImportArgs, screen: &mut Screen) -> Result<(), F
     if summary["left_out"] != 0 {
         screen.say(&format!("{} others were left out, since the import stopped.", summary["left_out"]))?;
     }
-    if summary["modules"] != 0 {
-        screen.say(&format!(
-            "{} lines are modules, which are not devices; they were passed over.",
-            summary["modules"]
-        ))?;
+    for kind in Skip::ALL {
+        let count = &summary[kind.key()];
+        if *count != 0 {
+            screen.say(&format!("Not imported: {count} lines are {}.", kind.description()))?;
+        }
     }
     Ok(())
 }

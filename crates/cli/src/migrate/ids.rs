@@ -1,8 +1,8 @@
-//! Device IDs that are named: as words, or one a line in a file. Read as often as needed, and never kept.
+//! Device IDs from arguments or a device list. The list is streamed again for each pass.
 
 use std::io::{Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use berth_client::{STAGE_CHUNK_IDS_MAX, v1};
 use berth_core::DeviceId;
@@ -10,8 +10,10 @@ use clap::Args;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use crate::device_list::{DeviceList, IdListArgs, NumberedLine, Purpose, Warnings};
 use crate::failure::Failure;
-use crate::lines::{NumberedLine, TextLines, open};
+use crate::screen::Remarks;
+use crate::text::open;
 
 /// Stretches of lines, with others in between that name no device, whose places are kept: 16 bytes each.
 const STRETCHES_MAX: usize = 1_000_000;
@@ -22,9 +24,11 @@ pub(crate) struct IdArgs {
     /// Device IDs
     #[arg(value_name = "ID")]
     ids: Vec<String>,
-    /// A file of device IDs, one a line; - reads stdin
+    /// A device list: one ID per line, CSV, a hub export or JSON from `az`; - reads stdin
     #[arg(long, value_name = "FILE", conflicts_with = "ids")]
     ids_file: Option<PathBuf>,
+    #[command(flatten)]
+    list: IdListArgs,
 }
 
 impl IdArgs {
@@ -36,7 +40,7 @@ impl IdArgs {
     /// The devices that are named, where any are.
     pub(crate) fn named(self) -> Result<Option<Ids>, Failure> {
         match self.ids_file {
-            Some(path) => Ids::of_file(path).map(Some),
+            Some(path) => Ids::of_file(path, self.list).map(Some),
             None if self.ids.is_empty() => Ok(None),
             None => Ok(Some(Ids { source: Source::Words(self.ids) })),
         }
@@ -52,29 +56,54 @@ pub(crate) struct Ids {
 #[derive(Debug, Clone)]
 enum Source {
     Words(Vec<String>),
-    File(PathBuf),
-    /// What came from stdin, which can be read only once.
-    Spool(Arc<std::fs::File>),
+    File(Arc<ListFile>),
+}
+
+#[derive(Debug)]
+struct ListFile {
+    path: PathBuf,
+    /// A copy of stdin or another pipe, which can be read only once.
+    spool: Option<std::fs::File>,
+    args: IdListArgs,
+    /// Prints the warnings after the first pass only.
+    warn: Once,
+}
+
+impl ListFile {
+    fn open(&self, warnings: Warnings) -> Result<DeviceList, Failure> {
+        let failed = |e| Failure::file("read", &self.path, &e);
+        let file = match &self.spool {
+            None => open(&self.path)?,
+            Some(spool) => {
+                let mut file = spool.try_clone().map_err(failed)?;
+                file.seek(SeekFrom::Start(0)).map_err(failed)?;
+                Box::new(file)
+            }
+        };
+        DeviceList::open(file, self.args.options(Purpose::DeviceIds), warnings).map_err(failed)
+    }
 }
 
 impl Ids {
-    fn of_file(path: PathBuf) -> Result<Self, Failure> {
-        let mut file = open(&path)?;
-        if path != Path::new("-") {
-            return Ok(Self { source: Source::File(path) });
+    fn of_file(path: PathBuf, args: IdListArgs) -> Result<Self, Failure> {
+        let mut spool = None;
+        if path == Path::new("-") || !path.is_file() {
+            let failed = |e| Failure::file("read", &path, &e);
+            std::io::copy(&mut open(&path)?, spool.insert(tempfile::tempfile().map_err(failed)?))
+                .map_err(failed)?;
         }
-        let failed = |e: std::io::Error| Failure::refused(format!("cannot read IDs from stdin: {e}"));
-        let mut spool = tempfile::tempfile().map_err(failed)?;
-        std::io::copy(&mut file, &mut spool).map_err(failed)?;
-        Ok(Self { source: Source::Spool(Arc::new(spool)) })
+        let file = ListFile { path, spool, args, warn: Once::new() };
+        // Refuse an ambiguous file before the command writes anything.
+        file.open(Warnings::default())?;
+        Ok(Self { source: Source::File(Arc::new(file)) })
     }
 
     /// What people call all of them.
     pub(super) fn told(&self) -> String {
         match &self.source {
             Source::Words(_) => "the IDs named".to_owned(),
-            Source::File(path) => path.display().to_string(),
-            Source::Spool(_) => "stdin".to_owned(),
+            Source::File(file) if file.path == Path::new("-") => "stdin".to_owned(),
+            Source::File(file) => file.path.display().to_string(),
         }
     }
 
@@ -94,8 +123,11 @@ impl Ids {
                 // An ID may begin as a flag does.
                 if ids.iter().any(|id| id.starts_with('-')) { format!("-- {words}") } else { words }
             }
-            Source::File(path) => format!("--ids-file {}", quoted(&path.display().to_string())),
-            Source::Spool(_) => "--ids-file -".to_owned(),
+            Source::File(file) => {
+                let mut words = file.args.to_words();
+                words.extend(["--ids-file".to_owned(), file.path.display().to_string()]);
+                words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+            }
         }
     }
 
@@ -105,7 +137,7 @@ impl Ids {
         mut each: impl FnMut(NumberedLine<String>) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
         let failed = |e| Failure::refused(format!("cannot read {}: {e}", self.told()));
-        let file: Box<dyn std::io::Read + Send> = match &self.source {
+        let file = match &self.source {
             Source::Words(ids) => {
                 for (line, id) in (1..).zip(ids) {
                     if !each((line, checked(id)))? {
@@ -114,19 +146,16 @@ impl Ids {
                 }
                 return Ok(());
             }
-            Source::File(path) => open(path)?,
-            Source::Spool(file) => {
-                let mut file = file.try_clone().map_err(failed)?;
-                file.seek(SeekFrom::Start(0)).map_err(failed)?;
-                Box::new(file)
-            }
+            Source::File(file) => file,
         };
-        let mut lines = TextLines::new(file, checked);
-        while let Some(line) = lines.next_line().map_err(failed)? {
+        let warnings = Warnings::default();
+        let mut list = file.open(warnings.clone())?;
+        while let Some(line) = list.next_id().map_err(failed)? {
             if !each(line)? {
                 break;
             }
         }
+        file.warn.call_once(|| warnings.print(&Remarks::default()));
         Ok(())
     }
 
@@ -255,6 +284,7 @@ impl Places {
 #[cfg(test)]
 mod tests {
     use std::io::Write;
+    use std::os::fd::AsRawFd;
 
     use super::*;
 
@@ -282,7 +312,7 @@ mod tests {
         for no in 0..STAGE_CHUNK_IDS_MAX {
             writeln!(file, "e{no}").unwrap();
         }
-        let ids = Ids::of_file(file.path().to_owned()).unwrap();
+        let ids = Ids::of_file(file.path().to_owned(), IdListArgs::default()).unwrap();
         let (chunks, bad, places) = sent(&ids);
         assert_eq!(chunks, [STAGE_CHUNK_IDS_MAX, 2]);
         assert_eq!((bad.len(), bad[0].line), (1, 4));
@@ -294,10 +324,12 @@ mod tests {
     }
 
     #[test]
-    fn what_came_from_stdin_can_be_read_twice() {
-        let mut spool = tempfile::tempfile().unwrap();
-        spool.write_all(b"a\nb\n").unwrap();
-        let ids = Ids { source: Source::Spool(Arc::new(spool)) };
+    fn pipe_can_be_read_twice() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(b"a\nb\n").unwrap();
+        drop(writer);
+        let ids =
+            Ids::of_file(format!("/dev/fd/{}", reader.as_raw_fd()).into(), IdListArgs::default()).unwrap();
         assert_eq!((ids.scan(|_| ()).unwrap(), sent(&ids).0), (2, vec![2]));
     }
 

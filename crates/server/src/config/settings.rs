@@ -99,7 +99,15 @@ pub fn from_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
                 "it has {bytes} bytes; at most {FILE_BYTES_MAX} are read"
             )));
         }
-        std::fs::read_to_string(path)
+        let bytes = std::fs::read(path)?;
+        // A byte order mark selects UTF-16, which Windows PowerShell writes.
+        let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+        if is_malformed || text.contains('\0') {
+            return Err(std::io::Error::other(
+                "it is not UTF-8, or UTF-16 with a byte order mark; save it as UTF-8",
+            ));
+        }
+        Ok(text.into_owned())
     };
     let text = read().map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
     from_toml(&text).map_err(|problem| ConfigError::Parse { path: path.to_owned(), problem })

@@ -1,0 +1,214 @@
+//! The entries of a device list, and the value rules that all layouts share.
+
+use std::borrow::Cow;
+
+use serde_json::value::RawValue;
+
+use super::{Options, Purpose, redact};
+
+/// One row, line or JSON record.
+pub(crate) enum Entry<'a> {
+    Device(Device<'a>),
+    Skipped(Skip),
+}
+
+impl<'a> Entry<'a> {
+    pub(super) fn of_id(id: Cow<'a, str>) -> Self {
+        Self::Device(Device { id, origin: Origin::IdList, ..Device::default() })
+    }
+}
+
+/// The unvalidated fields of a device. Absent fields are empty.
+#[derive(Default)]
+pub(crate) struct Device<'a> {
+    pub(crate) origin: Origin,
+    pub(crate) id: Cow<'a, str>,
+    pub(crate) hub: Cow<'a, str>,
+    pub(crate) status: Cow<'a, str>,
+    pub(crate) scope: Cow<'a, str>,
+    pub(crate) registration_id: Cow<'a, str>,
+    pub(crate) labels: Option<Vec<(String, String)>>,
+    /// Twin tags, not yet parsed.
+    pub(crate) tags: Option<&'a RawValue>,
+    pub(crate) is_edge: bool,
+    pub(crate) has_parent: bool,
+}
+
+/// The kind of record that describes a device.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Origin {
+    #[default]
+    Table,
+    IdList,
+    /// A JSON object with no Azure-specific field, such as a line of `berth export`.
+    Json,
+    /// An IoT Hub identity or twin.
+    Hub,
+    /// A DPS enrollment or registration.
+    Dps,
+}
+
+/// A valid record that does not describe a device on a hub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Skip {
+    Module,
+    Deletion,
+    Configuration,
+    EnrollmentGroup,
+}
+
+impl Skip {
+    pub(crate) const ALL: [Self; 4] =
+        [Self::Module, Self::Deletion, Self::Configuration, Self::EnrollmentGroup];
+
+    /// The name of the counter in JSON output.
+    pub(crate) fn key(self) -> &'static str {
+        match self {
+            Self::Module => "modules",
+            Self::Deletion => "deletions",
+            Self::Configuration => "configurations",
+            Self::EnrollmentGroup => "enrollment_groups",
+        }
+    }
+
+    pub(crate) fn description(self) -> &'static str {
+        match self {
+            Self::Module => "modules, which are not devices",
+            Self::Deletion => {
+                "deletions (importMode `delete`); to remove those devices from the directory, pass their IDs to \
+                 `berth device remove`"
+            }
+            Self::Configuration => {
+                "hub configurations, which are not devices; an export job writes the devices to devices.txt"
+            }
+            Self::EnrollmentGroup => {
+                "enrollment groups, which are not devices; list their devices with \
+                 `az iot dps enrollment-group registration list`"
+            }
+        }
+    }
+
+    /// Classifies a record by its `moduleId` and `importMode` fields.
+    pub(super) fn classify(module_id: &str, import_mode: &str) -> Result<Option<Self>, String> {
+        if !module_id.is_empty() {
+            return Ok(Some(Self::Module));
+        }
+        if import_mode.is_empty() {
+            return Ok(None);
+        }
+        match import_mode.to_ascii_lowercase().trim_end_matches("ifmatchetag") {
+            "create" | "update" | "createorupdate" | "updatetwin" => Ok(None),
+            "delete" => Ok(Some(Self::Deletion)),
+            _ => Err(format!(
+                "unknown importMode `{import_mode:.32}`; use create, update, createOrUpdate, updateTwin or delete"
+            )),
+        }
+    }
+}
+
+/// Returns true for a spreadsheet's scientific notation, such as `3.52099E+14` or `3,52099E+14`.
+pub(super) fn is_rounded(id: &str) -> bool {
+    let [b'1'..=b'9', fraction @ .., b'E' | b'e', b'+', b'0'..=b'9', b'0'..=b'9'] = id.as_bytes() else {
+        return false;
+    };
+    match fraction {
+        [b'.' | b',', digits @ ..] => digits.iter().all(u8::is_ascii_digit),
+        other => other.is_empty(),
+    }
+}
+
+pub(super) fn check_not_rounded(id: &str, options: &Options) -> Result<(), String> {
+    if !is_rounded(id) || options.args.allow_scientific_ids {
+        return Ok(());
+    }
+    Err(format!(
+        "ID `{id:.32}` looks like a number that a spreadsheet has shortened; load the original data with the \
+         column formatted as Text and save it again, or pass --allow-scientific-ids if this is the real ID"
+    ))
+}
+
+/// Returns true if `text` holds a hub's host name or a key.
+pub(super) fn has_hub_or_key(text: &str) -> bool {
+    text.contains(".azure-devices.")
+        || text.contains("SharedAccessKey=")
+        || (text.ends_with('=') && redact(text) != text)
+}
+
+/// Refuses a table row in a one-column list. It could pass as an ID, since IDs may contain `,` and `;`.
+pub(super) fn check_single_value(id: &str, options: &Options) -> Result<(), String> {
+    let is_padded = options.purpose == Purpose::Import && id.ends_with([',', ';']);
+    if is_padded || (id.contains([',', ';', '\t']) && has_hub_or_key(id)) {
+        return Err(format!(
+            "the line has a separator, but the list has one column; remove the extra fields, or use {} to read \
+             each line as one ID",
+            options.literal_flag()
+        ));
+    }
+    Ok(())
+}
+
+/// Formats labels as `k=v;k=v`. A backslash escapes `;` and `\` in values.
+pub(crate) fn labels_text<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
+    let mut text = String::new();
+    for (key, value) in labels {
+        if !text.is_empty() {
+            text.push(';');
+        }
+        text.push_str(key);
+        text.push('=');
+        for c in value.chars() {
+            if matches!(c, ';' | '\\') {
+                text.push('\\');
+            }
+            text.push(c);
+        }
+    }
+    text
+}
+
+/// Parses the output of [`labels_text`].
+pub(super) fn labels_of(text: &str) -> Result<Vec<(String, String)>, String> {
+    let mut labels = Vec::new();
+    let (mut key, mut value) = (None::<String>, String::new());
+    let mut chars = text.chars();
+    let mut end = |key: &mut Option<String>, value: &mut String| match key.take() {
+        Some(key) => {
+            labels.push((key, std::mem::take(value)));
+            Ok(())
+        }
+        None => Err(format!("labels `{text}` have a part without =; write key=value;key=value")),
+    };
+    if text.is_empty() {
+        return Ok(Vec::new());
+    }
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' => {
+                value.push(chars.next().ok_or_else(|| format!("labels `{text}` end in a lone backslash"))?)
+            }
+            ';' => end(&mut key, &mut value)?,
+            '=' if key.is_none() => key = Some(std::mem::take(&mut value)),
+            c => value.push(c),
+        }
+    }
+    end(&mut key, &mut value)?;
+    Ok(labels)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn labels_survive_being_written_as_text() {
+        let labels: BTreeMap<String, String> =
+            [("a", "1"), ("b", "x;y=\\z"), ("c", "")].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
+        let text = labels_text(&labels);
+        assert_eq!(labels_of(&text).unwrap().into_iter().collect::<BTreeMap<_, _>>(), labels);
+        assert!(labels_of("ring").is_err());
+        assert!(labels_of("ring=1;").is_err());
+        assert!(labels_of("ring=\\").is_err());
+    }
+}

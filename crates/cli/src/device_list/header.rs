@@ -1,0 +1,139 @@
+//! Table headers: splits a row and maps column names to fields.
+
+use super::{Options, Purpose, Warnings, redact, trim, unquote};
+
+/// The field that a column holds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Column {
+    Id,
+    Hub,
+    Status,
+    Scope,
+    RegistrationId,
+    Labels,
+    Label(String),
+    ModuleId,
+    ImportMode,
+    /// Written by `berth export`, or not needed by this command.
+    Unused,
+    Unknown,
+    Unnamed,
+}
+
+/// A row interpreted as a header.
+pub(super) struct Header {
+    pub(super) separator: u8,
+    pub(super) names: Vec<String>,
+    pub(super) columns: Vec<Column>,
+}
+
+impl Header {
+    pub(super) fn new(names: Vec<String>, separator: u8, options: &Options) -> Self {
+        let mut columns: Vec<Column> = names.iter().map(|name| column(name)).collect();
+        let chosen = match (&options.args.id_column, options.purpose) {
+            (Some(name), _) => Some(normalize(name)),
+            (None, Purpose::RegistrationIds) => Some("registrationid".to_owned()),
+            (None, _) if names.len() > 1 && !columns.contains(&Column::Id) => Some("device".to_owned()),
+            (None, _) => None,
+        };
+        if let Some(chosen) = chosen {
+            for (name, column) in names.iter().zip(&mut columns) {
+                if normalize(name) == chosen {
+                    *column = Column::Id;
+                } else if *column == Column::Id {
+                    *column = Column::Unused;
+                }
+            }
+        }
+        Self { separator, names, columns }
+    }
+
+    pub(super) fn position(&self, column: &Column) -> Option<usize> {
+        self.columns.iter().position(|found| found == column)
+    }
+
+    /// Ranks candidate headers: by known columns, then by the unmistakable name `device_id`.
+    pub(super) fn score(&self) -> (usize, bool) {
+        let known = self.columns.iter().filter(|column| !matches!(column, Column::Unknown | Column::Unnamed));
+        (known.count(), self.names.iter().any(|name| normalize(name) == "deviceid"))
+    }
+
+    /// Refuses duplicate columns and reports unknown ones.
+    pub(super) fn validate(mut self, options: &Options, warnings: &Warnings) -> Result<Self, String> {
+        if options.purpose != Purpose::Import {
+            for column in &mut self.columns {
+                if !matches!(column, Column::Id | Column::ModuleId | Column::ImportMode | Column::Unnamed) {
+                    *column = Column::Unused;
+                }
+            }
+        }
+        let mut unknown = Vec::new();
+        for (at, (name, column)) in self.names.iter().zip(&self.columns).enumerate() {
+            match column {
+                Column::Unknown => unknown.push(format!("`{name:.40}`")),
+                Column::Unused | Column::Unnamed => {}
+                _ => {
+                    if let Some(first) = self.position(column).filter(|first| *first != at) {
+                        let or = if *column == Column::Id { ", or choose one with --id-column" } else { "" };
+                        let first = &self.names[first];
+                        return Err(format!(
+                            "the header has the same field twice, as `{first}` and `{name}`; rename one{or}"
+                        ));
+                    }
+                }
+            }
+        }
+        if !unknown.is_empty() {
+            warnings.once(&redact(&format!(
+                "ignored unknown columns: {:.1000}; known columns are device_id, hub, status, registration_id, \
+                 scope, labels and label.KEY",
+                unknown.join(", ")
+            )));
+        }
+        Ok(self)
+    }
+}
+
+/// Splits one line into trimmed cells.
+pub(super) fn split(line: &str, separator: u8) -> Vec<String> {
+    let clean = |cell: &str| unquote(trim(cell)).to_owned();
+    if !line.contains('"') {
+        return line.split(char::from(separator)).map(clean).collect();
+    }
+    let reader =
+        csv::ReaderBuilder::new().has_headers(false).delimiter(separator).from_reader(line.as_bytes());
+    reader.into_records().next().and_then(Result::ok).unwrap_or_default().iter().map(clean).collect()
+}
+
+/// Folds the spellings of a name: `Device ID`, `DEVICE_ID` and `deviceId` all become `deviceid`.
+pub(super) fn normalize(name: &str) -> String {
+    name.replace([' ', '\u{a0}', '_', '-'], "").to_lowercase()
+}
+
+fn column(name: &str) -> Column {
+    match name.split_once('.') {
+        // Label keys are case-sensitive, but a name in capitals carries no case information.
+        Some(("LABEL", key)) if !key.is_empty() && !key.contains(char::is_lowercase) => {
+            return Column::Label(key.to_lowercase());
+        }
+        Some((prefix, key)) if prefix.eq_ignore_ascii_case("label") && !key.is_empty() => {
+            return Column::Label(key.to_owned());
+        }
+        _ => {}
+    }
+    match normalize(name).as_str() {
+        "deviceid" | "deviceids" | "id" => Column::Id,
+        "hub" | "hubname" | "hubhostname" | "iothub" | "iothubname" | "iothubhostname" | "assignedhub" => {
+            Column::Hub
+        }
+        "status" => Column::Status,
+        "scope" | "idscope" | "scopeid" => Column::Scope,
+        "registrationid" => Column::RegistrationId,
+        "labels" => Column::Labels,
+        "moduleid" => Column::ModuleId,
+        "importmode" => Column::ImportMode,
+        "stamp" | "epoch" | "revision" | "origin" | "evidencesource" | "evidencetime" => Column::Unused,
+        "" => Column::Unnamed,
+        _ => Column::Unknown,
+    }
+}

@@ -1,0 +1,350 @@
+//! Parses one JSON record: a Berth export line, a hub identity or twin, or a DPS enrollment or registration.
+//!
+//! The parser skips `authentication` and `attestation`, so keys never become values. Errors name fields and
+//! positions. They never include the type errors of `serde_json`, which quote the input.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::de::{IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+
+use super::header::normalize;
+use super::{Device, Entry, Origin, Skip, Warnings, redact};
+
+pub(super) const TRUNCATED: &str = "the JSON ends too early, so it is probably truncated";
+
+/// A field whose value is used.
+#[derive(Clone, Copy)]
+enum Field {
+    Id,
+    DeviceId,
+    RegistrationId,
+    ModuleId,
+    GroupId,
+    ImportMode,
+    Hub,
+    AssignedHub,
+    Status,
+    Scope,
+    Labels,
+    Tags,
+    Twin,
+    Identity,
+    RegistrationState,
+    Capabilities,
+    IotEdge,
+    DeviceScope,
+    ParentScopes,
+    Parent,
+}
+
+const FIELDS: usize = Field::Parent as usize + 1;
+
+/// The meaning of a key. A marker identifies the kind of record, and its value is skipped.
+enum Key {
+    Field(Field),
+    HubMarker,
+    DpsMarker,
+    ConfigurationMarker,
+    Unused,
+}
+
+impl Key {
+    fn of(name: &str) -> Option<Self> {
+        Self::exact(name).or_else(|| Self::exact(&normalize(name)))
+    }
+
+    /// Matches normalized names. The spellings in bulk exports are listed too, which avoids an allocation.
+    fn exact(name: &str) -> Option<Self> {
+        Some(Self::Field(match name {
+            "id" => Field::Id,
+            "status" => Field::Status,
+            "eTag" | "authentication" | "twinETag" | "properties" => return Some(Self::HubMarker),
+            "tags" => Field::Tags,
+            "capabilities" => Field::Capabilities,
+            "iotEdge" | "iotedge" | "edgeenabled" => Field::IotEdge,
+            "device_id" | "deviceid" => Field::DeviceId,
+            "hub" | "hubname" | "iothub" => Field::Hub,
+            "stamp" | "epoch" | "revision" | "origin" | "evidence" | "move" => return Some(Self::Unused),
+            "labels" => Field::Labels,
+            "scope" | "idscope" => Field::Scope,
+            "registration_id" | "registrationid" => Field::RegistrationId,
+            "deviceScope" | "devicescope" => Field::DeviceScope,
+            "parentScopes" | "parentscopes" => Field::ParentScopes,
+            "moduleId" | "moduleid" => Field::ModuleId,
+            "importMode" | "importmode" => Field::ImportMode,
+            "enrollmentgroupid" => Field::GroupId,
+            "assignedhub" => Field::AssignedHub,
+            "twin" | "initialtwin" => Field::Twin,
+            "identity" => Field::Identity,
+            "registrationstate" => Field::RegistrationState,
+            "parent" => Field::Parent,
+            "statusReason" | "etag" | "authenticationtype" | "connectionstate" => {
+                return Some(Self::HubMarker);
+            }
+            "attestation" | "provisioningstatus" | "substatus" | "createddatetimeutc" => {
+                return Some(Self::DpsMarker);
+            }
+            "targetcondition" | "content" | "systemmetrics" => return Some(Self::ConfigurationMarker),
+            _ => return None,
+        }))
+    }
+}
+
+pub(super) fn is_id_field(name: &str) -> bool {
+    matches!(Key::of(name), Some(Key::Field(Field::Id | Field::DeviceId | Field::RegistrationId)))
+}
+
+/// A string that borrows from the input unless it has escapes.
+#[derive(Deserialize)]
+struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+
+/// The known fields of a JSON object, not yet parsed.
+#[derive(Default)]
+struct Object<'a> {
+    fields: [Option<&'a RawValue>; FIELDS],
+    unknown: Vec<Cow<'a, str>>,
+    duplicate: Option<Cow<'a, str>>,
+    is_hub: bool,
+    is_dps: bool,
+    is_configuration: bool,
+}
+
+impl<'de> Visitor<'de> for &mut Object<'de> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        while let Some(Text(name)) = map.next_key()? {
+            match Key::of(&name) {
+                Some(Key::Field(field)) => {
+                    if self.fields[field as usize].replace(map.next_value()?).is_some() {
+                        self.duplicate = Some(name);
+                    }
+                    continue;
+                }
+                Some(Key::HubMarker) => self.is_hub = true,
+                Some(Key::DpsMarker) => self.is_dps = true,
+                Some(Key::ConfigurationMarker) => self.is_configuration = true,
+                Some(Key::Unused) => {}
+                None => self.unknown.push(name),
+            }
+            map.next_value::<IgnoredAny>()?;
+        }
+        Ok(())
+    }
+}
+
+impl<'a> Object<'a> {
+    /// Adds the fields of the object in `text`.
+    fn read(&mut self, text: &'a str) -> Result<(), String> {
+        let mut parser = serde_json::Deserializer::from_str(text);
+        let parsed = parser.deserialize_map(&mut *self).and_then(|()| parser.end());
+        parsed.map_err(|error| describe(&error, text.as_bytes()))?;
+        match &self.duplicate {
+            Some(name) => Err(format!("the record has the field `{name}` twice; remove one")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns true if the key is present, even with the value `null`.
+    fn has(&self, field: Field) -> bool {
+        self.fields[field as usize].is_some()
+    }
+
+    fn get(&self, field: Field) -> Option<&'a RawValue> {
+        self.fields[field as usize].filter(|value| value.get() != "null")
+    }
+
+    /// Returns a trimmed string field, or an empty string if it is absent.
+    fn text(&self, field: Field, name: &str) -> Result<Cow<'a, str>, String> {
+        let Some(value) = self.get(field) else { return Ok(Cow::Borrowed("")) };
+        string(value.get()).ok_or_else(|| format!("the {name} must be a JSON string"))
+    }
+
+    fn child(&self, field: Field, name: &str) -> Result<Self, String> {
+        let mut child = Self::default();
+        if let Some(value) = self.get(field) {
+            child.read(value.get()).map_err(|problem| format!("in `{name}`: {problem}"))?;
+        }
+        Ok(child)
+    }
+
+    /// Returns true if the field is a non-empty string, or an array with one.
+    fn is_filled(&self, field: Field) -> bool {
+        self.get(field).is_some_and(|value| value.get().contains(|c| !"[]\", \t\n".contains(c)))
+    }
+
+    fn is_edge(&self) -> Result<bool, String> {
+        let flag = match self.get(Field::Capabilities).map(RawValue::get) {
+            // Nearly every line of a hub export has this value.
+            Some(r#"{"iotEdge":false}"#) => None,
+            Some(text) if text.starts_with('{') => {
+                self.child(Field::Capabilities, "capabilities")?.get(Field::IotEdge)
+            }
+            _ => self.get(Field::IotEdge),
+        };
+        Ok(flag.is_some_and(|flag| flag.get().trim_matches('"').eq_ignore_ascii_case("true")))
+    }
+
+    fn skip(&self) -> Result<Option<Skip>, String> {
+        if self.is_configuration && !self.has(Field::DeviceId) && !self.has(Field::Status) {
+            return Ok(Some(Skip::Configuration));
+        }
+        if self.has(Field::GroupId) && !self.has(Field::RegistrationId) && !self.has(Field::DeviceId) {
+            return Ok(Some(Skip::EnrollmentGroup));
+        }
+        Skip::classify(
+            &self.text(Field::ModuleId, "module ID")?,
+            &self.text(Field::ImportMode, "importMode")?,
+        )
+    }
+
+    fn origin(&self) -> Origin {
+        let is_dps = self.is_dps || self.has(Field::RegistrationState) || self.has(Field::AssignedHub);
+        if is_dps && self.has(Field::RegistrationId) {
+            Origin::Dps
+        } else if self.is_hub || !self.has(Field::DeviceId) {
+            Origin::Hub
+        } else {
+            Origin::Json
+        }
+    }
+}
+
+/// Parses a record. `key` is its device ID in a hub state export.
+pub(super) fn parse<'a>(
+    text: &'a str,
+    key: Option<&'a str>,
+    warnings: &Warnings,
+) -> Result<Entry<'a>, String> {
+    if key.is_none()
+        && text.starts_with('"')
+        && let Ok(Text(id)) = serde_json::from_str(text)
+    {
+        return Ok(Entry::of_id(id));
+    }
+    let mut object = Object::default();
+    object.read(text)?;
+    if key.is_some()
+        && let Some(identity) = object.get(Field::Identity)
+    {
+        object.is_hub = true;
+        object.read(identity.get())?;
+    }
+    if let Some(skip) = object.skip()? {
+        return Ok(Entry::Skipped(skip));
+    }
+    let either = |first, second| if object.has(first) { first } else { second };
+    let mut device = Device {
+        origin: object.origin(),
+        id: object.text(either(Field::DeviceId, Field::Id), "device ID")?,
+        hub: object.text(either(Field::Hub, Field::AssignedHub), "hub")?,
+        status: object.text(Field::Status, "status")?,
+        scope: object.text(Field::Scope, "scope")?,
+        registration_id: object.text(Field::RegistrationId, "registration ID")?,
+        labels: object.get(Field::Labels).map(labels).transpose()?,
+        tags: object.get(Field::Tags),
+        is_edge: object.is_edge()?,
+        has_parent: object.is_filled(Field::ParentScopes) || object.is_filled(Field::Parent),
+    };
+    // Azure PowerShell prints `deviceScope` as `Scope`.
+    let has_edge_scope = device.scope.starts_with("ms-azure-iot-edge:");
+    if has_edge_scope {
+        device.scope = Cow::Borrowed("");
+    }
+    // An Edge device has a scope of its own. A leaf device has the scope of its parent.
+    device.has_parent |= !device.is_edge && (has_edge_scope || object.is_filled(Field::DeviceScope));
+    if object.has(Field::Twin) {
+        device.tags = object.child(Field::Twin, "twin")?.get(Field::Tags).or(device.tags);
+    }
+    if device.origin == Origin::Dps {
+        apply_registration(&object, &mut device)?;
+    } else if device.status.is_empty() && object.has(Field::Id) && !object.has(Field::DeviceId) {
+        // In the format of export jobs, an identity without a status is enabled.
+        device.status = Cow::Borrowed("enabled");
+    }
+    if device.id.is_empty() {
+        device.id = match key {
+            Some(key) => key.into(),
+            // DPS uses the registration ID unless the enrollment sets a device ID.
+            None if !device.registration_id.is_empty() && device.origin == Origin::Dps => {
+                device.registration_id.clone()
+            }
+            None => return Err("the record has no `device_id`, `deviceId` or `id`".to_owned()),
+        };
+    }
+    // Azure records have many fields that Berth does not need. Elsewhere an unknown field may be a typo.
+    if !object.unknown.is_empty() && !object.is_hub && device.origin != Origin::Dps {
+        warnings.once(&redact(&format!("ignored unknown fields: `{:.1000}`", object.unknown.join("`, `"))));
+    }
+    Ok(Entry::Device(device))
+}
+
+/// Takes the device ID, hub and status from a DPS registration, which may be nested in an enrollment.
+fn apply_registration<'a>(object: &Object<'a>, device: &mut Device<'a>) -> Result<(), String> {
+    if object.get(Field::RegistrationState).is_some() {
+        let state = object.child(Field::RegistrationState, "registrationState")?;
+        device.hub = state.text(Field::AssignedHub, "assigned hub")?;
+        device.status = state.text(Field::Status, "status")?;
+        if state.is_filled(Field::DeviceId) {
+            device.id = state.text(Field::DeviceId, "device ID")?;
+        }
+    }
+    match device.status.to_ascii_lowercase().as_str() {
+        // DPS does not know whether the hub has disabled the device, so the record must not enable it.
+        "assigned" => device.status = Cow::Borrowed(""),
+        // An incomplete registration does not move a device off its hub.
+        "unassigned" | "assigning" | "failed" => (device.hub, device.status) = Default::default(),
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Returns the trimmed content of a valid JSON value if it is a string.
+fn string(json: &str) -> Option<Cow<'_, str>> {
+    let [b'"', content @ .., b'"'] = json.as_bytes() else { return None };
+    if content.contains(&b'\\') {
+        return serde_json::from_str::<String>(json).ok().map(|text| text.trim().to_owned().into());
+    }
+    Some(json[1..json.len() - 1].trim_ascii().into())
+}
+
+/// Parses labels. Numbers and booleans keep their spelling.
+fn labels(json: &RawValue) -> Result<Vec<(String, String)>, String> {
+    let labels: BTreeMap<String, &RawValue> =
+        serde_json::from_str(json.get()).map_err(|_| "`labels` must be a JSON object")?;
+    let label = |(key, value): (String, &RawValue)| match serde_json::from_str(value.get()) {
+        Ok(text) => Ok((key, text)),
+        Err(_) if !value.get().starts_with(['{', '[', 'n', '"']) => Ok((key, value.get().to_owned())),
+        Err(_) => Err(format!("label `{key:.63}` must be a string, number or boolean")),
+    };
+    labels.into_iter().map(label).collect()
+}
+
+/// Describes a parse error in `json` without quoting the input.
+pub(crate) fn describe(error: &serde_json::Error, json: &[u8]) -> String {
+    if error.is_eof() {
+        return TRUNCATED.to_owned();
+    }
+    if error.is_data() {
+        return "expected a JSON object".to_owned();
+    }
+    let line = json.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
+    let message = error.to_string();
+    let message = message.split(" at line ").next().unwrap_or_default();
+    let cause = match line.get(error.column().saturating_sub(1)..).unwrap_or_default() {
+        [b'N', b'a', b'N', ..] | [b'I', b'n', b'f', ..] => "NaN and Infinity are not allowed",
+        [b'/', b'/' | b'*', ..] => "comments are not allowed",
+        [b'\'', ..] | [0xe2, 0x80, 0x9c, ..] => "strings need straight double quotes",
+        [b'}', ..] if message.starts_with("key") => "trailing comma",
+        _ => message,
+    };
+    format!("invalid JSON at column {}: {cause}", error.column())
+}

@@ -1,0 +1,140 @@
+//! Labels that an import derives from twin tags and IoT Edge fields.
+
+use std::collections::BTreeMap;
+
+use berth_core::{LABELS_MAX, Labels};
+use serde_json::Value;
+
+use crate::device_list::{Device, Warnings};
+
+/// A twin tag that becomes a label.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LabelTag {
+    label: String,
+    path: Vec<String>,
+}
+
+impl LabelTag {
+    /// Parses `PATH` or `LABEL=PATH`. Dots separate the parts of a path.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let (label, path) = text.split_once('=').unwrap_or((text, text));
+        Labels::parse([(label, "")]).map_err(|e| format!("--label-tag {text}: {e}"))?;
+        let path: Vec<String> = path.split('.').map(str::to_owned).collect();
+        if path.iter().any(String::is_empty) {
+            return Err(format!("--label-tag {text}: the path has an empty part; write it as site.ring"));
+        }
+        Ok(Self { label: label.to_owned(), path })
+    }
+}
+
+/// Returns the labels for the selected tags. A tag that is not a valid label value is omitted with a warning.
+pub(super) fn tag_labels(
+    device: &Device<'_>,
+    tags: &[LabelTag],
+    warnings: &Warnings,
+) -> Result<Vec<(String, String)>, String> {
+    let Some(json) = device.tags else { return Ok(Vec::new()) };
+    let root: Value = serde_json::from_str(json.get())
+        .map_err(|_| "the tags have an invalid escape, a number out of range or too many levels")?;
+    let mut labels = Vec::new();
+    for LabelTag { label, path } in tags {
+        let value = match path.iter().try_fold(&root, |value, part| value.get(part)) {
+            None | Some(Value::Null) => continue,
+            Some(Value::String(text)) => {
+                Labels::parse([(label, text)]).map(|_| text.clone()).map_err(|e| e.to_string())
+            }
+            Some(Value::Array(_) | Value::Object(_)) => {
+                Err(format!("tag `{}` is a list or an object", path.join(".")))
+            }
+            Some(scalar) => Ok(scalar.to_string()),
+        };
+        match value {
+            Ok(value) => labels.push((label.clone(), value)),
+            Err(problem) => warn_omitted(warnings, &device.id, label, &problem),
+        }
+    }
+    Ok(labels)
+}
+
+fn warn_omitted(warnings: &Warnings, device: &str, label: &str, reason: &str) {
+    warnings.add(&format!("label {label}"), || {
+        format!("device `{device}` does not get the label `{label}`: {reason}")
+    });
+}
+
+/// A device's place in an IoT Edge hierarchy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct EdgeRole {
+    pub(super) is_edge: bool,
+    pub(super) has_parent: bool,
+}
+
+impl EdgeRole {
+    pub(super) fn has_labels(self) -> bool {
+        self.is_edge || self.has_parent
+    }
+
+    /// Adds this role's labels where possible. A change would remove a migrating device from its migration.
+    pub(super) fn add_labels(
+        self,
+        device: &str,
+        labels: &mut BTreeMap<String, String>,
+        is_migrating: bool,
+        warnings: &Warnings,
+    ) {
+        for (label, applies) in [("iot-edge", self.is_edge), ("iot-edge-child", self.has_parent)] {
+            if !applies || labels.get(label).is_some_and(|value| value == "true") {
+                continue;
+            }
+            if is_migrating {
+                warn_omitted(
+                    warnings,
+                    device,
+                    label,
+                    "it is in a migration; import again when that has finished",
+                );
+            } else if labels.len() >= LABELS_MAX && !labels.contains_key(label) {
+                warn_omitted(warnings, device, label, &format!("it has the maximum of {LABELS_MAX} labels"));
+            } else {
+                labels.insert(label.to_owned(), "true".to_owned());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selected_tags_become_labels() {
+        let json = r#"{"site":{"ring":2,"live":true},"region":"eu","list":[],"note":"a\nb"}"#;
+        let device =
+            Device { id: "d".into(), tags: serde_json::from_str(json).unwrap(), ..Device::default() };
+        let tags = ["region", "ring=site.ring", "live=site.live", "absent", "list", "note"];
+        let warnings = Warnings::default();
+        let labels = tag_labels(&device, &tags.map(|tag| LabelTag::parse(tag).unwrap()), &warnings).unwrap();
+        let labels: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        assert_eq!(labels, ["region=eu", "ring=2", "live=true"]);
+        assert_eq!(warnings.messages().len(), 2);
+        assert!(LabelTag::parse("a..b").is_err());
+        assert!(LabelTag::parse("a b").is_err());
+    }
+
+    #[test]
+    fn edge_labels_are_omitted_for_full_or_migrating_devices() {
+        for (count, is_migrating, added, reason) in [(7, false, 1, "maximum of 8"), (1, true, 0, "migration")]
+        {
+            let mut labels = (0..count).map(|n| (format!("k{n}"), String::new())).collect();
+            let warnings = Warnings::default();
+            EdgeRole { is_edge: true, has_parent: true }.add_labels(
+                "d",
+                &mut labels,
+                is_migrating,
+                &warnings,
+            );
+            assert_eq!(labels.len(), count + added);
+            assert!(warnings.messages()[0].contains(reason));
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Opens the import file and checks it against the flags.
+
+use std::io;
+
+use super::ImportArgs;
+use super::labels::LabelTag;
+use super::line::{Converter, Line};
+use crate::device_list::{
+    DeviceList, Entry, FileFormat, NumberedLine, Options, Origin, Purpose, Warnings, redact,
+};
+use crate::failure::Failure;
+use crate::text;
+
+/// The validated lines of an import file.
+pub(super) struct Source {
+    list: DeviceList,
+    converter: Converter,
+    /// The line of the first entry, which `open` has read but `next_line` has not returned.
+    peeked: Option<u64>,
+}
+
+impl Source {
+    pub(super) fn open(args: &ImportArgs, warnings: &Warnings) -> Result<Self, Failure> {
+        let tags: Result<Vec<_>, _> = args.label_tags.iter().map(|tag| LabelTag::parse(tag)).collect();
+        let tags = tags.map_err(Failure::usage)?;
+        let (path, name) = (&args.file, args.file.display());
+        let is_json = text::has_extension(path, &["json", "jsonl", "ndjson"]);
+        let format = args.format.or(is_json.then_some(FileFormat::Jsonl));
+        let options = Options { purpose: Purpose::Import, format, args: args.list.clone() };
+        let failed = |error| Failure::file("read", path, &error);
+        let mut list = DeviceList::open(text::open(path)?, options, warnings.clone()).map_err(failed)?;
+        let peeked = list.advance().map_err(failed)?;
+        let mut default_hub = args.hub.clone();
+        if peeked.is_none() {
+            if list.is_blank() && matches!(format, None | Some(FileFormat::Csv)) && tags.is_empty() {
+                return Err(Failure::refused(format!(
+                    "{name}: the file is empty; if it is the export of a hub without devices, use --format iothub"
+                )));
+            }
+            warnings.once(&format!("{name} is empty: it lists no devices"));
+        } else if let Ok(Entry::Device(first)) = list.entry() {
+            if !tags.is_empty()
+                && (matches!(first.origin, Origin::Table | Origin::IdList) || first.labels.is_some())
+            {
+                return Err(Failure::usage(format!(
+                    "--label-tag needs a hub export or JSON from `az`, but {name} has no twin tags; omit the flag"
+                )));
+            }
+            let needs_hub = match first.origin {
+                Origin::Hub => first.hub.is_empty(),
+                Origin::IdList => args.scope.is_none(),
+                Origin::Table | Origin::Json | Origin::Dps => false,
+            };
+            if needs_hub && default_hub.is_none() {
+                return Err(Failure::usage(format!(
+                    "{name} does not name the hub of its devices; name it with --hub"
+                )));
+            }
+            // A default would assign devices that have never registered.
+            if first.origin == Origin::Dps && default_hub.take().is_some() {
+                warnings.once("ignored --hub: DPS records name their assigned hub");
+            }
+        }
+        Ok(Self { list, converter: Converter { tags, default_hub, warnings: warnings.clone() }, peeked })
+    }
+
+    /// The hub for rows that name none, or an empty string.
+    pub(super) fn default_hub(&self) -> &str {
+        self.converter.default_hub.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn next_line(&mut self) -> io::Result<Option<NumberedLine<Line>>> {
+        let number = match self.peeked.take() {
+            None => self.list.advance()?,
+            peeked => peeked,
+        };
+        Ok(number.map(|number| {
+            let line = self.list.entry().and_then(|entry| self.converter.convert(entry));
+            (number, line.map_err(|problem| redact(&problem)))
+        }))
+    }
+}
