@@ -99,7 +99,8 @@ struct Amount(u64);
 /// Reads a file; `name` decides the format by its ending, and stands in errors.
 pub(crate) fn read(name: &str, text: &str) -> Result<v1::DesiredTopology, String> {
     let path = Path::new(name);
-    let topology = if has_extension(path, &["yaml", "yml"]) {
+    let is_yaml = has_extension(path, &["yaml", "yml"]);
+    let topology = if is_yaml {
         from_yaml(text).map(desired)
     } else if text.trim_start().starts_with('{')
         || (has_extension(path, &["json"]) && !text.trim().is_empty())
@@ -109,9 +110,25 @@ pub(crate) fn read(name: &str, text: &str) -> Result<v1::DesiredTopology, String
         from_toml(text).map(desired)
     };
     topology.map_err(|(line, problem)| match line {
-        Some(line) => format!("{name} line {line}: {problem}"),
+        Some(line) => format!(
+            "{name} line {line}: {problem}{}",
+            paste_hint(text.lines().nth(line.saturating_sub(1)).unwrap_or_default(), is_yaml)
+        ),
         None => format!("{name}: {problem}"),
     })
+}
+
+/// Names the copy-and-paste errors that parsers describe poorly.
+fn paste_hint(line: &str, is_yaml: bool) -> &'static str {
+    if line.starts_with("```") {
+        "; remove the Markdown code fence"
+    } else if line.contains('\u{a0}') {
+        "; the line has a non-breaking space"
+    } else if is_yaml && line.trim_start_matches(' ').starts_with('\t') {
+        "; indent YAML with spaces, not tabs"
+    } else {
+        ""
+    }
 }
 
 fn from_json(text: &str) -> Result<TopologyFile<LabelValue>, (Option<usize>, String)> {
@@ -344,6 +361,17 @@ stamps:
         assert!(read("t.toml", &toml.replace("'1.10'", "1.10")).unwrap_err().contains("put it in quotes"));
         assert!(read("t.json", "{\n\"stamp\": []}").unwrap_err().contains("line 2: unknown field `stamp`"));
         assert!(read("t.json", "[]").unwrap_err().contains("not an array"));
+    }
+
+    #[test]
+    fn paste_errors_name_the_cause() {
+        for (name, text, cause) in [
+            ("t.toml", "```toml", "code fence"),
+            ("t.toml", "hubs =\u{a0}[]", "non-breaking"),
+            ("t.yml", "hubs:\n\t- name: a", "not tabs"),
+        ] {
+            assert!(read(name, text).unwrap_err().contains(cause), "{text}");
+        }
     }
 
     #[test]

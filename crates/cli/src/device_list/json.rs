@@ -309,8 +309,8 @@ fn apply_registration<'a>(object: &Object<'a>, device: &mut Device<'a>) -> Resul
 
 /// Returns the trimmed content of a valid JSON value if it is a string.
 fn string(json: &str) -> Option<Cow<'_, str>> {
-    let [b'"', content @ .., b'"'] = json.as_bytes() else { return None };
-    if content.contains(&b'\\') {
+    let [b'"', .., b'"'] = json.as_bytes() else { return None };
+    if json.contains('\\') {
         return serde_json::from_str::<String>(json).ok().map(|text| text.trim().to_owned().into());
     }
     Some(json[1..json.len() - 1].trim_ascii().into())

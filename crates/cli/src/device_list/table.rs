@@ -77,6 +77,7 @@ impl Table {
 
     /// Moves to the next data row and returns its first line.
     pub(super) fn advance(&mut self, warnings: &Warnings) -> io::Result<Option<u64>> {
+        let start = self.reader.position().line();
         while self.reader.read_byte_record(&mut self.row)? {
             self.reader.get_mut().row_bytes = 0;
             let is_complete = !self.reader.get_ref().at_eof;
@@ -84,7 +85,11 @@ impl Table {
                 continue;
             }
             // The row's start position precedes skipped empty lines, so count back from its end.
-            let breaks = count_lines(self.row.as_slice());
+            let breaks = if self.reader.position().line() == start + 1 && is_complete {
+                0
+            } else {
+                count_lines(self.row.as_slice())
+            };
             let line = self.lines_before + self.reader.position().line() - breaks - u64::from(is_complete);
             if is_complete && breaks > 0 && self.row.as_slice().contains(&self.header.separator) {
                 warnings.add("multi-line row", || {
@@ -105,8 +110,10 @@ impl Table {
     fn repeats_header(&self) -> bool {
         let is_name =
             |cell: &[u8], name: &String| str::from_utf8(cell).is_ok_and(|cell| unquote(trim(cell)) == name);
-        self.row.get(self.id_at).is_some_and(|id| is_name(id, &self.header.names[self.id_at]))
-            && self.row.as_slice() != b"id"
+        self.row.get(self.id_at).is_some_and(|id| {
+            id.trim_ascii_end().last() == self.header.names[self.id_at].as_bytes().last()
+                || id.ends_with(b"\"")
+        }) && self.row.as_slice() != b"id"
             && self.row.iter().zip(&self.header.names).all(|(cell, name)| is_name(cell, name))
     }
 

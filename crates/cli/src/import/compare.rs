@@ -1,25 +1,26 @@
-//! Compares each chunk with the directory before it is sent.
+//! Compares an import with the directory, to warn about full hubs and devices that leave another hub.
 //!
-//! One batch lookup per chunk shows which devices exist and where they are. The import uses it to keep the
-//! labels of IoT Edge devices, to report devices that leave another hub, and to project the size of each hub.
+//! A dry run or a small import looks up each device. That would slow down a large import, which compares the
+//! hub sizes before and after instead.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use berth_client::{Client, Error, v1};
+use berth_core::limits::HUB_DEVICES_MAX;
 use berth_core::{HubEndpoint, HubName};
 use berth_proto::convert::{PackedIds, pack_ids};
-use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::sync::mpsc;
 
 use super::chunks::Chunk;
-use super::labels::EdgeRole;
+use super::edge::EdgeLabeler;
 use crate::device_list::Warnings;
 
-/// Azure's limit on the devices of one hub.
-const HUB_DEVICES_MAX: u64 = 1_000_000;
-/// Maximum number of concurrent label reads.
-const READS_IN_FLIGHT: usize = 64;
+/// Maximum size of a first chunk whose devices are looked up outside a dry run.
+const SMALL_CHUNK_BYTES: usize = 16 << 10;
+const MOVE_ADVICE: &str = "if two hubs list a device, `berth reconcile sweep` reports the duplicate, and --if-exists skip prevents the move";
 
 /// A row that adds a device to a hub. Hubs are indexes into [`Comparison::hubs`].
 struct Arrival {
@@ -41,6 +42,8 @@ pub(super) struct Comparison {
     pending: Mutex<BTreeMap<u64, Vec<Arrival>>>,
     /// Net change of each hub's device count.
     growth: Mutex<Vec<i64>>,
+    /// Devices that changed hub or status in chunks that were not looked up.
+    other_moves: AtomicU64,
     warnings: Warnings,
 }
 
@@ -63,7 +66,15 @@ impl Comparison {
     fn new(hubs: Vec<v1::Usage>, consistency: Option<v1::Consistency>, warnings: Warnings) -> Self {
         let index = hubs.iter().enumerate().map(|(at, hub)| (hub_key(&hub.name), at)).collect();
         let growth = Mutex::new(vec![0; hubs.len()]);
-        Self { hubs, index, consistency, pending: Mutex::default(), growth, warnings }
+        Self {
+            hubs,
+            index,
+            consistency,
+            pending: Mutex::default(),
+            growth,
+            other_moves: AtomicU64::new(0),
+            warnings,
+        }
     }
 
     fn hub(&self, name: &str) -> Option<usize> {
@@ -79,18 +90,22 @@ impl Comparison {
         output: mpsc::Sender<v1::ImportChunk>,
     ) -> Result<(), Error> {
         let updates = start.if_exists() == v1::IfExists::Update;
-        while let Some(Chunk { mut message, edge_rows }) = input.recv().await {
-            let row_ids = pack_ids(message.rows.iter().map(|row| row.device_id.as_str()));
-            let request = v1::BatchLookupRequest {
-                consistency: self.consistency.clone(),
-                packed_device_ids: [&row_ids[..], &message.packed_device_ids[..]].concat().into(),
-                ..Default::default()
-            };
-            let found = client.batch_lookup(request).await?;
-            let arrivals = self.arrivals(&message, &found, &start.default_hub, updates);
-            self.pending.lock().insert(message.chunk_no, arrivals);
-            let epochs = if updates { found.epochs.as_slice() } else { &[] };
-            self.add_edge_labels(client, &mut message.rows, &edge_rows, epochs).await?;
+        let devices = self.hubs.iter().map(|hub| hub.devices).sum();
+        let mut labeler = EdgeLabeler::new(client, self.consistency.clone(), devices);
+        while let Some(mut chunk) = input.recv().await {
+            labeler.label(&mut chunk, updates, &self.warnings).await?;
+            let message = chunk.message;
+            if start.validate_only || (message.chunk_no == 1 && message.encoded_len() <= SMALL_CHUNK_BYTES) {
+                let row_ids = pack_ids(message.rows.iter().map(|row| row.device_id.as_str()));
+                let request = v1::BatchLookupRequest {
+                    consistency: self.consistency.clone(),
+                    packed_device_ids: [&row_ids[..], &message.packed_device_ids[..]].concat().into(),
+                    ..Default::default()
+                };
+                let found = client.batch_lookup(request).await?;
+                let arrivals = self.arrivals(&message, &found, &start.default_hub, updates);
+                self.pending.lock().insert(message.chunk_no, arrivals);
+            }
             if output.send(message).await.is_err() {
                 break;
             }
@@ -131,34 +146,12 @@ impl Comparison {
         arrivals
     }
 
-    /// A row replaces all labels of its device, so a row without labels first takes the stored ones.
-    ///
-    /// The result is the same after the chunk is written. A resumed import therefore repeats the same request.
-    async fn add_edge_labels(
-        &self,
-        client: &Client,
-        rows: &mut [v1::DeviceAssignment],
-        edge_rows: &[(usize, EdgeRole)],
-        epochs: &[u64],
-    ) -> Result<(), Error> {
-        let mut reads = Vec::new();
-        for &(at, _) in edge_rows {
-            let keeps_labels = rows[at].labels.is_none() && epochs.get(at).is_some_and(|epoch| *epoch > 0);
-            reads.push(keeps_labels.then(|| rows[at].device_id.clone()));
-        }
-        let reads = stream::iter(reads).map(|id| stored_mapping(client, id));
-        let stored: Vec<v1::Mapping> = reads.buffered(READS_IN_FLIGHT).try_collect().await?;
-        for (&(at, role), stored) in edge_rows.iter().zip(stored) {
-            let row = &mut rows[at];
-            let set = row.labels.get_or_insert(v1::LabelSet { labels: stored.labels });
-            role.add_labels(&row.device_id, &mut set.labels, stored.r#move.is_some(), &self.warnings);
-        }
-        Ok(())
-    }
-
     /// Counts the rows of a chunk that the cluster accepted.
     pub(super) fn acknowledge(&self, ack: &v1::ImportResponse) {
-        let arrivals = self.pending.lock().remove(&ack.chunk_no).unwrap_or_default();
+        let Some(arrivals) = self.pending.lock().remove(&ack.chunk_no) else {
+            self.other_moves.fetch_add(ack.moved, Ordering::Relaxed);
+            return;
+        };
         if ack.created + ack.moved == 0 {
             return;
         }
@@ -173,16 +166,40 @@ impl Comparison {
             let Some(id) = displaced else { continue };
             let (from, to) = (&self.hubs[from].name, &self.hubs[to].name);
             self.warnings.add(from, || {
-                format!(
-                    "the import moves devices from hub `{from}` to `{to}`; if both hubs list them, `berth reconcile \
-                     sweep` reports the duplicates, and --if-exists skip prevents such moves: `{id}`"
-                )
+                format!("the import moves devices from hub `{from}` to `{to}`; {MOVE_ADVICE}; moved: `{id}`")
             });
         }
     }
 
+    /// Records the warnings that depend on the whole import.
+    pub(super) async fn finish(&self, client: &Client, start: &v1::ImportStart) {
+        if !start.validate_only {
+            match Self::begin(client, Warnings::default()).await {
+                Ok(after) => self.measure(&after.hubs, !start.default_hub.is_empty()),
+                Err(error) => self.warnings.always(format!("cannot check the size of the hubs: {error}")),
+            }
+        }
+        self.warn_of_full_hubs();
+    }
+
+    /// Replaces the projected growth with the actual one.
+    fn measure(&self, after: &[v1::Usage], reports_moves: bool) {
+        let mut growth = self.growth.lock();
+        for hub in after {
+            let Some(at) = self.hub(&hub.name) else { continue };
+            let actual = hub.devices.cast_signed() - self.hubs[at].devices.cast_signed();
+            if reports_moves && actual < growth[at].min(0) && self.other_moves.load(Ordering::Relaxed) > 0 {
+                self.warnings.once(&format!(
+                    "{} devices left hub `{}` during the import; {MOVE_ADVICE}",
+                    -actual, hub.name
+                ));
+            }
+            growth[at] = actual;
+        }
+    }
+
     /// Warns about each hub that the import grows beyond Azure's limit.
-    pub(super) fn warn_of_full_hubs(&self) {
+    fn warn_of_full_hubs(&self) {
         for (hub, growth) in self.hubs.iter().zip(self.growth.lock().iter()) {
             let devices = hub.devices.saturating_add_signed(*growth);
             if *growth > 0 && devices > HUB_DEVICES_MAX {
@@ -201,19 +218,20 @@ fn hub_key(name: &str) -> String {
     HubName::parse(name).map(|hub| hub.with_endpoint(HubEndpoint::Classic).to_string()).unwrap_or_default()
 }
 
-/// Reads a device. Returns an empty mapping if there is no ID or no such device.
-async fn stored_mapping(client: &Client, id: Option<String>) -> Result<v1::Mapping, Error> {
-    let Some(id) = id else { return Ok(v1::Mapping::default()) };
-    let request = v1::GetRequest { device: Some(v1::get_request::Device::DeviceId(id)), consistency: None };
-    match Box::pin(client.get(request)).await {
-        Err(error) if error.is_not_found() => Ok(v1::Mapping::default()),
-        answer => Ok(answer?.mapping.unwrap_or_default()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_import_compares_hub_sizes() {
+        let hub = |name: &str, devices| v1::Usage { name: name.into(), devices, ..Default::default() };
+        let comparison = Comparison::new(vec![hub("a.x", 999_999), hub("b.x", 5)], None, Warnings::default());
+        comparison.acknowledge(&v1::ImportResponse { chunk_no: 2, moved: 2, ..Default::default() });
+        comparison.measure(&[hub("a.x", 1_000_001), hub("b.x", 3)], true);
+        comparison.warn_of_full_hubs();
+        let text = comparison.warnings.messages().concat();
+        assert!(text.contains("2 devices left hub `b.x`") && text.contains("`a.x` has 1000001"), "{text}");
+    }
 
     #[test]
     fn hub_limit_counts_only_accepted_arrivals() {

@@ -7,6 +7,9 @@ use serde_json::Value;
 
 use crate::device_list::{Device, Warnings};
 
+const EDGE_LABEL: &str = "iot-edge";
+const CHILD_LABEL: &str = "iot-edge-child";
+
 /// A twin tag that becomes a label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LabelTag {
@@ -74,6 +77,10 @@ impl EdgeRole {
         self.is_edge || self.has_parent
     }
 
+    pub(super) fn first_label(self) -> &'static str {
+        if self.is_edge { EDGE_LABEL } else { CHILD_LABEL }
+    }
+
     /// Adds this role's labels where possible. A change would remove a migrating device from its migration.
     pub(super) fn add_labels(
         self,
@@ -82,7 +89,7 @@ impl EdgeRole {
         is_migrating: bool,
         warnings: &Warnings,
     ) {
-        for (label, applies) in [("iot-edge", self.is_edge), ("iot-edge-child", self.has_parent)] {
+        for (label, applies) in [(EDGE_LABEL, self.is_edge), (CHILD_LABEL, self.has_parent)] {
             if !applies || labels.get(label).is_some_and(|value| value == "true") {
                 continue;
             }

@@ -4,6 +4,7 @@
 
 mod chunks;
 mod compare;
+mod edge;
 mod labels;
 mod line;
 mod source;
@@ -305,7 +306,9 @@ async fn perform_until(
     };
     let ended = watch(both, &mut bad_lines, &news, &report, signals, screen).await;
     progress.finish();
-    comparison.warn_of_full_hubs();
+    if matches!(ended, Ok((Ok(_), _))) {
+        Box::pin(comparison.finish(&client, &start)).await;
+    }
     warnings.print(&screen.remarks());
     let from = report.lock().last_chunk.max(args.from_chunk.map_or(0, |from| from - 1)) + 1;
     let go_on = format!("--import-id {import_id} --from-chunk {from}");

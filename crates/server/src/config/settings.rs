@@ -107,7 +107,7 @@ pub fn from_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
                 "it is not UTF-8, or UTF-16 with a byte order mark; save it as UTF-8",
             ));
         }
-        Ok(text.into_owned())
+        Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
     };
     let text = read().map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
     from_toml(&text).map_err(|problem| ConfigError::Parse { path: path.to_owned(), problem })

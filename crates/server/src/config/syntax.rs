@@ -17,6 +17,8 @@ pub(super) fn problem(text: &str, error: &Error) -> String {
     // What was found stands before the last of these words, and what serde expects behind it.
     let expected = match message.rsplit_once(", expected ") {
         Some((_, expected)) if message.starts_with("invalid ") => expected.to_owned(),
+        _ if line.starts_with("```") => "TOML without a Markdown code fence".to_owned(),
+        _ if line.contains('\u{a0}') => "a plain space instead of the non-breaking space".to_owned(),
         _ => "TOML as the example in deploy/ shows it".to_owned(),
     };
     // A line inside of a longer text is not taken for a setting.
