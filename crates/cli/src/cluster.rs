@@ -98,8 +98,13 @@ pub(crate) async fn run(common: &Common, args: ClusterArgs, screen: &mut Screen)
             };
             let answer = client.add_learner(request).await.map_err(unreached)?;
             let (id, address) = (answer.node_id, add.peer_address);
-            let line =
-                format!("node {id} at {address} follows now; `berth cluster promote {id}` gives it a vote");
+            // A node that only changed its address keeps its vote.
+            let nodes = client.status(v1::StatusRequest {}).await.unwrap_or_default().nodes;
+            let line = if nodes.iter().any(|node| node.id == id && node.voter) {
+                format!("node {id} at {address} is a voter")
+            } else {
+                format!("node {id} at {address} follows now; `berth cluster promote {id}` gives it a vote")
+            };
             done(&line, json!({ "node_id": id, "peer_address": address }), screen)
         }
         ClusterCommand::Promote(args) => {

@@ -8,7 +8,7 @@ use berth_store::machine::FeatureLevels;
 use berth_store::payload::{Admit, Rise};
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Payload};
 use openraft::async_runtime::WatchReceiver;
-use openraft::{ChangeMembers, Raft, ServerState};
+use openraft::{ChangeMembers, Raft, RaftMetrics, ServerState};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -29,6 +29,8 @@ const LAG_MAX: u64 = 64;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long handing over may take: a round of votes and two syncs.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A leader stops its heartbeats if the transfer target has not started an election after this long.
+const TRANSFER_ABANDON_AFTER: Duration = Duration::from_secs(1);
 /// Who has answered so lately is there: several heartbeats may be lost. A new leader waits as long for the first of them.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Between two looks at who has answered.
@@ -172,17 +174,14 @@ impl<SM: Machine> Membership<SM> {
         self.lead()?;
         let members = self.members();
         if members.voters.contains(&id) && !members.joint {
-            return Ok(());
+            self.check_responds(id).await?;
+            return self.check_quorum(&members.voters).await;
         }
         if !members.nodes.contains_key(&id) {
             return Err(MembershipError::UnknownNode(id));
         }
-        let lag = NodeStatus::of(*self.raft.node_id(), &self.raft).lag(id);
-        if lag > LAG_MAX {
-            return Err(MembershipError::NotCaughtUp { id, lag });
-        }
-        // It has been there at some time, or it would not have caught up.
-        self.is_there(id).await?;
+        self.check_responds(id).await?;
+        self.check_caught_up(id).await?;
         let voters = members.voters.into_iter().chain([id]).collect();
         self.are_enough(&voters).await?;
         self.change(ChangeMembers::AddVoterIds([id].into())).await
@@ -225,56 +224,80 @@ impl<SM: Machine> Membership<SM> {
             return Err(MembershipError::NotVoter(to));
         }
         if to == *self.raft.node_id() {
-            return Ok(());
+            return self.check_quorum(&members.voters).await;
         }
-        self.is_there(to).await?;
-        // Nobody leads until it has what others have.
-        let keeps_up = |status: &NodeStatus| status.keeps_up(to, LAG_MAX, SILENCE_MAX);
-        let status = self.status_when(keeps_up).await;
-        if !keeps_up(&status) {
-            return Err(MembershipError::NotCaughtUp { id: to, lag: status.lag(to) });
-        }
+        let checks = tokio::join!(
+            self.check_responds(to),
+            self.check_quorum(&members.voters),
+            self.check_caught_up(to)
+        );
+        checks.0.and(checks.1).and(checks.2)?;
+        let term = self.status().term;
+        self.lead()?;
         self.raft.trigger().transfer_leader(to).await.map_err(|_| MembershipError::Stopped)?;
+        tokio::spawn(recover_failed_transfer(self.raft.clone(), term));
         let taken =
             self.raft.wait(Some(TRANSFER_TIMEOUT)).current_leader(to, "leadership is handed over").await;
         taken.map(drop).map_err(|_| MembershipError::NotTakenOver(to))
     }
 
-    /// Fails where a node does not answer this leader.
-    async fn is_there(&self, id: u64) -> Result<(), MembershipError> {
-        let status = self.status_when(|status| status.answers_within(id, SILENCE_MAX)).await;
-        if status.answers_within(id, SILENCE_MAX) {
+    /// Fails unless the node responds to a new heartbeat.
+    async fn check_responds(&self, id: u64) -> Result<(), MembershipError> {
+        if self.wait_for_majority(&[id].into(), u64::MAX).await?.is_ok() {
             return Ok(());
         }
-        let heard = status.members.iter().find(|member| member.id == id).and_then(|member| member.heard);
-        // Of whom nothing was ever heard, it was waited for so long.
+        let heard =
+            self.status().members.iter().find(|member| member.id == id).and_then(|member| member.heard);
         Err(MembershipError::Silent { id, silence: heard.unwrap_or(SILENCE_MAX) })
+    }
+
+    /// Fails unless the node has nearly all of the current log.
+    async fn check_caught_up(&self, id: u64) -> Result<(), MembershipError> {
+        let result = self.wait_for_majority(&[id].into(), LAG_MAX).await?;
+        result.map_err(|_| MembershipError::NotCaughtUp { id, lag: self.status().lag(id) })
+    }
+
+    /// Fails unless a majority of the voters responds to a new heartbeat.
+    async fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), MembershipError> {
+        let result = self.wait_for_majority(voters, u64::MAX).await?;
+        result.map_err(|responding| MembershipError::NoQuorum { voters: voters.len(), responding })
     }
 
     /// Fails where these voters could decide nothing, since too few of them answer and have what the others have. A change that
     /// begins with their votes would stand half-way then, and none could undo it.
     async fn are_enough(&self, voters: &BTreeSet<u64>) -> Result<(), MembershipError> {
-        let able = |status: &NodeStatus| {
-            voters.iter().filter(|id| status.keeps_up(**id, LAG_MAX, SILENCE_MAX)).count()
-        };
-        let status = self.status_when(|status| 2 * able(status) > voters.len()).await;
-        match able(&status) {
-            enough if 2 * enough > voters.len() => Ok(()),
-            able => Err(MembershipError::QuorumLost { voters: voters.len(), able }),
-        }
+        let result = self.wait_for_majority(voters, LAG_MAX).await?;
+        result.map_err(|able| MembershipError::QuorumLost { voters: voters.len(), able })
     }
 
-    /// How the cluster stands once this holds, or at last where it does not come to that: a leader that is new has heard from
-    /// nobody yet.
-    async fn status_when(&self, holds: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
-        let deadline = Instant::now() + SILENCE_MAX;
+    /// Waits until a majority of `nodes` responds and lags by at most `lag_max` entries. On timeout, the inner error is the
+    /// number of nodes that do.
+    ///
+    /// Entries appended during the wait do not count: under load, a distant node is always one round trip behind.
+    async fn wait_for_majority(
+        &self,
+        nodes: &BTreeSet<u64>,
+        lag_max: u64,
+    ) -> Result<Result<(), usize>, MembershipError> {
+        let (started, start_index) = (Instant::now(), self.status().last_index.unwrap_or(0));
+        self.raft.trigger().heartbeat().await.map_err(|_| MembershipError::Stopped)?;
         loop {
-            let status = NodeStatus::of(*self.raft.node_id(), &self.raft);
-            if holds(&status) || Instant::now() >= deadline {
-                return status;
+            self.lead()?;
+            let (waited, status) = (started.elapsed(), self.status());
+            let lag_max = lag_max.saturating_add(status.last_index.unwrap_or(0).saturating_sub(start_index));
+            let ready = nodes.iter().filter(|id| status.keeps_up(**id, lag_max, waited)).count();
+            if 2 * ready > nodes.len() {
+                return Ok(Ok(()));
+            }
+            if waited >= SILENCE_MAX {
+                return Ok(Err(ready));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
+    }
+
+    fn status(&self) -> NodeStatus {
+        NodeStatus::of(*self.raft.node_id(), &self.raft)
     }
 
     fn lead(&self) -> Result<(), MembershipError> {
@@ -358,6 +381,20 @@ impl<SM: Machine> Membership<SM> {
     /// Where in this node's log the newest membership is, committed or not; `None` where Raft does not say any more.
     async fn newest_change(&self) -> Option<Option<LogId>> {
         self.raft.with_raft_state(|state| *state.membership_state.effective().log_id()).await.ok()
+    }
+}
+
+/// Forces an election if the target of a leadership transfer does not start one.
+///
+/// openraft cannot cancel a transfer. The leader rejects all requests for the rest of its term, while its heartbeats keep
+/// the followers from electing another leader.
+async fn recover_failed_transfer<SM: Machine>(raft: Raft<BerthConfig, SM>, term: u64) {
+    let is_over = move |metrics: &RaftMetrics<BerthConfig>| metrics.current_term > term;
+    if raft.wait(Some(TRANSFER_ABANDON_AFTER)).metrics(is_over, "the term ends").await.is_err() {
+        raft.runtime_config().heartbeat(false);
+        // This fails only when Raft stops.
+        let _ = raft.wait(None).metrics(is_over, "the term ends").await;
+        raft.runtime_config().heartbeat(true);
     }
 }
 

@@ -107,6 +107,16 @@ pub enum MembershipError {
         /// Those of them that answer and have caught up.
         able: usize,
     },
+    /// The leader cannot reach a majority of the current voters.
+    #[error(
+        "the cluster has no quorum: only {responding} of {voters} voters respond; start or reconnect the others first"
+    )]
+    NoQuorum {
+        /// Current voters.
+        voters: usize,
+        /// Voters that respond, including the leader.
+        responding: usize,
+    },
     /// A node that is away cannot lead, and while it is asked to nobody does; nor does it vote.
     #[error("node {id} has not answered for {} ms: see that it runs, or choose another", silence.as_millis())]
     Silent {
@@ -152,6 +162,7 @@ impl From<MembershipError> for ApiError {
             | MembershipError::NotCaughtUp { .. }
             | MembershipError::NotVoter(_)
             | MembershipError::QuorumLost { .. }
+            | MembershipError::NoQuorum { .. }
             | MembershipError::Silent { .. }
             | MembershipError::LastVoter(_) => Self::MembershipRefused { problem: error.to_string() },
         }
