@@ -103,6 +103,7 @@ async fn nodes_end_in_good_order_one_after_the_other_under_load() {
         let leader = cluster.leader().await;
         let status = cluster.stop(leader);
         assert!(status.success(), "{status}\n{}", cluster.log(leader));
+        assert!(!cluster.log(leader).contains("\"ERROR\""), "{}", cluster.log(leader));
         cluster.spawn(leader);
         cluster.ready(leader, Health::Read).await;
     }

@@ -10,9 +10,10 @@ use crate::screen::stderr_is_terminal;
 /// The environment variable that sets what is logged, such as `info` or `berth_server=debug`.
 const FILTER_VARIABLE: &str = "BERTH_LOG";
 /// What is logged where nothing is set. openraft tells of every heartbeat that a dead peer misses: its warnings are
-/// kept for those who ask.
-const FILTER_DEFAULT: &str =
-    "info,openraft=error,openraft_rt_tokio=error,chunked_wal=warn,raft_log=warn,sled=warn,h2=warn,hyper=warn";
+/// kept for those who ask. Its API handle and heartbeat tasks log an error when a call races with an ordinary stop, so they
+/// are off. Raft's core still logs real failures.
+const FILTER_DEFAULT: &str = "info,openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
+    openraft_rt_tokio=error,chunked_wal=warn,raft_log=warn,sled=warn,h2=warn,hyper=warn";
 
 /// Crates that write logs. Any other target in a filter is probably a typo.
 const TARGETS: [&str; 18] = [
