@@ -6,11 +6,13 @@
 //! - [`node`] starts and stops Raft on threads of its own, and changes the membership.
 //! - [`grouper`] packs commands into entries; [`read_index`] confirms reads; `quorum` is where both meet openraft.
 //! - [`network`] calls peers and [`peer_service`] answers them; [`identity`] keeps strangers out.
+//! - `probe` measures the links; `election` uses the result to time elections.
 //! - [`bootstrap`] forms a new cluster or joins one.
 
 mod answers;
 pub mod bootstrap;
 pub mod dial;
+mod election;
 pub mod grouper;
 pub mod identity;
 pub mod machine;
@@ -18,6 +20,7 @@ pub mod membership;
 pub mod network;
 pub mod node;
 pub mod peer_service;
+mod probe;
 mod quorum;
 pub mod read_index;
 mod removal;

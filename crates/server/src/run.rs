@@ -136,6 +136,7 @@ impl Node {
                 heartbeat: config.raft.heartbeat,
                 election_min: config.raft.election_min,
                 election_max: config.raft.election_max,
+                adaptive: config.raft.adaptive,
             },
             dial: Arc::clone(&injected.dial),
             clock: Arc::clone(&injected.clock),

@@ -67,6 +67,8 @@ pub struct RaftTimers {
     pub election_min: Duration,
     /// Longest election timeout, and the leader lease that followers honour.
     pub election_max: Duration,
+    /// True if no election timer is set. Election timeouts then adapt to the measured round trip.
+    pub adaptive: bool,
 }
 
 /// When checkpoints are taken: whichever comes first.
@@ -138,6 +140,7 @@ impl Default for RaftTimers {
             heartbeat: Duration::from_millis(40),
             election_min: Duration::from_millis(100),
             election_max: Duration::from_millis(200),
+            adaptive: true,
         }
     }
 }

@@ -212,6 +212,7 @@ impl Settings {
                 heartbeat: ms(self.raft.heartbeat_ms, timers.heartbeat),
                 election_min: ms(self.raft.election_min_ms, timers.election_min),
                 election_max: ms(self.raft.election_max_ms, timers.election_max),
+                adaptive: self.raft.election_min_ms.or(self.raft.election_max_ms).is_none(),
             },
             checkpoint: CheckpointPace {
                 log_bytes: mib("checkpoint.log_mib", self.checkpoint.log_mib, 64, 4..=16_384)?,

@@ -3,6 +3,9 @@
 //! openraft tells that a quorum has answered, but takes the answer to one append of entries for an answer to the next one that
 //! ends at the same entry. Where a leader stood still and was replaced meanwhile, an answer from before may so pass for a new one,
 //! and the read would be stale. Each heartbeat has an answer of its own, so that none is mistaken here.
+//!
+//! On slow links `network` also reports late heartbeat responses to openraft as new ones. Reads and the Azure write fence
+//! must therefore rely on this module, never on openraft's lease or acknowledgement times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

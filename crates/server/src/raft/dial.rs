@@ -9,8 +9,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// How long a connection may take to open. A dead host must not hold a vote for longer.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+/// Timeout for name resolution and the TCP handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often an open connection is probed when nothing else travels.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a probe may stay unanswered before the connection is given up.

@@ -23,7 +23,7 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, errors};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
@@ -31,6 +31,7 @@ use super::answers::{Answers, QUORUM_WITHIN};
 use super::dial::{Dial, lazy_channel};
 use super::identity::{SharedKeeper, is_refusal};
 use super::machine::MachineView;
+use super::probe::LinkHealth;
 use super::{snapshot, wire};
 
 /// Bytes of a message between peers: one largest entry, or many small ones, with room to spare.
@@ -40,7 +41,7 @@ const CHANNELS_MAX: usize = 256;
 /// Peers that are asked for a checkpoint, one after the other.
 pub const NODES_ASKED_MAX: usize = 8;
 /// How long opening a stream of entries may take. A slow start delays one follower, nothing else.
-const STREAM_OPEN_TIMEOUT: Duration = Duration::from_millis(500);
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the leader may take to confirm a read: it gives up by itself after its lease.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long admitting a node may take: an entry and a change of membership.
@@ -60,6 +61,7 @@ pub struct Links {
     channels: Mutex<HashMap<(String, Lane), Channel>>,
     snapshot_bytes_per_second: Option<u64>,
     answers: Answers,
+    health: LinkHealth,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -85,7 +87,19 @@ impl Links {
         snapshot_bytes_per_second: Option<u64>,
     ) -> Self {
         let (channels, answers) = (Mutex::default(), Answers::default());
-        Self { dial, keeper, view, channels, snapshot_bytes_per_second, answers }
+        Self {
+            dial,
+            keeper,
+            view,
+            channels,
+            snapshot_bytes_per_second,
+            answers,
+            health: LinkHealth::default(),
+        }
+    }
+
+    pub(super) fn health(&self) -> &LinkHealth {
+        &self.health
     }
 
     /// Which heartbeats were answered.
@@ -212,13 +226,39 @@ pub struct Peer {
     addr: String,
     /// Whether AppendEntries goes one by one beside the votes (heartbeats) or as a stream of its own.
     one_by_one: bool,
+    /// The latest heartbeat response that arrived after its caller had timed out.
+    late: Arc<Mutex<Option<LateResponse>>>,
+}
+
+struct LateResponse {
+    prev_log_id: Option<LogId>,
+    response: AppendEntriesResponse<BerthConfig>,
+}
+
+impl LateResponse {
+    /// Converts this into the response to a later heartbeat.
+    fn reuse(self, prev_log_id: Option<LogId>) -> AppendEntriesResponse<BerthConfig> {
+        match self.response {
+            // A conflict at another log position only shows that the peer accepts this leader.
+            AppendEntriesResponse::Conflict if self.prev_log_id != prev_log_id => {
+                AppendEntriesResponse::Success
+            }
+            response => response,
+        }
+    }
 }
 
 impl RaftNetworkFactory<BerthConfig> for PeerNetwork {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, node: &BerthNode) -> Peer {
-        Peer { links: Arc::clone(&self.0), target, addr: node.peer_addr.clone(), one_by_one: false }
+        Peer {
+            links: Arc::clone(&self.0),
+            target,
+            addr: node.peer_addr.clone(),
+            one_by_one: false,
+            late: Arc::default(),
+        }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &BerthNode) -> Peer {
@@ -231,30 +271,43 @@ impl RaftNetworkFactory<BerthConfig> for PeerNetwork {
 impl RaftNetworkV2<BerthConfig> for Peer {
     type SnapshotData = SnapshotHandle;
 
+    /// Sends a heartbeat. Entries always use `stream_append`.
+    ///
+    /// openraft abandons a heartbeat after one interval, which is shorter than a slow round trip. The call continues in
+    /// the background, and its response stands in for the next heartbeat that times out. This keeps the leader's lease
+    /// alive. [`Answers`] records the true send time, which is what confirms reads.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<BerthConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<BerthConfig>, RPCError<BerthConfig>> {
-        let vote = request.vote;
+        self.check_quorum()?;
+        let (vote, prev_log_id) = (request.vote, request.prev_log_id);
         let request = self.links.signed(self.target, wire::append_request(request));
         let mut client = self.client(Lane::Control)?;
         let (links, target, sent_at) = (Arc::clone(&self.links), self.target, Instant::now());
-        // On its own: openraft takes a heartbeat for lost within one interval, and its answer, which may have to wait for a disk,
-        // confirms reads all the same.
-        let answering = tokio::spawn(async move {
+        let call = async move {
             let response = within(QUORUM_WITHIN, client.append(request)).await;
             let response = response.map_err(|status| rpc_error(&status))?;
             let response = wire::from_append_response(response).map_err(network_error)?;
             if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                 links.answers.note(target, vote, sent_at);
             }
-            Ok(response)
+            Ok::<_, RPCError<BerthConfig>>(response)
+        };
+        let (sender, receiver) = oneshot::channel();
+        let late = Arc::clone(&self.late);
+        tokio::spawn(async move {
+            if let Err(Ok(response)) = sender.send(call.await) {
+                *late.lock() = Some(LateResponse { prev_log_id, response });
+            }
         });
-        match tokio::time::timeout(option.soft_ttl(), answering).await {
-            Ok(Ok(answered)) => answered,
-            Ok(Err(lost)) => Err(RPCError::Network(NetworkError::new(&lost))),
-            Err(_) => Err(self.timeout(RPCTypes::AppendEntries, option.soft_ttl())),
+        let result = tokio::time::timeout(option.soft_ttl(), receiver).await;
+        let late = self.late.lock().take();
+        match (result, late) {
+            (Ok(Ok(result)), _) => result,
+            (_, Some(late)) => Ok(late.reuse(prev_log_id)),
+            (_, None) => Err(self.timeout(RPCTypes::AppendEntries, option.soft_ttl())),
         }
     }
 
@@ -281,6 +334,7 @@ impl RaftNetworkV2<BerthConfig> for Peer {
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(stream::empty()) as BoxStream<'s, _>);
             };
+            self.check_quorum()?;
             let requests = stream::iter([first]).chain(input).map(wire::append_request);
             let request = self.links.signed(self.target, requests);
             let mut client = self.client(Lane::Entries)?;
@@ -367,7 +421,7 @@ impl RaftNetworkV2<BerthConfig> for Peer {
         let message = self.links.signed(self.target, wire::transfer_request(&request));
         let mut client = self.client(Lane::Control)?;
         let response =
-            self.timed(RPCTypes::TransferLeader, option.soft_ttl(), client.transfer_leader(message)).await?;
+            self.timed(RPCTypes::TransferLeader, option.hard_ttl(), client.transfer_leader(message)).await?;
         wire::from_transfer_response(&request, response).map_err(network_error)
     }
 
@@ -378,6 +432,15 @@ impl RaftNetworkV2<BerthConfig> for Peer {
 }
 
 impl Peer {
+    /// Withholds appends while this leader cannot reach a quorum. Followers that still received them would never elect
+    /// another leader.
+    fn check_quorum(&self) -> Result<(), RPCError<BerthConfig>> {
+        if self.links.health.is_isolated() {
+            return Err(RPCError::Unreachable(Unreachable::from_string("this node cannot reach a quorum")));
+        }
+        Ok(())
+    }
+
     fn client(&self, lane: Lane) -> Result<Client, RPCError<BerthConfig>> {
         let known = self.links.keeper.peer_addr(self.target);
         self.links
@@ -391,7 +454,7 @@ impl Peer {
         option: &RPCOption,
         call: impl Future<Output = Result<Response<pb::VoteResponse>, Status>>,
     ) -> Result<VoteResponse<BerthConfig>, RPCError<BerthConfig>> {
-        let response = self.timed(RPCTypes::Vote, option.soft_ttl(), call).await?;
+        let response = self.timed(RPCTypes::Vote, option.hard_ttl(), call).await?;
         wire::from_vote_response(&response).map_err(network_error)
     }
 

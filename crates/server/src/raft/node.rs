@@ -26,12 +26,12 @@ use super::network::{Links, PeerNetwork};
 use super::peer_service::{Forwarded, Machine, PeerPort, Running, leader_of};
 use super::quorum::{RaftBarrier, RaftReplicate, role_of};
 use super::read_index::{ReadError, ReadIndex, ReadPoint, Role};
-use super::removal;
 use super::rise;
 use super::room::{Room, Rooms};
 use super::status::{Leadership, MemberStatus, NodeStatus};
 use super::steward::Steward;
 use super::timing::Timing;
+use super::{election, probe, removal};
 use crate::edge;
 use crate::metrics::WorkMetrics;
 
@@ -562,6 +562,8 @@ async fn assemble<SM: Machine>(
         hash_key: seed.hash_key,
     };
     tokio::spawn(steward.run());
+    tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing));
+    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), timing));
     tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port));
     tokio::spawn(rise::watch(raft.clone(), Arc::clone(&links), membership.clone(), Arc::clone(&clock)));
     let stamps = Arc::clone(&view);

@@ -1,6 +1,6 @@
 //! Linearizable reads: one confirmation by a quorum serves every read that was waiting for it.
 //!
-//! One task holds at most one barrier in flight. Reads that arrive meanwhile share the next. A barrier
+//! Reads that arrive while a barrier is in flight share the next one. Barriers overlap only when they are slow. A barrier
 //! is a read position that a quorum confirmed after the reads arrived; whoever has applied up to it may
 //! answer them. The leader confirms it itself, another node asks the leader and then waits until its own
 //! state is there.
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use berth_store::raft::{BerthNode, LogId};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::metrics::WorkMetrics;
 
@@ -24,6 +24,10 @@ use crate::metrics::WorkMetrics;
 pub const READ_WAITERS_MAX: usize = 16_384;
 /// How long a node that does not lead waits for its state to reach the read position.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The next barrier starts after this long even if the last is in flight. This saves reads a round trip on slow links.
+const OVERLAP_AFTER: Duration = Duration::from_millis(25);
+/// Maximum barriers in flight.
+const BARRIERS_MAX: usize = 16;
 
 /// Delay of answered readers from which on barriers are spaced: a timer tells no shorter times.
 const DELAY_MIN: Duration = Duration::from_millis(1);
@@ -170,9 +174,12 @@ async fn run<B: Barrier>(
     delay: Arc<Delay>,
     work: Arc<WorkMetrics>,
 ) {
+    let (barrier, permits) = (Arc::new(barrier), Arc::new(Semaphore::new(BARRIERS_MAX)));
     let mut batch = Vec::new();
     let mut began = None::<Instant>;
-    while queue.recv_many(&mut batch, READ_WAITERS_MAX).await > 0 {
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await
+        && queue.recv_many(&mut batch, READ_WAITERS_MAX).await > 0
+    {
         let mut waiters = std::mem::take(&mut batch);
         let since = began.map_or(SPACING_MAX, |began| began.elapsed());
         if let Some(early) = delay.spacing().checked_sub(since).filter(|early| !early.is_zero()) {
@@ -184,25 +191,32 @@ async fn run<B: Barrier>(
         }
         let sent_at = Instant::now();
         began = Some(sent_at);
-        match barrier.confirm().await {
-            Err(error) => answer(waiters, &Err(error)),
-            Ok((log_id, role)) => {
-                work.read_round(waiters.len() as u64);
-                let point = ReadPoint { log_id, sent_at, role };
-                if *applied.borrow() >= Some(log_id) {
-                    settle(waiters, point, &fresh_as_of);
-                } else {
-                    // The next barrier does not wait for this one's state.
-                    let (applied, fresh_as_of) = (applied.clone(), Arc::clone(&fresh_as_of));
-                    tokio::spawn(async move {
-                        if reached(applied, log_id).await {
-                            settle(waiters, point, &fresh_as_of);
-                        } else {
-                            answer(waiters, &Err(ReadError::Behind { wanted: log_id.index() }));
-                        }
-                    });
+        let (barrier, work) = (Arc::clone(&barrier), Arc::clone(&work));
+        let (applied, fresh_as_of) = (applied.clone(), Arc::clone(&fresh_as_of));
+        let mut round = Box::pin(async move {
+            let _permit = permit;
+            match barrier.confirm().await {
+                Err(error) => answer(waiters, &Err(error)),
+                Ok((log_id, role)) => {
+                    work.read_round(waiters.len() as u64);
+                    let point = ReadPoint { log_id, sent_at, role };
+                    if *applied.borrow() >= Some(log_id) {
+                        settle(waiters, point, &fresh_as_of);
+                    } else {
+                        // The next barrier does not wait for this one's state.
+                        tokio::spawn(async move {
+                            if reached(applied, log_id).await {
+                                settle(waiters, point, &fresh_as_of);
+                            } else {
+                                answer(waiters, &Err(ReadError::Behind { wanted: log_id.index() }));
+                            }
+                        });
+                    }
                 }
             }
+        });
+        if tokio::time::timeout(OVERLAP_AFTER, &mut round).await.is_err() {
+            tokio::spawn(round);
         }
     }
 }
@@ -235,7 +249,6 @@ mod tests {
     use std::time::UNIX_EPOCH;
 
     use berth_store::raft::log_id;
-    use tokio::sync::Semaphore;
 
     use super::*;
     use crate::metrics::Metrics;

@@ -9,6 +9,7 @@ use berth_store::machine::FIRST_LEVEL;
 use berth_store::payload::{Genesis, Rise};
 use berth_store::raft::{BerthConfig, BerthNode, Payload};
 use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{Raft, ServerState};
 
 use super::identity::read_uuid;
@@ -140,6 +141,8 @@ impl<SM: Machine> Steward<SM> {
     async fn write(&self, payload: Payload) -> bool {
         match tokio::time::timeout(GENESIS_TIMEOUT, self.raft.client_write(payload)).await {
             Ok(Ok(written)) => reached(self.links.view().applied(), written.log_id).await,
+            // A new leader rejects writes until its first heartbeat is acknowledged.
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => false,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "the cluster's birth is not written yet");
                 false

@@ -38,6 +38,8 @@ pub struct Timing {
     /// The longest. A follower first honours the leader's lease of this length, then waits its own
     /// turn: failover takes `election_max + (election_min..election_max)` and one round of voting.
     pub election_max: Duration,
+    /// Extends election timeouts by the measured round trip. False if the operator set an election timer.
+    pub adaptive: bool,
 }
 
 impl Default for Timing {
@@ -47,11 +49,42 @@ impl Default for Timing {
             heartbeat: Duration::from_millis(40),
             election_min: Duration::from_millis(100),
             election_max: Duration::from_millis(200),
+            adaptive: true,
         }
     }
 }
 
 impl Timing {
+    /// Time without contact after which a node starts a pre-vote.
+    ///
+    /// `is_following` is true for the first attempt after a leader goes silent. `rank` is the node's position among the
+    /// possible candidates. `jitter` is a random number from 0 to 1.
+    pub(super) fn election_timeout(
+        &self,
+        is_following: bool,
+        rank: usize,
+        round_trip: Duration,
+        jitter: f64,
+    ) -> Duration {
+        // An election takes two round trips. Candidates start that far apart to avoid a split vote.
+        let election = if self.adaptive { 2 * round_trip } else { Duration::ZERO };
+        let stagger = election.saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX));
+        let random = self.election_max.saturating_sub(self.election_min).mul_f64(jitter);
+        let base = if is_following { self.lease() } else { self.election_min + election };
+        base + stagger + random
+    }
+
+    /// The longest peer round trip that these timers suit.
+    pub(super) fn round_trip_max(&self) -> Duration {
+        // A vote must fit into the lease with time left for a disk sync. Fixed timers must cover a whole election.
+        if self.adaptive { self.lease() * 3 / 4 } else { self.election_min / 2 }
+    }
+
+    /// How long a follower rejects candidates after hearing from its leader. Reads do not depend on it.
+    fn lease(&self) -> Duration {
+        self.election_max + self.election_min
+    }
+
     /// openraft's configuration with these timers.
     ///
     /// # Errors
@@ -60,8 +93,11 @@ impl Timing {
         let config = Config {
             cluster_name: "berth".to_owned(),
             heartbeat_interval: millis(self.heartbeat),
-            election_timeout_min: millis(self.election_min),
-            election_timeout_max: millis(self.election_max),
+            // `election` replaces openraft's timer. openraft still uses the minimum as the timeout of vote requests
+            // and the maximum as the lease, so both are as long as they can be without delaying failover.
+            enable_elect: false,
+            election_timeout_min: millis(self.lease()).saturating_sub(1),
+            election_timeout_max: millis(self.lease()),
             enable_pre_vote: Some(true),
             // A node that was restarted asks for votes like any other: what it had applied may be behind.
             enable_leader_restore: Some(false),
@@ -88,4 +124,31 @@ impl Timing {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn local_links_and_explicit_timers_add_no_delay() {
+        let explicit = Timing { adaptive: false, ..Timing::default() };
+        for (timing, round_trip) in [(Timing::default(), Duration::ZERO), (explicit, 150 * MS)] {
+            assert_eq!(timing.election_timeout(true, 0, round_trip, 0.0), 300 * MS);
+            assert_eq!(timing.election_timeout(true, 3, round_trip, 1.0), 400 * MS);
+            assert_eq!(timing.election_timeout(false, 3, round_trip, 0.0), 100 * MS);
+        }
+    }
+
+    #[test]
+    fn slow_links_stagger_candidates() {
+        let round_trip = 150 * MS;
+        for is_following in [true, false] {
+            let timeout =
+                |rank, jitter| Timing::default().election_timeout(is_following, rank, round_trip, jitter);
+            assert!(timeout(1, 0.0) > timeout(0, 1.0) + round_trip);
+        }
+    }
 }

@@ -36,6 +36,7 @@ const TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(100),
     election_min: Duration::from_millis(400),
     election_max: Duration::from_millis(800),
+    adaptive: false,
 };
 
 /// What of a node outlives its process.

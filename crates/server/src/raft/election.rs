@@ -1,0 +1,61 @@
+//! The election timer.
+//!
+//! openraft's own timer is fixed at startup, and its minimum is also the timeout of a vote request. No single value
+//! gives both fast local failover and elections over slow links. This timer replaces it and only decides when to start a
+//! pre-vote. openraft still runs the election, so the timer cannot affect safety.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_store::raft::BerthConfig;
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Raft, ServerState};
+use tokio::time::Instant;
+
+use super::network::Links;
+use super::peer_service::Machine;
+use super::timing::Timing;
+
+/// Starts a pre-vote whenever the election timeout expires. Runs until Raft stops.
+pub(super) async fn run<SM: Machine>(raft: Raft<BerthConfig, SM>, links: Arc<Links>, timing: Timing) {
+    let id = *raft.node_id();
+    let mut metrics = raft.server_metrics();
+    let mut last_campaign = None;
+    let mut jitter = rand::random();
+    loop {
+        let (state, leader, voters) = {
+            let metrics = metrics.borrow_and_update();
+            let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
+            (metrics.state, metrics.current_leader, voters)
+        };
+        // openraft elects a sole voter immediately.
+        let is_sole_voter = voters == [id];
+        raft.runtime_config().elect(is_sole_voter);
+
+        // Every accepted append and every granted vote refreshes this timestamp.
+        let Ok(last_contact) = raft.with_raft_state(|state| state.vote_last_modified()).await else { return };
+        let last_contact = last_contact.map(|at| Instant::now() - openraft::Instant::elapsed(&at));
+        let is_following = leader.is_some() && last_contact > last_campaign;
+        let rank = voters.iter().filter(|voter| **voter < id && Some(**voter) != leader).count();
+        let timeout = timing.election_timeout(is_following, rank, links.health().round_trip(), jitter);
+        let remaining =
+            last_contact.max(last_campaign).map_or(Duration::ZERO, |at| timeout.saturating_sub(at.elapsed()));
+
+        // openraft ignores the trigger on a learner.
+        let is_armed = state != ServerState::Leader && !is_sole_voter;
+        if is_armed && remaining.is_zero() {
+            if raft.trigger().elect(true).await.is_err() {
+                return;
+            }
+            (last_campaign, jitter) = (Some(Instant::now()), rand::random());
+            continue;
+        }
+        tokio::select! {
+            () = tokio::time::sleep(remaining), if is_armed => {}
+            changed = metrics.changed() => match changed {
+                Ok(()) => jitter = rand::random(),
+                Err(_) => return,
+            },
+        }
+    }
+}
