@@ -233,7 +233,7 @@ async fn rewrites(azure: &Azure) -> (u64, u64) {
     (of("rewrites"), of("rewrites_most"))
 }
 
-async fn populate(cluster: &Cluster, azure: &Azure, devices: u64) {
+pub async fn populate(cluster: &Cluster, azure: &Azure, devices: u64) {
     let hub = |name: &str, stamp: &str| v1::DesiredHub {
         name: name.to_owned(),
         stamp: Some(stamp.to_owned()),
@@ -260,7 +260,7 @@ async fn complete(cluster: &Cluster) {
     let _ = client.complete_migration(request).await;
 }
 
-async fn create(cluster: &Cluster, mode: v1::MigrationMode, devices: u64) {
+pub async fn create(cluster: &Cluster, mode: v1::MigrationMode, devices: u64) {
     let size = |size| v1::WaveSize { size: Some(size) };
     let selector = v1::DeviceSelector { hub: HUBS[0].to_owned(), ..Default::default() };
     let target = v1::migration_place::Place::Hub(HUBS[1].to_owned());

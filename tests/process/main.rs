@@ -5,6 +5,7 @@
 //! | `crash` | killed without warning, over and over, under load |
 //! | `aimed` | killed in the middle of a checkpoint, of an opening, of an install |
 //! | `faults` | paused, cut off, left behind |
+//! | `network` | partitioned, or connected by slow links |
 //! | `damage` | damaged on disk |
 //! | `moves` | the leader killed while populations are cut over |
 //! | `handover` | the leader killed while a population is handed over, beside an emulated Azure |
@@ -30,5 +31,6 @@ mod handover;
 mod limits;
 mod membership;
 mod moves;
+mod network;
 mod restarts;
 mod surroundings;

@@ -83,7 +83,7 @@ async fn a_leadership_is_given_neither_to_whom_has_it_nor_to_whom_is_away() {
 }
 
 /// Changes the membership by `berth cluster`, again where it is told to try again.
-async fn change(cluster: &Cluster, words: &[&str]) {
+pub async fn change(cluster: &Cluster, words: &[&str]) {
     let endpoints: Vec<String> = cluster.endpoints().iter().map(ToString::to_string).collect();
     let endpoints = endpoints.join(",");
     let line = [&["cluster"], words, &["--endpoints", &endpoints]].concat();

@@ -26,7 +26,7 @@ const UNAVAILABLE: i32 = 4;
 #[derive(Debug)]
 pub struct Ended {
     pub code: Option<i32>,
-    out: String,
+    pub out: String,
     pub err: String,
 }
 

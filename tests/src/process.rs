@@ -5,6 +5,7 @@
 //! dropped, also by a panic.
 
 mod data;
+mod network;
 mod watch;
 
 use std::fs::{self, File, OpenOptions};
@@ -19,6 +20,7 @@ use nix::unistd::Pid;
 use tempfile::TempDir;
 
 pub use data::{copy_dir, files_below, flip_bit, pages_dirs};
+pub use network::Network;
 pub use watch::{Health, eventually};
 
 /// The program to start: what the environment variable `BERTH_BINARY` names, or the one that was built with the tests.
@@ -49,6 +51,8 @@ pub struct Tuning {
     pub environment: Vec<(String, String)>,
     /// Tables that stand at the end of each node's configuration file, as they are.
     pub tables: String,
+    /// Routes peer traffic through this proxy.
+    pub network: Option<Network>,
 }
 
 impl Default for Tuning {
@@ -62,6 +66,7 @@ impl Default for Tuning {
             data_dirs: Vec::new(),
             environment: Vec::new(),
             tables: String::new(),
+            network: None,
         }
     }
 }
@@ -88,6 +93,8 @@ pub struct Node {
     pub peer: SocketAddr,
     /// Where metrics and probes are served.
     pub http: SocketAddr,
+    /// Differs from `peer` behind a proxy.
+    peer_listen: SocketAddr,
     config: PathBuf,
     log: PathBuf,
     child: Option<Child>,
@@ -123,12 +130,18 @@ impl Cluster {
         let port = 7_400 + 10 * u16::try_from(at).expect("few nodes");
         let addr = |plus: u16| SocketAddr::from((self.host, port + plus));
         let below = |what: &str| self.dir.path().join(format!("{name}{what}"));
+        let mut peer_listen = addr(1);
+        if let Some(network) = &self.tuning.network {
+            peer_listen = addr(3);
+            network.proxy(at, addr(1), peer_listen);
+        }
         self.nodes.push(Node {
             data_dir: self.tuning.data_dirs.get(at).cloned().unwrap_or_else(|| below("-data")),
             config: below(".toml"),
             log: below(".log"),
             client: addr(0),
             peer: addr(1),
+            peer_listen,
             http: addr(2),
             name,
             child: None,
@@ -153,13 +166,17 @@ impl Cluster {
 
     fn configure(&self, at: usize, start: &str) {
         let (node, tuning) = (&self.nodes[at], &self.tuning);
+        let advertise = match tuning.network {
+            Some(_) => format!("peer_advertise = \"{}\"\n", node.peer),
+            None => String::new(),
+        };
         let text = format!(
-            "node_name = \"{}\"\ndata_dir = {:?}\nlisten = \"{}\"\npeer_listen = \"{}\"\nhttp_listen = \"{}\"\n{start}\n\n\
+            "node_name = \"{}\"\ndata_dir = {:?}\nlisten = \"{}\"\npeer_listen = \"{}\"\nhttp_listen = \"{}\"\n{advertise}{start}\n\n\
              [checkpoint]\nseconds = {}\nlog_mib = {}\nmib_per_second = {}\n\n[store]\nballast_mib = {}\n\n{}",
             node.name,
             node.data_dir,
             node.client,
-            node.peer,
+            node.peer_listen,
             node.http,
             tuning.checkpoint_seconds,
             tuning.checkpoint_log_mib,
@@ -183,7 +200,11 @@ impl Cluster {
             .stdout(log.try_clone().expect("a second handle of the log"))
             .stderr(log)
             .spawn();
-        node.child = Some(child.unwrap_or_else(|error| panic!("cannot start {:?}: {error}", self.binary)));
+        let child = child.unwrap_or_else(|error| panic!("cannot start {:?}: {error}", self.binary));
+        if let Some(network) = &self.tuning.network {
+            network.register_process(at, child.id());
+        }
+        node.child = Some(child);
     }
 
     /// The nodes, running or not.
