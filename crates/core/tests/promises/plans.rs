@@ -10,7 +10,7 @@ use berth_core::migration::{
 use berth_core::model::Model;
 use berth_core::{
     Assign, ChunkNo, Command, Cost, DeviceId, Epoch, Evidence, EvidenceSource, Expect, HubNo, HubPatch,
-    LabelSetNo, Mapping, MigrationNo, MigrationStep, ObjectKind, ObjectPatch, Origin, Precondition,
+    LabelSetNo, Labels, Mapping, MigrationNo, MigrationStep, ObjectKind, ObjectPatch, Origin, Precondition,
     Registration, Rejection, Remove, Revision, ScopePatch, StageChunk, StampPatch, Status, Tier, Timestamp,
     TopologyEdit, Verb, View, WaveNo,
 };
@@ -34,12 +34,13 @@ fn lived(intentions: &[Intention]) -> Model {
     let served = vec![(Expect::Any, ObjectPatch::Scope(scope))];
     let served = TopologyEdit { patches: served, deletes: Vec::new(), prune: false };
     let gone = Remove { device: device("d8"), precondition: Precondition::None };
-    let scoped = |id, scope: Option<&str>| {
+    let scoped = |id: &str, scope: Option<&str>| {
         Command::Assign(Assign {
             device: device(id),
             hub: None,
             status: None,
-            labels: None,
+            labels: (id == "d3")
+                .then(|| Labels::parse([("iot-edge", "true"), ("iot-edge-child", "true")]).unwrap()),
             scope: scope.map(|name| name.parse().unwrap()),
             registration: None,
             precondition: Precondition::None,

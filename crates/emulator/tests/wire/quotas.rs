@@ -6,9 +6,9 @@ use crate::support::*;
 
 #[tokio::test]
 async fn switches_set_the_cost_of_bulk_calls_and_registrations() {
-    for (bulk, registrations, remaining) in [(false, false, 18), (true, false, 9), (false, true, 17)] {
+    for (bulk, registrations, remaining) in [(false, false, 17), (true, false, 8), (false, true, 16)] {
         let stage = Stage::changed(|config| {
-            // 20 operations per minute.
+            // 20 operations per minute, of which `enroll` uses two.
             config.throttle.factor = 0.02;
             config.switches.bulk_counts_each_enrollment = bulk;
             config.switches.registrations_count_as_operations = registrations;
