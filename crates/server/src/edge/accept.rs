@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::budget::Account;
+use super::intake::Intake;
 use super::registry::{ListenerLimits, Registry};
 
 /// Connections that the kernel holds ready while we are busy.
@@ -71,6 +72,7 @@ pub struct Accepted {
     pub stopping: Stopping,
     /// The connection's address and resource usage.
     pub account: Arc<Account>,
+    pub(super) intake: Arc<Intake>,
 }
 
 /// A port that is bound and not listened on yet: who comes is refused at once, and turns to another node. Whoever else is about to
@@ -145,6 +147,7 @@ pub async fn accept<S, F>(
     let (mut backoff, mut told) = (BACKOFF_MIN, None);
     let (limit, per_address, budget) =
         (limits.connections.limit(), limits.per_address, Arc::clone(&limits.budget));
+    let intake = Arc::<Intake>::default();
     let mut registry = Registry::new(limits);
     let mut stall_check = tokio::time::interval(STALL_CHECK);
     stall_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -179,8 +182,12 @@ pub async fn accept<S, F>(
                 }
                 let stopping = Stopping(stopping.clone());
                 let account = budget.account(peer);
-                let task =
-                    connections.spawn(serve(Accepted { stream, stopping, account: Arc::clone(&account) }));
+                let task = connections.spawn(serve(Accepted {
+                    stream,
+                    stopping,
+                    account: Arc::clone(&account),
+                    intake: Arc::clone(&intake),
+                }));
                 registry.insert(account, task, pass);
             }
             Err(error) if is_of_one_connection(&error) => {}

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 
 use super::Handler;
 use super::accept::Accepted;
+use super::intake::Intake;
 use super::protocol::Http2;
 
 /// What every HTTP/2 connection begins with.
@@ -39,7 +40,7 @@ pub enum Kind {
 
 /// Serves one connection to its end.
 pub(super) async fn serve(accepted: Accepted, handler: Handler, kind: Kind) {
-    let Accepted { mut stream, mut stopping, account } = accepted;
+    let Accepted { mut stream, mut stopping, account, intake } = accepted;
     let peer = account.remote();
     let preface = tokio::select! {
         preface = tokio::time::timeout(PREFACE_MAX, expect_preface(&mut stream)) => preface,
@@ -54,8 +55,14 @@ pub(super) async fn serve(accepted: Accepted, handler: Handler, kind: Kind) {
         Kind::Clients => Http2::CLIENTS,
         Kind::Peers => Http2::PEERS,
     };
-    let io = TokioIo::new(Prefaced { pending: PREFACE, stream });
-    let service = hyper::service::service_fn(move |request| handler(request, Arc::clone(&account)));
+    let io = TokioIo::new(Prefaced { pending: PREFACE, stream, intake: Arc::clone(&intake) });
+    let service = hyper::service::service_fn(move |request| {
+        let (queued, response) = (intake.enqueue(), handler(request, Arc::clone(&account)));
+        async move {
+            drop(queued);
+            response.await
+        }
+    });
     let mut connection = pin!(settings.hyper().serve_connection(io, service));
     let mut old = pin!(grow_old(kind, peer.port()));
     let mut told = false;
@@ -145,6 +152,7 @@ impl Future for GrowOld {
 struct Prefaced {
     pending: &'static [u8],
     stream: TcpStream,
+    intake: Arc<Intake>,
 }
 
 impl AsyncRead for Prefaced {
@@ -154,6 +162,7 @@ impl AsyncRead for Prefaced {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.pending.is_empty() {
+            ready!(self.intake.poll_ready(cx));
             return Pin::new(&mut self.stream).poll_read(cx, buf);
         }
         let (now, later) = self.pending.split_at(self.pending.len().min(buf.remaining()));

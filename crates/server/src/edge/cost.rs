@@ -31,6 +31,8 @@ const MESSAGE_BYTES: usize = 512;
 const MAP_ENTRY_BYTES: usize = 128;
 const STRING_BYTES: usize = 64;
 const SCALAR_BYTES: usize = 8;
+/// A lookup builds a result for each packed ID.
+const PACKED_READ_BYTES: usize = 128;
 /// A write expands each packed ID to an assignment with its own copy of the labels.
 const PACKED_WRITE_BYTES: usize = 1_024;
 
@@ -83,7 +85,7 @@ pub(super) fn estimate(method: Method, message: &[u8]) -> Result<usize, Status> 
     }
     match tally.overflow {
         None => {
-            let per_id = if method.mutates { PACKED_WRITE_BYTES } else { STRING_BYTES };
+            let per_id = if method.mutates { PACKED_WRITE_BYTES } else { PACKED_READ_BYTES };
             Ok(DECODED_BYTES_MAX.min(tally.bytes + per_id * tally.packed_ids.min(BATCH_DEVICES_MAX)))
         }
         Some(_) if tally.assignments > BATCH_DEVICES_MAX => {

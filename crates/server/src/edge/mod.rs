@@ -12,6 +12,7 @@ mod cost;
 mod deadline;
 mod ending;
 mod forward;
+mod intake;
 mod lease;
 mod limit;
 mod measure;
@@ -205,7 +206,8 @@ pub(crate) async fn call_metered(
     service: impl FnOnce(Request<Body>) -> ResponseFuture,
 ) -> Result<Response<Body>, Status> {
     let Call { method, account, request, .. } = Call::new(request, account);
-    let (request, mut charge) = receive::read_unary(request, &account).await?;
+    let head = receive::header_bytes(&request);
+    let (request, mut charge) = receive::read_unary(request, &account, head).await?;
     charge.resize(charge.bytes(), WaitsFor::Server)?;
     let Ok(response) = service(request.map(receive::full_body)).await;
     Ok(response.map(|body| send::meter(body, method, account, None)))

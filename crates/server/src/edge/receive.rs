@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::Stream;
 use http::Request;
 use http_body_util::{BodyExt, Full, StreamBody};
-use hyper::body::{Frame, Incoming};
+use hyper::body::{Body as _, Frame, Incoming};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body;
@@ -59,7 +59,8 @@ impl DecodePools {
         let (request, reservation) = if method.client_streams {
             (read_stream(request, method, &account, backlog)?, None)
         } else {
-            let (request, mut charge) = read_unary(request, &account).await?;
+            let head = header_bytes(&request);
+            let (request, mut charge) = read_unary(request, &account, head).await?;
             let cost = estimate(method, request.body())?;
             let mut permit = None;
             if cost > UNQUEUED_BYTES_MAX {
@@ -68,7 +69,7 @@ impl DecodePools {
             }
             // The pool covers a large message from here on.
             let message_bytes = if permit.is_some() { 0 } else { cost };
-            charge.resize(header_bytes(&request) + message_bytes, WaitsFor::Server)?;
+            charge.resize(head + message_bytes, WaitsFor::Server)?;
             (request.map(full_body), Some((charge, permit)))
         };
         Ok((Call { method, arrived, account, backlog: None, request }, reservation))
@@ -114,7 +115,8 @@ fn estimate(method: Method, message: &[u8]) -> Result<usize, Status> {
     }
 }
 
-fn header_bytes<B>(request: &Request<B>) -> usize {
+/// Estimates the memory of a request without its body.
+pub(super) fn header_bytes<B>(request: &Request<B>) -> usize {
     let headers =
         request.headers().iter().map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
     request.uri().path().len() + headers.sum::<usize>()
@@ -134,13 +136,14 @@ pub(super) fn stream_body(frames: impl Stream<Item = Result<Frame<Bytes>, Status
 pub(super) async fn read_unary(
     request: Request<Incoming>,
     account: &Arc<Account>,
+    header_bytes: usize,
 ) -> Result<(Request<Bytes>, Charge), Status> {
-    let base = CALL_BYTES + header_bytes(&request);
+    let base = CALL_BYTES + header_bytes;
     let (parts, body) = request.into_parts();
     let mut reader = Reader::new(body, account, base)?;
     let message = reader.next().await?.unwrap_or_default();
     reader.unread.clear();
-    while !reader.oversized && reader.fill().await? {
+    while !reader.oversized && !reader.body.is_end_stream() && reader.fill().await? {
         reader.unread.clear();
     }
     Ok((Request::from_parts(parts, message), reader.charge))

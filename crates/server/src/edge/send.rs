@@ -95,7 +95,9 @@ struct Metered {
 
 impl Metered {
     fn charge(&self, data: Bytes) -> Result<Bytes, Status> {
-        let bytes = data.len() + if self.method.streams { FRAME_BYTES } else { RESPONSE_BYTES };
+        // The encoder doubles its buffer as it grows.
+        let bytes =
+            data.len().next_power_of_two() + if self.method.streams { FRAME_BYTES } else { RESPONSE_BYTES };
         // Only a unary read can still be refused: the client must learn the outcome of a write.
         let charge = if self.method.streams || self.method.mutates {
             self.account.charge(bytes, WaitsFor::Client)

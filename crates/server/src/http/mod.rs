@@ -90,7 +90,7 @@ async fn detect_protocol(mut accepted: Accepted, routes: Router, wrong_port: Api
 }
 
 async fn serve_connection(accepted: Accepted, routes: Router) {
-    let Accepted { stream, mut stopping, account } = accepted;
+    let Accepted { stream, mut stopping, account, .. } = accepted;
     let peer = account.remote();
     let service = hyper::service::service_fn(move |request| {
         account.record_call(tokio::time::Instant::now());
