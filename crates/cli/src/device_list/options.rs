@@ -8,14 +8,14 @@ const HEADING: &str = "Device list";
 /// Format of a device list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum FileFormat {
-    /// A table with a header, separated by commas, semicolons, tabs or bars
+    /// A table with a header
     Csv,
-    /// JSON from `berth export` or `az`: one object per line, an array or a single object
+    /// Any JSON
     #[value(alias = "json")]
     Jsonl,
-    /// The output of an IoT Hub export job
+    /// What an IoT hub's export job writes
     Iothub,
-    /// One ID per line, with no header
+    /// One ID per line
     Ids,
 }
 
@@ -28,10 +28,10 @@ pub(crate) struct ListArgs {
     /// Column names for a table without a header, such as device_id,hub
     #[arg(long, value_name = "NAMES", help_heading = HEADING)]
     pub(super) columns: Option<String>,
-    /// Text encoding, such as windows-1251; UTF-8, UTF-16 and Windows-1252 are detected
+    /// Text encoding, such as windows-1251; detected by default
     #[arg(long, value_name = "NAME", value_parser = parse_encoding, help_heading = HEADING)]
     pub(super) encoding: Option<&'static Encoding>,
-    /// Accept IDs that look like numbers rounded by a spreadsheet, such as 3.52099E+14
+    /// Accept IDs that look like rounded numbers, such as 3.52099E+14
     #[arg(long, help_heading = HEADING)]
     pub(super) allow_scientific_ids: bool,
 }

@@ -42,14 +42,10 @@ const BAD_LINES_LISTED_MAX: usize = 1_000;
 /// Flags of `berth import`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
-The format, encoding and separator are detected:
-  csv     a header, then device_id, hub, status, registration_id, scope, labels (k=v;k=v) or label.KEY.
-          Label columns replace all labels of a device. Other columns are reported and ignored.
-  jsonl   the JSON of `berth export`, or the JSON that `az` prints for devices and twins (use --hub),
-          a hub's state (use --hub), or DPS enrollments and registrations (use --scope)
-  iothub  the devices.txt of an IoT Hub export job (use --hub)
-  ids     one device ID per line (use --hub)
-Keys in these files are never stored or printed.
+CSV columns: device_id, hub, status, registration_id, scope, labels (k=v;k=v), label.KEY. Label
+columns replace all labels of a device. Other columns are reported and ignored.
+JSON may come from `berth export` or `az`. Hub devices and ID lists need --hub. DPS enrollments
+and registrations need --scope. Keys in these files are never stored or printed.
 IoT Edge devices get the label iot-edge=true. Devices with a parent get iot-edge-child=true.
 The exit code is 1 if any line was refused.")]
 pub(crate) struct ImportArgs {
