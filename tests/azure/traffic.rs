@@ -232,7 +232,10 @@ async fn the_directory_and_its_route_turn_first_and_dns_is_waited_out() {
         assert!((waits - 3.0).abs() < 1e-6, "{waits} s, and not the profile's time to live");
     }
     let entered = settling.history.iter().find(|change| change.phase() == v1::MigrationPhase::Settling);
-    assert!(seconds(entered.unwrap().time.as_ref()) >= until, "DNS was not waited out");
+    assert!(
+        seconds(entered.unwrap().time.as_ref()) >= until + 1.999,
+        "the TTL and the margin were not waited out"
+    );
     let before = done.traffic[0].before.unwrap();
     assert_eq!((before.weight, before.enabled), (Some(5), Some(false)));
 

@@ -225,6 +225,7 @@ impl World {
             // Where time jumps, a sweep of its own would come in between.
             azure: AzureSettings {
                 sweep_every: Some("0".to_owned()),
+                traffic_margin_seconds: Some(2),
                 quota_factor: factor,
                 // Bearer tokens go by TLS only.
                 all_at: Some(azure.https_address().to_string()),

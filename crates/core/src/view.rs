@@ -15,7 +15,8 @@ pub const REPLIES_MAX: u64 = 262_144;
 /// change to the result of [`crate::decide`] or to a stored format must therefore check [`View::feature_level`].
 ///
 /// - Level 1: the first release.
-/// - Level 2: abort rules for cut-overs, Traffic Manager steps for handovers, and pausing a settling handover.
+/// - Level 2: learned registration IDs, hub name aliases, `;` in device IDs, abort rules for cut-overs, Traffic
+///   Manager steps for handovers, and pausing a settling handover.
 ///   Commands can use any host name of a hub, and device IDs can contain `;`.
 ///   Also [`crate::Learn`], and imports of devices whose guessed registration ID is taken.
 pub const FEATURE_LEVEL: u32 = 2;

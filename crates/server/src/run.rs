@@ -194,7 +194,8 @@ impl Node {
         chores.spawn(reconciler.clone().watch_terms());
         chores.spawn(reconciler.clone().run_sweeps(config.azure.sweep_every));
         let clock = Arc::clone(&injected.clock);
-        chores.spawn(Driver::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock)).run());
+        let margin = config.azure.traffic_margin;
+        chores.spawn(Driver::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock), margin).run());
         chores.spawn(Follower::new(directory.clone(), reconciler.clone(), Arc::clone(&clock)).run());
         let turns_traffic = arm.is_some();
         chores.spawn(Turner::new(directory.clone(), Arc::clone(&raft), fence, arm, clock).run());

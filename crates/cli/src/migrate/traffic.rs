@@ -127,7 +127,7 @@ pub(super) fn line(traffic: &v1::MigrationTraffic) -> String {
         line.push_str(&format!(" at {time}"));
     }
     if let Some(until) = &traffic.waits_until {
-        line.push_str(&format!(", DNS has forgotten at {until}"));
+        line.push_str(&format!(", waits for DNS until {until} plus azure.traffic_margin_seconds"));
     }
     if let Some(before) = &traffic.before {
         line.push_str(&format!(", before it was {}", change(before.weight, before.enabled, " ").join(", ")));

@@ -13,6 +13,8 @@ use serde::Deserialize;
 
 use super::{ConfigError, value};
 
+/// Default of `traffic_margin_seconds`.
+const TRAFFIC_MARGIN_SECONDS: u16 = 60;
 /// How often devices are swept where nothing is said.
 const SWEEP_EVERY: Duration = Duration::from_secs(24 * 3_600);
 /// How often they may be.
@@ -35,6 +37,7 @@ pub struct AzureSettings {
     pub plain_http: Option<bool>,
     pub hub_credentials: Option<BTreeMap<String, String>>,
     pub sweep_every: Option<String>,
+    pub traffic_margin_seconds: Option<u16>,
     pub quota_factor: Option<u32>,
     pub dps_operations_per_minute: Option<BTreeMap<String, u32>>,
     pub dps_registrations_per_minute: Option<BTreeMap<String, u32>>,
@@ -60,6 +63,8 @@ pub struct AzureConfig {
     pub hub_credentials: BTreeMap<HubName, CredentialRef>,
     /// How long after the start of one sweep the next one starts by itself; never, where it is none.
     pub sweep_every: Option<Duration>,
+    /// Extra wait after a Traffic Manager profile's TTL, for a change to reach Azure's name servers.
+    pub traffic_margin: Duration,
     /// Quotas that differ from Azure's documented values.
     pub quotas: QuotaConfig,
     /// Where the secrets of the allocation hook are kept; without one it is off.
@@ -78,6 +83,7 @@ impl AzureSettings {
             plain_http: self.plain_http.or(later.plain_http),
             hub_credentials: self.hub_credentials.or(later.hub_credentials),
             sweep_every: self.sweep_every.or(later.sweep_every),
+            traffic_margin_seconds: self.traffic_margin_seconds.or(later.traffic_margin_seconds),
             quota_factor: self.quota_factor.or(later.quota_factor),
             dps_operations_per_minute: self.dps_operations_per_minute.or(later.dps_operations_per_minute),
             dps_registrations_per_minute: self
@@ -135,6 +141,9 @@ impl AzureSettings {
             plain_http: self.plain_http.unwrap_or(false),
             hub_credentials,
             sweep_every: sweep_every(self.sweep_every.as_deref())?,
+            traffic_margin: Duration::from_secs(
+                self.traffic_margin_seconds.unwrap_or(TRAFFIC_MARGIN_SECONDS).into(),
+            ),
             quotas,
             hook_secret: hook_secret.map_err(|problem| value("azure.hook_secret", "(not shown)", problem))?,
             arm_credential: arm_credential

@@ -57,6 +57,8 @@ pub struct Driver {
     directory: Directory,
     raft: Arc<RaftNode<Machine>>,
     clock: Arc<dyn Clock>,
+    /// Extra wait after the DNS TTL of a Traffic Manager change.
+    traffic_margin: Duration,
     /// Where the driver is looking for members.
     walks: BTreeMap<MigrationNo, Walk>,
     /// The chunk of each migration that is settling, or back at once, that is looked at next.
@@ -78,11 +80,17 @@ enum Did {
 
 impl Driver {
     /// The driver of the node that `raft` and `directory` belong to.
-    pub fn new(directory: Directory, raft: Arc<RaftNode<Machine>>, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(
+        directory: Directory,
+        raft: Arc<RaftNode<Machine>>,
+        clock: Arc<dyn Clock>,
+        traffic_margin: Duration,
+    ) -> Self {
         Self {
             directory,
             raft,
             clock,
+            traffic_margin,
             walks: BTreeMap::new(),
             looking: BTreeMap::new(),
             resting: BTreeMap::new(),
@@ -133,6 +141,10 @@ impl Driver {
         self.resting.retain(|no, _| is_under_way(no));
         let todo = snapshot.migrations().open().filter_map(|migration| {
             let (head, next) = (&migration.head, next_where(&snapshot, migration, now));
+            let is_ending = matches!(next, Next::Do(Verb::Settle | Verb::Complete { .. } | Verb::Fold { .. } | Verb::Finish));
+            if is_ending && self.is_in_traffic_margin(migration, now) {
+                return None;
+            }
             let why = match (&next, snapshot.migrations().dead_end(snapshot.topology(), migration)) {
                 (Next::Do(Verb::Pause), Some(hub)) => format!(
                     "devices are sent away from hub `{}`, where members were to go: roll this back, or open that hub and resume",
@@ -169,6 +181,12 @@ impl Driver {
             all = all.max(did);
         }
         all
+    }
+
+    /// True while DNS may still return the endpoints that the migration has changed.
+    fn is_in_traffic_margin(&self, migration: &Migration, now: Timestamp) -> bool {
+        let mut expiries = migration.traffic().filter_map(|(.., state)| state.waits_until());
+        expiries.any(|expiry| Duration::from_millis(now.0.saturating_sub(expiry.0)) < self.traffic_margin)
     }
 
     /// Takes the step that comes next. A migration that may not begin with its next wave, or be completed, is paused, with the reason:
