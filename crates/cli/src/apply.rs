@@ -15,22 +15,22 @@ use crate::topology_file;
 /// Flags of `berth apply`.
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArgs {
-    /// The file, in TOML, JSON or (named .yaml or .yml) YAML; - reads TOML or JSON from stdin
+    /// Topology file: TOML, JSON or YAML (.yaml or .yml); - reads TOML or JSON from stdin
     #[arg(long, short, value_name = "FILE")]
     file: PathBuf,
-    /// Show the difference, but write nothing
+    /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Delete the objects that the file leaves out
+    /// Delete objects that are not in the file
     #[arg(long)]
     prune: bool,
     /// Let --prune delete the whole topology if the file has no objects
     #[arg(long, requires = "prune")]
     allow_empty: bool,
-    /// Why, for the record
+    /// Reason to record with the change
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// Request ID (a UUID of version 7) of an apply whose outcome is not known, to repeat it safely
+    /// Request ID (UUIDv7); reuse it to safely retry a write whose outcome is unknown
     #[arg(long, default_value = "", hide_default_value = true)]
     request_id: String,
 }

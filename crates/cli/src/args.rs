@@ -16,16 +16,17 @@ use crate::{
     place, present, reconcile, report, server, shell, usage,
 };
 
-/// Most results go to stdout; what is going on goes to stderr.
+/// The parsed command line.
 #[derive(Debug, Parser)]
 #[command(
     name = "berth",
     version,
-    about = "Keeps which IoT hub every device is on: replicated, durable, linearizable",
+    about = "A replicated directory of IoT devices and their Azure IoT hubs",
     after_help = "\
-Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 not found, 4 unavailable, 5 a figure missed what is expected.
-Each flag can stand in the environment too: BERTH_ and the words of command and flag, such as BERTH_IMPORT_FORMAT;
-those of `berth server` go without the command, such as BERTH_DATA_DIR.",
+Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 not found, 4 unavailable, 5 a measurement
+missed its target.
+Every flag has an environment variable named BERTH_COMMAND_FLAG, such as BERTH_IMPORT_FORMAT.
+Global options and the flags of `berth server` omit the command, as in BERTH_DATA_DIR.",
     propagate_version = true
 )]
 pub(crate) struct Cli {
@@ -130,10 +131,10 @@ fn words(name: &str) -> String {
 /// What the flags that every command takes stand under.
 const HEADING: &str = "Connection and output";
 
-/// What every command that talks to a cluster takes.
+/// Global options.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Common {
-    /// Client addresses of some nodes, separated by commas
+    /// Comma-separated client addresses of one or more nodes
     #[arg(
         long,
         global = true,
@@ -145,7 +146,7 @@ pub(crate) struct Common {
         default_value = "127.0.0.1:7400"
     )]
     pub(crate) endpoints: Vec<String>,
-    /// Whether somebody named them; else a configuration file may.
+    /// True if a flag or variable set the endpoints. Otherwise a configuration file may set them.
     #[arg(skip)]
     pub(crate) endpoints_given: bool,
     /// Output format: table, json (or --json) or jsonl (one value per line)
@@ -161,7 +162,7 @@ pub(crate) struct Common {
         default_value = "table"
     )]
     pub(crate) output: Format,
-    /// How long a call may take with all its repeats, such as 500ms, 10s or 2m
+    /// Timeout per call, including retries, such as 500ms, 10s or 2m
     #[arg(
         long,
         global = true,
@@ -173,7 +174,7 @@ pub(crate) struct Common {
         value_parser = parse::duration
     )]
     pub(crate) timeout: Duration,
-    /// Who asks, for the record of changes; by default your user name
+    /// Name to record with changes; defaults to your user name
     #[arg(
         long,
         global = true,
@@ -183,7 +184,7 @@ pub(crate) struct Common {
         value_name = "NAME"
     )]
     pub(crate) actor: Option<String>,
-    /// Where whoever waits is told of it.
+    /// Destination of progress messages.
     #[arg(skip)]
     pub(crate) remarks: Remarks,
 }
@@ -213,7 +214,7 @@ fn user() -> String {
 /// How long a node may take to say how far it is, where a read has failed already.
 const STATUS_WAIT: Duration = Duration::from_secs(1);
 
-/// What every read takes.
+/// Flags shared by all reads.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReadArgs {
     /// Read consistency: linearizable, local, bounded:DURATION (at most 10m) or at-least:TOKEN
@@ -248,63 +249,63 @@ impl ReadArgs {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a node; without arguments, a working cluster of one
+    /// Run a node (a single-node cluster by default)
     Server(Box<server::ServerArgs>),
-    /// Emulate DPS, IoT hubs and Traffic Manager; or drive an emulator that runs
+    /// Run or control an emulator of DPS, IoT Hub and Traffic Manager
     Emulator(emulator::EmulatorArgs),
-    /// Serve apps as one IoT hub does, and reach each device on the hub that it is on
+    /// Run a gateway that routes IoT Hub service API calls to each device's hub
     Gateway(Box<gateway::GatewayArgs>),
-    /// Play the main job on a cluster in this process, and check it
+    /// Run a self-checking demo on an in-process cluster
     Demo(demo::DemoArgs),
-    /// Say which hub devices are on now
+    /// Look up the current hub of devices
     #[command(visible_alias = "get")]
     Lookup(lookup::LookupArgs),
-    /// Tell what was seen at a hub, and have the mapping verified where that contradicts it
+    /// Report a hub's response for a device, and verify the mapping if they conflict
     Report(report::ReportArgs),
-    /// Compare devices with Azure, and see and end disagreements
+    /// Compare the directory with Azure and resolve drift
     Reconcile(reconcile::ReconcileArgs),
-    /// Move a population of devices to another hub or stamp, and back
+    /// Migrate devices to another hub or stamp
     #[command(aliases = ["migration", "migrations"])]
     Migrate(Box<migrate::MigrateArgs>),
-    /// Empty a hub or stamp in an emergency: closed to newcomers, and all its devices moved at one revision
+    /// Close a hub or stamp to new devices and cut over all its devices (for emergencies)
     Evacuate(migrate::EvacuateArgs),
-    /// Assign, move, read, list and remove devices
+    /// Assign, move, show, list and remove devices
     #[command(alias = "devices")]
     Device(device::DeviceArgs),
     /// Import devices from a file
     Import(import::ImportArgs),
-    /// Export all devices at one revision
+    /// Export a consistent snapshot of the devices
     Export(export::ExportArgs),
-    /// Make the topology as a file describes it, in one revision
+    /// Apply a topology file atomically
     Apply(apply::ApplyArgs),
-    /// List and change stamps
+    /// Manage stamps
     #[command(alias = "stamps")]
     Stamp(ObjectArgs<v1::Stamp>),
-    /// List and change hubs
+    /// Manage hubs
     #[command(alias = "hubs")]
     Hub(ObjectArgs<v1::Hub>),
-    /// List and change provisioning scopes
+    /// Manage provisioning scopes (DPS instances)
     #[command(alias = "scopes")]
     Scope(ObjectArgs<v1::Scope>),
-    /// List and change routes from an app key to a stamp
+    /// Manage routes from a host or tenant to a stamp
     #[command(alias = "routes")]
     Route(ObjectArgs<v1::Route>),
-    /// Say how full stamps and hubs are, and what they cost
+    /// Show the usage, capacity and cost of stamps and hubs
     Capacity(place::CapacityArgs),
-    /// Say where new devices would be put
+    /// Suggest a hub for new devices
     Suggest(place::SuggestArgs),
-    /// Look at the cluster and change who is in it
+    /// Inspect the cluster and manage its nodes
     Cluster(cluster::ClusterArgs),
     /// Show the nodes and their health; short for `cluster status`
     Status,
-    /// Generate load and measure it
+    /// Run benchmarks
     Bench(bench::BenchArgs),
-    /// The bare service that `bench` compares with
+    /// Run the baseline gRPC service for `bench`
     #[command(hide = true)]
     BenchEcho(bench::echo::EchoArgs),
-    /// Print the completions for a shell
+    /// Print a shell completion script
     Completions(shell::CompletionsArgs),
-    /// Write the manual pages into a folder
+    /// Generate man pages
     Man(shell::ManArgs),
     /// Print the version
     Version,

@@ -24,60 +24,62 @@ impl ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Show the cluster as one node sees it
+    /// Show the nodes and their health, as seen by one node
     Status,
-    /// Take in a node that was started with --join and waits; it follows without a vote
+    /// Add a waiting node as a learner; start the node with --join first
     Add(AddArgs),
-    /// Give a caught-up learner a vote
+    /// Promote a caught-up learner to voter
     Promote(NodeArgs),
-    /// Remove a node for good; its ID is never used again
+    /// Remove a node permanently; its ID is never reused
     Remove(NodeArgs),
-    /// Hand leadership over to another voter
+    /// Transfer leadership to another voter
     Transfer(TransferArgs),
-    /// Compare what the replicas hold
+    /// Compare the data digests of all replicas
     Digest(DigestArgs),
 }
 
 #[derive(Debug, Args)]
 struct AddArgs {
-    /// Name that the node must have
+    /// Fail unless the node has this name
     #[arg(long)]
     name: Option<String>,
-    /// Address of its peer listener
+    /// Peer address of the node
     #[arg(long, value_name = "HOST:PORT")]
     peer_address: String,
-    /// Where the node must say that clients reach it
+    /// Fail unless the node advertises this client address
     #[arg(long, value_name = "HOST:PORT")]
     client_address: Option<String>,
-    /// Why, for the record
+    /// Reason to record with the change
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
 }
 
 #[derive(Debug, Args)]
 struct NodeArgs {
-    /// Node ID, or the node's name
+    /// Node ID or name
     node: String,
-    /// Why, for the record
+    /// Reason to record with the change
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
 }
 
 #[derive(Debug, Args)]
 struct TransferArgs {
-    /// Node ID or name of the voter that shall lead; without it the leader chooses
+    /// ID or name of the new leader; by default the current leader chooses a voter
     node: Option<String>,
-    /// Why, for the record
+    /// Reason to record with the change
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
 }
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Exit code 1 where replicas at the same index differ, or a recount does; 4 where a node does not answer."
+    after_help = "\
+Exit codes: 1 if replicas at the same index differ or a recount does not match, 4 if a node does not
+respond."
 )]
 struct DigestArgs {
-    /// Recount every row on each node and compare
+    /// Also recompute each node's digest from its rows
     #[arg(long)]
     recount: bool,
     /// Read consistency: linearizable, local, bounded:DURATION (at most 10m) or at-least:TOKEN

@@ -40,10 +40,10 @@ an epoch. Each change of hub or status adds 1.")]
         after_help = "This changes the mapping only. Use `berth migrate` to update DPS too and track re-registration."
     )]
     Move(MoveArgs),
-    /// Read a device with everything known of it
+    /// Show the details of a device
     #[command(alias = "status")]
     Get(GetArgs),
-    /// List devices, all at one revision
+    /// List devices from a consistent snapshot
     List(ListArgs),
     /// Remove devices from the directory
     Remove(remove::RemoveArgs),
@@ -56,7 +56,7 @@ struct MoveArgs {
     /// Host name of the target hub
     #[arg(long, aliases = ["hub", "to-hub"], value_name = "HUB", value_parser = NonEmptyStringValueParser::new())]
     to: String,
-    /// Only if the mapping is at this epoch
+    /// Fail unless the mapping is at this epoch
     #[arg(long, value_name = "EPOCH")]
     if_epoch: Option<u64>,
     #[command(flatten)]
@@ -67,25 +67,25 @@ struct MoveArgs {
 struct AssignArgs {
     /// Device ID
     id: String,
-    /// Host name of the hub; without it an existing device stays where it is
+    /// Host name of the hub; by default an existing device keeps its hub
     #[arg(long, alias = "to")]
     hub: Option<String>,
-    /// Only if the device has no mapping yet
+    /// Fail if the device already exists
     #[arg(long, visible_alias = "create", conflicts_with = "if_epoch")]
     if_absent: bool,
-    /// Only if the device exists, so that a mistyped ID creates nothing
+    /// Fail if the device does not exist
     #[arg(long, conflicts_with = "if_absent")]
     if_exists: bool,
-    /// Only if the mapping is at this epoch
+    /// Fail unless the mapping is at this epoch
     #[arg(long, value_name = "EPOCH")]
     if_epoch: Option<u64>,
     /// Status to set: unassigned, enrolling, assigned, disabled or failed
     #[arg(long, value_parser = parse::status)]
     status: Option<v1::MappingStatus>,
-    /// A label to set, key=value; all labels given replace the ones there are
+    /// Label to set (repeatable); replaces all existing labels
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
     labels: Vec<(String, String)>,
-    /// Take all labels away
+    /// Remove all labels
     #[arg(long, conflicts_with = "labels")]
     no_labels: bool,
     /// Provisioning scope to set
@@ -98,16 +98,16 @@ struct AssignArgs {
     write: WriteArgs,
 }
 
-/// What every change takes.
+/// Flags shared by all writes.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct WriteArgs {
-    /// Why, for the record
+    /// Reason to record with the change
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
-    /// Request ID (a UUID of version 7) of a write whose outcome is not known, to repeat it safely
+    /// Request ID (UUIDv7); reuse it to safely retry a write whose outcome is unknown
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) request_id: String,
-    /// Say what would happen, but write nothing
+    /// Preview the change without applying it
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
@@ -116,10 +116,10 @@ pub(crate) struct WriteArgs {
 struct GetArgs {
     /// Device ID
     id: String,
-    /// The ID is a registration ID
+    /// Treat the ID as a registration ID
     #[arg(long)]
     registration_id: bool,
-    /// Provisioning scope to find a registration ID in
+    /// Provisioning scope of the registration ID
     #[arg(long, requires = "registration_id")]
     scope: Option<String>,
     #[command(flatten)]
@@ -130,7 +130,7 @@ struct GetArgs {
 struct ListArgs {
     #[command(flatten)]
     filter: FilterArgs,
-    /// Maximum number of devices to list; 0 or no limit lists all
+    /// Maximum number of devices to list; lists all if omitted or 0
     #[arg(long)]
     limit: Option<u64>,
     /// Print one ID per line instead of the table
@@ -140,22 +140,22 @@ struct ListArgs {
     read: ReadArgs,
 }
 
-/// Which devices.
+/// Device filters.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct FilterArgs {
     /// Only devices on this hub
     #[arg(long)]
     hub: Option<String>,
-    /// Only devices on a hub of this stamp
+    /// Only devices in this stamp
     #[arg(long)]
     stamp: Option<String>,
-    /// Only devices with one of these statuses
+    /// Only devices with this status (repeatable; any may match)
     #[arg(long = "status", value_parser = parse::status)]
     statuses: Vec<v1::MappingStatus>,
-    /// Only devices with all of these labels
+    /// Only devices with this label (repeatable; all must match)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
     labels: Vec<(String, String)>,
-    /// Only devices of this scope
+    /// Only devices in this scope
     #[arg(long)]
     scope: Option<String>,
 }

@@ -27,10 +27,10 @@ const WRITE_BYTES: usize = 1 << 18;
 /// Flags of `berth export`.
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// File to write; without it, or with -, stdout
+    /// Output file; writes to stdout if omitted or -
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Format of the file; by default as its name says (.json gets JSON lines, too) or --output, else csv
+    /// File format; defaults to the file extension (.json means jsonl), then --output, then csv
     #[arg(long)]
     format: Option<ExportFormat>,
     #[command(flatten)]
@@ -44,7 +44,7 @@ pub(crate) struct ExportArgs {
 enum ExportFormat {
     /// Comma-separated values with a header line
     Csv,
-    /// One JSON object a line
+    /// One JSON object per line
     Jsonl,
     /// One JSON array
     Json,

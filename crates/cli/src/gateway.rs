@@ -15,31 +15,31 @@ use crate::failure::{EXIT_DONE, Failure};
 use crate::screen::Screen;
 use crate::signals::Signals;
 
-/// Flags of `berth gateway`. Each stands above the environment, that above the file, that above the default.
+/// Flags of `berth gateway`. Precedence: flag, environment, file, default.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Policies, by whose keys apps sign their calls, and the credentials of hubs stand in the configuration file: see
-deploy/gateway.toml. --endpoints names the directory.")]
+Set access policies and hub credentials in the configuration file (see deploy/gateway.toml).
+Use --endpoints to select the Berth cluster.")]
 pub(crate) struct GatewayArgs {
-    /// Configuration file, in TOML
+    /// TOML configuration file
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Address for apps [default: 127.0.0.1:7443]
+    /// Listen address for applications [default: 127.0.0.1:7443]
     #[arg(long, value_name = "ADDR")]
     listen: Option<String>,
-    /// Address for metrics and probes [default: 127.0.0.1:7444]
+    /// Listen address for metrics and probes [default: 127.0.0.1:7444]
     #[arg(long, value_name = "ADDR")]
     http_listen: Option<String>,
-    /// PEM file with the certificate that apps are shown
+    /// PEM file containing the TLS certificate chain
     #[arg(long, value_name = "FILE")]
     certificate_file: Option<PathBuf>,
-    /// PEM file with its private key
+    /// PEM file containing the TLS private key
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Names by which apps call the gateway [default: localhost,127.0.0.1]
+    /// Host names that applications use for the gateway [default: localhost,127.0.0.1]
     #[arg(long, global = true, value_name = "A,B,C", value_delimiter = ',')]
     hosts: Option<Vec<String>>,
-    /// Listen on addresses other than loopback without TLS, and for probes
+    /// Allow non-loopback addresses for plain HTTP, including metrics and probes
     #[arg(long)]
     insecure: bool,
     #[command(subcommand)]

@@ -22,21 +22,21 @@ const REGISTRATIONS_IN_FLIGHT: usize = 32;
 /// Flags of `berth lookup`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Exit codes: 3 where a device is unknown, 1 where a device is known but has no hub to call."
+    after_help = "Exit codes: 1 if a device has no usable hub, 3 if a device is unknown."
 )]
 pub(crate) struct LookupArgs {
     /// Device IDs
     #[arg(value_name = "ID", required_unless_present = "stdin")]
     ids: Vec<String>,
-    /// The IDs are registration IDs
+    /// Treat the IDs as registration IDs
     #[arg(long)]
     registration_id: bool,
-    /// Provisioning scope to find registration IDs in
+    /// Provisioning scope of the registration IDs
     #[arg(long, requires = "registration_id")]
     scope: Option<String>,
     #[command(flatten)]
     read: ReadArgs,
-    /// Read further IDs from stdin: one per line, CSV, a hub export or JSON from `az`
+    /// Also read IDs from stdin: one per line, CSV, a hub export or JSON from `az`
     #[arg(long)]
     stdin: bool,
     #[command(flatten)]

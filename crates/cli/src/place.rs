@@ -22,12 +22,12 @@ pub(crate) struct CapacityArgs {
 
 /// Flags of `berth suggest`.
 #[derive(Debug, Args)]
-#[command(after_help = "Exit code 1 where no hub has room for all of the devices.")]
+#[command(after_help = "The exit code is 1 if no hub has capacity for all the devices.")]
 pub(crate) struct SuggestArgs {
-    /// How many devices; all of them are to go to one hub
+    /// Number of devices to place on one hub
     #[arg(long, default_value_t = 1)]
     devices: u64,
-    /// Only stamps with all of these labels
+    /// Only stamps with this label (repeatable; all must match)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
     labels: Vec<(String, String)>,
     /// Only hubs linked to this scope

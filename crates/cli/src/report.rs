@@ -12,7 +12,7 @@ use crate::screen::{Column, Format, Screen};
 /// Flags of `berth report`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Exit codes: 3 where the device is unknown, 1 where it is known but has no hub to call."
+    after_help = "Exit codes: 1 if the device has no usable hub, 3 if the device is unknown."
 )]
 pub(crate) struct ReportArgs {
     /// Device ID
@@ -20,23 +20,23 @@ pub(crate) struct ReportArgs {
     /// Host name of the hub that was called
     #[arg(long)]
     hub: String,
-    /// Epoch of the mapping that the call went by, as a lookup told it
+    /// Mapping epoch from the lookup used for the call
     #[arg(long)]
     epoch: u64,
-    /// What was seen at the hub
+    /// Result of the call
     #[arg(long, value_enum)]
     observed: Observed,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Observed {
-    /// The device answered
+    /// The device responded
     Ok,
-    /// The hub does not know the device, or has it disabled (404001)
+    /// The device is unknown to the hub or disabled, error 404001
     NotFound,
-    /// The device is not connected (404103)
+    /// The device is not connected, error 404103
     Offline,
-    /// The hub's registry says that it is disabled
+    /// The device is disabled in the hub's registry
     Disabled,
 }
 

@@ -9,14 +9,14 @@ use comfy_table::{Table, presets};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-/// How results are printed.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// For people.
+    /// Human-readable text.
     Table,
     /// One JSON value, indented.
     Json,
-    /// One JSON value a line.
+    /// One JSON value per line.
     Jsonl,
 }
 

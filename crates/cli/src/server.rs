@@ -11,40 +11,40 @@ use clap::Args;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::signals::Signals;
 
-/// Flags of `berth server`. Each stands above the environment, that above the file, that above the default.
+/// Flags of `berth server`. Precedence: flag, environment, file, default.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// Configuration file, in TOML
+    /// TOML configuration file
     #[arg(long, env = "BERTH_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where everything is kept [default: berth-data]
+    /// Data directory [default: berth-data]
     #[arg(long, env = "BERTH_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Address for clients [default: 127.0.0.1:7400]
+    /// Listen address for clients [default: 127.0.0.1:7400]
     #[arg(long, env = "BERTH_LISTEN", value_name = "ADDR")]
     listen: Option<String>,
-    /// Address for peers [default: 127.0.0.1:7401]
+    /// Listen address for peers [default: 127.0.0.1:7401]
     #[arg(long, env = "BERTH_PEER_LISTEN", value_name = "ADDR")]
     peer_listen: Option<String>,
-    /// Address for metrics and probes [default: 127.0.0.1:7402]
+    /// Listen address for metrics, probes and the allocation hook [default: 127.0.0.1:7402]
     #[arg(long, env = "BERTH_HTTP_LISTEN", value_name = "ADDR")]
     http_listen: Option<String>,
-    /// Name of the node, unique in its cluster [default: n1]
+    /// Node name, unique in the cluster [default: n1]
     #[arg(long, env = "BERTH_NODE_NAME", value_name = "NAME")]
     node_name: Option<String>,
-    /// Begin a cluster of these nodes, this one among them; the addresses are peer addresses
+    /// Create a cluster from these node names and peer addresses, including this node
     #[arg(long, env = "BERTH_BOOTSTRAP", value_name = "N1=A1,N2=A2,…", conflicts_with = "join")]
     bootstrap: Option<String>,
-    /// Join the cluster that nodes with these peer addresses belong to
+    /// Join an existing cluster through these peer addresses
     #[arg(long, env = "BERTH_JOIN", value_name = "A1,A2,…")]
     join: Option<String>,
-    /// What clients are told to reach this node by
+    /// Address advertised to clients; defaults to --listen
     #[arg(long, env = "BERTH_ADVERTISE", value_name = "ADDR")]
     advertise: Option<String>,
-    /// What peers are told to reach this node by
+    /// Address advertised to peers; defaults to --peer-listen
     #[arg(long, env = "BERTH_PEER_ADVERTISE", value_name = "ADDR")]
     peer_advertise: Option<String>,
-    /// Listen on addresses other than loopback although there is no authentication
+    /// Allow non-loopback listen addresses; the node does not authenticate callers
     #[arg(long, env = "BERTH_INSECURE", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1,
         require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     insecure: Option<bool>,

@@ -13,14 +13,14 @@ use crate::screen::{Format, Screen};
 /// Flags of `berth completions`.
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
-    /// Which shell
+    /// Shell to generate completions for
     shell: Shell,
 }
 
 /// Flags of `berth man`.
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// Folder that the pages are written into; it is made where it is missing
+    /// Output directory; created if missing
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 }

@@ -60,27 +60,27 @@ impl Metrics {
     pub(crate) fn new() -> Arc<Self> {
         let mut registry = Registry::default();
         let root = registry.sub_registry_with_prefix("berth");
-        root.register("build", "What is running", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
+        root.register("build", "Build information", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
         let berth = root.sub_registry_with_prefix("gateway");
         let calls: Family<_, _, fn() -> Histogram> = Family::new_with_constructor(|| Histogram::new(BOUNDS));
-        let help = "How long calls took, from their headers to the end of their answer";
+        let help = "Duration of calls, from request headers to the end of the response";
         berth.register_with_unit("call_duration", help, Unit::Seconds, calls.clone());
         let (in_flight, connections) = (Gauge::default(), Gauge::default());
-        berth.register("calls_in_flight", "Calls whose answer is not sent yet", in_flight.clone());
-        berth.register("connections", "Connections of callers", connections.clone());
+        berth.register("calls_in_flight", "Number of calls in progress", in_flight.clone());
+        berth.register("connections", "Number of open client connections", connections.clone());
         let (runs, followed, shed) = (Family::default(), Family::default(), Family::default());
         let key_reads = Family::default();
         let help =
-            "Requests to hubs, by what came of them; a call of a device that moves takes more than one";
+            "Requests sent to hubs; one call to a moving device can send several";
         berth.register("hub_requests", help, Family::clone(&runs));
-        let help = "Calls that a hub answered after the device had not been there, or not where it was looked for first";
+        let help = "Calls that a hub answered on a retry, after the device was not found or was offline";
         berth.register("followed", help, Family::clone(&followed));
         berth.register(
             "shed",
-            "Calls that were refused as there were too many, by limit",
+            "Calls rejected at a limit",
             Family::clone(&shed),
         );
-        let help = "Reads of the keys that access tokens of Microsoft Entra ID are signed by, by outcome";
+        let help = "Attempts to load the Microsoft Entra ID token signing keys";
         berth.register("token_key_reads", help, Family::clone(&key_reads));
         let registry = Mutex::new(registry);
         Arc::new(Self { registry, calls, in_flight, runs, followed, shed, key_reads, connections })
@@ -157,7 +157,7 @@ struct Resolving(Resolver);
 impl Collector for Resolving {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let stats = self.0.stats();
-        let help = "Answers to where a device is, by whose word they are; last_known and dps while no node can be reached";
+        let help = "Device resolutions; the sources last_known and dps are fallbacks when no node is reachable";
         let name = "berth_gateway_resolutions";
         let mut answers = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         for (source, count) in by_source(&stats) {
@@ -167,12 +167,12 @@ impl Collector for Resolving {
         let of_client = [
             (
                 "berth_gateway_directory_repeats",
-                "Attempts at the directory after a call's first one",
+                "Retries of directory calls",
                 stats.repeats,
             ),
             (
                 "berth_gateway_directory_hedges",
-                "Lookups that a second node was asked about, as the first one took long",
+                "Lookups also sent to a second node because the first was slow",
                 stats.hedges,
             ),
         ];

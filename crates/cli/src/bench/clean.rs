@@ -18,7 +18,7 @@ const REASON: &str = "bench clean";
     after_help = "Only generated devices on the benchmark hubs are removed. A hub with other devices is kept, and the exit code is 1."
 )]
 pub(super) struct CleanArgs {
-    /// Count the devices, but remove nothing
+    /// Count the devices without removing them
     #[arg(long)]
     dry_run: bool,
 }

@@ -41,16 +41,16 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// Largest answer that is recorded.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 
-/// What the echo does with a message.
+/// Message handling of the echo service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Echoed {
-    /// Reads the request and writes the answer, as protobuf messages
+    /// Decode and encode protobuf messages
     Messages,
-    /// Moves the bytes of both, unread
+    /// Transfer bytes without decoding
     Bytes,
 }
 
-/// The call that is stood in for.
+/// The RPC that the echo service imitates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Method {
     /// `Lookup`
@@ -62,13 +62,13 @@ pub(super) enum Method {
 /// Flags of the hidden command.
 #[derive(Debug, Args)]
 pub(crate) struct EchoArgs {
-    /// What is done with a message
+    /// Message handling
     #[arg(long, value_enum)]
     echoed: Echoed,
-    /// The call that is stood in for
+    /// RPC to imitate
     #[arg(long, value_enum)]
     method: Method,
-    /// Bytes of the answer, which stdin begins with
+    /// Size in bytes of the response to read from stdin
     #[arg(long)]
     answer_bytes: usize,
 }

@@ -35,17 +35,17 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Flags of `berth bench gateway`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Both ways go over TLS and kept connections. The added time is of one caller at a time, whose calls wait for nobody, and
-most of it is the lookup's, which is told by itself; the processor time is of the gateway's process alone, while many call.
-Then another gateway, with few places, gets four times as many calls as it can answer, for ten seconds.")]
+Both paths use TLS and persistent connections. Added latency is measured with one caller, and includes the
+lookup, which is also shown separately. CPU time covers only the gateway process, under concurrent load.
+A second gateway with low limits then receives four times its capacity for ten seconds.")]
 pub(super) struct GatewayBench {
-    /// Callers at one time while processor time is measured
+    /// Concurrent callers when measuring CPU time (1 to 512)
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=512))]
     callers: u16,
-    /// How long to measure
+    /// Duration in seconds (10 to 600)
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(10..=600))]
     seconds: u16,
-    /// End with exit code 5 where a gateway under too much load answers too little, or too late after it
+    /// Exit with 5 if throughput under overload or recovery from overload misses its target
     #[arg(long)]
     check: bool,
 }

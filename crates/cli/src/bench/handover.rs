@@ -46,20 +46,20 @@ const OPERATIONS_PER_MINUTE: f64 = 600.0;
 /// Flags of `berth bench handover`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The fleet's devices are simulated: they register, connect to their hub, and register anew when a direct method tells them to.
-The share counts DPS service API calls, not device registrations, from five seconds after the
-start until one device in fifty is left to be told.")]
+The simulated devices register, connect to their hub, and re-register when nudged by a direct method.
+The quota share counts DPS service API calls, not device registrations. It is measured from five seconds
+after the start until 2% of the enrollment updates remain.")]
 pub(super) struct HandoverBench {
-    /// Devices, all on one hub
+    /// Number of devices on the source hub (1000 to 1000000)
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1_000..=1_000_000))]
     devices: u32,
-    /// By how much Azure's quotas are raised
+    /// Multiplier for Azure's quotas (1 to 1000)
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     factor: u32,
-    /// Tier of the two hubs, of one unit each; those below S3 take devices in more slowly than DPS can be told of them
+    /// Tier of both hubs (one unit each); below S3, the hub limits the rate instead of DPS
     #[arg(long, default_value = "s3", value_parser = parse::tier)]
     tier: v1::HubTier,
-    /// End with exit code 5 where a time or a share misses what is expected of it
+    /// Exit with 5 if a result misses its target
     #[arg(long)]
     check: bool,
 }

@@ -41,11 +41,11 @@ const IN_FLIGHT_MAX: usize = 16_384;
 /// Flags of `berth bench`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A bench writes: it makes a stamp and hubs called bench-…, and devices called bench-… and import-…. Use it on a test cluster.
-`berth bench clean` removes them.
-With --compare-echo, rounds of two seconds alternate between the cluster and a bare gRPC service in another process
-that takes the same requests and gives one recorded answer; the figures are medians of these rounds. It reads and writes
-the messages, as every service has to; with --compare-echo=bytes it moves their bytes unread.")]
+Use a test cluster. Benchmarks create a stamp and hubs named `bench-*`, and devices named `bench-*` and
+`import-*`. `berth bench clean` removes them.
+With --compare-echo, two-second rounds alternate between the cluster and a minimal gRPC service in another
+process. That service receives the same requests and returns one recorded response. Results are medians of
+the rounds.")]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
     command: BenchCommand,
@@ -53,42 +53,42 @@ pub(crate) struct BenchArgs {
 
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    /// One device a call
+    /// Measure single lookups
     Lookup(LookupBench),
-    /// Many devices a call
+    /// Measure batch lookups
     Batch(BatchBench),
-    /// One device a call of the client library, whose callers share calls; against a call for each
+    /// Compare the client library's automatic batching with single lookups
     Resolve(resolve::ResolveBench),
-    /// Assign devices, in batches or one by one
+    /// Measure single or batch assignments
     Assign(AssignBench),
-    /// Import a generated export file
+    /// Measure the import of a generated export file
     Import(ImportBench),
-    /// Lookups while gateways report every device, on a cluster and an emulated Azure of its own
+    /// Measure lookups while every device is reported (starts its own cluster and emulator)
     Reconcile(reconcile::ReconcileBench),
-    /// Cut-overs of populations of several sizes, and lookups meanwhile, on a cluster of its own
+    /// Measure cut-overs and their effect on lookups (starts its own cluster)
     Cutover(cutover::CutoverBench),
-    /// The handover of a fleet of simulated devices, on a cluster and an emulated Azure of its own
+    /// Measure a handover of simulated devices (starts its own cluster and emulator)
     Handover(handover::HandoverBench),
-    /// Twins read through a gateway and right from their hub in turns, on a cluster and an emulated Azure of its own
+    /// Compare twin reads through a gateway with direct reads (starts its own cluster and emulator)
     Gateway(gateway::GatewayBench),
     /// Remove the devices, hubs and stamp that benchmarks created
     #[command(long_flag = "clean")]
     Clean(clean::CleanArgs),
 }
 
-/// What all of them take.
+/// Flags shared by the lookup benchmarks.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LoadArgs {
-    /// Connections
+    /// Number of connections
     #[arg(long, default_value_t = 4)]
     connections: usize,
-    /// Calls in flight on each connection
+    /// Concurrent calls per connection
     #[arg(long, default_value_t = 64)]
     in_flight: usize,
-    /// How long to measure
+    /// Duration in seconds
     #[arg(long, default_value_t = 16)]
     seconds: u64,
-    /// Devices to work on; missing ones are assigned first
+    /// Number of devices; missing devices are created first
     #[arg(long, default_value_t = 100_000)]
     devices: u64,
 }
@@ -100,7 +100,7 @@ struct LookupBench {
     /// Read consistency: linearizable, local, bounded:DURATION (at most 10m) or at-least:TOKEN
     #[arg(long, value_name = "LEVEL", default_value = "linearizable", value_parser = parse::consistency)]
     consistency: v1::Consistency,
-    /// Measure a bare gRPC service of the same messages in turns
+    /// Compare with a minimal gRPC echo service
     #[arg(long, value_name = "WHAT", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "messages")]
     compare_echo: Option<Echoed>,
 }
@@ -109,33 +109,33 @@ struct LookupBench {
 struct BatchBench {
     #[command(flatten)]
     lookup: LookupBench,
-    /// Devices a call
+    /// Devices per call
     #[arg(long, default_value_t = 256)]
     batch: usize,
 }
 
 #[derive(Debug, Args)]
 struct AssignBench {
-    /// How long to measure
+    /// Duration in seconds
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Devices to work on; missing ones are assigned first
+    /// Number of devices; missing devices are created first
     #[arg(long, default_value_t = 100_000)]
     devices: u64,
-    /// Devices a call; 1 makes single assignments
+    /// Devices per call; 1 uses single assignments
     #[arg(long, default_value_t = 1_000)]
     batch: usize,
-    /// Callers, each with one call in flight; 8 for batches and 256 for single assignments unless given
+    /// Concurrent callers; defaults to 8 for batches and 256 for single assignments
     #[arg(long)]
     callers: Option<usize>,
-    /// Connections
+    /// Number of connections
     #[arg(long, default_value_t = 4)]
     connections: usize,
 }
 
 #[derive(Debug, Args)]
 struct ImportBench {
-    /// Lines of the generated file
+    /// Number of devices in the generated file
     #[arg(long, default_value_t = 1_000_000)]
     devices: u64,
 }

@@ -47,16 +47,16 @@ const PER_SECOND: f64 = 10.0;
 /// Flags of `berth bench reconcile`.
 #[derive(Debug, Args)]
 pub(super) struct ReconcileBench {
-    /// Devices, each reported once
+    /// Number of devices, each reported once (1000 to 200000)
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1_000..=200_000))]
     devices: u32,
-    /// Reports a second
+    /// Reports per second (100 to 100000)
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(100..=100_000))]
     rate: u32,
-    /// Connections of the callers of lookups
+    /// Number of lookup connections (1 to 256)
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=256))]
     connections: u16,
-    /// Lookups in flight on each connection
+    /// Concurrent lookups per connection (1 to 1024)
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1_024))]
     in_flight: u16,
 }

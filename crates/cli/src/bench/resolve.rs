@@ -22,13 +22,13 @@ const CONNECTIONS: usize = 4;
 
 #[derive(Debug, Args)]
 pub(super) struct ResolveBench {
-    /// Tasks that resolve devices, each one after another
+    /// Concurrent callers
     #[arg(long, default_value_t = 256)]
     callers: usize,
-    /// How long to measure; the calls that it is compared with take as long again, and one caller alone too
+    /// Duration in seconds of each measurement: batched, unbatched and single-caller
     #[arg(long, default_value_t = 16)]
     seconds: u64,
-    /// Devices to work on; missing ones are assigned first
+    /// Number of devices; missing devices are created first
     #[arg(long, default_value_t = 100_000)]
     devices: u64,
 }

@@ -123,10 +123,10 @@ stamp = "test-1"
 /// Flags of `berth demo`.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// Devices of the export file that is imported
+    /// Number of devices to import (1000 to 1000000)
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(DEVICES_MIN..=DEVICES_MAX))]
     devices: u64,
-    /// Leave the cluster up at the end, and its files where they are
+    /// Keep the cluster running after the demo, and keep its files
     #[arg(long)]
     keep: bool,
 }

@@ -43,7 +43,7 @@ pub(super) struct RemoveArgs {
     named: IdArgs,
     #[command(flatten)]
     filter: FilterArgs,
-    /// Only if the mapping is at this epoch (single device only)
+    /// Fail unless the mapping is at this epoch (single device only)
     #[arg(long, value_name = "EPOCH")]
     if_epoch: Option<u64>,
     /// Confirm a bulk removal

@@ -13,7 +13,7 @@ pub(crate) enum FileFormat {
     /// Any JSON
     #[value(alias = "json")]
     Jsonl,
-    /// What an IoT hub's export job writes
+    /// An IoT Hub device export
     Iothub,
     /// One ID per line
     Ids,

@@ -19,7 +19,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(30);
 /// Longest answer that is read: the counts of all operations take far less.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// Where the emulator that is driven listens.
+/// Connection to the emulator's control API.
 #[derive(Debug, Args)]
 pub(crate) struct At {
     /// Plain HTTP address of the emulator
@@ -31,78 +31,78 @@ pub(crate) struct At {
         global = true
     )]
     control: SocketAddr,
-    /// File with the token that its control API asks for
+    /// File containing the control API token
     #[arg(long, env = "BERTH_EMULATOR_TOKEN_FILE", value_name = "FILE", global = true)]
     token_file: Option<PathBuf>,
 }
 
-/// Drive an emulator that runs.
+/// Commands that control a running emulator.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Control {
     /// Count enrollments, registrations, identities and connections
     Status(#[command(flatten)] At),
-    /// Count the calls answered so far, by operation and status
+    /// Count completed calls by operation and status
     Calls(#[command(flatten)] At),
-    /// Let the next calls of an operation fail
+    /// Make the next calls of an operation fail
     FailNext(FailNextArgs),
-    /// Slow operations down
+    /// Add latency to an operation
     Latency(OperationArgs),
-    /// Make a service unreachable, or reachable again
+    /// Start or end a service outage
     Outage(OutageArgs),
-    /// Let reads of a service tell what was so before a change, for a while after it
+    /// Make a service return stale reads for a time after each change
     Lie(ServiceArgs),
-    /// Let a hub's queries lag behind its registry
+    /// Make a hub's query results lag behind its registry
     QueryLag(ServiceArgs),
     /// Set how long a DPS instance takes to assign a device
     Assigning(ServiceArgs),
-    /// Set where devices of a DPS instance are while they move
+    /// Set which hubs list a device while DPS moves it
     Moving(MovingArgs),
-    /// Multiply throttles and quotas, or switch them off
+    /// Scale or disable throttles and quotas
     Throttle(ThrottleArgs),
-    /// Set how a device answers direct methods
+    /// Set how a device responds to direct methods
     Behave(BehaveArgs),
     /// Connect a device to a hub
     Connect(DeviceArgs),
-    /// Cut a device's connection
+    /// Disconnect a device
     Disconnect(DeviceArgs),
-    /// Have messages wait for a device on its hub, which it never gets
+    /// Queue cloud-to-device messages that are never delivered
     Queue(QueueArgs),
-    /// Cut all connections of a hub
+    /// Disconnect all devices from a hub
     DisconnectAll(HostArgs),
-    /// Make devices that are assigned to a hub, as if each had registered
+    /// Create devices that are already registered on a hub
     Seed(SeedArgs),
     /// Register a device on a hub, regardless of its enrollment; simulates its arrival in a handover
     Place(PlaceArgs),
-    /// Move the emulator's clock forward
+    /// Advance the emulator's clock
     Advance(AdvanceArgs),
-    /// Tell the emulator's time
+    /// Print the emulator's time
     Now(#[command(flatten)] At),
-    /// End all faults, outages, latencies and lies
+    /// Clear all faults, outages, latencies and stale reads
     ClearFaults(#[command(flatten)] At),
     /// Write the state file
     Save(#[command(flatten)] At),
 }
 
-/// A fault to come.
+/// Flags of `berth emulator fail-next`.
 #[derive(Debug, Args)]
 pub(crate) struct FailNextArgs {
-    /// An operation such as dps.enrollment.put, or the beginning of several: dps, hub.twin, device, arm
+    /// Operation, such as dps.enrollment.put, or a prefix, such as dps, hub.twin, device or arm
     operation: String,
-    /// The HTTP status
+    /// HTTP status to return
     status: u16,
-    /// Only calls of this host
+    /// Only calls to this host
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
-    /// The number in the body
+    /// Error code in the response body
     #[arg(long, value_name = "N")]
     code: Option<u32>,
-    /// The message in the body
+    /// Error message in the response body
     #[arg(long, value_name = "TEXT")]
     message: Option<String>,
-    /// Retry-After, in whole seconds
+    /// Value of the Retry-After header
     #[arg(long, value_name = "SECONDS")]
     retry_after: Option<u64>,
-    /// How many calls fail
+    /// Number of calls to fail
     #[arg(long, value_name = "N", default_value_t = 1)]
     count: u32,
     #[command(flatten)]
@@ -112,9 +112,9 @@ pub(crate) struct FailNextArgs {
 /// An operation and a time.
 #[derive(Debug, Args)]
 pub(crate) struct OperationArgs {
-    /// An operation, or the beginning of several: dps, hub.twin, device, arm
+    /// Operation, such as dps.enrollment.put, or a prefix, such as dps, hub.twin, device or arm
     operation: String,
-    /// How long, such as 300ms; 0s ends it
+    /// Delay, such as 300ms; 0s removes it
     #[arg(value_parser = parse::duration)]
     time: Duration,
     #[command(flatten)]
@@ -124,9 +124,9 @@ pub(crate) struct OperationArgs {
 /// A host and a time.
 #[derive(Debug, Args)]
 pub(crate) struct ServiceArgs {
-    /// Its host
+    /// Host name of the service
     host: String,
-    /// How long, such as 300ms; 0s ends it
+    /// Delay, such as 300ms; 0s removes it
     #[arg(value_parser = parse::duration)]
     time: Duration,
     #[command(flatten)]
@@ -136,7 +136,7 @@ pub(crate) struct ServiceArgs {
 /// A host.
 #[derive(Debug, Args)]
 pub(crate) struct HostArgs {
-    /// Its host
+    /// Host name of the hub
     host: String,
     #[command(flatten)]
     at: At,
@@ -145,69 +145,69 @@ pub(crate) struct HostArgs {
 /// An outage.
 #[derive(Debug, Args)]
 pub(crate) struct OutageArgs {
-    /// The host of a hub or a DPS instance, or arm
+    /// Host name of a hub or DPS instance, or arm for Resource Manager
     service: String,
-    /// Whether it begins or ends
+    /// Outage state
     #[arg(value_enum)]
     state: OnOff,
     #[command(flatten)]
     at: At,
 }
 
-/// Whether something is so.
+/// State of a switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OnOff {
-    /// It is.
+    /// Enabled
     On,
-    /// It is not.
+    /// Disabled
     Off,
 }
 
-/// Where devices are while they move.
+/// Flags of `berth emulator moving`.
 #[derive(Debug, Args)]
 pub(crate) struct MovingArgs {
-    /// The DPS instance's host
+    /// Host name of the DPS instance
     dps: String,
-    /// Where a device is meanwhile
+    /// Hubs that list the device during a move
     #[arg(value_enum)]
     moving: Moving,
-    /// How long both hubs know it
+    /// Time for which both hubs list the device
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse::duration)]
     overlap: Duration,
     #[command(flatten)]
     at: At,
 }
 
-/// Where a device is while DPS moves it.
+/// Hubs that list a device while DPS moves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Moving {
-    /// In no hub, from the beginning of the move to its end.
+    /// No hub until the move ends
     Neither,
-    /// In one of them at every instant.
+    /// Exactly one hub at all times
     Atomic,
-    /// In both for a while.
+    /// Source and target during --overlap
     Both,
 }
 
-/// How throttles are scaled.
+/// Flags of `berth emulator throttle`.
 #[derive(Debug, Args)]
 pub(crate) struct ThrottleArgs {
-    /// Whether anything is throttled
+    /// Throttling state
     #[arg(value_enum)]
     state: OnOff,
-    /// What Azure's figures are multiplied by
+    /// Multiplier for Azure's limits
     #[arg(long, value_name = "F", default_value_t = 1.0)]
     factor: f64,
     #[command(flatten)]
     at: At,
 }
 
-/// How a device answers.
+/// Flags of `berth emulator behave`.
 #[derive(Debug, Args)]
 pub(crate) struct BehaveArgs {
-    /// The device's ID
+    /// Device ID
     device: String,
-    /// echo, silent, offline, slow:MILLISECONDS or fails:STATUS
+    /// Response: echo, silent, offline, slow:MILLISECONDS or fails:STATUS
     #[arg(value_parser = behaviour)]
     behaviour: Value,
     #[command(flatten)]
@@ -217,43 +217,43 @@ pub(crate) struct BehaveArgs {
 /// A device at a hub.
 #[derive(Debug, Args)]
 pub(crate) struct DeviceArgs {
-    /// The hub's host
+    /// Host name of the hub
     hub: String,
-    /// The device's ID
+    /// Device ID
     device: String,
     #[command(flatten)]
     at: At,
 }
 
-/// Messages that wait.
+/// Flags of `berth emulator queue`.
 #[derive(Debug, Args)]
 pub(crate) struct QueueArgs {
-    /// The hub's host
+    /// Host name of the hub
     hub: String,
-    /// The device's ID
+    /// Device ID
     device: String,
-    /// How many
+    /// Number of messages
     messages: u8,
     #[command(flatten)]
     at: At,
 }
 
-/// Devices to make.
+/// Flags of `berth emulator seed`.
 #[derive(Debug, Args)]
 pub(crate) struct SeedArgs {
-    /// The DPS instance's host
+    /// Host name of the DPS instance
     dps: String,
-    /// The hub's host, which the instance must be linked to
+    /// Host name of a hub linked to the DPS instance
     hub: String,
-    /// How many
+    /// Number of devices
     count: u32,
-    /// Their IDs are this and a number of six digits
+    /// Device ID prefix; a six-digit number is appended
     #[arg(long, value_name = "TEXT", default_value = "dev-")]
     prefix: String,
     /// Prefix of the registration IDs, if they differ from the device IDs
     #[arg(long, value_name = "TEXT")]
     registration_prefix: Option<String>,
-    /// The first number
+    /// Number of the first device
     #[arg(long, value_name = "N", default_value_t = 0)]
     first: u32,
     #[command(flatten)]
@@ -263,20 +263,20 @@ pub(crate) struct SeedArgs {
 /// A device to move.
 #[derive(Debug, Args)]
 pub(crate) struct PlaceArgs {
-    /// The DPS instance's host
+    /// Host name of the DPS instance
     dps: String,
-    /// The device's registration ID
+    /// Registration ID of the device
     registration: String,
-    /// The hub's host, which the instance must be linked to
+    /// Host name of a hub linked to the DPS instance
     hub: String,
     #[command(flatten)]
     at: At,
 }
 
-/// A step in time.
+/// Flags of `berth emulator advance`.
 #[derive(Debug, Args)]
 pub(crate) struct AdvanceArgs {
-    /// How far, such as 90s or 5m
+    /// Time to advance by, such as 90s or 5m
     #[arg(value_parser = parse::duration)]
     time: Duration,
     #[command(flatten)]

@@ -19,20 +19,20 @@ use crate::screen::{Format, Screen};
 /// What is emulated where no file says otherwise: one DPS instance, two hubs, a thousand devices.
 const EXAMPLE: &str = include_str!("../../../../deploy/emulator.toml");
 
-/// Flags of `berth emulator`. Each stands above the file.
+/// Flags of `berth emulator`. They override the configuration file.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct EmulatorArgs {
-    /// What to emulate, in TOML [default: deploy/emulator.toml as it was when this program was built]
+    /// TOML configuration file; defaults to a built-in copy of deploy/emulator.toml
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Address for HTTPS
+    /// Listen address for HTTPS
     #[arg(long, value_name = "ADDR")]
     listen: Option<SocketAddr>,
-    /// Address for plain HTTP, which the commands below use
+    /// Listen address for plain HTTP, used by the control commands
     #[arg(long, value_name = "ADDR")]
     listen_http: Option<SocketAddr>,
-    /// Where to write the certificate authority that clients have to trust
+    /// Output file for the CA certificate that clients must trust
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     #[command(subcommand)]

@@ -49,60 +49,60 @@ and registrations need --scope. Keys in these files are never stored or printed.
 IoT Edge devices get the label iot-edge=true. Devices with a parent get iot-edge-child=true.
 The exit code is 1 if any line was refused.")]
 pub(crate) struct ImportArgs {
-    /// The file; - reads stdin
+    /// Input file; - reads stdin
     file: PathBuf,
     /// Format of the file; detected by default
     #[arg(long)]
     format: Option<FileFormat>,
-    /// Host name of the hub for lines that name none; needed for iothub
+    /// Hub for records that have none; required for iothub
     #[arg(long, required_if_eq("format", "iothub"))]
     hub: Option<String>,
-    /// Provisioning scope for lines that name none
+    /// Provisioning scope for records that have none
     #[arg(long)]
     scope: Option<String>,
-    /// A twin tag that becomes a label: its path, such as region or site.ring, or LABEL=PATH. What is named here replaces
-    /// all labels that a device has
+    /// Twin tag to import as a label: a path, such as site.ring, or LABEL=PATH (repeatable); replaces all
+    /// existing labels
     #[arg(long = "label-tag", value_name = "TAG")]
     label_tags: Vec<String>,
-    /// What to do with a line that is wrong or refused
+    /// Action on an invalid or rejected record
     #[arg(long, default_value = "stop")]
     on_error: OnError,
-    /// What to do with a device that exists
+    /// Action on an existing device
     #[arg(long, default_value = "update")]
     if_exists: IfExists,
-    /// Check every line against the directory, but write nothing. Room is looked at for 2,000 lines at a time, as if they were all
+    /// Validate without writing; capacity is checked separately for each 2,000 records
     #[arg(long)]
     dry_run: bool,
-    /// Why, for the record
+    /// Reason to record with the change
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// Import ID of an import that broke off, to go on with it
+    /// ID of an interrupted import to resume
     #[arg(long, requires = "from_chunk")]
     import_id: Option<String>,
-    /// First chunk to send, when going on with an import; under a new import ID where none is given
+    /// Chunk to resume from; uses a new import ID unless --import-id is set
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     from_chunk: Option<u64>,
     #[command(flatten)]
     list: ListArgs,
 }
 
-/// What to do with a bad line.
+/// Action on an invalid or rejected record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum OnError {
-    /// End the import before the chunk that holds it
+    /// Stop before its chunk
     Stop,
-    /// Report it and go on
+    /// Report it and continue
     Continue,
 }
 
-/// What to do with a device that exists.
+/// Action on an existing device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum IfExists {
-    /// Make it as the line says
+    /// Apply the record
     Update,
-    /// Leave it as it is
+    /// Keep it unchanged
     Skip,
-    /// Refuse the line
+    /// Reject the record
     Fail,
 }
 

@@ -18,27 +18,27 @@ use crate::screen::Screen;
 /// Flags of `berth migrate create`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Devices are named (ID…, --ids-file), or selected by all of the flags --hub to --percent that are given. Named ones are
-staged and sealed at once; selected ones are chosen when the migration is staged.
-Each --wave takes so many devices that no wave before has taken; what is left goes with a last one.
-Exit code 1 where any device was refused.")]
+List devices by ID or with --ids-file, or use selectors such as --hub and --label. Listed devices are
+staged and sealed immediately. Selectors are evaluated at staging, and all of them must match.
+Each --wave takes members that are not in an earlier wave. Any remaining members form a final wave.
+The exit code is 1 if any device was rejected.")]
 pub(super) struct CreateArgs {
     #[command(flatten)]
     spec: SpecArgs,
-    /// What people call it
+    /// Display name of the migration
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
-    /// Token of the plan that it is to be like: refused where what it was planned by has changed
+    /// Token from `berth migrate plan`; fail if the plan is stale
     #[arg(long, value_name = "TOKEN", default_value = "", hide_default_value = true)]
     plan: String,
-    /// What to do with a named device that is refused
+    /// Action if a listed device is rejected
     #[arg(long, default_value = "stop")]
     on_error: OnError,
     #[command(flatten)]
     write: WriteArgs,
 }
 
-/// What a migration is to do.
+/// Specification of a migration.
 #[derive(Debug, Args)]
 #[command(
     group(ArgGroup::new("population").required(true).multiple(true)
@@ -57,50 +57,51 @@ pub(super) struct SpecArgs {
     mode: ModeArgs,
     #[command(flatten)]
     ramp: RampArgs,
-    /// A wave: a number of devices, a percentage such as 5%, or rest; again for the next one
+    /// Wave size: a device count, a percentage such as 5%, or rest; repeat for each wave
     #[arg(long = "wave", value_name = "SIZE", value_parser = parse::wave)]
     waves: Vec<v1::WaveSize>,
-    /// Key of a route that turns to the target's stamp: with the last wave of a cut-over, or when a handover is completed
+    /// Route to switch to the target stamp with the last cut-over wave, or when a handover completes
+    /// (repeatable)
     #[arg(long = "route", value_name = "KEY")]
     routes: Vec<String>,
     #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::step)]
     traffic: Vec<v1::TrafficStep>,
-    /// The hub or stamp that is selected takes no newcomers from now on
+    /// Cordon the source hub or stamp when the migration is created
     #[arg(long)]
     cordon_source: bool,
-    /// Take seats beyond the target's hard capacity
+    /// Reserve capacity beyond the target's hard limit
     #[arg(long)]
     overcommit: bool,
-    /// Whoever leads stages, starts and completes it without being asked again, also where the provisioning service would not send
-    /// all devices (as with --accept-no-lever); it cannot be rolled back once it is completed
+    /// Let the leader stage, start and complete the migration; implies --accept-no-lever. A completed
+    /// migration cannot be rolled back
     #[arg(long)]
     automatic: bool,
 }
 
 #[derive(Debug, Args)]
 struct SelectorArgs {
-    /// Devices on this hub
+    /// Select devices on this hub
     #[arg(long, alias = "from-hub")]
     hub: Option<String>,
-    /// Devices on any hub of this stamp
+    /// Select devices in this stamp
     #[arg(long, alias = "from-stamp")]
     stamp: Option<String>,
-    /// Devices on this hub or stamp
+    /// Select devices on this hub or stamp
     #[arg(long, value_name = "HUB|STAMP", conflicts_with_all = ["hub", "stamp"])]
     from: Option<String>,
-    /// Devices of this scope
+    /// Select devices in this scope
     #[arg(long)]
     scope: Option<String>,
-    /// Devices with all of these labels
+    /// Select devices with this label (repeatable; all must match)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
     labels: Vec<(String, String)>,
-    /// Devices with this status
+    /// Select devices with this status
     #[arg(long, value_parser = parse::status)]
     status: Option<v1::MappingStatus>,
-    /// So much of these, such as 5% or 0.25%, always the same devices
+    /// Select a deterministic sample of the matching devices, such as 5% or 0.25%
     #[arg(long, value_name = "PERCENT", value_parser = parse::percent)]
     percent: Option<u32>,
-    /// Every device there is: has to be said where nothing else narrows the population down
+    /// Select all devices; required if there is no other selector
     #[arg(long)]
     all: bool,
 }
@@ -111,10 +112,10 @@ struct TargetArgs {
     /// Target hub or stamp
     #[arg(long, value_name = "HUB|STAMP")]
     to: Option<String>,
-    /// Host name of the hub that they go to
+    /// Host name of the target hub
     #[arg(long, value_name = "HUB")]
     to_hub: Option<String>,
-    /// Name of the stamp that they go to: those of its hubs that have room
+    /// Target stamp; members go to its hubs that have free capacity
     #[arg(long, value_name = "STAMP")]
     to_stamp: Option<String>,
 }
@@ -122,11 +123,10 @@ struct TargetArgs {
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 struct ModeArgs {
-    /// All devices of a wave are at their target at one revision; the provisioning service follows
+    /// Switch all mappings of a wave atomically, then update the enrollments
     #[arg(long)]
     cut_over: bool,
-    /// Each device keeps its source until it was seen at its target: the provisioning service is told first, and the device
-    /// registers again (the default)
+    /// Update the enrollments first, and switch each mapping when its device arrives at the target (default)
     #[arg(long)]
     #[allow(dead_code, reason = "said or not, it is what happens without --cut-over")]
     handover: bool,

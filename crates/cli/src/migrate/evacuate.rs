@@ -18,38 +18,41 @@ const FAILOVER_NOTE: &str = "a manual IoT Hub failover (`az iot hub manual-failo
 /// Flags of `berth evacuate`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A place is the host name of a hub or the name of a stamp; hub:NAME and stamp:NAME say which is meant.
-Devices that another migration was to move go along, and leave it.
-Whoever leads takes the evacuation through; `berth migrate watch` follows it, `berth migrate rollback` brings the devices back.
-Exit codes: 3 where there is no such place; with --watch, 1 where it was paused, rolled back or cancelled.")]
+The source and the target are hub host names or stamp names. Use hub:NAME or stamp:NAME if a name is
+ambiguous.
+Members of other migrations leave those migrations and are evacuated too.
+The leader runs the evacuation. Follow it with `berth migrate watch`, or reverse it with `berth migrate
+rollback`.
+Exit codes: 1 if a watched evacuation is paused, rolled back or cancelled, 3 if the hub or stamp does not
+exist.")]
 pub(crate) struct EvacuateArgs {
-    /// The hub or stamp that is emptied
+    /// Source hub or stamp
     #[arg(value_name = "HUB|STAMP")]
     source: String,
-    /// The hub or stamp that its devices go to
+    /// Target hub or stamp
     #[arg(long, value_name = "HUB|STAMP")]
     to: String,
-    /// Why, for the record
+    /// Reason to record with the change
     #[arg(long)]
     reason: String,
-    /// Take seats beyond the target's hard capacity
+    /// Reserve capacity beyond the target's hard limit
     #[arg(long)]
     overcommit: bool,
-    /// Key of a route that turns to the target's stamp in the same revision
+    /// Route to switch to the target stamp in the same revision (repeatable)
     #[arg(long = "route", value_name = "KEY")]
     routes: Vec<String>,
     #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::step)]
     traffic: Vec<v1::TrafficStep>,
-    /// What people call it
+    /// Display name of the migration
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
-    /// Request ID (a UUID of version 7) of an evacuation whose outcome is not known, to repeat it safely
+    /// Request ID (UUIDv7); reuse it to safely retry a write whose outcome is unknown
     #[arg(long, default_value = "", hide_default_value = true)]
     request_id: String,
-    /// Say whether it would be refused, whom it would move and where to, but write nothing
+    /// Validate the evacuation and show its plan without starting it
     #[arg(long)]
     dry_run: bool,
-    /// Follow it until it has ended
+    /// Show progress until the evacuation ends
     #[arg(long, conflicts_with = "dry_run")]
     watch: bool,
 }

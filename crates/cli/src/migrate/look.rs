@@ -27,13 +27,13 @@ pub(super) struct StatusArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {
-    /// Only those in this phase, such as moving or rolled-back
+    /// Only migrations in this phase, such as moving or rolled-back
     #[arg(long, value_parser = parse::migration_phase)]
     phase: Option<v1::MigrationPhase>,
-    /// Only those that have not ended
+    /// Only migrations that have not ended
     #[arg(long)]
     open: bool,
-    /// Most migrations to list; 0 lists all
+    /// Maximum number of migrations to list; 0 lists all
     #[arg(long, default_value_t = 0)]
     limit: u64,
     #[command(flatten)]
@@ -44,13 +44,14 @@ pub(super) struct ListArgs {
 pub(super) struct MembersArgs {
     #[command(flatten)]
     migration: NameArgs,
-    /// Only those this far: staged, instructed, arrived or settled; those with one of the outcomes given beside
+    /// List members in this phase: staged, instructed, arrived or settled (repeatable; adds to --outcome)
     #[arg(long = "phase", value_parser = parse::member_phase)]
     phases: Vec<v1::MemberPhase>,
-    /// Only those that left so, such as straggler or changed-elsewhere; those in one of the phases given beside
+    /// List members that left with this outcome, such as straggler or changed-elsewhere (repeatable; adds to
+    /// --phase)
     #[arg(long = "outcome", value_parser = parse::member_outcome)]
     outcomes: Vec<v1::MemberOutcome>,
-    /// Most members to list; 0 lists all
+    /// Maximum number of members to list; 0 lists all
     #[arg(long, default_value_t = 0)]
     limit: u64,
     #[command(flatten)]

@@ -34,48 +34,49 @@ pub(crate) struct MigrateArgs {
 
 #[derive(Debug, Subcommand)]
 enum MigrateCommand {
-    /// Say what it would do and take; nothing is written
+    /// Preview a migration: members, conflicts, duration and cost
     Plan(Box<plan::PlanArgs>),
-    /// Write a migration down; with device IDs, stage and seal them too
+    /// Create a migration; with device IDs, also stage and seal it
     Create(Box<create::CreateArgs>),
-    /// Choose its members, and keep seats for them at the target
+    /// Add members and reserve capacity for them at the target
     Stage(stage::StageArgs),
-    /// Say that its population is complete
+    /// Finalize the member list
     Seal(verbs::StepArgs),
-    /// Begin with its first wave
+    /// Start the first wave
     Start(verbs::StartArgs),
-    /// Begin with its next wave
+    /// Start the next wave
     Release(verbs::ReleaseArgs),
-    /// Begin nothing new until it is resumed
+    /// Pause a migration; no new moves start until it is resumed
     Pause(verbs::StepArgs),
-    /// Go on where it was paused
+    /// Resume a paused migration
     Resume(verbs::StepArgs),
-    /// Let its members go before anything was moved
+    /// Cancel a migration that has not started, and release its members
     Cancel(verbs::StepArgs),
-    /// Bring its members back to where they were
+    /// Return the members to their source hubs
     Rollback(verbs::RollBackArgs),
-    /// End it for good: it cannot be rolled back any more; or end a rollback that cannot bring all members back
+    /// Complete a migration irreversibly, or end a rollback that cannot return all members
     Complete(verbs::CompleteArgs),
-    /// Forget one that has ended, its members and its history
+    /// Delete a finished migration, its member list and its history
     Forget(verbs::StepArgs),
     /// List migrations
     List(look::ListArgs),
-    /// Say how far it is, and what can be done with it
+    /// Show a migration's progress and possible next steps
     #[command(aliases = ["get", "show"])]
     Status(look::StatusArgs),
-    /// List its members, with how far they are or how they left
+    /// List members with their phase or outcome
     Members(look::MembersArgs),
-    /// Follow it until it has ended, is paused, or only waits to be completed by itself
+    /// Show progress until the migration ends, pauses or only awaits automatic completion
     #[command(
-        after_help = "Exit codes: 0 where all have moved, 1 where it is paused, rolled back or cancelled."
+        after_help = "\
+Exit codes: 0 if all members moved, 1 if the migration is paused, rolled back or cancelled."
     )]
     Watch(NameArgs),
 }
 
-/// Which migration.
+/// Identifies a migration.
 #[derive(Debug, Clone, Args)]
 struct NameArgs {
-    /// The migration: its number, such as 17, or migrations/17
+    /// Migration number or name, such as 17 or migrations/17
     #[arg(value_name = "MIGRATION", value_parser = parse::migration)]
     name: String,
 }

@@ -59,12 +59,12 @@ const LIMIT_COLUMNS: [Column; 5] = [
 /// Flags of `berth migrate plan`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Takes what `berth migrate create` takes, and writes nothing. Exit code 1 where the migration could not be staged as a whole
-as it is now.")]
+Describe the migration as for `berth migrate create`. Planning changes nothing.
+The exit code is 1 if the migration cannot currently be staged in full.")]
 pub(super) struct PlanArgs {
     #[command(flatten)]
     spec: SpecArgs,
-    /// Read so many enrollments of members, drawn evenly, to see whether the provisioning service could send them to their target
+    /// Number of enrollments to sample, to check that DPS can assign members to the target (at most 50)
     #[arg(long, value_name = "N", default_value_t = ENROLLMENTS_MAX, value_parser = clap::value_parser!(u32).range(..=i64::from(ENROLLMENTS_MAX)))]
     enrollments: u32,
     #[command(flatten)]

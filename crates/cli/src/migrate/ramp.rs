@@ -10,31 +10,32 @@ use super::tell;
 use crate::failure::Failure;
 use crate::{parse, present};
 
-/// Flags of how a migration goes.
+/// Flags for pacing, abort thresholds and nudges.
 #[derive(Debug, Args, Default, PartialEq, Eq)]
 pub(super) struct RampArgs {
-    /// Of a handover: begin to move at most so many devices a minute
+    /// Maximum number of device moves to start per minute (handover only)
     #[arg(long, value_name = "DEVICES", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Of an automatic migration: the next wave begins when so much of those before has come [default: 95%]
+    /// With --automatic, start the next wave when this share of earlier waves has arrived [default: 95%]
     #[arg(long, value_name = "PERCENT", value_parser = parse::share)]
     ready: Option<u32>,
-    /// Pause it when more than this was taken to a third hub, or changed by somebody
+    /// Pause if more than this share of members moved to a third hub or was changed outside the migration
     #[arg(long, value_name = "PERCENT", value_parser = parse::share)]
     abort_failed: Option<u32>,
-    /// Pause it when more than this of those DPS was told of has not registered at its target, with --late-after
+    /// Pause if more than this share of members with updated enrollments is late; requires --late-after
     #[arg(long, value_name = "PERCENT", value_parser = parse::share, requires = "late_after")]
     abort_late: Option<u32>,
-    /// How long after DPS was told of them devices are late, such as 30m
+    /// Time after its enrollment update at which a pending device is late, such as 30m
     #[arg(long, value_name = "TIME", value_parser = parse::duration, requires = "abort_late")]
     late_after: Option<Duration>,
-    /// Roll back, and not just pause, where it is aborted: what a cut-over could still be stopped by after its last wave
+    /// Roll back instead of pausing at an abort threshold; only a rollback can stop a cut-over after its last
+    /// wave
     #[arg(long)]
     abort_rolls_back: bool,
-    /// Tell each device to register again by this direct method, once the provisioning service was told
+    /// Direct method that asks each device to re-register after its enrollment update
     #[arg(long, value_name = "METHOD")]
     nudge: Option<String>,
-    /// The same by this desired property of its twin, which a device also finds that is not connected now
+    /// Nudge through this desired twin property instead; offline devices receive it when they reconnect
     #[arg(long, value_name = "PROPERTY", conflicts_with = "nudge")]
     nudge_property: Option<String>,
 }

@@ -40,31 +40,31 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Flags of `berth migrate stage`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A migration that selects its devices is staged without IDs: whoever leads chooses them, and seals the population.
-Devices that are named are all checked first; with --on-error stop none of them is staged where one is refused, or where the
-target has no seats for all.
-Exit code 1 where any device was refused.")]
+Omit the IDs if the migration uses selectors. The leader then selects the members and seals the migration.
+Listed devices are validated first. With --on-error stop, nothing is staged if a device is rejected or the
+target lacks capacity.
+The exit code is 1 if any device was rejected.")]
 pub(super) struct StageArgs {
     #[command(flatten)]
     migration: NameArgs,
     #[command(flatten)]
     named: IdArgs,
-    /// What to do with a device that is refused
+    /// Action if a listed device is rejected
     #[arg(long, default_value = "stop")]
     on_error: OnError,
-    /// Seal the population afterwards
+    /// Seal the migration after staging
     #[arg(long)]
     seal: bool,
     #[command(flatten)]
     write: WriteArgs,
 }
 
-/// What to do with a device that is refused.
+/// Action if a listed device is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum OnError {
-    /// Stage none of them
+    /// Stage no devices
     Stop,
-    /// Report it and go on
+    /// Report it and continue
     Continue,
 }
 

@@ -10,12 +10,12 @@ use crate::failure::{EXIT_DONE, Failure};
 use crate::present;
 use crate::screen::{Format, Screen};
 
-/// Flags that every verb takes.
+/// Flags shared by the commands that change a migration.
 #[derive(Debug, Args)]
 pub(super) struct StepArgs {
     #[command(flatten)]
     migration: NameArgs,
-    /// Only if its last change was this revision; 0 means whatever it was
+    /// Fail unless the migration was last changed at this revision; 0 disables the check
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     if_revision: u64,
     #[command(flatten)]
@@ -26,7 +26,8 @@ pub(super) struct StepArgs {
 pub(super) struct StartArgs {
     #[command(flatten)]
     step: StepArgs,
-    /// Start although Berth cannot tell the provisioning service where some members go, and it may send them elsewhere
+    /// Start even if Berth cannot control the DPS assignment of some members; DPS may assign them to other
+    /// hubs
     #[arg(long)]
     accept_no_lever: bool,
 }
@@ -35,7 +36,7 @@ pub(super) struct StartArgs {
 pub(super) struct ReleaseArgs {
     #[command(flatten)]
     step: StepArgs,
-    /// The wave, from 0, which has to be the next one; without it, whichever is next
+    /// Fail unless this is the next wave (numbered from 0)
     #[arg(long)]
     wave: Option<u32>,
 }
@@ -44,7 +45,7 @@ pub(super) struct ReleaseArgs {
 pub(super) struct RollBackArgs {
     #[command(flatten)]
     step: StepArgs,
-    /// Lookups name the old hub at once, also of devices that have not been seen there again
+    /// Switch all mappings to the source immediately, without waiting for devices to re-register
     #[arg(long)]
     now: bool,
 }
@@ -53,7 +54,7 @@ pub(super) struct RollBackArgs {
 pub(super) struct CompleteArgs {
     #[command(flatten)]
     step: StepArgs,
-    /// How many members may be left that Azure does not agree of, or that cannot be brought back; they are listed as
+    /// Maximum number of members that have not settled or, in a rollback, returned; they are recorded as
     /// stragglers
     #[arg(long, value_name = "DEVICES", default_value_t = 0)]
     stragglers: u64,

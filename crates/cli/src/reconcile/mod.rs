@@ -25,18 +25,20 @@ pub(crate) struct ReconcileArgs {
 
 #[derive(Debug, Subcommand)]
 enum ReconcileCommand {
-    /// Compare one device with Azure now
+    /// Compare one device with Azure
     #[command(
-        after_help = "Exit codes: 3 where nobody knows the device, 1 where Azure disagrees, names no hub, or could not be asked."
+        after_help = "\
+Exit codes: 1 if Azure differs, has no hub for the device or cannot be queried, 3 if the device is unknown
+to both Berth and Azure."
     )]
     Device(DeviceArgs),
-    /// Compare all devices with Azure, at a pace that leaves reports their share
+    /// Compare all devices with Azure, leaving part of the quota for reports
     Sweep(sweep::SweepArgs),
-    /// List the devices that Azure and the directory disagree over
+    /// List devices whose mapping differs from Azure
     Drift(DriftArgs),
-    /// End a disagreement
+    /// Resolve a device's drift
     Resolve(ResolveArgs),
-    /// Say how often Azure may be asked
+    /// Show the budgets for Azure API calls
     Budget(BudgetArgs),
 }
 
@@ -48,13 +50,13 @@ struct DeviceArgs {
 
 #[derive(Debug, Args)]
 struct DriftArgs {
-    /// Only of this class, such as pending or wrong-hub
+    /// Only this drift class, such as pending or wrong-hub
     #[arg(long, value_parser = parse::drift)]
     class: Option<v1::DriftClass>,
-    /// Only of this scope
+    /// Only devices in this scope
     #[arg(long)]
     scope: Option<String>,
-    /// Most devices to list; 0 lists all
+    /// Maximum number of devices to list; 0 lists all
     #[arg(long, default_value_t = 0)]
     limit: u64,
 }
@@ -72,23 +74,23 @@ struct ResolveArgs {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct HowArgs {
-    /// The directory takes Azure's side
+    /// Update the directory to match Azure
     #[arg(long)]
     adopt: bool,
-    /// The provisioning service is made to follow: the device's own enrollment is rewritten
+    /// Update the device's individual enrollment to match the directory
     #[arg(long)]
     enforce: bool,
-    /// Take it from the list; it comes back when it is found again
+    /// Remove the drift entry; it returns if the drift is detected again
     #[arg(long)]
     dismiss: bool,
 }
 
 #[derive(Debug, Args)]
 struct BudgetArgs {
-    /// Only of this scope
+    /// Only this scope
     #[arg(long, conflicts_with = "hub")]
     scope: Option<String>,
-    /// Only of this hub
+    /// Only this hub
     #[arg(long)]
     hub: Option<String>,
 }

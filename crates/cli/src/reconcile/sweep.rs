@@ -17,28 +17,30 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Flags of `berth reconcile sweep`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Exit codes: 1 where the sweep that was watched was interrupted, called off by somebody else, or could not compare everything, 3 where there is none to tell of."
+    after_help = "\
+Exit codes: 1 if a watched sweep is interrupted, incomplete or cancelled by another caller, 3 if there is
+no sweep to show."
 )]
 pub(super) struct SweepArgs {
-    /// Only this scope's provisioning service and the hubs linked to it
+    /// Only this scope's DPS instance and linked hubs
     #[arg(long, conflicts_with = "hub")]
     scope: Option<String>,
     /// Only this hub
     #[arg(long)]
     hub: Option<String>,
-    /// Start none: say how far the one under way is, or how the last one ended
+    /// Show the running or most recent sweep instead of starting one
     #[arg(long, conflicts_with_all = ["scope", "hub", "dry_run"])]
     status: bool,
-    /// Start none: call the one under way off. What it has found and repaired stays
+    /// Cancel the running sweep; its findings and repairs are kept
     #[arg(long, conflicts_with_all = ["scope", "hub", "dry_run", "status"])]
     cancel: bool,
-    /// Wait until it has ended, and say how far it is meanwhile
+    /// Show progress until the sweep ends
     #[arg(long, conflicts_with = "dry_run")]
     watch: bool,
-    /// Say what it would cost, but start none
+    /// Estimate the cost without starting a sweep
     #[arg(long)]
     dry_run: bool,
-    /// Why, for the node's log
+    /// Reason to write to the node's log
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
 }

@@ -22,7 +22,7 @@ pub(super) fn given<const N: usize>(fields: [(&'static str, bool); N]) -> Vec<&'
 
 #[derive(Debug, Args)]
 pub(crate) struct ListOfStamp {
-    /// Only those of this stamp
+    /// Only objects in this stamp
     #[arg(long)]
     pub(super) stamp: Option<String>,
     #[command(flatten)]
@@ -37,7 +37,7 @@ impl From<ReadArgs> for ListOfStamp {
 
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
-    /// Its name, or the key of a route
+    /// Object name or route key
     pub(super) name: String,
     #[command(flatten)]
     pub(super) read: ReadArgs,
@@ -53,7 +53,7 @@ pub(crate) struct UpdateArgs<F: Args> {
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
-    /// Its name, or the key of a route
+    /// Object name or route key
     pub(super) name: String,
     #[command(flatten)]
     pub(super) expected: ExpectedArgs,
@@ -63,17 +63,17 @@ pub(crate) struct DeleteArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ExpectedArgs {
-    /// Only if its last change was this revision; 0 means whatever it was
+    /// Fail unless the object was last changed at this revision; 0 disables the check
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     pub(super) if_revision: u64,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CapacityFields {
-    /// Past so many devices, arrivals are reported; a number or `unlimited`
+    /// Soft limit: warn above this number of devices, or `unlimited`
     #[arg(long, value_name = "DEVICES", value_parser = parse::limit)]
     pub(super) soft: Option<Limit>,
-    /// Past so many devices, arrivals are refused; a number or `unlimited`
+    /// Hard limit: reject new devices above this number, or `unlimited`
     #[arg(long, value_name = "DEVICES", value_parser = parse::limit)]
     pub(super) hard: Option<Limit>,
 }

@@ -14,7 +14,7 @@ use crate::{parse, present};
 
 #[derive(Debug, Args)]
 pub(crate) struct HubFields {
-    /// Host name
+    /// Host name of the hub
     name: String,
     /// State: active, cordoned, draining or offline
     #[arg(long, value_parser = parse::accept_state)]
@@ -24,7 +24,7 @@ pub(crate) struct HubFields {
     /// Tier: f1, b1, b2, b3, s1, s2 or s3
     #[arg(long, value_parser = parse::tier)]
     tier: Option<v1::HubTier>,
-    /// Units of that tier
+    /// Number of IoT Hub units
     #[arg(long)]
     units: Option<u32>,
     #[command(flatten)]
@@ -35,7 +35,7 @@ pub(crate) struct HubFields {
 pub(crate) struct NewHub {
     #[command(flatten)]
     fields: HubFields,
-    /// The stamp that it belongs to
+    /// Stamp that the hub belongs to
     #[arg(long)]
     stamp: String,
 }
@@ -72,8 +72,8 @@ impl From<NewHub> for Described<v1::Hub> {
 
 impl Kind for v1::Hub {
     const WORD: &'static str = "hub";
-    const UPDATES: &'static str = "Change what is given of a hub";
-    const DELETES: &'static str = "Delete a hub that nothing refers to";
+    const UPDATES: &'static str = "Update the specified fields of a hub";
+    const DELETES: &'static str = "Delete an unused hub";
     const COLUMNS: &'static [Column] = &[
         Column("HUB", "/name"),
         Column("STAMP", "/stamp"),

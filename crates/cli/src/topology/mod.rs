@@ -54,7 +54,7 @@ pub(crate) trait Kind: Calls + Debug {
     async fn more(client: &Client, more: Self::More, screen: &mut Screen) -> Result<(), Failure>;
 }
 
-/// Flags of the commands of a kind.
+/// Subcommands for one kind of topology object.
 #[derive(Debug, Args)]
 pub(crate) struct ObjectArgs<K: Kind> {
     #[command(subcommand)]
@@ -65,7 +65,7 @@ pub(crate) struct ObjectArgs<K: Kind> {
 enum ObjectCommand<K: Kind> {
     #[command(about = format!("List {}s by {}", K::WORD, K::KEY))]
     List(K::List),
-    #[command(about = format!("Read a {}", K::WORD))]
+    #[command(about = format!("Show a {}", K::WORD))]
     Get(GetArgs),
     #[command(about = format!("Create a {}", K::WORD))]
     Create(K::New),

@@ -13,7 +13,7 @@ use crate::screen::{Column, Screen};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RouteCommand {
-    /// Say which stamp and app endpoint serve a host or tenant
+    /// Look up the stamp and application endpoint of a host or tenant
     // Beside `get` in the list of commands: both answer a key.
     #[command(display_order = 1)]
     Lookup(GetArgs),
@@ -21,9 +21,9 @@ pub(crate) enum RouteCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct RouteFields {
-    /// Key: a host or tenant
+    /// Route key: a host or tenant
     key: String,
-    /// The stamp that serves it
+    /// Stamp that serves the key
     #[arg(long)]
     stamp: String,
     #[command(flatten)]

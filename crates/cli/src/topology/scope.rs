@@ -18,23 +18,23 @@ use crate::{parse, present};
 pub(crate) struct ScopeFields {
     /// ID scope, such as 0ne00112233
     name: String,
-    /// Host name of its service API
+    /// Host name of the DPS service API
     #[arg(long, value_name = "HOST")]
     service_host: Option<String>,
     /// DPS credential: file:PATH or env:NAME (connection string), token-file:PATH, managed-identity or
     /// workload-identity (both take an optional :CLIENT_ID); never the secret itself
     #[arg(long, value_name = "REFERENCE")]
     credential_ref: Option<String>,
-    /// A hub that is linked to it; all hubs given replace the ones there are
+    /// Linked hub (repeatable); replaces all existing links
     #[arg(long = "linked-hub", value_name = "HUB")]
     linked_hubs: Vec<String>,
-    /// Berth's share of its operations, in percent
+    /// Percentage of the DPS quota that Berth may use
     #[arg(long, value_name = "PERCENT")]
     budget_percent: Option<u32>,
-    /// What is done where both disagree: adopt or enforce
+    /// Drift repair rule: adopt (update the directory) or enforce (update DPS)
     #[arg(long, value_parser = parse::repair)]
     repair: Option<v1::RepairRule>,
-    /// Whether a lookup of an unknown device asks the provisioning service
+    /// Query DPS when a lookup finds no device
     #[arg(long, value_name = "BOOL")]
     read_through: Option<bool>,
     #[command(flatten)]
@@ -67,7 +67,7 @@ impl From<ScopeFields> for Described<v1::Scope> {
 
 impl Kind for v1::Scope {
     const WORD: &'static str = "scope";
-    const UPDATES: &'static str = "Change what is given of a scope";
+    const UPDATES: &'static str = "Update the specified fields of a scope";
     const DELETES: &'static str = "Delete a scope that no device refers to";
     const COLUMNS: &'static [Column] = &[
         Column("SCOPE", "/name"),

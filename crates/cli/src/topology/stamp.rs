@@ -15,26 +15,26 @@ use crate::{parse, present};
 
 #[derive(Debug, Args)]
 pub(crate) struct StampFields {
-    /// Name
+    /// Stamp name
     name: String,
     /// State: active, cordoned, draining or offline
     #[arg(long, value_parser = parse::accept_state)]
     state: Option<v1::AcceptState>,
-    /// A label, key=value; all labels given replace the ones there are
+    /// Label to set (repeatable); replaces all existing labels
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
     labels: Vec<(String, String)>,
     #[command(flatten)]
     capacity: CapacityFields,
-    /// URL of its app endpoint; empty clears it
+    /// URL of the application endpoint; an empty value clears it
     #[arg(long, value_name = "URL")]
     app_endpoint: Option<String>,
-    /// Currency of the cost figures, such as EUR
+    /// Currency, such as EUR; requires --fixed-per-month and --per-device-month
     #[arg(long, value_name = "CODE", requires = "fixed_per_month", requires = "per_device_month")]
     currency: Option<String>,
-    /// Its cost a month without any device; the three figures are set together
+    /// Fixed monthly cost; requires --currency
     #[arg(long, value_name = "AMOUNT", requires = "currency", value_parser = parse::micros)]
     fixed_per_month: Option<u64>,
-    /// Additional cost of each device a month
+    /// Monthly cost per device; requires --currency
     #[arg(long, value_name = "AMOUNT", requires = "currency", value_parser = parse::micros)]
     per_device_month: Option<u64>,
     #[command(flatten)]
@@ -70,8 +70,8 @@ impl From<StampFields> for Described<v1::Stamp> {
 
 impl Kind for v1::Stamp {
     const WORD: &'static str = "stamp";
-    const UPDATES: &'static str = "Change what is given of a stamp";
-    const DELETES: &'static str = "Delete a stamp that nothing refers to";
+    const UPDATES: &'static str = "Update the specified fields of a stamp";
+    const DELETES: &'static str = "Delete an unused stamp";
     const COLUMNS: &'static [Column] = &[
         Column("STAMP", "/name"),
         Column("STATE", "/state"),

@@ -12,19 +12,19 @@ use crate::screen::{Format, Screen};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum StateCommand {
-    /// Let it keep its devices but take no new ones
+    /// Stop accepting new devices; existing devices stay
     Cordon(StateArgs),
-    /// Let it take devices again
+    /// Accept new devices again
     Uncordon(StateArgs),
-    /// Say that it is being emptied; it takes no new devices
+    /// Mark as draining and stop accepting new devices; does not move devices
     Drain(StateArgs),
-    /// Say that it cannot be reached; it takes no new devices
+    /// Mark as unreachable and stop accepting new devices
     Offline(StateArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct StateArgs {
-    /// Its name
+    /// Name of the hub or stamp
     name: String,
     #[command(flatten)]
     write: WriteArgs,

@@ -160,6 +160,6 @@ fn help_tells_a_commands_own_flags_first() {
     let (own, common) = help.split_once("Connection and output:").unwrap();
     assert!(own.contains("--on-error") && !own.contains("--endpoints"), "{own}");
     assert!(common.contains("--endpoints") && !common.contains("--on-error"), "{common}");
-    assert!(own.contains("iothub (what an IoT hub's export job writes)"), "{own}");
+    assert!(own.contains("iothub (an IoT Hub device export)"), "{own}");
     assert!(!help.contains("BERTH_IMPORT_") && help.lines().count() < 60, "{help}");
 }

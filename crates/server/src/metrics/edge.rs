@@ -44,21 +44,21 @@ impl EdgeCollector {
 impl Collector for EdgeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let encoder = &mut encoder;
-        let in_flight = ("berth_rpc_permits_in_use", "Permits in use by class; a batch takes several");
+        let in_flight = ("berth_rpc_permits_in_use", "Concurrency permits in use; a batch uses several");
         self.family(encoder, in_flight, MetricType::Gauge, Gate::used)?;
-        let limit = ("berth_rpc_permits_limit", "Permits there are by class");
+        let limit = ("berth_rpc_permits_limit", "Maximum number of concurrency permits");
         self.family(encoder, limit, MetricType::Gauge, Gate::limit)?;
-        let shed = ("berth_rpc_shed", "Calls refused because their class was full");
+        let shed = ("berth_rpc_shed", "Calls rejected at the concurrency limit of their class");
         self.family(encoder, shed, MetricType::Counter, Gate::refused)?;
 
         let help = "Bytes reserved for buffered requests and unsent responses";
         let buffered =
             encoder.encode_descriptor("berth_rpc_buffered_bytes", help, None, MetricType::Gauge)?;
         gauge(self.budget.used() as u64).encode(buffered)?;
-        let help = "Client connections that are open";
+        let help = "Number of open client connections";
         let open = encoder.encode_descriptor("berth_connections_open", help, None, MetricType::Gauge)?;
         gauge(self.connections.used()).encode(open)?;
-        let help = "Client connections refused because there were too many";
+        let help = "Client connections rejected at the connection limit";
         let refused =
             encoder.encode_descriptor("berth_connections_refused", help, None, MetricType::Counter)?;
         ConstCounter::new(self.connections.refused()).encode(refused)

@@ -13,7 +13,7 @@ pub struct HookMetrics {
 impl HookMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        let help = "Calls of the allocation hook, by outcome; held and placed ones were told a hub";
+        let help = "Allocation hook calls; the outcomes held and placed return a hub";
         registry.register("hook_allocations", help, metrics.calls.clone());
         metrics
     }

@@ -62,7 +62,7 @@ impl Metrics {
             started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
         registry.register_collector(Box::new(process::ProcessCollector { started_unix_seconds }));
         let berth = registry.sub_registry_with_prefix("berth");
-        berth.register("build", "What is running", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
+        berth.register("build", "Build information", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
         let work = Arc::new(WorkMetrics::register(berth));
         let reconcile = Arc::new(ReconcileMetrics::register(berth));
         let hook = Arc::new(HookMetrics::register(berth));

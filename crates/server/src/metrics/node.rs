@@ -65,30 +65,30 @@ impl RaftMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let raft = Self::default();
         let registry = registry.sub_registry_with_prefix("raft");
-        registry.register("term", "Current term", raft.term.clone());
-        registry.register("is_leader", "1 if this node leads", raft.is_leader.clone());
-        registry.register("voters", "Nodes that vote", raft.voters.clone());
-        registry.register("learners", "Nodes that follow without a vote", raft.learners.clone());
-        registry.register("last_log_index", "Newest entry in the log", raft.last_log_index.clone());
+        registry.register("term", "Current Raft term", raft.term.clone());
+        registry.register("is_leader", "1 if this node is the leader, otherwise 0", raft.is_leader.clone());
+        registry.register("voters", "Number of voters", raft.voters.clone());
+        registry.register("learners", "Number of learners", raft.learners.clone());
+        registry.register("last_log_index", "Index of the last log entry", raft.last_log_index.clone());
         registry.register(
             "committed_index",
-            "Newest entry known to be committed",
+            "Index of the last committed entry",
             raft.committed_index.clone(),
         );
-        registry.register("applied_index", "Newest entry applied", raft.applied_index.clone());
+        registry.register("applied_index", "Index of the last applied entry", raft.applied_index.clone());
         registry.register(
             "snapshot_index",
-            "Newest entry that a completed checkpoint holds",
+            "Index of the last checkpointed entry",
             raft.snapshot_index.clone(),
         );
         registry.register(
             "purged_index",
-            "Newest entry that the log no longer holds",
+            "Index of the last purged entry",
             raft.purged_index.clone(),
         );
         registry.register(
             "peer_lag_entries",
-            "Entries that a peer lacks, seen by the leader",
+            "Replication lag of each peer in log entries (leader only)",
             raft.peer_lag.clone(),
         );
         raft
@@ -108,41 +108,41 @@ impl StoreMetrics {
         let store = Self::default();
         let registry = registry.sub_registry_with_prefix("store");
         let (bytes, seconds) = (Unit::Bytes, Unit::Seconds);
-        registry.register("revision", "Revision that reads see", store.revision.clone());
-        registry.register("devices", "Devices held", store.devices.clone());
-        registry.register("hubs", "Hubs held", store.hubs.clone());
-        registry.register("stamps", "Stamps held", store.stamps.clone());
-        registry.register_with_unit("live", "Bytes of rows", bytes.clone(), store.live_bytes.clone());
-        registry.register("pages", "Pages in memory", store.pages.clone());
+        registry.register("revision", "Revision visible to reads", store.revision.clone());
+        registry.register("devices", "Number of devices", store.devices.clone());
+        registry.register("hubs", "Number of hubs", store.hubs.clone());
+        registry.register("stamps", "Number of stamps", store.stamps.clone());
+        registry.register_with_unit("live", "Size of all rows, excluding page overhead", bytes.clone(), store.live_bytes.clone());
+        registry.register("pages", "Number of pages in memory", store.pages.clone());
         registry.register(
             "pinned_roots",
-            "Points in time kept for lists and exports",
+            "Snapshots pinned for lists and exports",
             store.pinned_roots.clone(),
         );
         registry.register_with_unit(
             "disk",
-            "Bytes of the page store on disk",
+            "Size of the page store on disk",
             bytes.clone(),
             store.disk_bytes.clone(),
         );
-        registry.register_with_unit("log", "Bytes of the log on disk", bytes, store.log_bytes.clone());
+        registry.register_with_unit("log", "Size of the Raft log on disk", bytes, store.log_bytes.clone());
         let generation = store.checkpoint_generation.clone();
-        registry.register("checkpoint_generation", "Number of the newest checkpoint", generation);
+        registry.register("checkpoint_generation", "Generation of the last checkpoint", generation);
         let age = store.checkpoint_age_seconds.clone();
-        registry.register_with_unit("checkpoint_age", "Since the newest checkpoint", seconds.clone(), age);
+        registry.register_with_unit("checkpoint_age", "Time since the last checkpoint", seconds.clone(), age);
         let duration = store.checkpoint_duration_seconds.clone();
         registry.register_with_unit(
             "checkpoint_duration",
-            "What the newest checkpoint took",
+            "Duration of the last checkpoint",
             seconds,
             duration,
         );
-        let help = "Openings that fell back to the checkpoint before a damaged one";
+        let help = "Startups that used the previous checkpoint because the last one was corrupt";
         registry.register("fell_back", help, store.fell_back.clone());
         registry.register("rebuilt", "Rebuilds of damaged pages from peers", store.rebuilt.clone());
-        let help = "Times that memory was recounted and the newest checkpoint read again";
+        let help = "Completed integrity checks (scrubs) of memory and the last checkpoint";
         registry.register("scrubs", help, store.scrubs.completed.clone());
-        let help = "Scrubs that found memory or disk damaged";
+        let help = "Scrubs that found corruption in memory or on disk";
         registry.register("scrubs_damaged", help, store.scrubs.damaged.clone());
         store
     }

@@ -21,12 +21,12 @@ pub(super) struct ProcessCollector {
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let help = "When the process started, seconds since 1970";
+        let help = "Process start time in seconds since the Unix epoch";
         let start =
             encoder.encode_descriptor("process_start_time", help, Some(&Unit::Seconds), MetricType::Gauge)?;
         ConstGauge::new(self.started_unix_seconds).encode(start)?;
         if let Some(bytes) = resident_bytes() {
-            let help = "Memory of the process that is resident";
+            let help = "Resident memory size";
             let memory = encoder.encode_descriptor(
                 "process_resident_memory",
                 help,
@@ -36,12 +36,12 @@ impl Collector for ProcessCollector {
             ConstGauge::new(i64::try_from(bytes).unwrap_or(i64::MAX)).encode(memory)?;
         }
         if let Some(open) = open_fds() {
-            let help = "File descriptors that are open";
+            let help = "Number of open file descriptors";
             let fds = encoder.encode_descriptor("process_open_fds", help, None, MetricType::Gauge)?;
             ConstGauge::new(open).encode(fds)?;
         }
         if let Some(seconds) = cpu_seconds("self") {
-            let help = "Processor time used, in user and system mode";
+            let help = "Total user and system CPU time";
             let cpu =
                 encoder.encode_descriptor("process_cpu", help, Some(&Unit::Seconds), MetricType::Counter)?;
             ConstCounter::new(seconds).encode(cpu)?;

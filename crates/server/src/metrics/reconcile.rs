@@ -30,23 +30,23 @@ pub struct ReconcileMetrics {
 impl ReconcileMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        let help = "Questions to Azure, by operation and outcome; those over budget were not sent";
+        let help = "Azure API calls, including calls not sent because the budget was exhausted";
         registry.register("azure_calls", help, metrics.calls.clone());
-        let help = "Operations that may be used at once, as of the last question, by scope and hub";
+        let help = "Operations left in the budget of each scope or hub, as of its last Azure call";
         registry.register("azure_budget_left", help, metrics.budget.clone());
-        let help = "Reports that shared the question of another";
+        let help = "Reports that joined a verification already in progress";
         registry.register("reconcile_flights_joined", help, metrics.joined.clone());
-        let help = "Reports answered by what was found shortly before";
+        let help = "Reports answered from a cached verification";
         registry.register("reconcile_remembered", help, metrics.remembered.clone());
-        let help = "Reports answered by a node that does not lead: the leader told shortly before that nobody may be asked";
+        let help = "Reports that a follower answered because the leader's Azure budget was exhausted";
         registry.register("reconcile_answered_for_leader", help, metrics.answered_for_leader.clone());
-        let help = "Devices known to be in disagreement with Azure, by class; on the leader only";
+        let help = "Devices with known drift (leader only)";
         registry.register("reconcile_drift", help, metrics.drift.clone());
-        let help = "Rows of Azure's listings that could not be read";
+        let help = "Malformed rows in Azure listings";
         registry.register("azure_odd_rows", help, metrics.odd_rows.clone());
-        let help = "Listings that a sweep did not go by: their scope or hub has devices that they lack";
+        let help = "Azure listings that a sweep ignored because they were incomplete";
         registry.register("azure_listings_distrusted", help, metrics.distrusted.clone());
-        let help = "Time since the last complete sweep that this node ran ended, by what it was limited to";
+        let help = "Time since this node last completed a sweep of a scope, a hub or all devices";
         registry.register("reconcile_sweep_age_seconds", help, metrics.sweep_age.clone());
         metrics
     }

@@ -76,7 +76,7 @@ impl Collector for RpcCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let mut family = encoder.encode_descriptor(
             "rpc_server_call_duration",
-            "How long calls took, from their headers to their status",
+            "Duration of gRPC calls, from request headers to response status",
             Some(&Unit::Seconds),
             MetricType::Histogram,
         )?;

@@ -72,25 +72,25 @@ impl WorkMetrics {
         registry.register("route_lookups", "Routes looked up", work.routes.clone());
         registry.register(
             "writes_accepted",
-            "Commands that changed something or confirmed it",
+            "Accepted write commands, including no-ops",
             work.writes.clone(),
         );
-        registry.register("writes_devices", "Devices that accepted commands named", work.devices.clone());
+        registry.register("writes_devices", "Devices in accepted write commands", work.devices.clone());
         registry.register(
             "writes_refused",
-            "Commands refused or in doubt, by reason",
+            "Write commands that were rejected or whose outcome is unknown",
             work.writes_refused.clone(),
         );
-        let help = "Client commands sent in one entry";
+        let help = "Client commands per Raft log entry";
         registry.register("write_group_commands", help, Shared(Arc::clone(&work.group_commands)));
         registry.register(
             "read_index_rounds",
-            "Rounds that confirmed how fresh reads are",
+            "Read index rounds for reads on this node",
             work.read_rounds.clone(),
         );
-        let help = "Rounds of other nodes that this one confirmed as their leader";
+        let help = "Read index requests from other nodes that this node confirmed as leader";
         registry.register("read_index_asked", help, work.read_asked.clone());
-        let help = "Reads that shared one round";
+        let help = "Reads per read index round";
         registry.register("read_index_sharers", help, Shared(Arc::clone(&work.read_sharers)));
         work
     }

@@ -33,32 +33,33 @@ const SIZES_MAX: usize = 8;
 /// Flags of `berth bench cutover`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each population is staged, started, settled and rolled back in turns with the others, once for two flips. They are selected
-by their hub and named one by one in turns. Then the largest is moved while its devices are looked up at half of the rate
-that the cluster can do; a latency counts from the moment at which the lookup was due.")]
+The populations take turns. Each cycle stages, starts, settles and rolls back a migration, and counts as
+two flips. Cycles alternate between selecting members by hub and by ID.
+The largest population is then moved under lookups at half of peak throughput. Latency is measured from
+each lookup's scheduled start.")]
 pub(super) struct CutoverBench {
-    /// Sizes of the populations
+    /// Number of devices in each population
     #[arg(long, value_name = "A,B,C", value_delimiter = ',', default_value = "1000,100000,1000000")]
     devices: Vec<u64>,
-    /// Flips of each population, there and back; rounded up to an even number
+    /// Flips (cut-overs and rollbacks) per population, rounded up to an even number (2 to 1000)
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(2..=1_000))]
     flips: u32,
-    /// How often the largest population is moved while its devices are looked up
+    /// Number of times to move the largest population under lookup load (0 to 100)
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(0..=100))]
     turns: u32,
-    /// Seconds of lookups before each of these moves, while nothing goes on
+    /// Seconds of baseline lookups before each move (1 to 600)
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=600))]
     quiet: u16,
-    /// Connections of the callers of lookups
+    /// Number of lookup connections (1 to 256)
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=256))]
     connections: u16,
-    /// Lookups in flight on each connection, where the largest rate is measured
+    /// Concurrent lookups per connection when measuring peak throughput (1 to 1024)
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1_024))]
     in_flight: u16,
-    /// Seed of the choice of devices that are looked up; drawn unless given
+    /// Seed for choosing the devices to look up; random by default
     #[arg(long)]
     seed: Option<u64>,
-    /// End with exit code 5 where a figure misses what is expected of it
+    /// Exit with 5 if a result misses its target
     #[arg(long)]
     check: bool,
 }
