@@ -61,9 +61,9 @@ impl Cli {
     }
 }
 
-/// All commands, with a variable of the environment behind every flag: `BERTH_` and the words of command and flag,
-/// unless the flag names its own.
-pub(crate) fn full_command() -> clap::Command {
+/// Builds the command tree. Each flag gets the environment variable `BERTH_COMMAND_FLAG` unless it declares
+/// its own.
+pub fn full_command() -> clap::Command {
     with_environment(usage::with_aliases(Cli::command()), "BERTH")
 }
 

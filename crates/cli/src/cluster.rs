@@ -73,11 +73,9 @@ struct TransferArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "\
+#[command(after_help = "\
 Exit codes: 1 if replicas at the same index differ or a recount does not match, 4 if a node does not
-respond."
-)]
+respond.")]
 struct DigestArgs {
     /// Also recompute each node's digest from its rows
     #[arg(long)]

@@ -42,6 +42,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
+pub use args::full_command;
 use args::{Cli, Command};
 use failure::{EXIT_DONE, EXIT_USAGE, Failure};
 use screen::{Remarks, Screen};

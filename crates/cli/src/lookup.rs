@@ -21,9 +21,7 @@ const REGISTRATIONS_IN_FLIGHT: usize = 32;
 
 /// Flags of `berth lookup`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Exit codes: 1 if a device has no usable hub, 3 if a device is unknown."
-)]
+#[command(after_help = "Exit codes: 1 if a device has no usable hub, 3 if a device is unknown.")]
 pub(crate) struct LookupArgs {
     /// Device IDs
     #[arg(value_name = "ID", required_unless_present = "stdin")]

@@ -11,9 +11,7 @@ use crate::screen::{Column, Format, Screen};
 
 /// Flags of `berth report`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Exit codes: 1 if the device has no usable hub, 3 if the device is unknown."
-)]
+#[command(after_help = "Exit codes: 1 if the device has no usable hub, 3 if the device is unknown.")]
 pub(crate) struct ReportArgs {
     /// Device ID
     id: String,

@@ -19,6 +19,8 @@ mod migrate;
 mod operators;
 #[path = "commands/plan.rs"]
 mod plan;
+#[path = "commands/reference.rs"]
+mod reference;
 #[path = "commands/warnings.rs"]
 mod warnings;
 

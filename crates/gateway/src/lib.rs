@@ -27,4 +27,5 @@ mod tls;
 
 pub use config::{Config, ConfigError, Settings};
 pub use front::TIMEOUT_HEADER;
+pub use metrics::example_metrics;
 pub use run::{Addresses, Gateway, StartError};

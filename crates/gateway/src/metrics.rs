@@ -70,20 +70,27 @@ impl Metrics {
         berth.register("connections", "Number of open client connections", connections.clone());
         let (runs, followed, shed) = (Family::default(), Family::default(), Family::default());
         let key_reads = Family::default();
-        let help =
-            "Requests sent to hubs; one call to a moving device can send several";
+        let help = "Requests sent to hubs; one call to a moving device can send several";
         berth.register("hub_requests", help, Family::clone(&runs));
         let help = "Calls that a hub answered on a retry, after the device was not found or was offline";
         berth.register("followed", help, Family::clone(&followed));
-        berth.register(
-            "shed",
-            "Calls rejected at a limit",
-            Family::clone(&shed),
-        );
+        berth.register("shed", "Calls rejected at a limit", Family::clone(&shed));
         let help = "Attempts to load the Microsoft Entra ID token signing keys";
         berth.register("token_key_reads", help, Family::clone(&key_reads));
         let registry = Mutex::new(registry);
         Arc::new(Self { registry, calls, in_flight, runs, followed, shed, key_reads, connections })
+    }
+
+    /// Creates metrics with a sample in every family, for the reference page. The encoder omits empty families.
+    fn example() -> Arc<Self> {
+        let metrics = Self::new();
+        drop(metrics.begin(None));
+        metrics.asked(Operation::GetTwin, "example");
+        metrics.followed(Operation::GetTwin);
+        metrics.shed("example");
+        metrics.read_keys(true);
+        metrics.registry.lock().register_collector(Box::new(Resolving(None)));
+        metrics
     }
 
     /// Begins a call; one that nothing is known of yet has no operation.
@@ -105,7 +112,7 @@ impl Metrics {
 
     /// Tells from now on what this resolver has counted, and all that share its memory.
     pub(crate) fn watch(&self, resolver: Resolver) {
-        self.registry.lock().register_collector(Box::new(Resolving(resolver)));
+        self.registry.lock().register_collector(Box::new(Resolving(Some(resolver))));
     }
 
     /// Counts a call that was refused for their number.
@@ -130,6 +137,15 @@ impl Metrics {
     }
 }
 
+/// Returns OpenMetrics text with a sample of every gateway metric, for the reference page.
+///
+/// # Errors
+/// Fails if a metric cannot be encoded.
+#[doc(hidden)]
+pub fn example_metrics() -> Result<String, fmt::Error> {
+    Metrics::example().text()
+}
+
 impl CallGuard {
     /// Keeps the call's place until its end.
     pub(crate) fn hold(&mut self, place: OwnedSemaphorePermit) {
@@ -150,14 +166,15 @@ impl Drop for CallGuard {
     }
 }
 
-/// By whose word calls are taken to hubs, read off the resolver at scrape time.
+/// Reads the resolver's counters at scrape time. Without a resolver, all counters are zero.
 #[derive(Debug)]
-struct Resolving(Resolver);
+struct Resolving(Option<Resolver>);
 
 impl Collector for Resolving {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let stats = self.0.stats();
-        let help = "Device resolutions; the sources last_known and dps are fallbacks when no node is reachable";
+        let stats = self.0.as_ref().map(Resolver::stats).unwrap_or_default();
+        let help =
+            "Device resolutions; the sources last_known and dps are fallbacks when no node is reachable";
         let name = "berth_gateway_resolutions";
         let mut answers = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         for (source, count) in by_source(&stats) {
@@ -165,11 +182,7 @@ impl Collector for Resolving {
             ConstCounter::new(count).encode(answers.encode_family(&labels)?)?;
         }
         let of_client = [
-            (
-                "berth_gateway_directory_repeats",
-                "Retries of directory calls",
-                stats.repeats,
-            ),
+            ("berth_gateway_directory_repeats", "Retries of directory calls", stats.repeats),
             (
                 "berth_gateway_directory_hedges",
                 "Lookups also sent to a second node because the first was slow",
@@ -214,5 +227,24 @@ fn told(status: Option<StatusCode>) -> &'static str {
         503 => "503",
         504 => "504",
         _ => "other",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn example_includes_every_registered_metric() {
+        let metrics = Metrics::example();
+        let text = metrics.text().unwrap();
+        // The registry has no iterator. Only its debug output lists empty families.
+        let registry = format!("{:?}", metrics.registry.lock());
+        let descriptors: Vec<_> = registry.split("help: \"").skip(1).collect();
+        assert!(!descriptors.is_empty());
+        for descriptor in descriptors {
+            let (help, _) = descriptor.split_once('"').unwrap();
+            assert!(text.contains(help), "add a sample to `Metrics::example` for: {help}");
+        }
     }
 }

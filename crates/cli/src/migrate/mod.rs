@@ -66,10 +66,8 @@ enum MigrateCommand {
     /// List members with their phase or outcome
     Members(look::MembersArgs),
     /// Show progress until the migration ends, pauses or only awaits automatic completion
-    #[command(
-        after_help = "\
-Exit codes: 0 if all members moved, 1 if the migration is paused, rolled back or cancelled."
-    )]
+    #[command(after_help = "\
+Exit codes: 0 if all members moved, 1 if the migration is paused, rolled back or cancelled.")]
     Watch(NameArgs),
 }
 

@@ -5,12 +5,11 @@ use serde_json::{Value, json};
 
 use crate::present;
 
-/// The help of the flag that names one.
+/// Help text of `--traffic`.
 pub(super) const HELP: &str = "\
-An endpoint of Traffic Manager that turns once all waves of a cut-over are at their targets, or with a handover that is completed, \
-such as \
-SUBSCRIPTION/GROUP/fleet/external/green=weight:500: the kind is azure, external or nested, and what it becomes is \
-weight:1 to weight:1000, on, off, or both with a comma; again for the next one";
+Traffic Manager endpoint to change after the last cut-over wave, or when a handover completes (repeatable). \
+ENDPOINT is SUBSCRIPTION/GROUP/PROFILE/KIND/NAME, where KIND is azure, external or nested. \
+CHANGE is weight:N (1 to 1000), on, off, or a combination such as weight:500,on";
 
 /// Reads an endpoint and what it becomes: `SUBSCRIPTION/GROUP/PROFILE/KIND/ENDPOINT=weight:500,on`.
 pub(super) fn step(text: &str) -> Result<v1::TrafficStep, String> {

@@ -26,11 +26,9 @@ pub(crate) struct ReconcileArgs {
 #[derive(Debug, Subcommand)]
 enum ReconcileCommand {
     /// Compare one device with Azure
-    #[command(
-        after_help = "\
+    #[command(after_help = "\
 Exit codes: 1 if Azure differs, has no hub for the device or cannot be queried, 3 if the device is unknown
-to both Berth and Azure."
-    )]
+to both Berth and Azure.")]
     Device(DeviceArgs),
     /// Compare all devices with Azure, leaving part of the quota for reports
     Sweep(sweep::SweepArgs),

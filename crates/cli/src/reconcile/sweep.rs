@@ -16,11 +16,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Flags of `berth reconcile sweep`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "\
+#[command(after_help = "\
 Exit codes: 1 if a watched sweep is interrupted, incomplete or cancelled by another caller, 3 if there is
-no sweep to show."
-)]
+no sweep to show.")]
 pub(super) struct SweepArgs {
     /// Only this scope's DPS instance and linked hubs
     #[arg(long, conflicts_with = "hub")]

@@ -15,7 +15,7 @@ mod work;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::encoding::text::encode;
@@ -30,7 +30,8 @@ pub use reconcile::ReconcileMetrics;
 pub use rpc::RpcMetrics;
 pub use work::{LookupOutcome, WorkMetrics};
 
-use crate::edge::{Budget, Gate, Gates};
+use crate::config::Limits;
+use crate::edge::{Budget, Gate, Gates, Methods};
 
 /// Sets gauges from what they stand for, just before they are shown.
 pub type Sampler = Box<dyn Fn(&Metrics) + Send + Sync>;
@@ -72,6 +73,28 @@ impl Metrics {
         Arc::new(Self { registry, sampler, rpc, work, reconcile, hook, raft, store })
     }
 
+    /// Creates metrics with a sample in every family, for the reference page. The encoder omits empty families.
+    #[doc(hidden)]
+    pub fn example(limits: &Limits) -> Arc<Self> {
+        let metrics = Self::new(UNIX_EPOCH);
+        metrics.watch_edge(
+            Gates::new(limits),
+            Gate::new(limits.connections),
+            Budget::new(limits.buffer_bytes),
+        );
+        metrics.rpc.record(Methods::of_this_build().find("/example"), tonic::Code::Ok, Duration::ZERO);
+        metrics.work.write_refused("example");
+        metrics.reconcile.called("example", "example");
+        metrics.reconcile.left("example", 0);
+        metrics.reconcile.distrusted("example");
+        metrics.reconcile.swept("example", 0);
+        metrics.reconcile.sample(0);
+        metrics.reconcile.set_drift(&std::collections::BTreeMap::new());
+        metrics.hook.answered("example");
+        metrics.raft.set_peer_lag([(1, 0)]);
+        metrics
+    }
+
     /// Sets what is run before each look; a second call replaces the first.
     pub fn set_sampler(&self, sampler: Sampler) {
         *self.sampler.write() = Some(sampler);
@@ -110,6 +133,21 @@ impl fmt::Debug for Metrics {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::{Config, Settings};
+
+    #[test]
+    fn example_includes_every_registered_metric() {
+        let metrics = Metrics::example(&Config::from_settings([Settings::default()]).unwrap().limits);
+        let text = metrics.text().unwrap();
+        // The registry has no iterator. Only its debug output lists empty families.
+        let registry = format!("{:?}", metrics.registry.lock());
+        let descriptors: Vec<_> = registry.split("help: \"").skip(1).collect();
+        assert!(!descriptors.is_empty());
+        for descriptor in descriptors {
+            let (help, _) = descriptor.split_once('"').unwrap();
+            assert!(text.contains(help), "add a sample to `Metrics::example` for: {help}");
+        }
+    }
 
     #[test]
     fn the_text_has_every_family_and_ends_as_openmetrics() {

@@ -81,11 +81,7 @@ impl RaftMetrics {
             "Index of the last checkpointed entry",
             raft.snapshot_index.clone(),
         );
-        registry.register(
-            "purged_index",
-            "Index of the last purged entry",
-            raft.purged_index.clone(),
-        );
+        registry.register("purged_index", "Index of the last purged entry", raft.purged_index.clone());
         registry.register(
             "peer_lag_entries",
             "Replication lag of each peer in log entries (leader only)",
@@ -112,7 +108,12 @@ impl StoreMetrics {
         registry.register("devices", "Number of devices", store.devices.clone());
         registry.register("hubs", "Number of hubs", store.hubs.clone());
         registry.register("stamps", "Number of stamps", store.stamps.clone());
-        registry.register_with_unit("live", "Size of all rows, excluding page overhead", bytes.clone(), store.live_bytes.clone());
+        registry.register_with_unit(
+            "live",
+            "Size of all rows, excluding page overhead",
+            bytes.clone(),
+            store.live_bytes.clone(),
+        );
         registry.register("pages", "Number of pages in memory", store.pages.clone());
         registry.register(
             "pinned_roots",
