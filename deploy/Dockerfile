@@ -1,4 +1,4 @@
-# Berth and the libraries it needs, nothing else: no shell, no package manager, no base image.
+# A minimal image with Berth and its shared libraries. It has no base image, shell or package manager.
 #
 #   cargo build --release
 #   deploy/image-root target/release/berth target/image-root
@@ -8,7 +8,7 @@ COPY . /
 USER 65532:65532
 VOLUME /var/lib/berth
 ENV BERTH_DATA_DIR=/var/lib/berth
-# Clients, peers, metrics.
+# Client, peer and metrics ports.
 EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/usr/bin/berth"]

@@ -1,16 +1,16 @@
-# Three nodes on one machine, for trying out; in production each node has a machine and a disk of its own.
+# A three-node cluster on one machine, for evaluation. In production, give each node its own machine and disk.
 #
 #   (build the image `berth` first: see deploy/Dockerfile)
 #   docker compose -p berth -f deploy/compose.yaml up -d
 #   berth --endpoints 127.0.0.1:7410,127.0.0.1:7420,127.0.0.1:7430 cluster status
 #
-# There is no authentication yet: clients reach the nodes through loopback only, peers through a network of their own.
+# Berth has no authentication, so ports are published only on loopback and peers use a private network.
 x-node: &node
   image: berth
   restart: unless-stopped
-  # Long enough to hand leadership over and write a last checkpoint.
+  # Allows time to transfer leadership and write a final checkpoint.
   stop_grace_period: 60s
-  # For clients' connections, the log and the pages.
+  # File descriptors for client connections, the log and the page store.
   ulimits: { nofile: 65536 }
   read_only: true
   cap_drop: [ALL]
