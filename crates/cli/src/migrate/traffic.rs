@@ -180,7 +180,8 @@ mod tests {
         };
         assert_eq!(
             line(&traffic),
-            "fleet/green: weight 500: DONE at 1970-01-01T00:00:00Z, DNS has forgotten at 1970-01-01T00:01:00Z, before it was \
+            "fleet/green: weight 500: DONE at 1970-01-01T00:00:00Z, waits for DNS until 1970-01-01T00:01:00Z plus \
+             azure.traffic_margin_seconds, before it was \
              weight 5, on"
         );
         traffic.stage = v1::TrafficStage::Intended.into();
