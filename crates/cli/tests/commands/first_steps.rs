@@ -1,4 +1,4 @@
-//! What somebody meets who has never used Berth: README's own commands, mistyped values, a server that is not there.
+//! A new user's first steps: the manual's commands, mistyped values and a missing server.
 
 use std::time::Instant;
 
@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 
 use super::{PATIENCE, Page, Ran, Stage, berth_at};
 
-const README: &str = include_str!("../../../../README.md");
+const MANUAL: &str = include_str!("../../../../docs/operations.md");
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/");
 
-/// The commands of README.md's section on use, as words.
+/// The manual's everyday commands, split into arguments.
 fn commands() -> Vec<Vec<String>> {
-    let section = README.split("## Use it").nth(1).unwrap().split("```").nth(1).unwrap();
+    let section = MANUAL.split("## Everyday commands").nth(1).unwrap().split("```").nth(1).unwrap();
     let words = |line: &str| {
         let line = line.split(" #").next().unwrap();
         // Text in quotes is one word.
@@ -25,7 +25,7 @@ fn commands() -> Vec<Vec<String>> {
 }
 
 #[test]
-fn the_commands_of_the_readme_work_in_their_order() {
+fn everyday_commands_work_in_order() {
     let stage = Stage::new();
     let devices = stage.folder.path().join("devices.jsonl").display().to_string();
     let commands = commands();
@@ -36,10 +36,6 @@ fn the_commands_of_the_readme_work_in_their_order() {
             .map(|word| word.replace("deploy/", DEPLOY).replace("devices.jsonl", &devices))
             .collect();
         let words: Vec<&str> = command.iter().map(String::as_str).collect();
-        if matches!(words[..], ["bench", ..]) {
-            // Its own test runs it.
-            continue;
-        }
         // Without credentials Azure cannot be compared with, and the sweep says so.
         let due = u8::from(matches!(words[..], ["reconcile", "sweep", ..]));
         let began = Instant::now();
