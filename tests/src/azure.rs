@@ -110,20 +110,26 @@ impl Azure {
         format!("file:{}", self.folder.path().join(file).display())
     }
 
-    /// Has devices on these hubs, and connected there, where they are not: as if an operator had made Azure follow.
+    /// Enrolls, registers and connects devices at these hubs, as an operator would.
+    ///
+    /// A device that is already there still needs its enrollment reset. It may have left a handover after its enrollment
+    /// was updated, and Berth does not overwrite an enrollment that names a third hub.
     pub async fn follow(&self, devices: Vec<(String, String)>) {
         let assigned = self.running.assignments(SCOPE);
         for (device, hub) in devices {
             let is_there = |held: &berth_emulator::Assignment| {
                 held.device_id == device && held.hub.as_deref() == Some(hub.as_str())
             };
-            if assigned.iter().any(is_there) {
-                continue;
+            // The emulator refuses to place a device while it registers.
+            let placed = eventually(|| async {
+                let place =
+                    Command::Place { dps: DPS.to_owned(), registration_id: device.clone(), hub: hub.clone() };
+                self.running.command(place).await.ok()
+            });
+            assert!(placed.await.is_some(), "cannot place {device} on {hub}");
+            if !assigned.iter().any(is_there) {
+                self.running.command(Command::Connect { hub, device }).await.unwrap();
             }
-            let place =
-                Command::Place { dps: DPS.to_owned(), registration_id: device.clone(), hub: hub.clone() };
-            self.running.command(place).await.unwrap();
-            self.running.command(Command::Connect { hub, device }).await.unwrap();
         }
     }
 }
