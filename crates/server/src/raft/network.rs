@@ -275,7 +275,7 @@ impl RaftNetworkV2<BerthConfig> for Peer {
     ///
     /// openraft abandons a heartbeat after one interval, which is shorter than a slow round trip. The call continues in
     /// the background, and its response stands in for the next heartbeat that times out. This keeps the leader's lease
-    /// alive. [`Answers`] records the true send time, which is what confirms reads.
+    /// alive. `Answers` records the true send time, which is what confirms reads.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<BerthConfig>,
