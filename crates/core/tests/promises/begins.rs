@@ -4,6 +4,7 @@ use berth_core::migration::{
     AbortRule, Breach, HISTORY_MAX, MemberOutcome, Members, Migration, MigrationSpec, Mode, Next, Phase,
     Population, Ramp, SHARE_PARTS, Selector, THINKING_SECONDS, Target, WaveSize, digest_of, next,
 };
+use berth_core::reconcile::{Case, DriftClass, RegistrationSeen, Verdict, Why, judge};
 use berth_core::{
     Assign, ChunkNo, Command, DeviceId, EvidenceSource, Expect, HubName, HubPatch, MemberEvent, MemberNotes,
     MigrationNo, MigrationStep, ObjectPatch, Origin, PlaceState, Precondition, Rejection, ScopePatch,
@@ -650,4 +651,51 @@ fn what_was_seen_of_a_member_before_it_moved_does_not_move_it_back() {
     // It may be refused or pass nobody on.
     let _ = world.verb(Verb::Note(notes));
     assert_eq!(row(&world).hub, there.hub, "an old word has moved it");
+}
+
+/// The device registers at the target just before the rollback, and the leader never sees it arrive.
+#[test]
+fn report_does_not_undo_immediate_rollback() {
+    let mut world = World::new();
+    let spec = MigrationSpec { target: Target::Hub(hub(1)), ..spec(Mode::Handover, Ramp::default()) };
+    world.accept(Command::CreateMigration(Box::new(spec))).unwrap();
+    let device = device("imported");
+    let import = Assign {
+        device: device.clone(),
+        hub: Some(hub(0)),
+        status: None,
+        labels: None,
+        scope: Some(SCOPES[0].parse().unwrap()),
+        registration: None,
+        precondition: Precondition::None,
+        origin: Origin::Imported,
+        evidence: EvidenceSource::Import,
+    };
+    world.accept(Command::Assign(import)).unwrap();
+    let members = vec![(device.clone(), WaveNo(0))];
+    let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(1), members };
+    for verb in [Verb::Stage(chunk), Verb::Seal, START] {
+        world.verb(verb).unwrap();
+    }
+    world.note(MemberEvent::Told, &["imported"]);
+    let registration =
+        RegistrationSeen::Assigned { hub: hub(1), device: device.clone(), updated: Some(world.now) };
+    world.verb(Verb::RollBack { at_once: true }).unwrap();
+    world.note(MemberEvent::Untold, &["imported"]);
+    world.verb(Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false }).unwrap();
+    world.verb(Verb::Finish).unwrap();
+
+    let (topology, mapping) = (&world.walk.model.topology, world.walk.model.device(&device).unwrap());
+    let case = Case {
+        scope: topology.scope(mapping.scope.unwrap()).unwrap(),
+        device: &device,
+        mapping: Some(&mapping),
+        way: None,
+        registration: &registration,
+        identity: None,
+        why: Why::Report,
+        now: world.now,
+    };
+    let verdict = judge(topology, &case);
+    assert!(matches!(&verdict, Verdict::Drift(drift) if drift.class == DriftClass::Pending), "{verdict:?}");
 }

@@ -56,6 +56,15 @@ struct Shadow {
     called_back: u32,
 }
 
+/// Returns true if an immediate rollback has just restored the enrollment of a member at its source.
+fn is_restored_by_immediate_rollback(model: &Model, before: &Mapping, after: &Mapping) -> bool {
+    let (Some(old), Some(new)) = (before.member, after.member) else { return false };
+    let head = &model.migrations.get(old.migration).unwrap().head;
+    let is_immediate = head.phase == Phase::RollingBack && head.returns_at_once;
+    let is_restored = old.migration == new.migration && old.is_told && !new.is_told;
+    model.feature_level() >= 2 && is_immediate && is_restored && before.hub != Some(old.target)
+}
+
 impl Shadow {
     /// Checks an accepted command, and keeps what it did.
     fn follow(&mut self, before: &Model, after: &Model, command: &Command, outcome: &Outcome) {
@@ -82,7 +91,12 @@ impl Shadow {
                 }
                 None => {
                     assert_eq!(visible(is), visible(was), "{device} was not to change");
-                    assert_eq!((is.revision, is.evidence), (was.revision, was.evidence));
+                    assert_eq!(is.revision, was.revision);
+                    if is_restored_by_immediate_rollback(before, was, is) {
+                        assert_eq!(is.evidence.source, EvidenceSource::Operator);
+                    } else {
+                        assert_eq!(is.evidence, was.evidence);
+                    }
                 }
             }
         }

@@ -211,6 +211,11 @@ impl<V: View> Run<'_, V> {
             }
             MemberEvent::Untold if member.is_told => {
                 member.is_told = false;
+                // The device may have registered at the target unobserved. The operator's rollback must outrank
+                // that DPS record, or the next report would move the mapping to the target.
+                if is_back_at_once && !is_at_target && self.view.feature_level() >= 2 {
+                    after.evidence = self.stamped(EvidenceSource::Operator);
+                }
                 None
             }
             // Where a device is goes before where it should be: also one that comes while the others return. Only where all
