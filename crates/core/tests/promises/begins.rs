@@ -659,6 +659,12 @@ fn report_does_not_undo_immediate_rollback() {
     let mut world = World::new();
     let spec = MigrationSpec { target: Target::Hub(hub(1)), ..spec(Mode::Handover, Ramp::default()) };
     world.accept(Command::CreateMigration(Box::new(spec))).unwrap();
+    let patch = ScopePatch {
+        linked_hubs: Some([hub(0), hub(1)].into()),
+        ..ScopePatch::of(SCOPES[0].parse().unwrap())
+    };
+    let patches = vec![(Expect::Any, ObjectPatch::Scope(patch))];
+    world.accept(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
     let device = device("imported");
     let import = Assign {
         device: device.clone(),
@@ -674,7 +680,7 @@ fn report_does_not_undo_immediate_rollback() {
     world.accept(Command::Assign(import)).unwrap();
     let members = vec![(device.clone(), WaveNo(0))];
     let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(1), members };
-    for verb in [Verb::Stage(chunk), Verb::Seal, START] {
+    for verb in [Verb::Stage(chunk), Verb::Seal, START_ANYWAY] {
         world.verb(verb).unwrap();
     }
     world.note(MemberEvent::Told, &["imported"]);
