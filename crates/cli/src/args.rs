@@ -1,20 +1,18 @@
 //! The command line as a whole; each command's own flags stand with the command.
 
 use std::ffi::OsString;
-use std::time::Duration;
 
-use berth_client::{Client, Error, v1};
-use berth_proto::token::ReadToken;
+use berth_client::v1;
+use berth_commands::options::Common;
+use berth_commands::screen::Format;
+use berth_commands::topology::ObjectArgs;
+use berth_commands::{apply, cluster, device, export, import, lookup, migrate, place, reconcile, report};
+#[cfg(feature = "lab")]
+use berth_lab::{bench, demo, emulator};
 use clap::parser::ValueSource;
-use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::failure::{EXIT_UNAVAILABLE, Failure};
-use crate::screen::{Format, Remarks};
-use crate::topology::ObjectArgs;
-use crate::{
-    apply, awaited, bench, cluster, demo, device, emulator, export, gateway, import, lookup, migrate, parse,
-    place, present, reconcile, report, server, shell, usage,
-};
+use crate::{gateway, server, shell, usage};
 
 /// The parsed command line.
 #[derive(Debug, Parser)]
@@ -128,134 +126,18 @@ fn words(name: &str) -> String {
     name.replace('-', "_").to_ascii_uppercase()
 }
 
-/// What the flags that every command takes stand under.
-const HEADING: &str = "Connection and output";
-
-/// Global options.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct Common {
-    /// Comma-separated client addresses of one or more nodes
-    #[arg(
-        long,
-        global = true,
-        help_heading = HEADING,
-        hide_env_values = true,
-        env = "BERTH_ENDPOINTS",
-        value_name = "A,B,C",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7400"
-    )]
-    pub(crate) endpoints: Vec<String>,
-    /// True if a flag or variable set the endpoints. Otherwise a configuration file may set them.
-    #[arg(skip)]
-    pub(crate) endpoints_given: bool,
-    /// Output format: table, json (or --json) or jsonl (one value per line)
-    #[arg(
-        long,
-        short,
-        global = true,
-        help_heading = HEADING,
-        hide_env = true,
-        hide_possible_values = true,
-        env = "BERTH_OUTPUT",
-        value_name = "FORMAT",
-        default_value = "table"
-    )]
-    pub(crate) output: Format,
-    /// Timeout per call, including retries, such as 500ms, 10s or 2m
-    #[arg(
-        long,
-        global = true,
-        help_heading = HEADING,
-        hide_env = true,
-        env = "BERTH_TIMEOUT",
-        value_name = "DURATION",
-        default_value = "10s",
-        value_parser = parse::duration
-    )]
-    pub(crate) timeout: Duration,
-    /// Name to record with changes; defaults to your user name
-    #[arg(
-        long,
-        global = true,
-        help_heading = HEADING,
-        hide_env = true,
-        env = "BERTH_ACTOR",
-        value_name = "NAME"
-    )]
-    pub(crate) actor: Option<String>,
-    /// Destination of progress messages.
-    #[arg(skip)]
-    pub(crate) remarks: Remarks,
-}
-
-impl Common {
-    /// A client of these endpoints.
-    pub(crate) fn client(&self) -> Result<Client, Error> {
-        let actor = self.actor.clone().unwrap_or_else(user);
-        let options = berth_client::Options { deadline: self.timeout, actor, ..Default::default() };
-        let client = Client::connect(&self.endpoints, options)?;
-        awaited::tell(self.endpoints.clone(), self.timeout, self.remarks.clone());
-        Ok(client)
-    }
-}
-
-/// Returns the operating-system user, which is the default actor.
-fn user() -> String {
-    let from_environment = |variable: &str| std::env::var(variable).ok().filter(|name| !name.is_empty());
-    from_environment("USER").or_else(|| from_environment("LOGNAME")).unwrap_or_else(|| {
-        let uid = rustix::process::getuid().as_raw().to_string();
-        let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-        let entry = passwd.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()));
-        entry.and_then(|line| line.split(':').next()).map_or_else(|| format!("uid-{uid}"), str::to_owned)
-    })
-}
-
-/// How long a node may take to say how far it is, where a read has failed already.
-const STATUS_WAIT: Duration = Duration::from_secs(1);
-
-/// Flags shared by all reads.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct ReadArgs {
-    /// Read consistency: linearizable, local, bounded:DURATION (at most 10m) or at-least:TOKEN
-    #[arg(long, value_name = "LEVEL", default_value = "linearizable", value_parser = parse::consistency)]
-    pub(crate) consistency: v1::Consistency,
-}
-
-impl ReadArgs {
-    /// The failure of a read. Where the token that it goes by is ahead of the nodes, that is said.
-    pub(crate) async fn explain(&self, client: &Client, error: Error) -> Failure {
-        let token = match &self.consistency.level {
-            Some(v1::consistency::Level::AtLeast(token)) => ReadToken::decode(token).ok(),
-            _ => None,
-        };
-        let Some(wanted) = token.filter(|_| error.is_unavailable()).map(|token| token.revision.0) else {
-            return error.into();
-        };
-        match client.with_deadline(STATUS_WAIT).status(v1::StatusRequest {}).await {
-            Ok(status) if present::revision(status.header.as_ref()) < wanted => Failure {
-                code: EXIT_UNAVAILABLE,
-                message: format!(
-                    "no node has reached revision {wanted} yet, which the token stands for: node {} is at {}",
-                    status.node_id,
-                    present::revision(status.header.as_ref())
-                ),
-            },
-            _ => error.into(),
-        }
-    }
-}
-
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a node (a single-node cluster by default)
     Server(Box<server::ServerArgs>),
     /// Run or control an emulator of DPS, IoT Hub and Traffic Manager
+    #[cfg(feature = "lab")]
     Emulator(emulator::EmulatorArgs),
     /// Run a gateway that routes IoT Hub service API calls to each device's hub
     Gateway(Box<gateway::GatewayArgs>),
     /// Run a self-checking demo on an in-process cluster
+    #[cfg(feature = "lab")]
     Demo(demo::DemoArgs),
     /// Look up the current hub of devices
     #[command(visible_alias = "get")]
@@ -299,9 +181,11 @@ pub(crate) enum Command {
     /// Show the nodes and their health; short for `cluster status`
     Status,
     /// Run benchmarks
+    #[cfg(feature = "lab")]
     Bench(bench::BenchArgs),
     /// Run the baseline gRPC service for `bench`
     #[command(hide = true)]
+    #[cfg(feature = "lab")]
     BenchEcho(bench::echo::EchoArgs),
     /// Print a shell completion script
     Completions(shell::CompletionsArgs),

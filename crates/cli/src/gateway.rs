@@ -4,16 +4,15 @@ mod token;
 
 use std::path::PathBuf;
 
+use berth_commands::failure::{EXIT_DONE, Failure};
+use berth_commands::options::Common;
+use berth_commands::screen::Screen;
+use berth_commands::signals::Signals;
 use berth_gateway::config::TlsSettings;
 use berth_gateway::{Config, Gateway, Settings};
 use berth_server::config::from_file;
 use berth_server::notify::Notifier;
 use clap::{Args, Subcommand};
-
-use crate::args::Common;
-use crate::failure::{EXIT_DONE, Failure};
-use crate::screen::Screen;
-use crate::signals::Signals;
 
 /// Flags of `berth gateway`. Precedence: flag, environment, file, default.
 #[derive(Debug, Args)]
@@ -89,7 +88,7 @@ pub(crate) async fn run(common: &Common, args: Box<GatewayArgs>, screen: &mut Sc
         return token::run(token, settings, screen);
     }
     let config = Config::from_settings(settings).map_err(|error| Failure::usage(error.to_string()))?;
-    crate::logging::start().map_err(Failure::usage)?;
+    berth_commands::logging::start().map_err(Failure::usage)?;
     let mut signals = Signals::new().map_err(|error| Failure::refused(error.to_string()))?;
     let notifier = Notifier::new(std::env::var_os("NOTIFY_SOCKET"));
     let gateway = Gateway::start(config).await.map_err(|error| Failure::refused(error.to_string()))?;

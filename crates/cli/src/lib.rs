@@ -4,37 +4,10 @@
 //! library. Results go to stdout as a table, JSON or JSON lines; progress and errors go to stderr, an error as one
 //! clear sentence. Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 not found, 4 unavailable.
 
-mod apply;
 mod args;
-mod awaited;
-mod bench;
-mod cluster;
-mod demo;
-mod device;
-mod device_list;
-mod emulator;
-mod export;
-mod failure;
 mod gateway;
-mod import;
-mod listing;
-mod logging;
-mod lookup;
-mod migrate;
-mod parse;
-mod place;
-mod present;
-mod progress;
-mod reconcile;
-mod report;
-mod screen;
 mod server;
 mod shell;
-mod signals;
-mod stage;
-mod text;
-mod topology;
-mod topology_file;
 mod usage;
 
 use std::ffi::OsString;
@@ -44,8 +17,13 @@ use std::time::Duration;
 
 pub use args::full_command;
 use args::{Cli, Command};
-use failure::{EXIT_DONE, EXIT_USAGE, Failure};
-use screen::{Remarks, Screen};
+use berth_commands::failure::{self, EXIT_DONE, EXIT_USAGE, Failure};
+use berth_commands::screen::{self, Remarks, Screen};
+use berth_commands::{
+    apply, cluster, device, export, import, logging, lookup, migrate, place, reconcile, report, topology,
+};
+#[cfg(feature = "lab")]
+use berth_lab::{bench, demo, emulator};
 
 /// A node replaces thousands of pages a second on one thread while others read them; see Cargo.toml.
 #[global_allocator]
@@ -124,8 +102,10 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
     let common = cli.common;
     match cli.command {
         Command::Server(args) => server::run(args).await,
+        #[cfg(feature = "lab")]
         Command::Emulator(args) => emulator::run(args, screen).await,
         Command::Gateway(args) => gateway::run(&common, args, screen).await,
+        #[cfg(feature = "lab")]
         Command::Demo(args) => demo::run(&common, args, screen).await,
         Command::Lookup(args) => lookup::run(&common, args, screen).await,
         Command::Report(args) => report::run(&common, args, screen).await,
@@ -144,7 +124,9 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         Command::Suggest(args) => place::suggest(&common, args, screen).await,
         Command::Cluster(args) => cluster::run(&common, args, screen).await,
         Command::Status => cluster::run(&common, cluster::ClusterArgs::STATUS, screen).await,
+        #[cfg(feature = "lab")]
         Command::Bench(args) => bench::run(&common, args, screen).await,
+        #[cfg(feature = "lab")]
         Command::BenchEcho(args) => bench::echo::serve(args, screen).await,
         Command::Completions(args) => shell::completions(&args, screen),
         Command::Version => shell::version(screen),

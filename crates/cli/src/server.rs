@@ -2,14 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use berth_commands::failure::{EXIT_DONE, Failure};
+use berth_commands::signals::Signals;
 use berth_server::config::{Config, Settings};
 use berth_server::health::Serving;
 use berth_server::notify::Notifier;
 use berth_server::run::{Injected, Node};
 use clap::Args;
-
-use crate::failure::{EXIT_DONE, Failure};
-use crate::signals::Signals;
 
 /// Flags of `berth server`. Precedence: flag, environment, file, default.
 #[derive(Debug, Args)]
@@ -85,7 +84,7 @@ impl ServerArgs {
 
 pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
     let config = args.config()?;
-    crate::logging::start().map_err(Failure::usage)?;
+    berth_commands::logging::start().map_err(Failure::usage)?;
     let refused = |error: &dyn std::fmt::Display| Failure::refused(error.to_string());
     // Listened for from the start: a node that waits for its peers must be stoppable too.
     let mut signals = Signals::new().map_err(|error| refused(&error))?;

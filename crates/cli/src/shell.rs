@@ -3,12 +3,12 @@
 use std::io::Write;
 use std::path::PathBuf;
 
+use berth_commands::failure::{EXIT_DONE, Failure};
+use berth_commands::screen::{Format, Screen};
 use clap::Args;
 use clap_complete::Shell;
 
 use crate::args::full_command;
-use crate::failure::{EXIT_DONE, Failure};
-use crate::screen::{Format, Screen};
 
 /// Flags of `berth completions`.
 #[derive(Debug, Args)]

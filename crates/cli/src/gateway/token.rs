@@ -3,13 +3,12 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use berth_azure::SharedKey;
+use berth_commands::failure::{EXIT_DONE, Failure};
+use berth_commands::parse;
+use berth_commands::screen::{Format, Screen};
 use berth_gateway::{Config, Settings};
 use clap::Args;
 use serde_json::json;
-
-use crate::failure::{EXIT_DONE, Failure};
-use crate::parse;
-use crate::screen::{Format, Screen};
 
 /// Maximum token lifetime.
 const TTL_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);

@@ -1,0 +1,344 @@
+//! `berth device`: assign, move, get, list and remove devices.
+
+mod remove;
+
+use berth_client::{ApiError, Client, Error, v1};
+use berth_core::Rejection;
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use crate::failure::{EXIT_DONE, Failure};
+use crate::listing::Listing;
+use crate::options::{Common, ReadArgs};
+use crate::parse;
+use crate::present;
+use crate::screen::{Column, Format, Screen};
+
+pub use remove::Selection;
+
+/// Devices a page of a list, where no limit asks for fewer.
+const PAGE_SIZE: u32 = 5_000;
+
+/// Flags of `berth device`.
+#[derive(Debug, Args)]
+pub struct DeviceArgs {
+    #[command(subcommand)]
+    command: DeviceCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum DeviceCommand {
+    /// Create or move a device
+    #[command(after_help = "\
+A new device's epoch starts at the cluster's revision, not at 1, so an ID that is removed and created again never reuses
+an epoch. Each change of hub or status adds 1.")]
+    Assign(AssignArgs),
+    /// Move an existing device to another hub in the directory
+    #[command(
+        visible_alias = "mv",
+        after_help = "This changes the mapping only. Use `berth migrate` to update DPS too and track re-registration."
+    )]
+    Move(MoveArgs),
+    /// Show the details of a device
+    #[command(alias = "status")]
+    Get(GetArgs),
+    /// List devices from a consistent snapshot
+    List(ListArgs),
+    /// Remove devices from the directory
+    Remove(remove::RemoveArgs),
+}
+
+#[derive(Debug, Args)]
+struct MoveArgs {
+    /// Device ID
+    id: String,
+    /// Host name of the target hub
+    #[arg(long, aliases = ["hub", "to-hub"], value_name = "HUB", value_parser = NonEmptyStringValueParser::new())]
+    to: String,
+    /// Fail unless the mapping is at this epoch
+    #[arg(long, value_name = "EPOCH")]
+    if_epoch: Option<u64>,
+    #[command(flatten)]
+    write: WriteArgs,
+}
+
+#[derive(Debug, Default, Args)]
+struct AssignArgs {
+    /// Device ID
+    id: String,
+    /// Host name of the hub; by default an existing device keeps its hub
+    #[arg(long, alias = "to")]
+    hub: Option<String>,
+    /// Fail if the device already exists
+    #[arg(long, visible_alias = "create", conflicts_with = "if_epoch")]
+    if_absent: bool,
+    /// Fail if the device does not exist
+    #[arg(long, conflicts_with = "if_absent")]
+    if_exists: bool,
+    /// Fail unless the mapping is at this epoch
+    #[arg(long, value_name = "EPOCH")]
+    if_epoch: Option<u64>,
+    /// Status to set: unassigned, enrolling, assigned, disabled or failed
+    #[arg(long, value_parser = parse::status)]
+    status: Option<v1::MappingStatus>,
+    /// Label to set (repeatable); replaces all existing labels
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
+    labels: Vec<(String, String)>,
+    /// Remove all labels
+    #[arg(long, conflicts_with = "labels")]
+    no_labels: bool,
+    /// Provisioning scope to set
+    #[arg(long)]
+    scope: Option<String>,
+    /// Registration ID to set
+    #[arg(long)]
+    registration_id: Option<String>,
+    #[command(flatten)]
+    write: WriteArgs,
+}
+
+/// Flags shared by all writes.
+#[derive(Debug, Clone, Default, Args)]
+pub struct WriteArgs {
+    /// Reason to record with the change
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub reason: String,
+    /// Request ID (UUIDv7); reuse it to safely retry a write whose outcome is unknown
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub request_id: String,
+    /// Preview the change without applying it
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+struct GetArgs {
+    /// Device ID
+    id: String,
+    /// Treat the ID as a registration ID
+    #[arg(long)]
+    registration_id: bool,
+    /// Provisioning scope of the registration ID
+    #[arg(long, requires = "registration_id")]
+    scope: Option<String>,
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+#[derive(Debug, Args)]
+struct ListArgs {
+    #[command(flatten)]
+    filter: FilterArgs,
+    /// Maximum number of devices to list; lists all if omitted or 0
+    #[arg(long)]
+    limit: Option<u64>,
+    /// Print one ID per line instead of the table
+    #[arg(long, short = 'q')]
+    ids_only: bool,
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+/// Device filters.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct FilterArgs {
+    /// Only devices on this hub
+    #[arg(long)]
+    hub: Option<String>,
+    /// Only devices in this stamp
+    #[arg(long)]
+    stamp: Option<String>,
+    /// Only devices with this status (repeatable; any may match)
+    #[arg(long = "status", value_parser = parse::status)]
+    statuses: Vec<v1::MappingStatus>,
+    /// Only devices with this label (repeatable; all must match)
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
+    labels: Vec<(String, String)>,
+    /// Only devices in this scope
+    #[arg(long)]
+    scope: Option<String>,
+}
+
+impl FilterArgs {
+    /// The filter on the wire.
+    pub(crate) fn into_filter(self) -> v1::DeviceFilter {
+        v1::DeviceFilter {
+            hub: self.hub.unwrap_or_default(),
+            stamp: self.stamp.unwrap_or_default(),
+            statuses: self.statuses.into_iter().map(i32::from).collect(),
+            labels: self.labels.into_iter().collect(),
+            scope: self.scope.unwrap_or_default(),
+        }
+    }
+}
+
+const COLUMNS: [Column; 12] = [
+    Column("DEVICE", "/device_id"),
+    Column("HUB", "/hub"),
+    Column("STAMP", "/stamp"),
+    Column("STATUS", "/status"),
+    Column("EPOCH", "/epoch"),
+    Column("SCOPE", "/scope"),
+    Column("REGISTRATION", "/registration_id"),
+    Column("LABELS", "/labels"),
+    Column("MIGRATION", "/move/migration"),
+    Column("MOVES FROM", "/move/from"),
+    Column("MOVES TO", "/move/to"),
+    Column("MOVE", "/move/phase"),
+];
+
+pub async fn run(common: &Common, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    match args.command {
+        DeviceCommand::Assign(args) => assign(common, args, screen).await,
+        DeviceCommand::Move(MoveArgs { id, to, if_epoch, write }) => {
+            let args =
+                AssignArgs { id, hub: Some(to), if_exists: true, if_epoch, write, ..Default::default() };
+            assign(common, args, screen).await
+        }
+        DeviceCommand::Get(args) => get(common, args, screen).await,
+        DeviceCommand::List(args) => list(common, args, screen).await,
+        DeviceCommand::Remove(args) => remove::run(common, args, screen).await,
+    }
+}
+
+async fn assign(common: &Common, args: AssignArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let labels = (!args.labels.is_empty() || args.no_labels)
+        .then(|| v1::LabelSet { labels: args.labels.into_iter().collect() });
+    let condition = match (args.if_absent, args.if_epoch) {
+        (true, _) => Some(v1::precondition::Condition::Absent(v1::Absent {})),
+        (false, epoch) => epoch.map(v1::precondition::Condition::Epoch),
+    };
+    let assignment = v1::DeviceAssignment {
+        device_id: args.id.clone(),
+        hub: args.hub.unwrap_or_default(),
+        status: args.status.unwrap_or_default().into(),
+        labels,
+        scope: args.scope.unwrap_or_default(),
+        registration_id: args.registration_id.unwrap_or_default(),
+        precondition: condition.map(|condition| v1::Precondition { condition: Some(condition) }),
+    };
+    let request = v1::AssignRequest {
+        request_id: args.write.request_id,
+        reason: args.write.reason,
+        validate_only: args.write.dry_run,
+        assignment: Some(assignment),
+    };
+    let client = common.client()?;
+    let answer = match args.if_exists && args.if_epoch.is_none() {
+        true => assign_existing(&client, &args.id, &request).await?,
+        false => client.assign(request).await?,
+    };
+    if answer.created && !args.if_absent && screen.format == Format::Table {
+        screen.complain(&format!(
+            "warning: `{}` is a new device; use --if-exists to reject unknown IDs, or --create to skip this warning",
+            args.id
+        ));
+    }
+    for warning in &answer.warnings {
+        screen.complain(&format!("warning: {}", present::told(warning)));
+    }
+    let done = match (answer.created, answer.moved) {
+        (true, _) => "created",
+        (false, true) => "changed",
+        (false, false) => "kept its hub and status",
+    };
+    let would = if args.write.dry_run { "would be: " } else { "" };
+    let revision = present::revision(answer.header.as_ref());
+    screen.say(&format!("{}: {would}{done}, epoch {}, revision {revision}", args.id, answer.epoch))?;
+    if screen.format != Format::Table {
+        screen.one(&json!({
+            "device_id": args.id,
+            "epoch": answer.epoch,
+            "created": answer.created,
+            "moved": answer.moved,
+            "dry_run": args.write.dry_run,
+            "warnings": present::warnings(&answer.warnings),
+            "header": present::header(answer.header.as_ref()),
+        }))?;
+    }
+    Ok(EXIT_DONE)
+}
+
+/// Assigns a device on the condition that it is still at the epoch just read.
+async fn assign_existing(
+    client: &Client,
+    id: &str,
+    request: &v1::AssignRequest,
+) -> Result<v1::AssignResponse, Error> {
+    let assign_at = |epoch| {
+        let mut request = request.clone();
+        request.assignment.get_or_insert_default().precondition = Some(at_epoch(epoch));
+        client.assign(request)
+    };
+    let epoch = read(client, id).await?.epoch;
+    match assign_at(epoch).await {
+        // An earlier run with this request ID may have moved the device. Resend that run's request to get its result.
+        Err(error)
+            if matches!(error.api_error(), Some(ApiError::Rejected(Rejection::RequestIdReused { .. }))) =>
+        {
+            assign_at(epoch.saturating_sub(1)).await
+        }
+        result => result,
+    }
+}
+
+fn at_epoch(epoch: u64) -> v1::Precondition {
+    v1::Precondition { condition: Some(v1::precondition::Condition::Epoch(epoch)) }
+}
+
+/// Reads the current mapping of a device.
+pub async fn read(client: &Client, id: &str) -> Result<v1::Mapping, Error> {
+    let device = Some(v1::get_request::Device::DeviceId(id.to_owned()));
+    let response = client.get(v1::GetRequest { device, consistency: berth_client::linearizable() }).await?;
+    response.mapping.ok_or_else(|| Error::Protocol { problem: "the mapping is missing".to_owned() })
+}
+
+async fn get(common: &Common, args: GetArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let device = if args.registration_id {
+        v1::get_request::Device::Registration(v1::RegistrationRef {
+            registration_id: args.id,
+            scope: args.scope.unwrap_or_default(),
+        })
+    } else {
+        v1::get_request::Device::DeviceId(args.id)
+    };
+    let request = v1::GetRequest { device: Some(device), consistency: Some(args.read.consistency.clone()) };
+    let client = common.client()?;
+    let answer = match client.get(request).await {
+        Ok(answer) => answer,
+        Err(error) => return Err(args.read.explain(&client, error).await),
+    };
+    let mapping = answer.mapping.ok_or_else(|| Failure::refused("the answer has no mapping"))?;
+    let mut row = present::mapping(&mapping);
+    if screen.format != Format::Table {
+        row["header"] = present::header(answer.header.as_ref());
+    }
+    screen.one(&row)?;
+    Ok(EXIT_DONE)
+}
+
+async fn list(common: &Common, args: ListArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let remarks = screen.remarks();
+    let mut needs_hint = args.limit.is_none() && !args.ids_only && screen.format == Format::Table;
+    let mut listing =
+        Listing::new(&COLUMNS, args.limit.unwrap_or(0), screen).first_column_only(args.ids_only);
+    let mut pages = common.client()?.list(v1::ListRequest {
+        page_size: listing.page_size(PAGE_SIZE),
+        filter: Some(args.filter.into_filter()),
+        consistency: Some(args.read.consistency),
+        ..Default::default()
+    });
+    while !listing.is_full()
+        && let Some(page) = pages.next().await?
+    {
+        if page.devices.len() == PAGE_SIZE as usize && std::mem::take(&mut needs_hint) {
+            remarks.line(&format!(
+                "berth: listing {PAGE_SIZE} or more devices; use --limit or a filter for fewer, or --ids-only"
+            ));
+        }
+        listing.put(&page.devices, present::mapping)?;
+    }
+    listing.end()?;
+    Ok(EXIT_DONE)
+}

@@ -1,0 +1,279 @@
+//! `berth device remove`: removes one device or many.
+//!
+//! Bulk removal first selects all devices, then removes each one on the condition that its epoch is unchanged.
+
+use std::collections::BTreeMap;
+
+use berth_client::{ApiError, Client, v1};
+use berth_core::Rejection;
+use clap::{ArgGroup, Args};
+use futures_util::StreamExt;
+use serde_json::json;
+
+use super::{FilterArgs, PAGE_SIZE, WriteArgs, at_epoch};
+use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
+use crate::migrate::ids::{IdArgs, Ids};
+use crate::migrate::mappings;
+use crate::options::Common;
+use crate::present;
+use crate::progress::Progress;
+use crate::screen::{Format, Screen};
+
+/// Maximum number of devices in one bulk removal. The selection is held in memory.
+const DEVICES_MAX: usize = 2_000_000;
+/// Maximum number of concurrent removals.
+const IN_FLIGHT: usize = 128;
+/// Number of IDs shown in a preview.
+const SAMPLE_SIZE: usize = 10;
+
+#[derive(Debug, Args)]
+#[command(
+    group(ArgGroup::new("devices").required(true).multiple(true)
+        .args(["ids", "ids_file", "hub", "stamp", "statuses", "labels", "scope"])),
+    group(ArgGroup::new("filters").multiple(true).conflicts_with_all(["ids", "ids_file"])
+        .args(["hub", "stamp", "statuses", "labels", "scope"])),
+    after_help = "\
+Several IDs, a file or a filter start a bulk removal of up to 2,000,000 devices. Preview it with --dry-run and confirm it
+with --yes.
+Bulk removal is not atomic. A device whose hub or status changes during the run is kept, and the exit code is 1.
+Identities and enrollments in Azure are not deleted."
+)]
+pub(super) struct RemoveArgs {
+    #[command(flatten)]
+    named: IdArgs,
+    #[command(flatten)]
+    filter: FilterArgs,
+    /// Fail unless the mapping is at this epoch (single device only)
+    #[arg(long, value_name = "EPOCH")]
+    if_epoch: Option<u64>,
+    /// Confirm a bulk removal
+    #[arg(long, short)]
+    yes: bool,
+    /// Skip unknown IDs in a bulk removal instead of failing
+    #[arg(long)]
+    ignore_missing: bool,
+    #[command(flatten)]
+    write: WriteArgs,
+}
+
+pub(super) async fn run(common: &Common, args: RemoveArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let client = common.client()?;
+    if let Some(id) = args.named.single() {
+        return remove_one(&client, id, args.if_epoch, args.write, screen).await;
+    }
+    if args.if_epoch.is_some() || !args.write.request_id.is_empty() {
+        return Err(Failure::usage(
+            "--if-epoch and --request-id apply to a single device; omit them for a bulk removal",
+        ));
+    }
+    // The server ignores an empty filter, so an unset shell variable would select every device.
+    for (flag, value) in
+        [("hub", &args.filter.hub), ("stamp", &args.filter.stamp), ("scope", &args.filter.scope)]
+    {
+        if value.as_deref() == Some("") {
+            return Err(Failure::usage(format!("--{flag} is empty; specify a name")));
+        }
+    }
+    let selection = match args.named.named()? {
+        Some(ids) => Selection::from_ids(&client, &ids, args.ignore_missing, screen).await?,
+        None => Selection::from_filter(&client, args.filter.into_filter(), |_| true).await?,
+    };
+    if selection.is_over_limit() {
+        return Err(too_many());
+    }
+    let (selected, missing, dry_run) = (selection.count(), selection.missing, args.write.dry_run);
+    if selection.migrating > 0 {
+        screen.complain(&format!("warning: {} of these devices are in a migration", selection.migrating));
+    }
+    let sample: Vec<&str> = selection.epochs.keys().take(SAMPLE_SIZE).map(String::as_str).collect();
+    let more = if selection.epochs.len() > SAMPLE_SIZE { ", ..." } else { "" };
+    let preview = format!("{selected} devices would be removed ({}{more})", sample.join(", "));
+    let mut kept = 0;
+    if selected == 0 {
+        screen.say("No devices match.")?;
+    } else if dry_run {
+        screen.say(&preview)?;
+    } else if args.yes {
+        kept = selection.remove(&client, &args.write.reason, screen).await?;
+        screen.say(&format!("Removed {} of {selected} devices.", selected - kept))?;
+    } else {
+        return Err(Failure::usage(format!("{preview}; add --yes to confirm")));
+    }
+    if missing > 0 {
+        screen.say(&format!("Skipped {missing} unknown IDs."))?;
+    }
+    if screen.format != Format::Table {
+        screen.one(&json!({
+            "selected": selected,
+            "removed": if dry_run { 0 } else { selected - kept },
+            "kept": kept,
+            "missing": missing,
+            "sample": sample,
+            "dry_run": dry_run,
+        }))?;
+    }
+    Ok(if kept == 0 { EXIT_DONE } else { EXIT_REFUSED })
+}
+
+async fn remove_one(
+    client: &Client,
+    id: &str,
+    epoch: Option<u64>,
+    write: WriteArgs,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
+    let request = v1::RemoveRequest {
+        request_id: write.request_id,
+        reason: write.reason,
+        validate_only: write.dry_run,
+        device_id: id.to_owned(),
+        precondition: epoch.map(at_epoch),
+    };
+    let answer = client.remove(request).await?;
+    let done = if write.dry_run { "would be removed" } else { "removed" };
+    screen.say(&format!("{id}: {done}, its last epoch was {}", answer.epoch))?;
+    if screen.format != Format::Table {
+        screen.one(&json!({
+            "device_id": id,
+            "epoch": answer.epoch,
+            "dry_run": write.dry_run,
+            "header": present::header(answer.header.as_ref()),
+        }))?;
+    }
+    Ok(EXIT_DONE)
+}
+
+fn too_many() -> Failure {
+    Failure::refused(format!(
+        "more than {DEVICES_MAX} devices are selected; split the file or narrow the filter"
+    ))
+}
+
+/// Devices selected for removal.
+#[derive(Default)]
+pub struct Selection {
+    epochs: BTreeMap<String, u64>,
+    /// Number of selected devices that are in a migration.
+    migrating: u64,
+    /// Number of listed IDs that are not in the directory.
+    missing: u64,
+}
+
+impl Selection {
+    /// Selects devices that match `filter` and whose ID passes `include`. Stops once the limit is exceeded.
+    pub async fn from_filter(
+        client: &Client,
+        filter: v1::DeviceFilter,
+        include: impl Fn(&str) -> bool,
+    ) -> Result<Self, Failure> {
+        let mut selection = Self::default();
+        let mut pages = client.list(v1::ListRequest {
+            page_size: PAGE_SIZE,
+            filter: Some(filter),
+            consistency: berth_client::linearizable(),
+            ..Default::default()
+        });
+        while !selection.is_over_limit()
+            && let Some(page) = pages.next().await?
+        {
+            for mapping in page.devices.into_iter().filter(|mapping| include(&mapping.device_id)) {
+                selection.add(mapping);
+            }
+        }
+        Ok(selection)
+    }
+
+    async fn from_ids(
+        client: &Client,
+        ids: &Ids,
+        ignore_missing: bool,
+        screen: &mut Screen,
+    ) -> Result<Self, Failure> {
+        let mut invalid = 0_u64;
+        let valid = ids.scan(|bad| {
+            invalid += 1;
+            screen.remark(&format!("{}: {}", ids.place(bad.line), bad.problem));
+        })?;
+        if invalid > 0 {
+            return Err(Failure::refused(format!(
+                "{invalid} IDs are invalid, so nothing was removed; correct them"
+            )));
+        }
+        if valid > DEVICES_MAX as u64 {
+            return Err(too_many());
+        }
+        let mut selection = Self::default();
+        mappings::for_each(client, ids, |line, id, mapping| match mapping {
+            Some(mapping) => selection.add(mapping),
+            None => {
+                selection.missing += 1;
+                if !ignore_missing {
+                    screen.remark(&format!("{}: device `{id}` is not in the directory", ids.place(line)));
+                }
+            }
+        })
+        .await?;
+        if selection.missing > 0 && !ignore_missing {
+            let message = format!(
+                "{} IDs are unknown, so nothing was removed; correct them or add --ignore-missing",
+                selection.missing
+            );
+            return Err(Failure { code: EXIT_NOT_FOUND, message });
+        }
+        Ok(selection)
+    }
+
+    fn add(&mut self, mapping: v1::Mapping) {
+        let is_new = self.epochs.insert(mapping.device_id, mapping.epoch).is_none();
+        self.migrating += u64::from(is_new && mapping.r#move.is_some());
+    }
+
+    pub fn count(&self) -> u64 {
+        self.epochs.len() as u64
+    }
+
+    pub fn is_over_limit(&self) -> bool {
+        self.epochs.len() > DEVICES_MAX
+    }
+
+    /// Removes the devices. Returns the number that were kept because their epoch changed.
+    pub async fn remove(&self, client: &Client, reason: &str, screen: &mut Screen) -> Result<u64, Failure> {
+        let calls = self.epochs.iter().map(|(id, epoch)| async move {
+            let request = v1::RemoveRequest {
+                reason: reason.to_owned(),
+                device_id: id.clone(),
+                precondition: Some(at_epoch(*epoch)),
+                ..Default::default()
+            };
+            (id, client.remove(request).await)
+        });
+        let mut results = futures_util::stream::iter(calls).buffer_unordered(IN_FLIGHT);
+        let mut progress = Progress::new("devices removed", Some(self.count()));
+        let (mut removed, mut kept) = (0, 0);
+        while let Some((id, result)) = results.next().await {
+            match result {
+                Ok(_) => removed += 1,
+                Err(error) => match error.api_error() {
+                    Some(ApiError::Rejected(Rejection::DeviceUnknown { .. })) => removed += 1,
+                    Some(ApiError::Rejected(Rejection::EpochMismatch { .. })) => {
+                        kept += 1;
+                        screen.complain(&format!("device `{id}` changed after it was selected and was kept"));
+                    }
+                    _ => {
+                        let cause = Failure::from(error);
+                        let message = format!(
+                            "removal stopped after at least {removed} of {} devices; run the command again, with \
+                             --ignore-missing if it lists IDs. Device `{id}`: {}",
+                            self.count(),
+                            cause.message
+                        );
+                        return Err(Failure { message, ..cause });
+                    }
+                },
+            }
+            progress.at(removed, screen);
+        }
+        progress.finish();
+        Ok(kept)
+    }
+}

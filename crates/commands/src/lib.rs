@@ -1,0 +1,28 @@
+//! The `berth` commands that call a cluster, and the options, output and errors that all commands share.
+//!
+//! The `berth` crate builds the command tree from this crate and `berth-lab`. This API is internal and unstable.
+
+pub mod apply;
+mod awaited;
+pub mod cluster;
+pub mod device;
+mod device_list;
+pub mod export;
+pub mod failure;
+pub mod import;
+mod listing;
+pub mod logging;
+pub mod lookup;
+pub mod migrate;
+pub mod options;
+pub mod parse;
+pub mod place;
+pub mod present;
+pub mod progress;
+pub mod reconcile;
+pub mod report;
+pub mod screen;
+pub mod signals;
+pub mod text;
+pub mod topology;
+pub mod topology_file;

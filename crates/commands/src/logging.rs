@@ -1,0 +1,119 @@
+//! Structured logs on stderr: text on a terminal, JSON otherwise.
+
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::fmt::format::{FmtSpan, Writer};
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+
+use crate::screen::stderr_is_terminal;
+
+/// The environment variable that sets what is logged, such as `info` or `berth_server=debug`.
+const FILTER_VARIABLE: &str = "BERTH_LOG";
+/// What is logged where nothing is set. openraft tells of every heartbeat that a dead peer misses: its warnings are
+/// kept for those who ask. Its API handle and heartbeat tasks log an error when a call races with an ordinary stop, so they
+/// are off. Raft's core still logs real failures.
+const FILTER_DEFAULT: &str = "info,openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
+    openraft_rt_tokio=error,chunked_wal=warn,raft_log=warn,sled=warn,h2=warn,hyper=warn";
+
+/// Crates that write logs. Any other target in a filter is probably a typo.
+const TARGETS: [&str; 18] = [
+    "berth",
+    "berth_azure",
+    "berth_client",
+    "berth_emulator",
+    "berth_gateway",
+    "berth_server",
+    "berth_store",
+    "chunked_wal",
+    "h2",
+    "hyper",
+    "hyper_util",
+    "openraft",
+    "openraft_rt_tokio",
+    "raft_log",
+    "rustls",
+    "sled",
+    "tonic",
+    "tower",
+];
+
+/// Starts logging for the rest of the process. A second call changes nothing.
+///
+/// # Errors
+/// Fails if the filter in the environment has invalid syntax.
+pub fn start() -> Result<(), String> {
+    let text = std::env::var(FILTER_VARIABLE).unwrap_or_default();
+    let (directives, unknown) = normalize(&text);
+    let filter = EnvFilter::try_new(directives)
+        .map_err(|e| format!("{FILTER_VARIABLE} is `{text}`, which is not a log filter: {e}; try `info`"))?;
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_span_events(FmtSpan::NONE);
+    // A test that runs commands in its own process may have started one before.
+    let _ = if stderr_is_terminal() { log.try_init() } else { log.json().try_init() };
+    for word in unknown {
+        tracing::warn!(
+            target: "berth::logging",
+            "{FILTER_VARIABLE} contains `{word}`, which is not a log level or a known module; use off, error, warn, \
+             info, debug or trace"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the filter to use and the unknown targets in `text`.
+///
+/// `EnvFilter` reads a misspelled level as a target, which disables all other logs. The default filter stays in effect
+/// in that case.
+fn normalize(text: &str) -> (String, Vec<&str>) {
+    let (mut directives, mut unknown, mut has_level) = (Vec::new(), Vec::new(), false);
+    for directive in text.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
+        let directive = if directive.eq_ignore_ascii_case("warning") { "warn" } else { directive };
+        let target = directive.split([':', '=', '[']).next().unwrap_or_default();
+        if directive.parse::<LevelFilter>().is_ok() {
+            has_level = true;
+        } else if !target.is_empty() && !TARGETS.contains(&target) {
+            unknown.push(target);
+        }
+        directives.push(directive);
+    }
+    if directives.is_empty() || (!has_level && !unknown.is_empty()) {
+        directives.insert(0, FILTER_DEFAULT);
+    }
+    (directives.join(","), unknown)
+}
+
+/// Formats a fatal error as a JSON log record. The caller prints it, so no filter can hide it.
+pub fn fatal_record(message: &str) -> String {
+    let mut timestamp = String::new();
+    // Writing to a string cannot fail.
+    let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
+    let fields = serde_json::json!({ "message": format!("berth: {message}") });
+    serde_json::json!({ "timestamp": timestamp, "level": "ERROR", "fields": fields, "target": "berth" })
+        .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_filters_are_unchanged() {
+        for text in
+            ["off", "WARN", "3", "berth_server", "berth_store::machine=debug", "[call]=trace", FILTER_DEFAULT]
+        {
+            assert_eq!(normalize(text), (text.to_owned(), vec![]));
+        }
+        assert_eq!(normalize(" Warning, h2=off").0, "warn,h2=off");
+        assert_eq!(normalize(" ,").0, FILTER_DEFAULT);
+    }
+
+    #[test]
+    fn unknown_words_do_not_disable_logging() {
+        for (text, word) in [("verbose", "verbose"), ("level=info", "level"), ("inf,h2=off", "inf")] {
+            assert_eq!(normalize(text), (format!("{FILTER_DEFAULT},{text}"), vec![word]));
+        }
+        assert_eq!(normalize("warn,typo"), ("warn,typo".to_owned(), vec!["typo"]));
+    }
+}

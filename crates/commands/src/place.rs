@@ -1,0 +1,176 @@
+//! `berth capacity` and `berth suggest`: how full everything is, and where new devices would go.
+
+use berth_client::{Client, v1};
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::failure::{EXIT_DONE, Failure};
+use crate::options::{Common, ReadArgs};
+use crate::parse;
+use crate::present;
+use crate::screen::{Column, Format, Screen};
+
+/// Flags of `berth capacity`.
+#[derive(Debug, Args)]
+pub struct CapacityArgs {
+    /// Only this stamp and its hubs
+    #[arg(long)]
+    stamp: Option<String>,
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+/// Flags of `berth suggest`.
+#[derive(Debug, Args)]
+#[command(after_help = "The exit code is 1 if no hub has capacity for all the devices.")]
+pub struct SuggestArgs {
+    /// Number of devices to place on one hub
+    #[arg(long, default_value_t = 1)]
+    devices: u64,
+    /// Only stamps with this label (repeatable; all must match)
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
+    labels: Vec<(String, String)>,
+    /// Only hubs linked to this scope
+    #[arg(long)]
+    scope: Option<String>,
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+pub async fn capacity(common: &Common, args: CapacityArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let mut request = v1::GetCapacityRequest {
+        stamp: args.stamp.unwrap_or_default(),
+        consistency: Some(args.read.consistency),
+        ..Default::default()
+    };
+    let client = common.client()?;
+    let (mut stamps, mut hubs) = (Vec::<Value>::new(), Vec::<Value>::new());
+    let answer = loop {
+        let page = client.get_capacity(request.clone()).await?;
+        stamps.extend(page.stamps.iter().map(usage));
+        hubs.extend(page.hubs.iter().map(usage));
+        if page.next_page_token.is_empty() {
+            break page;
+        }
+        request.page_token = page.next_page_token;
+    };
+    if screen.format != Format::Table {
+        screen.one(&json!({
+            "stamps": stamps,
+            "hubs": hubs,
+            "header": present::header(answer.header.as_ref()),
+        }))?;
+        return Ok(EXIT_DONE);
+    }
+    screen.list(
+        &[
+            Column("STAMP", "/name"),
+            Column("STATE", "/state"),
+            Column("DEVICES", "/devices"),
+            Column("RESERVED", "/reserved"),
+            Column("SOFT", "/capacity/soft"),
+            Column("HARD", "/capacity/hard"),
+            Column("HEADROOM", "/headroom"),
+            Column("COST/MONTH", "/total_per_month"),
+            Column("PER DEVICE", "/per_device_month"),
+            Column("", "/cost/currency"),
+        ],
+        &stamps,
+    )?;
+    screen.say("")?;
+    screen.list(
+        &[
+            Column("HUB", "/name"),
+            Column("STAMP", "/stamp"),
+            Column("STATE", "/state"),
+            Column("DEVICES", "/devices"),
+            Column("RESERVED", "/reserved"),
+            Column("SOFT", "/capacity/soft"),
+            Column("HARD", "/capacity/hard"),
+            Column("HEADROOM", "/headroom"),
+        ],
+        &hubs,
+    )?;
+    Ok(EXIT_DONE)
+}
+
+fn usage(usage: &v1::Usage) -> Value {
+    let is_stamp = usage.kind() == v1::TopologyKind::Stamp;
+    let mut row = json!({
+        "name": usage.name,
+        "state": present::accept_state(usage.state),
+        "devices": usage.devices,
+        "reserved": usage.reserved,
+        "capacity": present::capacity(usage.capacity.as_ref()),
+        "headroom": usage.headroom,
+    });
+    if is_stamp {
+        row["cost"] = present::cost(usage.cost.as_ref());
+        row["total_per_month"] = present::amount(usage.total_micros_per_month).into();
+        row["per_device_month"] = json!(usage.micros_per_device_month.map(present::amount));
+    } else {
+        row["stamp"] = usage.stamp.clone().into();
+    }
+    row
+}
+
+pub async fn suggest(common: &Common, args: SuggestArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let client = common.client()?;
+    let labels = args.labels;
+    let request = v1::SuggestPlacementRequest {
+        devices: args.devices,
+        labels: labels.iter().cloned().collect(),
+        scope: args.scope.unwrap_or_default(),
+        consistency: Some(args.read.consistency),
+    };
+    let answer = client.suggest_placement(request).await?;
+    let placement = |p: &v1::Placement| json!({ "hub": p.hub, "stamp": p.stamp, "headroom": p.headroom, "over_soft": p.over_soft });
+    let placements: Vec<Value> = answer.placements.iter().map(placement).collect();
+    if screen.format == Format::Table {
+        let columns = [
+            Column("HUB", "/hub"),
+            Column("STAMP", "/stamp"),
+            Column("HEADROOM", "/headroom"),
+            Column("OVER SOFT", "/over_soft"),
+        ];
+        if !placements.is_empty() {
+            screen.list(&columns, &placements)?;
+        }
+    } else {
+        let header = present::header(answer.header.as_ref());
+        screen.one(&json!({ "placements": placements, "header": header }))?;
+    }
+    if placements.is_empty() {
+        if let Some(missing) = missing_labels(&client, &labels).await? {
+            return Err(Failure::refused(missing));
+        }
+        let devices = args.devices;
+        let problem =
+            format!("no hub has room for {devices} devices; raise capacities, uncordon hubs, or add hubs");
+        return Err(Failure::refused(problem));
+    }
+    Ok(EXIT_DONE)
+}
+
+/// Says so where no stamp has all of these labels: then it is no question of room.
+async fn missing_labels(client: &Client, labels: &[(String, String)]) -> Result<Option<String>, Failure> {
+    if labels.is_empty() {
+        return Ok(None);
+    }
+    let mut request = v1::ListStampsRequest::default();
+    loop {
+        let page = client.list_stamps(request.clone()).await?;
+        let fits = |stamp: &v1::Stamp| labels.iter().all(|(key, value)| stamp.labels.get(key) == Some(value));
+        if page.stamps.iter().any(fits) {
+            return Ok(None);
+        }
+        if page.next_page_token.is_empty() {
+            let word = if labels.len() == 1 { "label" } else { "all of the labels" };
+            let told =
+                labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ");
+            let problem = format!("no stamp has {word} {told}; `berth stamp list` shows those there are");
+            return Ok(Some(problem));
+        }
+        request.page_token = page.next_page_token;
+    }
+}

@@ -1,0 +1,262 @@
+//! Where results and remarks go.
+
+use std::fmt;
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::sync::Arc;
+
+use clap::ValueEnum;
+use comfy_table::{Table, presets};
+use parking_lot::Mutex;
+use serde_json::Value;
+
+/// Output format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// Human-readable text.
+    Table,
+    /// One JSON value, indented.
+    Json,
+    /// One JSON value per line.
+    Jsonl,
+}
+
+/// A column of a table: its heading, and the JSON pointer of its value in a row.
+pub struct Column(pub &'static str, pub &'static str);
+
+/// Where remarks go: whoever waits beside a command has some, too.
+#[derive(Clone)]
+pub struct Remarks(Arc<Mutex<Box<dyn Write + Send>>>);
+
+impl Remarks {
+    pub fn to(stream: Box<dyn Write + Send>) -> Self {
+        Self(Arc::new(Mutex::new(stream)))
+    }
+
+    /// Writes a line.
+    pub fn line(&self, line: &str) {
+        // Where stderr is gone there is nowhere left to say so.
+        let _ = writeln!(self.0.lock(), "{line}");
+    }
+}
+
+impl Default for Remarks {
+    fn default() -> Self {
+        Self::to(Box::new(io::stderr()))
+    }
+}
+
+impl fmt::Debug for Remarks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Remarks")
+    }
+}
+
+/// The two streams that a command writes to.
+pub struct Screen {
+    pub format: Format,
+    out: BufWriter<Box<dyn Write + Send>>,
+    err: Remarks,
+    attached: serde_json::Map<String, Value>,
+}
+
+impl Screen {
+    pub fn new(format: Format, out: Box<dyn Write + Send>, err: Remarks) -> Self {
+        Self { format, out: BufWriter::new(out), err, attached: serde_json::Map::new() }
+    }
+
+    /// Adds a field to the next JSON object that [`Screen::one`] prints.
+    pub fn attach(&mut self, key: &str, value: Value) {
+        self.attached.insert(key.to_owned(), value);
+    }
+
+    /// Prints many things of one kind: rows of a table, one array, or a line each.
+    pub fn list(&mut self, columns: &[Column], rows: &[Value]) -> io::Result<()> {
+        match self.format {
+            Format::Json => {
+                serde_json::to_writer_pretty(&mut self.out, rows)?;
+                writeln!(self.out)
+            }
+            Format::Jsonl => self.lines(rows),
+            Format::Table => {
+                let mut table = Table::new();
+                table.load_style(presets::NOTHING).force_no_tty();
+                table.set_header(columns.iter().map(|column| column.0));
+                for row in rows {
+                    table.add_row(columns.iter().map(|column| field(column.1, row.pointer(column.1))));
+                }
+                for line in table.lines() {
+                    writeln!(self.out, "{}", line.trim_end())?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Prints one element of an array that comes bit by bit; [`Screen::end_of_elements`] ends it.
+    pub fn element(&mut self, thing: &Value, is_first: bool) -> io::Result<()> {
+        let text = serde_json::to_string_pretty(thing)?.replace('\n', "\n  ");
+        write!(self.out, "{}{text}", if is_first { "[\n  " } else { ",\n  " })
+    }
+
+    pub fn end_of_elements(&mut self) -> io::Result<()> {
+        writeln!(self.out, "\n]")
+    }
+
+    /// Prints one thing: its fields under each other, or one object.
+    pub fn one(&mut self, thing: &Value) -> io::Result<()> {
+        match (self.format, thing.as_object()) {
+            (Format::Table, Some(fields)) => {
+                let width = fields.keys().map(String::len).max().unwrap_or(0);
+                for (key, value) in fields {
+                    writeln!(
+                        self.out,
+                        "{}",
+                        format!("{key:width$}  {}", field(key, Some(value))).trim_end()
+                    )?;
+                }
+                Ok(())
+            }
+            (_, Some(fields)) if !self.attached.is_empty() => {
+                let mut fields = fields.clone();
+                fields.append(&mut self.attached);
+                self.one(&fields.into())
+            }
+            (Format::Jsonl, _) => self.lines(std::slice::from_ref(thing)),
+            _ => {
+                serde_json::to_writer_pretty(&mut self.out, thing)?;
+                writeln!(self.out)
+            }
+        }
+    }
+
+    /// Prints one line of text for people; nothing where JSON was asked for.
+    pub fn say(&mut self, line: &str) -> io::Result<()> {
+        match self.format {
+            Format::Table => writeln!(self.out, "{line}"),
+            _ => Ok(()),
+        }
+    }
+
+    fn lines(&mut self, rows: &[Value]) -> io::Result<()> {
+        for row in rows {
+            serde_json::to_writer(&mut self.out, row)?;
+            writeln!(self.out)?;
+        }
+        Ok(())
+    }
+
+    /// The results' stream itself, for what has a format of its own.
+    pub fn raw(&mut self) -> &mut impl Write {
+        &mut self.out
+    }
+
+    /// Where remarks go, for whoever has some while the results are on their way.
+    pub fn remarks(&self) -> Remarks {
+        self.err.clone()
+    }
+
+    /// A remark beside the results.
+    pub fn remark(&mut self, line: &str) {
+        self.err.line(line);
+    }
+
+    /// An error, in one sentence.
+    pub fn complain(&mut self, message: &str) {
+        self.remark(&format!("berth: {message}"));
+    }
+
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+/// True where remarks go to a person's terminal.
+pub fn stderr_is_terminal() -> bool {
+    io::stderr().is_terminal()
+}
+
+/// Formats the field with this key or JSON pointer. A capacity limit of `null` is shown as `unlimited`.
+fn field(name: &str, value: Option<&Value>) -> String {
+    let limit = |value: &Value| if value.is_null() { "unlimited".to_owned() } else { cell(Some(value)) };
+    match (name, value) {
+        ("/capacity/soft" | "/capacity/hard", Some(value)) => limit(value),
+        ("capacity", Some(value)) => format!("hard={} soft={}", limit(&value["hard"]), limit(&value["soft"])),
+        _ => cell(value),
+    }
+}
+
+/// A JSON value as a table shows it.
+pub fn cell(value: Option<&Value>) -> String {
+    match value {
+        None | Some(Value::Null) => String::new(),
+        Some(Value::String(text)) => text.clone(),
+        Some(Value::Object(map)) => map
+            .iter()
+            .map(|(key, value)| format!("{key}={}", cell(Some(value))))
+            .collect::<Vec<_>>()
+            .join(" "),
+        Some(Value::Array(items)) => items.iter().map(|item| cell(Some(item))).collect::<Vec<_>>().join(", "),
+        Some(other) => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[derive(Clone, Default)]
+    struct Page(Arc<Mutex<Vec<u8>>>);
+
+    impl Write for Page {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.lock().unwrap().extend_from_slice(bytes);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn printed(format: Format, print: impl FnOnce(&mut Screen)) -> String {
+        let page = Page::default();
+        let mut screen = Screen::new(format, Box::new(page.clone()), Remarks::to(Box::new(io::sink())));
+        print(&mut screen);
+        screen.flush().unwrap();
+        drop(screen);
+        String::from_utf8(page.0.lock().unwrap().clone()).unwrap()
+    }
+
+    #[test]
+    fn a_list_is_a_table_an_array_or_lines() {
+        let columns = [Column("NAME", "/name"), Column("DEVICES", "/use/devices")];
+        let rows = [json!({"name": "a", "use": {"devices": 7}}), json!({"name": "bb"})];
+        assert_eq!(
+            printed(Format::Table, |s| s.list(&columns, &rows).unwrap()),
+            " NAME  DEVICES\n a     7\n bb\n"
+        );
+        assert_eq!(
+            printed(Format::Jsonl, |s| s.list(&columns, &rows).unwrap()),
+            "{\"name\":\"a\",\"use\":{\"devices\":7}}\n{\"name\":\"bb\"}\n"
+        );
+        let array: Value =
+            serde_json::from_str(&printed(Format::Json, |s| s.list(&columns, &rows).unwrap())).unwrap();
+        assert_eq!(array, json!(rows));
+    }
+
+    #[test]
+    fn remarks_for_people_stay_out_of_json() {
+        assert_eq!(printed(Format::Json, |s| s.say("hello").unwrap()), "");
+        assert_eq!(printed(Format::Table, |s| s.say("hello").unwrap()), "hello\n");
+    }
+
+    #[test]
+    fn one_thing_is_a_column_of_fields() {
+        let thing = json!({"hub": "h", "labels": {"ring": "1"}});
+        assert_eq!(printed(Format::Table, |s| s.one(&thing).unwrap()), "hub     h\nlabels  ring=1\n");
+    }
+}

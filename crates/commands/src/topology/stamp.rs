@@ -1,0 +1,96 @@
+//! `berth stamp`.
+
+use berth_client::{Client, v1};
+use clap::Args;
+use serde_json::Value;
+
+use super::Kind;
+use super::flags::{CapacityFields, Described, given};
+use super::state::{self, StateCommand};
+use crate::device::WriteArgs;
+use crate::failure::Failure;
+use crate::options::ReadArgs;
+use crate::screen::{Column, Screen};
+use crate::{parse, present};
+
+#[derive(Debug, Args)]
+pub struct StampFields {
+    /// Stamp name
+    name: String,
+    /// State: active, cordoned, draining or offline
+    #[arg(long, value_parser = parse::accept_state)]
+    state: Option<v1::AcceptState>,
+    /// Label to set (repeatable); replaces all existing labels
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
+    labels: Vec<(String, String)>,
+    #[command(flatten)]
+    capacity: CapacityFields,
+    /// URL of the application endpoint; an empty value clears it
+    #[arg(long, value_name = "URL")]
+    app_endpoint: Option<String>,
+    /// Currency, such as EUR; requires --fixed-per-month and --per-device-month
+    #[arg(long, value_name = "CODE", requires = "fixed_per_month", requires = "per_device_month")]
+    currency: Option<String>,
+    /// Fixed monthly cost; requires --currency
+    #[arg(long, value_name = "AMOUNT", requires = "currency", value_parser = parse::micros)]
+    fixed_per_month: Option<u64>,
+    /// Monthly cost per device; requires --currency
+    #[arg(long, value_name = "AMOUNT", requires = "currency", value_parser = parse::micros)]
+    per_device_month: Option<u64>,
+    #[command(flatten)]
+    write: WriteArgs,
+}
+
+impl From<StampFields> for Described<v1::Stamp> {
+    fn from(fields: StampFields) -> Self {
+        let given = given([
+            ("capacity.soft", fields.capacity.soft.is_some()),
+            ("capacity.hard", fields.capacity.hard.is_some()),
+            ("state", fields.state.is_some()),
+            ("labels", !fields.labels.is_empty()),
+            ("app_endpoint", fields.app_endpoint.is_some()),
+            ("cost", fields.currency.is_some()),
+        ]);
+        let object = v1::Stamp {
+            name: fields.name,
+            state: fields.state.unwrap_or_default().into(),
+            labels: fields.labels.into_iter().collect(),
+            capacity: fields.capacity.capacity(),
+            app_endpoint: fields.app_endpoint.unwrap_or_default(),
+            cost: fields.currency.map(|currency| v1::Cost {
+                currency,
+                fixed_micros_per_month: fields.fixed_per_month.unwrap_or_default(),
+                device_micros_per_month: fields.per_device_month.unwrap_or_default(),
+            }),
+            revision: 0,
+        };
+        Self { object, given, write: fields.write }
+    }
+}
+
+impl Kind for v1::Stamp {
+    const WORD: &'static str = "stamp";
+    const UPDATES: &'static str = "Update the specified fields of a stamp";
+    const DELETES: &'static str = "Delete an unused stamp";
+    const COLUMNS: &'static [Column] = &[
+        Column("STAMP", "/name"),
+        Column("STATE", "/state"),
+        Column("SOFT", "/capacity/soft"),
+        Column("HARD", "/capacity/hard"),
+        Column("LABELS", "/labels"),
+        Column("APP ENDPOINT", "/app_endpoint"),
+    ];
+
+    type List = ReadArgs;
+    type New = StampFields;
+    type Fields = StampFields;
+    type More = StateCommand;
+
+    fn shown(&self) -> Value {
+        present::stamp(self)
+    }
+
+    async fn more(client: &Client, more: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
+        state::set::<Self>(client, more, v1::set_state_request::Target::Stamp, screen).await
+    }
+}

@@ -1,0 +1,488 @@
+//! The commands of a running emulator, sent to its control API.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use berth_commands::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, Failure};
+use berth_commands::parse;
+use berth_commands::screen::Screen;
+use clap::{Args, Subcommand, ValueEnum};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+
+/// How long the emulator may take to answer.
+const ANSWER_WAIT: Duration = Duration::from_secs(30);
+/// Longest answer that is read: the counts of all operations take far less.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+
+/// Connection to the emulator's control API.
+#[derive(Debug, Args)]
+pub(crate) struct At {
+    /// Plain HTTP address of the emulator
+    #[arg(
+        long,
+        env = "BERTH_EMULATOR_CONTROL",
+        value_name = "ADDR",
+        default_value = "127.0.0.1:8080",
+        global = true
+    )]
+    control: SocketAddr,
+    /// File containing the control API token
+    #[arg(long, env = "BERTH_EMULATOR_TOKEN_FILE", value_name = "FILE", global = true)]
+    token_file: Option<PathBuf>,
+}
+
+/// Commands that control a running emulator.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Control {
+    /// Count enrollments, registrations, identities and connections
+    Status(#[command(flatten)] At),
+    /// Count completed calls by operation and status
+    Calls(#[command(flatten)] At),
+    /// Make the next calls of an operation fail
+    FailNext(FailNextArgs),
+    /// Add latency to an operation
+    Latency(OperationArgs),
+    /// Start or end a service outage
+    Outage(OutageArgs),
+    /// Make a service return stale reads for a time after each change
+    Lie(ServiceArgs),
+    /// Make a hub's query results lag behind its registry
+    QueryLag(ServiceArgs),
+    /// Set how long a DPS instance takes to assign a device
+    Assigning(ServiceArgs),
+    /// Set which hubs list a device while DPS moves it
+    Moving(MovingArgs),
+    /// Scale or disable throttles and quotas
+    Throttle(ThrottleArgs),
+    /// Set how a device responds to direct methods
+    Behave(BehaveArgs),
+    /// Connect a device to a hub
+    Connect(DeviceArgs),
+    /// Disconnect a device
+    Disconnect(DeviceArgs),
+    /// Queue cloud-to-device messages that are never delivered
+    Queue(QueueArgs),
+    /// Disconnect all devices from a hub
+    DisconnectAll(HostArgs),
+    /// Create devices that are already registered on a hub
+    Seed(SeedArgs),
+    /// Register a device on a hub, regardless of its enrollment; simulates its arrival in a handover
+    Place(PlaceArgs),
+    /// Advance the emulator's clock
+    Advance(AdvanceArgs),
+    /// Print the emulator's time
+    Now(#[command(flatten)] At),
+    /// Clear all faults, outages, latencies and stale reads
+    ClearFaults(#[command(flatten)] At),
+    /// Write the state file
+    Save(#[command(flatten)] At),
+}
+
+/// Flags of `berth emulator fail-next`.
+#[derive(Debug, Args)]
+pub(crate) struct FailNextArgs {
+    /// Operation, such as dps.enrollment.put, or a prefix, such as dps, hub.twin, device or arm
+    operation: String,
+    /// HTTP status to return
+    status: u16,
+    /// Only calls to this host
+    #[arg(long, value_name = "HOST")]
+    host: Option<String>,
+    /// Error code in the response body
+    #[arg(long, value_name = "N")]
+    code: Option<u32>,
+    /// Error message in the response body
+    #[arg(long, value_name = "TEXT")]
+    message: Option<String>,
+    /// Value of the Retry-After header
+    #[arg(long, value_name = "SECONDS")]
+    retry_after: Option<u64>,
+    /// Number of calls to fail
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    count: u32,
+    #[command(flatten)]
+    at: At,
+}
+
+/// An operation and a time.
+#[derive(Debug, Args)]
+pub(crate) struct OperationArgs {
+    /// Operation, such as dps.enrollment.put, or a prefix, such as dps, hub.twin, device or arm
+    operation: String,
+    /// Delay, such as 300ms; 0s removes it
+    #[arg(value_parser = parse::duration)]
+    time: Duration,
+    #[command(flatten)]
+    at: At,
+}
+
+/// A host and a time.
+#[derive(Debug, Args)]
+pub(crate) struct ServiceArgs {
+    /// Host name of the service
+    host: String,
+    /// Delay, such as 300ms; 0s removes it
+    #[arg(value_parser = parse::duration)]
+    time: Duration,
+    #[command(flatten)]
+    at: At,
+}
+
+/// A host.
+#[derive(Debug, Args)]
+pub(crate) struct HostArgs {
+    /// Host name of the hub
+    host: String,
+    #[command(flatten)]
+    at: At,
+}
+
+/// An outage.
+#[derive(Debug, Args)]
+pub(crate) struct OutageArgs {
+    /// Host name of a hub or DPS instance, or arm for Resource Manager
+    service: String,
+    /// Outage state
+    #[arg(value_enum)]
+    state: OnOff,
+    #[command(flatten)]
+    at: At,
+}
+
+/// State of a switch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum OnOff {
+    /// Enabled
+    On,
+    /// Disabled
+    Off,
+}
+
+/// Flags of `berth emulator moving`.
+#[derive(Debug, Args)]
+pub(crate) struct MovingArgs {
+    /// Host name of the DPS instance
+    dps: String,
+    /// Hubs that list the device during a move
+    #[arg(value_enum)]
+    moving: Moving,
+    /// Time for which both hubs list the device
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse::duration)]
+    overlap: Duration,
+    #[command(flatten)]
+    at: At,
+}
+
+/// Hubs that list a device while DPS moves it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Moving {
+    /// No hub until the move ends
+    Neither,
+    /// Exactly one hub at all times
+    Atomic,
+    /// Source and target during --overlap
+    Both,
+}
+
+/// Flags of `berth emulator throttle`.
+#[derive(Debug, Args)]
+pub(crate) struct ThrottleArgs {
+    /// Throttling state
+    #[arg(value_enum)]
+    state: OnOff,
+    /// Multiplier for Azure's limits
+    #[arg(long, value_name = "F", default_value_t = 1.0)]
+    factor: f64,
+    #[command(flatten)]
+    at: At,
+}
+
+/// Flags of `berth emulator behave`.
+#[derive(Debug, Args)]
+pub(crate) struct BehaveArgs {
+    /// Device ID
+    device: String,
+    /// Response: echo, silent, offline, slow:MILLISECONDS or fails:STATUS
+    #[arg(value_parser = behaviour)]
+    behaviour: Value,
+    #[command(flatten)]
+    at: At,
+}
+
+/// A device at a hub.
+#[derive(Debug, Args)]
+pub(crate) struct DeviceArgs {
+    /// Host name of the hub
+    hub: String,
+    /// Device ID
+    device: String,
+    #[command(flatten)]
+    at: At,
+}
+
+/// Flags of `berth emulator queue`.
+#[derive(Debug, Args)]
+pub(crate) struct QueueArgs {
+    /// Host name of the hub
+    hub: String,
+    /// Device ID
+    device: String,
+    /// Number of messages
+    messages: u8,
+    #[command(flatten)]
+    at: At,
+}
+
+/// Flags of `berth emulator seed`.
+#[derive(Debug, Args)]
+pub(crate) struct SeedArgs {
+    /// Host name of the DPS instance
+    dps: String,
+    /// Host name of a hub linked to the DPS instance
+    hub: String,
+    /// Number of devices
+    count: u32,
+    /// Device ID prefix; a six-digit number is appended
+    #[arg(long, value_name = "TEXT", default_value = "dev-")]
+    prefix: String,
+    /// Prefix of the registration IDs, if they differ from the device IDs
+    #[arg(long, value_name = "TEXT")]
+    registration_prefix: Option<String>,
+    /// Number of the first device
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    first: u32,
+    #[command(flatten)]
+    at: At,
+}
+
+/// A device to move.
+#[derive(Debug, Args)]
+pub(crate) struct PlaceArgs {
+    /// Host name of the DPS instance
+    dps: String,
+    /// Registration ID of the device
+    registration: String,
+    /// Host name of a hub linked to the DPS instance
+    hub: String,
+    #[command(flatten)]
+    at: At,
+}
+
+/// Flags of `berth emulator advance`.
+#[derive(Debug, Args)]
+pub(crate) struct AdvanceArgs {
+    /// Time to advance by, such as 90s or 5m
+    #[arg(value_parser = parse::duration)]
+    time: Duration,
+    #[command(flatten)]
+    at: At,
+}
+
+/// As the control API writes it.
+fn behaviour(text: &str) -> Result<Value, String> {
+    let number = |text: &str| text.parse::<i64>().map_err(|e| format!("`{text}` is no number: {e}"));
+    match text.split_once(':') {
+        None if matches!(text, "echo" | "silent" | "offline") => Ok(json!(text)),
+        Some(("slow", ms)) => Ok(json!({"slow": {"ms": number(ms)?}})),
+        Some(("fails", status)) => Ok(json!({"fails": {"status": number(status)?}})),
+        _ => Err(format!("`{text}` is none of echo, silent, offline, slow:MILLISECONDS, fails:STATUS")),
+    }
+}
+
+fn ms(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Control {
+    /// The command as the control API takes it, and where that is.
+    fn into_command(self) -> (Value, At) {
+        match self {
+            Self::Status(at) => (json!({"command": "status"}), at),
+            Self::Calls(at) => (json!({"command": "calls"}), at),
+            Self::Now(at) => (json!({"command": "now"}), at),
+            Self::ClearFaults(at) => (json!({"command": "clear_faults"}), at),
+            Self::Save(at) => (json!({"command": "save"}), at),
+            Self::FailNext(args) => {
+                let fault = json!({
+                    "operation": args.operation, "host": args.host, "status": args.status, "code": args.code,
+                    "message": args.message, "retry_after_s": args.retry_after, "count": args.count,
+                });
+                (json!({"command": "fail_next", "fault": fault}), args.at)
+            }
+            Self::Latency(args) => {
+                (json!({"command": "latency", "operation": args.operation, "ms": ms(args.time)}), args.at)
+            }
+            Self::Outage(args) => (
+                json!({"command": "outage", "service": args.service, "out": args.state == OnOff::On}),
+                args.at,
+            ),
+            Self::Lie(args) => {
+                (json!({"command": "lie", "service": args.host, "ms": ms(args.time)}), args.at)
+            }
+            Self::QueryLag(args) => {
+                (json!({"command": "query_lag", "hub": args.host, "ms": ms(args.time)}), args.at)
+            }
+            Self::Assigning(args) => {
+                (json!({"command": "assigning", "dps": args.host, "ms": ms(args.time)}), args.at)
+            }
+            Self::Moving(args) => {
+                let moving = match args.moving {
+                    Moving::Neither => "neither",
+                    Moving::Atomic => "atomic",
+                    Moving::Both => "both",
+                };
+                let overlap = ms(args.overlap);
+                (
+                    json!({"command": "moving", "dps": args.dps, "moving": moving, "overlap_ms": overlap}),
+                    args.at,
+                )
+            }
+            Self::Throttle(args) => (
+                json!({"command": "throttle", "enabled": args.state == OnOff::On, "factor": args.factor}),
+                args.at,
+            ),
+            Self::Behave(args) => {
+                (json!({"command": "behave", "device": args.device, "behaviour": args.behaviour}), args.at)
+            }
+            Self::Connect(args) => {
+                (json!({"command": "connect", "hub": args.hub, "device": args.device}), args.at)
+            }
+            Self::Disconnect(args) => {
+                (json!({"command": "disconnect", "hub": args.hub, "device": args.device}), args.at)
+            }
+            Self::Queue(args) => (
+                json!({"command": "queue", "hub": args.hub, "device": args.device, "messages": args.messages}),
+                args.at,
+            ),
+            Self::DisconnectAll(args) => (json!({"command": "disconnect_all", "hub": args.host}), args.at),
+            Self::Seed(args) => (
+                json!({
+                    "command": "seed", "dps": args.dps, "hub": args.hub, "prefix": args.prefix, "first": args.first,
+                    "count": args.count, "registration_prefix": args.registration_prefix,
+                }),
+                args.at,
+            ),
+            Self::Place(args) => (
+                json!({
+                    "command": "place", "dps": args.dps, "registration_id": args.registration, "hub": args.hub,
+                }),
+                args.at,
+            ),
+            Self::Advance(args) => (json!({"command": "advance", "ms": ms(args.time)}), args.at),
+        }
+    }
+}
+
+pub(super) async fn run(control: Control, screen: &mut Screen) -> Result<u8, Failure> {
+    let (command, at) = control.into_command();
+    let token = match &at.token_file {
+        Some(file) => Some(berth_commands::text::read_file(file)?),
+        None => None,
+    };
+    let unavailable = |problem: String| Failure {
+        code: EXIT_UNAVAILABLE,
+        message: format!("the emulator at {} does not answer: {problem}", at.control),
+    };
+    let sent = tokio::time::timeout(ANSWER_WAIT, send(at.control, &command, token.as_deref().map(str::trim)));
+    let sent =
+        sent.await.map_err(|_| unavailable(format!("nothing came within {} s", ANSWER_WAIT.as_secs())))?;
+    let (status, body) = sent.map_err(|error| unavailable(error.to_string()))?;
+    if status != http::StatusCode::OK {
+        let told = serde_json::from_slice::<Value>(&body).ok();
+        let told = told.as_ref().and_then(|told| told["message"].as_str());
+        let message = told.map_or_else(|| String::from_utf8_lossy(&body).trim().to_owned(), str::to_owned);
+        let unknown = status == http::StatusCode::NOT_FOUND && !message.contains("control");
+        let code = if unknown { EXIT_NOT_FOUND } else { berth_commands::failure::EXIT_REFUSED };
+        return Err(Failure { code, message });
+    }
+    let answer: Value = serde_json::from_slice(&body)
+        .map_err(|e| Failure::refused(format!("the emulator's answer is no JSON: {e}")))?;
+    match answer.get("result") {
+        None | Some(Value::Null) => screen.one(&json!({"done": true}))?,
+        Some(result) => screen.one(result)?,
+    }
+    Ok(EXIT_DONE)
+}
+
+type Problem = Box<dyn std::error::Error + Send + Sync>;
+
+async fn send(
+    at: SocketAddr,
+    command: &Value,
+    token: Option<&str>,
+) -> Result<(http::StatusCode, bytes::Bytes), Problem> {
+    let stream = TcpStream::connect(at).await?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    let mut request = http::Request::post("/_emulator/commands")
+        .header(http::header::HOST, at.to_string())
+        .header(http::header::CONTENT_TYPE, "application/json");
+    if let Some(token) = token {
+        let mut value = http::HeaderValue::from_str(&format!("Bearer {token}"))?;
+        value.set_sensitive(true);
+        request = request.header(http::header::AUTHORIZATION, value);
+    }
+    let request = request.body(Full::new(bytes::Bytes::from(serde_json::to_vec(command)?)))?;
+    let answer = sender.send_request(request).await?;
+    let status = answer.status();
+    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await?.to_bytes();
+    Ok((status, body))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        args: crate::emulator::EmulatorArgs,
+    }
+
+    #[test]
+    fn every_command_is_one_that_the_emulator_takes() {
+        let lines = [
+            "status",
+            "calls",
+            "now",
+            "clear-faults",
+            "save",
+            "fail-next dps.enrollment.put 429 --code 429001 --retry-after 3 --count 2",
+            "latency hub.twin 300ms",
+            "outage hub-a.azure-devices.net on",
+            "lie hub-a.azure-devices.net 5s",
+            "query-lag hub-a.azure-devices.net 2s",
+            "assigning dps-a.azure-devices-provisioning.net 3s",
+            "moving dps-a.azure-devices-provisioning.net both --overlap 4s",
+            "throttle on --factor 0.5",
+            "behave sim-1 slow:300",
+            "behave sim-1 fails:500",
+            "behave sim-1 offline",
+            "connect hub-a.azure-devices.net dev-1",
+            "disconnect hub-a.azure-devices.net dev-1",
+            "disconnect-all hub-a.azure-devices.net",
+            "seed dps-a.azure-devices-provisioning.net hub-a.azure-devices.net 10 --prefix x- --registration-prefix sn-",
+            "place dps-a.azure-devices-provisioning.net dev-1 hub-b.azure-devices.net",
+            "advance 90s",
+        ];
+        for line in lines {
+            let words = ["emulator"].into_iter().chain(line.split(' '));
+            let Cli { args } = Cli::try_parse_from(words).unwrap_or_else(|e| panic!("{line}: {e}"));
+            let (command, _) = args.control.unwrap_or_else(|| panic!("{line} drives nothing")).into_command();
+            serde_json::from_value::<berth_emulator::Command>(command.clone())
+                .unwrap_or_else(|e| panic!("{line}: {command}: {e}"));
+        }
+    }
+
+    #[test]
+    fn an_unknown_behaviour_is_refused() {
+        assert!(behaviour("sleepy").unwrap_err().contains("slow:MILLISECONDS"));
+        assert!(behaviour("slow:soon").unwrap_err().contains("`soon`"));
+    }
+}

@@ -1,0 +1,115 @@
+//! `berth emulator`: Azure, for tests and for trying things out; and what drives one that runs.
+
+mod control;
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use berth_commands::failure::{EXIT_DONE, Failure};
+use berth_commands::screen::{Format, Screen};
+use berth_emulator::{Config, Emulator, SystemRandomness, WallClock};
+use clap::Args;
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::control::Control;
+
+/// What is emulated where no file says otherwise: one DPS instance, two hubs, a thousand devices.
+const EXAMPLE: &str = include_str!("../../emulator.toml");
+
+/// Flags of `berth emulator`. They override the configuration file.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct EmulatorArgs {
+    /// TOML configuration file; defaults to a built-in copy of deploy/emulator.toml
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Listen address for HTTPS
+    #[arg(long, value_name = "ADDR")]
+    listen: Option<SocketAddr>,
+    /// Listen address for plain HTTP, used by the control commands
+    #[arg(long, value_name = "ADDR")]
+    listen_http: Option<SocketAddr>,
+    /// Output file for the CA certificate that clients must trust
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    #[command(subcommand)]
+    control: Option<Control>,
+}
+
+pub async fn run(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    match args.control {
+        Some(control) => control::run(control, screen).await,
+        None => serve(args, screen).await,
+    }
+}
+
+fn read_config(args: &EmulatorArgs) -> Result<Config, Failure> {
+    let (text, from) = match &args.config {
+        Some(file) => {
+            let text = berth_commands::text::read_file(file)?;
+            (text, file.as_path())
+        }
+        None => (EXAMPLE.to_owned(), Path::new("the built-in configuration")),
+    };
+    let mut config =
+        Config::from_toml(&text).map_err(|e| Failure::usage(format!("{}: {e}", from.display())))?;
+    if let Some(listen) = args.listen {
+        config.listen = listen;
+    }
+    config.listen_http = args.listen_http.or(config.listen_http);
+    config.ca_file = args.ca_file.clone().or(config.ca_file);
+    Ok(config)
+}
+
+async fn serve(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let config = read_config(&args)?;
+    berth_commands::logging::start().map_err(Failure::usage)?;
+    let ca_file = config.ca_file.clone();
+    let hosts: Vec<String> = config
+        .dps
+        .iter()
+        .map(|dps| dps.host.clone())
+        .chain(config.hubs.iter().map(|h| h.host.clone()))
+        .collect();
+    // Listened for from the start, so that what asks it to end is never lost.
+    let listen = |kind| signal(kind).map_err(|e: io::Error| Failure::refused(e.to_string()));
+    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let running = Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await;
+    let running = running.map_err(|e| Failure::refused(told(&e)))?;
+    let http = running.http_address();
+    match screen.format {
+        Format::Table => {
+            screen.say(&format!("Azure is emulated at https://{}", running.https_address()))?;
+            if let Some(http) = http {
+                screen.say(&format!("and without TLS at http://{http}"))?;
+            }
+            screen.say(&format!("Hosts: {}", hosts.join(", ")))?;
+            if let Some(file) = &ca_file {
+                screen.say(&format!("Trust the authority in {}", file.display()))?;
+            }
+            screen.say("Ctrl-C ends it.")?;
+        }
+        _ => screen.one(&json!({
+            "https": running.https_address().to_string(),
+            "http": http.map(|http| http.to_string()),
+            "hosts": hosts,
+            "ca_file": ca_file.map(|file| file.display().to_string()),
+        }))?,
+    }
+    screen.flush()?;
+    tokio::select! {
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    running.stop().await.map_err(|e| Failure::refused(format!("the state could not be saved: {e}")))?;
+    Ok(EXIT_DONE)
+}
+
+/// An error with what caused it.
+fn told(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |told, cause| format!("{told}: {cause}"))
+}
