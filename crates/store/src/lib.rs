@@ -1,7 +1,10 @@
-//! How is it made durable and replicable?
+//! Storage for a Berth node.
 //!
-//! The store of a Berth node: the Raft log and vote, the pages that hold the directory, and the state machine
-//! between them.
+//! - [`log`]: the durable Raft log and vote.
+//! - [`machine`]: the state machine, which applies the log to the pages.
+//! - [`pages`]: the in-memory tables that hold the directory.
+//! - [`disk`]: checkpoints and snapshots of those tables.
+//! - [`raft`] and [`payload`]: the openraft types and the encoding of log entries.
 
 pub mod disk;
 pub mod log;

@@ -1,17 +1,13 @@
-//! The Raft log and the vote, durable before they are acknowledged.
+//! Stores the Raft log and vote. Both are synced before they are acknowledged.
 //!
-//! A thin adaptor between openraft's storage traits and `raft-log`, one write-ahead log of checked
-//! records with real syncs. What this module adds to the two:
+//! This module adapts `raft-log`, a checksummed write-ahead log, to openraft's storage traits. It adds:
 //!
-//! - opening re-checks what replay alone does not: that the log starts right after what was purged,
-//!   and that the vote is not older than the last entry;
-//! - damage is told apart from a torn tail. A torn tail was never acknowledged and is cut off; damage
-//!   is an error that says how to replace the node, because a node that forgot an acknowledged entry
-//!   or vote must not vote again;
-//! - purging stops at a [`PurgeGate`], so that the previous checkpoint can still be replayed from when
-//!   the newest turns out to be damaged;
-//! - the [`Watermark`] of the last durable checkpoint lives beside the log, outside the page store it
-//!   is there to check.
+//! - Checks on open that replay omits. The log must start right after the purged position, and the vote must
+//!   not be older than the last entry.
+//! - A distinction between a torn tail and damage. A torn tail was never acknowledged and is truncated.
+//!   Damage is an error, because a node that lost an acknowledged entry or vote must not vote again.
+//! - A [`PurgeGate`], which retains the entries needed to recover from the fallback checkpoint.
+//! - A [`Watermark`], which records the last durable checkpoint outside the page store to detect its loss.
 
 mod record;
 mod storage;
@@ -30,239 +26,198 @@ use rustix::fs::Advice;
 
 use crate::raft::{LogId, Vote, log_id};
 
-use record::Records;
+use record::RecordTypes;
 pub use record::Watermark;
 pub use storage::LogReader;
 
-/// How long a flush waits for company before it syncs. Longer adds latency to every commit; zero
-/// would end batching.
+/// Time that a flush waits for more writes before it syncs. It adds to every commit's latency, but zero
+/// disables batching.
 const FLUSH_BATCH_WAIT: Duration = Duration::from_micros(50);
-/// Bytes of a log file. The cache cannot evict the open file's entries, so this also bounds memory;
-/// smaller files are created, and synced on Raft's own task, more often.
+/// Maximum size of a log file. This also bounds memory, because the cache cannot evict the open file's
+/// entries. Smaller files would be created and synced more often, on the Raft task.
 const CHUNK_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes of recent entries kept in memory for followers and for applying.
+/// Size of the cache of recent entries, which serves replication and apply.
 const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Entries kept in memory: many small ones cost more than their bytes.
+/// Limits the per-entry overhead of many small cached entries.
 const CACHE_ENTRIES_MAX: usize = 100_000;
-/// Bytes read at once when the log is replayed at start.
 const REPLAY_BUFFER_BYTES: usize = 1024 * 1024;
-/// Bytes that wait to be written before appending blocks: two large entries and their followers.
+/// Appends block once this many bytes are queued. It fits two large entries and those that follow them.
 const FLUSH_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Term and index of the entry that founds a cluster.
+/// Term and index of a cluster's first entry.
 const FOUNDING_ENTRY: (u64, u64) = (0, 0);
 
-/// Why the log did not open.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// Another process has it open.
     #[error(
         "the Raft log in {dir} is in use by another process: stop that process, or name another data directory"
     )]
-    Locked {
-        /// The log's directory.
-        dir: PathBuf,
-    },
-    /// The log lost or changed something it had acknowledged.
+    Locked { dir: PathBuf },
+    /// Acknowledged data was lost or altered.
     #[error(
-        "the Raft log in {dir} is damaged: {what}. This node may have forgotten entries or votes that it had \
+        "the Raft log in {dir} is damaged: {detail}. This node may have forgotten entries or votes that it had \
          acknowledged, so it must not vote again. Replace it: remove it from the cluster on a healthy node \
          (`berth cluster remove`), set its data directory aside, and start it with an empty one and `--join`"
     )]
-    Damaged {
-        /// The log's directory.
-        dir: PathBuf,
-        /// What was found.
-        what: String,
-    },
-    /// A newer Berth wrote it.
+    Damaged { dir: PathBuf, detail: String },
     #[error(
-        "the Raft log in {dir} was written by a newer Berth: {what}. Start this node with that version again; its data was not \
+        "the Raft log in {dir} was written by a newer Berth: {detail}. Start this node with that version again; its data was not \
          touched"
     )]
-    Newer {
-        /// The log's directory.
-        dir: PathBuf,
-        /// What was found.
-        what: String,
-    },
-    /// The operating system refused.
+    Newer { dir: PathBuf, detail: String },
     #[error("cannot {action} the Raft log in {dir}: {source}")]
-    Io {
-        /// What was being done.
-        action: &'static str,
-        /// The log's directory.
-        dir: PathBuf,
-        /// Why it failed.
-        source: io::Error,
-    },
+    Io { action: &'static str, dir: PathBuf, source: io::Error },
 }
 
-/// The open log. Clones share it.
+/// The Raft log. Clones share the same log.
 #[derive(Clone)]
 pub struct LogStore {
-    log: Arc<RwLock<RaftLog<Records>>>,
+    log: Arc<RwLock<RaftLog<RecordTypes>>>,
     gate: PurgeGate,
-    /// The first failure of a write. Nothing can be written after it, and whatever fails later fails because of it.
-    failed: Arc<OnceLock<(io::ErrorKind, String)>>,
+    /// The first write error. All later writes fail because of it.
+    first_error: Arc<OnceLock<(io::ErrorKind, String)>>,
 }
 
-/// How far the log may be purged. The state machine moves it; the log obeys it.
+/// Limits how far the log can be purged.
 ///
-/// It holds the position of the previous verified checkpoint: replay from there must stay possible
-/// when the newest checkpoint is found damaged.
+/// The state machine advances the gate to the position of the fallback checkpoint. Replay from there must
+/// remain possible in case the newest checkpoint is damaged.
 #[derive(Clone)]
-pub struct PurgeGate(Arc<Mutex<Gate>>);
+pub struct PurgeGate(Arc<Mutex<PurgeLimit>>);
 
 #[derive(Clone, Copy)]
-enum Gate {
-    Upto(Option<LogId>),
+enum PurgeLimit {
+    UpTo(Option<LogId>),
     Open,
 }
 
 impl LogStore {
-    /// Opens the log in `dir`, creating it when there is none, and checks it.
-    ///
-    /// Blocks for as long as replaying the log's files takes.
-    ///
-    /// # Errors
-    /// [`LogError`]: in use, damaged, of a newer version, or refused by the operating system.
+    /// Opens or creates the log in `dir` and validates it. Blocks while the files are replayed.
     pub fn open(dir: &Path, gate: PurgeGate) -> Result<Self, LogError> {
         create_durably(dir).map_err(|source| io_error("create", dir, source))?;
-        forget_cached(dir).map_err(|source| io_error("sync", dir, source))?;
-        let log =
-            RaftLog::<Records>::open(Arc::new(config(dir))).map_err(|error| classify(dir, "open", error))?;
-        check(&log).map_err(|what| LogError::Damaged { dir: dir.to_path_buf(), what })?;
+        evict_os_cache(dir).map_err(|source| io_error("sync", dir, source))?;
+        let log = RaftLog::<RecordTypes>::open(Arc::new(config(dir)))
+            .map_err(|error| classify_error(dir, "open", error))?;
+        validate(&log).map_err(|detail| LogError::Damaged { dir: dir.to_path_buf(), detail })?;
         sync_all(dir).map_err(|source| io_error("sync", dir, source))?;
-        Ok(Self { log: Arc::new(RwLock::new(log)), gate, failed: Arc::default() })
+        Ok(Self { log: Arc::new(RwLock::new(log)), gate, first_error: Arc::default() })
     }
 
-    /// Whether nothing was ever written: no vote, no entry. The log of a node that belongs to a
-    /// cluster never is; finding it so means that the files were lost.
+    /// Returns true if the log has no vote and no entry. On a cluster member, this means that the files were
+    /// lost.
     #[must_use]
     pub fn is_blank(&self) -> bool {
         let log = self.log.read();
         log.log_state().vote().is_none() && log.log_state().last().is_none()
     }
 
-    /// The last entry's position, written but perhaps not yet synced.
+    /// The last written entry, which may not be synced yet.
     #[must_use]
     pub fn last(&self) -> Option<LogId> {
         self.log.read().log_state().last().map(|&(term, index)| log_id(term, index))
     }
 
-    /// The position of a recorded checkpoint that replaying this log onto pages of `position` would not reach: to others
-    /// this node has what lies between, so that it may not vote without.
+    /// Returns the watermark's position if neither the pages at `position` nor the log reach it. Peers assume
+    /// that this node has those entries, so it must not vote until it has recovered them.
     #[must_use]
     pub fn unreachable_from(&self, position: Option<LogId>) -> Option<LogId> {
         let recorded = self.watermark()?.position;
         recorded.filter(|_| recorded > position.max(self.last()))
     }
 
-    /// The position up to which entries are gone.
+    /// The last purged entry.
     #[must_use]
     pub fn purged(&self) -> Option<LogId> {
         self.log.read().log_state().purged().map(|&(term, index)| log_id(term, index))
     }
 
-    /// The vote, if one was ever cast.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         self.log.read().log_state().vote().map(|vote| vote.0)
     }
 
-    /// The watermark of the last checkpoint that was recorded.
     #[must_use]
     pub fn watermark(&self) -> Option<Watermark> {
         self.log.read().log_state().user_data
     }
 
-    /// Bytes of the log's files.
     #[must_use]
     pub fn on_disk_bytes(&self) -> u64 {
         self.log.read().on_disk_size()
     }
 
-    /// Bytes of entries held in memory.
     #[must_use]
     pub fn cached_bytes(&self) -> u64 {
         self.log.read().stat().payload_cache_size
     }
 
-    /// How many writes, each with those that came together with it, were synced. It rises before any of them is acknowledged.
+    /// The number of synced write batches. It increases before any write in the batch is acknowledged.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.log.read().stat().flush_metrics.sync_batch_count
     }
 
-    /// The gate that purging obeys.
     #[must_use]
     pub fn gate(&self) -> &PurgeGate {
         &self.gate
     }
 
-    /// Records that a checkpoint is durable, and returns when the record is synced.
+    /// Records that a checkpoint is durable, and waits until the record is synced.
     ///
-    /// Call it after the checkpoint's own files are synced: at the next start, a page store older than
-    /// this is known to have lost data.
-    ///
-    /// # Errors
-    /// The error of the write or the sync. After either, nothing further can be written; stop the node.
+    /// Call this only after the checkpoint is synced: the next start treats an older page store as data loss.
+    /// After an error the log accepts no more writes, and the node must stop.
     pub async fn record_checkpoint(&self, watermark: Watermark) -> io::Result<()> {
-        self.synced(|log| log.save_user_data(Some(watermark)).map(drop)).await
+        self.write_durably(|log| log.save_user_data(Some(watermark)).map(drop)).await
     }
 
-    /// [`Self::record_checkpoint`] for a thread that is not an async worker.
-    ///
-    /// # Errors
-    /// As [`Self::record_checkpoint`].
+    /// Blocking version of [`Self::record_checkpoint`]. Do not call it on an async worker.
     pub fn record_checkpoint_blocking(&self, watermark: Watermark) -> io::Result<()> {
-        let synced = self.write_and_sync(|log| log.save_user_data(Some(watermark)).map(drop))?;
-        self.first_failure(synced.blocking_recv().unwrap_or_else(|lost| Err(io::Error::other(lost))))
+        let synced = self.start_durable_write(|log| log.save_user_data(Some(watermark)).map(drop))?;
+        self.map_to_first_error(synced.blocking_recv().unwrap_or_else(|closed| Err(io::Error::other(closed))))
     }
 }
 
 impl LogStore {
-    /// Cuts off a tail that the state at `applied` contradicts: another entry than the one in this log was committed there, so
-    /// that none from there on ever was. Pages that came from a peer can lie on such a log; Raft would take it for damage.
+    /// Truncates a tail that conflicts with the `applied` position. Errors are fatal.
     ///
-    /// # Errors
-    /// As [`Self::record_checkpoint`].
+    /// If a different entry was committed at that index, no local entry from there on was ever committed.
+    /// This can happen after pages are fetched from a peer. Raft would treat the conflict as corruption.
+    // RENAME cut_diverged=truncate_diverged
     pub async fn cut_diverged(&self, applied: LogId) -> io::Result<()> {
         if self.last().is_none_or(|last| last >= applied || last.index() < applied.index()) {
             return Ok(());
         }
-        self.synced(|log| log.truncate(applied.index()).map(drop)).await
+        self.write_durably(|log| log.truncate(applied.index()).map(drop)).await
     }
 }
 
 impl PurgeGate {
-    /// A gate behind which nothing may be purged yet.
+    /// Creates a gate that allows no purging until it is advanced.
     #[must_use]
     pub fn closed() -> Self {
-        Self(Arc::new(Mutex::new(Gate::Upto(None))))
+        Self(Arc::new(Mutex::new(PurgeLimit::UpTo(None))))
     }
 
-    /// A gate that holds nothing back: for stores whose snapshots do not live in checkpoints.
+    /// Creates a gate without a limit, for stores whose snapshots are not checkpoints.
     #[must_use]
     pub fn open() -> Self {
-        Self(Arc::new(Mutex::new(Gate::Open)))
+        Self(Arc::new(Mutex::new(PurgeLimit::Open)))
     }
 
-    /// Lets the log be purged up to and including `position`. The gate never moves back.
+    /// Allows purging up to and including `position`. The gate never moves back.
     pub fn advance(&self, position: LogId) {
         let mut gate = self.0.lock();
-        if let Gate::Upto(now) = &mut *gate {
-            *now = (*now).max(Some(position));
+        if let PurgeLimit::UpTo(limit) = &mut *gate {
+            *limit = (*limit).max(Some(position));
         }
     }
 
-    /// The position up to which the log may be purged now, if it may at all; `wanted` when open.
+    /// Limits `requested` to the gate's position. Returns `None` if nothing can be purged.
     #[must_use]
-    pub fn clamp(&self, wanted: LogId) -> Option<LogId> {
+    pub fn clamp(&self, requested: LogId) -> Option<LogId> {
         match *self.0.lock() {
-            Gate::Open => Some(wanted),
-            Gate::Upto(limit) => limit.map(|limit| limit.min(wanted)),
+            PurgeLimit::Open => Some(requested),
+            PurgeLimit::UpTo(limit) => limit.map(|limit| limit.min(requested)),
         }
     }
 }
@@ -278,8 +233,8 @@ fn config(dir: &Path) -> raft_log::Config {
     config
 }
 
-/// Makes durable what was found. A process that was killed may have left votes and entries that are in the system's
-/// cache alone; Raft answers for what it finds in its log without writing it again.
+/// Syncs the existing log files. A killed process can leave votes and entries that are only in the OS cache.
+/// Raft treats everything in the log as durable and does not write it again.
 fn sync_all(dir: &Path) -> io::Result<()> {
     for file in std::fs::read_dir(dir)? {
         let file = file?;
@@ -290,21 +245,23 @@ fn sync_all(dir: &Path) -> io::Result<()> {
     std::fs::File::open(dir)?.sync_all()
 }
 
-/// Has the log read from the disk. After a sync that failed the system may keep what it could not write, and take it for written:
-/// a node that ended for that, and is started again, would answer for entries that a power cut takes away.
-fn forget_cached(dir: &Path) -> io::Result<()> {
+/// Evicts the log from the OS cache, so replay reads the disk.
+///
+/// After a failed sync, the OS can keep the unwritten data cached and mark it clean. A restarted node would
+/// then acknowledge entries that a power failure loses.
+fn evict_os_cache(dir: &Path) -> io::Result<()> {
     sync_all(dir)?;
     for file in std::fs::read_dir(dir)? {
         let file = file?;
         if file.file_type()?.is_file() {
-            // Not every file system takes the advice.
+            // Some file systems do not support this advice.
             let _ = rustix::fs::fadvise(std::fs::File::open(file.path())?, 0, None, Advice::DontNeed);
         }
     }
     Ok(())
 }
 
-/// Creates the directory and syncs the one above it, so that the name survives a power cut.
+/// Creates the directory and syncs its parent, so the directory survives a power failure.
 fn create_durably(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -316,14 +273,14 @@ fn create_durably(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn classify(dir: &Path, action: &'static str, error: io::Error) -> LogError {
-    use io::ErrorKind as Kind;
+fn classify_error(dir: &Path, action: &'static str, error: io::Error) -> LogError {
+    use io::ErrorKind;
     match error.kind() {
-        Kind::WouldBlock => LogError::Locked { dir: dir.to_path_buf() },
-        Kind::Unsupported => LogError::Newer { dir: dir.to_path_buf(), what: error.to_string() },
-        // Replay reports refused records as `Other`, broken bytes as the first two.
-        Kind::InvalidData | Kind::UnexpectedEof | Kind::InvalidInput | Kind::Other => {
-            LogError::Damaged { dir: dir.to_path_buf(), what: error.to_string() }
+        ErrorKind::WouldBlock => LogError::Locked { dir: dir.to_path_buf() },
+        ErrorKind::Unsupported => LogError::Newer { dir: dir.to_path_buf(), detail: error.to_string() },
+        // Replay reports corrupt bytes as the first two kinds, and rejected records as `Other`.
+        ErrorKind::InvalidData | ErrorKind::UnexpectedEof | ErrorKind::InvalidInput | ErrorKind::Other => {
+            LogError::Damaged { dir: dir.to_path_buf(), detail: error.to_string() }
         }
         _ => io_error(action, dir, error),
     }
@@ -333,9 +290,9 @@ fn io_error(action: &'static str, dir: &Path, source: io::Error) -> LogError {
     LogError::Io { action, dir: dir.to_path_buf(), source }
 }
 
-/// Replay proves that indexes follow each other and that terms do not fall. It does not prove that
-/// the front of the log is there, nor that the vote kept up with the entries.
-fn check(log: &RaftLog<Records>) -> Result<(), String> {
+/// Checks that the start of the log exists and that the vote is not older than the last entry. Replay only
+/// checks that indexes are consecutive and terms never decrease.
+fn validate(log: &RaftLog<RecordTypes>) -> Result<(), String> {
     let state = log.log_state();
     let (Some(&(last_term, last)), purged) = (state.last(), state.purged().copied()) else {
         return Ok(());
@@ -345,7 +302,7 @@ fn check(log: &RaftLog<Records>) -> Result<(), String> {
     }
     let first = match purged {
         Some((_, purged)) => purged + 1,
-        // A log may begin above 0 only where something was purged; openraft's first entry is 0.
+        // With nothing purged, use the first stored entry. openraft starts at index 0.
         None => {
             log.read(0, u64::MAX).next().transpose().map_err(|e| e.to_string())?.map_or(0, |(id, _)| id.1)
         }
@@ -359,10 +316,8 @@ fn check(log: &RaftLog<Records>) -> Result<(), String> {
     }
     match state.vote().map(|vote| vote.0.leader_id.term) {
         Some(term) if term >= last_term => Ok(()),
-        Some(term) => {
-            Err(format!("its vote is of term {term}, older than its last entry's term {last_term}"))
-        }
-        // The first entry of a founder: it votes only after that is on disk, and may have been killed in between.
+        Some(term) => Err(format!("its vote has term {term}, older than its last entry's term {last_term}")),
+        // The founding node votes only after its first entry is durable, and may have crashed in between.
         None if (last_term, last) == FOUNDING_ENTRY => Ok(()),
         None => Err(format!("it holds entries up to {last} but no vote")),
     }

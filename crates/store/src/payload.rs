@@ -1,8 +1,8 @@
-//! What a normal entry of the Raft log carries: one frame of bytes, written once by the leader
-//! and copied unchanged to every log, wire and replica.
+//! The payload of a normal Raft log entry. The leader encodes it once as a *frame*, and all replicas store it
+//! unchanged.
 //!
-//! A frame starts with a format byte and a kind byte. Numbers are little-endian. Decoding never
-//! panics and never allocates more than the frame's own length, whatever the bytes are.
+//! A frame starts with `format u8 | kind u8 | timestamp u64`. Numbers are little-endian. Decoding never
+//! panics, and it checks counts and lengths before it allocates.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,58 +10,53 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-/// The only frame format so far.
 pub const FRAME_FORMAT: u8 = 1;
-/// Commands that one frame may hold: keeps the time to apply one entry within a few milliseconds.
+/// Maximum commands per frame. It keeps the time to apply an entry within a few milliseconds.
 pub const FRAME_COMMANDS_MAX: usize = 1_000;
-/// Bytes of a frame with more than one command; with a second entry behind it still a peer message.
+/// Maximum total size of the commands in a multi-command frame. It leaves space for a second entry in a peer
+/// message.
 pub const FRAME_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Bytes of a single command: with its frame and envelope it must fit a peer message of 4 MiB.
+/// Maximum size of one command. With its frame and envelope, it must fit in a 4 MiB peer message.
 pub const COMMAND_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// Bytes of any frame that a decoder accepts: one largest command and its frame.
+/// Maximum accepted frame size: the largest command plus framing.
 pub const PAYLOAD_BYTES_MAX: usize = COMMAND_BYTES_MAX + 4 * 1024;
-/// Bytes of a node's name or address inside a frame; host names end at 253.
+/// Maximum length of a node name or address. Host names have at most 253 bytes.
 const TEXT_BYTES_MAX: usize = 1_024;
 
 const KIND_COMMANDS: u8 = 1;
 const KIND_GENESIS: u8 = 2;
 const KIND_ADMIT: u8 = 3;
-const KIND_RISE: u8 = 4;
+const KIND_RAISE_LEVEL: u8 = 4;
 
-/// The bytes of a normal entry, owned and cheap to clone.
+/// An encoded frame. Cheap to clone.
 ///
-/// The bytes are never a slice of a larger buffer: an entry stays in the log cache for long, and a
-/// slice would keep the whole receive buffer it came in alive.
+/// It never borrows from a larger buffer. Entries stay in the log cache for a long time, and a slice would
+/// keep the whole receive buffer alive.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Payload(Arc<[u8]>);
 
-/// What a [`Payload`] says, borrowed from it.
+/// A decoded [`Payload`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame<'a> {
-    /// Commands in the order to decide them.
+    /// Encoded commands, in the order to apply them.
     Commands {
-        /// The leader's clock when it built the frame, in Unix milliseconds; never lower than the
-        /// stamp of the frame before.
+        /// The leader's clock in Unix milliseconds. It is never lower than in the previous frame.
         stamp_ms: u64,
-        /// The encoded commands.
         commands: Vec<&'a [u8]>,
     },
-    /// The birth of the cluster: the first normal entry of the log.
     Genesis(Genesis),
-    /// A node shows up with its data directory for the first time.
     Admit(Admit),
-    /// The cluster rises to a feature level that all its nodes know.
+    // RENAME Rise=RaiseLevel
     Rise(Rise),
 }
 
-/// The birth certificate of a cluster.
+/// Initializes a cluster. This is the first normal entry in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Genesis {
-    /// The founder's clock, in Unix milliseconds.
+    /// The founding node's clock, in Unix milliseconds.
     pub stamp_ms: u64,
-    /// Names the cluster for ever.
     pub cluster_id: Uuid,
-    /// Keys the hash that spreads devices over pages.
+    /// The key of the hash that distributes rows over pages.
     pub hash_key: [u8; 16],
 }
 
@@ -70,87 +65,51 @@ pub struct Genesis {
 pub struct Admit {
     /// The leader's clock, in Unix milliseconds.
     pub stamp_ms: u64,
-    /// The node; `None` asks for a new ID, which is the log index of this very entry.
+    /// `None` assigns a new ID: the log index of this entry.
     pub node_id: Option<u64>,
     /// The random identity of the node's data directory.
     pub incarnation: Uuid,
-    /// The name that an operator gave it.
     pub name: String,
-    /// Where peers reach it.
     pub peer_addr: String,
-    /// Where clients reach it.
     pub client_addr: String,
 }
 
-/// From here on nodes decide by a newer feature level.
+/// Raises the cluster's feature level to one that all nodes support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Rise=RaiseLevel
 pub struct Rise {
     /// The leader's clock, in Unix milliseconds.
     pub stamp_ms: u64,
-    /// The level; a lower one than before changes nothing.
+    /// A level below the current one has no effect.
     pub feature_level: u32,
 }
 
-/// Why bytes are not a frame.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
-    /// The frame ends before what it announces.
     #[error("the entry frame of {len} bytes ends inside its {part}")]
-    Short {
-        /// Bytes there are.
-        len: usize,
-        /// What was being read.
-        part: &'static str,
-    },
-    /// Bytes follow the end of the frame.
-    #[error("the entry frame is followed by {extra} bytes that belong to nothing")]
-    Trailing {
-        /// How many.
-        extra: usize,
-    },
-    /// A newer Berth wrote it.
-    #[error("entry frame format {format} is not known (this build knows {FRAME_FORMAT}); upgrade this node")]
-    UnknownFormat {
-        /// The format byte found.
-        format: u8,
-    },
-    /// A newer Berth wrote it.
+    Short { len: usize, part: &'static str },
+    #[error("the entry frame has {extra} trailing bytes")]
+    Trailing { extra: usize },
+    #[error("entry frame format {format} is unknown (this build supports {FRAME_FORMAT}); upgrade this node")]
+    UnknownFormat { format: u8 },
     #[error("entry kind {kind} is not known to this build; upgrade this node")]
-    UnknownKind {
-        /// The kind byte found.
-        kind: u8,
-    },
-    /// A count or length is past its bound.
-    #[error("{what} is {value}, more than the {max} that an entry frame may hold")]
-    TooLarge {
-        /// What is too large.
-        what: &'static str,
-        /// The value found.
-        value: usize,
-        /// The bound.
-        max: usize,
-    },
-    /// A text field is not UTF-8.
+    UnknownKind { kind: u8 },
+    #[error("{field} is {value}, more than the {max} that an entry frame may hold")]
+    TooLarge { field: &'static str, value: usize, max: usize },
     #[error("the {part} of an admit frame is not UTF-8")]
-    Text {
-        /// Which field.
-        part: &'static str,
-    },
+    Text { part: &'static str },
 }
 
 impl Payload {
-    /// Frames commands.
-    ///
-    /// # Errors
-    /// [`PayloadError::TooLarge`] when there are more than [`FRAME_COMMANDS_MAX`], when one exceeds
-    /// [`COMMAND_BYTES_MAX`], or when several exceed [`FRAME_BYTES_MAX`] together.
+    /// Encodes a batch of commands. Fails if it exceeds [`FRAME_COMMANDS_MAX`], [`FRAME_BYTES_MAX`] for
+    /// several commands, or [`COMMAND_BYTES_MAX`] for one.
     pub fn commands(stamp_ms: u64, commands: &[Bytes]) -> Result<Self, PayloadError> {
-        at_most("the number of commands", commands.len(), FRAME_COMMANDS_MAX)?;
+        check_limit("the number of commands", commands.len(), FRAME_COMMANDS_MAX)?;
         let total: usize = commands.iter().map(Bytes::len).sum();
         if commands.len() > 1 {
-            at_most("the bytes of several commands", total, FRAME_BYTES_MAX)?;
+            check_limit("the total size of the commands", total, FRAME_BYTES_MAX)?;
         } else {
-            at_most("the bytes of one command", total, COMMAND_BYTES_MAX)?;
+            check_limit("the size of the command", total, COMMAND_BYTES_MAX)?;
         }
         let mut out = Vec::with_capacity(14 + 4 * commands.len() + total);
         out.extend_from_slice(&[FRAME_FORMAT, KIND_COMMANDS]);
@@ -164,7 +123,6 @@ impl Payload {
         Ok(Self(out.into()))
     }
 
-    /// Frames the birth of a cluster.
     #[must_use]
     pub fn genesis(genesis: &Genesis) -> Self {
         let mut out = Vec::with_capacity(42);
@@ -175,66 +133,56 @@ impl Payload {
         Self(out.into())
     }
 
-    /// Frames a node's first contact.
-    ///
-    /// # Errors
-    /// [`PayloadError::TooLarge`] when a text field is longer than 1,024 bytes.
+    /// Fails if the name or an address exceeds 1,024 bytes.
     pub fn admit(admit: &Admit) -> Result<Self, PayloadError> {
         let mut out = Vec::with_capacity(128);
         out.extend_from_slice(&[FRAME_FORMAT, KIND_ADMIT]);
         out.extend_from_slice(&admit.stamp_ms.to_le_bytes());
-        // Zero is never a joined node's ID (index 0 holds the first membership), but it may be a
-        // founder's, so presence has its own byte.
+        // A founding node can have ID 0, so presence needs its own byte. A joining node cannot, because index
+        // 0 holds the first membership.
         out.push(u8::from(admit.node_id.is_some()));
         out.extend_from_slice(&admit.node_id.unwrap_or_default().to_le_bytes());
         out.extend_from_slice(admit.incarnation.as_bytes());
         for text in [&admit.name, &admit.peer_addr, &admit.client_addr] {
-            at_most("the length of a name or address", text.len(), TEXT_BYTES_MAX)?;
+            check_limit("the length of a name or address", text.len(), TEXT_BYTES_MAX)?;
             out.extend_from_slice(&(text.len() as u16).to_le_bytes());
             out.extend_from_slice(text.as_bytes());
         }
         Ok(Self(out.into()))
     }
 
-    /// Frames the rise to a feature level.
     #[must_use]
-    pub fn rise(rise: &Rise) -> Self {
+    // RENAME rise=raise_level
+    pub fn rise(raise: &Rise) -> Self {
         let mut out = Vec::with_capacity(14);
-        out.extend_from_slice(&[FRAME_FORMAT, KIND_RISE]);
-        out.extend_from_slice(&rise.stamp_ms.to_le_bytes());
-        out.extend_from_slice(&rise.feature_level.to_le_bytes());
+        out.extend_from_slice(&[FRAME_FORMAT, KIND_RAISE_LEVEL]);
+        out.extend_from_slice(&raise.stamp_ms.to_le_bytes());
+        out.extend_from_slice(&raise.feature_level.to_le_bytes());
         Self(out.into())
     }
 
-    /// Takes bytes from a peer or a disk. They are copied, so that nothing larger stays alive.
+    /// Copies up to [`PAYLOAD_BYTES_MAX`] bytes from a peer or from disk, and rejects longer input.
     ///
-    /// The bytes are not interpreted: a follower stores what its leader wrote. [`Self::frame`]
-    /// interprets them when they are applied.
-    ///
-    /// # Errors
-    /// [`PayloadError::TooLarge`] past [`PAYLOAD_BYTES_MAX`].
+    /// The bytes are not decoded, because a follower stores whatever the leader wrote. [`Self::frame`]
+    /// decodes them on apply.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, PayloadError> {
-        at_most("the entry payload", bytes.len(), PAYLOAD_BYTES_MAX)?;
+        check_limit("the entry payload", bytes.len(), PAYLOAD_BYTES_MAX)?;
         Ok(Self(bytes.into()))
     }
 
-    /// The bytes, as they travel and are stored.
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {
         &self.0
     }
 
-    /// The bytes for a message, shared rather than copied.
+    /// Returns the bytes without copying them.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        Bytes::from_owner(Shared(Arc::clone(&self.0)))
+        Bytes::from_owner(PayloadOwner(Arc::clone(&self.0)))
     }
 
-    /// Reads the frame.
-    ///
-    /// # Errors
-    /// [`PayloadError`] says what is wrong; an unknown format or kind means that a newer build wrote
-    /// it, and the node must stop before applying it.
+    /// Decodes the frame. An unknown format or kind comes from a newer build, and the node must stop before
+    /// applying it.
     pub fn frame(&self) -> Result<Frame<'_>, PayloadError> {
         decode(&self.0)
     }
@@ -247,42 +195,42 @@ impl fmt::Debug for Payload {
 }
 
 impl fmt::Display for Payload {
-    /// Kind and size only: commands name devices, and logs must not.
+    /// Shows only the kind and size, because device IDs must not appear in logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.0.get(1) {
             Some(&KIND_COMMANDS) => "commands",
             Some(&KIND_GENESIS) => "genesis",
             Some(&KIND_ADMIT) => "admit",
-            Some(&KIND_RISE) => "rise",
+            Some(&KIND_RAISE_LEVEL) => "rise",
             _ => "unknown",
         };
         write!(f, "{kind}({} bytes)", self.0.len())
     }
 }
 
-struct Shared(Arc<[u8]>);
+struct PayloadOwner(Arc<[u8]>);
 
-impl AsRef<[u8]> for Shared {
+impl AsRef<[u8]> for PayloadOwner {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-fn at_most(what: &'static str, value: usize, max: usize) -> Result<(), PayloadError> {
-    if value > max { Err(PayloadError::TooLarge { what, value, max }) } else { Ok(()) }
+fn check_limit(field: &'static str, value: usize, max: usize) -> Result<(), PayloadError> {
+    if value > max { Err(PayloadError::TooLarge { field, value, max }) } else { Ok(()) }
 }
 
 fn decode(bytes: &[u8]) -> Result<Frame<'_>, PayloadError> {
-    let mut cursor = Cursor { all: bytes, at: 0 };
-    let [format, kind] = cursor.array("head")?;
+    let mut cursor = FrameCursor { bytes, offset: 0 };
+    let [format, kind] = cursor.array("header")?;
     if format != FRAME_FORMAT {
         return Err(PayloadError::UnknownFormat { format });
     }
-    let stamp_ms = u64::from_le_bytes(cursor.array("stamp")?);
+    let stamp_ms = u64::from_le_bytes(cursor.array("timestamp")?);
     let frame = match kind {
         KIND_COMMANDS => {
             let count = u32::from_le_bytes(cursor.array("command count")?) as usize;
-            at_most("the number of commands", count, FRAME_COMMANDS_MAX)?;
+            check_limit("the number of commands", count, FRAME_COMMANDS_MAX)?;
             let mut commands = Vec::with_capacity(count);
             for _ in 0..count {
                 let len = u32::from_le_bytes(cursor.array("command length")?) as usize;
@@ -296,39 +244,39 @@ fn decode(bytes: &[u8]) -> Result<Frame<'_>, PayloadError> {
             hash_key: cursor.array("hash key")?,
         }),
         KIND_ADMIT => {
-            let [given] = cursor.array("node ID")?;
+            let [has_id] = cursor.array("node ID")?;
             let id = u64::from_le_bytes(cursor.array("node ID")?);
             Frame::Admit(Admit {
                 stamp_ms,
-                node_id: (given != 0).then_some(id),
+                node_id: (has_id != 0).then_some(id),
                 incarnation: Uuid::from_bytes(cursor.array("incarnation")?),
                 name: cursor.text("name")?,
                 peer_addr: cursor.text("peer address")?,
                 client_addr: cursor.text("client address")?,
             })
         }
-        KIND_RISE => {
+        KIND_RAISE_LEVEL => {
             Frame::Rise(Rise { stamp_ms, feature_level: u32::from_le_bytes(cursor.array("feature level")?) })
         }
         kind => return Err(PayloadError::UnknownKind { kind }),
     };
-    match bytes.len() - cursor.at {
+    match bytes.len() - cursor.offset {
         0 => Ok(frame),
         extra => Err(PayloadError::Trailing { extra }),
     }
 }
 
-struct Cursor<'a> {
-    all: &'a [u8],
-    at: usize,
+struct FrameCursor<'a> {
+    bytes: &'a [u8],
+    offset: usize,
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> FrameCursor<'a> {
     fn take(&mut self, len: usize, part: &'static str) -> Result<&'a [u8], PayloadError> {
-        let short = PayloadError::Short { len: self.all.len(), part };
-        let end = self.at.checked_add(len).ok_or_else(|| short.clone())?;
-        let taken = self.all.get(self.at..end).ok_or(short)?;
-        self.at = end;
+        let short = PayloadError::Short { len: self.bytes.len(), part };
+        let end = self.offset.checked_add(len).ok_or_else(|| short.clone())?;
+        let taken = self.bytes.get(self.offset..end).ok_or(short)?;
+        self.offset = end;
         Ok(taken)
     }
 
@@ -340,7 +288,7 @@ impl<'a> Cursor<'a> {
 
     fn text(&mut self, part: &'static str) -> Result<String, PayloadError> {
         let len = u16::from_le_bytes(self.array(part)?) as usize;
-        at_most("the length of a name or address", len, TEXT_BYTES_MAX)?;
+        check_limit("the length of a name or address", len, TEXT_BYTES_MAX)?;
         let bytes = self.take(len, part)?;
         std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| PayloadError::Text { part })
     }
@@ -354,16 +302,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn commands_come_back_as_they_went(stamp_ms: u64, commands in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..40)) {
+        fn commands_round_trip(stamp_ms: u64, commands in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..40)) {
             let bytes: Vec<Bytes> = commands.iter().cloned().map(Bytes::from).collect();
             let payload = Payload::commands(stamp_ms, &bytes).unwrap();
-            let Frame::Commands { stamp_ms: stamp, commands: back } = payload.frame().unwrap() else { panic!("kind") };
+            let Frame::Commands { stamp_ms: stamp, commands: decoded } = payload.frame().unwrap() else { panic!("kind") };
             prop_assert_eq!(stamp, stamp_ms);
-            prop_assert_eq!(back, commands.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            prop_assert_eq!(decoded, commands.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
 
         #[test]
-        fn arbitrary_bytes_are_refused_or_read_but_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0u8..6) {
+        fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0u8..6) {
             let _ = Payload::from_slice(&bytes).unwrap().frame();
             if bytes.len() > 1 {
                 bytes[0] = FRAME_FORMAT;
@@ -373,17 +321,17 @@ mod tests {
         }
 
         #[test]
-        fn a_frame_cut_anywhere_is_refused(cut in 0usize..100) {
-            let whole = Payload::commands(7, &[Bytes::from_static(b"one"), Bytes::from_static(b"two")]).unwrap();
-            let cut = cut % whole.as_slice().len();
-            prop_assert!(Payload::from_slice(&whole.as_slice()[..cut]).unwrap().frame().is_err());
+        fn truncated_frame_is_rejected(cut in 0usize..100) {
+            let payload = Payload::commands(7, &[Bytes::from_static(b"one"), Bytes::from_static(b"two")]).unwrap();
+            let cut = cut % payload.as_slice().len();
+            prop_assert!(Payload::from_slice(&payload.as_slice()[..cut]).unwrap().frame().is_err());
         }
     }
 
     #[test]
-    fn genesis_admit_and_rise_come_back_as_they_went() {
-        let rise = Rise { stamp_ms: 5, feature_level: 2 };
-        assert_eq!(Payload::rise(&rise).frame(), Ok(Frame::Rise(rise)));
+    fn control_frames_round_trip() {
+        let raise = Rise { stamp_ms: 5, feature_level: 2 };
+        assert_eq!(Payload::rise(&raise).frame(), Ok(Frame::Rise(raise)));
         let genesis = Genesis { stamp_ms: 3, cluster_id: Uuid::from_u128(9), hash_key: [5; 16] };
         assert_eq!(Payload::genesis(&genesis).frame(), Ok(Frame::Genesis(genesis)));
         for node_id in [None, Some(0), Some(u64::MAX)] {
@@ -400,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_kept_when_framing() {
+    fn encoding_enforces_limits() {
         let many = vec![Bytes::new(); FRAME_COMMANDS_MAX + 1];
         assert!(matches!(Payload::commands(0, &many), Err(PayloadError::TooLarge { .. })));
         let half = Bytes::from(vec![0; FRAME_BYTES_MAX / 2 + 1]);

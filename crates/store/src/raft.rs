@@ -1,8 +1,7 @@
-//! The types that Raft is run with, and the names by which the rest of the workspace calls them.
+//! Berth's openraft type configuration and aliases.
 //!
-//! openraft is generic over what it replicates. This module fixes those choices once:
-//! one leader per term, log IDs that are `(term, index)`, node IDs that come from the log,
-//! and payloads that are owned bytes.
+//! There is one leader per term, and log IDs are `(term, index)`. Node IDs are assigned through the log.
+//! Payloads are owned bytes.
 
 pub mod codec;
 
@@ -18,7 +17,7 @@ use openraft::type_config::alias::{
 pub use crate::payload::Payload;
 
 openraft::declare_raft_types!(
-    /// openraft's view of Berth: what an entry holds, what applying it answers, who the nodes are.
+    /// The type parameters for openraft.
     pub BerthConfig:
         D = Payload,
         R = Applied,
@@ -31,9 +30,8 @@ openraft::declare_raft_types!(
 
 /// A position in the Raft log: `(term, index)`.
 pub type LogId = LogIdOf<BerthConfig>;
-/// One entry of the Raft log.
 pub type Entry = EntryOf<BerthConfig>;
-/// What an entry carries: nothing, a [`Payload`], or a membership.
+/// Blank, a [`Payload`] or a membership.
 pub type EntryPayload = openraft::type_config::alias::PayloadOf<BerthConfig>;
 /// A vote: the leader voted for, and whether a quorum granted it.
 pub type Vote = VoteOf<BerthConfig>;
@@ -43,25 +41,24 @@ pub type LeaderId = StdLeaderId<u64, u64>;
 pub type Membership = openraft::Membership<u64, BerthNode>;
 /// A membership with the position of the entry that set it.
 pub type StoredMembership = StoredMembershipOf<BerthConfig>;
-/// Position and membership that a snapshot stands for.
+/// A snapshot's log position and membership.
 pub type SnapshotMeta = SnapshotMetaOf<BerthConfig>;
-/// A snapshot as openraft hands it around: its meta and a [`SnapshotHandle`].
+/// A [`SnapshotMeta`] with its [`SnapshotHandle`].
 pub type Snapshot = SnapshotOf<BerthConfig, SnapshotHandle>;
 
-/// Builds a log ID from its two numbers.
 #[must_use]
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderIdOf::<BerthConfig>::new(term), index)
 }
 
-/// A node of the cluster as the membership records it.
+/// A node in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BerthNode {
-    /// The name that an operator gave it, unique in the cluster.
+    /// Chosen by the operator and unique in the cluster.
     pub name: String,
-    /// Where its peers reach it, as `host:port`.
+    /// `host:port` for peers.
     pub peer_addr: String,
-    /// Where clients reach it, as `host:port`; handed out as the leader hint.
+    /// `host:port` for clients. It is returned as the leader hint.
     pub client_addr: String,
 }
 
@@ -71,29 +68,20 @@ impl fmt::Display for BerthNode {
     }
 }
 
-/// What one command of an entry came to: an outcome, or a refusal with its reason.
 pub type CommandResult = Result<Outcome, Rejection>;
 
-/// What applying one entry answers: one result per command, in the order of the entry.
-///
-/// Entries without commands (blank, membership, genesis, admit) answer with no results.
+/// The results of an entry's commands, in order. Empty for entries without commands.
 #[derive(Clone, Debug, Default)]
+// RENAME Applied=EntryResults
 pub struct Applied {
-    /// One result per command.
     pub results: Vec<CommandResult>,
 }
 
-/// Where the data of a snapshot is. It names files; it never holds pages.
+/// Locates a snapshot on disk. It holds no pages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotHandle {
-    /// A completed checkpoint of this node, to be streamed from its pages.
-    Checkpoint {
-        /// The generation of its manifest.
-        generation: u64,
-    },
-    /// A snapshot received from a peer: complete, verified and synced, ready to be adopted.
-    Received {
-        /// The directory it was staged in.
-        dir: PathBuf,
-    },
+    /// A completed local checkpoint, ready to be sent.
+    Checkpoint { generation: u64 },
+    /// A snapshot from a peer that is synced, verified and ready to install.
+    Received { dir: PathBuf },
 }

@@ -1,4 +1,4 @@
-//! Safeguards that `.ci/break-it` takes out one by one: each of these tests must then fail.
+//! Tests of safeguards. `.ci/break-it` disables one safeguard at a time and expects its test to fail.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -23,13 +23,13 @@ use bytes::Bytes;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::type_config::TypeConfigExt;
 
-/// Bytes of one entry, and how many: enough that writing them takes longer than looking at the file.
+/// Large enough that writing the entries takes longer than checking the file size.
 const ENTRY_BYTES: usize = 2 * 1024 * 1024;
 const ENTRIES: u64 = 8;
 
-/// What a process killed at the moment of the acknowledgement leaves behind has all that was acknowledged.
+/// Acknowledged entries must survive a process crash right after the acknowledgement.
 #[test]
-fn an_acknowledged_append_is_in_the_file() {
+fn acknowledged_append_is_in_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -53,9 +53,9 @@ fn an_acknowledged_append_is_in_the_file() {
     });
 }
 
-/// What a power cut leaves behind has it too: votes and entries are synced, not only written.
+/// Acknowledged votes and entries must also survive a power failure.
 #[test]
-fn what_is_acknowledged_was_synced() {
+fn acknowledged_writes_are_synced() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -73,15 +73,15 @@ fn only_log_file(dir: &Path) -> PathBuf {
     let mut files = std::fs::read_dir(dir)
         .unwrap()
         .map(|item| item.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|end| end == "wal"));
+        .filter(|path| path.extension().is_some_and(|extension| extension == "wal"));
     let only = files.next().unwrap();
     assert_eq!(files.next(), None);
     only
 }
 
-/// sled checks its own files; what it was told to keep, only the seal can tell from something else.
+/// A value that is altered through sled passes sled's checksums. Only Berth's own checksums detect it.
 #[test]
-fn an_altered_value_is_not_believed() {
+fn altered_value_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let data = Arc::new(DataDir::lock(dir.path()).unwrap());
     let options = OpenOptions::new(|key: &HashKey, _: TableId, row: &[u8]| page_hash(key, row));
@@ -96,58 +96,57 @@ fn an_altered_value_is_not_believed() {
     let altered = alter(&tree_dir, b"applied up to 41", b"applied up to 42");
     assert_eq!(altered, 1, "the manifest of the only checkpoint");
     if let Ok(opened) = disk::open(&data, &options) {
-        assert_ne!(opened.meta, b"applied up to 42", "an altered value was believed");
+        assert_ne!(opened.meta, b"applied up to 42", "an altered value was accepted");
     }
 }
 
 fn only_pages_dir(data: &Path) -> PathBuf {
-    let mut found = std::fs::read_dir(data)
+    let mut dirs = std::fs::read_dir(data)
         .unwrap()
         .map(|item| item.unwrap().path())
         .filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("pages-"));
-    let only = found.next().unwrap();
-    assert_eq!(found.next(), None);
+    let only = dirs.next().unwrap();
+    assert_eq!(dirs.next(), None);
     only
 }
 
-/// Replaces some bytes by others in every value that has them; tells in how many.
+/// Replaces `from` with `to` in every value that contains it. Returns the number of altered values.
 fn alter(tree: &Path, from: &[u8], to: &[u8]) -> usize {
-    // sled lets go of its file a moment after its last user.
-    let until = std::time::Instant::now() + std::time::Duration::from_secs(5);
+    // sled releases its file lock shortly after the last handle is dropped.
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(5);
     let db = loop {
         match sled::open(tree) {
             Ok(db) => break db,
-            Err(error) => assert!(std::time::Instant::now() < until, "{error}"),
+            Err(error) => assert!(std::time::Instant::now() < deadline, "{error}"),
         }
         std::thread::yield_now();
     };
     let mut altered = 0;
     for item in db.iter() {
         let (key, value) = item.unwrap();
-        let Some(at) = value.windows(from.len()).position(|window| window == from) else { continue };
-        let mut other = value.to_vec();
-        other[at..at + to.len()].copy_from_slice(to);
-        db.insert(key, other).unwrap();
+        let Some(offset) = value.windows(from.len()).position(|window| window == from) else { continue };
+        let mut modified = value.to_vec();
+        modified[offset..offset + to.len()].copy_from_slice(to);
+        db.insert(key, modified).unwrap();
         altered += 1;
     }
     db.flush().unwrap();
     altered
 }
 
-/// Where a population is, and its route leads, at first and after a cut-over.
-const PLACES: [(&str, &str); 2] = [("old", "old.example.net"), ("new", "new.example.net")];
+/// The stamp and hub before the cut-over (side 0) and after it (side 1).
+const SIDES: [(&str, &str); 2] = [("old", "old.example.net"), ("new", "new.example.net")];
 const ROUTE: &str = "app.example.net";
-/// Devices of the population, and how often it goes over and comes back.
-const POPULATION: u32 = 200;
+const DEVICES: u32 = 200;
 const ROUNDS: u32 = 40;
 
-/// A state machine, told one command after the other.
-struct Told {
+/// A state machine that applies one command at a time.
+struct Replica {
     machine: Machine,
     next: u64,
 }
 
-impl Told {
+impl Replica {
     async fn apply(&mut self, payload: Payload) {
         let entry = Entry { log_id: log_id(1, self.next), payload: EntryPayload::Normal(payload) };
         self.next += 1;
@@ -166,90 +165,88 @@ impl Told {
         let command = encode_proposal(&proposal).unwrap();
         self.apply(Payload::commands(1_000 + self.next, &[command]).unwrap()).await;
         let after = self.machine.handle().reader().snapshot().revision();
-        assert!(after > before, "it is accepted: {:?}", proposal.command);
+        assert!(after > before, "command was rejected: {:?}", proposal.command);
     }
 }
 
-/// Whoever looks a whole population and its route up together, at any moment, sees all of them before a cut-over or all of
-/// them after it.
+/// A concurrent batch lookup sees all devices and their route on the same side of a cut-over.
 #[test]
-fn a_batch_sees_one_side_of_a_cut_over() {
-    let (runtime, mut told, _dir) = told();
-    let reader = told.machine.handle().reader();
-    runtime.block_on(settle(&mut told));
-    let is_over = AtomicBool::new(false);
+fn batch_sees_one_side_of_cut_over() {
+    let (runtime, mut replica, _dir) = new_replica();
+    let reader = replica.machine.handle().reader();
+    runtime.block_on(populate(&mut replica));
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let looking = scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
-                side(&reader.snapshot());
+        let reader_thread = scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                current_side(&reader.snapshot());
             }
         });
-        let moved = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            (1..=ROUNDS).for_each(|round| runtime.block_on(over_and_back(&mut told, MigrationNo(round))));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            (1..=ROUNDS)
+                .for_each(|round| runtime.block_on(cut_over_and_roll_back(&mut replica, MigrationNo(round))));
         }));
-        is_over.store(true, Ordering::Relaxed);
-        looking.join().unwrap();
-        moved.unwrap();
+        stop.store(true, Ordering::Relaxed);
+        reader_thread.join().unwrap();
+        result.unwrap();
     });
 }
 
-/// Nodes of one cluster run different builds while it is upgraded. Where this changes, what changed it belongs under a new
-/// feature level: see `berth_core::FEATURE_LEVEL`.
+/// Nodes run different builds during an upgrade. A change that alters this digest needs a new feature level;
+/// see `berth_core::FEATURE_LEVEL`.
 #[test]
-fn the_same_commands_end_in_the_same_directory() {
-    let (runtime, mut told, _dir) = told();
+fn digest_of_fixed_commands_is_stable() {
+    let (runtime, mut replica, _dir) = new_replica();
     runtime.block_on(async {
-        settle(&mut told).await;
-        over_and_back(&mut told, MigrationNo(1)).await;
+        populate(&mut replica).await;
+        cut_over_and_roll_back(&mut replica, MigrationNo(1)).await;
     });
     assert_eq!(
-        format!("{:032x}", told.machine.handle().reader().snapshot().digest()),
+        format!("{:032x}", replica.machine.handle().reader().snapshot().digest()),
         "25da1f75f968ebbfa49d84092269a4f4"
     );
 }
 
-/// Replicas that were told the same are the same, after each command.
 #[test]
-fn replicas_that_are_told_the_same_are_alike() {
-    let (runtime, mut one, _first) = told();
-    let (_, mut other, _second) = told();
-    let digest = |told: &Told| told.machine.handle().reader().snapshot().digest();
-    for told in [&mut one, &mut other] {
-        runtime.block_on(settle(told));
+fn replicas_with_same_commands_have_same_digest() {
+    let (runtime, mut one, _first) = new_replica();
+    let (_, mut other, _second) = new_replica();
+    let digest = |replica: &Replica| replica.machine.handle().reader().snapshot().digest();
+    for replica in [&mut one, &mut other] {
+        runtime.block_on(populate(replica));
     }
     assert_eq!(digest(&one), digest(&other), "two replicas differ");
     for round in 1..=3 {
-        for told in [&mut one, &mut other] {
-            runtime.block_on(over_and_back(told, MigrationNo(round)));
+        for replica in [&mut one, &mut other] {
+            runtime.block_on(cut_over_and_roll_back(replica, MigrationNo(round)));
         }
         assert_eq!(digest(&one), digest(&other), "two replicas differ");
     }
 }
 
-/// A machine without anything in it.
-fn told() -> (tokio::runtime::Runtime, Told, tempfile::TempDir) {
+fn new_replica() -> (tokio::runtime::Runtime, Replica, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let data = Arc::new(DataDir::lock(dir.path()).unwrap());
     let log = LogStore::open(&dir.path().join("log"), PurgeGate::open()).unwrap();
     let (machine, _) = Machine::open(&data, &log, MachineOptions::default()).unwrap();
-    (runtime, Told { machine, next: 1 }, dir)
+    (runtime, Replica { machine, next: 1 }, dir)
 }
 
-/// On which side of the cut-over a population and its route are.
-fn side(snapshot: &Snapshot) -> usize {
-    let ids: Vec<DeviceId> = (0..POPULATION).map(device).collect();
-    let mut at = [0u32; 2];
+/// Asserts that all devices and the route are on one side of the cut-over, and returns that side.
+fn current_side(snapshot: &Snapshot) -> usize {
+    let ids: Vec<DeviceId> = (0..DEVICES).map(device).collect();
+    let mut counts = [0u32; 2];
     let count = |mapping: Option<berth_core::Mapping>| {
         let hub = snapshot.topology().hub(mapping.unwrap().hub.unwrap()).unwrap();
-        at[usize::from(hub.name.as_str() == PLACES[1].1)] += 1;
+        counts[usize::from(hub.name.as_str() == SIDES[1].1)] += 1;
     };
     snapshot.devices(ids.iter().map(DeviceIdRef::from), count).unwrap();
-    assert!(at.contains(&POPULATION), "half a cut-over is seen: {at:?}");
+    assert!(counts.contains(&DEVICES), "half a cut-over is seen: {counts:?}");
     let route = snapshot.topology().route(&ROUTE.parse().unwrap()).unwrap();
     let stamp = snapshot.topology().stamp(route.stamp).unwrap();
-    let side = usize::from(at[1] > 0);
-    assert_eq!(stamp.name.as_str(), PLACES[side].0, "a route leads elsewhere than its population is");
+    let side = usize::from(counts[1] > 0);
+    assert_eq!(stamp.name.as_str(), SIDES[side].0, "the route and the devices are on different sides");
     side
 }
 
@@ -257,22 +254,22 @@ fn device(no: u32) -> DeviceId {
     format!("d-{no}").parse().unwrap()
 }
 
-fn hub(at: usize) -> HubName {
-    PLACES[at].1.parse().unwrap()
+fn hub(side: usize) -> HubName {
+    SIDES[side].1.parse().unwrap()
 }
 
-async fn settle(told: &mut Told) {
+async fn populate(replica: &mut Replica) {
     let genesis = Genesis { stamp_ms: 1, cluster_id: uuid::Uuid::from_u128(1), hash_key: [7; 16] };
-    told.apply(Payload::genesis(&genesis)).await;
+    replica.apply(Payload::genesis(&genesis)).await;
     let mut patches = Vec::new();
-    for (at, (stamp, _)) in PLACES.iter().enumerate() {
+    for (side, (stamp, _)) in SIDES.iter().enumerate() {
         patches.push((Expect::Any, ObjectPatch::Stamp(StampPatch::of(stamp.parse().unwrap()))));
-        let patch = HubPatch { stamp: Some(stamp.parse().unwrap()), ..HubPatch::of(hub(at)) };
+        let patch = HubPatch { stamp: Some(stamp.parse().unwrap()), ..HubPatch::of(hub(side)) };
         patches.push((Expect::Any, ObjectPatch::Hub(patch)));
     }
-    let route = RoutePatch { key: ROUTE.parse().unwrap(), stamp: Some(PLACES[0].0.parse().unwrap()) };
+    let route = RoutePatch { key: ROUTE.parse().unwrap(), stamp: Some(SIDES[0].0.parse().unwrap()) };
     patches.push((Expect::Any, ObjectPatch::Route(route)));
-    told.command(Command::Topology(TopologyEdit { patches, ..Default::default() })).await;
+    replica.command(Command::Topology(TopologyEdit { patches, ..Default::default() })).await;
     let assign = |no| Assign {
         device: device(no),
         hub: Some(hub(0)),
@@ -284,14 +281,14 @@ async fn settle(told: &mut Told) {
         origin: Origin::Imported,
         evidence: EvidenceSource::Import,
     };
-    // Two commands, so that not all have the same epoch.
-    for half in [0..POPULATION / 2, POPULATION / 2..POPULATION] {
-        told.command(Command::BatchAssign(half.map(assign).collect())).await;
+    // Use two commands, so the devices have different epochs.
+    for half in [0..DEVICES / 2, DEVICES / 2..DEVICES] {
+        replica.command(Command::BatchAssign(half.map(assign).collect())).await;
     }
 }
 
-/// One cut-over of all of them, and their return.
-async fn over_and_back(told: &mut Told, migration: MigrationNo) {
+/// Cuts all devices over and rolls them back, checking their side after each step.
+async fn cut_over_and_roll_back(replica: &mut Replica, migration: MigrationNo) {
     let spec = MigrationSpec {
         name: String::new(),
         mode: Mode::CutOver,
@@ -306,10 +303,10 @@ async fn over_and_back(told: &mut Told, migration: MigrationNo) {
         ramp: Ramp::default(),
         planned: None,
     };
-    told.command(Command::CreateMigration(Box::new(spec))).await;
-    let members = (0..POPULATION).map(|no| (device(no), WaveNo(0))).collect();
+    replica.command(Command::CreateMigration(Box::new(spec))).await;
+    let members = (0..DEVICES).map(|no| (device(no), WaveNo(0))).collect();
     let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(1), members };
-    for (verb, is_there) in [
+    for (verb, expected_side) in [
         (Verb::Stage(chunk), 0),
         (Verb::Seal, 0),
         (Verb::Start { accepts_no_lever: true }, 1),
@@ -317,7 +314,7 @@ async fn over_and_back(told: &mut Told, migration: MigrationNo) {
         (Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false }, 0),
         (Verb::Finish, 0),
     ] {
-        told.command(Command::Migration(MigrationStep { migration, expected: None, verb })).await;
-        assert_eq!(side(&told.machine.handle().reader().snapshot()), is_there);
+        replica.command(Command::Migration(MigrationStep { migration, expected: None, verb })).await;
+        assert_eq!(current_side(&replica.machine.handle().reader().snapshot()), expected_side);
     }
 }

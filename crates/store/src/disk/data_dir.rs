@@ -1,4 +1,4 @@
-//! The data directory: who may work in it, and which pages directory is in force.
+//! The data directory: its lock, its pages directories, and the `CURRENT` file that names the active one.
 
 use super::stats::FreeSpace;
 use super::{DiskError, tree};
@@ -9,58 +9,51 @@ use std::path::{Path, PathBuf};
 const LOCK: &str = "LOCK";
 const CURRENT: &str = "CURRENT";
 const CURRENT_NEXT: &str = "CURRENT.next";
-/// First line of `CURRENT`; the number is its format.
-const POINTER: &str = "berth pages 1";
+/// First line of `CURRENT`. The number is the format version.
+const CURRENT_HEADER: &str = "berth pages 1";
 const BALLAST: &str = "BALLAST";
-/// Is a byte long for each time that opening the pages has taken too long, since it last went well.
+/// The length of this file is the number of consecutive timeouts while opening the pages.
 const SLOW: &str = "SLOW";
 const PAGES: &str = "pages-";
-const BEFORE: &str = "before pages-";
+const FALLBACK: &str = "before pages-";
 const QUARANTINE: &str = "quarantine-";
-/// Bytes written at a time when the ballast is made.
 const BALLAST_STEP_BYTES: usize = 1 << 20;
 
-/// A data directory that this process alone may work in, until the value is dropped.
+/// A data directory, locked exclusively until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     _lock: File,
-    /// What a test says is free.
+    /// Lets tests override the free space.
     #[cfg(test)]
     pub(crate) free_bytes: parking_lot::Mutex<Option<u64>>,
 }
 
-/// Where damaged pages were put.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Quarantined {
-    /// The directory that holds the newest of them now; none if they were missing altogether.
+pub struct QuarantineOutcome {
+    /// The new location of the newest pages directory, or `None` if there were no pages.
     pub dir: Option<PathBuf>,
 }
 
-/// What `CURRENT` says.
+/// The parsed `CURRENT` file.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Pointer {
+pub(crate) enum CurrentFile {
     Missing,
-    Names {
-        /// The pages directory in force.
-        pages: PathBuf,
-        /// The one before it, which holds the generation before.
-        before: Option<PathBuf>,
+    Valid {
+        active: PathBuf,
+        /// A closed directory with an older generation.
+        fallback: Option<PathBuf>,
     },
     Damaged,
 }
 
 impl DataDir {
-    /// Makes the directory if need be, and takes its lock.
-    ///
-    /// # Errors
-    ///
-    /// [`DiskError::InUse`] if another process has it, [`DiskError::Io`] if it cannot be made or written.
+    /// Creates the directory if necessary and locks it. Returns [`DiskError::InUse`] if it is already locked.
     pub fn lock(path: &Path) -> Result<Self, DiskError> {
-        let new = !path.exists();
+        let is_new = !path.exists();
         fs::create_dir_all(path).map_err(|e| DiskError::io("create", path, e))?;
         let path = path.canonicalize().map_err(|e| DiskError::io("find", path, e))?;
-        if new && let Some(parent) = path.parent() {
+        if is_new && let Some(parent) = path.parent() {
             sync_dir(parent)?;
         }
         let lock_path = path.join(LOCK);
@@ -83,44 +76,36 @@ impl DataDir {
         })
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Moves the pages directory aside, so that the next open finds none and pages can be installed afresh.
-    /// Whoever calls this must know where the contents come from: another node, or a log from its beginning.
+    /// Moves the pages directories to quarantine, so the next open starts empty. It can be retried after an
+    /// error.
     ///
-    /// # Errors
-    ///
-    /// [`DiskError::Io`] or [`DiskError::Sync`]. A second call goes on where the first ended.
-    pub fn quarantine(&self) -> Result<Quarantined, DiskError> {
+    /// The caller must be able to rebuild the pages from a peer or from a complete log.
+    pub fn quarantine(&self) -> Result<QuarantineOutcome, DiskError> {
         let mut moved = None;
-        // The newest last: it is the one that is told of.
-        let current = match self.pointer()? {
-            Pointer::Names { pages, before } => before.into_iter().chain([pages]).collect(),
-            Pointer::Missing | Pointer::Damaged => self.pages_dirs()?,
+        // The newest directory comes last, so its path is the one returned.
+        let current = match self.read_current()? {
+            CurrentFile::Valid { active, fallback } => fallback.into_iter().chain([active]).collect(),
+            CurrentFile::Missing | CurrentFile::Damaged => self.pages_dirs()?,
         };
         let earlier = self.numbers(QUARANTINE)?;
         // Keep both directories: the older one may be the last intact copy.
         for dir in current.into_iter().filter(|dir| dir.exists()) {
-            moved = Some(self.move_aside(&dir)?);
+            moved = Some(self.move_to_quarantine(&dir)?);
         }
         if moved.is_some() {
             self.remove_quarantined(earlier)?;
         }
-        // The pointer goes last: as long as it is there, missing pages are damage and not a new node.
+        // Remove `CURRENT` last. While it exists, missing pages count as damage rather than as a new node.
         sync_dir(&self.path)?;
         remove_file(&self.path.join(CURRENT))?;
         sync_dir(&self.path)?;
-        Ok(Quarantined { dir: moved })
+        Ok(QuarantineOutcome { dir: moved })
     }
 
-    /// The space left on the file system.
-    ///
-    /// # Errors
-    ///
-    /// [`DiskError::Io`] if the system does not say.
     pub fn free_space(&self) -> Result<FreeSpace, DiskError> {
         let stat = rustix::fs::statvfs(&self.path)
             .map_err(|errno| DiskError::io("measure the free space of", &self.path, errno.into()))?;
@@ -134,86 +119,76 @@ impl DataDir {
         })
     }
 
-    /// Sets `bytes` of space aside, to be given back when the disk is full. Does nothing if they are there.
-    ///
-    /// # Errors
-    ///
-    /// [`DiskError::Io`], if there is no room among others; then no ballast is left.
-    pub fn take_ballast(&self, bytes: u64) -> Result<(), DiskError> {
+    /// Reserves `bytes` in a ballast file, which can be deleted when the disk is full. Does nothing if a
+    /// ballast of that size exists. A failed write removes the file.
+    pub fn create_ballast(&self, bytes: u64) -> Result<(), DiskError> {
         let path = self.path.join(BALLAST);
         if self.has_ballast(bytes) {
             return Ok(());
         }
-        let written = fill(&path, bytes);
+        let written = write_zeros(&path, bytes);
         if written.is_err() {
             remove_file(&path)?;
         }
         written.map_err(|e| DiskError::io("write", &path, e))
     }
 
-    /// Whether there is a ballast of this size.
     pub fn has_ballast(&self, bytes: u64) -> bool {
-        fs::metadata(self.path.join(BALLAST)).is_ok_and(|there| there.len() == bytes)
+        fs::metadata(self.path.join(BALLAST)).is_ok_and(|metadata| metadata.len() == bytes)
     }
 
-    /// Gives the ballast back to the file system.
-    ///
-    /// # Errors
-    ///
-    /// [`DiskError::Io`] if the file cannot be removed.
     pub fn drop_ballast(&self) -> Result<(), DiskError> {
         remove_file(&self.path.join(BALLAST))
     }
 
-    /// What `CURRENT` says.
-    pub(crate) fn pointer(&self) -> Result<Pointer, DiskError> {
+    pub(crate) fn read_current(&self) -> Result<CurrentFile, DiskError> {
         let path = self.path.join(CURRENT);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
-            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Pointer::Missing),
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(CurrentFile::Missing),
             Err(e) => return Err(DiskError::io("read", &path, e)),
         };
         let text = std::str::from_utf8(&bytes).unwrap_or_default();
-        if let Some(first) = first_line_of_others(text) {
-            return Err(DiskError::OtherRelease { path, what: format!("its first line is {first:?}") });
+        if let Some(first) = unsupported_header(text) {
+            return Err(DiskError::OtherRelease { path, detail: format!("its first line is {first:?}") });
         }
         let lines: Vec<&str> = text.lines().collect();
-        let (number, before) = match lines[..] {
-            [_, pages, _] => (number_of(pages, PAGES), None),
-            [_, pages, before, _] => (number_of(pages, PAGES), number_of(before, BEFORE)),
+        let (number, fallback) = match lines[..] {
+            [_, active, _] => (parse_number(active, PAGES), None),
+            [_, active, fallback, _] => (parse_number(active, PAGES), parse_number(fallback, FALLBACK)),
             _ => (None, None),
         };
         match number {
-            Some(number) if pointer_text(number, before).as_bytes() == bytes => Ok(Pointer::Names {
-                pages: self.pages_dir(number),
-                before: before.map(|before| self.pages_dir(before)),
+            Some(number) if encode_current(number, fallback).as_bytes() == bytes => Ok(CurrentFile::Valid {
+                active: self.pages_dir(number),
+                fallback: fallback.map(|fallback| self.pages_dir(fallback)),
             }),
-            _ => Ok(Pointer::Damaged),
+            _ => Ok(CurrentFile::Damaged),
         }
     }
 
-    /// Puts a pages directory in force: the one step that every install, rewrite and creation ends with.
-    /// `before` is the directory of the generation before, if that is another one.
-    pub(crate) fn point_to(&self, pages: &Path, before: Option<&Path>) -> Result<(), DiskError> {
-        let number = pages_number(pages)?;
-        let before = before.map(pages_number).transpose()?;
+    /// Atomically replaces `CURRENT`. This is the commit point of every creation, rewrite and snapshot
+    /// install.
+    pub(crate) fn write_current(&self, active: &Path, fallback: Option<&Path>) -> Result<(), DiskError> {
+        let number = pages_number(active)?;
+        let fallback = fallback.map(pages_number).transpose()?;
         let (next, current) = (self.path.join(CURRENT_NEXT), self.path.join(CURRENT));
         let mut file = File::create(&next).map_err(|e| DiskError::io("create", &next, e))?;
-        file.write_all(pointer_text(number, before).as_bytes())
+        file.write_all(encode_current(number, fallback).as_bytes())
             .map_err(|e| DiskError::io("write", &next, e))?;
         file.sync_all().map_err(|source| DiskError::Sync { path: next.clone(), source })?;
         fs::rename(&next, &current).map_err(|e| DiskError::io("rename", &next, e))?;
         sync_dir(&self.path)
     }
 
-    /// Every pages directory there is, in force or not.
+    /// All pages directories, active or not, ordered by number.
     pub(crate) fn pages_dirs(&self) -> Result<Vec<PathBuf>, DiskError> {
         let mut numbers = self.numbers(PAGES)?;
         numbers.sort_unstable();
         Ok(numbers.into_iter().map(|number| self.pages_dir(number)).collect())
     }
 
-    /// Makes a new, empty pages directory that is not in force.
+    /// Creates an empty, inactive pages directory.
     pub(crate) fn new_pages_dir(&self) -> Result<PathBuf, DiskError> {
         loop {
             let dir = self.pages_dir(self.next_number(PAGES)?);
@@ -222,19 +197,18 @@ impl DataDir {
                     sync_dir(&self.path)?;
                     return Ok(dir);
                 }
-                // A checkpoint and an install may ask at the same time; the number is taken now.
+                // A concurrent checkpoint or install took this number.
                 Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
                 Err(e) => return Err(DiskError::io("create", &dir, e)),
             }
         }
     }
 
-    /// Removes what a process killed at a bad moment may have left: files of an unfinished step, and pages
-    /// directories that never came into force or no longer are.
-    pub(crate) fn clear_leftovers(&self, in_force: &Path, before: Option<&Path>) -> Result<(), DiskError> {
+    /// Cleans up after a crash. Removes temporary files and all pages directories except the two given.
+    pub(crate) fn clear_leftovers(&self, active: &Path, fallback: Option<&Path>) -> Result<(), DiskError> {
         remove_file(&self.path.join(CURRENT_NEXT))?;
         for dir in self.pages_dirs()? {
-            if dir == in_force || Some(&*dir) == before {
+            if dir == active || Some(&*dir) == fallback {
                 tree::clear_leftovers(&dir)?;
             } else {
                 fs::remove_dir_all(&dir).map_err(|e| DiskError::io("remove", &dir, e))?;
@@ -243,41 +217,41 @@ impl DataDir {
         Ok(())
     }
 
-    /// Moves a pages directory aside, for inspection, in place of any that was there: each is as large as the whole directory.
-    pub(crate) fn set_aside(&self, pages: &Path) -> Result<PathBuf, DiskError> {
+    /// Quarantines one pages directory. Earlier quarantined ones are deleted, because each is a full copy of
+    /// the data.
+    pub(crate) fn quarantine_one(&self, pages: &Path) -> Result<PathBuf, DiskError> {
         let earlier = self.numbers(QUARANTINE)?;
-        let aside = self.move_aside(pages)?;
+        let target = self.move_to_quarantine(pages)?;
         self.remove_quarantined(earlier)?;
-        Ok(aside)
+        Ok(target)
     }
 
-    fn move_aside(&self, pages: &Path) -> Result<PathBuf, DiskError> {
-        let aside = self.path.join(format!("{QUARANTINE}{}", self.next_number(QUARANTINE)?));
-        fs::rename(pages, &aside).map_err(|e| DiskError::io("move aside", pages, e))?;
-        Ok(aside)
+    fn move_to_quarantine(&self, pages: &Path) -> Result<PathBuf, DiskError> {
+        let target = self.path.join(format!("{QUARANTINE}{}", self.next_number(QUARANTINE)?));
+        fs::rename(pages, &target).map_err(|e| DiskError::io("quarantine", pages, e))?;
+        Ok(target)
     }
 
     fn remove_quarantined(&self, numbers: Vec<u64>) -> Result<(), DiskError> {
         for number in numbers {
-            let aside = self.path.join(format!("{QUARANTINE}{number}"));
-            fs::remove_dir_all(&aside).map_err(|e| DiskError::io("remove", &aside, e))?;
+            let target = self.path.join(format!("{QUARANTINE}{number}"));
+            fs::remove_dir_all(&target).map_err(|e| DiskError::io("remove", &target, e))?;
         }
         Ok(())
     }
 
-    /// How often in a row opening the pages has taken too long.
+    /// The number of consecutive timeouts while opening the pages.
     pub(crate) fn slow_opens(&self) -> u32 {
-        let told = fs::metadata(self.path.join(SLOW)).map_or(0, |there| there.len());
-        u32::try_from(told).unwrap_or(u32::MAX)
+        let count = fs::metadata(self.path.join(SLOW)).map_or(0, |metadata| metadata.len());
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Keeps how often it has.
-    pub(crate) fn note_slow_opens(&self, count: u32) -> Result<(), DiskError> {
+    pub(crate) fn set_slow_opens(&self, count: u32) -> Result<(), DiskError> {
         let path = self.path.join(SLOW);
         if count == 0 {
             return remove_file(&path);
         }
-        // Its length says it, which takes no room on a full disk.
+        // Setting the length allocates no data blocks, so it works on a full disk.
         let written = File::create(&path).and_then(|file| file.set_len(count.into()));
         written.map_err(|e| DiskError::io("write", &path, e))
     }
@@ -290,7 +264,7 @@ impl DataDir {
         let taken = self.numbers(prefix)?;
         match taken.iter().max().map_or(Some(1), |newest| newest.checked_add(1)) {
             Some(next) => Ok(next),
-            // Somebody else made the directory of the last number there is; all others are free but a few.
+            // A directory numbered `u64::MAX` was created externally. Use the lowest free number.
             None => Ok((1..u64::MAX).find(|number| !taken.contains(number)).unwrap_or(u64::MAX)),
         }
     }
@@ -300,7 +274,7 @@ impl DataDir {
         let mut numbers = Vec::new();
         for entry in fs::read_dir(&self.path).map_err(failed)? {
             let name = entry.map_err(failed)?.file_name();
-            numbers.extend(name.to_str().and_then(|name| number_of(name, prefix)));
+            numbers.extend(name.to_str().and_then(|name| parse_number(name, prefix)));
         }
         Ok(numbers)
     }
@@ -314,42 +288,42 @@ pub(crate) fn sync_dir(dir: &Path) -> Result<(), DiskError> {
 
 fn pages_number(pages: &Path) -> Result<u64, DiskError> {
     let name = pages.file_name().and_then(|name| name.to_str());
-    name.and_then(|name| number_of(name, PAGES)).ok_or_else(|| {
+    name.and_then(|name| parse_number(name, PAGES)).ok_or_else(|| {
         let source = std::io::Error::new(ErrorKind::InvalidInput, "not a pages directory");
-        DiskError::io("point to", pages, source)
+        DiskError::io("activate", pages, source)
     })
 }
 
-/// The first line of a whole pointer that is not ours, where it is one of Berth's.
-fn first_line_of_others(text: &str) -> Option<&str> {
-    let (sealed, crc) = text.split_at(text.rfind("crc32c ")?);
-    let first = sealed.lines().next()?;
-    let whole = crc.trim_end() == format!("crc32c {:08x}", crc32c::crc32c(sealed.as_bytes()));
-    (whole && first != POINTER && first.starts_with("berth pages ")).then_some(first)
+/// Returns the first line if `text` is an intact `CURRENT` file in another format version.
+fn unsupported_header(text: &str) -> Option<&str> {
+    let (body, crc) = text.split_at(text.rfind("crc32c ")?);
+    let first = body.lines().next()?;
+    let is_intact = crc.trim_end() == format!("crc32c {:08x}", crc32c::crc32c(body.as_bytes()));
+    (is_intact && first != CURRENT_HEADER && first.starts_with("berth pages ")).then_some(first)
 }
 
-/// The bytes of a pointer to `pages-<number>`: lines that people can read, and their checksum.
-fn pointer_text(number: u64, before: Option<u64>) -> String {
-    let before = before.map_or(String::new(), |before| format!("{BEFORE}{before}\n"));
-    let text = format!("{POINTER}\n{PAGES}{number}\n{before}");
+/// Encodes `CURRENT`: the header, the active directory, the fallback if any, and a CRC-32C, one per line.
+fn encode_current(number: u64, fallback: Option<u64>) -> String {
+    let fallback = fallback.map_or(String::new(), |fallback| format!("{FALLBACK}{fallback}\n"));
+    let text = format!("{CURRENT_HEADER}\n{PAGES}{number}\n{fallback}");
     let crc = crc32c::crc32c(text.as_bytes());
     format!("{text}crc32c {crc:08x}\n")
 }
 
-/// The number in a name like `pages-7`, if written the way we write it.
-fn number_of(name: &str, prefix: &str) -> Option<u64> {
+/// Parses the number in a name such as `pages-7`. Only the canonical spelling is accepted.
+fn parse_number(name: &str, prefix: &str) -> Option<u64> {
     let number: u64 = name.strip_prefix(prefix)?.parse().ok()?;
     (format!("{prefix}{number}") == name).then_some(number)
 }
 
-fn fill(path: &Path, bytes: u64) -> std::io::Result<()> {
+fn write_zeros(path: &Path, bytes: u64) -> std::io::Result<()> {
     let mut file = File::create(path)?;
     let zeros = vec![0; BALLAST_STEP_BYTES];
-    let mut left = bytes;
-    while left > 0 {
-        let step = zeros.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+    let mut remaining = bytes;
+    while remaining > 0 {
+        let step = zeros.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
         file.write_all(&zeros[..step])?;
-        left -= step as u64;
+        remaining -= step as u64;
     }
     file.sync_all()
 }

@@ -1,69 +1,50 @@
-//! The manifest: the small record that makes a checkpoint's pages current.
+//! The manifest: the record that commits a checkpoint.
+//!
+//! ```text
+//! format u8 | tables u8 | generation u64 | live bytes u64 | digest u128 | hash key (16 bytes)
+//! (pages u32 | rows u64) x tables | meta length u32 | meta | crc32c u32 over all preceding bytes
+//! ```
+//!
+//! Numbers are little-endian. The format is the same on disk and between peers.
 
 use crate::pages::{HashKey, PAGES_MAX, Root, TableId};
 
 const FORMAT: u8 = 1;
-/// Longest bytes that the state machine may put beside the pages: positions and membership take far less.
+/// Maximum size of the state machine's metadata. Log positions and membership need far less.
 pub const META_BYTES_MAX: usize = 1 << 20;
 
-/// What one checkpoint holds, beside its pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
-    /// The number of the checkpoint in its data directory.
+    /// The checkpoint's number within its data directory.
     pub generation: u64,
-    /// How many pages each table has, in the order of [`TableId::ALL`].
+    /// Indexed like [`TableId::ALL`], as is `row_counts`.
     pub page_counts: [u32; TableId::COUNT],
-    /// How many rows each table has, in the order of [`TableId::ALL`].
     pub row_counts: [u64; TableId::COUNT],
-    /// Bytes of all its pages.
+    /// Total size of all pages.
     pub live_bytes: u64,
-    /// The digest of all its rows.
+    /// The digest of all rows.
     pub digest: u128,
-    /// The key of the page hash.
     pub hash_key: HashKey,
-    /// What the state machine put beside the pages.
+    /// The state machine's metadata, opaque to this module.
     pub meta: Vec<u8>,
 }
 
-/// Why bytes are not a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// They end too early, or go on too long.
-    #[error("manifest of {bytes} bytes has not the length it says")]
-    WrongLength {
-        /// What there is.
-        bytes: usize,
-    },
-    /// Written by another release.
+    #[error("manifest of {bytes} bytes does not match its declared length")]
+    WrongLength { bytes: usize },
     #[error("manifest format {format} is unknown; this release reads format 1")]
-    UnknownFormat {
-        /// What it says.
-        format: u8,
-    },
-    /// It has tables that this release does not have.
-    #[error("manifest of {tables} tables; this release has {}", TableId::COUNT)]
-    UnknownTables {
-        /// How many it has.
-        tables: u8,
-    },
-    /// It says that a table has no page, or too many.
-    #[error("table {table} of {pages} pages; there must be 1 to {PAGES_MAX}")]
-    PageCount {
-        /// The table's number.
-        table: usize,
-        /// What it says.
-        pages: u32,
-    },
-    /// Its own checksum fails.
+    UnknownFormat { format: u8 },
+    #[error("manifest has {tables} tables; this release supports {}", TableId::COUNT)]
+    UnknownTables { tables: u8 },
+    #[error("table {table} has {pages} pages; expected 1 to {PAGES_MAX}")]
+    PageCount { table: usize, pages: u32 },
     #[error("the checksum of a manifest of {bytes} bytes does not match")]
-    Checksum {
-        /// What there is.
-        bytes: usize,
-    },
+    Checksum { bytes: usize },
 }
 
 impl Manifest {
-    pub(crate) fn of<M>(generation: u64, root: &Root<M>, meta: &[u8]) -> Self {
+    pub(crate) fn from_root<M>(generation: u64, root: &Root<M>, meta: &[u8]) -> Self {
         Self {
             generation,
             page_counts: TableId::ALL.map(|table| root.page_count(table)),
@@ -75,7 +56,6 @@ impl Manifest {
         }
     }
 
-    /// Its bytes, with a checksum of their own, for disk and wire.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(64 + 12 * TableId::COUNT + self.meta.len());
         bytes.extend_from_slice(&[FORMAT, TableId::COUNT as u8]);
@@ -94,20 +74,15 @@ impl Manifest {
         bytes
     }
 
-    /// Reads what [`Manifest::encode`] wrote. A manifest written when there were fewer tables reads as one
-    /// whose newer tables are empty.
-    ///
-    /// # Errors
-    ///
-    /// If the bytes are anything else.
+    /// Decodes a manifest. Tables that were added after it was written are treated as empty.
     pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         let wrong_length = ManifestError::WrongLength { bytes: bytes.len() };
-        let (sealed, crc) = bytes.split_last_chunk::<4>().ok_or(wrong_length.clone())?;
-        let kept = cfg!(berth_break = "skip_crc") || crc32c::crc32c(sealed) == u32::from_le_bytes(*crc);
-        if !kept {
+        let (body, crc) = bytes.split_last_chunk::<4>().ok_or(wrong_length.clone())?;
+        let is_intact = cfg!(berth_break = "skip_crc") || crc32c::crc32c(body) == u32::from_le_bytes(*crc);
+        if !is_intact {
             return Err(ManifestError::Checksum { bytes: bytes.len() });
         }
-        let mut rest = sealed;
+        let mut rest = body;
         let [format, tables] = take(&mut rest).ok_or(wrong_length.clone())?;
         if format != FORMAT {
             return Err(ManifestError::UnknownFormat { format });
@@ -148,8 +123,8 @@ impl Manifest {
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    let (taken, left) = rest.split_first_chunk::<N>()?;
-    *rest = left;
+    let (taken, tail) = rest.split_first_chunk::<N>()?;
+    *rest = tail;
     Some(*taken)
 }
 
@@ -172,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_manifest_comes_back(meta: Vec<u8>) {
+        fn manifest_round_trips(meta: Vec<u8>) {
             let manifest = sample(meta);
             prop_assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
         }
@@ -183,7 +158,7 @@ mod tests {
         }
 
         #[test]
-        fn sealed_nonsense_never_panics(mut bytes: Vec<u8>) {
+        fn garbage_with_valid_checksum_never_panics(mut bytes: Vec<u8>) {
             let crc = crc32c::crc32c(&bytes);
             bytes.extend_from_slice(&crc.to_le_bytes());
             let _ = Manifest::decode(&bytes);
@@ -191,10 +166,10 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_keeps_its_bytes() {
+    fn manifest_encoding_is_stable() {
         let bytes = sample(b"m".to_vec()).encode();
         assert_eq!(bytes.len(), 2 + 8 + 8 + 16 + 16 + 7 * 12 + 4 + 1 + 4);
         assert_eq!(bytes[..10], [1, 7, 7, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(crc32c::crc32c(&bytes), 0x48674BC7, "a sealed message has one residue");
+        assert_eq!(crc32c::crc32c(&bytes), 0x48674BC7, "data followed by its CRC has a constant CRC");
     }
 }

@@ -1,39 +1,37 @@
-//! Sealed values: what is stored can be told from what was stored.
+//! Splits an object into checksummed (*sealed*) sled values and joins them again.
 //!
 //! ```text
 //! format u8 | parts u16 | payload | crc32c u32 over key, format, parts and payload
 //! ```
 //!
-//! The key is under the seal, so that a value cannot be taken for another page's or generation's. A failed
-//! seal is damage; it is never read as "not there".
+//! Numbers are little-endian. The checksum covers the key, so a value cannot be mistaken for that of another
+//! page or generation. A mismatch is reported as damage, never as a missing value.
 
-use super::keys::Key;
+use super::keys::PartKey;
 
-/// Largest value that sled is given, in bytes: far below the size at which it moves values into files that it
-/// never syncs.
+/// Maximum size of a sled value. sled moves much larger values into blob files, which it never syncs.
 pub(crate) const STORED_BYTES_MAX: usize = 4_096;
-/// Largest payload of one part.
-pub(crate) const PART_BYTES_MAX: usize = STORED_BYTES_MAX - HEAD_BYTES - CRC_BYTES;
-/// Most parts of one object: keeps a part's number in 16 bits and a page or manifest below 4 MiB.
+/// Maximum payload of one part.
+pub(crate) const PART_BYTES_MAX: usize = STORED_BYTES_MAX - HEADER_BYTES - CRC_BYTES;
+/// Maximum parts per object. Keeps part numbers within 16 bits and objects below 4 MiB.
 pub(crate) const PARTS_MAX: usize = 1_024;
 
 const FORMAT: u8 = 1;
-const HEAD_BYTES: usize = 3;
+const HEADER_BYTES: usize = 3;
 const CRC_BYTES: usize = 4;
 
-/// Into how many parts an object of this size is cut: at least one.
-pub(crate) fn parts_of(bytes: usize) -> usize {
+pub(crate) fn part_count(bytes: usize) -> usize {
     bytes.div_ceil(PART_BYTES_MAX).max(1)
 }
 
-/// Cuts an object into sealed values. `key.part` is ignored.
-pub(crate) fn seal(key: Key, object: &[u8], mut put: impl FnMut(Key, Vec<u8>)) {
-    let parts = parts_of(object.len());
+/// Splits `object` into sealed values and passes each to `put`. Ignores `key.part`.
+pub(crate) fn seal(key: PartKey, object: &[u8], mut put: impl FnMut(PartKey, Vec<u8>)) {
+    let parts = part_count(object.len());
     for part in 0..parts {
         let from = part * PART_BYTES_MAX;
         let payload = &object[from..object.len().min(from + PART_BYTES_MAX)];
-        let key = Key { part: part as u16, ..key };
-        let mut value = Vec::with_capacity(HEAD_BYTES + payload.len() + CRC_BYTES);
+        let key = PartKey { part: part as u16, ..key };
+        let mut value = Vec::with_capacity(HEADER_BYTES + payload.len() + CRC_BYTES);
         value.push(FORMAT);
         value.extend_from_slice(&(parts as u16).to_le_bytes());
         value.extend_from_slice(payload);
@@ -43,14 +41,14 @@ pub(crate) fn seal(key: Key, object: &[u8], mut put: impl FnMut(Key, Vec<u8>)) {
     }
 }
 
-/// Opens the seal of one part: how many parts there are, and its payload.
-pub(crate) fn open(key: Key, value: &[u8]) -> Result<(usize, &[u8]), SealError> {
+/// Verifies one part. Returns the object's part count and this part's payload.
+pub(crate) fn open(key: PartKey, value: &[u8]) -> Result<(usize, &[u8]), SealError> {
     let (sealed, crc) =
         value.split_last_chunk::<CRC_BYTES>().ok_or(SealError::Short { bytes: value.len() })?;
-    let kept = cfg!(berth_break = "skip_crc")
+    let is_intact = cfg!(berth_break = "skip_crc")
         || crc32c::crc32c_append(crc32c::crc32c(&key.encode()), sealed) == u32::from_le_bytes(*crc);
-    if !kept {
-        return Err(SealError::Broken { bytes: value.len() });
+    if !is_intact {
+        return Err(SealError::Checksum { bytes: value.len() });
     }
     let [format, low, high, payload @ ..] = sealed else {
         return Err(SealError::Short { bytes: value.len() });
@@ -61,11 +59,11 @@ pub(crate) fn open(key: Key, value: &[u8]) -> Result<(usize, &[u8]), SealError> 
     Ok((usize::from(u16::from_le_bytes([*low, *high])), payload))
 }
 
-/// Puts an object together from its parts, in order of their numbers.
-pub(crate) fn join<V: AsRef<[u8]>>(key: Key, values: &[V]) -> Result<Vec<u8>, SealError> {
+/// Verifies and concatenates an object's parts, which must be in order.
+pub(crate) fn join<V: AsRef<[u8]>>(key: PartKey, values: &[V]) -> Result<Vec<u8>, SealError> {
     let mut object = Vec::new();
     for (part, value) in values.iter().enumerate() {
-        let (parts, payload) = open(Key { part: part as u16, ..key }, value.as_ref())?;
+        let (parts, payload) = open(PartKey { part: part as u16, ..key }, value.as_ref())?;
         if parts != values.len() {
             return Err(SealError::MissingParts { found: values.len(), parts });
         }
@@ -77,28 +75,27 @@ pub(crate) fn join<V: AsRef<[u8]>>(key: Key, values: &[V]) -> Result<Vec<u8>, Se
     Ok(object)
 }
 
-/// Why a stored value is damaged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SealError {
-    #[error("a value of {bytes} bytes is too short for its seal")]
+    #[error("a value of {bytes} bytes is too short for its header and checksum")]
     Short { bytes: usize },
     #[error("the checksum of a value of {bytes} bytes does not match")]
-    Broken { bytes: usize },
+    Checksum { bytes: usize },
     #[error("value format {format} is unknown; this release reads format 1")]
     UnknownFormat { format: u8 },
-    #[error("{found} of {parts} parts are there")]
+    #[error("found {found} of {parts} parts")]
     MissingParts { found: usize, parts: usize },
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::keys::Kind;
+    use super::super::keys::ObjectKind;
     use super::*;
     use crate::pages::TableId;
     use proptest::prelude::*;
 
-    fn key() -> Key {
-        Key { kind: Kind::Page(TableId::Devices, 7), generation: 3, part: 0 }
+    fn key() -> PartKey {
+        PartKey { kind: ObjectKind::Page(TableId::Devices, 7), generation: 3, part: 0 }
     }
 
     fn sealed(object: &[u8]) -> Vec<Vec<u8>> {
@@ -109,7 +106,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sealed_objects_come_back_and_no_value_is_over_its_bound(
+        fn objects_round_trip_in_bounded_values(
             object in prop::collection::vec(any::<u8>(), 0..20_000)
         ) {
             let values = sealed(&object);
@@ -118,10 +115,10 @@ mod tests {
         }
 
         #[test]
-        fn any_flipped_bit_breaks_a_seal(object in prop::collection::vec(any::<u8>(), 0..600), at: usize, bit in 0..8) {
+        fn flipped_bit_fails_checksum(object in prop::collection::vec(any::<u8>(), 0..600), offset: usize, bit in 0..8) {
             let mut values = sealed(&object);
-            let at = at % values[0].len();
-            values[0][at] ^= 1_u8 << bit;
+            let offset = offset % values[0].len();
+            values[0][offset] ^= 1_u8 << bit;
             prop_assert!(join(key(), &values).is_err());
         }
 
@@ -132,18 +129,18 @@ mod tests {
     }
 
     #[test]
-    fn a_value_under_another_key_is_damage_and_so_is_a_missing_part() {
+    fn wrong_key_or_missing_part_is_damage() {
         let values = sealed(&[5; 9_000]);
         assert_eq!(values.len(), 3);
-        let other = Key { generation: 4, ..key() };
-        assert_eq!(join(other, &values), Err(SealError::Broken { bytes: 4_096 }));
+        let other = PartKey { generation: 4, ..key() };
+        assert_eq!(join(other, &values), Err(SealError::Checksum { bytes: 4_096 }));
         assert_eq!(join(key(), &values[..2]), Err(SealError::MissingParts { found: 2, parts: 3 }));
         assert_eq!(join::<Vec<u8>>(key(), &[]), Err(SealError::MissingParts { found: 0, parts: 1 }));
     }
 
     #[test]
-    fn a_sealed_value_keeps_its_bytes() {
-        let key = Key { kind: Kind::Page(TableId::Devices, 3), generation: 2, part: 0 };
+    fn sealed_value_encoding_is_stable() {
+        let key = PartKey { kind: ObjectKind::Page(TableId::Devices, 3), generation: 2, part: 0 };
         let mut values = Vec::new();
         seal(key, b"page", |_, value| values.push(value));
         assert_eq!(values, [[1, 1, 0, b'p', b'a', b'g', b'e', 237, 206, 249, 143]]);

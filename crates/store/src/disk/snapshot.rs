@@ -1,136 +1,120 @@
-//! The shared view of the disk: its figures, and snapshots of the newest completed generation.
+//! Shared access to the last completed checkpoint: statistics, outgoing snapshots and scrubs.
+//!
+//! A snapshot is sent as chunks, followed by the manifest. A chunk has this format, in little-endian:
+//!
+//! ```text
+//! format u8 | (table u8 | page u32 | length u32 | page bytes) x pages | crc32c u32 over all preceding bytes
+//! ```
 
-use super::checkpoint::{Completed, keep_pace};
+use super::checkpoint::{CheckpointOutcome, throttle};
 use super::data_dir::DataDir;
-use super::keys::{self, Key, Kind};
+use super::keys::{self, ObjectKind, PartKey};
 use super::load::{as_damage, walk_pages};
 use super::manifest::Manifest;
 use super::stats::DiskStats;
-use super::tree::{PageTree, under_watchdog};
+use super::tree::{PageTree, run_with_watchdog};
 use super::{DiskError, seal};
 use crate::pages::{PAGE_BYTES_MAX, TableId, page_digest};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Snapshots sent at one time: each may hold back the removal of one more generation of pages.
+/// Maximum concurrent outgoing snapshots. Each can delay the removal of one more generation.
 pub const SNAPSHOTS_MAX: usize = 4;
-/// Bytes of pages in one chunk: the largest message of the peers' snapshot connection.
+/// Maximum chunk size. Chunks are the largest messages on the peer snapshot connection.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
-/// Beyond the time that a scrub may take, it hangs.
+/// A scrub that exceeds its timeout by this much is considered hung.
 const SCRUB_SLACK: Duration = Duration::from_secs(60);
 
 const FORMAT: u8 = 1;
-/// Bytes of a chunk beside its pages.
+/// A chunk's format byte and checksum.
 const FRAME_BYTES: usize = 1 + 4;
-/// Bytes before each page of a chunk.
-const PAGE_HEAD_BYTES: usize = 1 + 4 + 4;
+const PAGE_HEADER_BYTES: usize = 1 + 4 + 4;
 
-/// A handle on the disk for everyone but the writer: figures, snapshots, scrubs. Cheap to clone.
+/// A cheaply cloneable handle to the stored checkpoints.
 #[derive(Clone)]
-pub struct Disk {
-    shared: Arc<Shared>,
+pub struct DiskHandle {
+    shared: Arc<DiskShared>,
 }
 
-struct Shared {
+struct DiskShared {
     dir: Arc<DataDir>,
-    state: Mutex<State>,
+    state: Mutex<DiskState>,
 }
 
-struct State {
+struct DiskState {
     tree: Arc<PageTree>,
     manifest: Option<Manifest>,
-    pins: Vec<Pin>,
-    pins_made: u64,
+    pins: Vec<GenerationPin>,
+    last_pin_number: u64,
     stats: DiskStats,
-    /// A scrub found damage: the next checkpoint goes to a fresh directory.
-    rewrite_wanted: bool,
-    /// Whether the log has grown far behind the closed directory.
-    fresh_wanted: FreshWanted,
+    /// A scrub found damage, so the next checkpoint should be a rewrite.
+    is_damaged: bool,
+    rewrite_urgency: RewriteUrgency,
 }
 
-/// How much the next checkpoint had better go to a fresh directory, so that the log need not reach further back.
+/// Requests a rewrite, which advances the fallback and so allows the log to be purged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FreshWanted {
-    /// As it sees fit.
+pub enum RewriteUrgency {
+    /// The checkpointer decides.
     #[default]
-    No,
-    /// If no snapshot is being sent.
-    WhenFree,
-    /// Even then: what is sent is read to its end from files that have no name any more.
+    Optional,
+    /// Rewrite unless a snapshot is being sent.
+    WhenIdle,
+    /// Rewrite even while a snapshot is being sent. Its reader continues on the unlinked files.
     Now,
 }
 
-/// Keeps the pages of one generation from being removed.
-struct Pin {
+/// Prevents the removal of one generation's pages.
+struct GenerationPin {
     number: u64,
     generation: u64,
-    until: Instant,
+    expires_at: Instant,
 }
 
-/// What a scrub found whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Scrubbed {
-    /// The generation that was read.
+pub struct ScrubReport {
     pub generation: u64,
-    /// Its pages.
     pub pages: u64,
-    /// Its rows.
     pub rows: u64,
 }
 
-/// Why a received chunk cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkDamage {
-    /// Its checksum fails.
     #[error("the checksum of {bytes} bytes does not match")]
-    Checksum {
-        /// Its length.
-        bytes: usize,
-    },
-    /// Written by another release.
+    Checksum { bytes: usize },
     #[error("chunk format {format} is unknown; this release reads format 1")]
-    UnknownFormat {
-        /// What it says.
-        format: u8,
-    },
-    /// Its pages do not fill it exactly.
-    #[error("its pages do not have the lengths they say")]
+    UnknownFormat { format: u8 },
+    #[error("its pages do not match their declared lengths")]
     WrongLength,
-    /// A page of a table that this release does not have.
-    #[error("it has a page of table {table}, which this release does not have")]
-    UnknownTable {
-        /// The table's number.
-        table: u8,
-    },
+    #[error("it contains a page of unknown table {table}")]
+    UnknownTable { table: u8 },
 }
 
-impl Disk {
+impl DiskHandle {
     pub(crate) fn new(dir: Arc<DataDir>, tree: Arc<PageTree>, manifest: Option<Manifest>) -> Self {
         let stats = DiskStats {
             generation: manifest.as_ref().map_or(0, |manifest| manifest.generation),
             live_bytes: manifest.as_ref().map_or(0, |manifest| manifest.live_bytes),
             ..DiskStats::default()
         };
-        let state = State {
+        let state = DiskState {
             tree,
             manifest,
             pins: Vec::new(),
-            pins_made: 0,
+            last_pin_number: 0,
             stats,
-            rewrite_wanted: false,
-            fresh_wanted: FreshWanted::No,
+            is_damaged: false,
+            rewrite_urgency: RewriteUrgency::Optional,
         };
-        Self { shared: Arc::new(Shared { dir, state: Mutex::new(state) }) }
+        Self { shared: Arc::new(DiskShared { dir, state: Mutex::new(state) }) }
     }
 
-    /// The data directory.
     pub fn dir(&self) -> Arc<DataDir> {
         Arc::clone(&self.shared.dir)
     }
 
-    /// Figures of the checkpoints so far.
     pub fn stats(&self) -> DiskStats {
         let state = self.shared.state.lock();
         DiskStats { snapshots: state.pins.len(), ..state.stats }
@@ -141,55 +125,54 @@ impl Disk {
         self.shared.state.lock().manifest.clone()
     }
 
-    /// Starts to send the newest completed generation. Its pages stay for `limit`, or until the reader is
-    /// dropped.
-    ///
-    /// # Errors
-    ///
-    /// [`DiskError::NoCheckpoint`] and [`DiskError::TooManySnapshots`].
-    pub fn snapshot(&self, limit: Duration) -> Result<SnapshotReader, DiskError> {
+    /// Opens the newest completed generation for sending. Its pages are pinned until `timeout` passes or the
+    /// reader is dropped.
+    pub fn snapshot(&self, timeout: Duration) -> Result<SnapshotReader, DiskError> {
         let now = Instant::now();
         let mut state = self.shared.state.lock();
-        state.drop_ended_pins(now);
+        state.remove_expired_pins(now);
         let manifest = state.manifest.clone().ok_or(DiskError::NoCheckpoint)?;
         if state.pins.len() >= SNAPSHOTS_MAX {
             return Err(DiskError::TooManySnapshots);
         }
-        state.pins_made += 1;
-        let pin = state.pins_made;
-        state.pins.push(Pin { number: pin, generation: manifest.generation, until: now + limit });
+        state.last_pin_number += 1;
+        let pin = state.last_pin_number;
+        state.pins.push(GenerationPin {
+            number: pin,
+            generation: manifest.generation,
+            expires_at: now + timeout,
+        });
         let tree = Arc::clone(&state.tree);
         drop(state);
-        let next = Some(keys::first_of_page(TableId::Devices, 0));
+        let next = Some(keys::page_start(TableId::Devices, 0));
         Ok(SnapshotReader { disk: self.clone(), tree, manifest, pin, next })
     }
 
-    /// Reads the newest completed generation again, every byte of it, at most so many bytes a second, and compares it
-    /// with its manifest. After damage the next checkpoint writes all pages to a fresh directory.
+    /// Reads the entire newest generation at a limited rate and verifies it against its manifest.
     ///
-    /// # Errors
-    ///
-    /// [`DiskError::Damaged`] if it is not what was written; else as [`Disk::snapshot`] and
-    /// [`SnapshotReader::next_chunk`].
-    pub fn scrub(&self, limit: Duration, bytes_per_second: u64) -> Result<Scrubbed, DiskError> {
+    /// On a mismatch, returns [`DiskError::Damaged`] and requests a rewrite. A scrub counts as an outgoing
+    /// snapshot.
+    pub fn scrub(&self, timeout: Duration, bytes_per_second: u64) -> Result<ScrubReport, DiskError> {
         let (disk, dir) = (self.clone(), self.tree().dir().to_path_buf());
-        // As at the opening: on damage sled may say so, panic, or never come back.
-        let scrubbed =
-            under_watchdog(&dir, limit + SCRUB_SLACK, move || disk.read_again(limit, bytes_per_second))
-                .map_err(|error| as_damage(&dir, error));
-        if scrubbed.as_ref().is_err_and(DiskError::is_damage) {
-            self.shared.state.lock().rewrite_wanted = true;
+        // On damaged files, sled may return an error, panic or hang.
+        let result = run_with_watchdog(&dir, timeout + SCRUB_SLACK, move || {
+            disk.verify_newest(timeout, bytes_per_second)
+        })
+        .map_err(|error| as_damage(&dir, error));
+        if result.as_ref().is_err_and(DiskError::is_damage) {
+            self.shared.state.lock().is_damaged = true;
         }
-        scrubbed
+        result
     }
 
-    fn read_again(&self, limit: Duration, bytes_per_second: u64) -> Result<Scrubbed, DiskError> {
-        let mut reader = self.snapshot(limit)?;
+    fn verify_newest(&self, timeout: Duration, bytes_per_second: u64) -> Result<ScrubReport, DiskError> {
+        let mut reader = self.snapshot(timeout)?;
         let (started, mut bytes) = (Instant::now(), 0_u64);
-        let damaged = |why: String| DiskError::Damaged { dir: self.shared.dir.path().to_path_buf(), why };
+        let damaged =
+            |reason: String| DiskError::Damaged { dir: self.shared.dir.path().to_path_buf(), reason };
         let (mut digest, mut pages, mut rows) = (0_u128, 0, 0);
         while let Some(chunk) = reader.next_chunk()? {
-            for (table, number, page) in pages_of(&chunk)? {
+            for (table, number, page) in decode_chunk(&chunk)? {
                 let (page_rows, page_digest) = page_digest(table, page)
                     .map_err(|e| damaged(format!("page {number} of table {table:?}: {e}")))?;
                 digest = digest.wrapping_add(page_digest);
@@ -197,65 +180,66 @@ impl Disk {
                 pages += 1;
             }
             bytes += chunk.len() as u64;
-            keep_pace(started, bytes, bytes_per_second);
+            throttle(started, bytes, bytes_per_second);
         }
         let manifest = reader.manifest();
         if rows != manifest.row_counts.iter().sum::<u64>() || digest != manifest.digest {
-            return Err(damaged(format!("generation {} no longer has the rows it had", manifest.generation)));
+            return Err(damaged(format!(
+                "the rows of generation {} do not match its manifest",
+                manifest.generation
+            )));
         }
-        Ok(Scrubbed { generation: manifest.generation, pages, rows })
+        Ok(ScrubReport { generation: manifest.generation, pages, rows })
     }
 
     pub(crate) fn tree(&self) -> Arc<PageTree> {
         Arc::clone(&self.shared.state.lock().tree)
     }
 
-    pub(crate) fn put_in_force(&self, tree: Arc<PageTree>, manifest: Manifest) {
+    pub(crate) fn activate(&self, tree: Arc<PageTree>, manifest: Manifest) {
         let mut state = self.shared.state.lock();
         state.stats.generation = manifest.generation;
         state.stats.live_bytes = manifest.live_bytes;
-        // In the same directory the damage may still lie.
-        state.rewrite_wanted &= Arc::ptr_eq(&state.tree, &tree);
+        // Only a new directory clears the damage.
+        state.is_damaged &= Arc::ptr_eq(&state.tree, &tree);
         if !Arc::ptr_eq(&state.tree, &tree) {
-            state.fresh_wanted = FreshWanted::No;
+            state.rewrite_urgency = RewriteUrgency::Optional;
         }
         (state.tree, state.manifest) = (tree, Some(manifest));
     }
 
-    /// Whether what is on disk should be written anew, all of it.
-    pub(crate) fn rewrite_wanted(&self) -> bool {
-        self.shared.state.lock().rewrite_wanted
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.shared.state.lock().is_damaged
     }
 
-    /// Says how much a fresh directory is wanted.
-    pub fn want_fresh(&self, wanted: FreshWanted) {
-        self.shared.state.lock().fresh_wanted = wanted;
+    pub fn request_rewrite(&self, urgency: RewriteUrgency) {
+        self.shared.state.lock().rewrite_urgency = urgency;
     }
 
-    pub(crate) fn fresh_wanted(&self) -> FreshWanted {
-        self.shared.state.lock().fresh_wanted
+    pub(crate) fn rewrite_urgency(&self) -> RewriteUrgency {
+        self.shared.state.lock().rewrite_urgency
     }
 
-    /// The generations that snapshots being sent need.
+    /// The generations that outgoing snapshots need.
     pub(crate) fn pinned(&self) -> Vec<u64> {
         let mut state = self.shared.state.lock();
-        state.drop_ended_pins(Instant::now());
+        state.remove_expired_pins(Instant::now());
         state.pins.iter().map(|pin| pin.generation).collect()
     }
 
-    pub(crate) fn note_open(&self, took: Duration) -> Result<(), DiskError> {
+    pub(crate) fn record_open(&self, elapsed: Duration) -> Result<(), DiskError> {
         let disk_bytes = self.tree().disk_bytes()?;
         let stats = &mut self.shared.state.lock().stats;
-        (stats.open_took, stats.disk_bytes) = (took, disk_bytes);
+        (stats.open_took, stats.disk_bytes) = (elapsed, disk_bytes);
         Ok(())
     }
 
-    pub(crate) fn note_checkpoint(
+    pub(crate) fn record_checkpoint(
         &self,
-        completed: &Completed,
+        completed: &CheckpointOutcome,
         disk_bytes: u64,
         live_bytes: u64,
-        took: Duration,
+        elapsed: Duration,
     ) {
         let stats = &mut self.shared.state.lock().stats;
         *stats = DiskStats {
@@ -266,40 +250,37 @@ impl Disk {
             rewrites: stats.rewrites + u64::from(completed.rewritten),
             pages_written: completed.pages_written,
             bytes_written: completed.bytes_written,
-            checkpoint_took: took,
+            checkpoint_took: elapsed,
             ..*stats
         };
     }
 }
 
-impl State {
-    fn drop_ended_pins(&mut self, now: Instant) {
-        self.pins.retain(|pin| pin.until > now);
+impl DiskState {
+    fn remove_expired_pins(&mut self, now: Instant) {
+        self.pins.retain(|pin| pin.expires_at > now);
     }
 }
 
-/// Sends one generation in chunks. Dropping it lets its pages go.
+/// Reads one generation in chunks. Dropping the reader unpins the generation.
 pub struct SnapshotReader {
-    disk: Disk,
+    disk: DiskHandle,
     tree: Arc<PageTree>,
     manifest: Manifest,
     pin: u64,
-    /// Where the next chunk starts; none after the last.
+    /// The first key of the next chunk, or `None` after the last chunk.
     next: Option<[u8; keys::KEY_BYTES]>,
 }
 
 impl SnapshotReader {
-    /// What is being sent. It goes after the last chunk.
+    /// The manifest, to be sent after the last chunk.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// The next chunk of pages, at most [`SNAPSHOT_CHUNK_BYTES`] long unless it is a single larger page; none
-    /// after the last. Each call reads the disk and blocks for that long.
+    /// Reads the next chunk, or returns `None` after the last. Blocks on disk I/O.
     ///
-    /// # Errors
-    ///
-    /// [`DiskError::SnapshotExpired`] past the time limit, [`DiskError::Damaged`] if a page does not verify.
+    /// A chunk exceeds [`SNAPSHOT_CHUNK_BYTES`] only if it holds a single larger page.
     pub fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
         let Some(from) = self.next else { return Ok(None) };
         let generation = self.manifest.generation;
@@ -312,7 +293,8 @@ impl SnapshotReader {
             let Some(version) = versions.iter().rev().find(|version| version.generation <= generation) else {
                 return Ok(true);
             };
-            let key = Key { kind: Kind::Page(table, page), generation: version.generation, part: 0 };
+            let key =
+                PartKey { kind: ObjectKind::Page(table, page), generation: version.generation, part: 0 };
             let bytes = match seal::join(key, &version.parts) {
                 Ok(bytes) => bytes,
                 Err(e) => {
@@ -320,9 +302,9 @@ impl SnapshotReader {
                     return Ok(false);
                 }
             };
-            let full = chunk.len() + PAGE_HEAD_BYTES + bytes.len() + FRAME_BYTES > SNAPSHOT_CHUNK_BYTES;
+            let full = chunk.len() + PAGE_HEADER_BYTES + bytes.len() + FRAME_BYTES > SNAPSHOT_CHUNK_BYTES;
             if full && chunk.len() > 1 {
-                next = Some(keys::first_of_page(table, page));
+                next = Some(keys::page_start(table, page));
                 return Ok(false);
             }
             chunk.push(table.number());
@@ -331,15 +313,15 @@ impl SnapshotReader {
             chunk.extend_from_slice(&bytes);
             Ok(true)
         })?;
-        // Only now is it known that the pages were still kept while they were read.
+        // Check the pin after reading. Only that proves that no page was removed during the read.
         let mut state = self.disk.shared.state.lock();
-        state.drop_ended_pins(Instant::now());
+        state.remove_expired_pins(Instant::now());
         if !state.pins.iter().any(|pin| pin.number == self.pin) {
             return Err(DiskError::SnapshotExpired { generation });
         }
         drop(state);
-        if let Some(why) = damage {
-            return Err(DiskError::Damaged { dir: self.disk.shared.dir.path().to_path_buf(), why });
+        if let Some(reason) = damage {
+            return Err(DiskError::Damaged { dir: self.disk.shared.dir.path().to_path_buf(), reason });
         }
         self.next = next;
         if chunk.len() == 1 {
@@ -357,31 +339,31 @@ impl Drop for SnapshotReader {
     }
 }
 
-/// A page of a chunk: its table, its number, its bytes.
+/// Table, page number and page bytes.
 type ChunkPage<'a> = (TableId, u32, &'a [u8]);
 
-/// The pages of a chunk.
-pub(crate) fn pages_of(chunk: &[u8]) -> Result<Vec<ChunkPage<'_>>, ChunkDamage> {
+/// Verifies a chunk and returns its pages.
+pub(crate) fn decode_chunk(chunk: &[u8]) -> Result<Vec<ChunkPage<'_>>, ChunkDamage> {
     let damaged = ChunkDamage::Checksum { bytes: chunk.len() };
-    let (sealed, crc) = chunk.split_last_chunk::<4>().ok_or(damaged.clone())?;
-    if crc32c::crc32c(sealed) != u32::from_le_bytes(*crc) {
+    let (body, crc) = chunk.split_last_chunk::<4>().ok_or(damaged.clone())?;
+    if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
         return Err(damaged);
     }
-    let (&format, mut rest) = sealed.split_first().ok_or(damaged)?;
+    let (&format, mut rest) = body.split_first().ok_or(damaged)?;
     if format != FORMAT {
         return Err(ChunkDamage::UnknownFormat { format });
     }
     let mut pages = Vec::new();
-    while let Some((head, after)) = rest.split_first_chunk::<PAGE_HEAD_BYTES>() {
-        let [table, p0, p1, p2, p3, l0, l1, l2, l3] = *head;
+    while let Some((header, after)) = rest.split_first_chunk::<PAGE_HEADER_BYTES>() {
+        let [table, p0, p1, p2, p3, l0, l1, l2, l3] = *header;
         let bytes = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         if bytes > PAGE_BYTES_MAX || bytes > after.len() {
             return Err(ChunkDamage::WrongLength);
         }
-        let (page, left) = after.split_at(bytes);
+        let (page, tail) = after.split_at(bytes);
         let table = TableId::from_number(table).ok_or(ChunkDamage::UnknownTable { table })?;
         pages.push((table, u32::from_le_bytes([p0, p1, p2, p3]), page));
-        rest = left;
+        rest = tail;
     }
     if rest.is_empty() { Ok(pages) } else { Err(ChunkDamage::WrongLength) }
 }
@@ -393,11 +375,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chunks_of_arbitrary_bytes_never_panic(mut bytes: Vec<u8>) {
-            prop_assert!(pages_of(&bytes).is_err());
+        fn arbitrary_chunk_bytes_never_panic(mut bytes: Vec<u8>) {
+            prop_assert!(decode_chunk(&bytes).is_err());
             let crc = crc32c::crc32c(&bytes);
             bytes.extend_from_slice(&crc.to_le_bytes());
-            let _ = pages_of(&bytes);
+            let _ = decode_chunk(&bytes);
         }
     }
 }

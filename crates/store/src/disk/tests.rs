@@ -1,4 +1,4 @@
-//! The disk as a whole: what was checkpointed comes back, or is refused, whatever happened in between.
+//! Shared fixtures for the checkpoint, recovery and snapshot tests.
 
 mod contents;
 mod damage;
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tempfile::TempDir;
 
-/// What the tables should hold.
+/// The expected table contents.
 type Model = BTreeMap<(TableId, Vec<u8>), Vec<u8>>;
 
 const KEY: HashKey = HashKey([5; 16]);
@@ -29,32 +29,30 @@ fn expecting(newest: u64) -> OpenOptions {
     OpenOptions { expected: Some(newest), ..options() }
 }
 
-/// Tables, their disk, and what they should hold.
-struct Node {
+struct TestNode {
     dir: Arc<DataDir>,
     pages: Pages<Vec<u8>>,
     checkpointer: Checkpointer,
     model: Model,
 }
 
-impl Node {
-    /// A node in a new directory.
-    fn new(at: &TempDir) -> Self {
-        let dir = Arc::new(DataDir::lock(at.path()).unwrap());
+impl TestNode {
+    fn new(home: &TempDir) -> Self {
+        let dir = Arc::new(DataDir::lock(home.path()).unwrap());
         let opened = open(&dir, &options()).unwrap();
-        assert_eq!((opened.generation, &opened.source), (0, &Source::New));
-        let mut node = Self::of(&dir, opened, Model::new());
+        assert_eq!((opened.generation, &opened.source), (0, &GenerationSource::New));
+        let mut node = Self::from_opened(&dir, opened, Model::new());
         node.pages.set_hash_key(KEY, Vec::new()).unwrap();
         node
     }
 
-    /// A node whose checkpoints stay in one directory, unless a test says otherwise.
-    fn of(dir: &Arc<DataDir>, opened: Opened, model: Model) -> Self {
-        let Opened { contents, meta, mut checkpointer, .. } = opened;
-        checkpointer.stays_in_place = true;
+    /// Builds a node and asserts that it matches `model`. Its checkpoints are in place by default.
+    fn from_opened(dir: &Arc<DataDir>, opened: OpenedStore, model: Model) -> Self {
+        let OpenedStore { contents, meta, mut checkpointer, .. } = opened;
+        checkpointer.force_in_place = true;
         let node =
             Self { dir: Arc::clone(dir), pages: Pages::from_contents(contents, meta), checkpointer, model };
-        node.assert_whole();
+        node.assert_matches_model();
         node
     }
 
@@ -62,12 +60,12 @@ impl Node {
         self.change([(table, key.to_vec(), Some(value.to_vec()))]);
     }
 
-    /// Numbered devices, all with a value of the given length and filling.
-    fn put_devices(&mut self, numbers: impl IntoIterator<Item = u32>, filling: u8) {
+    /// Writes numbered devices whose values repeat `fill_byte`.
+    fn put_devices(&mut self, numbers: impl IntoIterator<Item = u32>, fill_byte: u8) {
         self.change(
             numbers
                 .into_iter()
-                .map(|n| (TableId::Devices, format!("device-{n}").into_bytes(), Some(vec![filling; 28]))),
+                .map(|n| (TableId::Devices, format!("device-{n}").into_bytes(), Some(vec![fill_byte; 28]))),
         );
     }
 
@@ -89,19 +87,19 @@ impl Node {
         working.publish(Vec::new());
     }
 
-    fn checkpoint(&mut self, meta: &[u8]) -> Completed {
+    fn checkpoint(&mut self, meta: &[u8]) -> CheckpointOutcome {
         let root = Arc::clone(self.pages.root());
         self.checkpointer.checkpoint(&root, meta).unwrap()
     }
 
-    /// Ends without another checkpoint, as a killed process does, and opens the directory again.
-    fn reopen(self, options: &OpenOptions) -> (Result<Opened, DiskError>, Arc<DataDir>, Model) {
+    /// Simulates a crash: drops the node without a checkpoint and opens the directory again.
+    fn reopen(self, options: &OpenOptions) -> (Result<OpenedStore, DiskError>, Arc<DataDir>, Model) {
         let Self { dir, pages, checkpointer, model } = self;
         drop((pages, checkpointer));
         (open(&dir, options), dir, model)
     }
 
-    fn assert_whole(&self) {
+    fn assert_matches_model(&self) {
         assert_holds(&self.pages, &self.model);
     }
 }
@@ -120,17 +118,17 @@ fn assert_holds(pages: &Pages<Vec<u8>>, model: &Model) {
     assert_eq!(root.digest(), root.recompute_digest());
 }
 
-/// The pages directory in force.
+/// The only pages directory.
 fn pages_dir(dir: &DataDir) -> std::path::PathBuf {
     let dirs = dir.pages_dirs().unwrap();
     assert_eq!(dirs.len(), 1, "{dirs:?}");
     dirs[0].clone()
 }
 
-/// Opens sled itself, as a test of what lies in it.
+/// Opens the sled tree directly, without verification.
 fn raw_tree(dir: &Path) -> tree::PageTree {
     tree::PageTree::open(dir).unwrap()
 }
 
-/// As many devices as give a table of a few pages.
+/// The number of devices that fills a few pages.
 const FEW_PAGES: u32 = (PAGE_TARGET_BYTES / 10) as u32;

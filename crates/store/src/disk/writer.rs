@@ -1,37 +1,30 @@
-//! The thread that writes checkpoints, so that a slow disk holds up nobody else.
+//! Writes checkpoints on a dedicated thread, so a slow disk blocks no other work.
 
-use super::checkpoint::{Checkpointer, Completed};
-use super::{Disk, DiskError};
+use super::checkpoint::{CheckpointOutcome, Checkpointer};
+use super::{DiskError, DiskHandle};
 use crate::pages::Root;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
-/// Checkpoints waiting while one is written: a newer one would hold all that an older one holds, so that more
-/// would only keep memory.
-const WAITING_MAX: usize = 1;
+/// A newer checkpoint includes everything in an older one, so a longer queue would only retain memory.
+const QUEUED_MAX: usize = 1;
 
 type Job = Box<dyn FnOnce(&mut Checkpointer) + Send>;
 
-/// Runs a [`Checkpointer`] on a thread of its own.
 pub struct CheckpointWriter {
     jobs: mpsc::SyncSender<Job>,
     thread: JoinHandle<Checkpointer>,
-    disk: Disk,
+    disk: DiskHandle,
 }
 
 impl CheckpointWriter {
-    /// Starts the thread.
-    ///
-    /// # Errors
-    ///
-    /// [`DiskError::Io`] if the system gives no thread.
     pub fn start(checkpointer: Checkpointer) -> Result<Self, DiskError> {
         let disk = checkpointer.disk();
-        let (jobs, waiting) = mpsc::sync_channel::<Job>(WAITING_MAX);
+        let (jobs, queue) = mpsc::sync_channel::<Job>(QUEUED_MAX);
         let mut checkpointer = checkpointer;
         let thread = std::thread::Builder::new().name("berth-pages".to_owned()).spawn(move || {
-            for job in waiting {
+            for job in queue {
                 job(&mut checkpointer);
             }
             checkpointer
@@ -40,35 +33,34 @@ impl CheckpointWriter {
         Ok(Self { jobs, thread, disk })
     }
 
-    /// The handle for figures and snapshots.
-    pub fn disk(&self) -> Disk {
+    pub fn disk(&self) -> DiskHandle {
         self.disk.clone()
     }
 
-    /// Asks for a checkpoint of `root`, which is held until it is done. None if one is waiting already: its
-    /// outcome makes room for a newer one. If the receiver ends without an answer the writer has died, and the
-    /// process must end.
+    /// Queues a checkpoint and holds `root` until it is written. Returns `None` if one is already queued.
+    ///
+    /// If the channel closes without a result, the writer thread has died and the process must exit.
     pub fn submit<M: Send + Sync + 'static>(
         &self,
         root: Arc<Root<M>>,
         meta: Vec<u8>,
-    ) -> Option<oneshot::Receiver<Result<Completed, DiskError>>> {
-        let (done, outcome) = oneshot::channel();
+    ) -> Option<oneshot::Receiver<Result<CheckpointOutcome, DiskError>>> {
+        let (sender, outcome) = oneshot::channel();
         let job: Job = Box::new(move |checkpointer| {
             let result = checkpointer.checkpoint(&root, &meta);
             drop(root);
-            // Whoever asked may have gone; the checkpoint stands all the same.
-            let _ = done.send(result);
+            // The checkpoint is valid even if the caller no longer waits for it.
+            let _ = sender.send(result);
         });
         match self.jobs.try_send(job) {
-            // A dead writer drops the job, and with it the sender of the outcome.
+            // If the writer is dead, dropping the job closes the result channel.
             Ok(()) | Err(mpsc::TrySendError::Disconnected(_)) => Some(outcome),
             Err(mpsc::TrySendError::Full(_)) => None,
         }
     }
 
-    /// Finishes what was asked for, ends the thread, and gives the checkpointer back. None if it has panicked.
-    /// Blocks until then.
+    /// Blocks until queued checkpoints finish, then returns the checkpointer. Returns `None` if the thread
+    /// panicked.
     pub fn stop(self) -> Option<Checkpointer> {
         drop(self.jobs);
         self.thread.join().ok()

@@ -1,4 +1,4 @@
-//! openraft's storage traits over the log.
+//! Implements openraft's log storage traits.
 
 use std::fmt::Debug;
 use std::io;
@@ -13,20 +13,20 @@ use raft_log::RaftLog;
 use raft_log::api::raft_log_writer::RaftLogWriter;
 use tokio::sync::oneshot;
 
-use super::record::{Flushed, Records, StoredPayload, StoredVote};
+use super::record::{FlushCallback, RecordTypes, StoredPayload, StoredVote};
 use super::{LogStore, PurgeGate};
 use crate::raft::{BerthConfig, Entry, EntryPayload, LeaderId, LogId, Vote, log_id};
 
-/// Bytes of entries read at once, for a peer or for applying: with one largest entry still a peer
-/// message, and all that applying holds beside the cache.
+/// Maximum payload bytes per read, unless a single entry is larger. A batch fits in a peer message and bounds
+/// the memory that apply needs outside the cache.
 const READ_BYTES_MAX: usize = 1024 * 1024;
-/// Whether a flush ends in a sync before it is answered.
+/// Flushes always sync, except in the build that tests this safeguard.
 const SYNCED: bool = !cfg!(berth_break = "no_sync");
 
-/// Reads the log beside the store. Clones of a reader share the log.
+/// A cloneable read handle to the log.
 #[derive(Clone)]
 pub struct LogReader {
-    log: Arc<RwLock<RaftLog<Records>>>,
+    log: Arc<RwLock<RaftLog<RecordTypes>>>,
 }
 
 impl RaftLogStorage<BerthConfig> for LogStore {
@@ -42,23 +42,23 @@ impl RaftLogStorage<BerthConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = StoredVote(*vote);
-        self.synced(|log| log.save_vote(vote).map(drop)).await
+        self.write_durably(|log| log.save_vote(vote).map(drop)).await
     }
 
-    /// Remembers the commit without a flush of its own: the next append carries it to disk, and a
-    /// leader repeats it after a restart.
+    /// Records the commit position without a flush. The next append persists it, and the leader resends it
+    /// after a restart.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        let Some(committed) = committed.as_ref().map(pair) else { return Ok(()) };
+        let Some(committed) = committed.as_ref().map(term_and_index) else { return Ok(()) };
         let mut log = self.log.write();
         let state = log.log_state();
-        // A snapshot's position may lie above the log until the log is purged to it; the log would
-        // refuse to know of a commit beyond its end, or of one it has passed.
+        // `raft-log` rejects a commit position that is past its end or moves backwards. A snapshot's position
+        // can be past the end until the log is purged up to it.
         if Some(&committed) > state.last() || Some(&committed) <= state.committed() {
             return Ok(());
         }
-        let kept = log.commit(committed).map(drop);
+        let result = log.commit(committed).map(drop);
         drop(log);
-        self.first_failure(kept)
+        self.map_to_first_error(result)
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -71,63 +71,65 @@ impl RaftLogStorage<BerthConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let mut log = self.log.write();
-        let entries = entries.into_iter().map(|entry| (pair(&entry.log_id), StoredPayload(entry.payload)));
+        let entries =
+            entries.into_iter().map(|entry| (term_and_index(&entry.log_id), StoredPayload(entry.payload)));
         #[cfg(berth_break = "ack_before_sync")]
         let callback = {
             callback.io_completed(Ok(()));
             IOFlushed::noop()
         };
-        let written = log.append(entries).and_then(|_| log.flush(SYNCED, Some(Flushed::Append(callback))));
+        let result =
+            log.append(entries).and_then(|_| log.flush(SYNCED, Some(FlushCallback::Append(callback))));
         drop(log);
-        self.first_failure(written)
+        self.map_to_first_error(result)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let index = last.map_or(0, |last| last.index() + 1);
-        // Nothing lies behind: the log would look for the entry before, which may not be there.
+        // There is nothing to truncate. `raft-log` would look up the preceding entry, which may not exist.
         if self.last().is_none_or(|end| end.index() < index) {
             return Ok(());
         }
-        self.synced(|log| log.truncate(index).map(drop)).await
+        self.write_durably(|log| log.truncate(index).map(drop)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let Some(upto) = purge_target(&self.gate, self.last(), upto) else { return Ok(()) };
-        self.synced(|log| log.purge(pair(&upto)).map(drop)).await
+        self.write_durably(|log| log.purge(term_and_index(&upto)).map(drop)).await
     }
 }
 
 impl LogStore {
-    /// Writes, and returns when what was written is on disk.
-    pub(super) async fn synced(
+    /// Runs `write` and waits until it is synced.
+    pub(super) async fn write_durably(
         &self,
-        write: impl FnOnce(&mut RaftLog<Records>) -> io::Result<()>,
+        write: impl FnOnce(&mut RaftLog<RecordTypes>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let synced = self.write_and_sync(write)?;
-        self.first_failure(synced.await.unwrap_or_else(|lost| Err(io::Error::other(lost))))
+        let synced = self.start_durable_write(write)?;
+        self.map_to_first_error(synced.await.unwrap_or_else(|closed| Err(io::Error::other(closed))))
     }
 
-    /// Writes; the receiver hears when that is on disk.
-    pub(super) fn write_and_sync(
+    /// Runs `write` and starts a sync. The receiver yields the result of the sync.
+    pub(super) fn start_durable_write(
         &self,
-        write: impl FnOnce(&mut RaftLog<Records>) -> io::Result<()>,
+        write: impl FnOnce(&mut RaftLog<RecordTypes>) -> io::Result<()>,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
-        let (done, synced) = oneshot::channel();
+        let (sender, synced) = oneshot::channel();
         let mut log = self.log.write();
-        let written = write(&mut log).and_then(|()| log.flush(SYNCED, Some(Flushed::Waiter(done))));
+        let result = write(&mut log).and_then(|()| log.flush(SYNCED, Some(FlushCallback::Waiter(sender))));
         drop(log);
-        self.first_failure(written).map(|()| synced)
+        self.map_to_first_error(result).map(|()| synced)
     }
 
-    /// The result of a write; in place of an error the first there was. The log's own thread ends with it, and all that
-    /// comes after hears of a closed channel, which tells nobody that the disk is full.
-    pub(super) fn first_failure(&self, result: io::Result<()>) -> io::Result<()> {
+    /// Replaces any error with the first one that occurred. The first error stops the flush thread. Later
+    /// writes only see a closed channel, which would hide a cause such as a full disk.
+    pub(super) fn map_to_first_error(&self, result: io::Result<()>) -> io::Result<()> {
         result.map_err(|error| {
-            let (kind, what) = self.failed.get_or_init(|| {
+            let (kind, message) = self.first_error.get_or_init(|| {
                 let first = self.log.read().wait_worker_idle().err().unwrap_or(error);
                 (first.kind(), first.to_string())
             });
-            io::Error::new(*kind, what.clone())
+            io::Error::new(*kind, message.clone())
         })
     }
 }
@@ -137,7 +139,7 @@ impl RaftLogReader<BerthConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = limits(&range);
+        let (from, to) = half_open_range(&range);
         self.read(from, to, usize::MAX)
     }
 
@@ -156,7 +158,7 @@ impl RaftLogReader<BerthConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = limits(&range);
+        let (from, to) = half_open_range(&range);
         Box::pin(self.clone().batches(from, to))
     }
 
@@ -168,12 +170,12 @@ impl RaftLogReader<BerthConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // Both looks at the vote and the reading happen under one lock, so one look is enough.
-        let (from, to) = limits(&range);
+        // One lock covers the vote check and the read, so the vote needs no second check.
+        let (from, to) = half_open_range(&range);
         let log = self.log.read();
         let vote = log.log_state().vote().map(|vote| vote.0);
-        let led = vote.is_some_and(|vote| vote.committed && vote.leader_id == leader);
-        let items: Vec<_> = if led {
+        let is_same_leader = vote.is_some_and(|vote| vote.committed && vote.leader_id == leader);
+        let items: Vec<_> = if is_same_leader {
             match read(&log, from, to, usize::MAX) {
                 Ok(entries) => entries.into_iter().map(Ok).collect(),
                 Err(error) => vec![Err(LeaderBoundedStreamError::IoError(error))],
@@ -190,15 +192,14 @@ impl LogReader {
         read(&self.log.read(), from, to, bytes_max)
     }
 
-    /// The entries of a range, read a bounded batch at a time: a backlog of large entries is never in
-    /// memory as a whole.
+    /// Streams a range in bounded batches, so a large backlog is never in memory all at once.
     fn batches(self, from: u64, to: u64) -> impl Stream<Item = io::Result<Entry>> + Send {
         stream::unfold(Some((self, from)), move |state| async move {
-            let (reader, at) = state?;
-            if at >= to {
+            let (reader, index) = state?;
+            if index >= to {
                 return None;
             }
-            match reader.read(at, to, READ_BYTES_MAX) {
+            match reader.read(index, to, READ_BYTES_MAX) {
                 Ok(entries) => {
                     let next = entries.last().map(|entry| (reader, entry.log_id.index() + 1));
                     Some((stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()), next))
@@ -210,7 +211,7 @@ impl LogReader {
     }
 }
 
-fn read(log: &RaftLog<Records>, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
+fn read(log: &RaftLog<RecordTypes>, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::new();
     let mut bytes = 0;
     for item in log.read(from, to) {
@@ -227,19 +228,19 @@ fn read(log: &RaftLog<Records>, from: u64, to: u64, bytes_max: usize) -> io::Res
     Ok(entries)
 }
 
-/// How far to purge when asked to purge up to `wanted`.
+/// Returns the position to purge up to.
 ///
-/// Within the log the gate decides. Above the log's end the request comes from an installed snapshot:
-/// the log has to jump there, or the next entry would leave a hole.
-fn purge_target(gate: &PurgeGate, last: Option<LogId>, wanted: LogId) -> Option<LogId> {
-    if Some(wanted) > last { Some(wanted) } else { gate.clamp(wanted) }
+/// Within the log, the gate applies. A request past the end comes from an installed snapshot. The log must
+/// skip to that position, or the next entry would leave a gap.
+fn purge_target(gate: &PurgeGate, last: Option<LogId>, requested: LogId) -> Option<LogId> {
+    if Some(requested) > last { Some(requested) } else { gate.clamp(requested) }
 }
 
-fn pair(id: &LogId) -> (u64, u64) {
+fn term_and_index(id: &LogId) -> (u64, u64) {
     (id.committed_leader_id().term, id.index())
 }
 
-fn limits(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn half_open_range(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(&from) => from,
         Bound::Excluded(&from) => from.saturating_add(1),

@@ -1,6 +1,6 @@
-//! The log, and with the directory against openraft's conformance suite; cut and damaged files.
+//! Tests log persistence, purging, and recovery from truncated or damaged files.
 
-mod directory;
+mod conformance;
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use crate::payload::Payload;
 use crate::raft::{Entry, EntryPayload};
 
 #[test]
-fn entries_votes_commits_and_watermark_survive_a_reopening() {
+fn log_state_survives_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let watermark = Watermark { generation: 3, position: Some(log_id(1, 4)) };
     runtime().block_on(async {
@@ -37,20 +37,20 @@ fn entries_votes_commits_and_watermark_survive_a_reopening() {
 }
 
 #[test]
-fn a_commit_the_log_cannot_know_is_left_out() {
+fn out_of_range_commit_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
         let mut log = open(dir.path());
         fill(&mut log, 5).await;
-        for (asked, known) in [(4, Some(4)), (9, Some(4)), (2, Some(4))] {
-            log.save_committed(Some(log_id(1, asked))).await.unwrap();
-            assert_eq!(log.read_committed().await.unwrap().map(|id| id.index()), known);
+        for (saved, expected) in [(4, Some(4)), (9, Some(4)), (2, Some(4))] {
+            log.save_committed(Some(log_id(1, saved))).await.unwrap();
+            assert_eq!(log.read_committed().await.unwrap().map(|id| id.index()), expected);
         }
     });
 }
 
 #[test]
-fn purging_stops_at_the_gate_except_for_an_installed_snapshot() {
+fn purge_stops_at_gate_except_for_installed_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
         let gate = PurgeGate::closed();
@@ -69,12 +69,12 @@ fn purging_stops_at_the_gate_except_for_an_installed_snapshot() {
         log.purge(log_id(3, 40)).await.unwrap();
         assert_eq!((log.purged(), log.last()), (Some(log_id(3, 40)), Some(log_id(3, 40))));
     });
-    // The vote is older than the snapshot's position, which is no damage.
+    // A vote that is older than the snapshot's position is valid.
     assert_eq!(open(dir.path()).last(), Some(log_id(3, 40)));
 }
 
 #[test]
-fn a_long_backlog_is_read_in_bounded_batches() {
+fn long_backlog_is_read_in_bounded_batches() {
     use futures_util::TryStreamExt;
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
@@ -96,7 +96,7 @@ fn a_long_backlog_is_read_in_bounded_batches() {
 }
 
 #[test]
-fn a_founder_killed_before_its_first_vote_starts_again() {
+fn only_founding_entry_is_valid_without_vote() {
     let dir = tempfile::tempdir().unwrap();
     let founding = Entry { log_id: log_id(0, 0), payload: EntryPayload::Blank };
     runtime().block_on(async { append(&mut open(dir.path()), vec![founding]).await });
@@ -105,20 +105,20 @@ fn a_founder_killed_before_its_first_vote_starts_again() {
 
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async { append(&mut open(dir.path()), vec![entry(0)]).await });
-    let lost = LogStore::open(dir.path(), PurgeGate::closed()).err().unwrap();
-    assert!(lost.to_string().contains("no vote"), "{lost}");
+    let error = LogStore::open(dir.path(), PurgeGate::closed()).err().unwrap();
+    assert!(error.to_string().contains("no vote"), "{error}");
 }
 
-/// Whatever fails after the first failure tells of that: a closed channel says nothing of a full disk.
+/// A "channel closed" error would hide the cause, such as a full disk.
 #[test]
-fn the_first_failure_is_told_ever_after() {
+fn later_writes_return_first_error() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
         let mut log = LogStore::open(dir.path(), PurgeGate::open()).unwrap();
         log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
         let first = only_file(dir.path());
         let large = bytes::Bytes::from(vec![7; 2 * 1024 * 1024]);
-        // More than one file holds, so that the first can go when it is purged.
+        // Fill more than one file, so the purge deletes the first.
         let entries = (0..2 + CHUNK_BYTES_MAX as u64 / large.len() as u64).map(|index| Entry {
             log_id: log_id(1, index),
             payload: EntryPayload::Normal(Payload::commands(0, std::slice::from_ref(&large)).unwrap()),
@@ -127,75 +127,76 @@ fn the_first_failure_is_told_ever_after() {
         for entry in entries {
             append(&mut log, vec![entry]).await;
         }
-        // Its thread fails to remove what is not there, and ends.
+        // The flush thread fails to delete the missing file and exits.
         std::fs::remove_file(&first).unwrap();
         log.purge(last).await.unwrap();
         assert!(log.log.read().wait_worker_idle().is_err());
         let next = Entry { log_id: log_id(1, last.index() + 1), payload: EntryPayload::Blank };
-        // A vote comes first, as it is waited for: what is sent while the thread is about to end is lost with it.
-        let told = [
+        // Save a vote first, because that waits for the result. A write that is queued while the thread exits
+        // is dropped without an error.
+        let results = [
             log.save_vote(&Vote::new(2, 1)).await,
             log.append([next], openraft::storage::IOFlushed::noop()).await,
             log.record_checkpoint(Watermark { generation: 1, position: None }).await,
         ];
-        for told in told {
-            let told = told.unwrap_err();
-            assert_eq!(told.kind(), io::ErrorKind::NotFound, "{told}");
+        for result in results {
+            let error = result.unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::NotFound, "{error}");
         }
     });
 }
 
 #[test]
-fn a_second_opening_says_who_has_it() {
+fn second_open_fails_as_locked() {
     let dir = tempfile::tempdir().unwrap();
-    let _held = open(dir.path());
+    let _first = open(dir.path());
     assert!(matches!(LogStore::open(dir.path(), PurgeGate::closed()), Err(LogError::Locked { .. })));
 }
 
 #[test]
-fn a_log_cut_at_any_byte_of_its_last_record_opens_as_a_shorter_log() {
+fn torn_last_record_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    let lens = write_and_measure(dir.path(), 6);
+    let offsets = write_and_measure(dir.path(), 6);
     let file = only_file(dir.path());
-    let whole = std::fs::read(&file).unwrap();
-    for cut in lens[5]..whole.len() as u64 {
-        // Opening a cut log continues it in another file, so each cut has a directory of its own.
+    let original = std::fs::read(&file).unwrap();
+    for cut in offsets[5]..original.len() as u64 {
+        // Opening a truncated log starts a new file, so each case needs its own directory.
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(file.file_name().unwrap()), &whole[..cut as usize]).unwrap();
+        std::fs::write(dir.path().join(file.file_name().unwrap()), &original[..cut as usize]).unwrap();
         let log = open(dir.path());
-        assert_eq!(log.last(), Some(log_id(1, 4)), "cut at {cut} of {}", whole.len());
+        assert_eq!(log.last(), Some(log_id(1, 4)), "cut at {cut} of {}", original.len());
         assert_eq!(log.vote(), Some(Vote::new_committed(1, 1)));
     }
 }
 
 #[test]
-fn a_zeroed_tail_opens_as_a_shorter_log() {
+fn zeroed_tail_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    let lens = write_and_measure(dir.path(), 6);
+    let offsets = write_and_measure(dir.path(), 6);
     let file = only_file(dir.path());
     let mut bytes = std::fs::read(&file).unwrap();
-    bytes[lens[5] as usize..].fill(0);
+    bytes[offsets[5] as usize..].fill(0);
     std::fs::write(&file, &bytes).unwrap();
     assert_eq!(open(dir.path()).last(), Some(log_id(1, 4)));
 }
 
 #[test]
-fn a_flipped_bit_anywhere_is_damage_and_never_a_shorter_log() {
+fn flipped_bit_is_damage_and_never_truncates() {
     let dir = tempfile::tempdir().unwrap();
     write_and_measure(dir.path(), 4);
     let file = only_file(dir.path());
-    let whole = std::fs::read(&file).unwrap();
-    for at in 0..whole.len() {
+    let original = std::fs::read(&file).unwrap();
+    for offset in 0..original.len() {
         for bit in 0..8 {
-            let mut bytes = whole.clone();
-            bytes[at] ^= 1 << bit;
+            let mut bytes = original.clone();
+            bytes[offset] ^= 1 << bit;
             std::fs::write(&file, &bytes).unwrap();
             match LogStore::open(dir.path(), PurgeGate::closed()) {
                 Err(LogError::Damaged { .. }) => {}
-                Err(error) => panic!("byte {at} bit {bit}: {error}"),
+                Err(error) => panic!("byte {offset} bit {bit}: {error}"),
                 Ok(log) => {
                     let found = (log.last(), log.vote());
-                    panic!("byte {at} bit {bit} went unnoticed: {found:?} of {} bytes", whole.len());
+                    panic!("byte {offset} bit {bit} went unnoticed: {found:?} of {} bytes", original.len());
                 }
             }
             assert_eq!(std::fs::read(&file).unwrap(), bytes, "a damaged log must not be altered");
@@ -204,7 +205,7 @@ fn a_flipped_bit_anywhere_is_damage_and_never_a_shorter_log() {
 }
 
 #[test]
-fn a_log_of_a_newer_version_is_told_as_such_and_not_as_damage() {
+fn newer_format_is_not_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let vote = Vote::new(2, 3);
     runtime().block_on(async { open(dir.path()).save_vote(&vote).await.unwrap() });
@@ -212,11 +213,11 @@ fn a_log_of_a_newer_version_is_told_as_such_and_not_as_damage() {
     record::StoredVote(vote).encode(&mut stored).unwrap();
     let file = only_file(dir.path());
     let mut bytes = std::fs::read(&file).unwrap();
-    let at = bytes.windows(stored.len()).position(|window| window == stored).expect("the vote's record");
+    let offset = bytes.windows(stored.len()).position(|window| window == stored).expect("the vote's record");
     stored[0] += 1;
     let crc = crc32c::crc32c(&stored[..18]);
     stored[18..22].copy_from_slice(&crc.to_le_bytes());
-    bytes[at..at + stored.len()].copy_from_slice(&stored);
+    bytes[offset..offset + stored.len()].copy_from_slice(&stored);
     std::fs::write(&file, &bytes).unwrap();
     let opened = LogStore::open(dir.path(), PurgeGate::closed());
     assert!(matches!(&opened, Err(LogError::Newer { .. })), "{:?}", opened.err());
@@ -224,7 +225,7 @@ fn a_log_of_a_newer_version_is_told_as_such_and_not_as_damage() {
 }
 
 #[test]
-fn a_last_vote_with_a_flipped_bit_is_damage() {
+fn flipped_bit_in_final_vote_is_damage() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
         let mut log = open(dir.path());
@@ -232,20 +233,20 @@ fn a_last_vote_with_a_flipped_bit_is_damage() {
         log.save_vote(&Vote::new(2, 3)).await.unwrap();
     });
     let file = only_file(dir.path());
-    let whole = std::fs::read(&file).unwrap();
-    for at in whole.len() - 44..whole.len() {
+    let original = std::fs::read(&file).unwrap();
+    for offset in original.len() - 44..original.len() {
         for bit in 0..8 {
-            let mut bytes = whole.clone();
-            bytes[at] ^= 1 << bit;
+            let mut bytes = original.clone();
+            bytes[offset] ^= 1 << bit;
             std::fs::write(&file, &bytes).unwrap();
             let opened = LogStore::open(dir.path(), PurgeGate::closed());
-            assert!(matches!(opened, Err(LogError::Damaged { .. })), "byte {at} bit {bit}");
+            assert!(matches!(opened, Err(LogError::Damaged { .. })), "byte {offset} bit {bit}");
         }
     }
 }
 
 #[test]
-fn damage_says_how_to_replace_the_node() {
+fn damage_error_explains_node_replacement() {
     let dir = tempfile::tempdir().unwrap();
     write_and_measure(dir.path(), 4);
     let file = only_file(dir.path());
@@ -254,21 +255,21 @@ fn damage_says_how_to_replace_the_node() {
     bytes[middle] ^= 0x40;
     std::fs::write(&file, &bytes).unwrap();
     let Err(error) = LogStore::open(dir.path(), PurgeGate::closed()) else { panic!("opened") };
-    let said = error.to_string();
-    assert!(said.contains("must not vote") && said.contains("--join"), "{said}");
+    let message = error.to_string();
+    assert!(message.contains("must not vote") && message.contains("--join"), "{message}");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_log_cut_anywhere_keeps_a_prefix(entries in 1u64..12, cut in 0.0f64..1.0) {
+    fn truncated_log_keeps_a_prefix(entries in 1u64..12, cut in 0.0f64..1.0) {
         let dir = tempfile::tempdir().unwrap();
         write_and_measure(dir.path(), entries);
         let file = only_file(dir.path());
-        let whole = std::fs::read(&file).unwrap();
-        let keep = (whole.len() as f64 * cut) as usize;
-        std::fs::write(&file, &whole[..keep]).unwrap();
+        let original = std::fs::read(&file).unwrap();
+        let keep = (original.len() as f64 * cut) as usize;
+        std::fs::write(&file, &original[..keep]).unwrap();
         let log = open(dir.path());
         let last = log.last().map(|id| id.index());
         prop_assert!(last.is_none_or(|last| last < entries));
@@ -277,11 +278,11 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_in_place_of_the_log_never_panic(bytes in prop::collection::vec(any::<u8>(), 1..400)) {
+    fn arbitrary_log_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 1..400)) {
         let dir = tempfile::tempdir().unwrap();
         write_and_measure(dir.path(), 2);
         std::fs::write(only_file(dir.path()), &bytes).unwrap();
-        // Short rubbish may look like a torn first record; anything else is refused.
+        // A few random bytes can look like a torn first record. Anything else is rejected.
         if let Ok(log) = LogStore::open(dir.path(), PurgeGate::closed()) {
             prop_assert!(log.is_blank());
         }
@@ -315,17 +316,17 @@ async fn fill(log: &mut LogStore, entries: u64) {
     append(log, (0..entries).map(entry).collect()).await;
 }
 
-/// Writes a log of `entries` entries in one file, and tells the file's length before each of them.
+/// Writes `entries` entries to one log file and returns the offset of each.
 fn write_and_measure(dir: &Path, entries: u64) -> Vec<u64> {
     runtime().block_on(async {
         let mut log = open(dir);
         log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
-        let mut lens = Vec::new();
+        let mut offsets = Vec::new();
         for index in 0..entries {
-            lens.push(std::fs::metadata(only_file(dir)).unwrap().len());
+            offsets.push(std::fs::metadata(only_file(dir)).unwrap().len());
             append(&mut log, vec![entry(index)]).await;
         }
-        lens
+        offsets
     })
 }
 
@@ -333,36 +334,36 @@ fn only_file(dir: &Path) -> PathBuf {
     let mut files: Vec<_> = std::fs::read_dir(dir)
         .unwrap()
         .map(|item| item.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|end| end == "wal"))
+        .filter(|path| path.extension().is_some_and(|extension| extension == "wal"))
         .collect();
     assert_eq!(files.len(), 1, "{files:?}");
     files.remove(0)
 }
 
-/// Nodes of the next release read them.
+/// Later releases must be able to read these records.
 #[test]
-fn records_keep_their_bytes() {
+fn record_encoding_is_stable() {
     use super::record::{StoredPayload, StoredVote};
-    fn written(record: impl Encode) -> Vec<u8> {
+    fn encode(record: impl Encode) -> Vec<u8> {
         let mut bytes = Vec::new();
         record.encode(&mut bytes).unwrap();
         bytes
     }
     let payload = EntryPayload::Normal(Payload::from_slice(b"body").unwrap());
     let records = [
-        written(StoredPayload(payload)),
-        written(StoredPayload(EntryPayload::Blank)),
-        written(StoredVote(Vote::new_committed(3, 2))),
-        written(Watermark { generation: 4, position: Some(log_id(3, 9)) }),
-        written(Watermark { generation: 4, position: None }),
+        encode(StoredPayload(payload)),
+        encode(StoredPayload(EntryPayload::Blank)),
+        encode(StoredVote(Vote::new_committed(3, 2))),
+        encode(Watermark { generation: 4, position: Some(log_id(3, 9)) }),
+        encode(Watermark { generation: 4, position: None }),
     ];
     let hex = |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let kept = [
+    let expected = [
         "010104000000cc4929fb626f6479",
         "01000000000093171ab8",
         "0103000000000000000200000000000000018cf29b3900000000000000000000",
         "0104000000000000000103000000000000000900000000000000bcb6f002",
         "0104000000000000000000000000000000000000000000000000ed73eb45",
     ];
-    assert_eq!(records.map(hex), kept);
+    assert_eq!(records.map(hex), expected);
 }

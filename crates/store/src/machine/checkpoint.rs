@@ -1,4 +1,5 @@
-//! The directory at rest: what a manifest keeps beside the pages, and how the rest is read back from the rows.
+//! Encodes the state machine's metadata for a checkpoint, and rebuilds [`MachineMeta`] from a loaded
+//! checkpoint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,27 +15,25 @@ use uuid::Uuid;
 use super::keys::{self, MigrationRow, ObjectRow};
 use super::labels::LabelSets;
 use super::level::FIRST_LEVEL;
-use super::meta::{Cluster, Counters, Meta, NodeRecord};
+use super::meta::{ClusterIdentity, Counters, MachineMeta, NodeRecord};
 use super::view::{RowDamage, decode_device};
 use crate::pages::{Root, TableId};
 use crate::raft::{codec, log_id};
 
-/// Replies that a cluster can come to remember in its time: at a million a second, for half a million years.
-const REPLIES_EVER_MAX: u64 = u64::MAX / 2;
+/// Sanity limit for reply sequence numbers. At a million per second, it lasts about 290,000 years.
+const REPLY_SEQUENCE_MAX: u64 = u64::MAX / 2;
 
-/// Why a checkpoint is not the state of a directory.
+/// A checkpoint is intact but does not contain a valid directory.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
-    /// The manifest's own bytes do not decode.
-    #[error("the manifest's positions do not decode: {0}")]
+    #[error("invalid checkpoint metadata: {0}")]
     Meta(String),
-    /// A row does not decode.
     #[error(transparent)]
     Row(#[from] RowDamage),
 }
 
-/// What the manifest keeps beside the pages.
-pub(crate) fn encode_meta(meta: &Meta) -> Vec<u8> {
+/// Encodes the metadata that is stored in the manifest. The rest is derived from the rows.
+pub(crate) fn encode_meta(meta: &MachineMeta) -> Vec<u8> {
     let (next_stamp, next_hub, next_scope) = meta.topology.next_numbers();
     internal::CheckpointMeta {
         applied_term: meta.applied.map_or(0, |id| id.committed_leader_id().term),
@@ -57,61 +56,64 @@ pub(crate) fn encode_meta(meta: &Meta) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// By which rules the cluster decided that wrote this. They may say how to read all the rest.
+/// Reads only the feature level, or returns 0 if decoding fails. The level can determine the format of
+/// everything else.
 pub(crate) fn feature_level_of(meta: &[u8]) -> u32 {
-    internal::CheckpointMeta::decode(meta).map_or(0, |kept| kept.feature_level)
+    internal::CheckpointMeta::decode(meta).map_or(0, |stored| stored.feature_level)
 }
 
-/// Reads the manifest's part, and all that hangs on the rows: topology, nodes, label sets, and counters by recount.
+/// Decodes the manifest's metadata. Rebuilds the topology, nodes, label sets, migrations and counters from
+/// the rows.
 pub(crate) fn decode_meta<M>(
     bytes: &[u8],
     rows: &Root<M>,
     replies_max: u64,
-) -> Result<Meta, CheckpointError> {
-    let broken = |problem: String| CheckpointError::Meta(problem);
-    let kept = internal::CheckpointMeta::decode(bytes).map_err(|e| broken(e.to_string()))?;
-    let membership =
-        codec::decode_stored_membership(&kept.membership).map_err(|e| broken(format!("membership: {e}")))?;
-    let cluster = match kept.cluster_id.len() {
+) -> Result<MachineMeta, CheckpointError> {
+    let invalid = |problem: String| CheckpointError::Meta(problem);
+    let stored = internal::CheckpointMeta::decode(bytes).map_err(|e| invalid(e.to_string()))?;
+    let membership = codec::decode_stored_membership(&stored.membership)
+        .map_err(|e| invalid(format!("membership: {e}")))?;
+    let cluster = match stored.cluster_id.len() {
         0 => None,
         _ => {
-            let id = Uuid::from_slice(&kept.cluster_id).map_err(|e| broken(format!("cluster ID: {e}")))?;
-            // Checkpoints from before there were levels tell none.
-            let feature_level = kept.feature_level.max(FIRST_LEVEL);
-            Some(Cluster { id, restore_epoch: kept.restore_epoch, feature_level })
+            let id = Uuid::from_slice(&stored.cluster_id).map_err(|e| invalid(format!("cluster ID: {e}")))?;
+            // Checkpoints that predate feature levels decode as level 0.
+            let feature_level = stored.feature_level.max(FIRST_LEVEL);
+            Some(ClusterIdentity { id, restore_epoch: stored.restore_epoch, feature_level })
         }
     };
-    let next_scope = u16::try_from(kept.next_scope).map_err(|e| broken(format!("next scope number: {e}")))?;
-    let remembered = kept.replies_next.checked_sub(kept.replies_first);
-    let rows_of_replies = rows.row_count(TableId::Replies);
-    if remembered != Some(rows_of_replies) || kept.replies_next > REPLIES_EVER_MAX {
-        let (first, next) = (kept.replies_first, kept.replies_next);
-        return Err(broken(format!("replies {first} to {next}, but {rows_of_replies} rows of them")));
+    let next_scope =
+        u16::try_from(stored.next_scope).map_err(|e| invalid(format!("next scope number: {e}")))?;
+    let reply_count = stored.replies_next.checked_sub(stored.replies_first);
+    let reply_rows = rows.row_count(TableId::Replies);
+    if reply_count != Some(reply_rows) || stored.replies_next > REPLY_SEQUENCE_MAX {
+        let (first, next) = (stored.replies_first, stored.replies_next);
+        return Err(invalid(format!("reply range {first} to {next} does not match {reply_rows} reply rows")));
     }
     let mut topology = Topology::default();
     let mut nodes = BTreeMap::new();
     read_objects(rows, &mut topology, &mut nodes)?;
-    topology.raise_next_numbers((kept.next_stamp, kept.next_hub, next_scope));
+    topology.raise_next_numbers((stored.next_stamp, stored.next_hub, next_scope));
     let label_sets = read_label_sets(rows)?;
     let mut migrations = read_migrations(rows)?;
-    migrations.raise_next_no(MigrationNo(kept.next_migration));
+    migrations.raise_next_no(MigrationNo(stored.next_migration));
     let (counters, members) = recount(rows, &topology, &migrations)?;
-    if let Some(no) = members.disagreeing(&migrations) {
-        return Err(broken(format!("the members of migration {no} are not those that its rows count")));
+    if let Some(no) = members.find_mismatch(&migrations) {
+        return Err(invalid(format!("the member counts of migration {no} do not match the device rows")));
     }
-    Ok(Meta {
-        applied: kept.has_applied.then(|| log_id(kept.applied_term, kept.applied_index)),
+    Ok(MachineMeta {
+        applied: stored.has_applied.then(|| log_id(stored.applied_term, stored.applied_index)),
         membership,
-        revision: Revision(kept.revision),
+        revision: Revision(stored.revision),
         cluster,
-        stamped: Timestamp(kept.stamped_ms),
+        stamped: Timestamp(stored.stamped_ms),
         topology: Arc::new(topology),
         migrations: Arc::new(migrations),
         nodes: Arc::new(nodes),
-        forgotten_until: kept.forgotten_until_ms.map(Timestamp),
+        forgotten_until: stored.forgotten_until_ms.map(Timestamp),
         label_sets: Arc::new(label_sets),
         counters,
-        replies: kept.replies_first..kept.replies_next,
+        replies: stored.replies_first..stored.replies_next,
         replies_max,
     })
 }
@@ -132,7 +134,6 @@ fn decode_node(bytes: &[u8]) -> Result<NodeRecord, RowDamage> {
     Ok(NodeRecord { incarnation, name: node.name, peer_addr: node.peer_addr, client_addr: node.client_addr })
 }
 
-/// Every row of a table, page by page.
 pub(crate) fn for_each_row<M>(
     rows: &Root<M>,
     table: TableId,
@@ -153,33 +154,33 @@ fn read_objects<M>(
     topology: &mut Topology,
     nodes: &mut BTreeMap<u64, NodeRecord>,
 ) -> Result<(), RowDamage> {
-    let broken = |problem: String| RowDamage::new(TableId::Objects, problem);
+    let invalid = |problem: String| RowDamage::new(TableId::Objects, problem);
     for_each_row(rows, TableId::Objects, |key, value| {
-        let Some((kind, name)) = key.split_first() else { return Err(broken("empty key".to_owned())) };
-        let object = |e: disk::CodecError| broken(e.to_string());
+        let Some((kind, name)) = key.split_first() else { return Err(invalid("empty key".to_owned())) };
+        let codec_error = |e: disk::CodecError| invalid(e.to_string());
         match ObjectRow::from_byte(*kind) {
             Some(ObjectRow::Stamp) => {
-                topology.apply(&TopologyChange::PutStamp(disk::decode_stamp(value).map_err(object)?));
+                topology.apply(&TopologyChange::PutStamp(disk::decode_stamp(value).map_err(codec_error)?));
             }
             Some(ObjectRow::Hub) => {
-                topology.apply(&TopologyChange::PutHub(disk::decode_hub(value).map_err(object)?))
+                topology.apply(&TopologyChange::PutHub(disk::decode_hub(value).map_err(codec_error)?))
             }
             Some(ObjectRow::Scope) => {
-                topology.apply(&TopologyChange::PutScope(disk::decode_scope(value).map_err(object)?));
+                topology.apply(&TopologyChange::PutScope(disk::decode_scope(value).map_err(codec_error)?));
             }
             Some(ObjectRow::Route) => {
-                let route = disk::decode_route(value).map_err(object)?;
+                let route = disk::decode_route(value).map_err(codec_error)?;
                 let key = std::str::from_utf8(name).ok().and_then(|key| RouteKey::parse(key).ok());
                 if key.as_ref() != Some(&route.key) {
-                    return Err(broken(format!("route `{}` lies under another key", route.key)));
+                    return Err(invalid(format!("route `{}` is stored under the wrong key", route.key)));
                 }
                 topology.apply(&TopologyChange::PutRoute(route));
             }
             Some(ObjectRow::Node) => {
-                let id = <[u8; 8]>::try_from(name).map_err(|e| broken(format!("node: {e}")))?;
+                let id = <[u8; 8]>::try_from(name).map_err(|e| invalid(format!("node: {e}")))?;
                 nodes.insert(u64::from_be_bytes(id), decode_node(value)?);
             }
-            None => return Err(broken(format!("unknown kind {kind}"))),
+            None => return Err(invalid(format!("unknown kind {kind}"))),
         }
         Ok(())
     })
@@ -197,93 +198,98 @@ fn read_label_sets<M>(rows: &Root<M>) -> Result<LabelSets, RowDamage> {
 }
 
 fn read_migrations<M>(rows: &Root<M>) -> Result<Migrations, RowDamage> {
-    let broken = |problem: String| RowDamage::new(TableId::Migrations, problem);
+    let invalid = |problem: String| RowDamage::new(TableId::Migrations, problem);
     let mut migrations = Migrations::default();
-    // A migration begins with its specification, and rows come in any order.
-    let mut rest = Vec::new();
+    // Rows are unordered, but a migration's spec must be applied before its other rows.
+    let mut deferred = Vec::new();
     for_each_row(rows, TableId::Migrations, |key, value| {
         let Some((no, row)) = keys::parse_migration(key) else {
-            return Err(broken("unknown key".to_owned()));
+            return Err(invalid("unknown key".to_owned()));
         };
-        let codec = |e: disk::CodecError| broken(e.to_string());
+        let codec_error = |e: disk::CodecError| invalid(e.to_string());
         match row {
             MigrationRow::Spec => {
-                let spec = Arc::new(disk::decode_migration_spec(value).map_err(codec)?);
+                let spec = Arc::new(disk::decode_migration_spec(value).map_err(codec_error)?);
                 migrations.apply(&MigrationChange::Spec(no, spec));
             }
             MigrationRow::Head => {
-                let head = disk::decode_migration_head(value).map_err(codec)?;
+                let head = disk::decode_migration_head(value).map_err(codec_error)?;
                 if head.no != no {
-                    return Err(broken(format!("the head of migration {} lies under {no}", head.no)));
+                    return Err(invalid(format!(
+                        "the head of migration {} is stored under migration {no}",
+                        head.no
+                    )));
                 }
-                rest.push(MigrationChange::Head(head));
+                deferred.push(MigrationChange::Head(head));
             }
             MigrationRow::Wave(wave) => {
-                let state = disk::decode_wave_state(value).map_err(codec)?;
-                rest.push(MigrationChange::Wave(no, wave, state));
+                let state = disk::decode_wave_state(value).map_err(codec_error)?;
+                deferred.push(MigrationChange::Wave(no, wave, state));
             }
             MigrationRow::Triple(wave, source, target) => {
-                let triple = disk::decode_triple(value).map_err(codec)?;
-                rest.push(MigrationChange::Triple(no, wave, source, target, triple));
+                let triple = disk::decode_triple(value).map_err(codec_error)?;
+                deferred.push(MigrationChange::Triple(no, wave, source, target, triple));
             }
-            MigrationRow::History(at) => {
-                let change = disk::decode_phase_change(value).map_err(codec)?;
-                rest.push(MigrationChange::History(no, at, Some(change)));
+            MigrationRow::History(index) => {
+                let change = disk::decode_phase_change(value).map_err(codec_error)?;
+                deferred.push(MigrationChange::History(no, index, Some(change)));
             }
             MigrationRow::Chunk(..) | MigrationRow::Outcome(_) => {}
         }
         Ok(())
     })?;
-    rest.iter().for_each(|change| migrations.apply(change));
+    deferred.iter().for_each(|change| migrations.apply(change));
     Ok(migrations)
 }
 
-/// Members of migrations whose rows point at them, as the rows of the devices say.
+/// Member counts by migration, wave, source and target, computed from the device rows.
 #[derive(Debug, Default)]
-pub(crate) struct Members(BTreeMap<(MigrationNo, WaveNo, HubNo, HubNo), Tally>);
+pub(crate) struct MemberCounts(BTreeMap<(MigrationNo, WaveNo, HubNo, HubNo), Tally>);
 
-impl Members {
-    /// A migration that keeps other counts.
-    pub(crate) fn disagreeing(&self, migrations: &Migrations) -> Option<MigrationNo> {
-        let kept: BTreeMap<_, _> = migrations
+impl MemberCounts {
+    /// Returns a migration whose stored counts differ from these.
+    pub(crate) fn find_mismatch(&self, migrations: &Migrations) -> Option<MigrationNo> {
+        let stored: BTreeMap<_, _> = migrations
             .iter()
-            .flat_map(|migration| (0u16..).zip(&migration.waves).map(move |(at, wave)| (migration, at, wave)))
-            .flat_map(|(migration, at, wave)| {
+            .flat_map(|migration| {
+                (0u16..).zip(&migration.waves).map(move |(index, wave)| (migration, index, wave))
+            })
+            .flat_map(|(migration, index, wave)| {
                 let no = migration.head.no;
                 wave.triples.iter().map(move |((source, target), triple)| {
-                    ((no, WaveNo(at), *source, *target), triple.pointing)
+                    ((no, WaveNo(index), *source, *target), triple.pointing)
                 })
             })
             .filter(|(_, tally)| tally.all() > 0)
             .collect();
-        if kept == self.0 {
+        if stored == self.0 {
             return None;
         }
         let differs = |(key, tally): (&(MigrationNo, WaveNo, HubNo, HubNo), &Tally)| {
             (self.0.get(key) != Some(tally)).then_some(key.0)
         };
-        let unknown = |key: &(MigrationNo, WaveNo, HubNo, HubNo)| !kept.contains_key(key);
-        kept.iter().find_map(differs).or_else(|| self.0.keys().find(|key| unknown(key)).map(|key| key.0))
+        let unknown = |key: &(MigrationNo, WaveNo, HubNo, HubNo)| !stored.contains_key(key);
+        stored.iter().find_map(differs).or_else(|| self.0.keys().find(|key| unknown(key)).map(|key| key.0))
     }
 }
 
-/// Counts devices by hub, stamp, scope and label set from the rows, members by what their rows tell, and reservations from
-/// the members that open migrations keep.
+/// Counts devices and migration members from the device rows. Derives reserved capacity from the open
+/// migrations.
 pub(crate) fn recount<M>(
     rows: &Root<M>,
     topology: &Topology,
     migrations: &Migrations,
-) -> Result<(Counters, Members), RowDamage> {
+) -> Result<(Counters, MemberCounts), RowDamage> {
     let mut counters = Counters::default();
-    let mut members = Members::default();
-    let too_many = || RowDamage::new(TableId::Devices, "more devices than can be counted");
+    let mut members = MemberCounts::default();
+    let out_of_range = || RowDamage::new(TableId::Devices, "a device counter is out of range");
     for_each_row(rows, TableId::Devices, |_, value| {
         let mapping = decode_device(migrations, value)?;
-        let mut counted = true;
+        let mut in_range = true;
         if let Some(hub) = mapping.hub {
-            counted &= counters.hubs.add(hub.0 as usize, 1);
+            in_range &= counters.hubs.add(hub.0 as usize, 1);
             if let Some(hub) = topology.hub(hub) {
-                counted &= counters.stamps.add(hub.stamp.0 as usize, 1);
+                in_range &= counters.stamps.add(hub.stamp.0 as usize, 1);
             }
             if let Some(member) = &mapping.member {
                 let key = (member.migration, member.wave, member.source, member.target);
@@ -291,12 +297,12 @@ pub(crate) fn recount<M>(
             }
         }
         if let Some(scope) = mapping.scope {
-            counted &= counters.scopes.add(usize::from(scope.0), 1);
+            in_range &= counters.scopes.add(usize::from(scope.0), 1);
         }
         if mapping.labels != LabelSetNo::EMPTY {
-            counted &= counters.label_sets.add(usize::from(mapping.labels.0), 1);
+            in_range &= counters.label_sets.add(usize::from(mapping.labels.0), 1);
         }
-        if counted { Ok(()) } else { Err(too_many()) }
+        if in_range { Ok(()) } else { Err(out_of_range()) }
     })?;
     for (&(source, target), triple) in
         migrations.open().flat_map(|migration| &migration.waves).flat_map(|wave| &wave.triples)
@@ -305,22 +311,23 @@ pub(crate) fn recount<M>(
         if !(reserve(&mut counters, topology, target, source, at_target)
             && reserve(&mut counters, topology, source, target, at_source))
         {
-            return Err(too_many());
+            return Err(out_of_range());
         }
     }
     Ok((counters, members))
 }
 
-/// Counts seats that are kept at `hub` for devices on `other`.
-fn reserve(counters: &mut Counters, topology: &Topology, hub: HubNo, other: HubNo, seats: u64) -> bool {
-    let Ok(seats) = i64::try_from(seats) else { return false };
-    counters.hubs_reserved.add(hub.0 as usize, seats)
+/// Adds `count` reservations at `hub` for devices that are on `other`. Returns `false` if a counter is out of
+/// range.
+fn reserve(counters: &mut Counters, topology: &Topology, hub: HubNo, other: HubNo, count: u64) -> bool {
+    let Ok(count) = i64::try_from(count) else { return false };
+    counters.hubs_reserved.add(hub.0 as usize, count)
         && topology
             .keeps_seat_too(hub, other)
-            .is_none_or(|stamp| counters.stamps_reserved.add(stamp.0 as usize, seats))
+            .is_none_or(|stamp| counters.stamps_reserved.add(stamp.0 as usize, count))
 }
 
-/// The digest of all replicated state: rows and positions. Equal on every replica at equal applied index.
-pub(crate) fn digest(root: &Root<Meta>) -> u128 {
+/// The digest of all rows and metadata. Replicas at the same applied index have the same digest.
+pub(crate) fn digest(root: &Root<MachineMeta>) -> u128 {
     root.digest() ^ xxhash_rust::xxh3::xxh3_128(&encode_meta(root.meta()))
 }

@@ -1,4 +1,4 @@
-//! What the rows of the directory are keyed by, and what of a key is hashed.
+//! Row keys of the directory's tables, and their page hashes. Numbers in keys are big-endian.
 
 use berth_core::{
     ChunkNo, DeviceId, HubNo, LabelSetNo, MigrationNo, RegistrationId, RequestId, RouteKey, ScopeNo, WaveNo,
@@ -6,23 +6,18 @@ use berth_core::{
 
 use crate::pages::{HashKey, TableId, page_hash};
 
-/// Entries of the reply order that share a page hash: neighbours are written one after the other, and so touch
-/// one page instead of many.
-const ORDER_NEIGHBOURS_BITS: u32 = 5;
+/// Low bits of a reply sequence number that are not hashed. Consecutive replies then update one page instead
+/// of many.
+const REPLY_GROUP_BITS: u32 = 5;
 
-/// Kinds of rows in [`TableId::Objects`].
+/// The first key byte in [`TableId::Objects`]. The object's number, route key or node ID follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum ObjectRow {
-    /// A stamp, by number.
     Stamp = 1,
-    /// A hub, by number.
     Hub = 2,
-    /// A scope, by number.
     Scope = 3,
-    /// A route, by key.
     Route = 4,
-    /// A node of the cluster and its incarnation, by node ID.
     Node = 5,
 }
 
@@ -34,18 +29,18 @@ impl ObjectRow {
     }
 }
 
-/// The hash under which a key is stored.
+/// Returns the hash that selects a row's page.
 ///
-/// Device IDs are hashed in lower case, so that a registration ID finds the device it equals up to case; registration
-/// rows without their scope, so that one look finds the ID in every scope.
+/// Device IDs are hashed in lower case, so a registration ID can find a device ID that differs only in case.
+/// Registration keys are hashed without their scope, so one lookup finds an ID in all scopes.
 pub(crate) fn row_hash(key: &HashKey, table: TableId, row_key: &[u8]) -> u64 {
     match table {
-        TableId::Devices => folded_hash(key, row_key),
+        TableId::Devices => lowercase_hash(key, row_key),
         TableId::Registrations => {
             page_hash(key, row_key.get(..row_key.len().saturating_sub(2)).unwrap_or(row_key))
         }
         TableId::ReplyOrder => match <[u8; 8]>::try_from(row_key) {
-            Ok(seq) => page_hash(key, &(u64::from_be_bytes(seq) >> ORDER_NEIGHBOURS_BITS).to_be_bytes()),
+            Ok(seq) => page_hash(key, &(u64::from_be_bytes(seq) >> REPLY_GROUP_BITS).to_be_bytes()),
             Err(_) => page_hash(key, row_key),
         },
         TableId::Replies | TableId::Objects | TableId::LabelSets | TableId::Migrations => {
@@ -55,21 +50,21 @@ pub(crate) fn row_hash(key: &HashKey, table: TableId, row_key: &[u8]) -> u64 {
 }
 
 /// The hash of `bytes` in ASCII lower case.
-pub(crate) fn folded_hash(key: &HashKey, bytes: &[u8]) -> u64 {
+pub(crate) fn lowercase_hash(key: &HashKey, bytes: &[u8]) -> u64 {
     match bytes.len() {
-        // Most IDs are short; a long buffer would take longer to clear than to fill.
-        0..=32 => folded_in::<32>(key, bytes),
-        _ => folded_in::<255>(key, bytes),
+        // Most IDs are short. Zeroing the large buffer would cost more than filling it.
+        0..=32 => lowercase_hash_on_stack::<32>(key, bytes),
+        _ => lowercase_hash_on_stack::<255>(key, bytes),
     }
 }
 
-fn folded_in<const ROOM: usize>(key: &HashKey, bytes: &[u8]) -> u64 {
-    let mut folded = [0u8; ROOM];
-    match folded.get_mut(..bytes.len()) {
-        Some(folded) => {
-            folded.copy_from_slice(bytes);
-            folded.make_ascii_lowercase();
-            page_hash(key, folded)
+fn lowercase_hash_on_stack<const BUFFER_BYTES: usize>(key: &HashKey, bytes: &[u8]) -> u64 {
+    let mut lowercase = [0u8; BUFFER_BYTES];
+    match lowercase.get_mut(..bytes.len()) {
+        Some(lowercase) => {
+            lowercase.copy_from_slice(bytes);
+            lowercase.make_ascii_lowercase();
+            page_hash(key, lowercase)
         }
         None => page_hash(key, &bytes.to_ascii_lowercase()),
     }
@@ -79,14 +74,14 @@ pub(crate) fn device(id: &DeviceId) -> &[u8] {
     id.as_str().as_bytes()
 }
 
-/// Folded ID, then scope in two bytes.
+/// `lower-case registration ID | scope u16`
 pub(crate) fn registration(scope: ScopeNo, id: &RegistrationId) -> Vec<u8> {
     let mut key = id.folded().into_bytes();
     key.extend_from_slice(&scope.0.to_be_bytes());
     key
 }
 
-/// Folded ID and scope of a registration's key.
+/// Splits a registration key into the lower-case ID and the scope.
 pub(crate) fn parse_registration(key: &[u8]) -> Option<(&[u8], ScopeNo)> {
     let (id, scope) = key.split_last_chunk::<2>()?;
     Some((id, ScopeNo(u16::from_be_bytes(*scope))))
@@ -95,23 +90,22 @@ pub(crate) fn parse_registration(key: &[u8]) -> Option<(&[u8], ScopeNo)> {
 /// A row of [`TableId::Migrations`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MigrationRow<'a> {
-    /// What it is asked to do.
     Spec,
-    /// What changes most.
+    /// The frequently updated state.
     Head,
     /// The flips of a wave.
     Wave(WaveNo),
-    /// Members of a wave from one hub to another.
+    /// Member counts for one wave, source and target.
     Triple(WaveNo, HubNo, HubNo),
-    /// A change of phase, by number.
+    /// A history entry, by sequence number.
     History(u32),
     /// One piece of a chunk of members.
     Chunk(ChunkNo, u16),
-    /// How a device left.
+    /// How a member left the migration, by device ID.
     Outcome(&'a [u8]),
 }
 
-/// Kind and number of the migration, then what tells rows of that kind apart.
+/// `row kind u8 | migration u32 | fields of the row kind`
 pub(crate) fn migration(no: MigrationNo, row: MigrationRow<'_>) -> Vec<u8> {
     let kind = match row {
         MigrationRow::Spec => 1u8,
@@ -132,7 +126,7 @@ pub(crate) fn migration(no: MigrationNo, row: MigrationRow<'_>) -> Vec<u8> {
             key.extend_from_slice(&source.0.to_be_bytes());
             key.extend_from_slice(&target.0.to_be_bytes());
         }
-        MigrationRow::History(at) => key.extend_from_slice(&at.to_be_bytes()),
+        MigrationRow::History(index) => key.extend_from_slice(&index.to_be_bytes()),
         MigrationRow::Chunk(chunk, piece) => {
             key.extend_from_slice(&chunk.0.to_be_bytes());
             key.extend_from_slice(&piece.to_be_bytes());
@@ -142,7 +136,6 @@ pub(crate) fn migration(no: MigrationNo, row: MigrationRow<'_>) -> Vec<u8> {
     key
 }
 
-/// What a key of [`TableId::Migrations`] says.
 pub(crate) fn parse_migration(key: &[u8]) -> Option<(MigrationNo, MigrationRow<'_>)> {
     let (kind, rest) = key.split_first()?;
     let (no, rest) = take_u32(rest)?;
@@ -156,7 +149,7 @@ pub(crate) fn parse_migration(key: &[u8]) -> Option<(MigrationNo, MigrationRow<'
             let (target, rest) = take_u32(rest)?;
             (MigrationRow::Triple(WaveNo(wave), HubNo(source), HubNo(target)), rest)
         }
-        5 => take_u32(rest).map(|(at, rest)| (MigrationRow::History(at), rest))?,
+        5 => take_u32(rest).map(|(index, rest)| (MigrationRow::History(index), rest))?,
         6 => {
             let (chunk, rest) = take_u32(rest)?;
             let (piece, rest) = take_u16(rest)?;
@@ -204,9 +197,9 @@ pub(crate) fn route(key: &RouteKey) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// Nodes of the next release find rows where those of this one have put them.
+    /// Later releases must find rows in the same pages.
     #[test]
-    fn rows_stay_where_they_are() {
+    fn row_hashes_are_stable() {
         let key = HashKey([9; 16]);
         let hashes = TableId::ALL.map(|table| row_hash(&key, table, b"Meter-17"));
         let plain = 10_067_422_116_802_573_071;

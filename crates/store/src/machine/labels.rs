@@ -1,4 +1,4 @@
-//! The interned label sets, decoded.
+//! An in-memory index of interned label sets. Each device row refers to its set by number.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ impl Default for LabelSets {
 }
 
 impl LabelSets {
-    pub(crate) fn no(&self, labels: &Labels) -> Option<LabelSetNo> {
+    pub(crate) fn number_of(&self, labels: &Labels) -> Option<LabelSetNo> {
         if labels.is_empty() { Some(LabelSetNo::EMPTY) } else { self.by_set.get(labels).copied() }
     }
 
@@ -35,9 +35,9 @@ impl LabelSets {
     }
 
     /// Up to `count` free numbers, lowest first.
-    pub(crate) fn free(&self, count: usize) -> Vec<LabelSetNo> {
+    pub(crate) fn free_numbers(&self, count: usize) -> Vec<LabelSetNo> {
         let above = self.highest().saturating_add(1)..=u16::MAX;
-        // At the very top the range above must be empty, not the top number again.
+        // If the highest number is `u16::MAX`, the saturated range would include it again.
         let above = above.filter(|no| *no > self.highest()).map(LabelSetNo);
         self.gaps.iter().copied().chain(above).take(count).collect()
     }
@@ -53,7 +53,7 @@ impl LabelSets {
         self.by_set.insert(labels, no);
     }
 
-    pub(crate) fn drop(&mut self, no: LabelSetNo) {
+    pub(crate) fn remove(&mut self, no: LabelSetNo) {
         if let Some(labels) = self.by_no.remove(&no) {
             self.by_set.remove(&labels);
             self.gaps.insert(no);
@@ -76,23 +76,23 @@ mod tests {
     }
 
     #[test]
-    fn free_numbers_come_lowest_first_and_return() {
+    fn freed_numbers_are_reused_lowest_first() {
         let mut sets = LabelSets::default();
         (1..=4).for_each(|no| sets.put(LabelSetNo(no), set(no.into())));
-        assert_eq!(sets.free(2), [LabelSetNo(5), LabelSetNo(6)]);
-        sets.drop(LabelSetNo(2));
-        assert_eq!(sets.free(2), [LabelSetNo(2), LabelSetNo(5)]);
-        sets.drop(LabelSetNo(4));
-        assert_eq!(sets.free(3), [LabelSetNo(2), LabelSetNo(4), LabelSetNo(5)]);
-        assert_eq!(sets.no(&set(3)), Some(LabelSetNo(3)));
-        assert_eq!(sets.no(&set(4)), None);
+        assert_eq!(sets.free_numbers(2), [LabelSetNo(5), LabelSetNo(6)]);
+        sets.remove(LabelSetNo(2));
+        assert_eq!(sets.free_numbers(2), [LabelSetNo(2), LabelSetNo(5)]);
+        sets.remove(LabelSetNo(4));
+        assert_eq!(sets.free_numbers(3), [LabelSetNo(2), LabelSetNo(4), LabelSetNo(5)]);
+        assert_eq!(sets.number_of(&set(3)), Some(LabelSetNo(3)));
+        assert_eq!(sets.number_of(&set(4)), None);
     }
 
     #[test]
-    fn the_last_number_is_given_once() {
+    fn highest_number_is_not_allocated_twice() {
         let mut sets = LabelSets::default();
         sets.put(LabelSetNo(u16::MAX), set(1));
-        assert_eq!(sets.free(1), [LabelSetNo(1)]);
-        assert_eq!(sets.free(100_000).len(), 65_534);
+        assert_eq!(sets.free_numbers(1), [LabelSetNo(1)]);
+        assert_eq!(sets.free_numbers(100_000).len(), 65_534);
     }
 }

@@ -1,4 +1,4 @@
-//! What the directory holds beside its rows: decoded topology, counters, positions.
+//! The state that is published with the rows: log position, decoded topology, migrations and counters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,58 +7,55 @@ use berth_core::migration::Migrations;
 use berth_core::{HubNo, LabelSetNo, Revision, ScopeNo, Seats, StampNo, Timestamp, Topology};
 use uuid::Uuid;
 
-use super::counts::Counts;
+use super::counts::CounterArray;
 use super::labels::LabelSets;
 use crate::raft::{LogId, StoredMembership};
 
-/// Which cluster this is, told by its Genesis entry.
+/// The cluster's identity and feature level, initialized by the genesis entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cluster {
-    /// Random at birth.
+pub struct ClusterIdentity {
+    /// Chosen randomly when the cluster is created.
     pub id: Uuid,
-    /// Raised by every restore from a backup, so that tokens from before it are told apart.
+    /// Distinguishes read tokens issued before a restore from a backup. It starts at 0.
     pub restore_epoch: u32,
-    /// By which rules its nodes decide: [`berth_core::FEATURE_LEVEL`], or an earlier one while it is upgraded.
+    /// [`berth_core::FEATURE_LEVEL`], or a lower level during an upgrade.
     pub feature_level: u32,
 }
 
 /// A node that the cluster has admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRecord {
-    /// Identity of its data directory.
+    /// Identifies the node's data directory.
     pub incarnation: Uuid,
-    /// Its name.
     pub name: String,
-    /// Where peers reach it.
     pub peer_addr: String,
-    /// Where clients reach it.
     pub client_addr: String,
 }
 
-/// One revision of everything but the rows. A clone shares all that is large.
+/// One revision of all state except the rows. Clones share the large fields.
 #[derive(Debug, Clone, Default)]
-pub struct Meta {
+pub struct MachineMeta {
     /// Position of the last applied entry.
     pub applied: Option<LogId>,
     /// The membership as of `applied`.
     pub membership: StoredMembership,
     /// Revision of the last accepted command.
     pub revision: Revision,
-    /// The cluster, once Genesis is applied.
-    pub cluster: Option<Cluster>,
-    /// The highest stamp applied.
+    /// `None` until the genesis entry is applied.
+    pub cluster: Option<ClusterIdentity>,
+    /// The highest leader timestamp in any applied entry.
+    // RENAME stamped=log_time
     pub stamped: Timestamp,
-    /// Stamps, hubs, scopes, routes.
     pub topology: Arc<Topology>,
-    /// Migrations; their members are in rows.
+    /// Excludes the member lists, which are only in rows.
     pub migrations: Arc<Migrations>,
     /// Nodes by ID.
     pub nodes: Arc<BTreeMap<u64, NodeRecord>>,
-    /// Newest time among the request IDs of forgotten replies.
+    /// The latest timestamp in the request ID of any evicted reply.
     pub forgotten_until: Option<Timestamp>,
     pub(crate) label_sets: Arc<LabelSets>,
     pub(crate) counters: Counters,
-    /// Sequence numbers of remembered replies: first kept, and next to give.
+    /// Sequence numbers of the replies that are stored to deduplicate retries.
     pub(crate) replies: std::ops::Range<u64>,
     pub(crate) replies_max: u64,
 }
@@ -66,16 +63,16 @@ pub struct Meta {
 /// Devices by hub, stamp, scope and label set, and reservations by hub and stamp.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Counters {
-    pub(crate) hubs: Counts,
-    pub(crate) stamps: Counts,
-    pub(crate) scopes: Counts,
-    pub(crate) label_sets: Counts,
-    pub(crate) hubs_reserved: Counts,
-    pub(crate) stamps_reserved: Counts,
+    pub(crate) hubs: CounterArray,
+    pub(crate) stamps: CounterArray,
+    pub(crate) scopes: CounterArray,
+    pub(crate) label_sets: CounterArray,
+    pub(crate) hubs_reserved: CounterArray,
+    pub(crate) stamps_reserved: CounterArray,
 }
 
 impl Counters {
-    /// True where every count is the same, whatever room is kept for numbers without devices.
+    /// Compares the counts, ignoring allocated capacity.
     pub(crate) fn same_as(&self, other: &Self) -> bool {
         let pairs = [
             (&self.hubs, &other.hubs),
@@ -89,7 +86,7 @@ impl Counters {
     }
 }
 
-impl Meta {
+impl MachineMeta {
     pub(crate) fn new(replies_max: u64) -> Self {
         Self { replies_max, ..Self::default() }
     }
@@ -112,7 +109,6 @@ impl Meta {
         self.counters.label_sets.get(usize::from(no.0))
     }
 
-    /// How many replies are remembered.
     pub fn reply_count(&self) -> u64 {
         self.replies.end - self.replies.start
     }

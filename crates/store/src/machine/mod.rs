@@ -1,4 +1,4 @@
-//! The replicated state machine: entries of the log in, one published root after the other out.
+//! The replicated state machine. It applies log entries and publishes each result as an immutable root.
 
 mod checkpoint;
 mod counts;
@@ -15,8 +15,8 @@ mod writer;
 pub use checkpoint::CheckpointError;
 pub use handle::{Handle, Receiving};
 pub use level::{FIRST_LEVEL, FeatureLevels, TooOld};
-pub use meta::{Cluster, Meta, NodeRecord};
+pub use meta::{ClusterIdentity, MachineMeta, NodeRecord};
 pub use reader::{Position, Question, Reader, RecountError, Snapshot};
-pub use state::{Builder, InstallError, Machine, MachineOptions, OpenError, OpenReport};
+pub use state::{CheckpointBuilder, InstallError, Machine, MachineOptions, OpenError, OpenReport};
 pub use view::RowDamage;
 pub use writer::ApplyError;

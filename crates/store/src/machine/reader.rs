@@ -1,4 +1,4 @@
-//! Reading the directory: by any thread, at one revision, without waiting for the writer.
+//! Consistent reads of the directory from any thread, without waiting for the writer.
 
 use std::sync::Arc;
 
@@ -11,13 +11,14 @@ use tokio::sync::watch;
 
 use super::checkpoint;
 use super::keys;
-use super::meta::{Cluster, Meta};
-use super::view::{self, RowDamage, Sight};
-use crate::pages::{Published, Root, TableId};
+use super::meta::{ClusterIdentity, MachineMeta};
+use super::view::{self, RowDamage, RowView};
+use crate::pages::{Root, RootReader, TableId};
 use crate::raft::LogId;
 
-/// Where the state machine stands.
+/// The progress of the state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+// RENAME Position=MachinePosition
 pub struct Position {
     /// The last applied entry.
     pub applied: Option<LogId>,
@@ -27,79 +28,68 @@ pub struct Position {
     pub installs: u64,
 }
 
-/// The door for reads. Cheap to clone.
+/// A cheaply cloneable read handle.
 #[derive(Clone)]
+// RENAME Reader=DirectoryReader
 pub struct Reader {
-    published: Published<Meta>,
+    published: RootReader<MachineMeta>,
     position: watch::Receiver<Position>,
 }
 
 impl Reader {
-    pub(crate) fn new(published: Published<Meta>, position: watch::Receiver<Position>) -> Self {
+    pub(crate) fn new(published: RootReader<MachineMeta>, position: watch::Receiver<Position>) -> Self {
         Self { published, position }
     }
 
-    /// The newest revision, to look at for as long as one answer takes. Holding it longer keeps replaced pages in
-    /// memory.
+    /// Returns the newest revision. Hold it for one request only, because it keeps replaced pages in memory.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot { root: self.published.root() }
     }
 
-    /// Where the state machine stands; changes after each published root.
+    /// Watches the position, which changes after each published root.
     pub fn position(&self) -> watch::Receiver<Position> {
         self.position.clone()
     }
 }
 
-/// The directory at one revision.
+/// The directory at one revision. Its methods return [`RowDamage`] if a row fails to decode.
 #[derive(Clone)]
 pub struct Snapshot {
-    root: Arc<Root<Meta>>,
+    root: Arc<Root<MachineMeta>>,
 }
 
-/// A question to the core's view: a closure cannot be generic over the view, this can.
+/// A query on a [`View`]. This is a trait because a closure cannot be generic over the view type.
+// RENAME Question=ViewQuery
 pub trait Question {
-    /// What is answered.
+    // RENAME Answer=Output
     type Answer;
 
-    /// Answers from `view`.
+    // RENAME ask=run
     fn ask(self, view: &impl View) -> Self::Answer;
 }
 
-/// Why a recount does not agree with what is kept beside the rows.
+/// The incrementally maintained state does not match the rows.
 #[derive(Debug, thiserror::Error)]
 pub enum RecountError {
-    /// A row does not decode.
     #[error(transparent)]
     Row(#[from] RowDamage),
-    /// The digest of the rows is another.
     #[error(
-        "the rows' digest is {counted:032x}, kept is {kept:032x}; this node must be rebuilt from its peers"
+        "the rows' digest is {actual:032x}, but {expected:032x} was expected; this node must be rebuilt \
+         from its peers"
     )]
-    Digest {
-        /// Counted from the rows.
-        counted: u128,
-        /// Kept incrementally.
-        kept: u128,
-    },
-    /// A counter is another.
+    Digest { actual: u128, expected: u128 },
     #[error(
         "the counters of hubs, stamps, scopes or label sets differ from a recount; this node must be rebuilt from its peers"
     )]
     Counters,
-    /// A migration's members are others.
     #[error(
         "the members of migration {migration} differ from a recount; this node must be rebuilt from its peers"
     )]
-    Members {
-        /// Which migration.
-        migration: MigrationNo,
-    },
+    Members { migration: MigrationNo },
 }
 
 impl Snapshot {
-    /// Positions, membership, topology and the like.
-    pub fn meta(&self) -> &Meta {
+    pub fn meta(&self) -> &MachineMeta {
         self.root.meta()
     }
 
@@ -108,39 +98,33 @@ impl Snapshot {
         self.root.meta().revision
     }
 
-    /// The cluster, once it is born.
-    pub fn cluster(&self) -> Option<Cluster> {
+    /// `None` until the genesis entry is applied.
+    pub fn cluster(&self) -> Option<ClusterIdentity> {
         self.root.meta().cluster
     }
 
-    /// The mapping of a device.
-    ///
-    /// # Errors
-    /// [`RowDamage`] where its row does not decode.
     pub fn device<'a>(&self, id: impl Into<DeviceIdRef<'a>>) -> Result<Option<Mapping>, RowDamage> {
         view::device(&*self.root, self.migrations(), id.into().as_str().as_bytes())
     }
 
-    /// The mappings of many devices, told in the order of the IDs.
-    ///
-    /// # Errors
-    /// [`RowDamage`] where a row does not decode; what was told before stands.
+    /// Calls `visit` with each device's mapping, in the order of `ids`. Stops at the first damaged row.
+    /// Earlier results remain valid.
     pub fn devices<'a>(
         &self,
         ids: impl IntoIterator<Item = DeviceIdRef<'a>>,
-        mut tell: impl FnMut(Option<Mapping>),
+        mut visit: impl FnMut(Option<Mapping>),
     ) -> Result<(), RowDamage> {
         let hash_key = self.root.hash_key();
-        let wanted: Vec<(u64, &[u8])> = ids
+        let hashed_ids: Vec<(u64, &[u8])> = ids
             .into_iter()
             .map(|id| id.as_bytes())
-            .map(|id| (keys::folded_hash(&hash_key, id), id))
+            .map(|id| (keys::lowercase_hash(&hash_key, id), id))
             .collect();
         let mut damage = None;
         let migrations = self.migrations();
-        self.root.get_all(TableId::Devices, &wanted, |value| {
+        self.root.get_all(TableId::Devices, &hashed_ids, |value| {
             match value.map(|row| view::decode_device(migrations, row)).transpose() {
-                Ok(mapping) if damage.is_none() => tell(mapping),
+                Ok(mapping) if damage.is_none() => visit(mapping),
                 Ok(_) => {}
                 Err(error) => damage = damage.take().or(Some(error)),
             }
@@ -148,10 +132,7 @@ impl Snapshot {
         damage.map_or(Ok(()), Err)
     }
 
-    /// The devices registered as `id`: in `scope`, or in any scope.
-    ///
-    /// # Errors
-    /// [`RowDamage`] where a row does not decode.
+    /// The devices with registration ID `id` in `scope`, or in all scopes if it is `None`.
     pub fn registered(
         &self,
         id: &RegistrationId,
@@ -160,39 +141,32 @@ impl Snapshot {
         view::registered(&*self.root, self.migrations(), id, scope)
     }
 
-    /// This revision as the core sees it, and whether damage was met on the way.
-    ///
-    /// # Errors
-    /// [`RowDamage`] where a row that the answer needed does not decode.
-    pub fn view<Q: Question>(&self, question: Q) -> Result<Q::Answer, RowDamage> {
-        let sight = Sight::new(&*self.root, self.root.meta());
-        let answer = question.ask(&sight);
-        match sight.damage() {
-            None => Ok(answer),
+    /// Runs `query` on this revision. Fails if the query read a damaged row.
+    pub fn view<Q: Question>(&self, query: Q) -> Result<Q::Answer, RowDamage> {
+        let row_view = RowView::new(&*self.root, self.root.meta());
+        let output = query.ask(&row_view);
+        match row_view.damage() {
+            None => Ok(output),
             Some(damage) => Err(damage),
         }
     }
 
-    /// How many devices there are.
     pub fn device_count(&self) -> u64 {
         self.root.row_count(TableId::Devices)
     }
 
-    /// How many pages of devices there are: what [`Snapshot::devices_in_page`] may be asked for.
+    /// The number of pages available through [`Snapshot::devices_in_page`].
     pub fn device_pages(&self) -> u32 {
         self.root.page_count(TableId::Devices)
     }
 
-    /// The page that a device is in, or would be.
+    /// The page that `id` hashes to, whether or not the device exists.
     pub fn page_of_device(&self, id: &DeviceId) -> u32 {
-        let hash = keys::folded_hash(&self.root.hash_key(), keys::device(id));
+        let hash = keys::lowercase_hash(&self.root.hash_key(), keys::device(id));
         self.root.page_no(TableId::Devices, hash)
     }
 
-    /// The devices of one page, in an order that is this node's own.
-    ///
-    /// # Errors
-    /// [`RowDamage`] where a row does not decode.
+    /// Visits the devices in one page. The order can differ between nodes.
     pub fn devices_in_page(&self, page: u32, mut visit: impl FnMut(&str, Mapping)) -> Result<(), RowDamage> {
         let Some(page) = self.root.rows_in_page(TableId::Devices, page) else { return Ok(()) };
         for (key, value) in page.rows() {
@@ -202,23 +176,16 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Every migration.
     pub fn migrations(&self) -> &Migrations {
         &self.root.meta().migrations
     }
 
     /// A chunk of a migration's members.
-    ///
-    /// # Errors
-    /// [`RowDamage`] where its rows do not decode.
     pub fn chunk(&self, migration: MigrationNo, chunk: ChunkNo) -> Result<Option<Chunk>, RowDamage> {
         view::chunk(&*self.root, migration, chunk)
     }
 
-    /// How a member left, where that is not what usually becomes of its migration's members.
-    ///
-    /// # Errors
-    /// [`RowDamage`] where its row does not decode.
+    /// Returns how a member left the migration. Only exceptions to the usual outcome are stored.
     pub fn member_outcome(
         &self,
         migration: MigrationNo,
@@ -227,12 +194,10 @@ impl Snapshot {
         view::member_outcome(&*self.root, migration, device.as_str().as_bytes())
     }
 
-    /// Stamps, hubs, scopes, routes.
     pub fn topology(&self) -> &Topology {
         &self.root.meta().topology
     }
 
-    /// The labels of a set.
     pub fn labels(&self, no: LabelSetNo) -> Option<&Labels> {
         self.root.meta().label_sets.get(no)
     }
@@ -242,27 +207,25 @@ impl Snapshot {
         self.root.meta().label_sets.iter()
     }
 
-    /// Seats of a hub.
     pub fn hub_seats(&self, hub: HubNo) -> Seats {
         self.root.meta().hub_seats(hub)
     }
 
-    /// Devices of a scope.
+    /// The number of devices in a scope.
     pub fn scope_devices(&self, scope: ScopeNo) -> u64 {
         self.root.meta().scope_devices(scope)
     }
 
-    /// Seats of a stamp.
     pub fn stamp_seats(&self, stamp: StampNo) -> Seats {
         self.root.meta().stamp_seats(stamp)
     }
 
-    /// The digest of all replicated state: equal on every replica at equal applied index.
+    /// The digest of all replicated state. Replicas at the same applied index have the same digest.
     pub fn digest(&self) -> u128 {
         checkpoint::digest(&self.root)
     }
 
-    /// How many pages there are, of all tables.
+    /// The number of pages in all tables.
     pub fn page_count(&self) -> u64 {
         TableId::ALL.iter().map(|table| u64::from(self.root.page_count(*table))).sum()
     }
@@ -272,20 +235,17 @@ impl Snapshot {
         self.root.live_bytes()
     }
 
-    /// Recounts digest and counters from the rows.
-    ///
-    /// # Errors
-    /// [`RecountError`] says what differs from what is kept.
+    /// Recomputes the digest and counters from the rows, and compares them with the maintained values.
     pub fn recount(&self) -> Result<(), RecountError> {
-        let (counted, kept) = (self.root.recompute_digest(), self.root.digest());
-        if counted != kept {
-            return Err(RecountError::Digest { counted, kept });
+        let (actual, expected) = (self.root.recompute_digest(), self.root.digest());
+        if actual != expected {
+            return Err(RecountError::Digest { actual, expected });
         }
         let (counters, members) = checkpoint::recount(&self.root, self.topology(), self.migrations())?;
         if !counters.same_as(&self.root.meta().counters) {
             return Err(RecountError::Counters);
         }
-        match members.disagreeing(self.migrations()) {
+        match members.find_mismatch(self.migrations()) {
             None => Ok(()),
             Some(migration) => Err(RecountError::Members { migration }),
         }

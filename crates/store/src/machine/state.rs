@@ -1,4 +1,4 @@
-//! The state machine as openraft drives it: apply, checkpoint, install.
+//! Implements openraft's state machine traits: applies entries, builds checkpoints and installs snapshots.
 
 use std::io;
 use std::sync::Arc;
@@ -9,44 +9,45 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 
 use super::checkpoint::{CheckpointError, decode_meta, encode_meta};
-use super::handle::{Checkpointed, Handle, Shared};
+use super::handle::{CheckpointInfo, Handle, MachineShared};
 use super::keys;
 use super::level::{FeatureLevels, TooOld};
-use super::meta::Meta;
+use super::meta::MachineMeta;
 use super::reader::Position;
-use super::writer::Writer;
-use crate::disk::{self, CheckpointWriter, DataDir, DiskError, FreshWanted, OpenOptions, Opened, Source};
+use super::writer::EntryApplier;
+use crate::disk::{
+    self, CheckpointWriter, DataDir, DiskError, GenerationSource, OpenOptions, OpenedStore, RewriteUrgency,
+};
 use crate::log::{LogStore, Watermark};
 use crate::pages::{Pages, Root};
 use crate::raft::{
     BerthConfig, Entry, EntryPayload, LogId, Snapshot, SnapshotHandle, SnapshotMeta, StoredMembership,
 };
 
-/// Payload bytes that are applied before their root is published: bounds both the wait of the first answer and the
+/// A root is published after this many payload bytes. This bounds the latency of the first response and the
 /// memory of unpublished pages.
 const GROUP_BYTES_MAX: usize = 1024 * 1024;
-/// Entries that are applied before their root is published.
+/// Maximum entries per published root.
 const GROUP_ENTRIES_MAX: usize = 64;
 
-/// Bytes of the log from which on a checkpoint goes to a fresh directory, whatever it has to write: the log reaches back to
-/// the one that is closed behind it, and a start reads all of it.
+/// Above this log size, the next checkpoint is a rewrite. Only a rewrite advances the fallback and lets the
+/// log shrink, and every start reads the whole log.
 const LOG_BYTES_MAX: u64 = 256 << 20;
-/// The same while a snapshot is being sent, which a fresh directory otherwise waits for.
+/// Above this log size, the rewrite no longer waits for outgoing snapshots.
 const LOG_BYTES_SENDING_MAX: u64 = 2 << 30;
-/// Between two looks at whether there is room for a checkpoint.
-const ROOM_PAUSE: Duration = Duration::from_secs(2);
-/// How long a checkpoint waits for the snapshot that came instead: its pages are on disk, it is put in force.
+/// Retry interval for a checkpoint that lacks disk space.
+const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum wait for an install that supersedes a checkpoint. Its pages are already on disk and only need
+/// activation.
 const INSTALL_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// How a machine is opened.
 #[derive(Debug, Clone)]
 pub struct MachineOptions {
-    /// Replies to remember; the same on every node of a cluster. [`berth_core::REPLIES_MAX`] outside of tests.
+    /// Number of replies to store. It must be the same on all nodes, so only tests change it.
     pub replies_max: u64,
-    /// How fast checkpoints write, bytes a second; `None` is as fast as the disk.
+    /// Rate limit for checkpoint writes.
     pub bytes_per_second: Option<u64>,
-    /// The newest feature level that this build knows. [`berth_core::FEATURE_LEVEL`] outside of tests, which play other
-    /// builds.
+    /// The highest supported feature level. Tests change it to simulate other builds.
     pub feature_level: u32,
 }
 
@@ -60,44 +61,31 @@ impl Default for MachineOptions {
     }
 }
 
-/// Why the state machine could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The disk refused, or what it holds is damaged.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// The pages are whole, but not those of a directory.
     #[error("the pages do not hold a directory: {0}")]
     Checkpoint(#[from] CheckpointError),
-    /// The pages are whole, and by rules that this build does not know.
     #[error(transparent)]
+    // RENAME TooOld=UnsupportedLevel
     TooOld(#[from] TooOld),
-    /// The pages are older than where the log begins: what lies between is gone.
+    /// The log was purged past the position of the pages.
     #[error(
-        "the pages end at log index {pages:?}, but the log begins after index {purged}: what lies between is lost here"
+        "the pages end at log index {pages:?}, but the log begins after index {purged}: this node has \
+         lost the entries in between"
     )]
-    Gap {
-        /// Where the pages end.
-        pages: Option<u64>,
-        /// The last entry that the log no longer holds.
-        purged: u64,
-    },
-    /// A checkpoint was complete here up to where neither pages nor log reach now.
+    Gap { pages: Option<u64>, purged: u64 },
+    /// Neither the pages nor the log reach the watermark.
     #[error(
-        "a checkpoint up to log index {recorded} was complete, but the pages end at {pages:?} and the log at {log:?}: what lies between is lost here"
+        "a checkpoint up to log index {recorded} was complete, but the pages end at {pages:?} and the log \
+         at {log:?}: this node has lost the entries in between"
     )]
-    Lost {
-        /// Where the pages end.
-        pages: Option<u64>,
-        /// Where the log ends.
-        log: Option<u64>,
-        /// Up to where the lost checkpoint had applied the log.
-        recorded: u64,
-    },
+    Lost { pages: Option<u64>, log: Option<u64>, recorded: u64 },
 }
 
 impl OpenError {
-    /// Whether the pages are damaged or lost, so that they must be fetched from a peer.
+    /// Returns true if the pages are damaged or lost and must be rebuilt.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Disk(error) => error.is_damage(),
@@ -107,45 +95,43 @@ impl OpenError {
     }
 }
 
-/// What was found at the opening.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenReport {
-    /// The checkpoint's generation; 0 for none.
+    /// The loaded generation, or 0 if there is none.
     pub generation: u64,
-    /// Where replay begins.
+    /// Replay starts after this entry.
     pub position: Option<LogId>,
-    /// What was wrong with the newest checkpoint, where the one before was taken.
+    /// The reason that the newest checkpoint was not used, if any.
     pub fell_back: Option<String>,
 }
 
 /// The state machine of one node.
 pub struct Machine {
-    shared: Arc<Shared>,
+    shared: Arc<MachineShared>,
     checkpoints: Arc<Mutex<Option<CheckpointWriter>>>,
     log: LogStore,
     options: MachineOptions,
 }
 
-/// Entries that wait for their root.
+/// Entries that are applied together and published as one root.
 #[derive(Default)]
-struct Group {
+struct ApplyGroup {
     entries: Vec<Entry>,
     responders: Vec<Option<openraft::storage::ApplyResponder<BerthConfig>>>,
     bytes: usize,
 }
 
 impl Machine {
-    /// Opens the newest whole checkpoint in `dir` from which the log still leads on. Blocking.
+    /// Loads the newest intact checkpoint and checks that the log continues from it. Blocking.
     ///
-    /// # Errors
-    /// [`OpenError`]; where [`OpenError::is_damage`], the pages must be set aside ([`DataDir::quarantine`]) and then
-    /// replayed from a whole log, or fetched from a peer.
+    /// If [`OpenError::is_damage`] is true, call [`DataDir::quarantine`]. Then replay a complete log or fetch
+    /// the pages from a peer.
     pub fn open(
         dir: &Arc<DataDir>,
         log: &LogStore,
         options: MachineOptions,
     ) -> Result<(Self, OpenReport), OpenError> {
-        let (machine, report) = Self::read(dir, log, options)?;
+        let (machine, report) = Self::load(dir, log, options)?;
         if let Some(purged) = log.purged().filter(|purged| report.position < Some(*purged)) {
             return Err(OpenError::Gap { pages: report.position.map(|id| id.index), purged: purged.index });
         }
@@ -156,20 +142,18 @@ impl Machine {
         Ok((machine, report))
     }
 
-    /// An empty machine in `dir`, whose pages were set aside: to be filled from the log's beginning or by
-    /// [`Machine::adopt`]. Blocking.
-    ///
-    /// # Errors
-    /// [`OpenError`].
+    /// Opens an empty machine after its pages were quarantined. Blocking. Fill it by replaying the complete
+    /// log or with [`Machine::adopt`].
+    // RENAME rebuilding=open_for_rebuild
     pub fn rebuilding(
         dir: &Arc<DataDir>,
         log: &LogStore,
         options: MachineOptions,
     ) -> Result<Self, OpenError> {
-        Self::read(dir, log, options).map(|(machine, _)| machine)
+        Self::load(dir, log, options).map(|(machine, _)| machine)
     }
 
-    fn read(
+    fn load(
         dir: &Arc<DataDir>,
         log: &LogStore,
         options: MachineOptions,
@@ -180,19 +164,21 @@ impl Machine {
             ..OpenOptions::new(keys::row_hash)
         };
         let opened = disk::open(dir, &open_options)?;
-        FeatureLevels::at_rest(&opened.meta, options.feature_level).check()?;
-        let meta = meta_of(&opened, options.replies_max)?;
-        let Opened { contents, generation, source, checkpointer, .. } = opened;
-        let writer =
-            Writer { pages: Pages::from_contents(contents, meta.clone()), knows: options.feature_level };
+        FeatureLevels::from_checkpoint(&opened.meta, options.feature_level).check()?;
+        let meta = load_meta(&opened, options.replies_max)?;
+        let OpenedStore { contents, generation, source, checkpointer, .. } = opened;
+        let writer = EntryApplier {
+            pages: Pages::from_contents(contents, meta.clone()),
+            supported_level: options.feature_level,
+        };
         let disk = checkpointer.disk();
-        let shared = Shared::new(Arc::clone(dir), disk, writer, position(&meta, 0));
+        let shared = MachineShared::new(Arc::clone(dir), disk, writer, position(&meta, 0));
         if generation > 0 {
-            shared.completed(snapshot_meta(&meta), generation, 0);
+            shared.notify_checkpoint(snapshot_meta(&meta), generation, 0);
         }
         let fell_back = match source {
-            Source::FellBack { why } => Some(why),
-            Source::New | Source::Newest => None,
+            GenerationSource::FellBack { reason } => Some(reason),
+            GenerationSource::New | GenerationSource::Newest => None,
         };
         let report = OpenReport { generation, position: meta.applied, fell_back };
         let checkpoints = Arc::new(Mutex::new(Some(CheckpointWriter::start(checkpointer)?)));
@@ -200,28 +186,27 @@ impl Machine {
         Ok((machine, report))
     }
 
-    /// What others need of the machine while openraft owns it.
     pub fn handle(&self) -> Handle {
         Handle::new(Arc::clone(&self.shared))
     }
 
-    fn apply_group(&mut self, group: &mut Group) -> io::Result<()> {
+    fn apply_group(&mut self, group: &mut ApplyGroup) -> io::Result<()> {
         if group.entries.is_empty() {
             return Ok(());
         }
-        let (answers, position) = {
+        let (responses, position) = {
             let mut writer = self.shared.writer.lock();
-            let answers = writer.apply(&group.entries).map_err(|error| {
+            let responses = writer.apply(&group.entries).map_err(|error| {
                 tracing::error!(%error, "the log cannot be applied; this node stops");
                 io::Error::other(error)
             })?;
-            (answers, position(writer.pages.root().meta(), self.shared.installs()))
+            (responses, position(writer.pages.root().meta(), self.shared.installs()))
         };
-        self.shared.published(position, group.bytes as u64);
-        // The root is published: whoever is answered now finds what it wrote.
-        for (responder, answer) in group.responders.drain(..).zip(answers) {
+        self.shared.notify_published(position, group.bytes as u64);
+        // Respond only after publishing, so callers can read their own writes.
+        for (responder, response) in group.responders.drain(..).zip(responses) {
             if let Some(responder) = responder {
-                responder.send(answer);
+                responder.send(response);
             }
         }
         group.entries.clear();
@@ -229,14 +214,13 @@ impl Machine {
         Ok(())
     }
 
-    /// Puts a received snapshot in force: on disk by one rename, in memory by one swap. Blocking.
+    /// Installs a received snapshot with one rename on disk and one swap in memory. Blocking.
     ///
-    /// # Errors
-    /// [`InstallError`]. After one of the disk the process must end.
+    /// After a disk error, the process must exit.
     pub fn adopt(&mut self, meta: &SnapshotMeta, handle: &SnapshotHandle) -> Result<(), InstallError> {
         let SnapshotHandle::Received { dir } = handle else { return Err(InstallError::NotReceived) };
         let staged = self.shared.take_staged(dir).ok_or(InstallError::NotReceived)?;
-        FeatureLevels::at_rest(&staged.manifest().meta, self.options.feature_level).check()?;
+        FeatureLevels::from_checkpoint(&staged.manifest().meta, self.options.feature_level).check()?;
         let old = {
             let mut checkpoints = self.checkpoints.lock();
             self.shared.begin_install();
@@ -244,16 +228,19 @@ impl Machine {
         };
         let old = old.and_then(CheckpointWriter::stop);
         let opened = staged.adopt(old, self.options.bytes_per_second)?;
-        let decoded = meta_of(&opened, self.options.replies_max)?;
+        let decoded = load_meta(&opened, self.options.replies_max)?;
         if decoded.applied != meta.last_log_id {
-            return Err(InstallError::OtherPosition { announced: meta.last_log_id, found: decoded.applied });
+            return Err(InstallError::PositionMismatch {
+                announced: meta.last_log_id,
+                found: decoded.applied,
+            });
         }
-        let Opened { contents, generation, checkpointer, .. } = opened;
+        let OpenedStore { contents, generation, checkpointer, .. } = opened;
         *self.checkpoints.lock() = Some(CheckpointWriter::start(checkpointer)?);
         self.shared.writer.lock().pages.adopt(contents, decoded.clone());
         let installs = self.shared.installs() + 1;
-        self.shared.published(position(&decoded, installs), 0);
-        self.shared.completed(snapshot_meta(&decoded), generation, self.shared.bytes_applied());
+        self.shared.notify_published(position(&decoded, installs), 0);
+        self.shared.notify_checkpoint(snapshot_meta(&decoded), generation, self.shared.bytes_applied());
         self.log.record_checkpoint_blocking(Watermark { generation, position: decoded.applied })?;
         if let Some(position) = decoded.applied {
             self.log.gate().advance(position);
@@ -264,7 +251,7 @@ impl Machine {
 
 impl RaftStateMachine<BerthConfig> for Machine {
     type SnapshotData = SnapshotHandle;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = CheckpointBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let writer = self.shared.writer.lock();
@@ -276,7 +263,7 @@ impl RaftStateMachine<BerthConfig> for Machine {
     where
         Strm: Stream<Item = Result<EntryResponder<BerthConfig>, io::Error>> + Unpin + openraft::OptionalSend,
     {
-        let mut group = Group::default();
+        let mut group = ApplyGroup::default();
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             if let EntryPayload::Normal(payload) = &entry.payload {
@@ -286,7 +273,7 @@ impl RaftStateMachine<BerthConfig> for Machine {
             group.responders.push(responder);
             if group.bytes >= GROUP_BYTES_MAX || group.entries.len() >= GROUP_ENTRIES_MAX {
                 self.apply_group(&mut group)?;
-                // A long replay shares its thread with heartbeats.
+                // Yield so that a long replay does not delay heartbeats on this thread.
                 tokio::task::yield_now().await;
             }
         }
@@ -294,8 +281,8 @@ impl RaftStateMachine<BerthConfig> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        Builder {
-            moment: Some(Moment::now(&self.shared)),
+        CheckpointBuilder {
+            input: Some(CheckpointInput::capture(&self.shared)),
             shared: Arc::clone(&self.shared),
             checkpoints: Arc::clone(&self.checkpoints),
             log: self.log.clone(),
@@ -307,8 +294,8 @@ impl RaftStateMachine<BerthConfig> for Machine {
         meta: &SnapshotMeta,
         snapshot: SnapshotHandle,
     ) -> Result<(), io::Error> {
-        // Blocking work on Raft's own thread: nothing else may touch the state meanwhile, and all that is left to do
-        // here is one rename and the decoding of what was verified before.
+        // Blocking Raft's thread is acceptable. Nothing else may touch the state during an install, and only
+        // the rename and the decoding of verified pages remain.
         let installed = tokio::task::block_in_place(|| self.adopt(meta, &snapshot));
         installed.map_err(|error| {
             tracing::error!(%error, "a received snapshot could not be installed; this node stops");
@@ -317,29 +304,29 @@ impl RaftStateMachine<BerthConfig> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self.shared.checkpoint().map(current))
+        Ok(self.shared.checkpoint().map(to_snapshot))
     }
 }
 
-/// Takes one checkpoint of the state that it was made with, or of a later one where the disk had no room for it.
-pub struct Builder {
-    /// `None` while it waits for room: a root that is held keeps every page that was replaced since.
-    moment: Option<Moment>,
-    shared: Arc<Shared>,
+/// Checkpoints the state at the time of its creation, or a later state if it has to wait for disk space.
+pub struct CheckpointBuilder {
+    /// `None` while waiting for disk space, because a held root retains all pages replaced since.
+    input: Option<CheckpointInput>,
+    shared: Arc<MachineShared>,
     checkpoints: Arc<Mutex<Option<CheckpointWriter>>>,
     log: LogStore,
 }
 
-/// A state to be written.
-struct Moment {
-    root: Arc<Root<Meta>>,
-    /// Payload bytes that were applied by then.
+/// The state captured for a checkpoint.
+struct CheckpointInput {
+    root: Arc<Root<MachineMeta>>,
+    /// Payload bytes applied at the time of capture.
     bytes: u64,
     installs_begun: u64,
 }
 
-impl Moment {
-    fn now(shared: &Shared) -> Self {
+impl CheckpointInput {
+    fn capture(shared: &MachineShared) -> Self {
         Self {
             root: Arc::clone(shared.writer.lock().pages.root()),
             bytes: shared.bytes_applied(),
@@ -347,53 +334,52 @@ impl Moment {
         }
     }
 
-    /// Whether a snapshot was installed meanwhile, or is about to be: it is newer than this root, and a checkpoint
-    /// itself.
-    fn is_overtaken(&self, shared: &Shared) -> bool {
+    /// Returns true if an install began after the capture. That snapshot is newer and is itself a checkpoint.
+    fn is_superseded(&self, shared: &MachineShared) -> bool {
         shared.installs_begun() != self.installs_begun
     }
 }
 
-impl RaftSnapshotBuilder<BerthConfig> for Builder {
+impl RaftSnapshotBuilder<BerthConfig> for CheckpointBuilder {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let mut told = false;
+        let mut warned = false;
         loop {
-            let moment = self.moment.take().unwrap_or_else(|| Moment::now(&self.shared));
-            match self.build(moment).await? {
+            let input = self.input.take().unwrap_or_else(|| CheckpointInput::capture(&self.shared));
+            match self.build(input).await? {
                 Ok(snapshot) => return Ok(snapshot),
-                // The log has everything that it would hold, and is kept until it is done.
-                Err(no_room) if !told => {
-                    tracing::warn!(%no_room, "a checkpoint is put off");
-                    told = true;
+                // Waiting is safe: the log retains these entries until the checkpoint completes.
+                Err(error) if !warned => {
+                    tracing::warn!(no_room = %error, "checkpoint deferred until disk space is available");
+                    warned = true;
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(ROOM_PAUSE).await;
+            tokio::time::sleep(SPACE_RETRY_INTERVAL).await;
         }
     }
 }
 
-impl Builder {
-    /// Writes a state; the inner error says that there is no room.
-    async fn build(&self, moment: Moment) -> Result<Result<Snapshot, DiskError>, io::Error> {
-        let meta = snapshot_meta(moment.root.meta());
-        // Asked for once more while it was being written.
-        if let Some(newest) = self.shared.whole_checkpoint_at(meta.last_log_id) {
-            return Ok(Ok(current(newest)));
+impl CheckpointBuilder {
+    /// Writes a checkpoint. The inner error means that the disk is too full. The outer error is fatal.
+    async fn build(&self, input: CheckpointInput) -> Result<Result<Snapshot, DiskError>, io::Error> {
+        let meta = snapshot_meta(input.root.meta());
+        // A repeated request can arrive while the same position is being written.
+        if let Some(newest) = self.shared.intact_checkpoint_at(meta.last_log_id) {
+            return Ok(Ok(to_snapshot(newest)));
         }
         let log_bytes = self.log.on_disk_bytes();
-        self.shared.shorten_log(match log_bytes > LOG_BYTES_MAX {
-            true if log_bytes > LOG_BYTES_SENDING_MAX => FreshWanted::Now,
-            true => FreshWanted::WhenFree,
-            false => FreshWanted::No,
+        self.shared.request_rewrite(match log_bytes > LOG_BYTES_MAX {
+            true if log_bytes > LOG_BYTES_SENDING_MAX => RewriteUrgency::Now,
+            true => RewriteUrgency::WhenIdle,
+            false => RewriteUrgency::Optional,
         });
         let submitted = {
             let checkpoints = self.checkpoints.lock();
             match &*checkpoints {
-                Some(writer) if !moment.is_overtaken(&self.shared) => {
-                    writer.submit(Arc::clone(&moment.root), encode_meta(moment.root.meta()))
+                Some(writer) if !input.is_superseded(&self.shared) => {
+                    writer.submit(Arc::clone(&input.root), encode_meta(input.root.meta()))
                 }
                 _ => None,
             }
@@ -402,31 +388,33 @@ impl Builder {
         tracing::debug!(index = meta.last_log_id.map_or(0, |id| id.index), "a checkpoint begins");
         let completed = match outcome.await.map_err(io::Error::other)? {
             Ok(completed) => completed,
-            Err(no_room @ DiskError::NoRoom { .. }) => return Ok(Err(no_room)),
+            Err(error @ DiskError::NoSpace { .. }) => return Ok(Err(error)),
             Err(error) => {
                 tracing::error!(%error, "a checkpoint failed; this node stops");
                 return Err(io::Error::other(error));
             }
         };
-        if moment.is_overtaken(&self.shared) {
+        if input.is_superseded(&self.shared) {
             return self.newest().await.map(Ok);
         }
-        let before = self.shared.checkpoint().filter(|before| Some(before.generation) == completed.closed);
+        let fallback =
+            self.shared.checkpoint().filter(|fallback| Some(fallback.generation) == completed.new_fallback);
         let watermark = Watermark { generation: completed.generation, position: meta.last_log_id };
         self.log.record_checkpoint(watermark).await?;
-        let is_overtaken = {
-            let _no_install_begins = self.checkpoints.lock();
-            let is_overtaken = moment.is_overtaken(&self.shared);
-            if !is_overtaken {
-                self.shared.completed(meta.clone(), completed.generation, moment.bytes);
+        let is_superseded = {
+            let _install_guard = self.checkpoints.lock();
+            let is_superseded = input.is_superseded(&self.shared);
+            if !is_superseded {
+                self.shared.notify_checkpoint(meta.clone(), completed.generation, input.bytes);
             }
-            is_overtaken
+            is_superseded
         };
-        if is_overtaken {
+        if is_superseded {
             return self.newest().await.map(Ok);
         }
-        // The log stays back to the closed directory: a power cut may take the one in force with all that is in it.
-        if let Some(position) = before.and_then(|before| before.meta.last_log_id) {
+        // Allow purging only up to the fallback, because a power failure can destroy the entire active
+        // directory.
+        if let Some(position) = fallback.and_then(|fallback| fallback.meta.last_log_id) {
             self.log.gate().advance(position);
         }
         let generation = completed.generation;
@@ -441,71 +429,60 @@ impl Builder {
         Ok(Ok(Snapshot { meta, snapshot: SnapshotHandle::Checkpoint { generation } }))
     }
 
-    /// The newest checkpoint. Where there is none yet, a snapshot is being installed, and will be the first.
+    /// Returns the newest checkpoint. If there is none, waits for the running install to provide the first.
     async fn newest(&self) -> Result<Snapshot, io::Error> {
         let mut checkpointed = self.shared.checkpointed();
-        let there = async {
+        let snapshot = async {
             loop {
                 if let Some(checkpoint) = self.shared.checkpoint() {
-                    return Some(current(checkpoint));
+                    return Some(to_snapshot(checkpoint));
                 }
                 checkpointed.changed().await.ok()?;
             }
         };
-        let there = tokio::time::timeout(INSTALL_WAIT_MAX, there).await.ok().flatten();
-        there.ok_or_else(|| {
+        let snapshot = tokio::time::timeout(INSTALL_WAIT_MAX, snapshot).await.ok().flatten();
+        snapshot.ok_or_else(|| {
             io::Error::other("the snapshot that replaces a checkpoint was not installed in time")
         })
     }
 }
 
-fn current(checkpoint: Checkpointed) -> Snapshot {
-    let Checkpointed { meta, generation, .. } = checkpoint;
+fn to_snapshot(checkpoint: CheckpointInfo) -> Snapshot {
+    let CheckpointInfo { meta, generation, .. } = checkpoint;
     Snapshot { meta, snapshot: SnapshotHandle::Checkpoint { generation } }
 }
 
-/// What stands beside the pages of a checkpoint, or of none.
-fn meta_of(opened: &Opened, replies_max: u64) -> Result<Meta, CheckpointError> {
+/// Decodes the loaded checkpoint's metadata, or returns the initial metadata if there is no checkpoint.
+fn load_meta(opened: &OpenedStore, replies_max: u64) -> Result<MachineMeta, CheckpointError> {
     match opened.generation {
-        0 => Ok(Meta::new(replies_max)),
+        0 => Ok(MachineMeta::new(replies_max)),
         _ => decode_meta(&opened.meta, &opened.contents.rows(), replies_max),
     }
 }
 
-fn snapshot_meta(meta: &Meta) -> SnapshotMeta {
+fn snapshot_meta(meta: &MachineMeta) -> SnapshotMeta {
     SnapshotMeta { last_log_id: meta.applied, last_membership: meta.membership.clone() }
 }
 
-fn position(meta: &Meta, installs: u64) -> Position {
+fn position(meta: &MachineMeta, installs: u64) -> Position {
     Position { applied: meta.applied, revision: meta.revision, installs }
 }
 
-/// Why a received snapshot was not installed.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
-    /// The disk refused.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// The pages do not hold a directory.
     #[error("the received pages do not hold a directory: {0}")]
     Checkpoint(#[from] CheckpointError),
-    /// The pages are by rules that this build does not know.
     #[error(transparent)]
+    // RENAME TooOld=UnsupportedLevel
     TooOld(#[from] TooOld),
-    /// The snapshot is not the one that was received last.
     #[error("the snapshot to install is not the one that was received last")]
     NotReceived,
-    /// The log could not record the checkpoint.
     #[error("the log could not record the installed checkpoint: {0}")]
     Log(#[from] io::Error),
-    /// The pages are of another position than announced.
-    #[error("the received pages are of position {found:?}, announced was {announced:?}")]
-    OtherPosition {
-        /// What the sender said.
-        announced: Option<LogId>,
-        /// What the pages say.
-        found: Option<LogId>,
-    },
+    #[error("the received pages are at position {found:?}, but the sender announced {announced:?}")]
+    PositionMismatch { announced: Option<LogId>, found: Option<LogId> },
 }
 
 #[cfg(test)]

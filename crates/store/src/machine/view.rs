@@ -1,4 +1,4 @@
-//! The core's view over pages: published roots and working sets alike.
+//! Implements the core's [`View`] on published roots and on working sets.
 
 use std::cell::Cell;
 
@@ -10,17 +10,17 @@ use berth_core::{
 use berth_proto::disk;
 
 use super::keys::{self, MigrationRow};
-use super::meta::Meta;
-use crate::pages::{Candidates, HashKey, Root, Row, TableId, Working};
+use super::meta::MachineMeta;
+use crate::pages::{Candidates, HashKey, Root, Row, TableId, WorkingSet};
 
-/// Rows of one version, wherever they are.
-pub(crate) trait Rows {
+/// Row access that roots and working sets have in common.
+pub(crate) trait RowSource {
     fn key(&self) -> HashKey;
     fn get(&self, table: TableId, hash: u64, key: &[u8]) -> Option<Row<'_>>;
     fn candidates(&self, table: TableId, hash: u64) -> Candidates<'_>;
 }
 
-impl Rows for Root<Meta> {
+impl RowSource for Root<MachineMeta> {
     fn key(&self) -> HashKey {
         self.hash_key()
     }
@@ -34,27 +34,25 @@ impl Rows for Root<Meta> {
     }
 }
 
-impl Rows for Working<'_, Meta> {
+impl RowSource for WorkingSet<'_, MachineMeta> {
     fn key(&self) -> HashKey {
         self.base().hash_key()
     }
 
     fn get(&self, table: TableId, hash: u64, key: &[u8]) -> Option<Row<'_>> {
-        Working::get(self, table, hash, key)
+        WorkingSet::get(self, table, hash, key)
     }
 
     fn candidates(&self, table: TableId, hash: u64) -> Candidates<'_> {
-        Working::candidates(self, table, hash)
+        WorkingSet::candidates(self, table, hash)
     }
 }
 
-/// A row whose bytes do not decode: memory or code is broken, since seals and digests were checked before.
+/// A row failed to decode. Checksums and digests were verified earlier, so the cause is bad memory or a bug.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a row of table {table:?} does not decode ({problem}); this node must be rebuilt from its peers")]
 pub struct RowDamage {
-    /// Where it is.
     pub table: TableId,
-    /// What the decoder says.
     pub problem: String,
 }
 
@@ -64,47 +62,48 @@ impl RowDamage {
     }
 }
 
-/// The view of one revision: rows, and what is decoded beside them.
+/// A view of one revision's rows and metadata.
 ///
-/// [`View`] cannot fail, so damage is remembered: whoever decides must ask [`Sight::damage`] before acting.
-pub(crate) struct Sight<'a, R> {
+/// [`View`] methods cannot fail, so this type records decoding errors. Callers must check [`RowView::damage`]
+/// before they use a result.
+pub(crate) struct RowView<'a, R> {
     rows: &'a R,
-    meta: &'a Meta,
+    meta: &'a MachineMeta,
     damage: Cell<Option<RowDamage>>,
 }
 
-impl<'a, R: Rows> Sight<'a, R> {
-    pub(crate) fn new(rows: &'a R, meta: &'a Meta) -> Self {
+impl<'a, R: RowSource> RowView<'a, R> {
+    pub(crate) fn new(rows: &'a R, meta: &'a MachineMeta) -> Self {
         Self { rows, meta, damage: Cell::new(None) }
     }
 
-    /// The first damage met so far.
+    /// The most recent decoding error, if any.
     pub(crate) fn damage(self) -> Option<RowDamage> {
         self.damage.take()
     }
 
-    fn whole<T>(&self, found: Result<Option<T>, RowDamage>) -> Option<T> {
-        found.unwrap_or_else(|damage| {
+    fn record_damage<T>(&self, result: Result<Option<T>, RowDamage>) -> Option<T> {
+        result.unwrap_or_else(|damage| {
             self.damage.set(Some(damage));
             None
         })
     }
 }
 
-/// The mapping of a device.
 pub(crate) fn device(
-    rows: &impl Rows,
+    rows: &impl RowSource,
     migrations: &Migrations,
     id: &[u8],
 ) -> Result<Option<Mapping>, RowDamage> {
-    let hash = keys::folded_hash(&rows.key(), id);
+    let hash = keys::lowercase_hash(&rows.key(), id);
     match rows.get(TableId::Devices, hash, id) {
         None => Ok(None),
         Some(row) => decode_device(migrations, &row).map(Some),
     }
 }
 
-/// What a row of a device means: that of a member moves with its wave.
+/// Decodes a device row. For a migration member, also applies the wave's flips that the row does not yet
+/// reflect.
 pub(crate) fn decode_device(migrations: &Migrations, value: &[u8]) -> Result<Mapping, RowDamage> {
     let row = disk::decode_mapping(value).map_err(|e| RowDamage::new(TableId::Devices, e))?;
     let Some(member) = row.member else { return Ok(row) };
@@ -117,34 +116,40 @@ pub(crate) fn decode_device(migrations: &Migrations, value: &[u8]) -> Result<Map
     }
 }
 
-/// A chunk of a migration's members.
-pub(crate) fn chunk(rows: &impl Rows, no: MigrationNo, chunk: ChunkNo) -> Result<Option<Chunk>, RowDamage> {
+/// Reads a chunk of a migration's members. A chunk is stored in pieces, one per row.
+pub(crate) fn chunk(
+    rows: &impl RowSource,
+    no: MigrationNo,
+    chunk: ChunkNo,
+) -> Result<Option<Chunk>, RowDamage> {
     let damage = |problem: String| RowDamage::new(TableId::Migrations, problem);
-    let piece = |at: u16| {
-        let key = keys::migration(no, MigrationRow::Chunk(chunk, at));
+    let piece = |index: u16| {
+        let key = keys::migration(no, MigrationRow::Chunk(chunk, index));
         rows.get(TableId::Migrations, keys::row_hash(&rows.key(), TableId::Migrations, &key), &key)
     };
     let Some(first) = piece(0) else { return Ok(None) };
-    let count = pieces(disk::chunk_pieces(&first))?;
+    let count = piece_count(disk::chunk_pieces(&first))?;
     let mut pieces = vec![first];
-    for at in 1..count {
-        match piece(at) {
+    for index in 1..count {
+        match piece(index) {
             Some(piece) => pieces.push(piece),
-            None => return Err(damage(format!("piece {at} of chunk {chunk} of migration {no} is missing"))),
+            None => {
+                return Err(damage(format!("piece {index} of chunk {chunk} of migration {no} is missing")));
+            }
         }
     }
     disk::decode_chunk(pieces.iter().map(|piece| &**piece)).map(Some).map_err(|e| damage(e.to_string()))
 }
 
-/// How many pieces a chunk has, by what its first one says.
-pub(crate) fn pieces(said: Result<usize, disk::CodecError>) -> Result<u16, RowDamage> {
+/// Validates the piece count that was decoded from a chunk's first piece.
+pub(crate) fn piece_count(decoded: Result<usize, disk::CodecError>) -> Result<u16, RowDamage> {
     let damage = |problem: String| RowDamage::new(TableId::Migrations, problem);
-    u16::try_from(said.map_err(|e| damage(e.to_string()))?).map_err(|e| damage(e.to_string()))
+    u16::try_from(decoded.map_err(|e| damage(e.to_string()))?).map_err(|e| damage(e.to_string()))
 }
 
-/// How a member left, where that was written.
+/// Returns how a member left the migration, if that was recorded.
 pub(crate) fn member_outcome(
-    rows: &impl Rows,
+    rows: &impl RowSource,
     no: MigrationNo,
     device: &[u8],
 ) -> Result<Option<MemberOutcome>, RowDamage> {
@@ -156,28 +161,28 @@ pub(crate) fn member_outcome(
 
 /// Devices registered as `id`, each with its scope and mapping.
 pub(crate) fn registered(
-    rows: &impl Rows,
+    rows: &impl RowSource,
     migrations: &Migrations,
     id: &RegistrationId,
     scope: Option<ScopeNo>,
 ) -> Result<Vec<(ScopeNo, DeviceId, Mapping)>, RowDamage> {
-    let folded = id.folded();
-    let mut found = Vec::new();
-    let asked = |candidate: ScopeNo| scope.is_none_or(|scope| scope == candidate);
-    let hash = keys::folded_hash(&rows.key(), folded.as_bytes());
+    let lowercase = id.folded();
+    let mut devices = Vec::new();
+    let in_scope = |candidate: ScopeNo| scope.is_none_or(|scope| scope == candidate);
+    let hash = keys::lowercase_hash(&rows.key(), lowercase.as_bytes());
     let mut explicit = rows.candidates(TableId::Registrations, hash);
     while let Some((key, value)) = explicit.next_row() {
         let Some((registered, scope)) = keys::parse_registration(key) else {
             return Err(RowDamage::new(TableId::Registrations, "short key"));
         };
-        if registered == folded.as_bytes() && asked(scope) {
-            let device_id = text_id(TableId::Registrations, value)?;
+        if registered == lowercase.as_bytes() && in_scope(scope) {
+            let device_id = parse_device_id(TableId::Registrations, value)?;
             match device(rows, migrations, value)? {
-                Some(mapping) => found.push((scope, device_id, mapping)),
+                Some(mapping) => devices.push((scope, device_id, mapping)),
                 None => {
                     return Err(RowDamage::new(
                         TableId::Registrations,
-                        format!("device `{device_id}` is gone"),
+                        format!("device `{device_id}` is missing"),
                     ));
                 }
             }
@@ -185,49 +190,50 @@ pub(crate) fn registered(
     }
     let mut implied = rows.candidates(TableId::Devices, hash);
     while let Some((key, value)) = implied.next_row() {
-        if !key.eq_ignore_ascii_case(folded.as_bytes()) {
+        if !key.eq_ignore_ascii_case(lowercase.as_bytes()) {
             continue;
         }
         let mapping = decode_device(migrations, value)?;
         match mapping.scope {
-            Some(scope) if mapping.registration == Registration::SameAsDevice && asked(scope) => {
-                found.push((scope, text_id(TableId::Devices, key)?, mapping));
+            Some(scope) if mapping.registration == Registration::SameAsDevice && in_scope(scope) => {
+                devices.push((scope, parse_device_id(TableId::Devices, key)?, mapping));
             }
             _ => {}
         }
     }
-    // Rows of a page have no order that replicas share.
-    found.sort_by_key(|(scope, ..)| *scope);
-    Ok(found)
+    // Sort for determinism: the row order within a page can differ between replicas.
+    devices.sort_by_key(|(scope, ..)| *scope);
+    Ok(devices)
 }
 
-pub(crate) fn text_id(table: TableId, bytes: &[u8]) -> Result<DeviceId, RowDamage> {
+pub(crate) fn parse_device_id(table: TableId, bytes: &[u8]) -> Result<DeviceId, RowDamage> {
     let text = std::str::from_utf8(bytes).map_err(|e| RowDamage::new(table, e))?;
     DeviceId::parse(text).map_err(|e| RowDamage::new(table, e))
 }
 
-impl<R: Rows> View for Sight<'_, R> {
+impl<R: RowSource> View for RowView<'_, R> {
     fn feature_level(&self) -> u32 {
         self.meta.cluster.map_or(super::FIRST_LEVEL, |cluster| cluster.feature_level)
     }
 
     fn device(&self, id: &DeviceId) -> Option<Mapping> {
-        self.whole(device(self.rows, &self.meta.migrations, keys::device(id)))
+        self.record_damage(device(self.rows, &self.meta.migrations, keys::device(id)))
     }
 
     fn device_twins(&self, id: &DeviceId) -> usize {
-        let hash = keys::folded_hash(&self.rows.key(), keys::device(id));
+        let hash = keys::lowercase_hash(&self.rows.key(), keys::device(id));
         let mut candidates = self.rows.candidates(TableId::Devices, hash);
-        let mut twins = 0;
+        let mut case_variants = 0;
         while let Some((key, _)) = candidates.next_row() {
-            twins += usize::from(key.eq_ignore_ascii_case(keys::device(id)));
+            case_variants += usize::from(key.eq_ignore_ascii_case(keys::device(id)));
         }
-        twins
+        case_variants
     }
 
     fn registration(&self, scope: ScopeNo, id: &RegistrationId) -> Option<DeviceId> {
-        let found = self.whole(registered(self.rows, &self.meta.migrations, id, Some(scope)).map(Some))?;
-        found.into_iter().next().map(|(_, device, _)| device)
+        let devices =
+            self.record_damage(registered(self.rows, &self.meta.migrations, id, Some(scope)).map(Some))?;
+        devices.into_iter().next().map(|(_, device, _)| device)
     }
 
     fn topology(&self) -> &Topology {
@@ -247,7 +253,7 @@ impl<R: Rows> View for Sight<'_, R> {
     }
 
     fn label_set_no(&self, labels: &Labels) -> Option<LabelSetNo> {
-        self.meta.label_sets.no(labels)
+        self.meta.label_sets.number_of(labels)
     }
 
     fn label_set(&self, no: LabelSetNo) -> Option<&Labels> {
@@ -259,7 +265,7 @@ impl<R: Rows> View for Sight<'_, R> {
     }
 
     fn free_label_sets(&self, count: usize) -> Vec<LabelSetNo> {
-        self.meta.label_sets.free(count)
+        self.meta.label_sets.free_numbers(count)
     }
 
     fn migrations(&self) -> &Migrations {
@@ -267,18 +273,20 @@ impl<R: Rows> View for Sight<'_, R> {
     }
 
     fn chunk(&self, migration: MigrationNo, no: ChunkNo) -> Option<Chunk> {
-        self.whole(chunk(self.rows, migration, no))
+        self.record_damage(chunk(self.rows, migration, no))
     }
 
     fn member_outcome(&self, migration: MigrationNo, device: &DeviceId) -> Option<MemberOutcome> {
-        self.whole(member_outcome(self.rows, migration, keys::device(device)))
+        self.record_damage(member_outcome(self.rows, migration, keys::device(device)))
     }
 
     fn reply(&self, id: &RequestId) -> Option<Reply> {
         let key = keys::reply(id);
         let row =
             self.rows.get(TableId::Replies, keys::row_hash(&self.rows.key(), TableId::Replies, key), key)?;
-        self.whole(disk::decode_reply(&row).map(Some).map_err(|e| RowDamage::new(TableId::Replies, e)))
+        self.record_damage(
+            disk::decode_reply(&row).map(Some).map_err(|e| RowDamage::new(TableId::Replies, e)),
+        )
     }
 
     fn replies(&self) -> u64 {
@@ -291,7 +299,7 @@ impl<R: Rows> View for Sight<'_, R> {
         }
         let key = keys::reply_order(self.meta.replies.start);
         let hash = keys::row_hash(&self.rows.key(), TableId::ReplyOrder, &key);
-        let found = match self.rows.get(TableId::ReplyOrder, hash, &key) {
+        let result = match self.rows.get(TableId::ReplyOrder, hash, &key) {
             None => Err(RowDamage::new(
                 TableId::ReplyOrder,
                 format!("entry {} is missing", self.meta.replies.start),
@@ -303,7 +311,7 @@ impl<R: Rows> View for Sight<'_, R> {
                 Err(e) => Err(RowDamage::new(TableId::ReplyOrder, e)),
             },
         };
-        self.whole(found)
+        self.record_damage(result)
     }
 
     fn replies_forgotten_until(&self) -> Option<Timestamp> {

@@ -1,4 +1,5 @@
-//! Applying the log: each command is decided over the working set, and a group of entries is published as one root.
+//! Applies log entries. Each command is decided against the working set, and a group of entries is published
+//! as one root.
 
 use std::sync::Arc;
 
@@ -8,79 +9,59 @@ use berth_proto::disk;
 
 use super::keys::{self, MigrationRow, ObjectRow};
 use super::level::{FIRST_LEVEL, FeatureLevels, TooOld};
-use super::meta::{Cluster, Meta, NodeRecord};
-use super::view::{RowDamage, Rows, Sight, pieces};
-use crate::pages::{HashKey, PageError, Pages, TableId, Working};
+use super::meta::{ClusterIdentity, MachineMeta, NodeRecord};
+use super::view::{RowDamage, RowSource, RowView, piece_count};
+use crate::pages::{HashKey, PageError, Pages, TableId, WorkingSet};
 use crate::payload::{Admit, Frame, Genesis, PayloadError, Rise};
 use crate::raft::{Applied, CommandResult, Entry, EntryPayload, StoredMembership};
 
-/// Why the log cannot be applied any further. Fatal for the node: its state is no longer that of the cluster.
+/// A fatal error: this node can no longer follow the cluster's state.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// An entry's frame does not decode, or is of a kind that this build does not know.
     #[error("entry {index} cannot be applied: {source}")]
-    Frame {
-        /// Its log index.
-        index: u64,
-        /// What is wrong.
-        source: PayloadError,
-    },
-    /// A command does not decode, or is of a kind that this build does not know.
+    Frame { index: u64, source: PayloadError },
     #[error("command {command} of entry {index} cannot be applied: {source}")]
     Command {
-        /// The entry's log index.
         index: u64,
-        /// Its position in the entry.
+        /// The command's position within the entry.
         command: usize,
-        /// What is wrong.
         source: disk::CodecError,
     },
-    /// The cluster rises to what this build does not know.
     #[error("entry {index} cannot be applied: {source}")]
-    TooOld {
-        /// The entry's log index.
-        index: u64,
-        /// To which level, and what is known here.
-        source: TooOld,
-    },
-    /// A row is damaged.
+    UnsupportedLevel { index: u64, source: TooOld },
     #[error(transparent)]
     Damage(#[from] RowDamage),
-    /// A row is past the bounds of a page, which the core's own bounds exclude.
+    /// A row exceeds the page limits. The core's own limits should prevent this.
     #[error("a row does not fit its page: {0}")]
     Page(#[from] PageError),
-    /// A counter would leave its range.
-    #[error("the counter of {what} {no} does not match its rows; this node must be rebuilt from its peers")]
-    Counter {
-        /// What is counted by.
-        what: &'static str,
-        /// Its number.
-        no: u32,
-    },
+    /// A counter would overflow or underflow.
+    #[error(
+        "the counter of {counter} {no} does not match its rows; this node must be rebuilt from its peers"
+    )]
+    Counter { counter: &'static str, no: u32 },
 }
 
 /// The only writer of the pages.
-pub(crate) struct Writer {
-    pub(crate) pages: Pages<Meta>,
-    /// The newest feature level that this build knows.
-    pub(crate) knows: u32,
+pub(crate) struct EntryApplier {
+    pub(crate) pages: Pages<MachineMeta>,
+    pub(crate) supported_level: u32,
 }
 
-impl Writer {
-    /// Applies entries in order and publishes them as one root; one answer per entry.
+impl EntryApplier {
+    /// Applies `entries` in order, publishes them as one root, and returns one response per entry.
     ///
-    /// On an error nothing is published.
+    /// The genesis entry is published separately. An error discards all unpublished changes.
     pub(crate) fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Applied>, ApplyError> {
-        let mut answers = Vec::with_capacity(entries.len());
+        let mut responses = Vec::with_capacity(entries.len());
         let mut meta = self.pages.root().meta().clone();
         let mut rest = entries;
         while !rest.is_empty() {
-            // The hash key is set while no working set is open, and that is where Genesis comes: before any row.
+            // Genesis sets the hash key. That requires empty tables and no open working set.
             if let Some(genesis) = first_genesis(&rest[0], &meta)? {
                 meta.applied = Some(rest[0].log_id);
-                be_born(&mut meta, &genesis);
+                init_cluster(&mut meta, &genesis);
                 self.pages.set_hash_key(HashKey(genesis.hash_key), meta.clone())?;
-                answers.push(Applied::default());
+                responses.push(Applied::default());
                 rest = &rest[1..];
                 continue;
             }
@@ -89,17 +70,17 @@ impl Writer {
                 if first_genesis(entry, &meta)?.is_some() {
                     break;
                 }
-                answers.push(apply_entry(&mut working, &mut meta, entry, self.knows)?);
+                responses.push(apply_entry(&mut working, &mut meta, entry, self.supported_level)?);
                 rest = later;
             }
             working.publish(meta.clone());
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 
-/// The birth of the cluster, where this entry is it. A later Genesis changes nothing.
-fn first_genesis(entry: &Entry, meta: &Meta) -> Result<Option<Genesis>, ApplyError> {
+/// Returns the entry's genesis frame, unless the cluster is already initialized. Later ones have no effect.
+fn first_genesis(entry: &Entry, meta: &MachineMeta) -> Result<Option<Genesis>, ApplyError> {
     if meta.cluster.is_some() {
         return Ok(None);
     }
@@ -113,17 +94,17 @@ fn first_genesis(entry: &Entry, meta: &Meta) -> Result<Option<Genesis>, ApplyErr
     }
 }
 
-fn be_born(meta: &mut Meta, genesis: &Genesis) {
+fn init_cluster(meta: &mut MachineMeta, genesis: &Genesis) {
     let feature_level = FIRST_LEVEL;
-    meta.cluster = Some(Cluster { id: genesis.cluster_id, restore_epoch: 0, feature_level });
+    meta.cluster = Some(ClusterIdentity { id: genesis.cluster_id, restore_epoch: 0, feature_level });
     meta.stamped = meta.stamped.max(Timestamp(genesis.stamp_ms));
 }
 
 fn apply_entry(
-    working: &mut Working<'_, Meta>,
-    meta: &mut Meta,
+    working: &mut WorkingSet<'_, MachineMeta>,
+    meta: &mut MachineMeta,
     entry: &Entry,
-    knows: u32,
+    supported_level: u32,
 ) -> Result<Applied, ApplyError> {
     let index = entry.log_id.index;
     let mut applied = Applied::default();
@@ -140,13 +121,14 @@ fn apply_entry(
                     for (command, bytes) in commands.into_iter().enumerate() {
                         let proposal = disk::decode_proposal(bytes)
                             .map_err(|source| ApplyError::Command { index, command, source })?;
-                        applied.results.push(run(working, meta, &proposal)?);
+                        applied.results.push(apply_proposal(working, meta, &proposal)?);
                     }
                 }
                 Frame::Genesis(_) => {}
-                Frame::Admit(admit) => take_in(working, meta, index, &admit)?,
-                Frame::Rise(told) => {
-                    rise(meta, &told, knows).map_err(|source| ApplyError::TooOld { index, source })?;
+                Frame::Admit(admit) => admit_node(working, meta, index, &admit)?,
+                Frame::Rise(raise) => {
+                    raise_level(meta, &raise, supported_level)
+                        .map_err(|source| ApplyError::UnsupportedLevel { index, source })?;
                 }
             }
         }
@@ -156,30 +138,30 @@ fn apply_entry(
     Ok(applied)
 }
 
-/// From here on decisions are by a newer level; one that this build does not know it must not decide by.
-fn rise(meta: &mut Meta, told: &Rise, knows: u32) -> Result<(), TooOld> {
-    FeatureLevels { in_force: told.feature_level, known: knows }.check()?;
-    meta.stamped = meta.stamped.max(Timestamp(told.stamp_ms));
+/// Raises the feature level for all later entries. Fails if this build does not support it.
+fn raise_level(meta: &mut MachineMeta, raise: &Rise, supported_level: u32) -> Result<(), TooOld> {
+    FeatureLevels { in_force: raise.feature_level, known: supported_level }.check()?;
+    meta.stamped = meta.stamped.max(Timestamp(raise.stamp_ms));
     if let Some(cluster) = &mut meta.cluster {
-        cluster.feature_level = cluster.feature_level.max(told.feature_level);
+        cluster.feature_level = cluster.feature_level.max(raise.feature_level);
     }
     Ok(())
 }
 
-fn run(
-    working: &mut Working<'_, Meta>,
-    meta: &mut Meta,
+fn apply_proposal(
+    working: &mut WorkingSet<'_, MachineMeta>,
+    meta: &mut MachineMeta,
     proposal: &berth_core::Proposal,
 ) -> Result<CommandResult, ApplyError> {
     let revision = meta.revision.next();
-    let sight = Sight::new(working, meta);
-    let decision = decide(&sight, proposal, revision, meta.stamped);
-    if let Some(damage) = sight.damage() {
+    let row_view = RowView::new(working, meta);
+    let decision = decide(&row_view, proposal, revision, meta.stamped);
+    if let Some(damage) = row_view.damage() {
         return Err(damage.into());
     }
     match decision {
         Decision::Accepted { outcome, delta } => {
-            write(working, meta, &delta, revision)?;
+            write_delta(working, meta, &delta, revision)?;
             Ok(Ok(outcome))
         }
         Decision::Repeated(outcome) => Ok(Ok(outcome)),
@@ -187,11 +169,11 @@ fn run(
     }
 }
 
-/// Records a node at its first contact, and its addresses at later ones. Another incarnation under a known ID changes
-/// nothing: the record that stays is how the stranger is told apart.
-fn take_in(
-    working: &mut Working<'_, Meta>,
-    meta: &mut Meta,
+/// Records a new node or updates a known one. A different incarnation with a known ID is ignored, so the
+/// original record can be used to detect it.
+fn admit_node(
+    working: &mut WorkingSet<'_, MachineMeta>,
+    meta: &mut MachineMeta,
     index: u64,
     admit: &Admit,
 ) -> Result<(), ApplyError> {
@@ -212,20 +194,25 @@ fn take_in(
     Ok(())
 }
 
-fn put(working: &mut Working<'_, Meta>, table: TableId, key: &[u8], value: &[u8]) -> Result<(), PageError> {
+fn put(
+    working: &mut WorkingSet<'_, MachineMeta>,
+    table: TableId,
+    key: &[u8],
+    value: &[u8],
+) -> Result<(), PageError> {
     let hash = working.hash_of(table, key);
     working.put(table, hash, key, value).map(|_| ())
 }
 
-fn remove(working: &mut Working<'_, Meta>, table: TableId, key: &[u8]) -> bool {
+fn remove(working: &mut WorkingSet<'_, MachineMeta>, table: TableId, key: &[u8]) -> bool {
     let hash = working.hash_of(table, key);
     working.remove(table, hash, key)
 }
 
-/// Writes what an accepted command changes.
-fn write(
-    working: &mut Working<'_, Meta>,
-    meta: &mut Meta,
+/// Writes the changes of an accepted command.
+fn write_delta(
+    working: &mut WorkingSet<'_, MachineMeta>,
+    meta: &mut MachineMeta,
     delta: &Delta,
     revision: Revision,
 ) -> Result<(), ApplyError> {
@@ -251,7 +238,7 @@ fn write(
             }
         }
     }
-    count(meta, delta)?;
+    update_counters(meta, delta)?;
     for (no, labels) in &delta.label_sets {
         let sets = Arc::make_mut(&mut meta.label_sets);
         match labels {
@@ -261,7 +248,7 @@ fn write(
             }
             None => {
                 remove(working, TableId::LabelSets, &keys::label_set(*no));
-                sets.drop(*no);
+                sets.remove(*no);
             }
         }
     }
@@ -287,43 +274,43 @@ fn write(
     Ok(())
 }
 
-fn count(meta: &mut Meta, delta: &Delta) -> Result<(), ApplyError> {
-    let wrong = |what, no| Err(ApplyError::Counter { what, no });
-    for &(no, by) in &delta.hub_devices {
-        if !meta.counters.hubs.add(no.0 as usize, by) {
-            return wrong("hub", no.0);
+fn update_counters(meta: &mut MachineMeta, delta: &Delta) -> Result<(), ApplyError> {
+    let mismatch = |counter, no| Err(ApplyError::Counter { counter, no });
+    for &(no, change) in &delta.hub_devices {
+        if !meta.counters.hubs.add(no.0 as usize, change) {
+            return mismatch("hub", no.0);
         }
         let stamp = meta.topology.hub(no).map(|hub| hub.stamp);
-        if let Some(stamp) = stamp.filter(|stamp| !meta.counters.stamps.add(stamp.0 as usize, by)) {
-            return wrong("stamp", stamp.0);
+        if let Some(stamp) = stamp.filter(|stamp| !meta.counters.stamps.add(stamp.0 as usize, change)) {
+            return mismatch("stamp", stamp.0);
         }
     }
-    for &(no, by) in &delta.hub_reserved {
-        if !meta.counters.hubs_reserved.add(no.0 as usize, by) {
-            return wrong("reservations of hub", no.0);
+    for &(no, change) in &delta.hub_reserved {
+        if !meta.counters.hubs_reserved.add(no.0 as usize, change) {
+            return mismatch("reservations of hub", no.0);
         }
     }
-    for &(no, by) in &delta.stamp_reserved {
-        if !meta.counters.stamps_reserved.add(no.0 as usize, by) {
-            return wrong("reservations of stamp", no.0);
+    for &(no, change) in &delta.stamp_reserved {
+        if !meta.counters.stamps_reserved.add(no.0 as usize, change) {
+            return mismatch("reservations of stamp", no.0);
         }
     }
-    for &(no, by) in &delta.scope_devices {
-        if !meta.counters.scopes.add(usize::from(no.0), by) {
-            return wrong("scope", no.0.into());
+    for &(no, change) in &delta.scope_devices {
+        if !meta.counters.scopes.add(usize::from(no.0), change) {
+            return mismatch("scope", no.0.into());
         }
     }
-    for &(no, by) in &delta.label_set_devices {
-        if !meta.counters.label_sets.add(usize::from(no.0), by) {
-            return wrong("label set", no.0.into());
+    for &(no, change) in &delta.label_set_devices {
+        if !meta.counters.label_sets.add(usize::from(no.0), change) {
+            return mismatch("label set", no.0.into());
         }
     }
     Ok(())
 }
 
 fn write_migration(
-    working: &mut Working<'_, Meta>,
-    meta: &mut Meta,
+    working: &mut WorkingSet<'_, MachineMeta>,
+    meta: &mut MachineMeta,
     change: &MigrationChange,
 ) -> Result<(), ApplyError> {
     let table = TableId::Migrations;
@@ -344,8 +331,8 @@ fn write_migration(
             let key = keys::migration(*no, MigrationRow::Triple(*wave, *source, *target));
             put(working, table, &key, &disk::encode_triple(triple))?;
         }
-        MigrationChange::History(no, at, entry) => {
-            let key = keys::migration(*no, MigrationRow::History(*at));
+        MigrationChange::History(no, index, entry) => {
+            let key = keys::migration(*no, MigrationRow::History(*index));
             match entry {
                 Some(entry) => {
                     put(working, table, &key, &disk::encode_phase_change(entry))?;
@@ -356,8 +343,8 @@ fn write_migration(
             }
         }
         MigrationChange::Chunk(no, chunk, Some(members)) => {
-            for (at, piece) in (0u16..).zip(disk::encode_chunk(members)) {
-                put(working, table, &keys::migration(*no, MigrationRow::Chunk(*chunk, at)), &piece)?;
+            for (index, piece) in (0u16..).zip(disk::encode_chunk(members)) {
+                put(working, table, &keys::migration(*no, MigrationRow::Chunk(*chunk, index)), &piece)?;
             }
             return Ok(());
         }
@@ -378,36 +365,43 @@ fn write_migration(
     Ok(())
 }
 
-fn drop_chunk(working: &mut Working<'_, Meta>, no: MigrationNo, chunk: ChunkNo) -> Result<(), ApplyError> {
+fn drop_chunk(
+    working: &mut WorkingSet<'_, MachineMeta>,
+    no: MigrationNo,
+    chunk: ChunkNo,
+) -> Result<(), ApplyError> {
     let table = TableId::Migrations;
     let first = keys::migration(no, MigrationRow::Chunk(chunk, 0));
     let hash = keys::row_hash(&working.key(), table, &first);
-    let Some(count) = Rows::get(working, table, hash, &first).map(|row| disk::chunk_pieces(&row)) else {
+    let Some(count) = RowSource::get(working, table, hash, &first).map(|row| disk::chunk_pieces(&row)) else {
         return Ok(());
     };
-    let count = pieces(count)?;
-    for at in 0..count {
-        remove(working, table, &keys::migration(no, MigrationRow::Chunk(chunk, at)));
+    let count = piece_count(count)?;
+    for index in 0..count {
+        remove(working, table, &keys::migration(no, MigrationRow::Chunk(chunk, index)));
     }
     Ok(())
 }
 
-/// Chunks and outcomes are gone by then.
-fn drop_migration(working: &mut Working<'_, Meta>, meta: &Meta, no: MigrationNo) {
+/// Removes a migration's remaining rows. Its chunks and member outcomes were removed earlier.
+fn drop_migration(working: &mut WorkingSet<'_, MachineMeta>, meta: &MachineMeta, no: MigrationNo) {
     let Some(migration) = meta.migrations.get(no) else { return };
-    let waves = (0u16..).zip(&migration.waves).map(|(at, wave)| (berth_core::WaveNo(at), wave));
-    let of_waves = waves.flat_map(|(at, wave)| {
+    let waves = (0u16..).zip(&migration.waves).map(|(index, wave)| (berth_core::WaveNo(index), wave));
+    let wave_rows = waves.flat_map(|(index, wave)| {
         let triples =
-            wave.triples.keys().map(move |(source, target)| MigrationRow::Triple(at, *source, *target));
-        triples.chain([MigrationRow::Wave(at)])
+            wave.triples.keys().map(move |(source, target)| MigrationRow::Triple(index, *source, *target));
+        triples.chain([MigrationRow::Wave(index)])
     });
-    let history = migration.history.keys().map(|at| MigrationRow::History(*at));
-    for row in of_waves.chain(history).chain([MigrationRow::Spec, MigrationRow::Head]) {
+    let history = migration.history.keys().map(|index| MigrationRow::History(*index));
+    for row in wave_rows.chain(history).chain([MigrationRow::Spec, MigrationRow::Head]) {
         remove(working, TableId::Migrations, &keys::migration(no, row));
     }
 }
 
-fn write_object(working: &mut Working<'_, Meta>, change: &TopologyChange) -> Result<(), ApplyError> {
+fn write_object(
+    working: &mut WorkingSet<'_, MachineMeta>,
+    change: &TopologyChange,
+) -> Result<(), ApplyError> {
     let objects = TableId::Objects;
     match change {
         TopologyChange::PutStamp(stamp) => {

@@ -1,28 +1,26 @@
-//! Linear hashing: which page a hash falls on, and which page splits next.
+//! Linear hashing: maps a hash to a page and chooses the next page to split.
 
-/// The page of `hash` in a table of `page_count` pages (at least one, at most [`super::PAGES_MAX`]).
+/// Returns the page for `hash`. `page_count` must be between 1 and [`super::PAGES_MAX`].
 ///
-/// With `n` pages and `2^level <= n < 2^(level+1)`, the pages below `n - 2^level` and their twins have split
-/// already and are told apart by one more bit of the hash.
+/// With `n` pages and `2^level <= n < 2^(level+1)`, the pages below `n - 2^level` have already split. One
+/// more bit of the hash selects between their halves.
 pub(crate) fn page_of(hash: u64, page_count: u32) -> u32 {
-    let half = half_of(page_count);
-    let wide = low_bits(hash, half * 2 - 1);
-    if wide < page_count { wide } else { low_bits(hash, half - 1) }
+    let base = floor_power_of_two(page_count);
+    let wide = low_bits(hash, base * 2 - 1);
+    if wide < page_count { wide } else { low_bits(hash, base - 1) }
 }
 
-/// The page whose rows are divided when a table grows from `page_count` to one page more: the new page is
-/// number `page_count` and takes the rows that [`page_of`] then gives it.
+/// Returns the page to split when the table grows by one. The new page has number `page_count`.
 pub(crate) fn split_source(page_count: u32) -> u32 {
-    page_count - half_of(page_count)
+    page_count - floor_power_of_two(page_count)
 }
 
-/// One byte of the hash that page numbers do not use, to find a row within its page.
+/// The top byte of the hash, which locates a row within its page. Page numbers do not use it.
 pub(crate) fn fingerprint(hash: u64) -> u8 {
     (hash >> 56) as u8
 }
 
-/// The largest power of two that is not above `page_count`.
-fn half_of(page_count: u32) -> u32 {
+fn floor_power_of_two(page_count: u32) -> u32 {
     1 << (31 - page_count.max(1).leading_zeros())
 }
 
@@ -37,7 +35,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn growing_by_one_page_moves_rows_only_from_the_split_page(hash: u64, count in 1_u32..5_000) {
+        fn split_moves_rows_only_from_source_page(hash: u64, count in 1_u32..5_000) {
             let before = page_of(hash, count);
             let after = page_of(hash, count + 1);
             prop_assert!(before < count);
@@ -50,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_one_page_takes_every_hash() {
+    fn single_page_takes_every_hash() {
         for hash in [0, 1, u64::MAX, 0x8000_0000_0000_0000] {
             assert_eq!(page_of(hash, 1), 0);
         }

@@ -1,30 +1,33 @@
-//! Tables as they come from a disk or from a peer: checked page by page, then turned into a root.
+//! Validates pages from disk or from a peer, and assembles them into a root.
 
 use super::address::{fingerprint, page_of};
-use super::layout::{self, PageDamage, Places};
+use super::layout::{self, PageDamage, RowCursor};
 use super::root::{Root, TableRoot, digest_at};
 use super::slot::new_version;
 use super::{HashKey, RowHash, TableId};
 
-/// The version of pages that were read, not written: any root covers them.
-pub(crate) const READ_VERSION: u64 = 1;
+/// The version of loaded pages. Every root can see it.
+pub(crate) const LOADED_VERSION: u64 = 1;
 
-/// Tables being read. Every page is checked: its form, and that each row lies where its hash says.
-pub struct Contents {
+/// Tables that are being loaded. Each page is checked for a valid layout and correctly placed rows.
+pub struct LoadedTables {
     tables: [TableRoot; TableId::COUNT],
     digest: u128,
     hash_key: HashKey,
     row_hash: RowHash,
 }
 
-impl Contents {
-    /// Tables without rows.
+impl LoadedTables {
     pub fn empty(hash_key: HashKey, row_hash: RowHash) -> Self {
         Self { tables: std::array::from_fn(|_| TableRoot::empty()), digest: 0, hash_key, row_hash }
     }
 
-    /// Tables that will have these page counts, their pages yet to come. A count of 0 stands for 1.
-    pub fn expecting(hash_key: HashKey, row_hash: RowHash, page_counts: [u32; TableId::COUNT]) -> Self {
+    /// Creates tables with the given page counts, to be filled by [`Self::add_page`]. A count of 0 means 1.
+    pub fn with_page_counts(
+        hash_key: HashKey,
+        row_hash: RowHash,
+        page_counts: [u32; TableId::COUNT],
+    ) -> Self {
         let mut contents = Self::empty(hash_key, row_hash);
         for (table, pages) in contents.tables.iter_mut().zip(page_counts) {
             table.size.pages = pages.max(1);
@@ -32,12 +35,7 @@ impl Contents {
         contents
     }
 
-    /// Adds one page.
-    ///
-    /// # Errors
-    ///
-    /// If the bytes are not a page, the number is past the last page, or a row belongs into another page. Each
-    /// page may be added once only.
+    /// Validates and adds a page. The caller must add each page at most once.
     pub fn add_page(&mut self, table: TableId, number: u32, bytes: &[u8]) -> Result<(), PageDamage> {
         layout::check(bytes)?;
         let root = &mut self.tables[table.index()];
@@ -45,18 +43,18 @@ impl Contents {
             return Err(PageDamage::NoSuchPage { page: number, pages: root.size.pages });
         }
         let mut digest = 0_u128;
-        let mut places = Places::all(bytes);
-        while let Some(place) = places.next(bytes) {
-            let hash = (self.row_hash)(&self.hash_key, table, &bytes[place.start + 1..place.value]);
-            let belongs = page_of(hash, root.size.pages);
-            if belongs != number || bytes[layout::HEADER_BYTES + place.index] != fingerprint(hash) {
-                return Err(PageDamage::Misplaced { row: place.index, page: number, belongs });
+        let mut cursor = RowCursor::all(bytes);
+        while let Some(location) = cursor.next(bytes) {
+            let hash = (self.row_hash)(&self.hash_key, table, &bytes[location.start + 1..location.value]);
+            let expected_page = page_of(hash, root.size.pages);
+            if expected_page != number || bytes[layout::HEADER_BYTES + location.index] != fingerprint(hash) {
+                return Err(PageDamage::Misplaced { row: location.index, page: number, expected_page });
             }
-            digest = digest.wrapping_add(digest_at(table, bytes, place));
+            digest = digest.wrapping_add(digest_at(table, bytes, location));
         }
-        root.spine.grow(number + 1);
-        if let Some(slot) = root.spine.slot(number) {
-            slot.put(new_version(READ_VERSION, None, bytes));
+        root.slots.grow(number + 1);
+        if let Some(slot) = root.slots.slot(number) {
+            slot.put(new_version(LOADED_VERSION, None, bytes));
         }
         root.size.rows += layout::row_count(bytes) as u64;
         root.size.bytes += bytes.len() as u64;
@@ -69,20 +67,18 @@ impl Contents {
         self.digest
     }
 
-    /// How many rows the table has so far.
     pub fn row_count(&self, table: TableId) -> u64 {
         self.tables[table.index()].size.rows
     }
 
-    /// The key of the page hash.
     pub fn hash_key(&self) -> HashKey {
         self.hash_key
     }
 
-    /// The rows, to be read before they are published.
+    /// Returns a temporary root for reading the rows before they are published.
     pub(crate) fn rows(&self) -> Root<()> {
         Root {
-            version: READ_VERSION,
+            version: LOADED_VERSION,
             tables: self.tables.clone(),
             digest: self.digest,
             hash_key: self.hash_key,

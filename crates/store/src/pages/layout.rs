@@ -1,95 +1,52 @@
-//! The bytes of one page: how rows lie in it, are found in it, and are changed.
+//! The page format, with functions to find and modify rows.
 //!
 //! ```text
 //! format u8 | flags u8 | rows u16 | fingerprint u8 x rows | length (u8 or u16) x rows | row x rows
 //! row = key length u8 | key | value
 //! ```
 //!
-//! Numbers are little-endian. A length counts the bytes of a row; lengths take one byte each until a row is
-//! longer than 255 bytes, then two (flag [`WIDE`]). A row is found by searching the fingerprints and adding
-//! up the lengths before it: three bytes of overhead a row, and no offset to rewrite when a row grows.
+//! Numbers are little-endian. Each length is the size of one row. Lengths take one byte until a row exceeds
+//! 255 bytes, and two bytes after that (flag [`WIDE`]). A lookup searches the fingerprints and sums the
+//! preceding lengths. The overhead is three bytes per row, and no offsets change when a row grows.
 //!
-//! Readers of these functions meet only pages that [`check`] accepted, but none of them panics on others.
+//! The read functions expect pages that pass [`check`], but do not panic on other input.
 
 use super::{KEY_BYTES_MAX, PAGE_BYTES_MAX, VALUE_BYTES_MAX, address::fingerprint};
 
-/// The only page format so far.
 const FORMAT: u8 = 1;
 /// Flag: lengths are two bytes.
 const WIDE: u8 = 1;
 /// Bytes before the fingerprints.
 pub(crate) const HEADER_BYTES: usize = 4;
-/// Most rows of one page: they are counted in two bytes.
+/// The row count is stored in two bytes.
 pub(crate) const ROWS_MAX: usize = u16::MAX as usize;
-/// Longest row, its own key length byte included.
+/// Includes the key length byte.
 const ROW_BYTES_MAX: usize = 1 + KEY_BYTES_MAX + VALUE_BYTES_MAX;
 
-/// Why bytes are not a page.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PageDamage {
-    /// It has no complete header.
     #[error("page of {bytes} bytes has no complete header")]
-    Short {
-        /// What there is.
-        bytes: usize,
-    },
+    Short { bytes: usize },
     /// Written by another release, or not a page at all.
     #[error("page format {format} with flags {flags} is unknown; this release reads format 1")]
-    UnknownFormat {
-        /// First byte.
-        format: u8,
-        /// Second byte.
-        flags: u8,
-    },
-    /// It is longer than [`PAGE_BYTES_MAX`].
+    UnknownFormat { format: u8, flags: u8 },
     #[error("page of {bytes} bytes; at most {PAGE_BYTES_MAX} fit")]
-    TooLarge {
-        /// What there is.
-        bytes: usize,
-    },
-    /// The rows do not fill the page exactly.
-    #[error("page says {rows} rows of {expected} bytes in total, but is {bytes} bytes long")]
-    WrongLength {
-        /// Rows it says it has.
-        rows: usize,
-        /// Bytes these would take.
-        expected: usize,
-        /// Bytes there are.
-        bytes: usize,
-    },
+    TooLarge { bytes: usize },
+    #[error("page declares {rows} rows and {expected} bytes, but is {bytes} bytes long")]
+    WrongLength { rows: usize, expected: usize, bytes: usize },
     /// A row is too short for its key, or too long.
     #[error("row {row} of {bytes} bytes has a key of {key_bytes} bytes")]
-    BadRow {
-        /// Its place in the page.
-        row: usize,
-        /// Its length.
-        bytes: usize,
-        /// The length of its key, as it says.
-        key_bytes: usize,
-    },
-    /// The page's number is past the last page of its table.
+    BadRow { row: usize, bytes: usize, key_bytes: usize },
     #[error("page {page} is past the last of {pages} pages")]
-    NoSuchPage {
-        /// Its number.
-        page: u32,
-        /// How many pages the table has.
-        pages: u32,
-    },
-    /// A row carries another fingerprint than its key's hash, or lies in a page that its hash does not name.
-    #[error("row {row} of page {page} belongs elsewhere: its key hashes to page {belongs}")]
-    Misplaced {
-        /// Its place in the page.
-        row: usize,
-        /// The page it was found in.
-        page: u32,
-        /// The page of its hash.
-        belongs: u32,
-    },
+    NoSuchPage { page: u32, pages: u32 },
+    /// A row's fingerprint or page does not match the hash of its key.
+    #[error("row {row} of page {page} belongs elsewhere: its key hashes to page {expected_page}")]
+    Misplaced { row: usize, page: u32, expected_page: u32 },
 }
 
-/// Where a row lies in its page.
+/// A row's index and byte offsets within its page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RowPlace {
+pub(crate) struct RowLocation {
     pub(crate) index: usize,
     /// First byte of the row (its key length).
     pub(crate) start: usize,
@@ -111,18 +68,18 @@ pub(crate) fn check(page: &[u8]) -> Result<(), PageDamage> {
         return Err(PageDamage::TooLarge { bytes: page.len() });
     }
     let rows = usize::from(u16::from_le_bytes([low, high]));
-    let shape = Shape { rows, width: width_of(flags) };
-    let rows_at = shape.rows_at();
-    let expected = match page.get(shape.lengths_at()..rows_at) {
-        Some(lengths) => rows_at + sum_lengths(lengths, shape.width),
-        None => rows_at,
+    let header = PageHeader { rows, width: width_of(flags) };
+    let rows_offset = header.rows_offset();
+    let expected = match page.get(header.lengths_offset()..rows_offset) {
+        Some(lengths) => rows_offset + sum_lengths(lengths, header.width),
+        None => rows_offset,
     };
     if expected != page.len() {
         return Err(PageDamage::WrongLength { rows, expected, bytes: page.len() });
     }
-    let mut start = rows_at;
+    let mut start = rows_offset;
     for row in 0..rows {
-        let bytes = shape.length(page, row);
+        let bytes = header.length(page, row);
         let key_bytes = page.get(start).copied().map_or(0, usize::from);
         if bytes < 1 + key_bytes || bytes > ROW_BYTES_MAX || bytes - 1 - key_bytes > VALUE_BYTES_MAX {
             return Err(PageDamage::BadRow { row, bytes, key_bytes });
@@ -132,74 +89,72 @@ pub(crate) fn check(page: &[u8]) -> Result<(), PageDamage> {
     Ok(())
 }
 
-/// An empty page.
+/// Resets `page` to a valid page without rows.
 pub(crate) fn clear(page: &mut Vec<u8>) {
     page.clear();
     page.extend_from_slice(&[FORMAT, 0, 0, 0]);
 }
 
-/// How many rows the page holds.
 pub(crate) fn row_count(page: &[u8]) -> usize {
-    Shape::of(page).rows
+    PageHeader::parse(page).rows
 }
 
 /// Finds the row with exactly this key.
-pub(crate) fn find(page: &[u8], hash: u64, key: &[u8]) -> Option<RowPlace> {
-    let mut places = Places::with_fingerprint(page, hash);
-    while let Some(place) = places.next(page) {
-        if page.get(place.start + 1..place.value) == Some(key) {
-            return Some(place);
+pub(crate) fn find(page: &[u8], hash: u64, key: &[u8]) -> Option<RowLocation> {
+    let mut cursor = RowCursor::with_fingerprint(page, hash);
+    while let Some(location) = cursor.next(page) {
+        if page.get(location.start + 1..location.value) == Some(key) {
+            return Some(location);
         }
     }
     None
 }
 
-/// Walks over the rows of a page, all of them or those with one fingerprint. It holds no borrow of the page,
-/// so that iterators can own both.
+/// Iterates over all rows of a page, or over those with one fingerprint. It does not borrow the page, so one
+/// struct can own both.
 #[derive(Debug, Clone)]
-pub(crate) struct Places {
-    shape: Shape,
-    wanted: Option<u8>,
-    /// The next row to look at, and where it starts.
+pub(crate) struct RowCursor {
+    header: PageHeader,
+    filter: Option<u8>,
+    /// The index of the next row to examine. `start` is its offset.
     index: usize,
     start: usize,
 }
 
-impl Places {
+impl RowCursor {
     pub(crate) fn all(page: &[u8]) -> Self {
-        let shape = Shape::of(page);
-        Self { shape, wanted: None, index: 0, start: shape.rows_at() }
+        let header = PageHeader::parse(page);
+        Self { header, filter: None, index: 0, start: header.rows_offset() }
     }
 
     pub(crate) fn with_fingerprint(page: &[u8], hash: u64) -> Self {
-        Self { wanted: Some(fingerprint(hash)), ..Self::all(page) }
+        Self { filter: Some(fingerprint(hash)), ..Self::all(page) }
     }
 
-    pub(crate) fn next(&mut self, page: &[u8]) -> Option<RowPlace> {
+    pub(crate) fn next(&mut self, page: &[u8]) -> Option<RowLocation> {
         self.next_bounds(page)?.read(page)
     }
 
-    /// The next row, told from the head of the page alone: the row itself is not looked at.
+    /// Locates the next row from the fingerprints and lengths, without reading the row.
     pub(crate) fn next_bounds(&mut self, page: &[u8]) -> Option<RowBounds> {
-        if let Some(wanted) = self.wanted {
-            let ahead = page.get(HEADER_BYTES + self.index..HEADER_BYTES + self.shape.rows)?;
-            let skip = memchr::memchr(wanted, ahead)?;
-            let width = self.shape.width;
-            let lengths = self.shape.lengths_at() + self.index * width;
+        if let Some(filter) = self.filter {
+            let ahead = page.get(HEADER_BYTES + self.index..HEADER_BYTES + self.header.rows)?;
+            let skip = memchr::memchr(filter, ahead)?;
+            let width = self.header.width;
+            let lengths = self.header.lengths_offset() + self.index * width;
             self.start += sum_lengths(page.get(lengths..lengths + skip * width)?, width);
             self.index += skip;
         }
-        if self.index >= self.shape.rows {
+        if self.index >= self.header.rows {
             return None;
         }
         let (index, start) = (self.index, self.start);
         self.index += 1;
-        self.start += self.shape.length(page, index);
+        self.start += self.header.length(page, index);
         Some(RowBounds { index, start, end: self.start })
     }
 }
 
-/// Where a row begins and ends.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RowBounds {
     index: usize,
@@ -208,96 +163,95 @@ pub(crate) struct RowBounds {
 }
 
 impl RowBounds {
-    /// Asks memory for the row, of which the first and the last byte may lie apart.
-    pub(crate) fn touch(self, page: &[u8]) -> u8 {
-        let byte = |at: usize| page.get(at).copied().unwrap_or_default();
+    /// Prefetches the row by reading its first and last bytes, which can be in different cache lines.
+    pub(crate) fn prefetch(self, page: &[u8]) -> u8 {
+        let byte = |offset: usize| page.get(offset).copied().unwrap_or_default();
         byte(self.start) ^ byte(self.end.wrapping_sub(1))
     }
 
-    /// Where its value begins.
-    pub(crate) fn read(self, page: &[u8]) -> Option<RowPlace> {
+    /// Reads the key length to locate the value.
+    pub(crate) fn read(self, page: &[u8]) -> Option<RowLocation> {
         let Self { index, start, end } = self;
         let value = start + 1 + usize::from(*page.get(start)?);
-        (value <= end && end <= page.len()).then_some(RowPlace { index, start, value, end })
+        (value <= end && end <= page.len()).then_some(RowLocation { index, start, value, end })
     }
 }
 
-/// Adds a row that the page does not hold, and says where. The caller has checked the bounds of key, value and
-/// row count.
-pub(crate) fn append(page: &mut Vec<u8>, hash: u64, key: &[u8], value: &[u8]) -> RowPlace {
+/// Appends a row with a new key. The caller must check the limits on key size, value size and row count.
+pub(crate) fn append(page: &mut Vec<u8>, hash: u64, key: &[u8], value: &[u8]) -> RowLocation {
     let bytes = 1 + key.len() + value.len();
     if bytes > usize::from(u8::MAX) {
         widen(page);
     }
-    let shape = Shape::of(page);
+    let header = PageHeader::parse(page);
     let old_len = page.len();
-    let (lengths_at, rows_at) = (shape.lengths_at(), shape.rows_at());
-    page.resize(old_len + 1 + shape.width, 0);
-    page.copy_within(rows_at..old_len, rows_at + 1 + shape.width);
-    page.copy_within(lengths_at..rows_at, lengths_at + 1);
-    page[lengths_at] = fingerprint(hash);
-    put_length(&mut page[rows_at + 1..], shape.width, bytes);
-    put_row_count(page, shape.rows + 1);
+    let (lengths_offset, rows_offset) = (header.lengths_offset(), header.rows_offset());
+    page.resize(old_len + 1 + header.width, 0);
+    page.copy_within(rows_offset..old_len, rows_offset + 1 + header.width);
+    page.copy_within(lengths_offset..rows_offset, lengths_offset + 1);
+    page[lengths_offset] = fingerprint(hash);
+    put_length(&mut page[rows_offset + 1..], header.width, bytes);
+    put_row_count(page, header.rows + 1);
     let start = page.len();
     page.push(key.len() as u8);
     page.extend_from_slice(key);
     page.extend_from_slice(value);
-    RowPlace { index: shape.rows, start, value: start + 1 + key.len(), end: page.len() }
+    RowLocation { index: header.rows, start, value: start + 1 + key.len(), end: page.len() }
 }
 
-/// Gives the row at `place` another value, and says where it lies now.
-pub(crate) fn set_value(page: &mut Vec<u8>, place: RowPlace, value: &[u8]) -> RowPlace {
-    let old = place.end - place.value;
+/// Replaces a row's value and returns the row's new location.
+pub(crate) fn set_value(page: &mut Vec<u8>, location: RowLocation, value: &[u8]) -> RowLocation {
+    let old = location.end - location.value;
     if old == value.len() {
-        page[place.value..place.end].copy_from_slice(value);
-        return place;
+        page[location.value..location.end].copy_from_slice(value);
+        return location;
     }
-    let bytes = place.value - place.start + value.len();
-    let mut place = place;
+    let bytes = location.value - location.start + value.len();
+    let mut location = location;
     if bytes > usize::from(u8::MAX) {
         let widened = widen(page);
-        place = RowPlace {
-            start: place.start + widened,
-            value: place.value + widened,
-            end: place.end + widened,
-            ..place
+        location = RowLocation {
+            start: location.start + widened,
+            value: location.value + widened,
+            end: location.end + widened,
+            ..location
         };
     }
-    let shape = Shape::of(page);
-    put_length(&mut page[shape.lengths_at() + place.index * shape.width..], shape.width, bytes);
+    let header = PageHeader::parse(page);
+    put_length(&mut page[header.lengths_offset() + location.index * header.width..], header.width, bytes);
     let old_len = page.len();
     if value.len() > old {
-        let more = value.len() - old;
-        page.resize(old_len + more, 0);
-        page.copy_within(place.end..old_len, place.end + more);
+        let growth = value.len() - old;
+        page.resize(old_len + growth, 0);
+        page.copy_within(location.end..old_len, location.end + growth);
     } else {
-        let less = old - value.len();
-        page.copy_within(place.end..old_len, place.end - less);
-        page.truncate(old_len - less);
+        let shrinkage = old - value.len();
+        page.copy_within(location.end..old_len, location.end - shrinkage);
+        page.truncate(old_len - shrinkage);
     }
-    let end = place.value + value.len();
-    page[place.value..end].copy_from_slice(value);
-    RowPlace { end, ..place }
+    let end = location.value + value.len();
+    page[location.value..end].copy_from_slice(value);
+    RowLocation { end, ..location }
 }
 
-/// Takes the row at `place` out of the page.
-pub(crate) fn remove(page: &mut Vec<u8>, place: RowPlace) {
-    let shape = Shape::of(page);
-    let length_at = shape.lengths_at() + place.index * shape.width;
-    page.drain(place.start..place.end);
-    page.drain(length_at..length_at + shape.width);
-    page.remove(HEADER_BYTES + place.index);
-    put_row_count(page, shape.rows - 1);
+pub(crate) fn remove(page: &mut Vec<u8>, location: RowLocation) {
+    let header = PageHeader::parse(page);
+    let length_offset = header.lengths_offset() + location.index * header.width;
+    page.drain(location.start..location.end);
+    page.drain(length_offset..length_offset + header.width);
+    page.remove(HEADER_BYTES + location.index);
+    put_row_count(page, header.rows - 1);
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Shape {
+struct PageHeader {
     rows: usize,
+    /// Bytes per length: 1 or 2.
     width: usize,
 }
 
-impl Shape {
-    fn of(page: &[u8]) -> Self {
+impl PageHeader {
+    fn parse(page: &[u8]) -> Self {
         match *page {
             [_, flags, low, high, ..] => {
                 Self { rows: usize::from(u16::from_le_bytes([low, high])), width: width_of(flags) }
@@ -306,20 +260,20 @@ impl Shape {
         }
     }
 
-    fn lengths_at(self) -> usize {
+    fn lengths_offset(self) -> usize {
         HEADER_BYTES + self.rows
     }
 
-    fn rows_at(self) -> usize {
+    fn rows_offset(self) -> usize {
         HEADER_BYTES + self.rows * (1 + self.width)
     }
 
     fn length(self, page: &[u8], row: usize) -> usize {
-        let at = self.lengths_at() + row * self.width;
+        let offset = self.lengths_offset() + row * self.width;
         if self.width == 1 {
-            page.get(at).copied().map_or(0, usize::from)
+            page.get(offset).copied().map_or(0, usize::from)
         } else {
-            page.get(at..at + 2).map_or(0, |two| usize::from(u16::from_le_bytes([two[0], two[1]])))
+            page.get(offset..offset + 2).map_or(0, |pair| usize::from(u16::from_le_bytes([pair[0], pair[1]])))
         }
     }
 }
@@ -330,38 +284,38 @@ fn width_of(flags: u8) -> usize {
 
 fn sum_lengths(lengths: &[u8], width: usize) -> usize {
     if width == 1 {
-        // Sixteen-bit lanes let the compiler add many lengths at a time; 255 x 257 still fits a lane.
-        lengths.chunks(256).map(|some| usize::from(some.iter().map(|&l| u16::from(l)).sum::<u16>())).sum()
+        // 16-bit sums let the compiler vectorize the loop. A sum of 256 lengths cannot overflow.
+        lengths.chunks(256).map(|chunk| usize::from(chunk.iter().map(|&l| u16::from(l)).sum::<u16>())).sum()
     } else {
-        lengths.chunks_exact(2).map(|two| usize::from(u16::from_le_bytes([two[0], two[1]]))).sum()
+        lengths.chunks_exact(2).map(|pair| usize::from(u16::from_le_bytes([pair[0], pair[1]]))).sum()
     }
 }
 
-fn put_length(at: &mut [u8], width: usize, bytes: usize) {
+fn put_length(out: &mut [u8], width: usize, bytes: usize) {
     let le = (bytes as u16).to_le_bytes();
-    at[..width].copy_from_slice(&le[..width]);
+    out[..width].copy_from_slice(&le[..width]);
 }
 
 fn put_row_count(page: &mut [u8], rows: usize) {
     page[2..4].copy_from_slice(&(rows as u16).to_le_bytes());
 }
 
-/// Makes every length two bytes; says by how many bytes the rows moved.
+/// Converts all lengths to two bytes. Returns how far the rows moved.
 fn widen(page: &mut Vec<u8>) -> usize {
-    let shape = Shape::of(page);
-    if shape.width == 2 {
+    let header = PageHeader::parse(page);
+    if header.width == 2 {
         return 0;
     }
-    let (lengths_at, rows_at, old_len) = (shape.lengths_at(), shape.rows_at(), page.len());
-    page.resize(old_len + shape.rows, 0);
-    page.copy_within(rows_at..old_len, rows_at + shape.rows);
-    for row in (0..shape.rows).rev() {
-        let length = page[lengths_at + row];
-        page[lengths_at + 2 * row] = length;
-        page[lengths_at + 2 * row + 1] = 0;
+    let (lengths_offset, rows_offset, old_len) = (header.lengths_offset(), header.rows_offset(), page.len());
+    page.resize(old_len + header.rows, 0);
+    page.copy_within(rows_offset..old_len, rows_offset + header.rows);
+    for row in (0..header.rows).rev() {
+        let length = page[lengths_offset + row];
+        page[lengths_offset + 2 * row] = length;
+        page[lengths_offset + 2 * row + 1] = 0;
     }
     page[1] |= WIDE;
-    shape.rows
+    header.rows
 }
 
 #[cfg(test)]
@@ -370,11 +324,10 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    /// All rows of a page.
     fn rows(page: &[u8]) -> BTreeMap<Vec<u8>, Vec<u8>> {
-        let mut places = Places::all(page);
+        let mut cursor = RowCursor::all(page);
         let mut found = BTreeMap::new();
-        while let Some(p) = places.next(page) {
+        while let Some(p) = cursor.next(page) {
             found.insert(page[p.start + 1..p.value].to_vec(), page[p.value..p.end].to_vec());
         }
         found
@@ -386,7 +339,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_page_holds_what_a_map_holds(
+        fn page_matches_map_model(
             changes in prop::collection::vec(
                 (prop::collection::vec(0_u8..4, 0..4), prop::option::of(0_usize..600)), 0..80)
         ) {
@@ -394,20 +347,20 @@ mod tests {
             clear(&mut page);
             let mut model = BTreeMap::new();
             for (key, value) in changes {
-                let place = find(&page, hash(&key), &key);
-                prop_assert_eq!(place.is_some(), model.contains_key(&key));
-                match (value, place) {
-                    (Some(len), place) => {
+                let location = find(&page, hash(&key), &key);
+                prop_assert_eq!(location.is_some(), model.contains_key(&key));
+                match (value, location) {
+                    (Some(len), location) => {
                         let value = vec![len as u8; len];
-                        let place = match place {
-                            Some(place) => set_value(&mut page, place, &value),
+                        let location = match location {
+                            Some(location) => set_value(&mut page, location, &value),
                             None => append(&mut page, hash(&key), &key, &value),
                         };
-                        prop_assert_eq!(find(&page, hash(&key), &key), Some(place));
+                        prop_assert_eq!(find(&page, hash(&key), &key), Some(location));
                         model.insert(key, value);
                     }
-                    (None, Some(place)) => {
-                        remove(&mut page, place);
+                    (None, Some(location)) => {
+                        remove(&mut page, location);
                         model.remove(&key);
                     }
                     (None, None) => {}
@@ -419,31 +372,31 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_never_panic_a_reader(bytes in prop::collection::vec(any::<u8>(), 0..300), key: Vec<u8>) {
+        fn reading_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300), key: Vec<u8>) {
             let _ = check(&bytes);
             let _ = find(&bytes, hash(&key), &key);
-            let _ = rows_or_fewer(&bytes);
+            let _ = count_readable_rows(&bytes);
         }
 
         #[test]
-        fn a_damaged_page_never_panics_a_reader(at in 0_usize..4_000, flip in 1_u8..) {
+        fn reading_damaged_page_never_panics(offset in 0_usize..4_000, flip in 1_u8..) {
             let mut page = Vec::new();
             clear(&mut page);
             for n in 0_u32..60 {
                 append(&mut page, hash(&n.to_le_bytes()), &n.to_le_bytes(), &[n as u8; 44]);
             }
-            let at = at % page.len();
-            page[at] ^= flip;
+            let offset = offset % page.len();
+            page[offset] ^= flip;
             let _ = check(&page);
-            let _ = rows_or_fewer(&page);
+            let _ = count_readable_rows(&page);
             let _ = find(&page, hash(&[1, 0, 0, 0]), &[1, 0, 0, 0]);
         }
     }
 
-    fn rows_or_fewer(page: &[u8]) -> usize {
-        let mut places = Places::all(page);
+    fn count_readable_rows(page: &[u8]) -> usize {
+        let mut cursor = RowCursor::all(page);
         let mut count = 0;
-        while places.next(page).is_some() {
+        while cursor.next(page).is_some() {
             count += 1;
         }
         count

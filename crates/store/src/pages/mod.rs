@@ -1,13 +1,13 @@
-//! Paged tables in memory: bytes to bytes, hashed, immutable, published by one swap.
+//! In-memory hash tables of byte strings, with copy-on-write pages and snapshot reads.
 //!
-//! A *table* spreads its rows over pages by linear hashing: a keyed hash of the key names the page, and one
-//! page at a time splits when the mean page grows past [`PAGE_TARGET_BYTES`]. Pages never merge: a directory
-//! that shrinks keeps its page count, and small pages cost little.
+//! A table distributes its rows over pages by linear hashing. A keyed hash of the row's key selects the page.
+//! One page splits whenever the mean page size exceeds [`PAGE_TARGET_BYTES`]. Pages never merge, because
+//! small pages cost little.
 //!
-//! A page is an immutable byte string with the version that wrote it. A [`Root`] names one version of all
-//! tables; a reader that holds a root sees that version for as long as it likes, and never waits for the
-//! writer. The one writer collects changes in a [`Working`] set, which reads its own writes, and either
-//! publishes all of them as the next root or drops them all.
+//! A page is an immutable, versioned byte string. A [`Root`] is one version of all tables. A reader sees that
+//! version for as long as it holds the root, and never waits for the writer. The single writer collects
+//! changes in a [`WorkingSet`], which reads its own writes. It then publishes them atomically as the next
+//! root, or discards them.
 //!
 //! ```
 //! use berth_store::pages::{HashKey, Pages, TableId, page_hash};
@@ -31,8 +31,8 @@
 //! # }
 //! ```
 //!
-//! This module knows nothing of devices, clocks or disks: callers choose what is hashed, and `disk` makes
-//! roots durable.
+//! This module has no domain logic, clock or I/O. Callers supply the hash function, and `disk` persists
+//! roots.
 
 mod address;
 mod contents;
@@ -46,34 +46,34 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub use contents::Contents;
-pub(crate) use contents::READ_VERSION;
+pub(crate) use contents::LOADED_VERSION;
+pub use contents::LoadedTables;
 pub use digest::row_digest;
 pub use layout::PageDamage;
 pub(crate) use root::page_digest;
 pub use root::{Candidates, PageRows, PageView, Root, Row};
-pub use working::Working;
-pub use writer::{Pages, Published};
+pub use working::WorkingSet;
+pub use writer::{Pages, RootReader};
 
 use std::hash::Hasher;
 
-/// Longest key of a row, in bytes: its length is stored in one byte.
+/// The key length is stored in one byte.
 pub const KEY_BYTES_MAX: usize = 255;
 
-/// Longest value of a row, in bytes: larger objects are cut by the caller, so that pages stay small.
+/// Keeps pages small. Callers must split larger objects.
 pub const VALUE_BYTES_MAX: usize = 4_096;
 
-/// Mean page size, in bytes, past which the next page splits. Smaller pages copy faster, larger ones waste
-/// less memory on headers; at 2 KiB a row of 44 bytes takes 50 bytes of memory in all.
+/// A page splits when the mean page size exceeds this. Smaller pages are faster to copy, and larger ones have
+/// less header overhead. At 2 KiB, a 44-byte row uses 50 bytes of memory.
 pub const PAGE_TARGET_BYTES: u64 = 2_048;
 
-/// Most pages of one table: 2^30 keeps the split arithmetic within 32 bits; at 2 KiB that is 2 TiB a table.
+/// Maximum pages per table. It keeps the split arithmetic within 32 bits and allows 2 TiB per table.
 pub const PAGES_MAX: u32 = 1 << 30;
 
-/// Largest page, in bytes: a page is sent and stored as one object. Only many keys of one hash could reach it.
+/// Maximum page size, because a page is stored and sent as one object. Only many colliding keys can reach it.
 pub const PAGE_BYTES_MAX: usize = 1_000_000;
 
-/// The tables of a node. A new one is added at the end, and [`TableId::ALL`] with it.
+/// The numbers are stored on disk. Add new tables at the end, here and in [`TableId::ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum TableId {
@@ -81,15 +81,15 @@ pub enum TableId {
     Devices = 0,
     /// Registration ID to device ID, where the two differ.
     Registrations = 1,
-    /// Request ID to remembered outcome.
+    /// Request ID to stored outcome, for deduplicating retries.
     Replies = 2,
-    /// Order in which remembered outcomes are evicted.
+    /// Sequence number to request ID: the eviction order of `Replies`.
     ReplyOrder = 3,
     /// Stamps, hubs, scopes, routes and other small objects.
     Objects = 4,
     /// Interned label sets.
     LabelSets = 5,
-    /// Migrations, their members, and how these left.
+    /// Migrations, their members and member outcomes.
     Migrations = 6,
 }
 
@@ -105,15 +105,12 @@ impl TableId {
         Self::Migrations,
     ];
 
-    /// How many tables there are.
     pub const COUNT: usize = Self::ALL.len();
 
-    /// Its number, as stored.
     pub const fn number(self) -> u8 {
         self as u8
     }
 
-    /// The table with this number, if there is one.
     pub fn from_number(number: u8) -> Option<Self> {
         Self::ALL.get(usize::from(number)).copied()
     }
@@ -123,19 +120,19 @@ impl TableId {
     }
 }
 
-/// The secret of the page hash, fixed for the life of a cluster, so that chosen keys cannot flood one page.
+/// The secret key of the page hash. It prevents hash flooding and is fixed for the life of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct HashKey(pub [u8; 16]);
 
 impl std::fmt::Debug for HashKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Whoever knows the key can choose IDs that share a page, so it stays out of logs.
+        // Keep the key out of logs: it would let an attacker choose IDs that share a page.
         f.write_str("HashKey(..)")
     }
 }
 
-/// Computes the hash of a row's key again when its page splits or is verified. It must give what the caller
-/// passed to [`Working::put`] for the same key.
+/// Recomputes a row's hash when its page is split or verified. It must return the hash that was passed to
+/// [`WorkingSet::put`].
 pub type RowHash = fn(&HashKey, TableId, &[u8]) -> u64;
 
 /// SipHash-1-3 of `bytes` under `key`: the hash that places rows in pages.
@@ -145,43 +142,18 @@ pub fn page_hash(key: &HashKey, bytes: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// Why a change of a table was refused. Nothing has changed.
+/// A rejected change. The rows are unmodified.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PageError {
-    /// The key is longer than [`KEY_BYTES_MAX`].
     #[error("key of {bytes} bytes in table {table:?}: at most {KEY_BYTES_MAX} fit; shorten the key")]
-    KeyTooLong {
-        /// Where it was put.
-        table: TableId,
-        /// Its length.
-        bytes: usize,
-    },
-    /// The value is longer than [`VALUE_BYTES_MAX`].
+    KeyTooLong { table: TableId, bytes: usize },
     #[error("value of {bytes} bytes in table {table:?}: at most {VALUE_BYTES_MAX} fit; store it in parts")]
-    ValueTooLong {
-        /// Where it was put.
-        table: TableId,
-        /// Its length.
-        bytes: usize,
-    },
-    /// The page that the hash names holds as many rows, or bytes, as a page can.
+    ValueTooLong { table: TableId, bytes: usize },
     #[error(
-        "page {page} of table {table:?} is full with {rows} rows: too many keys share one hash; spread what is hashed"
+        "page {page} of table {table:?} is full with {rows} rows: too many keys share one hash; hash more \
+         of the key"
     )]
-    PageFull {
-        /// Where it was put.
-        table: TableId,
-        /// The page that is full.
-        page: u32,
-        /// The rows it holds.
-        rows: usize,
-    },
-    /// The hash key of tables with rows cannot change.
-    #[error(
-        "the tables hold {rows} rows placed under another hash key; a hash key is set only while they are empty"
-    )]
-    HashKeyInUse {
-        /// The rows they hold.
-        rows: u64,
-    },
+    PageFull { table: TableId, page: u32, rows: usize },
+    #[error("cannot change the hash key: the tables hold {rows} rows and must be empty")]
+    HashKeyInUse { rows: u64 },
 }

@@ -1,15 +1,16 @@
-//! A root: one version of all tables, readable for as long as it is held.
+//! Read access to one immutable version of all tables.
 
 use super::address::page_of;
-use super::layout::{self, PageDamage, Places, RowPlace};
-use super::slot::{PageGuard, PageVersion, Slot, Spine};
+use super::layout::{self, PageDamage, RowCursor, RowLocation};
+use super::slot::{PageGuard, PageVersion, Slot, SlotArray};
 use super::{HashKey, RowHash, TableId, row_digest};
 use std::ops::Deref;
 
-/// Keys that are looked for together: a thread holds up to eight pages without touching a shared counter.
+/// Keys per lookup group. `arc-swap` lets a thread hold up to eight pages without updating a shared reference
+/// count.
 const GROUP_KEYS: usize = 6;
 
-/// One published version of all tables, with the caller's own `M` beside it.
+/// One published version of all tables, with caller-defined metadata `M`.
 pub struct Root<M> {
     pub(crate) version: u64,
     pub(crate) tables: [TableRoot; TableId::COUNT],
@@ -22,11 +23,10 @@ pub struct Root<M> {
 /// One version of one table.
 #[derive(Clone)]
 pub(crate) struct TableRoot {
-    pub(crate) spine: Spine,
+    pub(crate) slots: SlotArray,
     pub(crate) size: TableSize,
 }
 
-/// How much a table holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TableSize {
     pub(crate) pages: u32,
@@ -36,28 +36,25 @@ pub(crate) struct TableSize {
 
 impl TableRoot {
     pub(crate) fn empty() -> Self {
-        Self { spine: Spine::empty(), size: TableSize { pages: 1, rows: 0, bytes: 0 } }
+        Self { slots: SlotArray::empty(), size: TableSize { pages: 1, rows: 0, bytes: 0 } }
     }
 }
 
 impl<M> Root<M> {
-    /// Counts publishes of this process: later roots have higher numbers. Not stored, not the same on other
-    /// nodes.
+    /// Increases with each publish. It is local to this process and is not stored.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// What the publisher put beside the tables.
     pub fn meta(&self) -> &M {
         &self.meta
     }
 
-    /// The digest of all rows of all tables: equal contents have equal digests, however they are paged.
+    /// The digest of all rows. It does not depend on the page layout.
     pub fn digest(&self) -> u128 {
         self.digest
     }
 
-    /// The key of the page hash.
     pub fn hash_key(&self) -> HashKey {
         self.hash_key
     }
@@ -67,22 +64,21 @@ impl<M> Root<M> {
         (self.row_hash)(&self.hash_key, table, key)
     }
 
-    /// How many pages the table has, at least one.
+    /// Always at least 1.
     pub fn page_count(&self, table: TableId) -> u32 {
         self.tables[table.index()].size.pages
     }
 
-    /// The page of a key of this hash, whether or not it has a row there.
+    /// The page that `hash` maps to.
     pub fn page_no(&self, table: TableId, hash: u64) -> u32 {
         page_of(hash, self.page_count(table))
     }
 
-    /// How many rows the table has.
     pub fn row_count(&self, table: TableId) -> u64 {
         self.tables[table.index()].size.rows
     }
 
-    /// Bytes of all pages of all tables, without the few that memory or disk add to each page.
+    /// Total size of all pages, excluding allocation and storage overhead.
     pub fn live_bytes(&self) -> u64 {
         self.tables.iter().map(|table| table.size.bytes).sum()
     }
@@ -90,64 +86,63 @@ impl<M> Root<M> {
     /// The value of `key`, without copying it.
     pub fn get(&self, table: TableId, hash: u64, key: &[u8]) -> Option<Row<'_>> {
         let page = self.page(table, page_of(hash, self.page_count(table)))?;
-        let place = layout::find(page.bytes(), hash, key)?;
-        Some(Row::new(page, place))
+        let location = layout::find(page.bytes(), hash, key)?;
+        Some(Row::new(page, location))
     }
 
-    /// Looks for several keys, given with their hashes, and tells of each in this order. One key waits for memory
-    /// three times, for its slot, its page and its row; here the keys wait together.
-    pub fn get_all(&self, table: TableId, wanted: &[(u64, &[u8])], mut tell: impl FnMut(Option<&[u8]>)) {
-        let TableRoot { spine, size } = &self.tables[table.index()];
-        for group in wanted.chunks(GROUP_KEYS) {
-            // Each step goes over the whole group before the next step needs what it asked memory for.
-            let slots = each(|nth| spine.slot(page_of(group.get(nth)?.0, size.pages)));
-            let unread = slots.map(|slot| slot.map(Slot::load));
-            let pages = unread.map(|unread| unread?.at(self.version));
-            let mut walks = each(|nth| {
+    /// Looks up `(hash, key)` pairs and calls `visit` with each result, in order.
+    ///
+    /// One lookup can miss the CPU cache three times: for the slot, the page and the row. Grouping the keys
+    /// overlaps those misses.
+    pub fn get_all(&self, table: TableId, keys: &[(u64, &[u8])], mut visit: impl FnMut(Option<&[u8]>)) {
+        let TableRoot { slots, size } = &self.tables[table.index()];
+        for group in keys.chunks(GROUP_KEYS) {
+            // Run each step for the whole group before the next step uses the loaded memory.
+            let group_slots = map_group(|nth| slots.slot(page_of(group.get(nth)?.0, size.pages)));
+            let guards = group_slots.map(|slot| slot.map(Slot::load));
+            let pages = guards.map(|guard| guard?.at(self.version));
+            let mut scans = map_group(|nth| {
                 let page = pages[nth].as_ref()?.bytes();
-                let mut places = Places::with_fingerprint(page, group.get(nth)?.0);
-                let first = places.next_bounds(page)?;
-                Some((places, first))
+                let mut cursor = RowCursor::with_fingerprint(page, group.get(nth)?.0);
+                let first = cursor.next_bounds(page)?;
+                Some((cursor, first))
             });
-            let touched = walks.iter().zip(&pages).fold(0, |touched, (walk, page)| {
-                let row = walk.as_ref().zip(page.as_ref());
-                touched ^ row.map_or(0, |((_, first), page)| first.touch(page.bytes()))
+            let prefetched = scans.iter().zip(&pages).fold(0, |prefetched, (scan, page)| {
+                let row = scan.as_ref().zip(page.as_ref());
+                prefetched ^ row.map_or(0, |((_, first), page)| first.prefetch(page.bytes()))
             });
-            // Without a use the reads would be left out.
-            std::hint::black_box(touched);
+            // Prevent the compiler from removing the prefetch reads.
+            std::hint::black_box(prefetched);
             for (nth, (_, key)) in group.iter().enumerate() {
                 let found =
-                    walks[nth].take().zip(pages[nth].as_ref()).and_then(|((mut places, first), page)| {
+                    scans[nth].take().zip(pages[nth].as_ref()).and_then(|((mut cursor, first), page)| {
                         let page = page.bytes();
                         let mut next = first.read(page);
-                        while let Some(place) = next {
-                            match key_value(page, place) {
-                                Some((there, value)) if there == *key => return Some(value),
-                                _ => next = places.next(page),
+                        while let Some(location) = next {
+                            match key_value(page, location) {
+                                Some((row_key, value)) if row_key == *key => return Some(value),
+                                _ => next = cursor.next(page),
                             }
                         }
                         None
                     });
-                tell(found);
+                visit(found);
             }
         }
     }
 
-    /// The rows whose keys may have this hash: those of its page with the same fingerprint. The caller
-    /// compares the keys, in whatever way it hashes them.
+    /// Returns the rows whose page and fingerprint match `hash`. The caller must compare the keys.
     pub fn candidates(&self, table: TableId, hash: u64) -> Candidates<'_> {
         let page = self.page(table, page_of(hash, self.page_count(table)));
-        Candidates::new(page.map(BytesHeld::Page), hash)
+        Candidates::new(page.map(PageBytes::Page), hash)
     }
 
-    /// A page by its number, for scans: none if it is past the last page, or holds no rows and was never
-    /// written.
+    /// Returns a page for scanning, or `None` if it is out of range or was never written.
     pub fn rows_in_page(&self, table: TableId, page: u32) -> Option<PageView> {
         let page = self.page(table, page)?;
         Some(PageView { page })
     }
 
-    /// Recounts the digest from the rows.
     pub fn recompute_digest(&self) -> u128 {
         let mut digest = 0_u128;
         for table in TableId::ALL {
@@ -160,13 +155,13 @@ impl<M> Root<M> {
         digest
     }
 
-    /// The newest version of a page, for the writer, whose newest root this is.
+    /// The newest version of a page. Only the writer may call this, on its newest root.
     pub(crate) fn newest_page(&self, table: TableId, page: u32) -> Option<PageVersion> {
         let table = &self.tables[table.index()];
         if page >= table.size.pages {
             return None;
         }
-        table.spine.slot(page)?.newest()
+        table.slots.slot(page)?.newest()
     }
 
     pub(crate) fn page(&self, table: TableId, page: u32) -> Option<PageGuard> {
@@ -174,7 +169,7 @@ impl<M> Root<M> {
         if page >= table.size.pages {
             return None;
         }
-        table.spine.slot(page)?.at(self.version)
+        table.slots.slot(page)?.at(self.version)
     }
 }
 
@@ -188,15 +183,14 @@ impl<M: std::fmt::Debug> std::fmt::Debug for Root<M> {
     }
 }
 
-/// The bytes of a page, wherever they are.
-pub(crate) enum BytesHeld<'a> {
+pub(crate) enum PageBytes<'a> {
     /// A published page.
     Page(PageGuard),
     /// A page being changed.
     Borrowed(&'a [u8]),
 }
 
-impl BytesHeld<'_> {
+impl PageBytes<'_> {
     pub(crate) fn bytes(&self) -> &[u8] {
         match self {
             Self::Page(page) => page.bytes(),
@@ -205,20 +199,20 @@ impl BytesHeld<'_> {
     }
 }
 
-/// The value of one row; it keeps its page alive.
+/// A row's value. It keeps its page alive.
 pub struct Row<'a> {
-    held: BytesHeld<'a>,
+    page: PageBytes<'a>,
     start: usize,
     end: usize,
 }
 
 impl<'a> Row<'a> {
-    fn new(page: PageGuard, place: RowPlace) -> Self {
-        Self { held: BytesHeld::Page(page), start: place.value, end: place.end }
+    fn new(page: PageGuard, location: RowLocation) -> Self {
+        Self { page: PageBytes::Page(page), start: location.value, end: location.end }
     }
 
-    pub(crate) fn from_held(held: BytesHeld<'a>, place: RowPlace) -> Self {
-        Self { held, start: place.value, end: place.end }
+    pub(crate) fn from_bytes(page: PageBytes<'a>, location: RowLocation) -> Self {
+        Self { page, start: location.value, end: location.end }
     }
 }
 
@@ -226,7 +220,7 @@ impl Deref for Row<'_> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        self.held.bytes().get(self.start..self.end).unwrap_or_default()
+        self.page.bytes().get(self.start..self.end).unwrap_or_default()
     }
 }
 
@@ -236,50 +230,48 @@ impl std::fmt::Debug for Row<'_> {
     }
 }
 
-/// The rows of a page that may have a given hash. Call [`Candidates::next_row`] until it says none; the rows
-/// borrow from here, so this is not an `Iterator`.
+/// The rows that may have a given hash. This is not an `Iterator`, because the rows borrow from it.
 pub struct Candidates<'a> {
-    held: Option<BytesHeld<'a>>,
-    places: Places,
+    page: Option<PageBytes<'a>>,
+    cursor: RowCursor,
 }
 
 impl<'a> Candidates<'a> {
-    pub(crate) fn new(held: Option<BytesHeld<'a>>, hash: u64) -> Self {
-        let bytes = held.as_ref().map_or(&[][..], BytesHeld::bytes);
-        let places = Places::with_fingerprint(bytes, hash);
-        Self { held, places }
+    pub(crate) fn new(page: Option<PageBytes<'a>>, hash: u64) -> Self {
+        let bytes = page.as_ref().map_or(&[][..], PageBytes::bytes);
+        let cursor = RowCursor::with_fingerprint(bytes, hash);
+        Self { page, cursor }
     }
 
-    /// The next row: its key and its value.
+    /// Returns the next key and value.
     pub fn next_row(&mut self) -> Option<(&[u8], &[u8])> {
-        let bytes = self.held.as_ref()?.bytes();
-        let place = self.places.next(bytes)?;
-        key_value(bytes, place)
+        let bytes = self.page.as_ref()?.bytes();
+        let location = self.cursor.next(bytes)?;
+        key_value(bytes, location)
     }
 }
 
-/// One page of a scan; it keeps the page alive.
+/// A page that is being scanned. It keeps the page alive.
 pub struct PageView {
     page: PageGuard,
 }
 
 impl PageView {
-    /// The publish that wrote this page.
+    /// The version of the root that wrote this page.
     pub fn version(&self) -> u64 {
         self.page.version()
     }
 
-    /// The page as it is stored.
+    /// The encoded page.
     pub fn bytes(&self) -> &[u8] {
         self.page.bytes()
     }
 
-    /// How many rows it holds.
     pub fn row_count(&self) -> usize {
         layout::row_count(self.bytes())
     }
 
-    /// Its rows, as (key, value), in no particular order.
+    /// Key-value pairs, in unspecified order.
     pub fn rows(&self) -> PageRows<'_> {
         PageRows::new(self.bytes())
     }
@@ -293,12 +285,12 @@ impl PageView {
 #[derive(Clone)]
 pub struct PageRows<'a> {
     bytes: &'a [u8],
-    places: Places,
+    cursor: RowCursor,
 }
 
 impl<'a> PageRows<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, places: Places::all(bytes) }
+        Self { bytes, cursor: RowCursor::all(bytes) }
     }
 }
 
@@ -306,37 +298,36 @@ impl<'a> Iterator for PageRows<'a> {
     type Item = (&'a [u8], &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let place = self.places.next(self.bytes)?;
-        key_value(self.bytes, place)
+        let location = self.cursor.next(self.bytes)?;
+        key_value(self.bytes, location)
     }
 }
 
 /// The digest of all rows of one page.
 pub(crate) fn digest_of(table: TableId, bytes: &[u8]) -> u128 {
-    let mut places = Places::all(bytes);
+    let mut cursor = RowCursor::all(bytes);
     let mut digest = 0_u128;
-    while let Some(place) = places.next(bytes) {
-        digest = digest.wrapping_add(digest_at(table, bytes, place));
+    while let Some(location) = cursor.next(bytes) {
+        digest = digest.wrapping_add(digest_at(table, bytes, location));
     }
     digest
 }
 
-/// Checks a page that comes from elsewhere: how many rows it has, and the digest of all of them.
+/// Validates an untrusted page and returns its row count and digest.
 pub(crate) fn page_digest(table: TableId, bytes: &[u8]) -> Result<(u64, u128), PageDamage> {
     layout::check(bytes)?;
     Ok((layout::row_count(bytes) as u64, digest_of(table, bytes)))
 }
 
-/// The digest of the row at `place`.
-pub(crate) fn digest_at(table: TableId, bytes: &[u8], place: RowPlace) -> u128 {
-    let key_value = bytes.get(place.start + 1..place.end).unwrap_or_default();
-    row_digest(table, place.value - place.start - 1, key_value)
+pub(crate) fn digest_at(table: TableId, bytes: &[u8], location: RowLocation) -> u128 {
+    let key_value = bytes.get(location.start + 1..location.end).unwrap_or_default();
+    row_digest(table, location.value - location.start - 1, key_value)
 }
 
-fn each<T>(of: impl FnMut(usize) -> Option<T>) -> [Option<T>; GROUP_KEYS] {
-    std::array::from_fn(of)
+fn map_group<T>(f: impl FnMut(usize) -> Option<T>) -> [Option<T>; GROUP_KEYS] {
+    std::array::from_fn(f)
 }
 
-fn key_value(bytes: &[u8], place: RowPlace) -> Option<(&[u8], &[u8])> {
-    Some((bytes.get(place.start + 1..place.value)?, bytes.get(place.value..place.end)?))
+fn key_value(bytes: &[u8], location: RowLocation) -> Option<(&[u8], &[u8])> {
+    Some((bytes.get(location.start + 1..location.value)?, bytes.get(location.value..location.end)?))
 }

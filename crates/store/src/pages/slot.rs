@@ -1,120 +1,117 @@
-//! Page versions and the slots that hold the newest of each page.
+//! Version chains of pages.
 //!
-//! A slot is swapped in one step; a replaced version stays reachable behind its successor for as long as a
-//! live root may need it. Readers follow the chain to the newest version that their root covers.
+//! Each page has an atomic slot that holds its newest version. A version links to its predecessor for as long
+//! as a live root may need it. A reader follows the chain to the newest version that is not newer than its
+//! root.
 
 use arc_swap::{ArcSwapAny, Guard};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use triomphe::ThinArc;
 
-/// Slots of one chunk of a spine: growing a table copies only the list of chunks.
+/// Slots per chunk of a [`SlotArray`]. Growing a table copies only the list of chunks.
 pub(crate) const CHUNK_SLOTS: usize = 1_024;
 
 /// One immutable version of a page: a single allocation, one pointer wide.
-pub(crate) type PageVersion = ThinArc<VersionHead, u8>;
+pub(crate) type PageVersion = ThinArc<VersionHeader, u8>;
 
-/// What precedes the bytes of a page version.
-pub(crate) struct VersionHead {
-    /// The publish that wrote it.
+pub(crate) struct VersionHeader {
+    /// The version of the root that wrote this page.
     pub(crate) version: u64,
-    /// The version it replaced, while a live root may need that one. A lock rather than an atomic swap: only
-    /// readers of old roots ever take it, and the writer clears it once for every page it writes.
+    /// The replaced version, while a live root may need it. A mutex is sufficient: only readers of old roots
+    /// lock it, and the writer clears it once per written page.
     previous: Mutex<Option<PageVersion>>,
 }
 
-/// Makes a version that replaces `previous`.
 pub(crate) fn new_version(version: u64, previous: Option<PageVersion>, bytes: &[u8]) -> PageVersion {
-    ThinArc::from_header_and_slice(VersionHead { version, previous: Mutex::new(previous) }, bytes)
+    ThinArc::from_header_and_slice(VersionHeader { version, previous: Mutex::new(previous) }, bytes)
 }
 
-/// The publish that wrote this page.
 pub(crate) fn version_of(page: &PageVersion) -> u64 {
     page.header.header.version
 }
 
-/// A page being changed. As long as its length stays, it is changed in the very allocation that will be
-/// published, so that the commonest change copies a page once.
+/// An unpublished copy of a page. While its length is unchanged, it is edited in the allocation that will be
+/// published. The most common update therefore copies the page only once.
 #[derive(Default)]
-pub(crate) struct Draft {
-    /// The next version, which nobody else can see yet.
-    whole: Option<PageVersion>,
-    /// Its bytes, once their number changes.
-    grown: Vec<u8>,
-    /// Then, the version that it replaces.
+pub(crate) struct PageDraft {
+    /// The next version, while the length is unchanged.
+    fixed: Option<PageVersion>,
+    /// The page bytes, after the length has changed.
+    buffer: Vec<u8>,
+    /// The version that `buffer` will replace.
     previous: Option<PageVersion>,
 }
 
-impl Draft {
-    /// A page without bytes that replaces none, in a buffer of `spare` if there is one.
+impl PageDraft {
+    /// Creates an empty draft without a predecessor. Reuses a buffer from `spare` if possible.
     pub(crate) fn empty(spare: &mut Vec<Vec<u8>>) -> Self {
-        let mut grown = spare.pop().unwrap_or_default();
-        grown.clear();
-        Self { grown, ..Self::default() }
+        let mut buffer = spare.pop().unwrap_or_default();
+        buffer.clear();
+        Self { buffer, ..Self::default() }
     }
 
-    /// A copy of `page` that will replace it, in a buffer of `spare`, as its length is about to change.
-    pub(crate) fn growing(page: PageVersion, spare: &mut Vec<Vec<u8>>) -> Self {
+    /// Copies `page` into a buffer, for a change that alters its length.
+    pub(crate) fn resizable(page: PageVersion, spare: &mut Vec<Vec<u8>>) -> Self {
         let mut draft = Self::empty(spare);
-        draft.grown.extend_from_slice(&page.slice);
+        draft.buffer.extend_from_slice(&page.slice);
         draft.previous = Some(page);
         draft
     }
 
-    /// A copy of `page` that will replace it at `version`.
-    pub(crate) fn of(version: u64, page: PageVersion) -> Self {
+    /// Copies `page` into its final allocation, for a change that keeps its length.
+    pub(crate) fn same_length(version: u64, page: PageVersion) -> Self {
         let bytes = page.clone();
-        Self { whole: Some(new_version(version, Some(page), &bytes.slice)), ..Self::default() }
+        Self { fixed: Some(new_version(version, Some(page), &bytes.slice)), ..Self::default() }
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        self.whole.as_ref().map_or(&self.grown, |page| &page.slice)
+        self.fixed.as_ref().map_or(&self.buffer, |page| &page.slice)
     }
 
-    /// Writes `value` over as many bytes from `at` on.
-    pub(crate) fn overwrite(&mut self, at: usize, value: &[u8]) {
-        let over = |bytes: &mut [u8]| {
-            if let Some(place) = bytes.get_mut(at..at + value.len()) {
-                place.copy_from_slice(value);
+    pub(crate) fn overwrite(&mut self, offset: usize, value: &[u8]) {
+        let write = |bytes: &mut [u8]| {
+            if let Some(target) = bytes.get_mut(offset..offset + value.len()) {
+                target.copy_from_slice(value);
             }
         };
-        match &mut self.whole {
+        match &mut self.fixed {
             Some(page) => page.with_arc_mut(|page| {
-                // Nobody else has seen it, so that this is its only count.
+                // The draft is unpublished, so this is the only reference.
                 if let Some(page) = triomphe::Arc::get_mut(page) {
-                    over(page.slice_mut());
+                    write(page.slice_mut());
                 }
             }),
-            None => over(&mut self.grown),
+            None => write(&mut self.buffer),
         }
     }
 
-    /// The bytes, to be made more or fewer.
-    pub(crate) fn grown(&mut self, spare: &mut Vec<Vec<u8>>) -> &mut Vec<u8> {
-        if let Some(page) = self.whole.take() {
-            self.grown = spare.pop().unwrap_or_default();
-            self.grown.clear();
-            self.grown.extend_from_slice(&page.slice);
+    /// Returns a resizable buffer, moving the bytes into it first if necessary.
+    pub(crate) fn buffer_mut(&mut self, spare: &mut Vec<Vec<u8>>) -> &mut Vec<u8> {
+        if let Some(page) = self.fixed.take() {
+            self.buffer = spare.pop().unwrap_or_default();
+            self.buffer.clear();
+            self.buffer.extend_from_slice(&page.slice);
             self.previous = page.header.header.previous.lock().take();
         }
-        &mut self.grown
+        &mut self.buffer
     }
 
     /// The version to publish.
     pub(crate) fn finish(&mut self, version: u64) -> PageVersion {
-        match self.whole.take() {
+        match self.fixed.take() {
             Some(page) => page,
-            None => new_version(version, self.previous.take(), &self.grown),
+            None => new_version(version, self.previous.take(), &self.buffer),
         }
     }
 
-    /// The buffer that bytes grew in, for another draft.
+    /// Returns the buffer for reuse.
     pub(crate) fn into_spare(self) -> Vec<u8> {
-        self.grown
+        self.buffer
     }
 }
 
-/// A page version held by a reader, at the price of no shared counter in the usual case.
+/// A page version held by a reader. The common case updates no shared reference count.
 pub(crate) enum PageGuard {
     /// The newest version, straight from its slot.
     Newest(Guard<Option<PageVersion>>),
@@ -123,7 +120,7 @@ pub(crate) enum PageGuard {
 }
 
 impl PageGuard {
-    /// The bytes of the page; none if the slot was never written.
+    /// Empty if the slot was never written.
     pub(crate) fn bytes(&self) -> &[u8] {
         match self {
             Self::Newest(guard) => guard.as_ref().map_or(&[], |page| &page.slice),
@@ -131,7 +128,7 @@ impl PageGuard {
         }
     }
 
-    /// The publish that wrote it; 0 if the slot was never written.
+    /// 0 if the slot was never written.
     pub(crate) fn version(&self) -> u64 {
         match self {
             Self::Newest(guard) => guard.as_ref().map_or(0, version_of),
@@ -148,32 +145,31 @@ impl Slot {
         Self(ArcSwapAny::new(None))
     }
 
-    /// The newest version that a root of `version` covers.
+    /// The newest page version that is visible to a root of `version`.
     pub(crate) fn at(&self, version: u64) -> Option<PageGuard> {
         self.load().at(version)
     }
 
-    /// Holds the newest version without looking at it: its memory is not waited for.
-    pub(crate) fn load(&self) -> Unread {
-        Unread(self.0.load())
+    /// Loads the pointer without dereferencing it, which defers the cache miss.
+    pub(crate) fn load(&self) -> SlotGuard {
+        SlotGuard(self.0.load())
     }
 
-    /// The newest version, whoever may see it. For the writer.
+    /// The newest version, regardless of visibility. Only for the writer.
     pub(crate) fn newest(&self) -> Option<PageVersion> {
         self.0.load_full()
     }
 
-    /// Makes `page` the newest version.
     pub(crate) fn put(&self, page: PageVersion) {
         self.0.store(Some(page));
     }
 }
 
-/// The newest version of a page, held but not looked at.
-pub(crate) struct Unread(Guard<Option<PageVersion>>);
+/// A loaded slot whose page has not been dereferenced yet.
+pub(crate) struct SlotGuard(Guard<Option<PageVersion>>);
 
-impl Unread {
-    /// The newest version that a root of `version` covers.
+impl SlotGuard {
+    /// The newest page version that is visible to a root of `version`.
     pub(crate) fn at(self, version: u64) -> Option<PageGuard> {
         let newest = self.0;
         let page = newest.as_ref()?;
@@ -189,45 +185,47 @@ impl Unread {
     }
 }
 
-/// Called when the root of version `ended` is no longer held, with the newest version of a page: the version that
-/// the root covered is dropped, unless another root of `held` (sorted, oldest first) covers it. Then it gives the
-/// place of the newest of these in `held`, whose end decides next. Only the writer may call it.
-pub(crate) fn release(newest: PageVersion, ended: u64, held: &[u64]) -> Option<usize> {
+/// Unlinks the page version that the root of version `released` could see, unless a live root also sees it.
+///
+/// `live` lists the versions of the live roots in ascending order. If any of them needs the page version,
+/// this returns the index of the newest such root. Call it again when that root is released. Only the writer
+/// may call this.
+pub(crate) fn release(newest: PageVersion, released: u64, live: &[u64]) -> Option<usize> {
     let mut newer = newest;
     loop {
         let older = newer.header.header.previous.lock().clone()?;
-        if version_of(&older) > ended {
+        if version_of(&older) > released {
             newer = older;
             continue;
         }
-        let below_newer = held.partition_point(|&root| root < version_of(&newer));
-        let covering = below_newer.checked_sub(1).filter(|&place| held[place] >= version_of(&older));
-        if covering.is_none() && version_of(&newer) > ended {
-            // A reader that stands on `older` on its way to the next one still finds it there.
+        let below_newer = live.partition_point(|&root| root < version_of(&newer));
+        let needed_by = below_newer.checked_sub(1).filter(|&index| live[index] >= version_of(&older));
+        if needed_by.is_none() && version_of(&newer) > released {
+            // Clone the link instead of taking it, because a reader may be traversing `older`.
             let next = older.header.header.previous.lock().clone();
             let dropped = std::mem::replace(&mut *newer.header.header.previous.lock(), next);
             drop(dropped);
         }
-        return covering;
+        return needed_by;
     }
 }
 
-/// How many versions stay reachable behind this one.
+/// The number of older versions in the chain.
 #[cfg(test)]
-pub(crate) fn versions_behind(newest: &PageVersion) -> usize {
+pub(crate) fn older_version_count(newest: &PageVersion) -> usize {
     std::iter::successors(newest.header.header.previous.lock().clone(), |page| {
         page.header.header.previous.lock().clone()
     })
     .count()
 }
 
-/// The slots of one table: it only ever grows, and every root of the table shares it.
+/// The slots of one table. The array only grows, and all roots share the slots.
 #[derive(Clone)]
-pub(crate) struct Spine {
+pub(crate) struct SlotArray {
     chunks: Arc<Vec<Arc<[Slot]>>>,
 }
 
-impl Spine {
+impl SlotArray {
     pub(crate) fn empty() -> Self {
         Self { chunks: Arc::default() }
     }
@@ -237,7 +235,6 @@ impl Spine {
         self.chunks.get(page / CHUNK_SLOTS)?.get(page % CHUNK_SLOTS)
     }
 
-    /// Makes room for `pages` slots.
     pub(crate) fn grow(&mut self, pages: u32) {
         let chunks = (pages as usize).div_ceil(CHUNK_SLOTS);
         if chunks > self.chunks.len() {

@@ -1,4 +1,4 @@
-//! Tables against a map: through splits, publishes, abandoned changes, and roots compared long after.
+//! Compares the tables with a map model across splits, publishes, discarded changes and long-lived roots.
 
 use super::*;
 use proptest::prelude::*;
@@ -19,8 +19,8 @@ pub(crate) fn all_rows<M>(root: &Root<M>) -> Model {
         for page in 0..root.page_count(table) {
             if let Some(page) = root.rows_in_page(table, page) {
                 for (key, value) in page.rows() {
-                    let twice = rows.insert((table, key.to_vec()), value.to_vec());
-                    assert_eq!(twice, None, "a row lies in two pages");
+                    let duplicate = rows.insert((table, key.to_vec()), value.to_vec());
+                    assert_eq!(duplicate, None, "a row is in two pages");
                 }
             }
         }
@@ -37,17 +37,18 @@ fn assert_root_holds<M>(root: &Root<M>, model: &Model) {
         assert_eq!(row.as_deref(), Some(&value[..]));
     }
     for table in TableId::ALL {
-        // Some of these keys are there, in any number, and some are not.
+        // Include keys from other tables, so the batch has both hits and misses.
         let keys: Vec<&[u8]> = model
             .keys()
-            .filter(|(of, _)| *of != TableId::Devices || table == *of)
+            .filter(|(key_table, _)| *key_table != TableId::Devices || table == *key_table)
             .map(|(_, key)| &key[..])
             .collect();
-        let wanted: Vec<(u64, &[u8])> = keys.iter().map(|key| (root.hash_of(table, key), *key)).collect();
-        let mut told = Vec::new();
-        root.get_all(table, &wanted, |value| told.push(value.map(<[u8]>::to_vec)));
+        let hashed_keys: Vec<(u64, &[u8])> =
+            keys.iter().map(|key| (root.hash_of(table, key), *key)).collect();
+        let mut values = Vec::new();
+        root.get_all(table, &hashed_keys, |value| values.push(value.map(<[u8]>::to_vec)));
         let expected: Vec<_> = keys.iter().map(|key| model.get(&(table, key.to_vec())).cloned()).collect();
-        assert_eq!(told, expected);
+        assert_eq!(values, expected);
     }
 }
 
@@ -79,7 +80,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     )
 }
 
-/// Keys of many lengths; the first two differ only in case.
+/// Keys of varying length and letter case.
 fn key(number: u16) -> Vec<u8> {
     let letter = if number.is_multiple_of(2) { 'd' } else { 'D' };
     format!("{letter}evice-{}{}", number / 2, "x".repeat(usize::from(number) % 60)).into_bytes()
@@ -89,10 +90,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn tables_agree_with_a_map_and_held_roots_never_change(steps in steps()) {
+    fn tables_match_model_and_held_roots_never_change(steps in steps()) {
         let mut pages = Pages::new(HashKey([3; 16]), row_hash, 0_u64);
         let published = pages.published();
-        let (mut durable, mut model) = (Model::new(), Model::new());
+        let (mut committed, mut model) = (Model::new(), Model::new());
         let mut changes: Vec<Step> = Vec::new();
         let mut pins: Vec<(Arc<Root<u64>>, Model)> = Vec::new();
         let mut count = 0;
@@ -107,29 +108,29 @@ proptest! {
                     if matches!(step, Step::Publish) {
                         count += 1;
                         let root = working.publish(count);
-                        durable = model.clone();
-                        assert_root_holds(&root, &durable);
+                        committed = model.clone();
+                        assert_root_holds(&root, &committed);
                     } else {
                         drop(working);
-                        model = durable.clone();
+                        model = committed.clone();
                     }
                     let root = published.root();
                     prop_assert_eq!(*root.meta(), count);
-                    assert_root_holds(&root, &durable);
+                    assert_root_holds(&root, &committed);
                 }
-                Step::Pin => pins.push((published.root(), durable.clone())),
-                Step::Unpin(which) if !pins.is_empty() => {
-                    let (root, then) = pins.swap_remove(usize::from(which) % pins.len());
-                    assert_root_holds(&root, &then);
+                Step::Pin => pins.push((published.root(), committed.clone())),
+                Step::Unpin(index) if !pins.is_empty() => {
+                    let (root, expected) = pins.swap_remove(usize::from(index) % pins.len());
+                    assert_root_holds(&root, &expected);
                     drop(root);
-                    if which % 2 == 0 {
+                    if index % 2 == 0 {
                         pages.release();
                     }
                 }
                 Step::Unpin(_) => {}
                 Step::Adopt => {
                     let root = published.root();
-                    let mut contents = Contents::expecting(
+                    let mut contents = LoadedTables::with_page_counts(
                         root.hash_key(), row_hash, std::array::from_fn(|t| root.page_count(TableId::ALL[t])));
                     for table in TableId::ALL {
                         for page in 0..root.page_count(table) {
@@ -143,48 +144,48 @@ proptest! {
                     prop_assert_eq!(published.root().live_bytes(), root.live_bytes());
                 }
             }
-            for (root, then) in &pins {
-                assert_root_holds(root, then);
+            for (root, expected) in &pins {
+                assert_root_holds(root, expected);
             }
         }
-        let ends = pins.len();
+        let pin_count = pins.len();
         drop(pins);
         pages.release();
-        prop_assert_eq!(pages.roots_held(), 0, "{} pins ended", ends);
-        prop_assert_eq!(pages.versions_kept(), 0, "{} pins ended", ends);
+        prop_assert_eq!(pages.retained_root_count(), 0, "{} pins released", pin_count);
+        prop_assert_eq!(pages.old_version_count(), 0, "{} pins released", pin_count);
     }
 
     #[test]
-    fn the_digest_and_pages_do_not_depend_on_how_changes_are_cut(
-        steps in prop::collection::vec((0_u16..300, prop::option::of(0_u16..200)), 1..200), cuts: u64
+    fn digest_and_pages_are_independent_of_batching(
+        steps in prop::collection::vec((0_u16..300, prop::option::of(0_u16..200)), 1..200), discard_mask: u64
     ) {
-        let mut whole = Pages::new(HashKey([9; 16]), row_hash, ());
-        let mut cut = Pages::new(HashKey([9; 16]), row_hash, ());
-        let mut working = whole.working();
+        let mut batched = Pages::new(HashKey([9; 16]), row_hash, ());
+        let mut unbatched = Pages::new(HashKey([9; 16]), row_hash, ());
+        let mut working = batched.working();
         for (number, value) in &steps {
             change(&mut working, *number, *value)?;
         }
-        let whole = working.publish(());
+        let batched = working.publish(());
         for (index, (number, value)) in steps.iter().enumerate() {
-            let mut working = cut.working();
+            let mut working = unbatched.working();
             change(&mut working, *number, *value)?;
-            if cuts >> (index % 64) & 1 == 0 {
+            if discard_mask >> (index % 64) & 1 == 0 {
                 working.publish(());
             } else {
                 drop(working);
-                let mut again = cut.working();
-                change(&mut again, *number, *value)?;
-                again.publish(());
+                let mut retry = unbatched.working();
+                change(&mut retry, *number, *value)?;
+                retry.publish(());
             }
         }
-        prop_assert_eq!(whole.digest(), cut.root().digest());
-        prop_assert_eq!(all_rows(&whole), all_rows(cut.root()));
-        prop_assert_eq!(whole.page_count(TableId::Devices), cut.root().page_count(TableId::Devices));
-        prop_assert_eq!(whole.live_bytes(), cut.root().live_bytes());
+        prop_assert_eq!(batched.digest(), unbatched.root().digest());
+        prop_assert_eq!(all_rows(&batched), all_rows(unbatched.root()));
+        prop_assert_eq!(batched.page_count(TableId::Devices), unbatched.root().page_count(TableId::Devices));
+        prop_assert_eq!(batched.live_bytes(), unbatched.root().live_bytes());
     }
 }
 
-fn change(working: &mut Working<'_, ()>, number: u16, value: Option<u16>) -> Result<(), TestCaseError> {
+fn change(working: &mut WorkingSet<'_, ()>, number: u16, value: Option<u16>) -> Result<(), TestCaseError> {
     let key = key(number);
     let hash = working.hash_of(TableId::Devices, &key);
     match value {
@@ -199,20 +200,20 @@ fn change(working: &mut Working<'_, ()>, number: u16, value: Option<u16>) -> Res
     Ok(())
 }
 
-fn apply(working: &mut Working<'_, u64>, model: &mut Model, step: Step) -> Result<(), TestCaseError> {
+fn apply(working: &mut WorkingSet<'_, u64>, model: &mut Model, step: Step) -> Result<(), TestCaseError> {
     match step {
         Step::Put(table, number, len) => {
             let table = TableId::ALL[usize::from(table) % TableId::COUNT];
             let (key, value) = (key(number), vec![len as u8; usize::from(len)]);
             let hash = working.hash_of(table, &key);
-            let had = working.put(table, hash, &key, &value);
+            let existed = working.put(table, hash, &key, &value);
             let before = model.insert((table, key.clone()), value.clone());
-            prop_assert_eq!(had, Ok(before.is_some()));
+            prop_assert_eq!(existed, Ok(before.is_some()));
             let row = working.get(table, hash, &key);
             prop_assert_eq!(row.as_deref(), Some(&value[..]));
         }
-        Step::PutMany(first, many) => {
-            for number in first..first + many {
+        Step::PutMany(first, count) => {
+            for number in first..first + count {
                 apply(working, model, Step::Put(0, number, number % 50))?;
             }
         }
@@ -229,7 +230,7 @@ fn apply(working: &mut Working<'_, u64>, model: &mut Model, step: Step) -> Resul
 }
 
 #[test]
-fn keys_that_hash_alike_are_found_by_candidates() {
+fn candidates_returns_keys_with_same_hash() {
     let mut pages = Pages::new(HashKey([1; 16]), row_hash, ());
     let mut working = pages.working();
     for key in [&b"Pump-1"[..], b"pump-1", b"PUMP-1"] {
@@ -251,7 +252,7 @@ fn keys_that_hash_alike_are_found_by_candidates() {
 }
 
 #[test]
-fn keys_and_values_over_their_bounds_are_refused_and_change_nothing() {
+fn oversized_key_or_value_is_rejected() {
     let mut pages = Pages::new(HashKey([1; 16]), row_hash, ());
     let mut working = pages.working();
     let too_long = working.put(TableId::Devices, 0, &[1; 256], b"");
@@ -266,7 +267,7 @@ fn keys_and_values_over_their_bounds_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn too_many_keys_of_one_hash_are_refused_not_lost() {
+fn full_page_rejects_new_key_but_allows_update() {
     const ONE_HASH: u64 = 1 << 32;
     let one_hash: RowHash = |_, _, _| ONE_HASH;
     let mut page = vec![1, 0, 0xFF, 0xFF];
@@ -276,13 +277,13 @@ fn too_many_keys_of_one_hash_are_refused_not_lost() {
         page.push(4);
         page.extend_from_slice(&number.to_be_bytes());
     }
-    let mut contents = Contents::empty(HashKey([1; 16]), one_hash);
+    let mut contents = LoadedTables::empty(HashKey([1; 16]), one_hash);
     assert_eq!(contents.add_page(TableId::Replies, 0, &page), Ok(()));
     let mut pages = Pages::from_contents(contents, ());
     let digest = pages.root().digest();
     let mut working = pages.working();
-    let refused = working.put(TableId::Replies, ONE_HASH, &70_000_u32.to_be_bytes(), b"");
-    assert_eq!(refused, Err(PageError::PageFull { table: TableId::Replies, page: 0, rows: 65_535 }));
+    let result = working.put(TableId::Replies, ONE_HASH, &70_000_u32.to_be_bytes(), b"");
+    assert_eq!(result, Err(PageError::PageFull { table: TableId::Replies, page: 0, rows: 65_535 }));
     assert_eq!(working.digest(), digest);
     assert_eq!(working.put(TableId::Replies, ONE_HASH, &7_u32.to_be_bytes(), b"seven"), Ok(true));
     let root = working.publish(());
@@ -291,7 +292,7 @@ fn too_many_keys_of_one_hash_are_refused_not_lost() {
 }
 
 #[test]
-fn the_hash_key_changes_only_while_there_are_no_rows() {
+fn hash_key_changes_only_while_empty() {
     let mut pages = Pages::new(HashKey([0; 16]), row_hash, ());
     assert!(pages.set_hash_key(HashKey([4; 16]), ()).is_ok());
     assert_eq!(pages.published().root().hash_key(), HashKey([4; 16]));
@@ -299,12 +300,12 @@ fn the_hash_key_changes_only_while_there_are_no_rows() {
     let hash = working.hash_of(TableId::Devices, b"a");
     assert_eq!(working.put(TableId::Devices, hash, b"a", b""), Ok(false));
     working.publish(());
-    let refused = pages.set_hash_key(HashKey([5; 16]), ());
-    assert_eq!(refused.err(), Some(PageError::HashKeyInUse { rows: 1 }));
+    let result = pages.set_hash_key(HashKey([5; 16]), ());
+    assert_eq!(result.err(), Some(PageError::HashKeyInUse { rows: 1 }));
 }
 
 #[test]
-fn contents_refuse_rows_in_a_page_that_their_hash_does_not_name() {
+fn loading_rejects_misplaced_rows() {
     let mut pages = Pages::new(HashKey([2; 16]), row_hash, ());
     let mut working = pages.working();
     for number in 0..400_u16 {
@@ -315,20 +316,20 @@ fn contents_refuse_rows_in_a_page_that_their_hash_does_not_name() {
     let root = working.publish(());
     let count = root.page_count(TableId::Devices);
     assert!(count > 4);
-    let mut contents = Contents::expecting(root.hash_key(), row_hash, [count; TableId::COUNT]);
+    let mut contents = LoadedTables::with_page_counts(root.hash_key(), row_hash, [count; TableId::COUNT]);
     let first = root.rows_in_page(TableId::Devices, 0).map(|page| page.bytes().to_vec()).unwrap();
     assert!(matches!(contents.add_page(TableId::Devices, 1, &first), Err(PageDamage::Misplaced { .. })));
     assert!(matches!(contents.add_page(TableId::Devices, count, &first), Err(PageDamage::NoSuchPage { .. })));
     assert_eq!(contents.add_page(TableId::Devices, 0, &first), Ok(()));
 }
 
-/// Readers compare whole roots while the writer publishes, splits and forgets.
+/// Readers verify their roots while the writer publishes and frees page versions.
 #[test]
-fn readers_on_other_threads_always_see_one_publish() {
+fn concurrent_readers_see_consistent_roots() {
     const KEYS: u32 = 3_000;
     let mut pages = Pages::new(HashKey([6; 16]), row_hash, 0_u32);
     let published = pages.published();
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let put_round = |pages: &mut Pages<u32>, round: u32| {
         let mut working = pages.working();
         for number in 0..KEYS {
@@ -341,14 +342,14 @@ fn readers_on_other_threads_always_see_one_publish() {
     put_round(&mut pages, 0);
     std::thread::scope(|scope| {
         for reader in 0..3_u32 {
-            let (published, over) = (published.clone(), &over);
+            let (published, stop) = (published.clone(), &stop);
             scope.spawn(move || {
                 let mut last = 0;
                 let mut rounds = 0_u32;
-                while !over.load(Ordering::Relaxed) || rounds < 3 {
+                while !stop.load(Ordering::Relaxed) || rounds < 3 {
                     rounds += 1;
                     let root = published.root();
-                    assert!(*root.meta() >= last, "a reader went back");
+                    assert!(*root.meta() >= last, "a reader saw an older root");
                     last = *root.meta();
                     for number in (reader..KEYS).step_by(7) {
                         let key = number.to_be_bytes();
@@ -361,8 +362,8 @@ fn readers_on_other_threads_always_see_one_publish() {
         for round in 1..200 {
             put_round(&mut pages, round);
         }
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
     });
     put_round(&mut pages, 200);
-    assert_eq!(pages.roots_held(), 0);
+    assert_eq!(pages.retained_root_count(), 0);
 }

@@ -1,9 +1,9 @@
-//! The one writer of the tables, and the handle by which everyone else reads them.
+//! Publishes new roots, and frees old page versions once no reader needs them.
 
-use super::contents::Contents;
+use super::contents::LoadedTables;
 use super::root::{Root, TableRoot};
-use super::slot::{self, Draft, PageVersion};
-use super::working::{Overlay, Working};
+use super::slot::{self, PageDraft, PageVersion};
+use super::working::{Overlay, WorkingSet};
 use super::{HashKey, PageError, RowHash, TableId};
 use arc_swap::{ArcSwap, Guard};
 use std::sync::Arc;
@@ -14,41 +14,39 @@ pub struct Pages<M> {
     pub(crate) newest: Arc<Root<M>>,
     published: Arc<ArcSwap<Root<M>>>,
     pub(crate) overlay: Overlay,
-    /// Published roots that someone may still hold, oldest first; the newest is not among them.
-    held: Vec<HeldRoot<M>>,
+    /// Replaced roots that readers may still hold, oldest first.
+    retained: Vec<RetainedRoot<M>>,
 }
 
-/// A replaced root with a reader, and the pages of which an older version is kept for it.
-struct HeldRoot<M> {
+/// A replaced root, and the pages whose old versions are retained for it.
+struct RetainedRoot<M> {
     root: Arc<Root<M>>,
     pages: Vec<(TableId, u32)>,
 }
 
-/// Reads what the writer published. Cheap to clone and to share.
-pub struct Published<M> {
+/// A cheaply cloneable handle that loads the newest published root.
+pub struct RootReader<M> {
     newest: Arc<ArcSwap<Root<M>>>,
 }
 
 impl<M> Pages<M> {
-    /// Empty tables.
     pub fn new(hash_key: HashKey, row_hash: RowHash, meta: M) -> Self {
-        Self::from_contents(Contents::empty(hash_key, row_hash), meta)
+        Self::from_contents(LoadedTables::empty(hash_key, row_hash), meta)
     }
 
-    /// Tables with the contents that were read from disk.
-    pub fn from_contents(contents: Contents, meta: M) -> Self {
+    pub fn from_contents(contents: LoadedTables, meta: M) -> Self {
         let newest = Arc::new(contents.into_root(1, meta));
         Self {
             published: Arc::new(ArcSwap::new(Arc::clone(&newest))),
             newest,
             overlay: Overlay::new(),
-            held: Vec::new(),
+            retained: Vec::new(),
         }
     }
 
-    /// The handle for readers; it stays valid through [`Pages::adopt`].
-    pub fn published(&self) -> Published<M> {
-        Published { newest: Arc::clone(&self.published) }
+    /// Returns a read handle. It remains valid after [`Pages::adopt`].
+    pub fn published(&self) -> RootReader<M> {
+        RootReader { newest: Arc::clone(&self.published) }
     }
 
     /// The newest root.
@@ -57,37 +55,33 @@ impl<M> Pages<M> {
     }
 
     /// Starts a set of changes.
-    pub fn working(&mut self) -> Working<'_, M> {
-        Working::new(self)
+    pub fn working(&mut self) -> WorkingSet<'_, M> {
+        WorkingSet::new(self)
     }
 
-    /// How many replaced roots are still held by readers.
-    pub fn roots_held(&self) -> usize {
-        self.held.len()
+    /// The number of replaced roots that are retained for readers.
+    pub fn retained_root_count(&self) -> usize {
+        self.retained.len()
     }
 
-    /// Publishes other contents in place of all tables, as one step. Roots that are held keep the old ones.
-    pub fn adopt(&mut self, contents: Contents, meta: M) -> Arc<Root<M>> {
+    /// Atomically replaces all tables. Existing roots keep their old contents.
+    pub fn adopt(&mut self, contents: LoadedTables, meta: M) -> Arc<Root<M>> {
         let root = contents.into_root(self.newest.version + 1, meta);
-        // Old page versions now hang on the old spines, which die with the last root that holds them.
-        self.held.clear();
+        // The old slot arrays own the old page versions. They are freed with their last root.
+        self.retained.clear();
         self.newest = Arc::new(root);
         self.published.store(Arc::clone(&self.newest));
         Arc::clone(&self.newest)
     }
 
-    /// Sets the key of the page hash.
-    ///
-    /// # Errors
-    ///
-    /// If the tables hold rows: these were placed under the old key.
+    /// Sets the key of the page hash. Fails if any rows exist, because the old key determined their pages.
     pub fn set_hash_key(&mut self, hash_key: HashKey, meta: M) -> Result<Arc<Root<M>>, PageError> {
         let rows = self.newest.tables.iter().map(|table| table.size.rows).sum();
         if rows > 0 {
             return Err(PageError::HashKeyInUse { rows });
         }
         let row_hash = self.newest.row_hash;
-        Ok(self.adopt(Contents::empty(hash_key, row_hash), meta))
+        Ok(self.adopt(LoadedTables::empty(hash_key, row_hash), meta))
     }
 
     pub(crate) fn publish(&mut self, meta: M) -> Arc<Root<M>> {
@@ -108,63 +102,63 @@ impl<M> Pages<M> {
         });
         self.published.store(Arc::clone(&root));
         let root = std::mem::replace(&mut self.newest, Arc::clone(&root));
-        self.held.push(HeldRoot { root, pages: Vec::new() });
-        self.release_ended(written);
+        self.retained.push(RetainedRoot { root, pages: Vec::new() });
+        self.release_after_publish(written);
         self.overlay.discard();
         Arc::clone(&self.newest)
     }
 
-    /// Drops the page versions that were kept for roots which nobody holds any more. Each publish does it too, but the
-    /// last reader of an old root may end when nothing is published for a long time.
+    /// Frees page versions that no reader needs. Publishing also does this, but an idle writer may not
+    /// publish for a long time.
     pub fn release(&mut self) {
-        let ended = self.take_ended();
-        self.release_roots(ended);
+        let released = self.take_released();
+        self.release_roots(released);
     }
 
-    /// Takes the roots that nobody holds any more off the list.
-    fn take_ended(&mut self) -> Vec<HeldRoot<M>> {
-        // The list itself keeps one count of each root. A reader cannot take a new one: the published root is
-        // a newer one, and swapping that in has turned every borrow of the old one into a count.
-        let (ended, held): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.held).into_iter().partition(|held| Arc::strong_count(&held.root) == 1);
-        // Pairs with the release of the last reader's count, so that its reads are over.
+    /// Removes and returns the retained roots that have no readers.
+    fn take_released(&mut self) -> Vec<RetainedRoot<M>> {
+        // The list holds one reference to each root. Readers cannot acquire another: a newer root is
+        // published, and that swap converted all `arc-swap` borrows of the old one into counted references.
+        let (released, retained): (Vec<_>, Vec<_>) = std::mem::take(&mut self.retained)
+            .into_iter()
+            .partition(|retained| Arc::strong_count(&retained.root) == 1);
+        // Pairs with the release decrement by the last reader, so its reads have finished.
         fence(Ordering::Acquire);
-        self.held = held;
-        ended
+        self.retained = retained;
+        released
     }
 
-    /// Drops the page versions that were kept for roots which nobody holds any more, and those just replaced if nobody
-    /// holds the root just replaced.
-    fn release_ended(&mut self, written: Vec<PageVersion>) {
-        let ended = self.take_ended();
-        let held = self.held_versions();
-        // The pages just replaced were kept for the root just replaced.
+    /// Frees unneeded page versions, including those that `written` has just replaced.
+    fn release_after_publish(&mut self, written: Vec<PageVersion>) {
+        let released = self.take_released();
+        let retained = self.retained_versions();
+        // If the previous root still has a reader, retain the replaced versions for it.
         let replaced = self.newest.version - 1;
-        match held.last() {
+        match retained.last() {
             Some(&newest) if newest == replaced => {
-                if let Some(newest) = self.held.last_mut() {
+                if let Some(newest) = self.retained.last_mut() {
                     newest.pages = changed_pages(&self.overlay).collect();
                 }
             }
             _ => {
                 for (page, newest) in changed_pages(&self.overlay).zip(written) {
-                    release(&mut self.held, &held, replaced, page, newest);
+                    release(&mut self.retained, &retained, replaced, page, newest);
                 }
             }
         }
-        self.release_roots(ended);
+        self.release_roots(released);
     }
 
-    fn held_versions(&self) -> Vec<u64> {
-        self.held.iter().map(|held| held.root.version).collect()
+    fn retained_versions(&self) -> Vec<u64> {
+        self.retained.iter().map(|retained| retained.root.version).collect()
     }
 
-    fn release_roots(&mut self, ended: Vec<HeldRoot<M>>) {
-        let held = self.held_versions();
-        for root in ended {
+    fn release_roots(&mut self, released: Vec<RetainedRoot<M>>) {
+        let retained = self.retained_versions();
+        for root in released {
             for (table, page) in root.pages {
                 if let Some(newest) = self.newest.newest_page(table, page) {
-                    release(&mut self.held, &held, root.root.version, (table, page), newest);
+                    release(&mut self.retained, &retained, root.root.version, (table, page), newest);
                 }
             }
         }
@@ -173,17 +167,17 @@ impl<M> Pages<M> {
 
 #[cfg(test)]
 impl<M> Pages<M> {
-    /// How many replaced page versions are still in memory.
-    pub(crate) fn versions_kept(&self) -> usize {
+    /// The number of replaced page versions still in memory.
+    pub(crate) fn old_version_count(&self) -> usize {
         let pages = self.newest.tables.iter().flat_map(|table| {
-            (0..table.size.pages).filter_map(|page| table.spine.slot(page).and_then(slot::Slot::newest))
+            (0..table.size.pages).filter_map(|page| table.slots.slot(page).and_then(slot::Slot::newest))
         });
-        pages.map(|page| slot::versions_behind(&page)).sum()
+        pages.map(|page| slot::older_version_count(&page)).sum()
     }
 }
 
-impl<M> Published<M> {
-    /// The newest root, to keep. Hold it only as long as one view is needed: what it covers stays in memory.
+impl<M> RootReader<M> {
+    /// Returns the newest root. Drop it promptly, because it keeps its page versions in memory.
     pub fn root(&self) -> Arc<Root<M>> {
         self.newest.load_full()
     }
@@ -194,7 +188,7 @@ impl<M> Published<M> {
     }
 }
 
-impl<M> Clone for Published<M> {
+impl<M> Clone for RootReader<M> {
     fn clone(&self) -> Self {
         Self { newest: Arc::clone(&self.newest) }
     }
@@ -206,29 +200,29 @@ fn changed_pages(overlay: &Overlay) -> impl Iterator<Item = (TableId, u32)> {
 }
 
 fn release<M>(
-    held: &mut [HeldRoot<M>],
+    retained: &mut [RetainedRoot<M>],
     versions: &[u64],
-    ended: u64,
+    released: u64,
     page: (TableId, u32),
     newest: PageVersion,
 ) {
-    if let Some(next) = slot::release(newest, ended, versions).and_then(|place| held.get_mut(place)) {
+    if let Some(next) = slot::release(newest, released, versions).and_then(|index| retained.get_mut(index)) {
         next.pages.push(page);
     }
 }
 
-/// Puts the changed pages into their slots, where readers of older roots find what they replace behind them.
+/// Stores the changed pages in their slots. Each links to its predecessor for readers of older roots.
 fn write_pages(
     table: &mut TableRoot,
     version: u64,
-    changed: &mut [(u32, Draft)],
+    changed: &mut [(u32, PageDraft)],
     written: &mut Vec<PageVersion>,
 ) {
     let Some(last) = changed.iter().map(|(page, _)| *page).max() else { return };
-    table.spine.grow(last + 1);
+    table.slots.grow(last + 1);
     written.reserve(changed.len());
     for (page, draft) in changed {
-        if let Some(slot) = table.spine.slot(*page) {
+        if let Some(slot) = table.slots.slot(*page) {
             let next = draft.finish(version);
             written.push(next.clone());
             slot.put(next);

@@ -1,58 +1,42 @@
-//! Bytes of entries and memberships, the same on disk and between peers.
+//! Encodes entries and memberships. The format is the same on disk and between peers.
 //!
-//! Everything starts with a format byte. Decoding never panics, and refuses lengths past their
-//! bounds before it allocates.
+//! Numbers are little-endian, and counts and lengths are `u16`. Decoding never panics, and it checks lengths
+//! before it allocates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::payload::{PAYLOAD_BYTES_MAX, Payload, PayloadError};
 use crate::raft::{BerthNode, EntryPayload, LogId, Membership, StoredMembership, log_id};
 
-/// The only membership format so far.
 const MEMBERSHIP_FORMAT: u8 = 1;
-/// Nodes of a membership. Clusters have three to seven voters; the rest is room for learners.
+/// Clusters have up to seven voters. The rest allows for learners.
 const NODES_MAX: usize = 64;
-/// Configurations of a membership: one, or two while a change is under way.
+/// A membership normally has one configuration, or two during a change.
 const CONFIGS_MAX: usize = 4;
-/// Bytes of a name or an address; host names end at 253.
+/// Maximum length of a name or address. Host names have at most 253 bytes.
 const TEXT_BYTES_MAX: usize = 1_024;
 
 const KIND_BLANK: u8 = 0;
 const KIND_NORMAL: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
 
-/// Why bytes are not an entry or a membership.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// The bytes end too early.
-    #[error("the {0} bytes of a membership end too early")]
+    #[error("a membership of {0} bytes is truncated")]
     Short(usize),
-    /// Bytes follow the end.
     #[error("{0} bytes follow the end of a membership")]
     Trailing(usize),
-    /// A newer Berth wrote it.
-    #[error("membership format {0} is not known (this build knows {MEMBERSHIP_FORMAT}); upgrade this node")]
+    #[error("membership format {0} is unknown (this build supports {MEMBERSHIP_FORMAT}); upgrade this node")]
     UnknownFormat(u8),
-    /// A newer Berth wrote it.
     #[error("log entry kind {0} is not known to this build; upgrade this node")]
     UnknownKind(u8),
-    /// A count or a length is past its bound.
-    #[error("{what} is {value}, more than {max}")]
-    TooLarge {
-        /// What is too large.
-        what: &'static str,
-        /// The value found.
-        value: usize,
-        /// The bound.
-        max: usize,
-    },
-    /// A text field is not UTF-8.
+    #[error("{field} is {value}, more than {max}")]
+    TooLarge { field: &'static str, value: usize, max: usize },
     #[error("a name or address in a membership is not UTF-8")]
     Text,
-    /// The numbers fit but make no membership.
-    #[error("not a membership: {0}")]
+    /// The bytes decode, but openraft rejects the membership.
+    #[error("invalid membership: {0}")]
     Invalid(String),
-    /// The payload itself is refused.
     #[error(transparent)]
     Payload(#[from] PayloadError),
 }
@@ -67,12 +51,9 @@ pub fn encode_entry(payload: &EntryPayload) -> (u8, bytes::Bytes) {
     }
 }
 
-/// Reads an entry from its kind byte and body. A normal body is copied.
-///
-/// # Errors
-/// [`CodecError`] when the kind is unknown or the body does not fit it.
+/// Decodes an entry from its kind byte and body. Copies the body of a normal entry.
 pub fn decode_entry(kind: u8, body: &[u8]) -> Result<EntryPayload, CodecError> {
-    at_most("the body of a log entry", body.len(), PAYLOAD_BYTES_MAX)?;
+    check_limit("the body of a log entry", body.len(), PAYLOAD_BYTES_MAX)?;
     match kind {
         KIND_BLANK if body.is_empty() => Ok(EntryPayload::Blank),
         KIND_BLANK => Err(CodecError::Trailing(body.len())),
@@ -82,7 +63,7 @@ pub fn decode_entry(kind: u8, body: &[u8]) -> Result<EntryPayload, CodecError> {
     }
 }
 
-/// The bytes of a membership: configurations, then nodes with their addresses.
+/// Encodes the format byte, the voter configurations, and then the nodes with their names and addresses.
 #[must_use]
 pub fn encode_membership(membership: &Membership) -> Vec<u8> {
     let mut out = vec![MEMBERSHIP_FORMAT];
@@ -106,18 +87,14 @@ pub fn encode_membership(membership: &Membership) -> Vec<u8> {
     out
 }
 
-/// Reads a membership.
-///
-/// # Errors
-/// [`CodecError`] when the bytes are not one.
 pub fn decode_membership(bytes: &[u8]) -> Result<Membership, CodecError> {
-    let mut reader = Reader { rest: bytes, len: bytes.len() };
-    let membership = reader.membership()?;
-    reader.end()?;
+    let mut decoder = MembershipDecoder { rest: bytes, len: bytes.len() };
+    let membership = decoder.membership()?;
+    decoder.expect_end()?;
     Ok(membership)
 }
 
-/// The bytes of a membership with the position that set it.
+/// `has log ID u8 | term u64 | index u64 | membership`
 #[must_use]
 pub fn encode_stored_membership(stored: &StoredMembership) -> Vec<u8> {
     let mut out = Vec::new();
@@ -126,15 +103,11 @@ pub fn encode_stored_membership(stored: &StoredMembership) -> Vec<u8> {
     out
 }
 
-/// Reads a membership with the position that set it.
-///
-/// # Errors
-/// [`CodecError`] when the bytes are not one.
 pub fn decode_stored_membership(bytes: &[u8]) -> Result<StoredMembership, CodecError> {
-    let mut reader = Reader { rest: bytes, len: bytes.len() };
-    let position = reader.log_id()?;
-    let membership = reader.membership()?;
-    reader.end()?;
+    let mut decoder = MembershipDecoder { rest: bytes, len: bytes.len() };
+    let position = decoder.log_id()?;
+    let membership = decoder.membership()?;
+    decoder.expect_end()?;
     Ok(StoredMembership::new(position, membership))
 }
 
@@ -146,20 +119,20 @@ fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
 }
 
 fn put_count(out: &mut Vec<u8>, count: usize) {
-    // Counts and text lengths are bounded where they enter; saturating keeps a broken one refused.
+    // Inputs are validated earlier. If one is still too large, saturating makes the decoder reject it.
     out.extend_from_slice(&u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes());
 }
 
-fn at_most(what: &'static str, value: usize, max: usize) -> Result<(), CodecError> {
-    if value > max { Err(CodecError::TooLarge { what, value, max }) } else { Ok(()) }
+fn check_limit(field: &'static str, value: usize, max: usize) -> Result<(), CodecError> {
+    if value > max { Err(CodecError::TooLarge { field, value, max }) } else { Ok(()) }
 }
 
-struct Reader<'a> {
+struct MembershipDecoder<'a> {
     rest: &'a [u8],
     len: usize,
 }
 
-impl Reader<'_> {
+impl MembershipDecoder<'_> {
     fn membership(&mut self) -> Result<Membership, CodecError> {
         let [format] = self.array()?;
         if format != MEMBERSHIP_FORMAT {
@@ -180,7 +153,7 @@ impl Reader<'_> {
             nodes.insert(id, node);
         }
         if configs.is_empty() && nodes.is_empty() {
-            // The membership before the first one, which a snapshot of nothing carries.
+            // The snapshot of an empty state machine has an empty membership.
             return Ok(Membership::default());
         }
         Membership::new(configs, nodes).map_err(|error| CodecError::Invalid(error.to_string()))
@@ -199,9 +172,9 @@ impl Reader<'_> {
         std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| CodecError::Text)
     }
 
-    fn count(&mut self, what: &'static str, max: usize) -> Result<usize, CodecError> {
+    fn count(&mut self, field: &'static str, max: usize) -> Result<usize, CodecError> {
         let count = u16::from_le_bytes(self.array()?) as usize;
-        at_most(what, count, max)?;
+        check_limit(field, count, max)?;
         Ok(count)
     }
 
@@ -217,7 +190,7 @@ impl Reader<'_> {
         Ok(out)
     }
 
-    fn end(&self) -> Result<(), CodecError> {
+    fn expect_end(&self) -> Result<(), CodecError> {
         if self.rest.is_empty() { Ok(()) } else { Err(CodecError::Trailing(self.rest.len())) }
     }
 }
@@ -234,7 +207,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn memberships_come_back_as_they_went(voters in prop::collection::btree_set(any::<u64>(), 1..6), learners in prop::collection::btree_set(any::<u64>(), 0..6), joint: bool, position in prop::option::of((any::<u64>(), any::<u64>()))) {
+        fn memberships_round_trip(voters in prop::collection::btree_set(any::<u64>(), 1..6), learners in prop::collection::btree_set(any::<u64>(), 0..6), joint: bool, position in prop::option::of((any::<u64>(), any::<u64>()))) {
             let nodes: BTreeMap<u64, BerthNode> = voters.iter().chain(&learners).map(|&id| (id, node(format!("n{id}")))).collect();
             let mut configs = vec![voters.clone()];
             if joint {
@@ -258,13 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn the_empty_membership_of_an_empty_snapshot_is_kept() {
+    fn empty_membership_round_trips() {
         let empty = StoredMembership::default();
         assert_eq!(decode_stored_membership(&encode_stored_membership(&empty)), Ok(empty));
     }
 
     #[test]
-    fn entries_of_every_kind_come_back() {
+    fn entries_round_trip_and_unknown_kind_is_rejected() {
         let normal = EntryPayload::Normal(Payload::commands(1, &[bytes::Bytes::from_static(b"x")]).unwrap());
         for payload in [EntryPayload::Blank, normal] {
             let (kind, body) = encode_entry(&payload);

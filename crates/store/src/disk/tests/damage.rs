@@ -1,17 +1,17 @@
-//! Damaged files: the same contents, the contents of the generation before, or a refusal. Nothing else.
+//! Opening damaged files must yield the newest generation, the previous generation or an error.
 
-use super::keys::{Key, Kind};
+use super::keys::{ObjectKind, PartKey};
 use super::snapshots::copy_dir;
 use super::*;
 use std::fs;
 
-/// Flips and cuts tried in one run; a run by hand may take more.
+/// Number of bit flips and truncations to try.
 const TRIES: u64 = 120;
 
-/// Numbers that jump about, the same in each run.
-struct Jumps(u64);
+/// A deterministic random number generator.
+struct XorShift(u64);
 
-impl Jumps {
+impl XorShift {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -20,37 +20,39 @@ impl Jumps {
     }
 }
 
-/// A directory with two whole generations, closed, and what each of them holds.
+/// A closed data directory with two intact generations, and the rows and number of each.
 struct TwoGenerations {
-    at: TempDir,
+    home: TempDir,
     first: (Model, u64),
     second: (Model, u64),
 }
 
 impl TwoGenerations {
     fn new() -> Self {
-        let at = TempDir::new().unwrap();
-        let mut node = Node::new(&at);
+        let home = TempDir::new().unwrap();
+        let mut node = TestNode::new(&home);
         node.put_devices(0..FEW_PAGES, 1);
         let first = node.checkpoint(b"first").generation;
-        let then = node.model.clone();
+        let first_model = node.model.clone();
         node.put_devices(0..FEW_PAGES / 2, 2);
         let second = node.checkpoint(b"second").generation;
-        Self { at, first: (then, first), second: (node.model.clone(), second) }
+        Self { home, first: (first_model, first), second: (node.model.clone(), second) }
     }
 
     fn options(&self) -> OpenOptions {
         expecting(self.second.1)
     }
 
-    /// Opens `at` and says which of the two generations it is; panics at any other contents. That nothing is left is
-    /// told too, and is for the log to bear or not.
-    fn open(&self, at: &Path) -> Result<(Node, Source), DiskError> {
-        let dir = Arc::new(DataDir::lock(at).unwrap());
+    /// Opens `home` and asserts that it holds one of the two generations. Returns `NoCheckpoint` if both were
+    /// reported lost. A real node would then need a complete log.
+    fn open(&self, home: &Path) -> Result<(TestNode, GenerationSource), DiskError> {
+        let dir = Arc::new(DataDir::lock(home).unwrap());
         let opened = open(&dir, &self.options())?;
         let (source, meta) = (opened.source.clone(), opened.meta.clone());
         if opened.generation == 0 {
-            assert!(matches!(&source, Source::FellBack { why } if why.contains("generation 2 was lost")));
+            assert!(
+                matches!(&source, GenerationSource::FellBack { reason } if reason.contains("generation 2 was lost"))
+            );
             return Err(DiskError::NoCheckpoint);
         }
         let (model, generation) = match &meta[..] {
@@ -59,17 +61,17 @@ impl TwoGenerations {
             other => panic!("meta {other:?}"),
         };
         assert_eq!(opened.generation, *generation);
-        assert_eq!(source == Source::Newest, meta == b"second", "{source:?}");
-        Ok((Node::of(&dir, opened, model.clone()), source))
+        assert_eq!(source == GenerationSource::Newest, meta == b"second", "{source:?}");
+        Ok((TestNode::from_opened(&dir, opened, model.clone()), source))
     }
 }
 
-fn files_below(dir: &Path) -> Vec<std::path::PathBuf> {
+fn non_empty_files(dir: &Path) -> Vec<std::path::PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         match path.is_dir() {
-            true => files.extend(files_below(&path)),
+            true => files.extend(non_empty_files(&path)),
             false => files.push(path),
         }
     }
@@ -79,221 +81,233 @@ fn files_below(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn a_flipped_bit_or_a_cut_file_never_gives_other_contents() {
-    let pristine = TwoGenerations::new();
-    let mut jumps = Jumps(0x2545_F491_4F6C_DD1D);
-    let (mut whole, mut fell_back, mut refused) = (0, 0, 0);
+fn bit_flip_or_truncation_never_yields_wrong_contents() {
+    let fixture = TwoGenerations::new();
+    let mut rng = XorShift(0x2545_F491_4F6C_DD1D);
+    let (mut intact, mut fell_back, mut rejected) = (0, 0, 0);
     for number in 0..TRIES {
-        let at = TempDir::new().unwrap();
-        copy_dir(pristine.at.path(), at.path());
-        let files = files_below(at.path());
-        // Most of the bytes are in one file; the small ones get their share of the tries.
-        let file = &files[jumps.below(files.len() as u64) as usize];
+        let home = TempDir::new().unwrap();
+        copy_dir(fixture.home.path(), home.path());
+        let files = non_empty_files(home.path());
+        // Pick files uniformly. One file holds most of the bytes, but the small ones matter too.
+        let file = &files[rng.below(files.len() as u64) as usize];
         let mut bytes = fs::read(file).unwrap();
-        let what = if number % 6 == 5 {
-            bytes.truncate(jumps.below(bytes.len() as u64) as usize);
-            format!("{} cut to {} bytes", file.display(), bytes.len())
+        let mutation = if number % 6 == 5 {
+            bytes.truncate(rng.below(bytes.len() as u64) as usize);
+            format!("{} truncated to {} bytes", file.display(), bytes.len())
         } else {
-            // The first half megabyte of sled's file holds nearly all that was written.
-            let bit = jumps.below(8 * bytes.len().min(700_000) as u64);
+            // Nearly all data is in the first half megabyte of sled's file.
+            let bit = rng.below(8 * bytes.len().min(700_000) as u64);
             bytes[(bit / 8) as usize] ^= 1 << (bit % 8);
             format!("bit {bit} of {} flipped", file.display())
         };
         fs::write(file, bytes).unwrap();
-        match pristine.open(at.path()) {
+        match fixture.open(home.path()) {
             Ok((mut node, source)) => {
                 match source {
-                    Source::Newest => whole += 1,
-                    Source::FellBack { .. } => fell_back += 1,
-                    Source::New => panic!("{what}: started empty"),
+                    GenerationSource::Newest => intact += 1,
+                    GenerationSource::FellBack { .. } => fell_back += 1,
+                    GenerationSource::New => panic!("{mutation}: started empty"),
                 }
-                // What was opened can be worked with.
+                // The recovered store must accept another checkpoint.
                 node.put_devices(0..3, 9);
                 let newest = node.checkpoint(b"third");
                 let (opened, dir, model) = node.reopen(&expecting(newest.generation));
-                Node::of(&dir, opened.unwrap_or_else(|e| panic!("{what}: {e}")), model);
+                TestNode::from_opened(&dir, opened.unwrap_or_else(|e| panic!("{mutation}: {e}")), model);
             }
             Err(error) => {
-                assert!(error.is_damage() || matches!(error, DiskError::NoCheckpoint), "{what}: {error}");
-                refused += 1;
+                assert!(error.is_damage() || matches!(error, DiskError::NoCheckpoint), "{mutation}: {error}");
+                rejected += 1;
             }
         }
     }
-    println!("{whole} whole, {fell_back} fell back, {refused} refused");
-    assert!(whole > 0 && fell_back + refused > 0, "{whole} {fell_back} {refused}");
+    println!("{intact} intact, {fell_back} fell back, {rejected} rejected");
+    assert!(intact > 0 && fell_back + rejected > 0, "{intact} {fell_back} {rejected}");
 }
 
-/// Bends one stored value of a generation under the eyes of sled, whose own checksums then match.
-fn bend(at: &Path, generation: u64, manifest: bool) {
-    let tree = raw_tree(&at.join("pages-1"));
-    let mut bent = 0;
+/// Corrupts one value of `generation` through sled's API, so sled's own checksums still match.
+fn corrupt_value(home: &Path, generation: u64, manifest: bool) {
+    let tree = raw_tree(&home.join("pages-1"));
+    let mut corrupted = 0;
     for item in tree.raw().iter() {
         let (bytes, value) = item.unwrap();
-        let key = Key::decode(&bytes).unwrap();
-        if key.generation == generation && (key.kind == Kind::Manifest) == manifest && bent == 0 {
+        let key = PartKey::decode(&bytes).unwrap();
+        if key.generation == generation && (key.kind == ObjectKind::Manifest) == manifest && corrupted == 0 {
             let mut value = value.to_vec();
             let middle = value.len() / 2;
             value[middle] ^= 4;
             tree.raw().insert(bytes, value).unwrap();
-            bent += 1;
+            corrupted += 1;
         }
     }
-    assert_eq!(bent, 1);
+    assert_eq!(corrupted, 1);
     tree.sync().unwrap();
 }
 
 #[test]
-fn a_damaged_newest_generation_falls_back_and_goes_on_from_there() {
+fn damaged_newest_generation_falls_back_and_continues() {
     for manifest in [false, true] {
-        let pristine = TwoGenerations::new();
-        bend(pristine.at.path(), pristine.second.1, manifest);
-        let (mut node, source) = pristine.open(pristine.at.path()).unwrap();
-        assert!(matches!(&source, Source::FellBack { why } if why.contains("generation 2")), "{source:?}");
-        // Nothing of the damaged generation may come back under a later one.
+        let fixture = TwoGenerations::new();
+        corrupt_value(fixture.home.path(), fixture.second.1, manifest);
+        let (mut node, source) = fixture.open(fixture.home.path()).unwrap();
+        assert!(
+            matches!(&source, GenerationSource::FellBack { reason } if reason.contains("generation 2")),
+            "{source:?}"
+        );
+        // Pages of the damaged generation must not reappear in a later one.
         let third = node.checkpoint(b"third");
-        assert_eq!((third.generation, third.previous), (pristine.second.1 + 1, pristine.first.1));
+        assert_eq!((third.generation, third.previous), (fixture.second.1 + 1, fixture.first.1));
         let (opened, dir, model) = node.reopen(&expecting(third.generation));
         let opened = opened.unwrap();
-        assert_eq!((&opened.meta[..], &opened.source), (&b"third"[..], &Source::Newest));
-        Node::of(&dir, opened, model);
+        assert_eq!((&opened.meta[..], &opened.source), (&b"third"[..], &GenerationSource::Newest));
+        TestNode::from_opened(&dir, opened, model);
     }
 }
 
 #[test]
-fn two_damaged_generations_are_refused_and_quarantined_and_never_read_as_empty() {
-    let pristine = TwoGenerations::new();
-    for (_, generation) in [&pristine.first, &pristine.second] {
-        bend(pristine.at.path(), *generation, true);
+fn two_damaged_generations_fail_open_until_quarantined() {
+    let fixture = TwoGenerations::new();
+    for (_, generation) in [&fixture.first, &fixture.second] {
+        corrupt_value(fixture.home.path(), *generation, true);
     }
-    let refused = pristine.open(pristine.at.path()).err().unwrap();
-    assert!(matches!(&refused, DiskError::Damaged { why, .. } if why.contains("generation 1")), "{refused}");
-    let dir = Arc::new(DataDir::lock(pristine.at.path()).unwrap());
-    assert!(open(&dir, &options()).is_err(), "also without knowing what to expect");
-    let aside = dir.quarantine().unwrap().dir.unwrap();
-    assert!(aside.join("db").exists());
-    // The next damage takes its place: set aside for good, each would take the room of a whole directory.
-    let (again, at) = (TwoGenerations::new(), pristine.at.path().join("pages-1"));
-    fs::rename(again.at.path().join("pages-1"), &at).unwrap();
+    let error = fixture.open(fixture.home.path()).err().unwrap();
+    assert!(
+        matches!(&error, DiskError::Damaged { reason, .. } if reason.contains("generation 1")),
+        "{error}"
+    );
+    let dir = Arc::new(DataDir::lock(fixture.home.path()).unwrap());
+    assert!(open(&dir, &options()).is_err(), "must also fail without an expected generation");
+    let quarantined = dir.quarantine().unwrap().dir.unwrap();
+    assert!(quarantined.join("db").exists());
+    // A new quarantine replaces the old one, because each is a full copy of the data.
+    let (other, pages) = (TwoGenerations::new(), fixture.home.path().join("pages-1"));
+    fs::rename(other.home.path().join("pages-1"), &pages).unwrap();
     let newer = dir.quarantine().unwrap().dir.unwrap();
-    assert!(newer.join("db").exists() && newer != aside && !aside.exists());
-    let empty = open(&dir, &pristine.options()).unwrap().source;
-    assert!(matches!(empty, Source::FellBack { why } if why.contains("was lost")), "not empty by accident");
+    assert!(newer.join("db").exists() && newer != quarantined && !quarantined.exists());
+    let empty = open(&dir, &fixture.options()).unwrap().source;
+    assert!(
+        matches!(empty, GenerationSource::FellBack { reason } if reason.contains("was lost")),
+        "the loss must be reported"
+    );
     drop(dir);
-    let dir = Arc::new(DataDir::lock(pristine.at.path()).unwrap());
-    assert_eq!(open(&dir, &options()).unwrap().source, Source::New);
+    let dir = Arc::new(DataDir::lock(fixture.home.path()).unwrap());
+    assert_eq!(open(&dir, &options()).unwrap().source, GenerationSource::New);
 }
 
 #[test]
-fn pages_of_a_checkpoint_that_was_never_completed_are_not_read_then_or_later() {
-    let pristine = TwoGenerations::new();
-    let tree = raw_tree(&pristine.at.path().join("pages-1"));
+fn pages_of_incomplete_checkpoint_are_never_loaded() {
+    let fixture = TwoGenerations::new();
+    let tree = raw_tree(&fixture.home.path().join("pages-1"));
     let old = tree
         .raw()
         .iter()
         .map(|item| item.unwrap())
-        .map(|(key, value)| (Key::decode(&key).unwrap(), value))
-        .find(|(key, _)| key.generation == pristine.first.1 && matches!(key.kind, Kind::Page(..)))
+        .map(|(key, value)| (PartKey::decode(&key).unwrap(), value))
+        .find(|(key, _)| key.generation == fixture.first.1 && matches!(key.kind, ObjectKind::Page(..)))
         .unwrap();
     let page = seal::join(old.0, &[old.1]).unwrap();
     let mut batch = sled::Batch::default();
-    seal::seal(Key { generation: pristine.second.1 + 1, ..old.0 }, &page, |key, value| {
+    seal::seal(PartKey { generation: fixture.second.1 + 1, ..old.0 }, &page, |key, value| {
         batch.insert(&key.encode(), value);
     });
     tree.apply(batch).unwrap();
     tree.sync().unwrap();
     drop(tree);
-    let (mut node, source) = pristine.open(pristine.at.path()).unwrap();
-    assert_eq!(source, Source::Newest);
+    let (mut node, source) = fixture.open(fixture.home.path()).unwrap();
+    assert_eq!(source, GenerationSource::Newest);
     let third = node.checkpoint(b"third").generation;
-    assert_eq!(third, pristine.second.1 + 2, "its generation is not used again");
+    assert_eq!(third, fixture.second.1 + 2, "the incomplete generation's number is skipped");
     let (opened, dir, model) = node.reopen(&expecting(third));
-    Node::of(&dir, opened.unwrap(), model);
+    TestNode::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
-fn a_damaged_pointer_is_repaired_only_where_there_is_no_choice() {
-    let pristine = TwoGenerations::new();
-    let current = pristine.at.path().join("CURRENT");
+fn damaged_current_is_repaired_only_if_unambiguous() {
+    let fixture = TwoGenerations::new();
+    let current = fixture.home.path().join("CURRENT");
     let text = fs::read_to_string(&current).unwrap();
     assert!(text.starts_with("berth pages 1\npages-1\ncrc32c "), "{text}");
     fs::write(&current, text.replace("pages-1", "pages-2")).unwrap();
-    let (node, source) = pristine.open(pristine.at.path()).unwrap();
-    assert_eq!(source, Source::Newest);
+    let (node, source) = fixture.open(fixture.home.path()).unwrap();
+    assert_eq!(source, GenerationSource::Newest);
     assert_eq!(fs::read_to_string(&current).unwrap(), text);
     drop(node);
     fs::write(&current, "").unwrap();
-    copy_dir(&pristine.at.path().join("pages-1"), &pristine.at.path().join("pages-2"));
-    assert!(pristine.open(pristine.at.path()).err().unwrap().is_damage());
+    copy_dir(&fixture.home.path().join("pages-1"), &fixture.home.path().join("pages-2"));
+    assert!(fixture.open(fixture.home.path()).err().unwrap().is_damage());
 }
 
 #[test]
 fn slow_disk_is_never_damage() {
-    let pristine = TwoGenerations::new();
-    let dir = Arc::new(DataDir::lock(pristine.at.path()).unwrap());
-    let no_time = OpenOptions { open_limit: std::time::Duration::ZERO, ..pristine.options() };
+    let fixture = TwoGenerations::new();
+    let dir = Arc::new(DataDir::lock(fixture.home.path()).unwrap());
+    let zero_timeout = OpenOptions { open_timeout: std::time::Duration::ZERO, ..fixture.options() };
     // While this handle holds sled's lock, no read can finish before its timeout.
-    let blocker = raw_tree(&pristine.at.path().join("pages-1"));
+    let blocker = raw_tree(&fixture.home.path().join("pages-1"));
     for start in 1..=4 {
-        let slow = open(&dir, &no_time).err().unwrap();
+        let slow = open(&dir, &zero_timeout).err().unwrap();
         assert!(matches!(slow, DiskError::OpenTooSlow { .. }) && !slow.is_damage(), "{slow}");
         assert_eq!(dir.slow_opens(), start);
     }
     drop(blocker);
-    assert_eq!(open(&dir, &pristine.options()).unwrap().source, Source::Newest);
+    assert_eq!(open(&dir, &fixture.options()).unwrap().source, GenerationSource::Newest);
     assert_eq!(dir.slow_opens(), 0);
 }
 
 #[test]
-fn pages_without_a_pointer_and_a_pointer_without_pages_are_damage() {
-    let pristine = TwoGenerations::new();
-    let (current, pages) = (pristine.at.path().join("CURRENT"), pristine.at.path().join("pages-1"));
+fn missing_current_or_missing_pages_is_damage() {
+    let fixture = TwoGenerations::new();
+    let (current, pages) = (fixture.home.path().join("CURRENT"), fixture.home.path().join("pages-1"));
     let text = fs::read(&current).unwrap();
     fs::remove_file(&current).unwrap();
-    assert!(pristine.open(pristine.at.path()).err().unwrap().is_damage());
-    let dir = Arc::new(DataDir::lock(pristine.at.path()).unwrap());
-    assert!(open(&dir, &options()).err().unwrap().is_damage(), "also without knowing what to expect");
+    assert!(fixture.open(fixture.home.path()).err().unwrap().is_damage());
+    let dir = Arc::new(DataDir::lock(fixture.home.path()).unwrap());
+    assert!(
+        open(&dir, &options()).err().unwrap().is_damage(),
+        "must also fail without an expected generation"
+    );
     drop(dir);
     fs::write(&current, text).unwrap();
     fs::remove_dir_all(pages).unwrap();
-    assert!(pristine.open(pristine.at.path()).err().unwrap().is_damage());
+    assert!(fixture.open(fixture.home.path()).err().unwrap().is_damage());
 }
 
 #[test]
-fn a_directory_whose_creation_was_cut_short_starts_anew() {
-    let at = TempDir::new().unwrap();
-    drop(Node::new(&at));
-    fs::remove_file(at.path().join("CURRENT")).unwrap();
-    drop(Node::new(&at));
-    assert!(at.path().join("CURRENT").exists());
+fn interrupted_creation_opens_as_new() {
+    let home = TempDir::new().unwrap();
+    drop(TestNode::new(&home));
+    fs::remove_file(home.path().join("CURRENT")).unwrap();
+    drop(TestNode::new(&home));
+    assert!(home.path().join("CURRENT").exists());
 }
 
 #[test]
-fn what_another_release_wrote_is_refused_and_left_as_it_is() {
-    let refused = |at: &Path| {
-        let dir = Arc::new(DataDir::lock(at).unwrap());
+fn data_from_another_release_is_rejected_unmodified() {
+    let assert_rejected = |home: &Path| {
+        let dir = Arc::new(DataDir::lock(home).unwrap());
         let error = open(&dir, &options()).err().unwrap();
         assert!(matches!(error, DiskError::OtherRelease { .. }) && !error.is_damage(), "{error}");
         assert!(error.to_string().contains("start it with the release that wrote it"), "{error}");
-        assert!(pages_dir(&dir).ends_with("pages-1"), "the pages stay where they are");
+        assert!(pages_dir(&dir).ends_with("pages-1"), "the pages must not be moved");
     };
-    let pristine = TwoGenerations::new();
-    let tree = raw_tree(&pristine.at.path().join("pages-1"));
-    let newest = Key { kind: Kind::Manifest, generation: pristine.second.1, part: 0 };
+    let fixture = TwoGenerations::new();
+    let tree = raw_tree(&fixture.home.path().join("pages-1"));
+    let newest = PartKey { kind: ObjectKind::Manifest, generation: fixture.second.1, part: 0 };
     let value = tree.raw().get(newest.encode()).unwrap().unwrap();
     let mut manifest = seal::join(newest, &[value]).unwrap();
-    // One more table than this release has, under a checksum that is right.
+    // Declare one more table than this release has, and fix the checksum.
     manifest[1] += 1;
-    let sealed = manifest.len() - 4;
-    let crc = crc32c::crc32c(&manifest[..sealed]);
-    manifest[sealed..].copy_from_slice(&crc.to_le_bytes());
+    let body_len = manifest.len() - 4;
+    let crc = crc32c::crc32c(&manifest[..body_len]);
+    manifest[body_len..].copy_from_slice(&crc.to_le_bytes());
     seal::seal(newest, &manifest, |key, value| drop(tree.raw().insert(key.encode(), value).unwrap()));
     tree.sync().unwrap();
     drop(tree);
-    refused(pristine.at.path());
+    assert_rejected(fixture.home.path());
 
-    let pristine = TwoGenerations::new();
+    let fixture = TwoGenerations::new();
     let text = "berth pages 2\npages-1\nand more\n";
     let crc = crc32c::crc32c(text.as_bytes());
-    fs::write(pristine.at.path().join("CURRENT"), format!("{text}crc32c {crc:08x}\n")).unwrap();
-    refused(pristine.at.path());
+    fs::write(fixture.home.path().join("CURRENT"), format!("{text}crc32c {crc:08x}\n")).unwrap();
+    assert_rejected(fixture.home.path());
 }

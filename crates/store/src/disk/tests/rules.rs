@@ -1,7 +1,17 @@
-//! The rules by which sled is contained, each by its number. What R6 asks of snapshots is in `snapshots`, what R3
-//! to R5 ask of damage also in `damage`.
+//! Tests the rules that limit Berth's reliance on sled. Each test name starts with its rule number.
+//!
+//! 1. There is one tree with fixed-width keys.
+//! 2. Values are checksummed and at most 4 KiB.
+//! 3. Berth syncs the file itself and records the generation outside sled.
+//! 4. Opening takes a lock and cleans up after a crash.
+//! 5. Stored data is verified and scrubbed. `damage` also covers rules 3 to 5.
+//! 6. Snapshots are verified and installed atomically. `snapshots` covers this rule.
+//! 7. Rewrites leave a closed fallback directory.
+//! 8. Lookups never read sled.
+//! 9. Disk use is bounded.
+//! 10. Checkpoints tolerate low disk space.
 
-use super::keys::{Key, Kind};
+use super::keys::{ObjectKind, PartKey};
 use super::seal::STORED_BYTES_MAX;
 use super::*;
 use crate::log::{LogStore, PurgeGate, Watermark};
@@ -10,22 +20,23 @@ use crate::raft::log_id;
 use std::fs;
 
 #[test]
-fn r1_there_is_one_tree_with_keys_of_one_width_and_a_manifest_beside_its_pages() {
-    let at = TempDir::new().unwrap();
-    let mut node = Node::new(&at);
+fn r1_one_tree_holds_pages_and_manifest() {
+    let home = TempDir::new().unwrap();
+    let mut node = TestNode::new(&home);
     for table in TableId::ALL {
         node.put(table, b"a key", b"a value");
     }
     node.checkpoint(b"applied 7");
     drop(node);
-    let tree = raw_tree(&at.path().join("pages-1"));
+    let tree = raw_tree(&home.path().join("pages-1"));
     assert_eq!(tree.raw().tree_names().len(), 1);
-    let keys: Vec<Key> = tree.raw().iter().keys().map(|key| Key::decode(&key.unwrap()).unwrap()).collect();
-    assert_eq!(keys.len(), TableId::COUNT + 1, "one page a table, and the manifest");
+    let keys: Vec<PartKey> =
+        tree.raw().iter().keys().map(|key| PartKey::decode(&key.unwrap()).unwrap()).collect();
+    assert_eq!(keys.len(), TableId::COUNT + 1, "one page per table, plus the manifest");
 }
 
 #[test]
-fn r2_a_million_of_the_longest_device_ids_are_stored_in_sealed_values_of_4_kib_at_most() {
+fn r2_million_longest_ids_fit_4_kib_values() {
     const IDS: u32 = 1_000_000;
     const BATCH: u32 = 10_000;
     let mut pages = Pages::new(KEY, row_hash, Vec::<u8>::new());
@@ -40,67 +51,69 @@ fn r2_a_million_of_the_longest_device_ids_are_stored_in_sealed_values_of_4_kib_a
     }
     let root = Arc::clone(pages.root());
     assert_eq!(root.row_count(TableId::Devices), u64::from(IDS));
-    let (mut rows, mut in_parts) = (0, 0);
+    let (mut rows, mut extra_parts) = (0, 0);
     for number in 0..root.page_count(TableId::Devices) {
         let page = root.rows_in_page(TableId::Devices, number).unwrap();
         rows += page.row_count();
-        let key = Key { kind: Kind::Page(TableId::Devices, number), generation: 1, part: 0 };
+        let key = PartKey { kind: ObjectKind::Page(TableId::Devices, number), generation: 1, part: 0 };
         seal::seal(key, page.bytes(), |key, value| {
             assert!(value.len() <= STORED_BYTES_MAX);
             assert!(seal::open(key, &value).is_ok());
-            in_parts += u32::from(key.part > 0);
+            extra_parts += u32::from(key.part > 0);
         });
     }
     assert_eq!(rows as u32, IDS);
-    assert!(in_parts > 0, "some pages are larger than one value");
+    assert!(extra_parts > 0, "some pages are larger than one value");
 }
 
 #[test]
-fn r2_every_stored_value_is_sealed_and_of_4_kib_at_most() {
-    let at = TempDir::new().unwrap();
-    let mut node = Node::new(&at);
+fn r2_stored_values_are_sealed_and_at_most_4_kib() {
+    let home = TempDir::new().unwrap();
+    let mut node = TestNode::new(&home);
     node.change(
         (0..20_000).map(|n: u32| (TableId::Devices, format!("{n:0>128}").into_bytes(), Some(vec![1; 300]))),
     );
     let completed = node.checkpoint(&[7; 10_000]);
     drop(node);
-    let tree = raw_tree(&at.path().join("pages-1"));
+    let tree = raw_tree(&home.path().join("pages-1"));
     let mut values = 0;
     for item in tree.raw().iter() {
         let (key, value) = item.unwrap();
-        assert!(seal::open(Key::decode(&key).unwrap(), &value).is_ok());
+        assert!(seal::open(PartKey::decode(&key).unwrap(), &value).is_ok());
         assert!(value.len() <= STORED_BYTES_MAX, "{}", value.len());
         values += 1;
     }
     assert!(values > completed.pages_written);
-    assert_eq!(fs::read_dir(at.path().join("pages-1").join("blobs")).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(home.path().join("pages-1").join("blobs")).unwrap().count(), 0);
 }
 
 #[test]
-fn r3_a_generation_older_than_the_record_outside_is_told() {
-    let at = TempDir::new().unwrap();
-    let mut node = Node::new(&at);
+fn r3_generation_older_than_expected_is_reported() {
+    let home = TempDir::new().unwrap();
+    let mut node = TestNode::new(&home);
     node.put_devices(0..10, 1);
     assert_eq!(node.checkpoint(b"").generation, 1);
     let (opened, dir, model) = node.reopen(&expecting(2));
     let opened = opened.unwrap();
-    assert!(matches!(&opened.source, Source::FellBack { why } if why.contains("generation 2 was lost")));
-    let mut node = Node::of(&dir, opened, model);
-    assert_eq!(node.checkpoint(b"").generation, 3, "a number is not given twice");
+    assert!(
+        matches!(&opened.source, GenerationSource::FellBack { reason } if reason.contains("generation 2 was lost"))
+    );
+    let mut node = TestNode::from_opened(&dir, opened, model);
+    assert_eq!(node.checkpoint(b"").generation, 3, "generation numbers are not reused");
     let (opened, ..) = node.reopen(&expecting(3));
-    assert!(matches!(opened.unwrap().source, Source::Newest));
+    assert!(matches!(opened.unwrap().source, GenerationSource::Newest));
 }
 
 #[test]
-fn r3_the_machine_reads_the_record() {
-    let at = TempDir::new().unwrap();
-    let dir = Arc::new(DataDir::lock(&at.path().join("data")).unwrap());
-    let log = LogStore::open(&at.path().join("log"), PurgeGate::open()).unwrap();
+fn r3_machine_checks_pages_against_watermark() {
+    let home = TempDir::new().unwrap();
+    let dir = Arc::new(DataDir::lock(&home.path().join("data")).unwrap());
+    let log = LogStore::open(&home.path().join("log"), PurgeGate::open()).unwrap();
     let open = || Machine::open(&dir, &log, MachineOptions::default());
     assert_eq!(open().unwrap().1.fell_back, None);
     log.record_checkpoint_blocking(Watermark { generation: 7, position: None }).unwrap();
     let (_, report) = open().unwrap();
-    assert!(report.fell_back.is_some_and(|why| why.contains("generation 7 was lost")));
+    assert!(report.fell_back.is_some_and(|reason| reason.contains("generation 7 was lost")));
     log.record_checkpoint_blocking(Watermark { generation: 7, position: Some(log_id(1, 4)) }).unwrap();
     let lost = open().map(|_| ()).unwrap_err();
     assert!(matches!(lost, OpenError::Lost { pages: None, log: None, recorded: 4 }), "{lost}");
@@ -108,57 +121,57 @@ fn r3_the_machine_reads_the_record() {
 }
 
 #[test]
-fn r3_a_failed_sync_ends_all_checkpoints_and_the_generation_before_stays() {
-    let at = TempDir::new().unwrap();
-    let mut node = Node::new(&at);
+fn r3_failed_sync_is_fatal_and_keeps_previous_generation() {
+    let home = TempDir::new().unwrap();
+    let mut node = TestNode::new(&home);
     node.put_devices(0..10, 1);
     node.checkpoint(b"before");
-    let before = node.model.clone();
-    let Node { dir, pages, checkpointer, .. } = node;
+    let previous_model = node.model.clone();
+    let TestNode { dir, pages, checkpointer, .. } = node;
     drop(checkpointer);
     let opened = open(&dir, &options()).unwrap();
     let mut tree = Arc::into_inner(opened.checkpointer.into_tree()).unwrap();
     tree.break_sync();
-    let mut checkpointer = Checkpointer::over(&dir, tree);
+    let mut checkpointer = Checkpointer::with_tree(&dir, tree);
     let failed = checkpointer.checkpoint(pages.root(), b"after").unwrap_err();
-    assert!(matches!(failed, DiskError::Sync { .. }) && failed.is_final(), "{failed}");
-    let ended = checkpointer.checkpoint(pages.root(), b"after").unwrap_err();
-    assert!(matches!(ended, DiskError::Ended { .. }) && ended.is_final());
+    assert!(matches!(failed, DiskError::Sync { .. }) && failed.is_fatal(), "{failed}");
+    let poisoned = checkpointer.checkpoint(pages.root(), b"after").unwrap_err();
+    assert!(matches!(poisoned, DiskError::Poisoned { .. }) && poisoned.is_fatal());
     drop(checkpointer);
     let opened = open(&dir, &expecting(1)).unwrap();
     assert_eq!(opened.meta, b"before");
-    Node::of(&dir, opened, before);
+    TestNode::from_opened(&dir, opened, previous_model);
 }
 
 #[test]
-fn r4_one_process_works_in_a_directory_and_half_written_snapshots_of_sled_are_removed() {
-    let at = TempDir::new().unwrap();
-    let mut node = Node::new(&at);
-    let second = DataDir::lock(at.path());
+fn r4_open_is_exclusive_and_removes_partial_files() {
+    let home = TempDir::new().unwrap();
+    let mut node = TestNode::new(&home);
+    let second = DataDir::lock(home.path());
     assert!(
-        matches!(&second, Err(DiskError::InUse { dir }) if dir.ends_with(at.path().file_name().unwrap()))
+        matches!(&second, Err(DiskError::InUse { dir }) if dir.ends_with(home.path().file_name().unwrap()))
     );
     node.put_devices(0..10, 1);
     node.checkpoint(b"");
-    let Node { dir, checkpointer, pages, model } = node;
+    let TestNode { dir, checkpointer, pages, model } = node;
     drop((checkpointer, pages));
-    let half = at.path().join("pages-1").join("snap.00000000000FFFFF.generating");
-    fs::write(&half, b"half of it").unwrap();
-    fs::write(at.path().join("CURRENT.next"), b"half").unwrap();
+    let partial = home.path().join("pages-1").join("snap.00000000000FFFFF.generating");
+    fs::write(&partial, b"half of it").unwrap();
+    fs::write(home.path().join("CURRENT.next"), b"half").unwrap();
     let opened = open(&dir, &expecting(1)).unwrap();
-    assert!(!half.exists() && !at.path().join("CURRENT.next").exists());
-    Node::of(&dir, opened, model);
+    assert!(!partial.exists() && !home.path().join("CURRENT.next").exists());
+    TestNode::from_opened(&dir, opened, model);
 }
 
 #[test]
-fn r5_a_scrub_reads_every_row_again() {
-    let at = TempDir::new().unwrap();
-    let mut node = Node::new(&at);
+fn r5_scrub_detects_damage_and_triggers_rewrite() {
+    let home = TempDir::new().unwrap();
+    let mut node = TestNode::new(&home);
     node.put_devices(0..5_000, 1);
     node.put(TableId::Objects, b"stamp", b"one");
     let generation = node.checkpoint(b"").generation;
     let disk = node.checkpointer.disk();
-    let scrub = || disk.scrub(snapshots::LONG, u64::MAX);
+    let scrub = || disk.scrub(snapshots::LONG_TIMEOUT, u64::MAX);
     let scrubbed = scrub().unwrap();
     assert_eq!((scrubbed.generation, scrubbed.rows), (generation, 5_001));
     assert!(!node.checkpoint(b"").rewritten);
@@ -167,21 +180,21 @@ fn r5_a_scrub_reads_every_row_again() {
     tree.raw().remove(key).unwrap();
     drop(tree);
     assert!(scrub().unwrap_err().is_damage());
-    assert!(node.checkpoint(b"").rewritten, "what is damaged is written anew");
+    assert!(node.checkpoint(b"").rewritten, "damage triggers a rewrite");
     assert_eq!(scrub().unwrap().rows, 5_001);
-    assert!(!node.checkpoint(b"").rewritten, "once is enough");
+    assert!(!node.checkpoint(b"").rewritten, "only one rewrite is needed");
 }
 
 #[test]
-fn r7_much_change_goes_to_a_fresh_directory_and_the_one_before_stays_to_fall_back_on() {
-    let at = TempDir::new().unwrap();
-    let mut node = by_change(&at);
-    let mut before = Model::new();
+fn r7_large_change_rewrites_and_keeps_fallback() {
+    let home = TempDir::new().unwrap();
+    let mut node = rewriting_node(&home);
+    let mut previous_model = Model::new();
     for round in 1..5_u8 {
-        before = node.model.clone();
+        previous_model = node.model.clone();
         node.put_devices(0..5_000, round);
         let completed = node.checkpoint(&[round]);
-        // The first has a fresh directory to itself anyway.
+        // The first checkpoint already has a new directory.
         assert_eq!(completed.rewritten, round > 1);
         assert_eq!((completed.generation, completed.previous), (u64::from(round), u64::from(round) - 1));
         let stats = node.checkpointer.disk().stats();
@@ -190,181 +203,185 @@ fn r7_much_change_goes_to_a_fresh_directory_and_the_one_before_stays_to_fall_bac
     }
     let (opened, dir, model) = node.reopen(&expecting(4));
     let opened = opened.unwrap();
-    assert_eq!((&opened.meta[..], &opened.source), (&[4][..], &Source::Newest));
-    let node = Node::of(&dir, opened, model);
+    assert_eq!((&opened.meta[..], &opened.source), (&[4][..], &GenerationSource::Newest));
+    let node = TestNode::from_opened(&dir, opened, model);
     drop((node.pages, node.checkpointer));
 
     let newest = dir.pages_dirs().unwrap().pop().unwrap();
     fs::write(newest.join("db"), b"nothing is left").unwrap();
     let opened = open(&dir, &expecting(4)).unwrap();
-    assert!(matches!(opened.source, Source::FellBack { .. }), "{:?}", opened.source);
+    assert!(matches!(opened.source, GenerationSource::FellBack { .. }), "{:?}", opened.source);
     assert_eq!(opened.meta, [3]);
-    assert!(!newest.exists() && at.path().join("quarantine-1").exists());
-    let mut node = Node::of(&dir, opened, before);
+    assert!(!newest.exists() && home.path().join("quarantine-1").exists());
+    let mut node = TestNode::from_opened(&dir, opened, previous_model);
     let next = node.checkpoint(b"next");
     assert_eq!(next.previous, 3);
     assert!(next.generation > 4, "no generation is used twice");
     let (opened, dir, model) = node.reopen(&expecting(next.generation));
-    Node::of(&dir, opened.unwrap(), model);
+    TestNode::from_opened(&dir, opened.unwrap(), model);
 }
 
-/// A node whose checkpoints go by what changed, as all do outside of tests, however small it is.
-fn by_change(at: &TempDir) -> Node {
-    let mut node = Node::new(at);
-    (node.checkpointer.stays_in_place, node.checkpointer.small_bytes) = (false, 0);
+/// Creates a node that applies the rewrite policy for large data sets, regardless of its size.
+fn rewriting_node(home: &TempDir) -> TestNode {
+    let mut node = TestNode::new(home);
+    (node.checkpointer.force_in_place, node.checkpointer.small_bytes) = (false, 0);
     node
 }
 
-/// So many devices that sled's own segments hardly count.
-const MANY: u32 = 400_000;
-/// How much sled writes for them depends on the moment. Where that is not what a test is about, this is enough.
-const ROOMY_PERCENT: u64 = 1_000;
+/// Enough devices to make sled's fixed overhead negligible.
+const MANY_DEVICES: u32 = 400_000;
+/// sled's file size depends on timing. This limit is high enough that size never triggers a rewrite.
+const HIGH_IN_PLACE_PERCENT: u64 = 1_000;
 
 #[test]
-fn r7_a_power_cut_that_takes_the_open_directory_leaves_the_closed_one() {
-    let at = TempDir::new().unwrap();
-    let mut node = by_change(&at);
-    node.checkpointer.in_place_percent = ROOMY_PERCENT;
-    node.put_devices(0..MANY, 1);
-    assert_eq!(node.checkpoint(b"one").closed, None);
-    let then = node.model.clone();
+fn r7_power_failure_recovers_from_fallback() {
+    let home = TempDir::new().unwrap();
+    let mut node = rewriting_node(&home);
+    node.checkpointer.in_place_percent = HIGH_IN_PLACE_PERCENT;
+    node.put_devices(0..MANY_DEVICES, 1);
+    assert_eq!(node.checkpoint(b"one").new_fallback, None);
+    let first_model = node.model.clone();
     node.put_devices(0..10, 2);
     let second = node.checkpoint(b"two");
-    assert!(second.rewritten, "until there is a closed directory");
-    assert_eq!(second.closed, Some(1));
+    assert!(second.rewritten, "a missing fallback triggers a rewrite");
+    assert_eq!(second.new_fallback, Some(1));
     for round in 3..6 {
         node.put_devices(0..10, round);
         let completed = node.checkpoint(&[round]);
         assert!(!completed.rewritten, "little has changed");
-        assert_eq!(completed.closed, None, "the log stays back to generation 1");
+        assert_eq!(completed.new_fallback, None, "generation 1 remains the fallback");
     }
-    // sled moved pages that did not change, gave their places away, and had synced neither.
+    // Simulate a power failure while sled was relocating unchanged pages.
     let open_dir = node.checkpointer.disk().tree().dir().to_path_buf();
-    let Node { dir, pages, checkpointer, .. } = node;
+    let TestNode { dir, pages, checkpointer, .. } = node;
     drop((pages, checkpointer));
     fs::write(open_dir.join("db"), b"torn").unwrap();
     let opened = open(&dir, &expecting(5)).unwrap();
-    assert!(matches!(opened.source, Source::FellBack { .. }), "{:?}", opened.source);
+    assert!(matches!(opened.source, GenerationSource::FellBack { .. }), "{:?}", opened.source);
     assert_eq!((opened.generation, &opened.meta[..]), (1, &b"one"[..]));
-    Node::of(&dir, opened, then);
+    TestNode::from_opened(&dir, opened, first_model);
 }
 
 #[test]
-fn r7_a_fresh_directory_waits_for_snapshots_and_follows_where_the_log_has_grown() {
-    let at = TempDir::new().unwrap();
-    let mut node = by_change(&at);
-    node.checkpointer.in_place_percent = ROOMY_PERCENT;
-    node.put_devices(0..MANY, 1);
+fn r7_rewrite_waits_for_snapshots_unless_urgent() {
+    let home = TempDir::new().unwrap();
+    let mut node = rewriting_node(&home);
+    node.checkpointer.in_place_percent = HIGH_IN_PLACE_PERCENT;
+    node.put_devices(0..MANY_DEVICES, 1);
     node.checkpoint(b"one");
     let disk = node.checkpointer.disk();
-    let reader = disk.snapshot(snapshots::LONG).unwrap();
-    node.put_devices(0..MANY, 2);
-    assert!(!node.checkpoint(b"two").rewritten, "a snapshot being sent keeps the directory");
+    let reader = disk.snapshot(snapshots::LONG_TIMEOUT).unwrap();
+    node.put_devices(0..MANY_DEVICES, 2);
+    assert!(!node.checkpoint(b"two").rewritten, "an outgoing snapshot defers the rewrite");
     drop(reader);
-    assert_eq!(node.checkpoint(b"three").closed, Some(2));
+    assert_eq!(node.checkpoint(b"three").new_fallback, Some(2));
     assert!(!node.checkpoint(b"four").rewritten);
-    disk.want_fresh(FreshWanted::WhenFree);
-    assert_eq!(node.checkpoint(b"five").closed, Some(4));
-    assert!(!node.checkpoint(b"six").rewritten, "once is enough");
-    let mut reader = disk.snapshot(snapshots::LONG).unwrap();
-    disk.want_fresh(FreshWanted::Now);
+    disk.request_rewrite(RewriteUrgency::WhenIdle);
+    assert_eq!(node.checkpoint(b"five").new_fallback, Some(4));
+    assert!(!node.checkpoint(b"six").rewritten, "only one rewrite is needed");
+    let mut reader = disk.snapshot(snapshots::LONG_TIMEOUT).unwrap();
+    disk.request_rewrite(RewriteUrgency::Now);
     let urgent = node.checkpoint(b"urgent");
-    assert_eq!((urgent.rewritten, urgent.closed), (true, None), "what is being read cannot be closed");
-    disk.want_fresh(FreshWanted::Now);
-    assert_eq!(node.checkpoint(b"more").closed, Some(urgent.generation));
+    assert_eq!(
+        (urgent.rewritten, urgent.new_fallback),
+        (true, None),
+        "a directory with a reader cannot be closed"
+    );
+    disk.request_rewrite(RewriteUrgency::Now);
+    assert_eq!(node.checkpoint(b"more").new_fallback, Some(urgent.generation));
     while reader.next_chunk().unwrap().is_some() {}
     drop(reader);
     node.checkpointer.small_bytes = u64::MAX;
-    assert!(node.checkpoint(b"seven").rewritten, "what is small is written as a whole each time");
+    assert!(node.checkpoint(b"seven").rewritten, "small data is always rewritten");
     drop(disk);
     let (opened, dir, model) = node.reopen(&expecting(9));
-    Node::of(&dir, opened.unwrap(), model);
+    TestNode::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
-fn r7_a_pointer_that_is_damaged_beside_two_directories_is_found_again_by_the_newest_generation() {
-    let at = TempDir::new().unwrap();
-    let mut node = by_change(&at);
+fn r7_damaged_current_is_resolved_by_expected_generation() {
+    let home = TempDir::new().unwrap();
+    let mut node = rewriting_node(&home);
     node.put_devices(0..10, 1);
     node.checkpoint(b"one");
     node.put_devices(0..10, 2);
-    assert_eq!(node.checkpoint(b"two").closed, Some(1));
-    let Node { dir, pages, checkpointer, model } = node;
+    assert_eq!(node.checkpoint(b"two").new_fallback, Some(1));
+    let TestNode { dir, pages, checkpointer, model } = node;
     drop((pages, checkpointer));
-    fs::write(at.path().join("CURRENT"), b"rubbish").unwrap();
-    assert!(open(&dir, &options()).err().unwrap().is_damage(), "nobody knows which it was");
+    fs::write(home.path().join("CURRENT"), b"rubbish").unwrap();
+    assert!(open(&dir, &options()).err().unwrap().is_damage(), "ambiguous without an expected generation");
     let opened = open(&dir, &expecting(2)).unwrap();
-    assert_eq!((&opened.meta[..], &opened.source), (&b"two"[..], &Source::Newest));
-    Node::of(&dir, opened, model);
+    assert_eq!((&opened.meta[..], &opened.source), (&b"two"[..], &GenerationSource::Newest));
+    TestNode::from_opened(&dir, opened, model);
 }
 
 #[test]
-fn r9_a_checkpoint_leaves_four_times_the_live_bytes_at_most() {
-    // Below some 20 MB it may be somewhat more: how much sled writes beside the pages depends on the moment.
+fn r9_disk_use_is_at_most_four_times_live_bytes() {
+    // Below about 20 MB, sled's timing-dependent overhead can exceed the bound.
     const DEVICES: u32 = 1_000_000;
-    let at = TempDir::new().unwrap();
-    let mut node = by_change(&at);
+    let home = TempDir::new().unwrap();
+    let mut node = rewriting_node(&home);
     let mut sizes = Vec::new();
-    // From all of them to one in a few hundred.
-    for (round, share) in (1..).zip([1, 1, 300, 3, 300, 300, 20, 300]) {
-        node.put_devices((0..DEVICES).step_by(share), round);
+    // Each round changes one device in `stride`.
+    for (round, stride) in (1..).zip([1, 1, 300, 3, 300, 300, 20, 300]) {
+        node.put_devices((0..DEVICES).step_by(stride), round);
         node.checkpoint(&[round]);
         sizes.push(node.checkpointer.disk().stats().amplification_percent());
     }
-    assert!(sizes.iter().all(|size| *size <= 400), "bytes on disk for each 100 live ones: {sizes:?}");
+    assert!(sizes.iter().all(|size| *size <= 400), "disk bytes per 100 live bytes: {sizes:?}");
 }
 
 #[test]
-fn r10_a_checkpoint_without_room_is_put_off_and_one_with_little_room_writes_what_changed() {
-    let at = TempDir::new().unwrap();
-    let mut node = by_change(&at);
-    node.put_devices(0..MANY, 1);
-    let says = |dir: &DataDir, free_bytes| *dir.free_bytes.lock() = free_bytes;
+fn r10_low_space_defers_checkpoint_or_writes_in_place() {
+    let home = TempDir::new().unwrap();
+    let mut node = rewriting_node(&home);
+    node.put_devices(0..MANY_DEVICES, 1);
+    let set_free_bytes = |dir: &DataDir, free_bytes| *dir.free_bytes.lock() = free_bytes;
     let root = Arc::clone(node.pages.root());
-    says(&node.dir, Some(1 << 20));
+    set_free_bytes(&node.dir, Some(1 << 20));
     for _ in 0..2 {
-        let put_off = node.checkpointer.checkpoint(&root, b"").unwrap_err();
-        assert!(matches!(put_off, DiskError::NoRoom { .. }) && !put_off.is_final(), "{put_off}");
+        let error = node.checkpointer.checkpoint(&root, b"").unwrap_err();
+        assert!(matches!(error, DiskError::NoSpace { .. }) && !error.is_fatal(), "{error}");
     }
-    says(&node.dir, None);
+    set_free_bytes(&node.dir, None);
     node.checkpoint(b"one");
     node.put_devices(0..10, 2);
-    says(&node.dir, Some(5 << 20));
-    assert!(!node.checkpoint(b"two").rewritten, "all pages do not fit");
-    says(&node.dir, None);
+    set_free_bytes(&node.dir, Some(5 << 20));
+    assert!(!node.checkpoint(b"two").rewritten, "a rewrite does not fit");
+    set_free_bytes(&node.dir, None);
     node.put_devices(0..10, 3);
     assert!(node.checkpoint(b"three").rewritten);
     let (opened, dir, model) = node.reopen(&expecting(3));
-    Node::of(&dir, opened.unwrap(), model);
+    TestNode::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
-fn r10_free_space_is_measured_and_the_ballast_can_be_given_back() {
-    let at = TempDir::new().unwrap();
-    let dir = DataDir::lock(at.path()).unwrap();
+fn r10_free_space_is_measured_and_ballast_is_released() {
+    let home = TempDir::new().unwrap();
+    let dir = DataDir::lock(home.path()).unwrap();
     let space = dir.free_space().unwrap();
     assert!(space.free_bytes > 0 && space.free_bytes <= space.total_bytes);
     assert!(space.is_short(space.free_bytes / 2 + 1));
-    let ballast = at.path().join("BALLAST");
-    dir.take_ballast(3_000_000).unwrap();
-    dir.take_ballast(3_000_000).unwrap();
+    let ballast = home.path().join("BALLAST");
+    dir.create_ballast(3_000_000).unwrap();
+    dir.create_ballast(3_000_000).unwrap();
     assert_eq!(fs::metadata(&ballast).unwrap().len(), 3_000_000);
     dir.drop_ballast().unwrap();
     dir.drop_ballast().unwrap();
     assert!(!ballast.exists());
 }
 
-/// sled is for starts, checkpoints and snapshots. What callers ask for is in memory of our own, all of it.
+/// Lookups are served entirely from memory. sled is only for startup, checkpoints and snapshots.
 #[test]
-fn r8_lookups_go_on_with_the_page_store_closed_and_gone() {
-    let at = TempDir::new().unwrap();
-    let mut node = Node::new(&at);
+fn r8_lookups_work_after_page_store_is_deleted() {
+    let home = TempDir::new().unwrap();
+    let mut node = TestNode::new(&home);
     node.put_devices(0..FEW_PAGES * 10, 1);
     let generation = node.checkpoint(b"").generation;
     let (opened, dir, model) = node.reopen(&expecting(generation));
-    let Node { pages, checkpointer, model, .. } = Node::of(&dir, opened.unwrap(), model);
+    let TestNode { pages, checkpointer, model, .. } = TestNode::from_opened(&dir, opened.unwrap(), model);
     drop(checkpointer);
-    // Nobody has it open any more.
+    // Opening the tree proves that no other handle to it remains.
     drop(raw_tree(&pages_dir(&dir)));
     fs::remove_dir_all(pages_dir(&dir)).unwrap();
     let root = pages.root();

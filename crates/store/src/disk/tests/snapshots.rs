@@ -1,13 +1,13 @@
-//! Snapshots out and in.
+//! Tests sending and installing snapshots.
 
 use super::*;
 use std::time::Duration;
 
 /// Far longer than any test takes.
-pub(super) const LONG: Duration = Duration::from_secs(3_600);
+pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-fn copy(from: &Disk, staging: &mut Staging) -> Vec<u8> {
-    let mut reader = from.snapshot(LONG).unwrap();
+fn copy_chunks(from: &DiskHandle, staging: &mut StagingDir) -> Vec<u8> {
+    let mut reader = from.snapshot(LONG_TIMEOUT).unwrap();
     while let Some(chunk) = reader.next_chunk().unwrap() {
         assert!(chunk.len() <= SNAPSHOT_CHUNK_BYTES);
         staging.write_chunk(&chunk).unwrap();
@@ -16,51 +16,55 @@ fn copy(from: &Disk, staging: &mut Staging) -> Vec<u8> {
 }
 
 #[test]
-fn a_snapshot_installs_on_another_node_and_survives_its_restart() {
-    let (here, there) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = Node::new(&here);
+fn installed_snapshot_survives_restart() {
+    let (source_home, target_home) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let mut source = TestNode::new(&source_home);
     source.put_devices(0..50_000, 1);
     source.checkpoint(b"applied 7");
-    let mut target = Node::new(&there);
+    let mut target = TestNode::new(&target_home);
     target.put_devices(0..10, 9);
     let before = target.checkpoint(b"applied 2").generation;
     let disk = target.checkpointer.disk();
-    let held = Arc::clone(target.pages.root());
+    let old_root = Arc::clone(target.pages.root());
 
-    let mut staging = Staging::create(&target.dir, before).unwrap();
-    let manifest = copy(&source.checkpointer.disk(), &mut staging);
+    let mut staging = StagingDir::create(&target.dir, before).unwrap();
+    let manifest = copy_chunks(&source.checkpointer.disk(), &mut staging);
     assert!(staging.bytes_written() > SNAPSHOT_CHUNK_BYTES as u64, "more than one chunk");
     let staged = staging.finish(&manifest, row_hash).unwrap();
     assert_eq!(staged.manifest().meta, b"applied 7");
-    let Node { dir, mut pages, checkpointer, .. } = target;
+    let TestNode { dir, mut pages, checkpointer, .. } = target;
     let opened = staged.adopt(Some(checkpointer), None).unwrap();
     let installed = opened.generation;
     assert!(installed > before);
     pages.adopt(opened.contents, opened.meta);
-    assert_eq!(held.row_count(TableId::Devices), 10, "a held root keeps what it showed");
-    assert_eq!(disk.stats().generation, installed, "handles go on");
-    let mut target = Node { dir, pages, checkpointer: opened.checkpointer, model: source.model.clone() };
-    target.assert_whole();
+    assert_eq!(old_root.row_count(TableId::Devices), 10, "a held root is unchanged");
+    assert_eq!(disk.stats().generation, installed, "existing handles follow the install");
+    let mut target = TestNode { dir, pages, checkpointer: opened.checkpointer, model: source.model.clone() };
+    target.assert_matches_model();
 
     target.put_devices([7], 3);
     let after = target.checkpoint(b"applied 8");
-    assert_eq!((after.rewritten, after.closed), (true, Some(installed)), "the log begins behind it");
+    assert_eq!(
+        (after.rewritten, after.new_fallback),
+        (true, Some(installed)),
+        "the snapshot becomes the fallback"
+    );
     drop(disk);
     let (opened, dir, model) = target.reopen(&expecting(after.generation));
-    Node::of(&dir, opened.unwrap(), model);
+    TestNode::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
-fn a_reader_keeps_its_generation_while_checkpoints_go_on() {
-    let (here, there) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = Node::new(&here);
+fn reader_pins_its_generation_across_checkpoints() {
+    let (source_home, target_home) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let mut source = TestNode::new(&source_home);
     source.put_devices(0..30_000, 1);
     source.checkpoint(b"then");
-    let then = source.model.clone();
+    let pinned_model = source.model.clone();
     let disk = source.checkpointer.disk();
-    let mut reader = disk.snapshot(LONG).unwrap();
-    let target = Node::new(&there);
-    let mut staging = Staging::create(&target.dir, 0).unwrap();
+    let mut reader = disk.snapshot(LONG_TIMEOUT).unwrap();
+    let target = TestNode::new(&target_home);
+    let mut staging = StagingDir::create(&target.dir, 0).unwrap();
     let mut round = 2;
     while let Some(chunk) = reader.next_chunk().unwrap() {
         staging.write_chunk(&chunk).unwrap();
@@ -72,52 +76,52 @@ fn a_reader_keeps_its_generation_while_checkpoints_go_on() {
     let staged = staging.finish(&reader.manifest().encode(), row_hash).unwrap();
     let opened = staged.adopt(Some(target.checkpointer), None).unwrap();
     assert_eq!(opened.meta, b"then");
-    Node::of(&target.dir, opened, then);
+    TestNode::from_opened(&target.dir, opened, pinned_model);
     drop(reader);
     assert_eq!(disk.stats().snapshots, 0);
     source.checkpoint(b"now");
     drop(disk);
     let (opened, dir, model) = source.reopen(&options());
-    Node::of(&dir, opened.unwrap(), model);
+    TestNode::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
 fn readers_are_bounded_in_number_and_time() {
-    let at = TempDir::new().unwrap();
-    let mut node = Node::new(&at);
+    let home = TempDir::new().unwrap();
+    let mut node = TestNode::new(&home);
     let disk = node.checkpointer.disk();
-    assert!(matches!(disk.snapshot(LONG), Err(DiskError::NoCheckpoint)));
+    assert!(matches!(disk.snapshot(LONG_TIMEOUT), Err(DiskError::NoCheckpoint)));
     node.put_devices(0..100, 1);
     node.checkpoint(b"");
     let mut expired = disk.snapshot(Duration::ZERO).unwrap();
     assert!(matches!(expired.next_chunk(), Err(DiskError::SnapshotExpired { generation: 1 })));
-    let readers: Vec<_> = (0..SNAPSHOTS_MAX).map(|_| disk.snapshot(LONG).unwrap()).collect();
-    assert!(matches!(disk.snapshot(LONG), Err(DiskError::TooManySnapshots)));
+    let readers: Vec<_> = (0..SNAPSHOTS_MAX).map(|_| disk.snapshot(LONG_TIMEOUT).unwrap()).collect();
+    assert!(matches!(disk.snapshot(LONG_TIMEOUT), Err(DiskError::TooManySnapshots)));
     drop(readers);
-    assert!(disk.snapshot(LONG).is_ok());
+    assert!(disk.snapshot(LONG_TIMEOUT).is_ok());
 }
 
 #[test]
-fn a_received_snapshot_that_lacks_or_bends_anything_is_refused_and_leaves_nothing() {
-    let (here, there) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = Node::new(&here);
+fn incomplete_or_corrupt_snapshot_is_rejected_and_removed() {
+    let (source_home, target_home) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let mut source = TestNode::new(&source_home);
     source.put_devices(0..50_000, 1);
     source.checkpoint(b"");
-    let target = Node::new(&there);
+    let target = TestNode::new(&target_home);
     let before = pages_dir(&target.dir);
-    let mut reader = source.checkpointer.disk().snapshot(LONG).unwrap();
+    let mut reader = source.checkpointer.disk().snapshot(LONG_TIMEOUT).unwrap();
     let first = reader.next_chunk().unwrap().unwrap();
 
-    let mut staging = Staging::create(&target.dir, 0).unwrap();
-    let mut bent = first.clone();
-    bent[100] ^= 1;
-    assert!(matches!(staging.write_chunk(&bent), Err(DiskError::Chunk(ChunkDamage::Checksum { .. }))));
+    let mut staging = StagingDir::create(&target.dir, 0).unwrap();
+    let mut corrupted = first.clone();
+    corrupted[100] ^= 1;
+    assert!(matches!(staging.write_chunk(&corrupted), Err(DiskError::Chunk(ChunkDamage::Checksum { .. }))));
     staging.write_chunk(&first).unwrap();
     let missing = staging.finish(&reader.manifest().encode(), row_hash);
     assert!(matches!(missing, Err(DiskError::Unverified { .. })));
     assert_eq!(pages_dir(&target.dir), before);
 
-    let mut staging = Staging::create(&target.dir, 0).unwrap();
+    let mut staging = StagingDir::create(&target.dir, 0).unwrap();
     staging.write_chunk(&first).unwrap();
     while let Some(chunk) = reader.next_chunk().unwrap() {
         staging.write_chunk(&chunk).unwrap();
@@ -128,23 +132,23 @@ fn a_received_snapshot_that_lacks_or_bends_anything_is_refused_and_leaves_nothin
     assert_eq!(pages_dir(&target.dir), before);
 }
 
-/// A process may be killed between any two steps of an install. Each state it can leave is made here by hand.
+/// Reproduces each state that a crash during an install can leave.
 #[test]
-fn an_install_cut_short_leaves_the_old_pages_or_the_new_ones() {
-    let (here, there) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = Node::new(&here);
+fn interrupted_install_leaves_old_or_new_pages() {
+    let (source_home, target_home) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let mut source = TestNode::new(&source_home);
     source.put_devices(0..5_000, 1);
     source.checkpoint(b"new");
-    let mut target = Node::new(&there);
+    let mut target = TestNode::new(&target_home);
     target.put_devices(0..10, 9);
     target.checkpoint(b"old");
     let old = pages_dir(&target.dir);
 
-    // Killed while the pages arrive, and after they are complete but before the rename.
+    // Crash before the rename, either during the transfer or after verification.
     for complete in [false, true] {
         let (opened, dir, model) = {
-            let mut staging = Staging::create(&target.dir, 1).unwrap();
-            let manifest = copy(&source.checkpointer.disk(), &mut staging);
+            let mut staging = StagingDir::create(&target.dir, 1).unwrap();
+            let manifest = copy_chunks(&source.checkpointer.disk(), &mut staging);
             if complete {
                 let staged = staging.finish(&manifest, row_hash).unwrap();
                 std::mem::forget(staged);
@@ -157,23 +161,23 @@ fn an_install_cut_short_leaves_the_old_pages_or_the_new_ones() {
         let opened = opened.unwrap();
         assert_eq!(opened.meta, b"old");
         assert_eq!(pages_dir(&dir), old, "the unfinished directory is removed");
-        target = Node::of(&dir, opened, model);
+        target = TestNode::from_opened(&dir, opened, model);
     }
 
-    // Killed after the rename, before the old directory is removed.
-    let mut staging = Staging::create(&target.dir, 1).unwrap();
-    let manifest = copy(&source.checkpointer.disk(), &mut staging);
+    // Crash after the rename, before the old directory is removed.
+    let mut staging = StagingDir::create(&target.dir, 1).unwrap();
+    let manifest = copy_chunks(&source.checkpointer.disk(), &mut staging);
     let staged = staging.finish(&manifest, row_hash).unwrap();
     let new = staged.manifest().generation;
-    let kept = there.path().join("kept");
+    let backup = target_home.path().join("kept");
     drop(target.checkpointer);
-    copy_dir(&old, &kept);
+    copy_dir(&old, &backup);
     drop(staged.adopt(None, None).unwrap());
-    copy_dir(&kept, &old);
+    copy_dir(&backup, &old);
     let opened = open(&target.dir, &expecting(new)).unwrap();
     assert_eq!(opened.meta, b"new");
     assert_ne!(pages_dir(&target.dir), old);
-    Node::of(&target.dir, opened, source.model.clone());
+    TestNode::from_opened(&target.dir, opened, source.model.clone());
 }
 
 pub(super) fn copy_dir(from: &Path, to: &Path) {
