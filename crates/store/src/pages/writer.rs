@@ -5,7 +5,7 @@ use super::root::{Root, TableRoot};
 use super::slot::{self, PageDraft, PageVersion};
 use super::working::{Overlay, WorkingSet};
 use super::{HashKey, PageError, RowHash, TableId};
-use arc_swap::{ArcSwap, Guard};
+use arc_swap::ArcSwap;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
@@ -180,11 +180,6 @@ impl<M> RootReader<M> {
     /// Returns the newest root. Drop it promptly, because it keeps its page versions in memory.
     pub fn root(&self) -> Arc<Root<M>> {
         self.newest.load_full()
-    }
-
-    /// The newest root, for a short look.
-    pub fn glance(&self) -> Guard<Arc<Root<M>>> {
-        self.newest.load()
     }
 }
 
