@@ -1,10 +1,15 @@
-//! When a leader may write to Azure, which is no part of Raft and takes the word of whoever holds a key.
+//! Prevents two leaders from writing to Azure at the same time.
 //!
-//! A leader that was replaced may not know it yet. It starts a write only while a quorum has just answered it, and each
-//! write ends within a bound; its successor begins only when the last of these has ended. So no two leaders write at the
-//! same time, as long as their clocks run alike for some seconds. What a term may write in all, too, begins with nothing:
-//! budgets of writes start empty. Who writes reads first, and says which version it read (an exact ETag); a repeat then
-//! finds the write done.
+//! Azure cannot recognize a deposed leader, and that leader may not know yet that it was replaced. So:
+//!
+//! - A leader starts a write only if a quorum acknowledged it within [`QUORUM_AGE_MAX`].
+//! - Every write ends within [`WRITE_TIMEOUT`].
+//! - A new leader waits longer than the sum of both before its first write.
+//!
+//! This assumes that the nodes' clocks run at about the same rate over a few seconds.
+//!
+//! In addition, write budgets start empty in each term. Writers read first and send the exact ETag, so a
+//! retry detects a completed write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,149 +19,150 @@ use parking_lot::Mutex;
 
 use crate::raft::{Clock, RaftNode};
 
-/// A write starts only while a quorum has answered this leader so lately.
+/// Maximum age of the last quorum acknowledgement when a write starts.
 pub const QUORUM_AGE_MAX: Duration = Duration::from_millis(500);
-/// Longest time that a write may take, all that the client does for it included.
-pub const WRITE_WITHIN_MAX: Duration = Duration::from_secs(2);
-/// How long a new leader writes nothing: for longer than a write of the leader before may still be under way after a quorum
-/// has last answered it.
+/// Time limit of one write, including all work in the Azure client.
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before a new leader's first write.
+// RENAME NEW_LEADER_WAITS=NEW_LEADER_DELAY
 pub const NEW_LEADER_WAITS: Duration = Duration::from_millis(2_700);
-/// Between two looks at who leads. A leader counts from the first look that finds it leading.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// When a refused write may be tried again where nobody can tell.
-const RETRY: Duration = Duration::from_secs(1);
+/// Interval between leadership checks. The new leader's delay starts at the first check that sees it leading.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Retry delay if the required wait is unknown.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const _: () =
-    assert!(NEW_LEADER_WAITS.as_millis() > (QUORUM_AGE_MAX.as_millis() + WRITE_WITHIN_MAX.as_millis()));
+    assert!(NEW_LEADER_WAITS.as_millis() > (QUORUM_AGE_MAX.as_millis() + WRITE_TIMEOUT.as_millis()));
 
-/// Leave for one write, which starts now.
+/// Permission for one write, which must start immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME WriteLeave=WritePermit
 pub struct WriteLeave {
-    /// Within which the write has to end, done or broken off.
+    /// The write must complete or be aborted within this time.
+    // RENAME within=timeout
     pub within: Duration,
 }
 
-/// Why nothing may be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+// RENAME NoWrite=FenceError
 pub enum NoWrite {
-    /// The term is over.
     #[error("the leadership changed")]
     TermOver,
-    /// The leader does not know that it still is one.
+    /// This node may no longer be the leader.
     #[error("no quorum has answered the leader within the last {} ms", QUORUM_AGE_MAX.as_millis())]
+    // RENAME Silent=QuorumStale
     Silent,
-    /// What was to be written is not so any more.
-    #[error("the device changed meanwhile")]
+    /// The write is obsolete.
+    #[error("the device was changed concurrently")]
+    // RENAME Overtaken=Superseded
     Overtaken,
-    /// A write of the leader before may still be under way.
-    #[error("the leader is new, and writes nothing to Azure for {} ms yet", .0.as_millis())]
+    /// A write by the previous leader may still be in flight.
+    #[error("the leader is new and must wait another {} ms before it writes to Azure", .0.as_millis())]
     TooEarly(Duration),
 }
 
 impl NoWrite {
-    /// When to try again.
     pub fn retry_after(self) -> Duration {
         match self {
-            Self::TermOver | Self::Silent | Self::Overtaken => RETRY,
+            Self::TermOver | Self::Silent | Self::Overtaken => RETRY_DELAY,
             Self::TooEarly(wait) => wait,
         }
     }
 }
 
-/// The fence of one node. Everything that writes to Azure asks it, right before each write.
+/// Every write to Azure must get a permit here immediately before it starts.
 pub struct Fence {
     raft: Arc<RaftNode<Machine>>,
     clock: Arc<dyn Clock>,
-    reign: Mutex<Reign>,
+    tracker: Mutex<TermTracker>,
 }
 
 impl Fence {
-    /// A fence that has not looked yet.
     pub fn new(raft: Arc<RaftNode<Machine>>, clock: Arc<dyn Clock>) -> Self {
-        Self { raft, clock, reign: Mutex::default() }
+        Self { raft, clock, tracker: Mutex::default() }
     }
 
-    /// Looks who leads, over and over, and calls `begun` with each term in which this node is found leading. Does not end.
-    pub async fn watch(&self, begun: impl Fn(u64)) {
+    /// Polls the leadership forever and calls `on_elected` when it finds that this node leads a new term.
+    pub async fn watch(&self, on_elected: impl Fn(u64)) {
         loop {
-            if let Some(term) = self.look() {
-                begun(term);
+            if let Some(term) = self.observe() {
+                on_elected(term);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Leave for a write that starts now and belongs to `term`.
-    ///
-    /// # Errors
-    /// [`NoWrite`].
+    /// Returns a permit for a write in `term`.
+    // RENAME leave=permit
     pub fn leave(&self, term: u64) -> Result<WriteLeave, NoWrite> {
-        let standing = self.standing();
-        self.reign.lock().leave(term, standing, self.clock.monotonic())
+        let status = self.status();
+        self.tracker.lock().permit(term, status, self.clock.monotonic())
     }
 
-    /// How long nothing may be written yet in `term`, because its leader is new.
+    /// Returns the rest of the new leader's delay in `term`, if any.
+    // RENAME waits=remaining_delay
     pub fn waits(&self, term: u64) -> Option<Duration> {
-        let standing = self.standing();
-        self.reign.lock().waits(term, standing, self.clock.monotonic())
+        let status = self.status();
+        self.tracker.lock().remaining_delay(term, status, self.clock.monotonic())
     }
 
-    /// The term that begins with this look.
-    fn look(&self) -> Option<u64> {
-        let standing = self.standing();
-        self.reign.lock().look(standing, self.clock.monotonic())
+    fn observe(&self) -> Option<u64> {
+        let status = self.status();
+        self.tracker.lock().observe(status, self.clock.monotonic())
     }
 
-    fn standing(&self) -> Standing {
-        let led = self.raft.led_term();
-        Standing { term: led.map(|(term, _)| term), quorum_age: led.and_then(|(_, quorum_age)| quorum_age) }
+    fn status(&self) -> LeaderStatus {
+        let led_term = self.raft.led_term();
+        LeaderStatus {
+            term: led_term.map(|(term, _)| term),
+            quorum_age: led_term.and_then(|(_, quorum_age)| quorum_age),
+        }
     }
 }
 
-/// How a node stands in its cluster.
 #[derive(Debug, Clone, Copy)]
-struct Standing {
-    /// The term that it leads.
+struct LeaderStatus {
+    /// The current term, if this node is the leader.
     term: Option<u64>,
-    /// How long ago a quorum answered it.
+    /// Time since the last quorum acknowledgement.
     quorum_age: Option<Duration>,
 }
 
-/// The term that a node leads, and since when it knows that.
+/// Tracks the term that this node leads, and when it first observed that term.
 #[derive(Debug, Default)]
-struct Reign {
+struct TermTracker {
     since: Option<(u64, Duration)>,
 }
 
-impl Reign {
-    /// Notes who leads; the term that begins with it.
-    fn look(&mut self, standing: Standing, now: Duration) -> Option<u64> {
+impl TermTracker {
+    /// Records `status`. Returns the term if this node has just become its leader.
+    fn observe(&mut self, status: LeaderStatus, now: Duration) -> Option<u64> {
         let known = self.since.map(|(term, _)| term);
-        if standing.term != known {
-            self.since = standing.term.map(|term| (term, now));
-            return standing.term;
+        if status.term != known {
+            self.since = status.term.map(|term| (term, now));
+            return status.term;
         }
         None
     }
 
-    /// How long the leader of this term is still new; `None` where it is not, or nobody is.
-    fn waits(&mut self, term: u64, standing: Standing, now: Duration) -> Option<Duration> {
-        self.look(standing, now);
-        let (_, since) = self.since.filter(|(led, _)| *led == term)?;
+    /// Returns `None` if the delay has passed or this node does not lead `term`.
+    fn remaining_delay(&mut self, term: u64, status: LeaderStatus, now: Duration) -> Option<Duration> {
+        self.observe(status, now);
+        let (_, since) = self.since.filter(|(led_term, _)| *led_term == term)?;
         let wait = NEW_LEADER_WAITS.saturating_sub(now.saturating_sub(since));
         Some(wait).filter(|wait| !wait.is_zero())
     }
 
-    fn leave(&mut self, term: u64, standing: Standing, now: Duration) -> Result<WriteLeave, NoWrite> {
-        let wait = self.waits(term, standing, now);
-        if self.since.is_none_or(|(led, _)| led != term) {
+    fn permit(&mut self, term: u64, status: LeaderStatus, now: Duration) -> Result<WriteLeave, NoWrite> {
+        let wait = self.remaining_delay(term, status, now);
+        if self.since.is_none_or(|(led_term, _)| led_term != term) {
             return Err(NoWrite::TermOver);
         }
-        if standing.quorum_age.is_none_or(|age| age >= QUORUM_AGE_MAX) {
+        if status.quorum_age.is_none_or(|age| age >= QUORUM_AGE_MAX) {
             return Err(NoWrite::Silent);
         }
         match wait {
-            None => Ok(WriteLeave { within: WRITE_WITHIN_MAX }),
+            None => Ok(WriteLeave { within: WRITE_TIMEOUT }),
             Some(wait) => Err(NoWrite::TooEarly(wait)),
         }
     }
@@ -170,88 +176,101 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn leads(term: u64, quorum_age: Duration) -> Standing {
-        Standing { term: Some(term), quorum_age: Some(quorum_age) }
+    fn leader(term: u64, quorum_age: Duration) -> LeaderStatus {
+        LeaderStatus { term: Some(term), quorum_age: Some(quorum_age) }
     }
 
     #[test]
-    fn a_new_leader_waits_and_one_that_comes_back_waits_again() {
-        let (mut reign, fresh, start) = (Reign::default(), MS * 40, Duration::from_secs(1_000));
-        assert_eq!(reign.look(leads(3, fresh), start), Some(3));
-        assert_eq!(reign.look(leads(3, fresh), start + MS), None, "it has begun already");
-        let leave = Ok(WriteLeave { within: WRITE_WITHIN_MAX });
-        assert_eq!(reign.leave(3, leads(3, fresh), start), Err(NoWrite::TooEarly(NEW_LEADER_WAITS)));
+    fn leader_waits_at_start_of_every_term() {
+        let (mut tracker, fresh, start) = (TermTracker::default(), MS * 40, Duration::from_secs(1_000));
+        assert_eq!(tracker.observe(leader(3, fresh), start), Some(3));
+        assert_eq!(tracker.observe(leader(3, fresh), start + MS), None, "a term is reported only once");
+        let permit = Ok(WriteLeave { within: WRITE_TIMEOUT });
+        assert_eq!(tracker.permit(3, leader(3, fresh), start), Err(NoWrite::TooEarly(NEW_LEADER_WAITS)));
         let last = start + NEW_LEADER_WAITS - MS;
-        assert_eq!(reign.leave(3, leads(3, fresh), last), Err(NoWrite::TooEarly(MS)));
-        assert_eq!(reign.waits(3, leads(3, QUORUM_AGE_MAX), last), Some(MS), "whoever answers it");
-        assert_eq!(reign.waits(4, leads(3, fresh), last), None, "nobody leads that term");
-        assert_eq!(reign.waits(3, leads(3, fresh), last + MS), None);
-        assert_eq!(reign.leave(3, leads(3, fresh), last + MS), leave);
-        // Who comes with the next term has not led it yet, and what belongs to the last one is over.
+        assert_eq!(tracker.permit(3, leader(3, fresh), last), Err(NoWrite::TooEarly(MS)));
+        assert_eq!(
+            tracker.remaining_delay(3, leader(3, QUORUM_AGE_MAX), last),
+            Some(MS),
+            "independent of quorum age"
+        );
+        assert_eq!(tracker.remaining_delay(4, leader(3, fresh), last), None, "the node does not lead term 4");
+        assert_eq!(tracker.remaining_delay(3, leader(3, fresh), last + MS), None);
+        assert_eq!(tracker.permit(3, leader(3, fresh), last + MS), permit);
+        // A new term restarts the delay and invalidates earlier terms.
         let now = start + Duration::from_secs(60);
-        assert_eq!(reign.leave(4, leads(5, fresh), now), Err(NoWrite::TermOver));
-        assert_eq!(reign.leave(5, leads(5, fresh), now), Err(NoWrite::TooEarly(NEW_LEADER_WAITS)));
-        assert_eq!(reign.leave(3, leads(5, fresh), now + NEW_LEADER_WAITS), Err(NoWrite::TermOver));
-        assert_eq!(reign.leave(5, leads(5, fresh), now + NEW_LEADER_WAITS), leave);
-        // A clock that goes back gives no leave early.
-        assert!(reign.leave(5, leads(5, fresh), now - MS).is_err());
+        assert_eq!(tracker.permit(4, leader(5, fresh), now), Err(NoWrite::TermOver));
+        assert_eq!(tracker.permit(5, leader(5, fresh), now), Err(NoWrite::TooEarly(NEW_LEADER_WAITS)));
+        assert_eq!(tracker.permit(3, leader(5, fresh), now + NEW_LEADER_WAITS), Err(NoWrite::TermOver));
+        assert_eq!(tracker.permit(5, leader(5, fresh), now + NEW_LEADER_WAITS), permit);
+        // A clock that goes backwards does not shorten the delay.
+        assert!(tracker.permit(5, leader(5, fresh), now - MS).is_err());
     }
 
     #[test]
-    fn who_does_not_lead_or_hears_nothing_writes_nothing() {
-        let (mut reign, follows) = (Reign::default(), Standing { term: None, quorum_age: None });
+    fn follower_or_isolated_leader_gets_no_permit() {
+        let (mut tracker, follower) = (TermTracker::default(), LeaderStatus { term: None, quorum_age: None });
         let late = Duration::from_secs(1_000);
-        assert_eq!(reign.leave(3, follows, late), Err(NoWrite::TermOver));
-        assert_eq!(reign.look(leads(3, MS), Duration::ZERO), Some(3));
-        assert!(reign.leave(3, leads(3, QUORUM_AGE_MAX - MS), late).is_ok());
-        assert_eq!(reign.leave(3, leads(3, QUORUM_AGE_MAX), late), Err(NoWrite::Silent));
-        let unheard = Standing { term: Some(3), quorum_age: None };
-        assert_eq!(reign.leave(3, unheard, late), Err(NoWrite::Silent));
-        assert_eq!(reign.look(follows, late), None);
-        assert_eq!(reign.leave(3, follows, late), Err(NoWrite::TermOver));
+        assert_eq!(tracker.permit(3, follower, late), Err(NoWrite::TermOver));
+        assert_eq!(tracker.observe(leader(3, MS), Duration::ZERO), Some(3));
+        assert!(tracker.permit(3, leader(3, QUORUM_AGE_MAX - MS), late).is_ok());
+        assert_eq!(tracker.permit(3, leader(3, QUORUM_AGE_MAX), late), Err(NoWrite::Silent));
+        let unacknowledged = LeaderStatus { term: Some(3), quorum_age: None };
+        assert_eq!(tracker.permit(3, unacknowledged, late), Err(NoWrite::Silent));
+        assert_eq!(tracker.observe(follower, late), None);
+        assert_eq!(tracker.permit(3, follower, late), Err(NoWrite::TermOver));
     }
 
-    /// Two nodes and one clock. A quorum answers the leader now and then; once it has answered for the last time, another
-    /// node may lead at any later moment, of which the first hears when it will.
+    /// A leader change between two nodes that share a clock. All times are in milliseconds.
     #[derive(Debug, Clone)]
-    struct Handover {
-        /// When a quorum last answered the first leader.
-        heard: u64,
-        /// When the second begins to lead, and is found to, after that.
-        begins: (u64, u64),
-        /// When the first hears of it, after that.
-        learns: u64,
-        /// When either tries to write, and how long a write takes that nothing ends.
-        tries: Vec<(u64, u64)>,
+    struct Failover {
+        /// Time of the old leader's last quorum acknowledgement.
+        last_ack: u64,
+        /// Delay from `last_ack` to the election, and from the election until the new leader observes it.
+        election_delays: (u64, u64),
+        /// Delay from the election until the old leader learns of it.
+        step_down_delay: u64,
+        /// Start time and uncapped duration of each write. Both leaders attempt all of them.
+        attempts: Vec<(u64, u64)>,
     }
 
-    fn handover() -> impl Strategy<Value = Handover> {
-        let tries = prop::collection::vec((0..12_000u64, 0..6_000u64), 1..60);
-        (3_000..6_000u64, (1..3_000u64, 0..100u64), 0..6_000u64, tries)
-            .prop_map(|(heard, begins, learns, tries)| Handover { heard, begins, learns, tries })
+    fn failover() -> impl Strategy<Value = Failover> {
+        let attempts = prop::collection::vec((0..12_000u64, 0..6_000u64), 1..60);
+        (3_000..6_000u64, (1..3_000u64, 0..100u64), 0..6_000u64, attempts).prop_map(
+            |(last_ack, election_delays, step_down_delay, attempts)| Failover {
+                last_ack,
+                election_delays,
+                step_down_delay,
+                attempts,
+            },
+        )
     }
 
-    /// When writes of the two leaders began and ended.
-    fn writes(play: &Handover) -> [Vec<(u64, u64)>; 2] {
+    /// Returns the start and end times of the permitted writes, for the old and the new leader.
+    fn writes(scenario: &Failover) -> [Vec<(u64, u64)>; 2] {
         let ms = Duration::from_millis;
-        let begins = play.heard + play.begins.0;
-        let (mut first, mut second) = (Reign::default(), Reign::default());
-        first.look(leads(1, MS), Duration::ZERO);
-        second.look(leads(2, MS), ms(begins + play.begins.1));
+        let elected_at = scenario.last_ack + scenario.election_delays.0;
+        let (mut first, mut second) = (TermTracker::default(), TermTracker::default());
+        first.observe(leader(1, MS), Duration::ZERO);
+        second.observe(leader(2, MS), ms(elected_at + scenario.election_delays.1));
         let mut written = [Vec::new(), Vec::new()];
-        let mut tries = play.tries.clone();
-        tries.sort_unstable();
-        for (at, takes) in tries {
-            let age = ms(at.saturating_sub(play.heard));
-            let knows = at < begins + play.learns;
-            let standing = if knows { leads(1, age) } else { Standing { term: None, quorum_age: None } };
-            if let Ok(leave) = first.leave(1, standing, ms(at)) {
-                written[0].push((at, at + takes.min(u64::try_from(leave.within.as_millis()).unwrap())));
+        let mut attempts = scenario.attempts.clone();
+        attempts.sort_unstable();
+        for (at, duration) in attempts {
+            let age = ms(at.saturating_sub(scenario.last_ack));
+            let believes_it_leads = at < elected_at + scenario.step_down_delay;
+            let status = if believes_it_leads {
+                leader(1, age)
+            } else {
+                LeaderStatus { term: None, quorum_age: None }
+            };
+            if let Ok(permit) = first.permit(1, status, ms(at)) {
+                written[0].push((at, at + duration.min(u64::try_from(permit.within.as_millis()).unwrap())));
             }
-            if at >= begins + play.begins.1
-                && let Ok(leave) = second.leave(2, leads(2, MS), ms(at))
+            if at >= elected_at + scenario.election_delays.1
+                && let Ok(permit) = second.permit(2, leader(2, MS), ms(at))
             {
-                written[1].push((at, at + takes.min(u64::try_from(leave.within.as_millis()).unwrap())));
+                written[1].push((at, at + duration.min(u64::try_from(permit.within.as_millis()).unwrap())));
             }
         }
         written
@@ -259,21 +278,26 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_two_leaders_write_at_the_same_time(play in handover()) {
-            let [before, after] = writes(&play);
-            for (began, ended) in &before {
+        fn no_two_leaders_write_at_the_same_time(scenario in failover()) {
+            let [before, after] = writes(&scenario);
+            for (start, end) in &before {
                 for (from, to) in &after {
-                    prop_assert!(ended < from || to < began, "{began}-{ended} beside {from}-{to}");
+                    prop_assert!(end < from || to < start, "{start}-{end} overlaps {from}-{to}");
                 }
             }
         }
     }
 
     #[test]
-    fn in_a_handover_both_get_to_write() {
-        let tries = (0..120).map(|n| (n * 100, 5_000)).collect();
-        let [before, after] = writes(&Handover { heard: 3_500, begins: (10, 40), learns: 5_000, tries });
-        // The first has waited for its own time, and is silent half a second after it last heard.
+    fn failover_lets_both_leaders_write_in_turn() {
+        let attempts = (0..120).map(|n| (n * 100, 5_000)).collect();
+        let [before, after] = writes(&Failover {
+            last_ack: 3_500,
+            election_delays: (10, 40),
+            step_down_delay: 5_000,
+            attempts,
+        });
+        // The old leader writes from the end of its own delay until 500 ms after its last acknowledgement.
         assert_eq!((before.first(), before.last()), (Some(&(2_700, 4_700)), Some(&(3_900, 5_900))));
         assert_eq!(after.first(), Some(&(6_300, 8_300)));
     }

@@ -1,7 +1,7 @@
-//! Whether the node lives, answers reads, and takes writes: for `grpc.health.v1` and for `/readyz`.
+//! Liveness and readiness for `grpc.health.v1` and `/readyz`, and gRPC server reflection.
 //!
-//! Three names are served. The empty one says that this process runs and nothing else, so that no supervisor kills a
-//! node for what its peers do. `berth.read` says that lookups are answered, `berth.write` that changes are taken.
+//! `berth.read` and `berth.write` report readiness for lookups and writes. The empty service name reports
+//! only that the process is running, so that a supervisor does not restart a node because its peers are down.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,11 +16,9 @@ use tonic_health::pb::health_server::{Health as HealthRpc, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_reflection::server::{v1, v1alpha};
 
-/// The name of reads.
 pub const READ: &str = "berth.read";
-/// The name of writes.
 pub const WRITE: &str = "berth.write";
-/// The services that reflection lists: those that clients are served.
+/// The services that reflection lists.
 const PUBLIC_SERVICES: [&str; 6] = [
     "berth.v1.LookupService",
     "berth.v1.DeviceService",
@@ -29,30 +27,31 @@ const PUBLIC_SERVICES: [&str; 6] = [
     "berth.v1.MigrationService",
     "berth.v1.ClusterService",
 ];
-/// How long the name of a service may be that somebody asks about.
+/// Maximum length of the service name in a health check.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Whether something is served, and if not, why.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Serving=Readiness
 pub enum Serving {
-    /// It is.
+    // RENAME Yes=Ready
     Yes,
-    /// It is not: one line that says why.
+    /// Contains a one-line reason.
+    // RENAME No=NotReady
     No(String),
 }
 
 /// The node's health; clones share it.
 #[derive(Debug, Clone)]
-pub struct Health(Arc<States>);
+pub struct Health(Arc<HealthState>);
 
 #[derive(Debug)]
-struct States {
+struct HealthState {
     read: watch::Sender<Serving>,
     write: watch::Sender<Serving>,
-    ended: watch::Sender<bool>,
+    stopped: watch::Sender<bool>,
 }
 
-/// Answers `grpc.health.v1`.
+/// Implements `grpc.health.v1`.
 #[derive(Debug, Clone)]
 pub struct HealthService(Health);
 
@@ -63,74 +62,70 @@ impl Default for Health {
 }
 
 impl Health {
-    /// A node that lives and serves nothing yet.
+    /// Starts as live but not ready.
     pub fn new() -> Self {
         let starting = || watch::Sender::new(Serving::No("the node is starting".to_owned()));
-        Self(Arc::new(States { read: starting(), write: starting(), ended: watch::Sender::new(false) }))
+        Self(Arc::new(HealthState {
+            read: starting(),
+            write: starting(),
+            stopped: watch::Sender::new(false),
+        }))
     }
 
-    /// Says whether reads are served.
-    pub fn set_read(&self, serving: Serving) {
-        set(&self.0.read, serving);
+    pub fn set_read(&self, readiness: Serving) {
+        set(&self.0.read, readiness);
     }
 
-    /// Says whether writes are taken.
-    pub fn set_write(&self, serving: Serving) {
-        set(&self.0.write, serving);
+    pub fn set_write(&self, readiness: Serving) {
+        set(&self.0.write, readiness);
     }
 
-    /// Says that the node stops: nothing is served from now on, and streams that watch health are ended, so that
-    /// the listener need not wait for them.
+    /// Marks the node as not ready and ends all health watches, so that they do not delay shutdown.
     pub fn stop(&self) {
         self.set_read(Serving::No("the node is stopping".to_owned()));
         self.set_write(Serving::No("the node is stopping".to_owned()));
-        self.0.ended.send_replace(true);
+        self.0.stopped.send_replace(true);
     }
 
-    /// Whether reads are served now.
     pub fn read(&self) -> Serving {
         self.0.read.borrow().clone()
     }
 
-    /// Whether writes are taken now.
     pub fn write(&self) -> Serving {
         self.0.write.borrow().clone()
     }
 
-    /// Follows whether reads are served.
     pub fn watch_read(&self) -> watch::Receiver<Serving> {
         self.0.read.subscribe()
     }
 
-    /// Follows whether writes are taken.
     pub fn watch_write(&self) -> watch::Receiver<Serving> {
         self.0.write.subscribe()
     }
 
-    /// The gRPC service over this health.
     pub fn service(&self) -> HealthServer<HealthService> {
         HealthServer::new(HealthService(self.clone()))
     }
 
-    fn find(&self, name: &str) -> Option<Found> {
+    fn find(&self, name: &str) -> Option<HealthProbe> {
         match name {
-            "" => Some(Found::Live),
-            READ => Some(Found::State(self.watch_read())),
-            WRITE => Some(Found::State(self.watch_write())),
+            "" => Some(HealthProbe::Liveness),
+            READ => Some(HealthProbe::Readiness(self.watch_read())),
+            WRITE => Some(HealthProbe::Readiness(self.watch_write())),
             _ => None,
         }
     }
 }
 
-enum Found {
-    Live,
-    State(watch::Receiver<Serving>),
+enum HealthProbe {
+    Liveness,
+    Readiness(watch::Receiver<Serving>),
 }
 
-fn set(state: &watch::Sender<Serving>, serving: Serving) {
-    state.send_if_modified(|was| {
-        let changed = *was != serving;
-        *was = serving;
+fn set(state: &watch::Sender<Serving>, readiness: Serving) {
+    state.send_if_modified(|current| {
+        let changed = *current != readiness;
+        *current = readiness;
         changed
     });
 }
@@ -139,8 +134,8 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-fn status_of(serving: &Serving) -> ServingStatus {
-    match serving {
+fn serving_status(readiness: &Serving) -> ServingStatus {
+    match readiness {
         Serving::Yes => ServingStatus::Serving,
         Serving::No(_) => ServingStatus::NotServing,
     }
@@ -148,7 +143,7 @@ fn status_of(serving: &Serving) -> ServingStatus {
 
 fn check_name(name: &str) -> Result<(), Status> {
     if name.len() > NAME_BYTES_MAX {
-        let problem = format!("takes {} bytes; at most {NAME_BYTES_MAX} are read", name.len());
+        let problem = format!("has {} bytes; at most {NAME_BYTES_MAX} are allowed", name.len());
         return Err(ApiError::invalid("service", problem).into());
     }
     Ok(())
@@ -163,11 +158,13 @@ impl HealthRpc for HealthService {
         let name = &request.get_ref().service;
         check_name(name)?;
         match self.0.find(name) {
-            Some(Found::Live) => Ok(Response::new(response(ServingStatus::Serving))),
-            Some(Found::State(state)) => Ok(Response::new(response(status_of(&state.borrow())))),
-            // The code is the health protocol's own; the directory's errors have no word for it.
+            Some(HealthProbe::Liveness) => Ok(Response::new(response(ServingStatus::Serving))),
+            Some(HealthProbe::Readiness(state)) => {
+                Ok(Response::new(response(serving_status(&state.borrow()))))
+            }
+            // The health protocol requires this code, and `ApiError` has no matching variant.
             None => Err(Status::not_found(format!(
-                "there is no service `{name}`; the names are `` (alive), `{READ}` and `{WRITE}`"
+                "unknown service `{name}`; use `` (liveness), `{READ}` or `{WRITE}`"
             ))),
         }
     }
@@ -180,31 +177,28 @@ impl HealthRpc for HealthService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let name = &request.get_ref().service;
         check_name(name)?;
-        // A watcher of an unknown name is kept: the protocol lets a service appear later.
+        // The protocol requires a watch of an unknown service to stay open.
         let states: Self::WatchStream = match self.0.find(name) {
-            Some(Found::Live) => once_and_stay(ServingStatus::Serving),
-            Some(Found::State(state)) => {
-                Box::pin(WatchStream::new(state).map(|serving| Ok(response(status_of(&serving)))))
+            Some(HealthProbe::Liveness) => constant_stream(ServingStatus::Serving),
+            Some(HealthProbe::Readiness(state)) => {
+                Box::pin(WatchStream::new(state).map(|readiness| Ok(response(serving_status(&readiness)))))
             }
-            None => once_and_stay(ServingStatus::ServiceUnknown),
+            None => constant_stream(ServingStatus::ServiceUnknown),
         };
-        let mut ended = self.0.0.ended.subscribe();
-        let ended = async move {
-            // A node that is gone has ended too.
-            let _ = ended.wait_for(|ended| *ended).await;
+        let mut stopped = self.0.0.stopped.subscribe();
+        let stopped = async move {
+            // A dropped sender also means that the node has stopped.
+            let _ = stopped.wait_for(|stopped| *stopped).await;
         };
-        Ok(Response::new(Box::pin(states.take_until(Box::pin(ended)))))
+        Ok(Response::new(Box::pin(states.take_until(Box::pin(stopped)))))
     }
 }
 
-fn once_and_stay(status: ServingStatus) -> <HealthService as HealthRpc>::WatchStream {
+fn constant_stream(status: ServingStatus) -> <HealthService as HealthRpc>::WatchStream {
     Box::pin(stream::iter([Ok(response(status))]).chain(stream::pending()))
 }
 
-/// Server reflection of the public services, in the current protocol and in the one that older tools speak.
-///
-/// # Errors
-/// Only if the descriptors of this build cannot be read.
+/// Builds the reflection services: v1, and v1alpha for older tools.
 pub fn reflection() -> Result<
     (
         v1::ServerReflectionServer<impl v1::ServerReflection>,
@@ -231,16 +225,16 @@ mod tests {
     use super::*;
 
     async fn next(stream: &mut <HealthService as HealthRpc>::WatchStream) -> Option<i32> {
-        stream.next().await.map(|answer| answer.unwrap().status)
+        stream.next().await.map(|response| response.unwrap().status)
     }
 
     #[tokio::test]
-    async fn names_follow_what_is_set() {
+    async fn check_reports_status_per_service_name() {
         let health = Health::new();
         let service = HealthService(health.clone());
         let check = async |name: &str| {
             let request = Request::new(HealthCheckRequest { service: name.to_owned() });
-            service.check(request).await.map(|answer| answer.into_inner().status())
+            service.check(request).await.map(|response| response.into_inner().status())
         };
         assert_eq!(check("").await.unwrap(), ServingStatus::Serving);
         assert_eq!(check(READ).await.unwrap(), ServingStatus::NotServing);
@@ -274,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn reflection_lists_every_public_service_of_this_build() {
+    fn reflection_lists_every_public_service() {
         assert!(reflection().is_ok());
         let files = prost_types::FileDescriptorSet::decode(berth_proto::FILE_DESCRIPTOR_SET).unwrap().file;
         let public = files.iter().filter(|file| file.package() == "berth.v1");

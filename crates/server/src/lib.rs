@@ -1,7 +1,7 @@
-//! How does a node run?
+//! The Berth server.
 //!
-//! [`run::Node`] is the life of one: it opens a data directory, finds its cluster, serves clients, peers and probes,
-//! and stops in order. Everything it takes from its surroundings is in [`config::Config`] and [`run::Injected`].
+//! [`run::Node`] opens a data directory, joins its cluster, and serves clients, peers and probes until
+//! shutdown. Its inputs are [`config::Config`] and [`run::Dependencies`].
 
 pub mod config;
 pub mod directory;

@@ -1,14 +1,14 @@
-//! The life of a node: open, join, serve, stop.
+//! Node lifecycle. The first line shows startup, and the second shows graceful shutdown.
 //!
 //! ```text
-//! ports ─▶ lock and identity ─▶ log ─▶ pages (or a peer's) ─▶ Raft ─▶ clients let in ─▶ first barrier ─▶ serving
-//! unready ─▶ hand over ─▶ drain ─▶ checkpoint ─▶ end
+//! ports ─▶ lock and identity ─▶ log ─▶ checkpoint ─▶ Raft ─▶ accept clients ─▶ first barrier ─▶ serving
+//! not ready ─▶ transfer leadership ─▶ drain ─▶ checkpoint ─▶ stop Raft
 //! ```
 
-mod chores;
 mod descriptors;
 mod machine;
 mod open;
+mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
 mod upstream;
@@ -28,7 +28,7 @@ pub use machine::MachineAdaptor;
 pub use open::{Entropy, Injected, StartError};
 
 use crate::config::Config;
-use crate::directory::{Directory, NodeName, Parts, SpaceGate};
+use crate::directory::{Directory, DirectoryParts, NodeName, SpaceGate};
 use crate::fence::Fence;
 use crate::health::{self, Health, Serving};
 use crate::hook::Hook;
@@ -40,8 +40,8 @@ use crate::reconcile::{Authority, AzureAuthority, Quotas, Reconciler};
 use crate::rpc::{Api, ClusterApi};
 use crate::{edge, http};
 
-/// How long a stopping node gives its last checkpoint. The log has everything that it would hold.
-const LAST_CHECKPOINT_WAIT: Duration = Duration::from_secs(10);
+/// Time limit for the checkpoint at shutdown. Skipping it is safe, because the log has the same data.
+const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running node.
 pub struct Node {
@@ -52,85 +52,80 @@ pub struct Node {
     addresses: Addresses,
     stop: watch::Sender<bool>,
     listeners: JoinSet<()>,
-    chores: JoinSet<()>,
-    /// What a scrub found wrong with the state in memory.
-    broken: watch::Sender<Option<String>>,
+    tasks: JoinSet<()>,
+    /// Set if a scrub finds that the in-memory state is corrupt.
+    corruption: watch::Sender<Option<String>>,
     reconciler: Reconciler,
-    /// Answers what other nodes send on, for as long as the node lives.
+    /// Keeps the handler for forwarded calls alive. Raft holds only a weak reference.
     _api: Arc<Api>,
 }
 
-/// Where a node listens.
+/// The addresses that a node has bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addresses {
-    /// For clients.
     pub client: SocketAddr,
-    /// For peers.
     pub peer: SocketAddr,
     /// For metrics, probes and the allocation hook.
     pub http: SocketAddr,
 }
 
 impl Node {
-    /// Opens the data directory, finds the node's place in its cluster, and serves.
+    /// Opens the data directory, joins or forms the cluster, and starts serving.
     ///
-    /// Returns when Raft runs; reads are served once [`Node::health`] says so.
-    ///
-    /// # Errors
-    /// [`StartError`] says what stands against it and what to do.
-    pub fn start(config: Config, injected: Injected) -> BoxFuture<'static, Result<Self, StartError>> {
-        // Boxed, as are the other lives' ends below: an unboxed future's machine code would be made again in each crate
-        // that waits for it, and with it all of Raft's.
-        Box::pin(Self::open(config, injected))
+    /// Returns once Raft is running. [`Node::health`] reports when the node is ready for reads.
+    pub fn start(config: Config, deps: Injected) -> BoxFuture<'static, Result<Self, StartError>> {
+        // The lifecycle futures are boxed. Otherwise every crate that awaits them would compile them again,
+        // including all of Raft.
+        Box::pin(Self::open(config, deps))
     }
 
-    async fn open(mut config: Config, injected: Injected) -> Result<Self, StartError> {
-        config.limits.connections = descriptors::make_room(config.limits.connections);
+    async fn open(mut config: Config, deps: Injected) -> Result<Self, StartError> {
+        config.limits.connections = descriptors::raise_and_fit(config.limits.connections);
         let metrics = Metrics::new(SystemTime::now());
         let health = Health::new();
         let (stop, stopping) = watch::channel(false);
         let mut listeners = JoinSet::new();
 
-        let authority: Arc<dyn Authority> = match &injected.authority {
+        let authority: Arc<dyn Authority> = match &deps.authority {
             Some(authority) => Arc::clone(authority),
             None => Arc::new(AzureAuthority::new(&config.azure)?),
         };
-        let arm = Arm::new(&config.azure, Arc::clone(&injected.clock), Arc::clone(&metrics.reconcile))?;
-        // The ports come first: one that somebody listens on is found before anything is written.
+        let arm = Arm::new(&config.azure, Arc::clone(&deps.clock), Arc::clone(&metrics.reconcile))?;
+        // Bind first, so that a port conflict is detected before anything is written.
         let client_port = edge::Port::take(config.listen)?;
         let peer_listener = edge::listen(config.peer_listen)?;
         let http_listener = edge::listen(config.http_listen)?;
         let addresses = Addresses {
             client: client_port.addr(),
-            peer: bound(&peer_listener)?,
-            http: bound(&http_listener)?,
+            peer: local_addr(&peer_listener)?,
+            http: local_addr(&http_listener)?,
         };
-        let own = BerthNode {
+        let local_node = BerthNode {
             name: config.node_name.clone(),
             peer_addr: config.peer_addr(addresses.peer),
             client_addr: config.client_addr(addresses.client),
         };
         let hook = Hook::new(config.azure.hook_secret.clone(), Arc::clone(&metrics.hook));
-        let sources = http::Sources {
+        let context = http::HttpContext {
             metrics: Arc::clone(&metrics),
             health: health.clone(),
             hook: Arc::clone(&hook),
-            client_addr: own.client_addr.clone(),
+            client_addr: local_node.client_addr.clone(),
         };
-        listeners.spawn(http::serve(http_listener, sources, until(stopping.clone())));
+        listeners.spawn(http::serve(http_listener, context, wait_for_stop(stopping.clone())));
 
-        let opened = open::open(&config, &injected, &own).await?;
-        if opened.rebuilt {
+        let storage = open::open(&config, &deps, &local_node).await?;
+        if storage.rebuilt {
             metrics.store.rebuilt.inc();
         }
-        if opened.fell_back {
+        if storage.fell_back {
             metrics.store.fell_back.inc();
         }
-        let machine = opened.machine.handle();
+        let machine = storage.machine.handle();
         let view: Arc<dyn MachineView> = Arc::new(MachineAdaptor::new(machine.clone()));
         let options = RaftNodeOptions {
             start: config.start.clone(),
-            node: own,
+            node: local_node,
             listener: peer_listener.into_std().map_err(StartError::Listener)?,
             timing: Timing {
                 heartbeat: config.raft.heartbeat,
@@ -138,89 +133,89 @@ impl Node {
                 election_max: config.raft.election_max,
                 adaptive: config.raft.adaptive,
             },
-            dial: Arc::clone(&injected.dial),
-            clock: Arc::clone(&injected.clock),
-            seed: injected.entropy.cluster_seed(),
+            dial: Arc::clone(&deps.dial),
+            clock: Arc::clone(&deps.clock),
+            seed: deps.entropy.cluster_seed(),
             snapshot_bytes_per_second: config.checkpoint.bytes_per_second,
             work: Arc::clone(&metrics.work),
         };
         let raft = RaftNode::start(
             options,
-            Arc::clone(&opened.keeper),
-            opened.log.clone(),
-            opened.machine,
+            Arc::clone(&storage.keeper),
+            storage.log.clone(),
+            storage.machine,
             Arc::clone(&view),
         )
         .await?;
         let raft = Arc::new(raft);
 
         let space = SpaceGate::default();
-        let directory = Directory::new(Parts {
+        let directory = Directory::new(DirectoryParts {
             node: NodeName { id: raft.id(), name: config.node_name.clone() },
             reader: machine.reader(),
             raft: Arc::clone(&raft),
-            clock: Arc::clone(&injected.clock),
+            clock: Arc::clone(&deps.clock),
             space: space.clone(),
             work: Arc::clone(&metrics.work),
         });
-        let mut chores = JoinSet::new();
-        let broken = watch::Sender::new(None);
-        let parts = chores::Chores {
-            fell_back: opened.fell_back,
+        let mut tasks = JoinSet::new();
+        let corruption = watch::Sender::new(None);
+        let background = tasks::BackgroundTasks {
+            fell_back: storage.fell_back,
             raft: Arc::clone(&raft),
             machine: machine.clone(),
-            log: opened.log.clone(),
+            log: storage.log.clone(),
             directory: directory.clone(),
             health: health.clone(),
-            pace: config.checkpoint,
+            checkpoint: config.checkpoint,
             ballast_bytes: config.ballast_bytes,
             scrub_interval: config.scrub_interval,
             scrubs: metrics.store.scrubs.clone(),
-            broken: broken.clone(),
+            corruption: corruption.clone(),
             space,
         };
-        let fence = Arc::new(Fence::new(Arc::clone(&raft), Arc::clone(&injected.clock)));
+        let fence = Arc::new(Fence::new(Arc::clone(&raft), Arc::clone(&deps.clock)));
         let reconciler = Reconciler::new(
             directory.clone(),
             Arc::clone(&raft),
             Arc::clone(&fence),
             authority,
-            Arc::clone(&injected.clock),
+            Arc::clone(&deps.clock),
             Arc::clone(&metrics.reconcile),
             Quotas(config.azure.quotas.clone()),
         );
-        parts.sample_into(&metrics, &reconciler);
-        parts.spawn(&mut chores);
-        chores.spawn(reconciler.clone().watch_terms());
-        chores.spawn(reconciler.clone().run_sweeps(config.azure.sweep_every));
-        let clock = Arc::clone(&injected.clock);
+        background.register_sampler(&metrics, &reconciler);
+        background.spawn(&mut tasks);
+        tasks.spawn(reconciler.clone().watch_terms());
+        tasks.spawn(reconciler.clone().run_sweeps(config.azure.sweep_every));
+        let clock = Arc::clone(&deps.clock);
         let margin = config.azure.traffic_margin;
-        chores.spawn(Driver::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock), margin).run());
-        chores.spawn(Follower::new(directory.clone(), reconciler.clone(), Arc::clone(&clock)).run());
-        let turns_traffic = arm.is_some();
-        chores.spawn(Turner::new(directory.clone(), Arc::clone(&raft), fence, arm, clock).run());
+        tasks.spawn(Driver::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock), margin).run());
+        tasks.spawn(Follower::new(directory.clone(), reconciler.clone(), Arc::clone(&clock)).run());
+        let has_arm_credential = arm.is_some();
+        tasks.spawn(Turner::new(directory.clone(), Arc::clone(&raft), fence, arm, clock).run());
 
-        let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), turns_traffic));
+        let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), has_arm_credential));
         hook.serve(api.allocator());
         let cluster = ClusterApi::new(
             Api::clone(&api),
             directory.clone(),
             Arc::clone(&raft),
             machine.clone(),
-            opened.log,
+            storage.log,
         );
         let routes = routes(&api, cluster, &health)?;
         let link: Arc<dyn edge::Upstream> = Arc::new(upstream::LeaderLink {
             raft: Arc::clone(&raft),
-            keeper: opened.keeper,
+            keeper: storage.keeper,
             view,
-            dial: Arc::clone(&injected.dial),
+            dial: Arc::clone(&deps.dial),
             channels: Default::default(),
         });
         let upstream = config.forward_to_leader.then_some(link);
         let clients = edge::ClientEdge::new(&config.limits, &metrics, api.lookup_service(), routes, upstream);
-        raft.answer_forwarded(Forwarded { internal: api.forwarded(), public: clients.proxy_target() });
-        listeners.spawn(clients.serve(client_port.listen()?, until(stopping)));
+        raft.answer_forwarded(Forwarded { internal: api.forward_handler(), public: clients.proxy_target() });
+        listeners.spawn(clients.serve(client_port.listen()?, wait_for_stop(stopping)));
         Ok(Self {
             raft,
             machine,
@@ -229,51 +224,47 @@ impl Node {
             addresses,
             stop,
             listeners,
-            chores,
-            broken,
+            tasks,
+            corruption,
             reconciler,
             _api: api,
         })
     }
 
-    /// Where the node listens.
     pub fn addresses(&self) -> Addresses {
         self.addresses
     }
 
-    /// What the node serves.
     pub fn health(&self) -> &Health {
         &self.health
     }
 
-    /// The directory of this node, as its handlers see it.
     pub fn directory(&self) -> &Directory {
         &self.directory
     }
 
-    /// Raft on this node.
     pub fn raft(&self) -> &RaftNode<Machine> {
         &self.raft
     }
 
-    /// Waits until the node has to stop by itself, and tells why.
+    /// Waits until the node is removed from its cluster or hits a fatal error.
     pub fn ended(&self) -> BoxFuture<'_, Ended> {
         Box::pin(async {
-            let mut broken = self.broken.subscribe();
-            let found = async {
-                match broken.wait_for(Option::is_some).await.ok().and_then(|problem| problem.clone()) {
+            let mut corruption = self.corruption.subscribe();
+            let corrupted = async {
+                match corruption.wait_for(Option::is_some).await.ok().and_then(|problem| problem.clone()) {
                     Some(problem) => Ended::Broken(problem),
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 ended = self.raft.ended() => ended,
-                broken = found => broken,
+                corruption = corrupted => corruption,
             }
         })
     }
 
-    /// Stops in order: unready, hand over, drain, checkpoint, end.
+    /// Shuts down gracefully.
     pub fn shutdown(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             self.directory.serving().stop();
@@ -282,33 +273,33 @@ impl Node {
             self.stop.send_replace(true);
             while self.listeners.join_next().await.is_some() {}
             self.reconciler.stop().await;
-            self.last_checkpoint().await;
-            self.chores.shutdown().await;
+            self.final_checkpoint().await;
+            self.tasks.shutdown().await;
             self.raft.shutdown().await;
         })
     }
 
-    /// Stops at once, as a crash would: nothing is handed over, flushed or told.
+    /// Simulates a crash: stops without transferring the leadership, flushing or notifying anyone.
     pub fn halt(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             self.raft.halt().await;
             self.listeners.abort_all();
-            self.chores.abort_all();
+            self.tasks.abort_all();
             while self.listeners.join_next().await.is_some() {}
-            while self.chores.join_next().await.is_some() {}
+            while self.tasks.join_next().await.is_some() {}
             self.reconciler.stop().await;
         })
     }
 
-    async fn last_checkpoint(&self) {
-        let done = chores::checkpoint_all(&self.machine, || self.raft.checkpoint());
-        if tokio::time::timeout(LAST_CHECKPOINT_WAIT, done).await.is_err() {
-            tracing::warn!("the last checkpoint takes long; stopping without it, the log has what it lacks");
+    async fn final_checkpoint(&self) {
+        let done = tasks::checkpoint_all(&self.machine, || self.raft.checkpoint());
+        if tokio::time::timeout(FINAL_CHECKPOINT_TIMEOUT, done).await.is_err() {
+            tracing::warn!("the final checkpoint timed out; the next start will replay the log");
         }
     }
 }
 
-/// Everything but lookups.
+/// Builds all gRPC services except lookups.
 fn routes(api: &Api, cluster: ClusterApi, health: &Health) -> Result<edge::Services, StartError> {
     let (v1, v1alpha) = health::reflection().map_err(|e| StartError::Reflection(e.to_string()))?;
     let routes = edge::Services::new()
@@ -323,18 +314,17 @@ fn routes(api: &Api, cluster: ClusterApi, health: &Health) -> Result<edge::Servi
     Ok(routes)
 }
 
-fn bound(listener: &TcpListener) -> Result<SocketAddr, StartError> {
+fn local_addr(listener: &TcpListener) -> Result<SocketAddr, StartError> {
     listener.local_addr().map_err(StartError::Listener)
 }
 
-async fn until(mut stopping: watch::Receiver<bool>) {
-    // A sender that is gone says the same.
+async fn wait_for_stop(mut stopping: watch::Receiver<bool>) {
+    // A dropped sender also means stop.
     let _ = stopping.wait_for(|stop| *stop).await;
 }
 
-/// The serving state as health tells it.
-fn told(served: Result<(), berth_proto::error::ApiError>) -> Serving {
-    match served {
+fn readiness(check: Result<(), berth_proto::error::ApiError>) -> Serving {
+    match check {
         Ok(()) => Serving::Yes,
         Err(error) => Serving::No(error.to_string()),
     }

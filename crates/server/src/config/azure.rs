@@ -1,4 +1,4 @@
-//! Table `[azure]`: where Azure is, by which credentials hubs are asked, and by which secret Azure may ask.
+//! The `[azure]` table: endpoints, credentials, quotas and the allocation hook's secret.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,24 +11,21 @@ use berth_core::limits::QuotaConfig;
 use berth_core::{HubName, IdError, ScopeName};
 use serde::Deserialize;
 
-use super::{ConfigError, value};
+use super::{ConfigError, invalid_value};
 
-/// Default of `traffic_margin_seconds`.
-const TRAFFIC_MARGIN_SECONDS: u16 = 60;
-/// How often devices are swept where nothing is said.
-const SWEEP_EVERY: Duration = Duration::from_secs(24 * 3_600);
-/// How often they may be.
-const SWEEP_RANGE: RangeInclusive<Duration> = Duration::from_secs(600)..=Duration::from_secs(720 * 3_600);
+const TRAFFIC_MARGIN_SECONDS_DEFAULT: u16 = 60;
+const SWEEP_INTERVAL_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
+const SWEEP_INTERVAL_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(600)..=Duration::from_secs(720 * 3_600);
 
-/// By how much Azure's quotas may be raised.
+/// Maximum multiplier for Azure's documented quotas.
 const QUOTA_FACTOR_MAX: u32 = 10_000;
 /// Allowed DPS limits, per minute.
 const DPS_QUOTA_RANGE: RangeInclusive<u32> = 100..=10_000_000;
 
-/// Table `[azure]`.
+/// The `[azure]` table before validation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct AzureSettings {
     pub cloud: Option<Cloud>,
     pub authority_file: Option<PathBuf>,
@@ -46,75 +43,75 @@ pub struct AzureSettings {
     pub arm_credential: Option<String>,
 }
 
-/// Where Azure is, by which credentials hubs are asked, and by which secret Azure may ask.
+/// Validated [`AzureSettings`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AzureConfig {
-    /// The Azure cloud.
     pub cloud: Cloud,
     /// A PEM file with certificate authorities that are trusted besides the public ones.
     pub authority_file: Option<PathBuf>,
-    /// Where every host is dialled that has no address of its own.
+    /// The address to dial for every host that has no entry in `addresses`.
     pub all_at: Option<HostName>,
-    /// Where single hosts are dialled.
+    /// Per-host address overrides.
     pub addresses: BTreeMap<HostName, HostName>,
-    /// Speak plain http to the hosts in `addresses`.
+    /// Use plain HTTP for the hosts in `addresses`.
     pub plain_http: bool,
-    /// The credential of each hub.
     pub hub_credentials: BTreeMap<HubName, CredentialRef>,
-    /// How long after the start of one sweep the next one starts by itself; never, where it is none.
+    /// Interval between the starts of automatic sweeps. `None` disables them.
     pub sweep_every: Option<Duration>,
     /// Extra wait after a Traffic Manager profile's TTL, for a change to reach Azure's name servers.
     pub traffic_margin: Duration,
     /// Quotas that differ from Azure's documented values.
     pub quotas: QuotaConfig,
-    /// Where the secrets of the allocation hook are kept; without one it is off.
+    /// Source of the allocation hook's secrets. `None` disables the hook.
     pub hook_secret: Option<KeySource>,
     /// The Resource Manager credential. Traffic Manager steps require it.
     pub arm_credential: Option<CredentialRef>,
 }
 
 impl AzureSettings {
-    pub(super) fn or(self, later: Self) -> Self {
+    pub(super) fn or(self, fallback: Self) -> Self {
         Self {
-            cloud: self.cloud.or(later.cloud),
-            authority_file: self.authority_file.or(later.authority_file),
-            all_at: self.all_at.or(later.all_at),
-            addresses: self.addresses.or(later.addresses),
-            plain_http: self.plain_http.or(later.plain_http),
-            hub_credentials: self.hub_credentials.or(later.hub_credentials),
-            sweep_every: self.sweep_every.or(later.sweep_every),
-            traffic_margin_seconds: self.traffic_margin_seconds.or(later.traffic_margin_seconds),
-            quota_factor: self.quota_factor.or(later.quota_factor),
-            dps_operations_per_minute: self.dps_operations_per_minute.or(later.dps_operations_per_minute),
+            cloud: self.cloud.or(fallback.cloud),
+            authority_file: self.authority_file.or(fallback.authority_file),
+            all_at: self.all_at.or(fallback.all_at),
+            addresses: self.addresses.or(fallback.addresses),
+            plain_http: self.plain_http.or(fallback.plain_http),
+            hub_credentials: self.hub_credentials.or(fallback.hub_credentials),
+            sweep_every: self.sweep_every.or(fallback.sweep_every),
+            traffic_margin_seconds: self.traffic_margin_seconds.or(fallback.traffic_margin_seconds),
+            quota_factor: self.quota_factor.or(fallback.quota_factor),
+            dps_operations_per_minute: self.dps_operations_per_minute.or(fallback.dps_operations_per_minute),
             dps_registrations_per_minute: self
                 .dps_registrations_per_minute
-                .or(later.dps_registrations_per_minute),
-            hub_quota_factors: self.hub_quota_factors.or(later.hub_quota_factors),
-            hook_secret: self.hook_secret.or(later.hook_secret),
-            arm_credential: self.arm_credential.or(later.arm_credential),
+                .or(fallback.dps_registrations_per_minute),
+            hub_quota_factors: self.hub_quota_factors.or(fallback.hub_quota_factors),
+            hook_secret: self.hook_secret.or(fallback.hook_secret),
+            arm_credential: self.arm_credential.or(fallback.arm_credential),
         }
     }
 
     pub(super) fn resolve(self) -> Result<AzureConfig, ConfigError> {
         let host = |setting: &'static str, text: &str| {
-            HostName::new(text).map_err(|error| value(setting, text, error.to_string()))
+            HostName::new(text).map_err(|error| invalid_value(setting, text, error.to_string()))
         };
         let all_at = self.all_at.map(|text| host("azure.all_at", &text)).transpose()?;
         let addresses = self.addresses.unwrap_or_default();
         if addresses.len() > OVERRIDES_MAX {
-            let problem = format!("at most {OVERRIDES_MAX} hosts may have addresses of their own");
-            return Err(value("azure.addresses", addresses.len(), problem));
+            let problem = format!("at most {OVERRIDES_MAX} address overrides are allowed");
+            return Err(invalid_value("azure.addresses", addresses.len(), problem));
         }
-        let pair =
-            |(of, at): (&String, &String)| Ok((host("azure.addresses", of)?, host("azure.addresses", at)?));
+        let pair = |(name, addr): (&String, &String)| {
+            Ok((host("azure.addresses", name)?, host("azure.addresses", addr)?))
+        };
         let addresses = addresses.iter().map(pair).collect::<Result<_, ConfigError>>()?;
         let credential = |(hub, reference): (&String, &String)| {
             let setting = "azure.hub_credentials";
-            // What is no host name may be the connection string itself.
+            // Do not echo an invalid name: it may be a connection string.
             let name = HubName::parse(hub).map_err(|error| {
-                value(setting, "(not shown)", format!("the name of a hub {}", error.problem))
+                invalid_value(setting, "(not shown)", format!("the hub name {}", error.problem))
             })?;
-            let source = CredentialRef::parse(reference).map_err(|problem| value(setting, hub, problem))?;
+            let source =
+                CredentialRef::parse(reference).map_err(|problem| invalid_value(setting, hub, problem))?;
             Ok((name, source))
         };
         let hub_credentials = self.hub_credentials.unwrap_or_default();
@@ -140,43 +137,41 @@ impl AzureSettings {
             addresses,
             plain_http: self.plain_http.unwrap_or(false),
             hub_credentials,
-            sweep_every: sweep_every(self.sweep_every.as_deref())?,
+            sweep_every: parse_sweep_interval(self.sweep_every.as_deref())?,
             traffic_margin: Duration::from_secs(
-                self.traffic_margin_seconds.unwrap_or(TRAFFIC_MARGIN_SECONDS).into(),
+                self.traffic_margin_seconds.unwrap_or(TRAFFIC_MARGIN_SECONDS_DEFAULT).into(),
             ),
             quotas,
-            hook_secret: hook_secret.map_err(|problem| value("azure.hook_secret", "(not shown)", problem))?,
+            hook_secret: hook_secret
+                .map_err(|problem| invalid_value("azure.hook_secret", "(not shown)", problem))?,
             arm_credential: arm_credential
-                .map_err(|problem| value("azure.arm_credential", "(not shown)", problem))?,
+                .map_err(|problem| invalid_value("azure.arm_credential", "(not shown)", problem))?,
         })
     }
 }
 
 impl AzureConfig {
-    /// How each host is reached.
-    ///
-    /// # Errors
-    /// [`EndpointError`] where the certificate file cannot be used.
+    /// Builds the endpoint table. Fails if `authority_file` is unreadable or invalid.
     pub fn endpoints(&self) -> Result<Endpoints, EndpointError> {
         let (authority, all_at) = (self.authority_file.as_deref(), self.all_at.as_ref());
         Endpoints::configured(authority, all_at, &self.addresses, self.plain_http)
     }
 }
 
-/// Validates a table of quota figures by scope or hub name.
+/// Validates a table of quotas by scope or hub name.
 fn quota_table<K: Ord>(
     setting: &'static str,
     table: Option<BTreeMap<String, u32>>,
     parse: fn(&str) -> Result<K, IdError>,
     allowed: RangeInclusive<u32>,
 ) -> Result<BTreeMap<K, u32>, ConfigError> {
-    let entry = |(name, figure): (String, u32)| {
-        let key = parse(&name).map_err(|error| value(setting, &name, error.to_string()))?;
-        if !allowed.contains(&figure) {
+    let entry = |(name, quota): (String, u32)| {
+        let key = parse(&name).map_err(|error| invalid_value(setting, &name, error.to_string()))?;
+        if !allowed.contains(&quota) {
             let problem = format!("expected {} to {} for `{name}`", allowed.start(), allowed.end());
-            return Err(value(setting, figure, problem));
+            return Err(invalid_value(setting, quota, problem));
         }
-        Ok((key, figure))
+        Ok((key, quota))
     };
     table.into_iter().flatten().map(entry).collect()
 }
@@ -185,16 +180,15 @@ fn quota_factor(factor: Option<u32>) -> Result<u32, ConfigError> {
     match factor.unwrap_or(1) {
         factor @ 1..=QUOTA_FACTOR_MAX => Ok(factor),
         factor => {
-            let problem =
-                format!("write 1 where Azure's documented quotas hold, and at most {QUOTA_FACTOR_MAX}");
-            Err(value("azure.quota_factor", factor, problem))
+            let problem = format!("expected 1 (Azure's documented quotas) to {QUOTA_FACTOR_MAX}");
+            Err(invalid_value("azure.quota_factor", factor, problem))
         }
     }
 }
 
-/// Reads how often to sweep: a number and its unit, or 0.
-fn sweep_every(text: Option<&str>) -> Result<Option<Duration>, ConfigError> {
-    let Some(text) = text else { return Ok(Some(SWEEP_EVERY)) };
+/// Parses an interval such as `90m` or `24h`. `0` disables automatic sweeps.
+fn parse_sweep_interval(text: Option<&str>) -> Result<Option<Duration>, ConfigError> {
+    let Some(text) = text else { return Ok(Some(SWEEP_INTERVAL_DEFAULT)) };
     if text == "0" {
         return Ok(None);
     }
@@ -205,8 +199,12 @@ fn sweep_every(text: Option<&str>) -> Result<Option<Duration>, ConfigError> {
         (Ok(minutes), "m") => minutes.checked_mul(60),
         _ => None,
     };
-    match seconds.map(Duration::from_secs).filter(|every| SWEEP_RANGE.contains(every)) {
-        Some(every) => Ok(Some(every)),
-        None => Err(value("azure.sweep_every", text, "write 10m to 720h, as in 90m or 24h, or 0 for never")),
+    match seconds.map(Duration::from_secs).filter(|interval| SWEEP_INTERVAL_RANGE.contains(interval)) {
+        Some(interval) => Ok(Some(interval)),
+        None => Err(invalid_value(
+            "azure.sweep_every",
+            text,
+            "expected 10m to 720h, such as 90m or 24h, or 0 to disable sweeps",
+        )),
     }
 }

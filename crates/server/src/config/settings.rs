@@ -1,4 +1,4 @@
-//! Settings as a source gives them: each may be absent.
+//! Unvalidated settings from a single source. Every setting is optional.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -8,15 +8,13 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::azure::AzureSettings;
-use super::{CheckpointPace, Config, ConfigError, Limits, RaftTimers, Start, syntax, value};
+use super::{CheckpointConfig, Config, ConfigError, Limits, RaftTimers, Start, invalid_value, syntax};
 
-/// Longest configuration file that is read.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Settings of one source: flags and environment, or a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct Settings {
     pub data_dir: Option<PathBuf>,
     pub node_name: Option<String>,
@@ -46,7 +44,6 @@ pub struct Settings {
 /// Table `[raft]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct RaftSettings {
     pub heartbeat_ms: Option<u64>,
     pub election_min_ms: Option<u64>,
@@ -56,7 +53,6 @@ pub struct RaftSettings {
 /// Table `[checkpoint]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct CheckpointSettings {
     pub log_mib: Option<u64>,
     pub seconds: Option<u64>,
@@ -66,7 +62,6 @@ pub struct CheckpointSettings {
 /// Table `[limits]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct LimitSettings {
     pub lookups: Option<usize>,
     pub streams: Option<usize>,
@@ -81,22 +76,18 @@ pub struct LimitSettings {
 /// Table `[store]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct StoreSettings {
     pub ballast_mib: Option<u64>,
     pub scrub_hours: Option<u64>,
 }
 
-/// Reads settings of any program of ours from a TOML file.
-///
-/// # Errors
-/// [`ConfigError::Read`] or [`ConfigError::Parse`].
+/// Reads a TOML configuration file. The gateway's configuration also uses this.
 pub fn from_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let read = || {
         let bytes = std::fs::metadata(path)?.len();
         if bytes > FILE_BYTES_MAX {
             return Err(std::io::Error::other(format!(
-                "it has {bytes} bytes; at most {FILE_BYTES_MAX} are read"
+                "the file has {bytes} bytes; at most {FILE_BYTES_MAX} are allowed"
             )));
         }
         let bytes = std::fs::read(path)?;
@@ -113,90 +104,81 @@ pub fn from_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     from_toml(&text).map_err(|problem| ConfigError::Parse { path: path.to_owned(), problem })
 }
 
-/// The same from TOML text.
-///
-/// # Errors
-/// Which line and setting is wrong, and what is expected there; never a value.
+/// Parses TOML. An error names the line, the setting and the expected type, but never a value.
 pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    toml::from_str(text).map_err(|error| syntax::problem(text, &error))
+    toml::from_str(text).map_err(|error| syntax::describe_error(text, &error))
 }
 
 impl Settings {
-    /// Reads a TOML file. Unknown settings are errors, so that a typing mistake does not pass for a default.
-    ///
-    /// # Errors
-    /// [`ConfigError::Read`] or [`ConfigError::Parse`].
+    /// Reads a TOML file. Unknown settings are errors, so that a typo cannot silently select a default.
     pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
         from_file(path)
     }
 
-    /// Reads TOML text.
-    ///
-    /// # Errors
-    /// Which line and setting is wrong, and what is expected there; never a value.
     pub fn from_toml(text: &str) -> Result<Self, String> {
         from_toml(text)
     }
 
-    /// These settings, and `later` where they are absent.
+    /// Fills unset settings from `fallback`.
     #[must_use]
-    pub fn or(self, later: Self) -> Self {
-        let (joins, founds) = (self.join.is_some(), self.bootstrap.is_some());
+    pub fn or(self, fallback: Self) -> Self {
+        let (has_join, has_bootstrap) = (self.join.is_some(), self.bootstrap.is_some());
         Self {
-            data_dir: self.data_dir.or(later.data_dir),
-            node_name: self.node_name.or(later.node_name),
-            listen: self.listen.or(later.listen),
-            peer_listen: self.peer_listen.or(later.peer_listen),
-            http_listen: self.http_listen.or(later.http_listen),
-            advertise: self.advertise.or(later.advertise),
-            peer_advertise: self.peer_advertise.or(later.peer_advertise),
-            // A flag that says how to start replaces the file's word on it as a whole.
-            bootstrap: if joins { self.bootstrap } else { self.bootstrap.or(later.bootstrap) },
-            join: if founds { self.join } else { self.join.or(later.join) },
-            forward_to_leader: self.forward_to_leader.or(later.forward_to_leader),
-            insecure: self.insecure.or(later.insecure),
+            data_dir: self.data_dir.or(fallback.data_dir),
+            node_name: self.node_name.or(fallback.node_name),
+            listen: self.listen.or(fallback.listen),
+            peer_listen: self.peer_listen.or(fallback.peer_listen),
+            http_listen: self.http_listen.or(fallback.http_listen),
+            advertise: self.advertise.or(fallback.advertise),
+            peer_advertise: self.peer_advertise.or(fallback.peer_advertise),
+            // `join` and `bootstrap` are mutually exclusive, so setting either one overrides both in
+            // `fallback`.
+            bootstrap: if has_join { self.bootstrap } else { self.bootstrap.or(fallback.bootstrap) },
+            join: if has_bootstrap { self.join } else { self.join.or(fallback.join) },
+            forward_to_leader: self.forward_to_leader.or(fallback.forward_to_leader),
+            insecure: self.insecure.or(fallback.insecure),
             raft: RaftSettings {
-                heartbeat_ms: self.raft.heartbeat_ms.or(later.raft.heartbeat_ms),
-                election_min_ms: self.raft.election_min_ms.or(later.raft.election_min_ms),
-                election_max_ms: self.raft.election_max_ms.or(later.raft.election_max_ms),
+                heartbeat_ms: self.raft.heartbeat_ms.or(fallback.raft.heartbeat_ms),
+                election_min_ms: self.raft.election_min_ms.or(fallback.raft.election_min_ms),
+                election_max_ms: self.raft.election_max_ms.or(fallback.raft.election_max_ms),
             },
             checkpoint: CheckpointSettings {
-                log_mib: self.checkpoint.log_mib.or(later.checkpoint.log_mib),
-                seconds: self.checkpoint.seconds.or(later.checkpoint.seconds),
-                mib_per_second: self.checkpoint.mib_per_second.or(later.checkpoint.mib_per_second),
+                log_mib: self.checkpoint.log_mib.or(fallback.checkpoint.log_mib),
+                seconds: self.checkpoint.seconds.or(fallback.checkpoint.seconds),
+                mib_per_second: self.checkpoint.mib_per_second.or(fallback.checkpoint.mib_per_second),
             },
             limits: LimitSettings {
-                lookups: self.limits.lookups.or(later.limits.lookups),
-                streams: self.limits.streams.or(later.limits.streams),
-                writes: self.limits.writes.or(later.limits.writes),
-                bulk: self.limits.bulk.or(later.limits.bulk),
-                admin: self.limits.admin.or(later.limits.admin),
-                connections: self.limits.connections.or(later.limits.connections),
+                lookups: self.limits.lookups.or(fallback.limits.lookups),
+                streams: self.limits.streams.or(fallback.limits.streams),
+                writes: self.limits.writes.or(fallback.limits.writes),
+                bulk: self.limits.bulk.or(fallback.limits.bulk),
+                admin: self.limits.admin.or(fallback.limits.admin),
+                connections: self.limits.connections.or(fallback.limits.connections),
                 connections_per_address: self
                     .limits
                     .connections_per_address
-                    .or(later.limits.connections_per_address),
-                buffer_mib: self.limits.buffer_mib.or(later.limits.buffer_mib),
+                    .or(fallback.limits.connections_per_address),
+                buffer_mib: self.limits.buffer_mib.or(fallback.limits.buffer_mib),
             },
             store: StoreSettings {
-                ballast_mib: self.store.ballast_mib.or(later.store.ballast_mib),
-                scrub_hours: self.store.scrub_hours.or(later.store.scrub_hours),
+                ballast_mib: self.store.ballast_mib.or(fallback.store.ballast_mib),
+                scrub_hours: self.store.scrub_hours.or(fallback.store.scrub_hours),
             },
-            azure: self.azure.or(later.azure),
+            azure: self.azure.or(fallback.azure),
         }
     }
 
     pub(super) fn resolve(self) -> Result<Config, ConfigError> {
         let start = match (&self.bootstrap, &self.join) {
             (Some(_), Some(join)) => {
-                return Err(value("join", join, "cannot be given together with `bootstrap`; choose one"));
+                return Err(invalid_value("join", join, "cannot be combined with `bootstrap`; choose one"));
             }
             (Some(list), None) => Start::Bootstrap(parse_bootstrap(list)?),
             (None, Some(list)) => Start::Join(list.split(',').map(|addr| addr.trim().to_owned()).collect()),
             (None, None) => Start::Single,
         };
         let timers = RaftTimers::default();
-        let ms = |given: Option<u64>, default: Duration| given.map_or(default, Duration::from_millis);
+        let ms = |value: Option<u64>, default: Duration| value.map_or(default, Duration::from_millis);
         let config = Config {
             data_dir: self.data_dir.unwrap_or_else(|| PathBuf::from("berth-data")),
             node_name: self.node_name.unwrap_or_else(|| "n1".to_owned()),
@@ -214,7 +196,7 @@ impl Settings {
                 election_max: ms(self.raft.election_max_ms, timers.election_max),
                 adaptive: self.raft.election_min_ms.or(self.raft.election_max_ms).is_none(),
             },
-            checkpoint: CheckpointPace {
+            checkpoint: CheckpointConfig {
                 log_bytes: mib("checkpoint.log_mib", self.checkpoint.log_mib, 64, 4..=16_384)?,
                 interval: Duration::from_secs(bounded(
                     "checkpoint.seconds",
@@ -224,7 +206,7 @@ impl Settings {
                 )?),
                 bytes_per_second: match self.checkpoint.mib_per_second {
                     None | Some(0) => None,
-                    given => Some(mib("checkpoint.mib_per_second", given, 0, 1..=100_000)?),
+                    value => Some(mib("checkpoint.mib_per_second", value, 0, 1..=100_000)?),
                 },
             },
             limits: Limits {
@@ -254,15 +236,15 @@ impl Settings {
             },
             azure: self.azure.resolve()?,
         };
-        config.check()
+        config.validate()
     }
 }
 
-fn parse_listen(setting: &'static str, given: Option<&str>, port: u16) -> Result<SocketAddr, ConfigError> {
-    match given {
+fn parse_listen(setting: &'static str, value: Option<&str>, port: u16) -> Result<SocketAddr, ConfigError> {
+    match value {
         None => Ok(SocketAddr::from(([127, 0, 0, 1], port))),
         Some(text) => text.parse().map_err(|_| {
-            value(setting, text, "a listen address is IP:port, as in 127.0.0.1:7400 or [::1]:7400")
+            invalid_value(setting, text, "expected IP:port, such as 127.0.0.1:7400 or [::1]:7400")
         }),
     }
 }
@@ -270,37 +252,39 @@ fn parse_listen(setting: &'static str, given: Option<&str>, port: u16) -> Result
 fn parse_bootstrap(list: &str) -> Result<Vec<(String, String)>, ConfigError> {
     let node = |part: &str| match part.trim().split_once('=') {
         Some((name, addr)) => Ok((name.trim().to_owned(), addr.trim().to_owned())),
-        None => Err(value("bootstrap", part, "each node is NAME=PEER_ADDRESS, as in n1=10.0.0.4:7401")),
+        None => Err(invalid_value("bootstrap", part, "expected NAME=PEER_ADDRESS, such as n1=10.0.0.4:7401")),
     };
     list.split(',').map(node).collect()
 }
 
 fn bounded(
     setting: &'static str,
-    given: Option<u64>,
+    value: Option<u64>,
     default: u64,
     allowed: std::ops::RangeInclusive<u64>,
 ) -> Result<u64, ConfigError> {
-    match given {
+    match value {
         None => Ok(default),
-        Some(given) if allowed.contains(&given) => Ok(given),
-        Some(given) => {
-            Err(value(setting, given, format!("{} to {} are allowed", allowed.start(), allowed.end())))
-        }
+        Some(value) if allowed.contains(&value) => Ok(value),
+        Some(value) => Err(invalid_value(
+            setting,
+            value,
+            format!("{} to {} are allowed", allowed.start(), allowed.end()),
+        )),
     }
 }
 
 fn mib(
     setting: &'static str,
-    given: Option<u64>,
+    value: Option<u64>,
     default: u64,
     allowed: std::ops::RangeInclusive<u64>,
 ) -> Result<u64, ConfigError> {
-    bounded(setting, given, default, allowed).map(|mib| mib * 1024 * 1024)
+    bounded(setting, value, default, allowed).map(|mib| mib * 1024 * 1024)
 }
 
-fn limit(setting: &'static str, given: Option<usize>, default: usize) -> Result<usize, ConfigError> {
-    let given = given.map(|given| given as u64);
-    let limit = bounded(setting, given, default as u64, 1..=1_000_000)?;
+fn limit(setting: &'static str, value: Option<usize>, default: usize) -> Result<usize, ConfigError> {
+    let value = value.map(|value| value as u64);
+    let limit = bounded(setting, value, default as u64, 1..=1_000_000)?;
     Ok(usize::try_from(limit).unwrap_or(default))
 }

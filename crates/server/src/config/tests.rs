@@ -7,7 +7,7 @@ fn flags(edit: impl FnOnce(&mut Settings)) -> Settings {
 }
 
 #[test]
-fn nothing_given_is_a_single_node_on_loopback() {
+fn default_is_single_node_on_loopback() {
     let config = Config::from_settings([]).unwrap();
     assert_eq!(config.start, Start::Single);
     assert_eq!(config.data_dir, PathBuf::from("berth-data"));
@@ -17,7 +17,7 @@ fn nothing_given_is_a_single_node_on_loopback() {
 }
 
 #[test]
-fn the_earlier_source_wins() {
+fn earlier_source_takes_precedence() {
     let file =
         Settings::from_toml("node_name = \"file\"\nlisten = \"127.0.0.1:1\"\n[limits]\nbulk = 3").unwrap();
     let config = Config::from_settings([flags(|s| s.node_name = Some("flag".into())), file]).unwrap();
@@ -25,7 +25,7 @@ fn the_earlier_source_wins() {
 }
 
 #[test]
-fn a_flag_to_join_overrides_the_files_bootstrap() {
+fn join_flag_overrides_bootstrap_in_file() {
     let file = Settings::from_toml("bootstrap = \"n1=127.0.0.1:1\"").unwrap();
     let config = Config::from_settings([flags(|s| s.join = Some("127.0.0.1:9".into())), file]).unwrap();
     assert_eq!(config.start, Start::Join(vec!["127.0.0.1:9".into()]));
@@ -47,7 +47,7 @@ fn unknown_settings_are_refused() {
 }
 
 #[test]
-fn refusals_name_setting_and_value() {
+fn errors_name_setting_and_problem() {
     let cases: [(Settings, &str, &str); 7] = [
         (flags(|s| s.listen = Some("0.0.0.0:1".into())), "listen", "insecure"),
         (flags(|s| s.listen = Some("nowhere".into())), "listen", "IP:port"),
@@ -64,35 +64,35 @@ fn refusals_name_setting_and_value() {
 }
 
 #[test]
-fn an_unspecified_address_needs_an_advertised_one() {
-    let open = |s: &mut Settings| (s.listen, s.insecure) = (Some("0.0.0.0:7400".into()), Some(true));
-    assert!(Config::from_settings([flags(open)]).is_err());
-    let told = flags(|s| {
-        open(s);
+fn wildcard_address_requires_advertise() {
+    let wildcard = |s: &mut Settings| (s.listen, s.insecure) = (Some("0.0.0.0:7400".into()), Some(true));
+    assert!(Config::from_settings([flags(wildcard)]).is_err());
+    let advertised = flags(|s| {
+        wildcard(s);
         s.advertise = Some("berth-1.example:7400".into());
     });
-    assert!(Config::from_settings([told]).is_ok());
+    assert!(Config::from_settings([advertised]).is_ok());
 }
 
 #[test]
-fn a_file_that_is_wrong_is_told_by_line_and_setting_and_no_value_of_it() {
-    for (text, told) in [
-        ("node_name = 'n'\nlisten = 1", "line 2: `listen` is not what it may be; expected a string"),
+fn parse_error_names_line_and_setting_but_no_value() {
+    for (text, expected) in [
+        ("node_name = 'n'\nlisten = 1", "line 2: `listen` has an invalid value; expected a string"),
         (
             "[azure]\nhook_secret = ['topsecret']",
-            "line 2: `hook_secret` is not what it may be; expected a string",
+            "line 2: `hook_secret` has an invalid value; expected a string",
         ),
         (
             "[azure]\nhub_credentials = 'topsecret'",
-            "line 2: `hub_credentials` is not what it may be; expected a map",
+            "line 2: `hub_credentials` has an invalid value; expected a map",
         ),
-        ("[limits]\nbulk = 'topsecret, expected a'", "line 2: `bulk` is not what it may be; expected usize"),
-        ("[azure]\nhook_secret = 'topsecret", "line 2: `hook_secret` is not what it may be; expected `'`"),
+        ("[limits]\nbulk = 'topsecret, expected a'", "line 2: `bulk` has an invalid value; expected usize"),
+        ("[azure]\nhook_secret = 'topsecret", "line 2: `hook_secret` has an invalid value; expected `'`"),
         ("[azure]\ntopsecret Text", "line 2: expected TOML"),
         ("[azure]\nhook_secrets = 'topsecret'", "line 2: unknown field `hook_secrets`, expected one of"),
     ] {
         let problem = Settings::from_toml(text).unwrap_err();
-        assert!(problem.starts_with(told) && !problem.contains("topsecret"), "{problem}");
+        assert!(problem.starts_with(expected) && !problem.contains("topsecret"), "{problem}");
     }
     let hub = "[azure.hub_credentials]\n'HostName=h;SharedAccessKey=topsecret' = 'env:A'";
     let problem = Config::from_settings([Settings::from_toml(hub).unwrap()]).unwrap_err().to_string();
@@ -100,12 +100,12 @@ fn a_file_that_is_wrong_is_told_by_line_and_setting_and_no_value_of_it() {
 }
 
 #[test]
-fn a_secret_in_the_place_of_its_name_is_refused_and_not_repeated() {
+fn inline_secret_is_rejected_and_not_echoed() {
     let secret = "the-secret-itself-0123456789";
     for setting in ["hook_secret", "arm_credential"] {
         let text = format!("[azure]\n{setting} = \"{secret}\"");
-        let told = Config::from_settings([Settings::from_toml(&text).unwrap()]).unwrap_err().to_string();
-        assert!(told.contains(&format!("azure.{setting}")) && told.contains("env:NAME"), "{told}");
-        assert!(!told.contains(secret), "{told}");
+        let message = Config::from_settings([Settings::from_toml(&text).unwrap()]).unwrap_err().to_string();
+        assert!(message.contains(&format!("azure.{setting}")) && message.contains("env:NAME"), "{message}");
+        assert!(!message.contains(secret), "{message}");
     }
 }

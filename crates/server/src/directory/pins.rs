@@ -1,4 +1,4 @@
-//! Revisions held for listings and exports, so that their pages and partitions agree.
+//! Pins snapshots, so that all pages of a listing and all partitions of an export read the same revision.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,149 +8,143 @@ use berth_proto::error::ApiError;
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 
-/// Revisions held at once: each keeps the pages that were replaced since in memory.
+/// Each pinned snapshot keeps the storage pages that were replaced after it in memory.
 pub const PINS_MAX: usize = 8;
-/// How long a revision is held after its last use.
-const PIN_AGE_MAX: Duration = Duration::from_secs(600);
-/// How long a revision is held after everybody is done with it: a last page whose answer was lost is asked for again.
-const PIN_DONE_AGE_MAX: Duration = Duration::from_secs(30);
-/// How long a revision that is being read is safe from newcomers after its last use, so that listings which nobody
-/// goes on with do not lock others out for the whole of their time.
-const PIN_SAFE: Duration = Duration::from_secs(30);
-/// How long one is safe that nobody came back to yet: whoever goes on with a listing does so at once, and most callers
-/// of a first page want no second.
-const PIN_SAFE_FIRST: Duration = Duration::from_secs(2);
+/// Time from a pin's last use until it expires.
+const PIN_TTL: Duration = Duration::from_secs(600);
+/// Lifetime of a pin after its last reader has finished. It allows a retry of the last page.
+const RELEASED_PIN_TTL: Duration = Duration::from_secs(30);
+/// Time after its last use during which a pin cannot be evicted. It is shorter than the lifetime, so that
+/// abandoned listings do not block new ones.
+const EVICTION_GRACE: Duration = Duration::from_secs(30);
+/// Grace period of a pin that has not been reused. Most callers read only the first page, and the others
+/// continue immediately.
+const FIRST_PAGE_GRACE: Duration = Duration::from_secs(2);
 
-/// The revisions held. Clones share them.
+/// The pinned snapshots of one node. Clones share state.
 #[derive(Clone, Default)]
 pub struct Pins {
-    held: Arc<Mutex<Held<Snapshot>>>,
+    table: Arc<Mutex<PinTable<Snapshot>>>,
 }
 
-struct Held<S> {
-    next: u64,
+struct PinTable<S> {
+    last_id: u64,
     pins: BTreeMap<u64, Pin<S>>,
 }
 
 struct Pin<S> {
-    kept: S,
-    used: Instant,
-    /// Whether anybody came back to it.
-    is_followed: bool,
-    /// Listings and partitions that are still to end.
+    snapshot: S,
+    last_used: Instant,
+    /// True once a reader has looked the pin up.
+    is_reused: bool,
+    /// Number of unfinished listings and export partitions.
     readers: u32,
 }
 
-/// A revision that is held under a number.
 #[derive(Clone)]
-pub struct Pinned {
-    /// Its number on this node.
+pub struct PinnedSnapshot {
+    /// Pin ID, valid only on this node.
     pub pin: u64,
-    /// The revision.
     pub snapshot: Snapshot,
 }
 
 impl Pins {
-    /// Holds a revision for so many readers: one listing, or the partitions of an export. The same revision is held
-    /// once, however many ask for it.
+    /// Pins a snapshot for `readers` readers. Callers at the same revision share one pin.
     ///
-    /// # Errors
-    /// [`ApiError::Overloaded`] where [`PINS_MAX`] other revisions are held, all of them in use of late.
-    pub fn hold(&self, snapshot: Snapshot, readers: u32) -> Result<Pinned, ApiError> {
-        let same = |kept: &Snapshot| kept.revision() == snapshot.revision();
-        let held = self.held.lock().hold(Instant::now(), snapshot.clone(), same, readers);
-        match held {
-            Some((pin, snapshot)) => Ok(Pinned { pin, snapshot }),
+    /// Returns [`ApiError::Overloaded`] if the table is full and no pin can be evicted.
+    pub fn hold(&self, snapshot: Snapshot, readers: u32) -> Result<PinnedSnapshot, ApiError> {
+        let same = |other: &Snapshot| other.revision() == snapshot.revision();
+        let pinned = self.table.lock().hold(Instant::now(), snapshot.clone(), same, readers);
+        match pinned {
+            Some((pin, snapshot)) => Ok(PinnedSnapshot { pin, snapshot }),
             None => Err(ApiError::Overloaded {
-                what: "revisions are held for listings and exports".to_owned(),
+                what: "snapshots pinned for listings and exports".to_owned(),
                 limit: PINS_MAX as u64,
-                retry_after: PIN_SAFE_FIRST,
+                retry_after: FIRST_PAGE_GRACE,
             }),
         }
     }
 
-    /// A revision held before.
-    pub fn find(&self, pin: u64) -> Option<Pinned> {
-        let snapshot = self.held.lock().find(Instant::now(), pin)?;
-        Some(Pinned { pin, snapshot })
+    pub fn find(&self, pin: u64) -> Option<PinnedSnapshot> {
+        let snapshot = self.table.lock().find(Instant::now(), pin)?;
+        Some(PinnedSnapshot { pin, snapshot })
     }
 
-    /// A reader is done: a revision that has no other makes room for whoever needs it.
+    /// Removes one reader. A pin without readers can be evicted immediately.
     pub fn release(&self, pin: u64) {
-        self.held.lock().release(Instant::now(), pin);
+        self.table.lock().release(Instant::now(), pin);
     }
 
-    /// How many revisions are held.
     pub fn count(&self) -> usize {
-        self.held.lock().pins.len()
+        self.table.lock().pins.len()
     }
 
-    /// Lets every revision go whose time is over; called now and then, so that memory is not held by idleness.
-    pub fn sweep(&self) {
-        self.held.lock().drop_old(Instant::now());
+    /// Removes expired pins. Called periodically, so that an idle node also frees their memory.
+    pub fn remove_expired(&self) {
+        self.table.lock().remove_expired(Instant::now());
     }
 }
 
-impl<S> Default for Held<S> {
+impl<S> Default for PinTable<S> {
     fn default() -> Self {
-        Self { next: 0, pins: BTreeMap::new() }
+        Self { last_id: 0, pins: BTreeMap::new() }
     }
 }
 
-impl<S: Clone> Held<S> {
+impl<S: Clone> PinTable<S> {
     fn hold(&mut self, now: Instant, new: S, same: impl Fn(&S) -> bool, readers: u32) -> Option<(u64, S)> {
-        self.drop_old(now);
-        if let Some((number, pin)) = self.pins.iter_mut().find(|(_, pin)| same(&pin.kept)) {
-            pin.used = now;
+        self.remove_expired(now);
+        if let Some((id, pin)) = self.pins.iter_mut().find(|(_, pin)| same(&pin.snapshot)) {
+            pin.last_used = now;
             pin.readers = pin.readers.saturating_add(readers);
-            return Some((*number, pin.kept.clone()));
+            return Some((*id, pin.snapshot.clone()));
         }
-        if self.pins.len() >= PINS_MAX && !self.drop_freest(now) {
+        if self.pins.len() >= PINS_MAX && !self.evict_one(now) {
             return None;
         }
-        self.next += 1;
-        self.pins.insert(self.next, Pin { kept: new.clone(), used: now, is_followed: false, readers });
-        Some((self.next, new))
+        self.last_id += 1;
+        self.pins
+            .insert(self.last_id, Pin { snapshot: new.clone(), last_used: now, is_reused: false, readers });
+        Some((self.last_id, new))
     }
 
-    fn find(&mut self, now: Instant, number: u64) -> Option<S> {
-        self.drop_old(now);
-        let pin = self.pins.get_mut(&number)?;
-        (pin.used, pin.is_followed) = (now, true);
-        // Whoever is back after its end was counted out too early.
+    fn find(&mut self, now: Instant, id: u64) -> Option<S> {
+        self.remove_expired(now);
+        let pin = self.pins.get_mut(&id)?;
+        (pin.last_used, pin.is_reused) = (now, true);
+        // A reader that retries after its release counts again.
         pin.readers = pin.readers.max(1);
-        Some(pin.kept.clone())
+        Some(pin.snapshot.clone())
     }
 
-    fn release(&mut self, now: Instant, number: u64) {
-        if let Some(pin) = self.pins.get_mut(&number) {
-            pin.used = now;
+    fn release(&mut self, now: Instant, id: u64) {
+        if let Some(pin) = self.pins.get_mut(&id) {
+            pin.last_used = now;
             pin.readers = pin.readers.saturating_sub(1);
         }
     }
 
-    fn drop_old(&mut self, now: Instant) {
+    fn remove_expired(&mut self, now: Instant) {
         self.pins.retain(|_, pin| {
-            let age_max = if pin.readers == 0 { PIN_DONE_AGE_MAX } else { PIN_AGE_MAX };
-            now.duration_since(pin.used) < age_max
+            let ttl = if pin.readers == 0 { RELEASED_PIN_TTL } else { PIN_TTL };
+            now.duration_since(pin.last_used) < ttl
         });
     }
 
-    /// Lets the revision go that has been free for longest; false where each was used of late.
-    fn drop_freest(&mut self, now: Instant) -> bool {
-        let free = self.pins.iter().filter(|(_, pin)| pin.safe_until() <= now);
-        let first = free.min_by_key(|(_, pin)| pin.safe_until()).map(|(number, _)| *number);
-        first.is_some_and(|number| self.pins.remove(&number).is_some())
+    /// Evicts the pin whose grace period ended first. Returns false if all pins are still protected.
+    fn evict_one(&mut self, now: Instant) -> bool {
+        let evictable = self.pins.iter().filter(|(_, pin)| pin.protected_until() <= now);
+        let first = evictable.min_by_key(|(_, pin)| pin.protected_until()).map(|(id, _)| *id);
+        first.is_some_and(|id| self.pins.remove(&id).is_some())
     }
 }
 
 impl<S> Pin<S> {
-    /// Until when no newcomer may take its place.
-    fn safe_until(&self) -> Instant {
-        match (self.readers, self.is_followed) {
-            (0, _) => self.used,
-            (_, true) => self.used + PIN_SAFE,
-            (_, false) => self.used + PIN_SAFE_FIRST,
+    fn protected_until(&self) -> Instant {
+        match (self.readers, self.is_reused) {
+            (0, _) => self.last_used,
+            (_, true) => self.last_used + EVICTION_GRACE,
+            (_, false) => self.last_used + FIRST_PAGE_GRACE,
         }
     }
 }
@@ -159,64 +153,64 @@ impl<S> Pin<S> {
 mod tests {
     use super::*;
 
-    fn hold(held: &mut Held<u64>, now: Instant, revision: u64) -> Option<u64> {
-        held.hold(now, revision, |kept| *kept == revision, 1).map(|(number, _)| number)
+    fn hold(table: &mut PinTable<u64>, now: Instant, revision: u64) -> Option<u64> {
+        table.hold(now, revision, |snapshot| *snapshot == revision, 1).map(|(id, _)| id)
     }
 
-    fn full(now: Instant) -> Held<u64> {
-        let mut held = Held::default();
+    fn full_table(now: Instant) -> PinTable<u64> {
+        let mut table = PinTable::default();
         for revision in 0..PINS_MAX as u64 {
-            assert!(hold(&mut held, now, revision).is_some());
+            assert!(hold(&mut table, now, revision).is_some());
         }
-        assert_eq!(hold(&mut held, now, 100), None);
-        held
+        assert_eq!(hold(&mut table, now, 100), None);
+        table
     }
 
     #[test]
-    fn what_is_done_makes_room_at_once_and_can_be_asked_again_until_then() {
+    fn released_pin_is_readable_until_evicted() {
         let now = Instant::now();
-        let mut held = full(now);
-        held.release(now, 3);
-        assert_eq!(held.find(now, 3), Some(2));
-        assert_eq!(hold(&mut held, now, 100), None, "it is read again");
-        held.release(now, 3);
-        assert!(hold(&mut held, now, 100).is_some());
-        assert_eq!(held.find(now, 3), None);
+        let mut table = full_table(now);
+        table.release(now, 3);
+        assert_eq!(table.find(now, 3), Some(2));
+        assert_eq!(hold(&mut table, now, 100), None, "the retry protects the pin again");
+        table.release(now, 3);
+        assert!(hold(&mut table, now, 100).is_some());
+        assert_eq!(table.find(now, 3), None);
     }
 
     #[test]
-    fn a_revision_with_another_reader_is_not_done() {
+    fn pin_with_remaining_reader_is_not_evicted() {
         let now = Instant::now();
-        let mut held = full(now);
-        assert_eq!(hold(&mut held, now, 0), Some(1));
-        held.release(now, 1);
-        assert_eq!(hold(&mut held, now, 100), None);
-        held.release(now, 1);
-        assert!(hold(&mut held, now, 100).is_some());
+        let mut table = full_table(now);
+        assert_eq!(hold(&mut table, now, 0), Some(1));
+        table.release(now, 1);
+        assert_eq!(hold(&mut table, now, 100), None);
+        table.release(now, 1);
+        assert!(hold(&mut table, now, 100).is_some());
     }
 
     #[test]
-    fn what_nobody_came_back_to_gives_way_before_what_is_read() {
+    fn unused_pins_are_evicted_first() {
         let now = Instant::now();
-        let mut held = full(now);
-        for number in 2..=PINS_MAX as u64 {
-            assert!(held.find(now, number).is_some());
+        let mut table = full_table(now);
+        for id in 2..=PINS_MAX as u64 {
+            assert!(table.find(now, id).is_some());
         }
-        let later = now + PIN_SAFE_FIRST;
-        assert!(hold(&mut held, later, 100).is_some());
-        assert_eq!(held.find(later, 1), None);
-        assert_eq!(hold(&mut held, later, 101), None);
-        assert!(hold(&mut held, now + PIN_SAFE, 101).is_some());
+        let later = now + FIRST_PAGE_GRACE;
+        assert!(hold(&mut table, later, 100).is_some());
+        assert_eq!(table.find(later, 1), None);
+        assert_eq!(hold(&mut table, later, 101), None);
+        assert!(hold(&mut table, now + EVICTION_GRACE, 101).is_some());
     }
 
     #[test]
-    fn nothing_is_held_for_ever() {
+    fn pins_expire() {
         let now = Instant::now();
-        let mut held = full(now);
-        held.release(now, 1);
-        held.drop_old(now + PIN_DONE_AGE_MAX);
-        assert_eq!(held.pins.len(), PINS_MAX - 1);
-        held.drop_old(now + PIN_AGE_MAX);
-        assert!(held.pins.is_empty());
+        let mut table = full_table(now);
+        table.release(now, 1);
+        table.remove_expired(now + RELEASED_PIN_TTL);
+        assert_eq!(table.pins.len(), PINS_MAX - 1);
+        table.remove_expired(now + PIN_TTL);
+        assert!(table.pins.is_empty());
     }
 }

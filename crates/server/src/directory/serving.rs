@@ -1,4 +1,4 @@
-//! Whether this node answers: not before its first read-index barrier, and not while it stops.
+//! The gate that blocks local reads before the first read-index barrier and during shutdown.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -6,102 +6,99 @@ use std::sync::{Arc, OnceLock};
 use berth_proto::error::ApiError;
 use tokio::sync::watch;
 
-/// What a node serves. Clones share it.
+/// Clones share state.
 #[derive(Clone)]
-pub struct Serving {
-    state: watch::Sender<State>,
-    /// Snapshots installed so far: each closes the gate until the next barrier, lest a node goes back behind what it
-    /// once served.
+pub struct ReadGate {
+    state: watch::Sender<GateState>,
+    /// Number of installed Raft snapshots. Each one closes the gate until the next barrier, so that the node
+    /// never serves older state than it served before.
     installs: Arc<AtomicU64>,
-    /// Why it stops, where nobody asked it to.
-    ended: Arc<OnceLock<String>>,
+    /// The reason for an involuntary stop.
+    failure: Arc<OnceLock<String>>,
 }
 
-/// The gate's position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
-    /// No barrier was passed since the start or the last snapshot.
+pub enum GateState {
+    /// No barrier has completed since startup or the last snapshot installation.
     Waiting,
-    /// Reads are served.
     Open,
-    /// The node stops.
     Stopping,
 }
 
-impl Default for Serving {
+impl Default for ReadGate {
     fn default() -> Self {
-        Self { state: watch::Sender::new(State::Waiting), installs: Arc::default(), ended: Arc::default() }
+        Self {
+            state: watch::Sender::new(GateState::Waiting),
+            installs: Arc::default(),
+            failure: Arc::default(),
+        }
     }
 }
 
-impl Serving {
-    /// The gate, followed as it moves.
-    pub fn watch(&self) -> watch::Receiver<State> {
+impl ReadGate {
+    pub fn watch(&self) -> watch::Receiver<GateState> {
         self.state.subscribe()
     }
 
-    /// Closes the gate for good.
+    /// Closes the gate permanently for a graceful shutdown.
     pub fn stop(&self) {
-        self.state.send_replace(State::Stopping);
+        self.state.send_replace(GateState::Stopping);
     }
 
-    /// Closes the gate for good, for a reason that callers are told.
-    pub fn end(&self, why: String) {
-        let _ = self.ended.set(why);
+    /// Closes the gate permanently after a removal or a fatal error. Callers receive `reason`.
+    pub fn fail(&self, reason: String) {
+        let _ = self.failure.set(reason);
         self.stop();
     }
 
-    /// Refuses once it was closed for a reason: not even what a quorum confirms is answered then.
-    pub(super) fn check_ended(&self) -> Result<(), ApiError> {
-        if self.ended.get().is_some() { Err(self.stopped()) } else { Ok(()) }
+    /// Fails after [`Self::fail`]. Even linearizable reads must stop then.
+    pub(super) fn check_not_failed(&self) -> Result<(), ApiError> {
+        if self.failure.get().is_some() { Err(self.stopped()) } else { Ok(()) }
     }
 
-    /// What callers are told once the gate is closed for good.
+    /// Returns the error for a permanently closed gate.
     pub(super) fn stopped(&self) -> ApiError {
-        let state = self.ended.get().cloned();
+        let state = self.failure.get().cloned();
         ApiError::NotServing { state: state.unwrap_or_else(|| "it is stopping".to_owned()) }
     }
 
-    /// Closes the gate until the next barrier, since a snapshot was installed.
-    pub fn installed_snapshot(&self) {
+    /// Closes the gate until the next barrier.
+    pub fn on_snapshot_installed(&self) {
         self.installs.fetch_add(1, Ordering::SeqCst);
         self.state.send_if_modified(|state| {
-            let closes = *state == State::Open;
+            let closes = *state == GateState::Open;
             if closes {
-                *state = State::Waiting;
+                *state = GateState::Waiting;
             }
             closes
         });
     }
 
-    /// Snapshots installed so far; ask before a barrier begins.
+    /// Read this before starting a barrier, and pass it to [`Self::on_barrier`].
     pub(super) fn installs(&self) -> u64 {
         self.installs.load(Ordering::SeqCst)
     }
 
-    /// Opens the gate, unless a snapshot came while the barrier was under way.
-    pub(super) fn passed_barrier(&self, installs_before: u64) {
-        if *self.state.borrow() == State::Open {
+    /// Opens the gate, unless a snapshot was installed during the barrier.
+    pub(super) fn on_barrier(&self, installs_before: u64) {
+        if *self.state.borrow() == GateState::Open {
             return;
         }
         self.state.send_if_modified(|state| {
-            let opens = *state == State::Waiting && self.installs() == installs_before;
+            let opens = *state == GateState::Waiting && self.installs() == installs_before;
             if opens {
-                *state = State::Open;
+                *state = GateState::Open;
             }
             opens
         });
     }
 
-    /// Refuses while the gate is closed.
-    ///
-    /// # Errors
-    /// [`ApiError::NotServing`] says why.
+    /// Fails while the gate is closed.
     pub fn check(&self) -> Result<(), ApiError> {
         let state = match *self.state.borrow() {
-            State::Open => return Ok(()),
-            State::Waiting => "it has not confirmed its state with a quorum since it started",
-            State::Stopping => return Err(self.stopped()),
+            GateState::Open => return Ok(()),
+            GateState::Waiting => "it has not confirmed its state with a quorum since it started",
+            GateState::Stopping => return Err(self.stopped()),
         };
         Err(ApiError::NotServing { state: state.to_owned() })
     }
@@ -112,27 +109,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_gate_opens_with_a_barrier_that_no_snapshot_overtook() {
-        let serving = Serving::default();
+    fn only_barrier_after_snapshot_opens_gate() {
+        let serving = ReadGate::default();
         assert!(serving.check().is_err());
         let before = serving.installs();
-        serving.installed_snapshot();
-        serving.passed_barrier(before);
+        serving.on_snapshot_installed();
+        serving.on_barrier(before);
         assert!(serving.check().is_err(), "a barrier from before the snapshot opened the gate");
-        serving.passed_barrier(serving.installs());
+        serving.on_barrier(serving.installs());
         assert!(serving.check().is_ok());
-        serving.installed_snapshot();
+        serving.on_snapshot_installed();
         assert!(serving.check().is_err());
     }
 
     #[test]
-    fn a_stopping_node_stays_closed() {
-        let serving = Serving::default();
+    fn stopped_gate_stays_closed() {
+        let serving = ReadGate::default();
         serving.stop();
-        serving.passed_barrier(serving.installs());
-        assert!(serving.check().is_err() && serving.check_ended().is_ok());
-        serving.end("its cluster has removed it".to_owned());
+        serving.on_barrier(serving.installs());
+        assert!(serving.check().is_err() && serving.check_not_failed().is_ok());
+        serving.fail("its cluster has removed it".to_owned());
         assert!(serving.check().unwrap_err().to_string().contains("has removed it"));
-        assert!(serving.check_ended().is_err());
+        assert!(serving.check_not_failed().is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! The leader decides and commits; other nodes send the call on to it, once.
+//! Chooses and commits a hub for a registering device. Followers forward the request to the leader, at most
+//! one hop.
 
 use std::fmt;
 
@@ -18,42 +19,33 @@ use crate::directory::{Directory, data_loss};
 use crate::raft::Role;
 use crate::reconcile::Reconciler;
 
-/// How often a decision is made anew that others had overtaken by the time it was to be committed. Each time somebody
-/// else has got a hub.
-const DECISIONS_MAX: usize = 16;
-/// Who the hook is in the records of commands.
+/// Maximum attempts per allocation. An attempt is repeated if a concurrent write invalidates its decision.
+const ATTEMPTS_MAX: usize = 16;
+/// Actor recorded for the hook's writes.
 const ACTOR: &str = "allocation hook";
 
-/// A hub for a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Allocated {
-    /// The hub.
+pub struct HubAllocation {
     pub hub: HubName,
-    /// The device got it by this call; else it had it.
+    /// True if this call assigned the hub, false if the device already had it.
     pub placed: bool,
 }
 
-/// Why there is none.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Unallocated {
-    /// The directory has none for it.
-    Refused {
-        /// The kind.
-        reason: AllocationRefusal,
-        /// What is wrong, and what to do.
-        problem: String,
-    },
-    /// Nobody can say now. It may be that the device has got a hub meanwhile.
+pub enum AllocateError {
+    /// No hub can be allocated to the device.
+    Refused { reason: AllocationRefusal, problem: String },
+    /// A transient failure. The assignment may have been committed, in which case a retry returns it.
     Failed(ApiError),
 }
 
-impl From<ApiError> for Unallocated {
+impl From<ApiError> for AllocateError {
     fn from(error: ApiError) -> Self {
         Self::Failed(error)
     }
 }
 
-/// Gives hubs to devices that DPS asks about.
+/// Allocates hubs to registering devices.
 #[derive(Clone)]
 pub struct Allocator {
     directory: Directory,
@@ -67,55 +59,49 @@ impl fmt::Debug for Allocator {
 }
 
 impl Allocator {
-    /// Answers from `directory`; what disagrees with Azure is listed by `reconciler`.
+    /// `reconciler` records any drift that a request reveals.
     pub fn new(directory: Directory, reconciler: Reconciler) -> Self {
         Self { directory, reconciler }
     }
 
-    /// The hub of a device, on any node.
-    ///
-    /// # Errors
-    /// [`Unallocated`]. After [`Unallocated::Failed`] the same call finds what was committed, if anything was.
-    pub async fn allocate(&self, request: &AllocationRequest) -> Result<Allocated, Unallocated> {
+    /// Returns the device's hub, and assigns one if needed. Works on any node.
+    pub async fn allocate(&self, request: &AllocationRequest) -> Result<HubAllocation, AllocateError> {
         if self.directory.role() == Role::Leader {
             return self.decide(request).await;
         }
-        let call = peer::forward_request::Call::Allocate(asked(request));
-        let answer = self.reconciler.forward(peer::ForwardRequest { call: Some(call) }).await?.answer;
-        let Some(peer::forward_response::Answer::Allocated(allocated)) = answer else {
-            return Err(no_answer("the leader gave no answer to the call"));
+        let call = peer::forward_request::Call::Allocate(to_message(request));
+        let response = self.reconciler.forward(peer::ForwardRequest { call: Some(call) }).await?.answer;
+        let Some(peer::forward_response::Answer::Allocated(allocated)) = response else {
+            return Err(unavailable("unexpected response from the leader"));
         };
         match allocated.result {
             Some(peer::allocated::Result::Hub(hub)) => match HubName::parse(&hub) {
-                Ok(hub) => Ok(Allocated { hub, placed: allocated.placed }),
-                Err(error) => Err(no_answer(&format!("the leader's answer makes no sense: {error}"))),
+                Ok(hub) => Ok(HubAllocation { hub, placed: allocated.placed }),
+                Err(error) => Err(unavailable(&format!("invalid response from the leader: {error}"))),
             },
-            Some(peer::allocated::Result::Refused(refused)) => {
-                Err(Unallocated::Refused { reason: refused.reason(), problem: refused.problem })
+            Some(peer::allocated::Result::Refused(refusal)) => {
+                Err(AllocateError::Refused { reason: refusal.reason(), problem: refusal.problem })
             }
-            None => Err(no_answer("the leader gave no answer to the call")),
+            None => Err(unavailable("empty response from the leader")),
         }
     }
 
-    /// Answers a node that sent a call on.
-    ///
-    /// # Errors
-    /// [`ApiError`] where this node does not lead, or cannot say.
-    pub async fn answer_peer(&self, asked: &peer::Allocate) -> Result<peer::Allocated, ApiError> {
-        let (result, placed) = match self.decide(&request(asked)?).await {
+    /// Handles a request that a follower has forwarded.
+    pub async fn handle_forwarded(&self, message: &peer::Allocate) -> Result<peer::Allocated, ApiError> {
+        let (result, placed) = match self.decide(&from_message(message)?).await {
             Ok(allocated) => (peer::allocated::Result::Hub(allocated.hub.to_string()), allocated.placed),
-            Err(Unallocated::Refused { reason, problem }) => {
-                let refused = peer::AllocationRefused { reason: reason as i32, problem };
-                (peer::allocated::Result::Refused(refused), false)
+            Err(AllocateError::Refused { reason, problem }) => {
+                let refusal = peer::AllocationRefused { reason: reason as i32, problem };
+                (peer::allocated::Result::Refused(refusal), false)
             }
-            Err(Unallocated::Failed(error)) => return Err(error),
+            Err(AllocateError::Failed(error)) => return Err(error),
         };
         Ok(peer::Allocated { result: Some(result), placed })
     }
 
-    async fn decide(&self, request: &AllocationRequest) -> Result<Allocated, Unallocated> {
+    async fn decide(&self, request: &AllocationRequest) -> Result<HubAllocation, AllocateError> {
         let mut is_verified = false;
-        for _ in 0..DECISIONS_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             let fresh = self.directory.barrier().await?;
             if fresh.role != Role::Leader {
                 return Err(ApiError::NotLeader { leader: None }.into());
@@ -127,56 +113,57 @@ impl Allocator {
                 is_verified = true;
                 continue;
             }
-            let decided = fresh
+            let decision = fresh
                 .snapshot
-                .view(Allocating { request, is_verified })
+                .view(AllocationQuery { request, is_verified })
                 .map_err(|damage| data_loss(&damage))?;
-            let (hub, assign) = match decided {
+            let (hub, assign) = match decision {
                 Ok(Allocation::Held { device, hub }) => {
                     self.reconciler.settle_allocation(&device);
-                    return Ok(Allocated { hub, placed: false });
+                    return Ok(HubAllocation { hub, placed: false });
                 }
                 Ok(Allocation::Stays { device, hub, drift }) => {
                     if let Some(scope) = fresh.snapshot.topology().scope_named(&request.scope) {
                         self.reconciler.list_allocation(&device, &drift, scope.no);
                     }
-                    return Ok(Allocated { hub, placed: false });
+                    return Ok(HubAllocation { hub, placed: false });
                 }
                 Ok(Allocation::Tell { step, meanwhile }) => {
-                    // Whoever calls the move off meanwhile changes the answer.
-                    let told = match (self.propose(request, Command::Migration(*step)).await, meanwhile) {
+                    // Mark the member as instructed, then decide again: the migration may have been cancelled
+                    // in between.
+                    let result = match (self.propose(request, Command::Migration(*step)).await, meanwhile) {
                         (Err(ApiError::DiskFull { .. }), Some(hub)) => {
-                            return Ok(Allocated { hub, placed: false });
+                            return Ok(HubAllocation { hub, placed: false });
                         }
-                        (told, _) => told?,
+                        (result, _) => result?,
                     };
-                    if let Err(rejection) = told {
-                        tracing::debug!(%rejection, "a member's migration has changed; deciding anew");
+                    if let Err(rejection) = result {
+                        tracing::debug!(%rejection, "migration changed during allocation; retrying");
                     }
                     continue;
                 }
                 Ok(Allocation::Place { hub, assign }) => (hub, assign),
-                Err(refused) => {
+                Err(refusal) => {
                     let scope = fresh.snapshot.topology().scope_named(&request.scope);
-                    return Err(self.refused(&refused, scope.map(|scope| scope.no)));
+                    return Err(self.record_refusal(&refusal, scope.map(|scope| scope.no)));
                 }
             };
             let device = assign.device.clone();
             match self.propose(request, Command::Assign(*assign)).await? {
                 Ok(_) => {
                     self.reconciler.settle_allocation(&device);
-                    return Ok(Allocated { hub, placed: true });
+                    return Ok(HubAllocation { hub, placed: true });
                 }
-                Err(rejection) if was_overtaken(&rejection) => {
-                    tracing::debug!(%rejection, "somebody else was first; deciding anew");
+                Err(rejection) if is_conflict(&rejection) => {
+                    tracing::debug!(%rejection, "allocation conflicts with a concurrent write; retrying");
                 }
                 Err(rejection) => {
                     let (reason, problem) = (AllocationRefusal::Rejected, rejection.to_string());
-                    return Err(Unallocated::Refused { reason, problem });
+                    return Err(AllocateError::Refused { reason, problem });
                 }
             }
         }
-        Err(no_answer("others took each place that was chosen"))
+        Err(unavailable("every allocation attempt conflicted with a concurrent write"))
     }
 
     async fn propose(
@@ -194,31 +181,31 @@ impl Allocator {
         self.directory.try_propose(proposal).await
     }
 
-    fn refused(&self, refused: &NoAllocation, scope: Option<ScopeNo>) -> Unallocated {
-        // Whoever asked tells of it at a higher level, without the device.
-        tracing::debug!(%refused, "a device that registers gets no hub");
-        if let (Some((device, drift)), Some(scope)) = (refused.drift(), scope) {
+    fn record_refusal(&self, refusal: &NoAllocation, scope: Option<ScopeNo>) -> AllocateError {
+        // Debug level, because the message names the device. The hook counts the outcome in its metrics.
+        tracing::debug!(%refusal, "no hub allocated to a registering device");
+        if let (Some((device, drift)), Some(scope)) = (refusal.drift(), scope) {
             self.reconciler.list_allocation(device, drift, scope);
         }
-        let reason = match refused {
+        let reason = match refusal {
             NoAllocation::ScopeUnknown(_) => AllocationRefusal::ScopeUnknown,
             NoAllocation::HubsUnknown { .. } => AllocationRefusal::HubsUnknown,
             NoAllocation::HubNotLinked { .. } => AllocationRefusal::HubNotLinked,
             NoAllocation::Duplicate { .. } => AllocationRefusal::Duplicate,
             NoAllocation::NoRoom { .. } => AllocationRefusal::NoRoom,
         };
-        Unallocated::Refused { reason, problem: refused.to_string() }
+        AllocateError::Refused { reason, problem: refusal.to_string() }
     }
 }
 
-/// What the core says of a call, on one revision.
-struct Allocating<'a> {
+/// Runs the allocation rules on one snapshot.
+struct AllocationQuery<'a> {
     request: &'a AllocationRequest,
     /// Whether the reconciler has accepted the call's registration ID.
     is_verified: bool,
 }
 
-impl Question for Allocating<'_> {
+impl Question for AllocationQuery<'_> {
     type Answer = Result<Allocation, NoAllocation>;
 
     fn ask(self, view: &impl View) -> Self::Answer {
@@ -226,8 +213,8 @@ impl Question for Allocating<'_> {
     }
 }
 
-/// Whether the directory changed between the decision and its commit, so that another look decides otherwise.
-fn was_overtaken(rejection: &Rejection) -> bool {
+/// True if the directory changed between the decision and its commit, so that a retry can succeed.
+fn is_conflict(rejection: &Rejection) -> bool {
     matches!(
         rejection,
         Rejection::DeviceExists { .. }
@@ -241,12 +228,11 @@ fn was_overtaken(rejection: &Rejection) -> bool {
     )
 }
 
-fn no_answer(cause: &str) -> Unallocated {
-    Unallocated::Failed(ApiError::NoQuorum { cause: cause.to_owned() })
+fn unavailable(cause: &str) -> AllocateError {
+    AllocateError::Failed(ApiError::NoQuorum { cause: cause.to_owned() })
 }
 
-/// A call as it travels between nodes.
-fn asked(request: &AllocationRequest) -> peer::Allocate {
+fn to_message(request: &AllocationRequest) -> peer::Allocate {
     let text = |id: Option<String>| id.unwrap_or_default();
     let labels = request.stamp_labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
     peer::Allocate {
@@ -259,31 +245,31 @@ fn asked(request: &AllocationRequest) -> peer::Allocate {
     }
 }
 
-/// Reads it again: what another node sends is checked like anything else.
-fn request(asked: &peer::Allocate) -> Result<AllocationRequest, ApiError> {
+/// Validates a forwarded request like any other input.
+fn from_message(message: &peer::Allocate) -> Result<AllocationRequest, ApiError> {
     let invalid = |field: &'static str| move |error: &dyn fmt::Display| ApiError::invalid(field, error);
-    let told = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    if asked.linked_hubs.is_empty() || asked.linked_hubs.len() > LINKED_HUBS_MAX {
-        let problem = format_args!("{} hubs; 1 to {LINKED_HUBS_MAX} are allowed", asked.linked_hubs.len());
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    if message.linked_hubs.is_empty() || message.linked_hubs.len() > LINKED_HUBS_MAX {
+        let problem = format_args!("{} hubs; 1 to {LINKED_HUBS_MAX} are allowed", message.linked_hubs.len());
         return Err(ApiError::invalid("linked_hubs", problem));
     }
-    if asked.stamp_labels.len() > LABELS_MAX {
+    if message.stamp_labels.len() > LABELS_MAX {
         return Err(ApiError::invalid("stamp_labels", format_args!("at most {LABELS_MAX} are allowed")));
     }
-    let linked: Result<Vec<_>, _> = asked.linked_hubs.iter().map(|name| HubName::parse(name)).collect();
+    let linked: Result<Vec<_>, _> = message.linked_hubs.iter().map(|name| HubName::parse(name)).collect();
     Ok(AllocationRequest {
-        scope: ScopeName::parse(&asked.scope).map_err(|e| invalid("scope")(&e))?,
-        registration: RegistrationId::parse(&asked.registration_id)
+        scope: ScopeName::parse(&message.scope).map_err(|e| invalid("scope")(&e))?,
+        registration: RegistrationId::parse(&message.registration_id)
             .map_err(|e| invalid("registration_id")(&e))?,
-        device: told(&asked.device_id)
+        device: non_empty(&message.device_id)
             .map(|id| DeviceId::parse(&id))
             .transpose()
             .map_err(|e| invalid("device_id")(&e))?,
         linked_hubs: linked.map_err(|e| invalid("linked_hubs")(&e))?,
-        current_hub: told(&asked.current_hub)
+        current_hub: non_empty(&message.current_hub)
             .map(|name| HubName::parse(&name))
             .transpose()
             .map_err(|e| invalid("current_hub")(&e))?,
-        stamp_labels: Labels::parse(&asked.stamp_labels).map_err(|e| invalid("stamp_labels")(&e))?,
+        stamp_labels: Labels::parse(&message.stamp_labels).map_err(|e| invalid("stamp_labels")(&e))?,
     })
 }

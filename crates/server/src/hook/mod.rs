@@ -1,16 +1,16 @@
-//! The allocation hook: DPS asks Berth which hub a registering device gets, and is told what the directory has by then
-//! (DPS, custom allocation policies).
+//! The allocation hook: a DPS custom allocation webhook that returns the hub for a registering device.
 //!
 //! ```text
-//! POST /hooks/dps/allocate?scope=…&code=… ─▶ secret ─▶ body ─▶ leader: barrier ─▶ core decides ─▶ commit ─▶ answer
+//! POST /hooks/dps/allocate?scope=…&code=… ─▶ secret ─▶ body ─▶ leader: barrier ─▶ core decides ─▶ commit ─▶ response
 //! ```
 //!
-//! DPS repeats a call that is answered 429 or above, and lets a registration fail at any other refusal. So what may
-//! pass by itself is answered so, a write of unknown fate among it: the repeated call meets what was committed.
+//! DPS retries on status 429 and above, and fails the registration on any other error. Transient errors
+//! therefore use those codes. This includes a write with an unknown outcome, because the retry finds any
+//! committed assignment.
 
 mod allocate;
-mod answer;
 mod call;
+mod response;
 mod secret;
 #[cfg(test)]
 mod tests;
@@ -25,99 +25,97 @@ use axum::response::Response;
 use berth_azure::KeySource;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 
-pub use allocate::{Allocated, Allocator, Unallocated};
-pub use call::{Call, Malformed};
+pub use allocate::{AllocateError, Allocator, HubAllocation};
+pub use call::{HookCall, MalformedCall};
 
 use crate::edge::Gate;
 use crate::metrics::HookMetrics;
-use answer::Refusal;
-use secret::{HookSecret, Told};
+use response::HookError;
+use secret::{HookSecret, SecretCheck};
 
-/// Where DPS calls.
 pub const PATH: &str = "/hooks/dps/allocate";
-/// Longest body that is read, in bytes: an enrollment with its initial twin, and what the device sent. DPS takes
-/// messages of 96 KB (DPS, quotas and limits).
+/// The body holds an enrollment, its initial twin and the device's payload. DPS limits messages to 96 KB (DPS
+/// docs, "quotas and limits").
 pub const BODY_BYTES_MAX: usize = 256 * 1_024;
-/// Calls that are worked on at once; further ones are told to come again. DPS lets 1,000 devices a minute register.
+/// Maximum concurrent calls. DPS allows 1,000 registrations per minute.
 const CALLS_MAX: usize = 256;
-/// How long an answer may take, reading the call included. How long DPS waits is not documented; gateways of this kind
-/// wait 5 s and longer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+/// Time limit per call, including reading the body. DPS does not document its timeout. Comparable gateways
+/// wait at least 5 s.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Answers DPS's calls.
+/// The webhook's HTTP handler.
 #[derive(Debug)]
 pub struct Hook {
     secret: Option<HookSecret>,
-    /// There when the node has a directory to answer from.
+    /// Set once the directory is open.
     allocator: OnceLock<Allocator>,
     calls: Arc<Gate>,
     metrics: Arc<HookMetrics>,
 }
 
 impl Hook {
-    /// A hook that asks for the secret in `source`; without one it is off.
+    /// `source` holds the accepted secrets. `None` disables the hook.
     pub fn new(source: Option<KeySource>, metrics: Arc<HookMetrics>) -> Arc<Self> {
         let secret = source.map(HookSecret::new);
         Arc::new(Self { secret, allocator: OnceLock::new(), calls: Gate::new(CALLS_MAX), metrics })
     }
 
-    /// From now on calls are answered by `allocator`; a second call changes nothing.
+    /// Starts serving allocations. Only the first call has an effect.
     pub fn serve(&self, allocator: Allocator) {
         let _ = self.allocator.set(allocator);
     }
 
-    /// Answers one call.
-    pub async fn answer(&self, request: Request) -> Response {
-        let answered = match self.calls.enter(1) {
-            None => Err(Refusal::Overloaded { limit: self.calls.limit() }),
-            Some(_pass) => match tokio::time::timeout(ANSWER_WITHIN, self.take(request)).await {
-                Ok(answered) => answered,
-                Err(_) => Err(Refusal::unavailable("the answer took too long")),
+    pub async fn handle(&self, request: Request) -> Response {
+        let result = match self.calls.enter(1) {
+            None => Err(HookError::Overloaded { limit: self.calls.limit() }),
+            Some(_permit) => match tokio::time::timeout(CALL_TIMEOUT, self.allocate(request)).await {
+                Ok(result) => result,
+                Err(_) => Err(HookError::unavailable("the allocation timed out")),
             },
         };
-        match answered {
+        match result {
             Ok((call, allocated)) => {
                 self.metrics.answered(if allocated.placed { "placed" } else { "held" });
-                answer::hub(call.offered_name(&allocated.hub))
+                response::success(call.offered_name(&allocated.hub))
             }
-            Err(refusal) => {
-                self.metrics.answered(refusal.outcome());
-                // No more than its kind: its words may repeat what the caller sent.
-                tracing::debug!(outcome = refusal.outcome(), "the allocation hook refused a call");
-                answer::refusal(&refusal)
+            Err(error) => {
+                self.metrics.answered(error.outcome());
+                // Log only the outcome, because the message may quote the request.
+                tracing::debug!(outcome = error.outcome(), "the allocation hook refused a call");
+                response::error(&error)
             }
         }
     }
 
-    async fn take(&self, request: Request) -> Result<(Call, Allocated), Refusal> {
+    async fn allocate(&self, request: Request) -> Result<(HookCall, HubAllocation), HookError> {
         let (parts, body) = request.into_parts();
         self.check_secret(&parts.uri).await?;
-        let body = read(body).await?;
-        let call = Call::read(parts.uri.query().unwrap_or_default(), &body)?;
+        let body = read_body(body).await?;
+        let call = HookCall::parse(parts.uri.query().unwrap_or_default(), &body)?;
         drop(body);
         let Some(allocator) = self.allocator.get() else {
-            return Err(Refusal::unavailable("this node is starting"));
+            return Err(HookError::unavailable("this node is starting"));
         };
         let allocated = allocator.allocate(&call.request).await?;
         Ok((call, allocated))
     }
 
-    async fn check_secret(&self, uri: &Uri) -> Result<(), Refusal> {
-        let Some(secret) = &self.secret else { return Err(Refusal::Off) };
+    async fn check_secret(&self, uri: &Uri) -> Result<(), HookError> {
+        let Some(secret) = &self.secret else { return Err(HookError::Disabled) };
         match secret.check(call::code(uri.query().unwrap_or_default())).await {
-            Told::Right => Ok(()),
-            Told::Wrong => Err(Refusal::Unauthorized),
-            Told::Unreadable => {
-                Err(Refusal::unavailable("the secret of the hook cannot be read; see the log of the node"))
+            SecretCheck::Valid => Ok(()),
+            SecretCheck::Invalid => Err(HookError::Unauthorized),
+            SecretCheck::Unreadable => {
+                Err(HookError::unavailable("the hook secret cannot be read; see the node's log"))
             }
         }
     }
 }
 
-async fn read(body: Body) -> Result<bytes::Bytes, Refusal> {
+async fn read_body(body: Body) -> Result<bytes::Bytes, HookError> {
     match Limited::new(body, BODY_BYTES_MAX).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(Refusal::TooLarge),
-        Err(error) => Err(Malformed::new("body", format_args!("ends early: {error}")).into()),
+        Err(error) if error.is::<LengthLimitError>() => Err(HookError::TooLarge),
+        Err(error) => Err(MalformedCall::new("body", format_args!("is truncated: {error}")).into()),
     }
 }

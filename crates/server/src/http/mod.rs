@@ -1,5 +1,5 @@
-//! The HTTP listener: metrics, probes and the allocation hook, kept apart from clients so that they answer when all else
-//! is full.
+//! The HTTP listener for metrics, probes and the allocation hook. It is separate from the client listener, so
+//! that it responds even when the client limits are reached.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -24,39 +24,33 @@ use crate::health::{Health, Serving};
 use crate::hook::{self, Hook};
 use crate::metrics::Metrics;
 
-/// Connections of scrapers and probes, and of what stands before the hook: 1,000 calls a minute, each on a connection of
-/// its own that stays open for as long as it may, are 500.
+/// Covers scrapers, probes and a proxy in front of the hook. 1,000 hook calls per minute need 500 connections
+/// if each stays open for 30 s.
 const CONNECTIONS_MAX: usize = 640;
-/// Maximum number of connections from one address.
 const CONNECTIONS_PER_ADDRESS: usize = 512;
-/// How long a request's headers may take; with keep-alive also how long a connection may be idle.
-const HEADERS_MAX: Duration = Duration::from_secs(30);
-/// How long an answer may take.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Bytes that a connection buffers, headers among them.
+/// Time limit for request headers. Also the idle timeout of a keep-alive connection.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Buffer size per connection, including headers.
 const BUFFER_BYTES_MAX: usize = 64 * 1_024;
-/// Bytes of a request's body: no route here takes one but the hook, which has a bound of its own.
+/// Only the hook reads a request body, and it has its own limit.
 const BODY_BYTES_MAX: usize = 4 * 1_024;
-/// What OpenMetrics text is called.
-const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// What the routes answer from.
+/// State shared by the route handlers.
 #[derive(Debug, Clone)]
-pub struct Sources {
-    /// For `/metrics`.
+pub struct HttpContext {
     pub metrics: Arc<Metrics>,
-    /// For `/readyz`.
     pub health: Health,
-    /// For DPS.
     pub hook: Arc<Hook>,
     /// The address to suggest to gRPC clients that connect to this port.
     pub client_addr: String,
 }
 
 /// Serves `/metrics`, `/healthz`, `/readyz` and the allocation hook on `listener` until `stop`.
-pub async fn serve(listener: TcpListener, sources: Sources, stop: impl Future<Output = ()>) {
+pub async fn serve(listener: TcpListener, context: HttpContext, stop: impl Future<Output = ()>) {
     let state =
-        format!("this is the HTTP port for metrics and probes; clients must use {}", sources.client_addr);
+        format!("this is the HTTP port for metrics and probes; clients must use {}", context.client_addr);
     let wrong_port = ApiError::NotServing { state };
     let routes = Router::new()
         .route("/metrics", get(show_metrics))
@@ -65,7 +59,7 @@ pub async fn serve(listener: TcpListener, sources: Sources, stop: impl Future<Ou
         .route(hook::PATH, post(allocate))
         .fallback(not_found)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .with_state(sources);
+        .with_state(context);
     let limits = ListenerLimits {
         connections: Gate::new(CONNECTIONS_MAX),
         per_address: CONNECTIONS_PER_ADDRESS,
@@ -79,7 +73,7 @@ pub async fn serve(listener: TcpListener, sources: Sources, stop: impl Future<Ou
 async fn detect_protocol(mut accepted: Accepted, routes: Router, wrong_port: ApiError) {
     let mut start = [0; 3];
     let peeked = tokio::select! {
-        peeked = tokio::time::timeout(HEADERS_MAX, accepted.stream.peek(&mut start)) => peeked,
+        peeked = tokio::time::timeout(HEADER_TIMEOUT, accepted.stream.peek(&mut start)) => peeked,
         () = accepted.stopping.wait() => return,
     };
     match peeked {
@@ -96,15 +90,15 @@ async fn serve_connection(accepted: Accepted, routes: Router) {
         account.record_call(tokio::time::Instant::now());
         let active = account.charge(BUFFER_BYTES_MAX, WaitsFor::Server);
         // Routes are always ready.
-        let answer = routes.clone().call(request);
+        let response = routes.clone().call(request);
         async move {
-            let answered = tokio::time::timeout(ANSWER_MAX, answer).await;
+            let result = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
             drop(active);
-            Ok::<_, Infallible>(match answered {
+            Ok::<_, Infallible>(match result {
                 Ok(Ok(response)) => response,
                 Ok(Err(never)) => match never {},
                 Err(_) => {
-                    (StatusCode::SERVICE_UNAVAILABLE, "the answer took too long; try again\n").into_response()
+                    (StatusCode::SERVICE_UNAVAILABLE, "the request timed out; try again\n").into_response()
                 }
             })
         }
@@ -112,34 +106,33 @@ async fn serve_connection(accepted: Accepted, routes: Router) {
     let mut connection = pin!(
         http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(HEADERS_MAX)
+            .header_read_timeout(HEADER_TIMEOUT)
             .max_buf_size(BUFFER_BYTES_MAX)
             .serve_connection(TokioIo::new(stream), service)
     );
-    let mut told = false;
+    let mut is_draining = false;
     loop {
         tokio::select! {
-            ended = &mut connection => {
-                if let Err(error) = ended {
-                    tracing::debug!(%peer, %error, "an HTTP connection broke");
+            result = &mut connection => {
+                if let Err(error) = result {
+                    tracing::debug!(%peer, %error, "HTTP connection failed");
                 }
                 return;
             }
-            () = stopping.wait(), if !told => {
-                told = true;
+            () = stopping.wait(), if !is_draining => {
+                is_draining = true;
                 connection.as_mut().graceful_shutdown();
             }
         }
     }
 }
 
-async fn show_metrics(State(sources): State<Sources>) -> Response {
-    match sources.metrics.text() {
-        Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
+async fn show_metrics(State(context): State<HttpContext>) -> Response {
+    match context.metrics.text() {
+        Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS_CONTENT_TYPE)], text).into_response(),
         Err(error) => {
-            tracing::error!(%error, "metrics cannot be written");
-            (StatusCode::INTERNAL_SERVER_ERROR, "metrics cannot be written; see the node's log\n")
-                .into_response()
+            tracing::error!(%error, "cannot encode metrics");
+            (StatusCode::INTERNAL_SERVER_ERROR, "cannot encode metrics; see the node's log\n").into_response()
         }
     }
 }
@@ -148,8 +141,8 @@ async fn healthz() -> &'static str {
     "alive\n"
 }
 
-async fn readyz(State(sources): State<Sources>) -> Response {
-    match sources.health.read() {
+async fn readyz(State(context): State<HttpContext>) -> Response {
+    match context.health.read() {
         Serving::Yes => "ready\n".into_response(),
         Serving::No(reason) => {
             (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")).into_response()
@@ -157,15 +150,15 @@ async fn readyz(State(sources): State<Sources>) -> Response {
     }
 }
 
-async fn allocate(State(sources): State<Sources>, request: Request) -> Response {
-    let mut answer = sources.hook.answer(request).await;
-    // Who stands before the hook may open a connection for each call; probes and scrapers need theirs.
-    answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-    answer
+async fn allocate(State(context): State<HttpContext>, request: Request) -> Response {
+    let mut response = context.hook.handle(request).await;
+    // A proxy may open a connection for each call. Close it, so that probes and scrapers can still connect.
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    response
 }
 
 async fn not_found() -> Response {
-    (StatusCode::NOT_FOUND, "there is nothing here; try /metrics, /healthz or /readyz\n").into_response()
+    (StatusCode::NOT_FOUND, "not found; try /metrics, /healthz or /readyz\n").into_response()
 }
 
 #[cfg(test)]

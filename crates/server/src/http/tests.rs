@@ -18,8 +18,8 @@ async fn start() -> (SocketAddr, Health, oneshot::Sender<()>, tokio::task::JoinH
         let _ = stopped.await;
     };
     let hook = Hook::new(None, Arc::clone(&metrics.hook));
-    let sources = Sources { client_addr: String::new(), metrics, health: health.clone(), hook };
-    let server = tokio::spawn(serve(listener, sources, stopped));
+    let context = HttpContext { client_addr: String::new(), metrics, health: health.clone(), hook };
+    let server = tokio::spawn(serve(listener, context, stopped));
     (addr, health, stop, server)
 }
 
@@ -27,13 +27,13 @@ async fn get(addr: SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(addr).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: berth\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
-async fn probes_follow_health_and_strangers_are_told_the_way() {
+async fn probes_follow_health_and_404_lists_routes() {
     let (addr, health, _stop, _server) = start().await;
     assert!(get(addr, "/healthz").await.starts_with("HTTP/1.1 200 OK"));
     let starting = get(addr, "/readyz").await;
@@ -41,18 +41,18 @@ async fn probes_follow_health_and_strangers_are_told_the_way() {
     assert!(starting.ends_with("not ready: the node is starting\n"), "{starting}");
     health.set_read(Serving::Yes);
     assert!(get(addr, "/readyz").await.starts_with("HTTP/1.1 200 OK"));
-    health.set_read(Serving::No("no leader has been heard of for 3 s".to_owned()));
-    assert!(get(addr, "/readyz").await.ends_with("not ready: no leader has been heard of for 3 s\n"));
-    let lost = get(addr, "/metric").await;
-    assert!(lost.starts_with("HTTP/1.1 404") && lost.contains("try /metrics"), "{lost}");
+    health.set_read(Serving::No("no leader for 3 s".to_owned()));
+    assert!(get(addr, "/readyz").await.ends_with("not ready: no leader for 3 s\n"));
+    let not_found = get(addr, "/metric").await;
+    assert!(not_found.starts_with("HTTP/1.1 404") && not_found.contains("try /metrics"), "{not_found}");
 }
 
 #[tokio::test]
 async fn metrics_are_openmetrics_text() {
     let (addr, _health, _stop, _server) = start().await;
-    let answer = get(addr, "/metrics").await;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    assert!(head.contains(OPENMETRICS), "{head}");
+    let response = get(addr, "/metrics").await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    assert!(head.contains(OPENMETRICS_CONTENT_TYPE), "{head}");
     assert!(body.ends_with("# EOF\n"));
     let mut samples = 0;
     for line in body.lines().filter(|line| !line.starts_with('#')) {
@@ -66,14 +66,14 @@ async fn metrics_are_openmetrics_text() {
     }
     assert!(samples > 30, "only {samples} samples");
     let mut families: Vec<_> = body.lines().filter(|line| line.starts_with("# TYPE ")).collect();
-    let told = families.len();
+    let count = families.len();
     families.sort_unstable();
     families.dedup();
-    assert_eq!(families.len(), told, "a family is told twice");
+    assert_eq!(families.len(), count, "duplicate metric family");
 }
 
 #[tokio::test]
-async fn a_listener_that_stops_lets_idle_connections_go() {
+async fn shutdown_closes_idle_connections() {
     let (addr, _, stop, server) = start().await;
     let mut idle = TcpStream::connect(addr).await.unwrap();
     idle.write_all(b"GET /healthz HTTP/1.1\r\nhost: berth\r\n\r\n").await.unwrap();

@@ -1,4 +1,4 @@
-//! The cluster: who is in it, how far each is, and changes of that.
+//! `ClusterService`: status, membership changes and state digests.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,10 +13,9 @@ use berth_store::raft::LogId;
 use tonic::{Request, Response, Status};
 
 use super::Api;
-use crate::directory::{Directory, Fresh, data_loss};
+use crate::directory::{Directory, FreshSnapshot, data_loss};
 use crate::raft::RaftNode;
 
-/// The cluster service of one node.
 #[derive(Clone)]
 pub struct ClusterApi {
     api: Api,
@@ -28,7 +27,6 @@ pub struct ClusterApi {
 }
 
 impl ClusterApi {
-    /// The service over these parts of a node.
     pub fn new(
         api: Api,
         directory: Directory,
@@ -39,18 +37,17 @@ impl ClusterApi {
         Self { api, directory, raft, machine, log, started: Instant::now() }
     }
 
-    /// As a gRPC service.
     pub fn service(self) -> ClusterServiceServer<Self> {
         ClusterServiceServer::new(self)
     }
 
-    /// A header of what this node has right now, whatever its age.
-    fn header_now(&self) -> v1::ResponseHeader {
+    /// Builds a header for the latest local state, with no age bound.
+    fn local_header(&self) -> v1::ResponseHeader {
         let (snapshot, role) = (self.directory.newest(), self.raft.role());
-        self.api.header(&Fresh { snapshot, age_bound: Duration::MAX, role })
+        self.api.header(&FreshSnapshot { snapshot, age_bound: Duration::MAX, role })
     }
 
-    fn status_now(&self) -> v1::StatusResponse {
+    fn local_status(&self) -> v1::StatusResponse {
         let status = self.raft.status();
         let snapshot = self.directory.newest();
         let cluster = snapshot.cluster();
@@ -62,7 +59,7 @@ impl ClusterApi {
                 (false, true) => v1::NodeRole::Follower,
                 (false, false) => v1::NodeRole::Learner,
             };
-            // Only the leader knows how far the others are; it knows its own log without asking.
+            // Only the leader tracks replication progress. Its own match index is its last log index.
             let matched =
                 if member.id == status.id { Some(last) } else { member.matched.map(|id| id.index()) };
             let matched_index = matched.filter(|_| status.leads);
@@ -80,7 +77,7 @@ impl ClusterApi {
         });
         let index = |position: Option<LogId>| position.map_or(0, |id| id.index());
         v1::StatusResponse {
-            header: Some(self.header_now()),
+            header: Some(self.local_header()),
             cluster_id: cluster.map_or_else(String::new, |cluster| cluster.id.to_string()),
             node_id: status.id,
             leader_id: status.leader.unwrap_or(0),
@@ -107,13 +104,13 @@ impl ClusterApi {
         }
     }
 
-    async fn digest_at(&self, asked: v1::DigestRequest) -> Result<v1::DigestResponse, ApiError> {
-        let fresh = self.directory.read(Consistency::from_message(asked.consistency.as_ref())?).await?;
+    async fn compute_digest(&self, request: v1::DigestRequest) -> Result<v1::DigestResponse, ApiError> {
+        let fresh = self.directory.read(Consistency::from_message(request.consistency.as_ref())?).await?;
         let header = self.api.header(&fresh);
         let snapshot = fresh.snapshot;
-        // Both walk every page, which is too long for a worker thread.
+        // A recount scans every page, which would block an async worker.
         let counted = tokio::task::spawn_blocking(move || {
-            let recount = asked.recount.then(|| snapshot.recount());
+            let recount = request.recount.then(|| snapshot.recount());
             (snapshot, recount)
         });
         let (snapshot, recount) = counted.await.map_err(|error| data_loss(&error))?;
@@ -136,67 +133,66 @@ impl ClusterApi {
 #[tonic::async_trait]
 impl ClusterService for ClusterApi {
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
-        Ok(Response::new(self.status_now()))
+        Ok(Response::new(self.local_status()))
     }
 
     async fn add_learner(
         &self,
         request: Request<v1::AddLearnerRequest>,
     ) -> Result<Response<v1::AddLearnerResponse>, Status> {
-        let asked = request.into_inner();
-        let reason = reason_of(&asked.reason)?;
-        let invited = self.raft.invite(&asked.peer_address, &asked.name, &asked.client_address).await;
+        let request = request.into_inner();
+        let reason = parse_reason(&request.reason)?;
+        let invited = self.raft.invite(&request.peer_address, &request.name, &request.client_address).await;
         let node_id = invited.map_err(ApiError::from)?;
-        tracing::info!(node = node_id, reason, "took a node in");
-        Ok(Response::new(v1::AddLearnerResponse { header: Some(self.header_now()), node_id }))
+        tracing::info!(node = node_id, reason, "added a learner");
+        Ok(Response::new(v1::AddLearnerResponse { header: Some(self.local_header()), node_id }))
     }
 
     async fn promote(
         &self,
         request: Request<v1::PromoteRequest>,
     ) -> Result<Response<v1::PromoteResponse>, Status> {
-        let asked = request.into_inner();
-        let reason = reason_of(&asked.reason)?;
-        self.raft.membership().promote(asked.node_id).await.map_err(ApiError::from)?;
-        tracing::info!(node = asked.node_id, reason, "promoted a node");
-        Ok(Response::new(v1::PromoteResponse { header: Some(self.header_now()) }))
+        let request = request.into_inner();
+        let reason = parse_reason(&request.reason)?;
+        self.raft.membership().promote(request.node_id).await.map_err(ApiError::from)?;
+        tracing::info!(node = request.node_id, reason, "promoted a node");
+        Ok(Response::new(v1::PromoteResponse { header: Some(self.local_header()) }))
     }
 
     async fn remove_node(
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
-        let asked = request.into_inner();
-        let reason = reason_of(&asked.reason)?;
-        self.raft.membership().remove(asked.node_id).await.map_err(ApiError::from)?;
-        tracing::info!(node = asked.node_id, reason, "removed a node");
-        Ok(Response::new(v1::RemoveNodeResponse { header: Some(self.header_now()) }))
+        let request = request.into_inner();
+        let reason = parse_reason(&request.reason)?;
+        self.raft.membership().remove(request.node_id).await.map_err(ApiError::from)?;
+        tracing::info!(node = request.node_id, reason, "removed a node");
+        Ok(Response::new(v1::RemoveNodeResponse { header: Some(self.local_header()) }))
     }
 
     async fn transfer_leader(
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let asked = request.into_inner();
-        let reason = reason_of(&asked.reason)?;
-        let leader_id = match asked.node_id {
+        let request = request.into_inner();
+        let reason = parse_reason(&request.reason)?;
+        let leader_id = match request.node_id {
             0 => self.raft.hand_over_to_any().await,
             to => self.raft.membership().transfer(to).await.map(|()| to),
         };
         let leader_id = leader_id.map_err(ApiError::from)?;
-        tracing::info!(to = leader_id, reason, "handed the leadership over");
-        Ok(Response::new(v1::TransferLeaderResponse { header: Some(self.header_now()), leader_id }))
+        tracing::info!(to = leader_id, reason, "transferred the leadership");
+        Ok(Response::new(v1::TransferLeaderResponse { header: Some(self.local_header()), leader_id }))
     }
 
     async fn digest(
         &self,
         request: Request<v1::DigestRequest>,
     ) -> Result<Response<v1::DigestResponse>, Status> {
-        Ok(Response::new(self.digest_at(request.into_inner()).await?))
+        Ok(Response::new(self.compute_digest(request.into_inner()).await?))
     }
 }
 
-/// The reason of a change of the cluster.
-fn reason_of(reason: &str) -> Result<String, ApiError> {
+fn parse_reason(reason: &str) -> Result<String, ApiError> {
     Envelope::from_fields("", reason).map(|envelope| envelope.reason)
 }

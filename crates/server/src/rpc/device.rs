@@ -1,4 +1,4 @@
-//! DeviceService.
+//! `DeviceService`: reads and writes of device mappings.
 
 use berth_core::{Command, DeviceId, EvidenceSource, Origin, Outcome, Remove};
 use berth_proto::convert::{
@@ -14,27 +14,27 @@ use berth_proto::v1::{
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::answer::{Asked, actor_of, misfit};
-use super::names::Named;
+use super::common::{WriteContext, request_actor, unexpected_outcome};
+use super::names::DeviceKey;
 use super::{Api, export, import};
 use crate::edge::Movement;
 
 #[tonic::async_trait]
 impl DeviceService for Api {
-    type ImportStream = import::Answers;
-    type ExportStream = export::Answers;
+    type ImportStream = import::ImportStream;
+    type ExportStream = export::ExportStream;
 
     async fn assign(&self, request: Request<AssignRequest>) -> Result<Response<AssignResponse>, Status> {
-        let actor = actor_of(&request);
-        let asked = request.into_inner();
-        let change = Asked::read(actor, &asked.request_id, &asked.reason, asked.validate_only)?;
+        let actor = request_actor(&request);
+        let request = request.into_inner();
+        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let mut reader = AssignReader::new(Origin::Placed, EvidenceSource::Operator);
-        let assign = reader.read(|| "assignment".to_owned(), &asked.assignment.unwrap_or_default());
+        let assign = reader.read(|| "assignment".to_owned(), &request.assignment.unwrap_or_default());
         reader.take_error()?;
         let assign = assign.ok_or_else(|| ApiError::invalid("assignment", "is malformed"))?;
-        let (header, outcome) = self.change(&change, Command::Assign(assign)).await?;
+        let (header, outcome) = self.execute(&write, Command::Assign(assign)).await?;
         let Outcome::Assigned { epoch, created, moved, over_soft, .. } = &outcome else {
-            return Err(misfit(&outcome).into());
+            return Err(unexpected_outcome(&outcome).into());
         };
         Ok(Response::new(AssignResponse {
             header: Some(header),
@@ -49,13 +49,13 @@ impl DeviceService for Api {
         &self,
         request: Request<BatchAssignRequest>,
     ) -> Result<Response<BatchAssignResponse>, Status> {
-        let actor = actor_of(&request);
-        let asked = request.into_inner();
-        let change = Asked::read(actor, &asked.request_id, &asked.reason, asked.validate_only)?;
-        let command = Command::BatchAssign(read_batch(&asked)?);
-        let (header, outcome) = self.change(&change, command).await?;
+        let actor = request_actor(&request);
+        let request = request.into_inner();
+        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
+        let command = Command::BatchAssign(parse_batch(&request)?);
+        let (header, outcome) = self.execute(&write, command).await?;
         let Outcome::BatchAssigned { created, moved, touched, unchanged, over_soft, .. } = &outcome else {
-            return Err(misfit(&outcome).into());
+            return Err(unexpected_outcome(&outcome).into());
         };
         Ok(Response::new(BatchAssignResponse {
             header: Some(header),
@@ -68,19 +68,19 @@ impl DeviceService for Api {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let asked = request.into_inner();
-        let named = match &asked.device {
-            Some(Device::DeviceId(id)) => Named::device(id)?,
-            Some(Device::Registration(registration)) => Named::registration(registration)?,
+        let request = request.into_inner();
+        let key = match &request.device {
+            Some(Device::DeviceId(id)) => DeviceKey::device(id)?,
+            Some(Device::Registration(registration)) => DeviceKey::registration(registration)?,
             None => Err(ApiError::invalid("device_id", "is missing; name a device or a registration"))?,
         };
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let find = |snapshot: &Snapshot| {
-            let found = named.find(snapshot)?;
-            found.mapping.map(|mapping| (found.name, mapping)).ok_or_else(|| named.unknown())
+            let entry = key.find(snapshot)?;
+            entry.mapping.map(|mapping| (entry.name, mapping)).ok_or_else(|| key.unknown())
         };
-        let found = self.directory.find(consistency, find).await;
-        let (fresh, (name, mapping)) = found.map_err(|error| self.refusal(error))?;
+        let result = self.directory.find(consistency, find).await;
+        let (fresh, (name, mapping)) = result.map_err(|error| self.lookup_status(error))?;
         let snapshot = &fresh.snapshot;
         let labels = snapshot.labels(mapping.labels);
         let mapping = mapping_message(snapshot.topology(), snapshot.migrations(), labels, &name, &mapping);
@@ -92,15 +92,17 @@ impl DeviceService for Api {
     }
 
     async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<RemoveResponse>, Status> {
-        let actor = actor_of(&request);
-        let asked = request.into_inner();
-        let change = Asked::read(actor, &asked.request_id, &asked.reason, asked.validate_only)?;
+        let actor = request_actor(&request);
+        let request = request.into_inner();
+        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let device =
-            DeviceId::parse(&asked.device_id).map_err(|error| ApiError::invalid("device_id", error))?;
-        let precondition = precondition_from(asked.precondition.as_ref());
+            DeviceId::parse(&request.device_id).map_err(|error| ApiError::invalid("device_id", error))?;
+        let precondition = precondition_from(request.precondition.as_ref());
         let (header, outcome) =
-            self.change(&change, Command::Remove(Remove { device, precondition })).await?;
-        let Outcome::Removed { epoch, .. } = &outcome else { return Err(misfit(&outcome).into()) };
+            self.execute(&write, Command::Remove(Remove { device, precondition })).await?;
+        let Outcome::Removed { epoch, .. } = &outcome else {
+            return Err(unexpected_outcome(&outcome).into());
+        };
         Ok(Response::new(RemoveResponse { header: Some(header), epoch: epoch.0 }))
     }
 
@@ -108,7 +110,7 @@ impl DeviceService for Api {
         &self,
         request: Request<Streaming<ImportRequest>>,
     ) -> Result<Response<Self::ImportStream>, Status> {
-        let actor = actor_of(&request);
+        let actor = request_actor(&request);
         let movement = request.extensions().get::<Movement>().cloned().unwrap_or_default();
         Ok(Response::new(self.start_import(actor, request.into_inner(), movement).await?))
     }
@@ -118,20 +120,21 @@ impl DeviceService for Api {
     }
 }
 
-/// Reads a batch: `items`, then `packed`. Its size is the core's to judge.
-fn read_batch(asked: &BatchAssignRequest) -> Result<Vec<berth_core::Assign>, ApiError> {
-    // Counted first: packed IDs take a hundred times as much room once they are read, each with all labels.
-    let packed = asked.packed.iter().map(|packed| PackedIds::new(&packed.packed_device_ids).count_ids());
-    check_batch_size(packed.sum::<usize>().saturating_add(asked.items.len()).max(1))?;
+/// Parses a batch: first `items`, then `packed`.
+fn parse_batch(request: &BatchAssignRequest) -> Result<Vec<berth_core::Assign>, ApiError> {
+    // Check the size first. Parsed assignments, each with its labels, take about 100 times the memory of
+    // packed IDs.
+    let packed = request.packed.iter().map(|packed| PackedIds::new(&packed.packed_device_ids).count_ids());
+    check_batch_size(packed.sum::<usize>().saturating_add(request.items.len()).max(1))?;
     let mut reader = AssignReader::new(Origin::Placed, EvidenceSource::Operator);
-    let mut assigns = Vec::with_capacity(asked.items.len());
-    for (n, item) in asked.items.iter().enumerate() {
+    let mut assigns = Vec::with_capacity(request.items.len());
+    for (n, item) in request.items.iter().enumerate() {
         assigns.extend(reader.read(|| format!("items[{n}]"), item));
         if reader.is_full() {
             break;
         }
     }
-    for (n, packed) in asked.packed.iter().enumerate() {
+    for (n, packed) in request.packed.iter().enumerate() {
         reader.read_packed(|| format!("packed[{n}]"), packed, &mut assigns);
     }
     reader.take_error()?;
@@ -139,7 +142,7 @@ fn read_batch(asked: &BatchAssignRequest) -> Result<Vec<berth_core::Assign>, Api
     Ok(assigns)
 }
 
-/// Refuses an empty or too large batch in the core's own words, before it is encoded.
+/// Rejects an empty or oversized batch before it is encoded, with the same error as `decide`.
 pub(super) fn check_batch_size(count: usize) -> Result<(), ApiError> {
     let max = berth_core::BATCH_DEVICES_MAX;
     if count == 0 || count > max {

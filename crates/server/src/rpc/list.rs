@@ -1,4 +1,4 @@
-//! Listing devices, page by page at one revision.
+//! Lists devices. All pages of a listing read the same revision.
 
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
@@ -7,19 +7,16 @@ use berth_proto::{SnapshotToken, v1};
 use berth_store::machine::Snapshot;
 
 use super::Api;
-use super::answer::misfit_task;
-use super::scan::{self, Filter, Place};
-use crate::directory::{Fresh, data_loss};
+use super::common::task_failed;
+use super::scan::{self, ScanCursor, ScanFilter};
+use crate::directory::{FreshSnapshot, data_loss};
 
-/// Devices of a page where the caller does not say.
 const PAGE_SIZE_DEFAULT: u32 = 1_000;
-/// Most devices of a page.
 const PAGE_SIZE_MAX: u32 = 10_000;
 
 impl Api {
-    /// One page.
-    pub(super) async fn list_devices(&self, asked: ListRequest) -> Result<ListResponse, ApiError> {
-        let count = match asked.page_size {
+    pub(super) async fn list_devices(&self, request: ListRequest) -> Result<ListResponse, ApiError> {
+        let count = match request.page_size {
             0 => PAGE_SIZE_DEFAULT,
             size @ 1..=PAGE_SIZE_MAX => size,
             size => {
@@ -27,39 +24,39 @@ impl Api {
                 return Err(ApiError::invalid("page_size", problem));
             }
         };
-        let read = |snapshot: &Snapshot| Filter::read(snapshot, asked.filter.as_ref());
-        let (fresh, filter, from) = match asked.page_token.as_str() {
+        let parse_filter = |snapshot: &Snapshot| ScanFilter::parse(snapshot, request.filter.as_ref());
+        let (fresh, filter, from) = match request.page_token.as_str() {
             "" => {
-                let consistency = Consistency::from_message(asked.consistency.as_ref())?;
-                let (fresh, filter) = self.directory.find(consistency, read).await?;
+                let consistency = Consistency::from_message(request.consistency.as_ref())?;
+                let (fresh, filter) = self.directory.find(consistency, parse_filter).await?;
                 (fresh, filter, None)
             }
             token => {
-                let token = read_token("page_token", token)?;
-                let fresh = self.pinned(&token)?;
-                let filter = read(&fresh.snapshot)?;
+                let token = parse_token("page_token", token)?;
+                let fresh = self.pinned_snapshot(&token)?;
+                let filter = parse_filter(&fresh.snapshot)?;
                 (fresh, filter, Some(token))
             }
         };
         if from.is_some_and(|token| token.filter != filter.hash) {
-            return Err(ApiError::invalid("page_token", "is of another filter; start again without it"));
+            return Err(ApiError::invalid("page_token", "belongs to another filter; start again without it"));
         }
-        let place = from.map(|token| Place { page: token.page, row: token.row }).unwrap_or_default();
+        let cursor = from.map(|token| ScanCursor { page: token.page, row: token.row }).unwrap_or_default();
         let hash = filter.hash;
-        let (devices, next) = walk(fresh.snapshot.clone(), filter, place, count as usize).await?;
+        let (devices, next) = scan_page(fresh.snapshot.clone(), filter, cursor, count as usize).await?;
         let next_page_token = self.next_token(&fresh, from, next, hash)?;
         Ok(ListResponse { header: Some(self.header(&fresh)), devices, next_page_token })
     }
 
-    /// The revision that a token names.
-    pub(super) fn pinned(&self, token: &SnapshotToken) -> Result<Fresh, ApiError> {
+    /// Returns the pinned snapshot that `token` refers to.
+    pub(super) fn pinned_snapshot(&self, token: &SnapshotToken) -> Result<FreshSnapshot, ApiError> {
         if token.node_id != self.directory.node().id {
             return Err(ApiError::SnapshotElsewhere { node_id: token.node_id });
         }
         let pinned = self.directory.pins().find(token.pin);
         match pinned.filter(|pinned| pinned.snapshot.revision().0 == token.revision) {
-            // How old it is now is nobody's promise: the token says which revision it is.
-            Some(pinned) => Ok(Fresh {
+            // The token fixes the revision, so there is no age bound.
+            Some(pinned) => Ok(FreshSnapshot {
                 snapshot: pinned.snapshot,
                 age_bound: std::time::Duration::MAX,
                 role: self.directory.role(),
@@ -68,16 +65,16 @@ impl Api {
         }
     }
 
-    /// Where the next page of a listing goes on, at the revision of this one; empty after the last page, which needs its
-    /// revision no more.
+    /// Returns the next page's token, and pins the snapshot after the first page. After the last page,
+    /// releases the pin and returns an empty token.
     pub(super) fn next_token(
         &self,
-        fresh: &Fresh,
+        fresh: &FreshSnapshot,
         from: Option<SnapshotToken>,
-        next: Option<Place>,
+        next: Option<ScanCursor>,
         filter: u64,
     ) -> Result<String, ApiError> {
-        let Some(place) = next else {
+        let Some(cursor) = next else {
             if let Some(token) = from {
                 self.directory.pins().release(token.pin);
             }
@@ -91,29 +88,28 @@ impl Api {
             node_id: self.directory.node().id,
             pin,
             revision: fresh.snapshot.revision().0,
-            page: place.page,
-            row: place.row,
+            page: cursor.page,
+            row: cursor.row,
             filter,
         };
         Ok(token.encode())
     }
 }
 
-/// Reads a page or snapshot token.
-pub(super) fn read_token(field: &str, text: &str) -> Result<SnapshotToken, ApiError> {
+pub(super) fn parse_token(field: &str, text: &str) -> Result<SnapshotToken, ApiError> {
     SnapshotToken::decode(text).map_err(|error| ApiError::invalid(field, error))
 }
 
-/// Walks on a thread of its own: a page of a rare filter looks at many devices.
-async fn walk(
+/// Scans on the blocking pool, because a selective filter can visit many devices for one page.
+async fn scan_page(
     snapshot: Snapshot,
-    filter: Filter,
-    from: Place,
+    filter: ScanFilter,
+    from: ScanCursor,
     count: usize,
-) -> Result<(Vec<v1::Mapping>, Option<Place>), ApiError> {
-    let walk = move || scan::step(&snapshot, &filter, from, snapshot.device_pages(), count);
-    match tokio::task::spawn_blocking(walk).await {
-        Ok(found) => found.map_err(|damage| data_loss(&damage)),
-        Err(error) => Err(misfit_task(&error)),
+) -> Result<(Vec<v1::Mapping>, Option<ScanCursor>), ApiError> {
+    let task = move || scan::step(&snapshot, &filter, from, snapshot.device_pages(), count);
+    match tokio::task::spawn_blocking(task).await {
+        Ok(result) => result.map_err(|damage| data_loss(&damage)),
+        Err(error) => Err(task_failed(&error)),
     }
 }

@@ -11,9 +11,9 @@ use berth_proto::convert::{
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::lookup_request::Device;
-use berth_proto::v1::lookup_response::Result as LookupAnswer;
+use berth_proto::v1::lookup_response::Result as UnaryResult;
 use berth_proto::v1::lookup_service_server::LookupService;
-use berth_proto::v1::lookup_stream_response::Result as StreamAnswer;
+use berth_proto::v1::lookup_stream_response::Result as StreamResult;
 use berth_proto::v1::{
     AcceptState, BatchHub, BatchLookupRequest, BatchLookupResponse, BatchNegative, LookupRequest,
     LookupResponse, LookupResult, LookupRouteRequest, LookupRouteResponse, LookupStreamRequest,
@@ -24,29 +24,29 @@ use futures_util::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::Api;
-use super::moves::{BatchMoves, move_of};
-use super::names::{self, Found, Named};
-use crate::directory::{Fresh, data_loss};
+use super::moves::{BatchMoves, current_move};
+use super::names::{self, DeviceEntry, DeviceKey};
+use crate::directory::{FreshSnapshot, data_loss};
 use crate::edge::LookupGate;
 use crate::metrics::LookupOutcome;
 use crate::raft::Role;
 
-/// Most IDs of one batch: its answer must stay within a few milliseconds and megabytes.
+/// Keeps a batch within a few milliseconds and a few megabytes.
 const BATCH_IDS_MAX: usize = 10_000;
-/// Lookups of one stream that are answered at once; beyond it the stream is not read on.
+/// Maximum concurrent lookups per stream. At the limit, the stream applies backpressure.
 const STREAM_IN_FLIGHT_MAX: usize = 256;
-/// After which a caller asks again where the leadership changed while its device was looked for.
-const RETRY_AFTER_CHANGE: Duration = Duration::from_secs(1);
-/// IDs of a batch that are answered in a row before other calls get their turn.
-const BATCH_TURN: usize = 1_024;
+/// Retry delay if the leader changed during a read-through.
+const LEADER_CHANGE_RETRY: Duration = Duration::from_secs(1);
+/// Number of IDs that a batch processes before it yields to other tasks.
+const YIELD_EVERY: usize = 1_024;
 
 #[tonic::async_trait]
 impl LookupService for Api {
     type LookupStreamStream = Pin<Box<dyn Stream<Item = Result<LookupStreamResponse, Status>> + Send>>;
 
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
-        let answer = self.look_up(request.into_inner()).await;
-        answer.map(Response::new).map_err(|error| self.refusal(error))
+        let response = self.look_up(request.into_inner()).await;
+        response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 
     async fn batch_lookup(
@@ -62,25 +62,25 @@ impl LookupService for Api {
     ) -> Result<Response<Self::LookupStreamStream>, Status> {
         let api = self.clone();
         let gate = request.extensions().get::<LookupGate>().cloned();
-        let answers = request.into_inner().map(move |message| {
+        let responses = request.into_inner().map(move |message| {
             let (api, gate) = (api.clone(), gate.clone());
             async move { Ok(api.look_up_tagged(message?, gate.as_ref()).await) }
         });
-        Ok(Response::new(Box::pin(answers.buffer_unordered(STREAM_IN_FLIGHT_MAX))))
+        Ok(Response::new(Box::pin(responses.buffer_unordered(STREAM_IN_FLIGHT_MAX))))
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        let answer = self.take_report(request.into_inner()).await;
-        answer.map(Response::new).map_err(|error| self.refusal(error))
+        let response = self.handle_report(request.into_inner()).await;
+        response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 
     async fn lookup_route(
         &self,
         request: Request<LookupRouteRequest>,
     ) -> Result<Response<LookupRouteResponse>, Status> {
-        let asked = request.into_inner();
-        let key = RouteKey::parse(&asked.key).map_err(|error| ApiError::invalid("key", error))?;
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
+        let request = request.into_inner();
+        let key = RouteKey::parse(&request.key).map_err(|error| ApiError::invalid("key", error))?;
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let find = |snapshot: &Snapshot| {
             let topology = snapshot.topology();
             let found = topology.route(&key).and_then(|route| Some((route, topology.stamp(route.stamp)?)));
@@ -94,109 +94,111 @@ impl LookupService for Api {
                 revision: route.revision.0,
             })
         };
-        let found = self.directory.find(consistency, find).await;
-        // A node that could not answer has looked nothing up.
-        if found.as_ref().map_or_else(|error| error.code() == Code::NotFound, |_| true) {
+        let result = self.directory.find(consistency, find).await;
+        // Count only lookups that produced a result.
+        if result.as_ref().map_or_else(|error| error.code() == Code::NotFound, |_| true) {
             self.directory.work().route_looked_up();
         }
-        let (fresh, answer) = found.map_err(|error| self.refusal(error))?;
-        Ok(Response::new(LookupRouteResponse { header: Some(self.header(&fresh)), ..answer }))
+        let (fresh, response) = result.map_err(|error| self.lookup_status(error))?;
+        Ok(Response::new(LookupRouteResponse { header: Some(self.header(&fresh)), ..response }))
     }
 }
 
 impl Api {
-    async fn look_up(&self, asked: LookupRequest) -> Result<LookupResponse, ApiError> {
-        let answer = self.find_hub(asked).await;
-        if let Some(outcome) = outcome_of(&answer) {
+    async fn look_up(&self, request: LookupRequest) -> Result<LookupResponse, ApiError> {
+        let response = self.find_hub(request).await;
+        if let Some(outcome) = lookup_outcome(&response) {
             self.directory.work().looked_up(outcome, 1);
         }
-        answer
+        response
     }
 
-    async fn find_hub(&self, asked: LookupRequest) -> Result<LookupResponse, ApiError> {
-        let named = match &asked.device {
-            Some(Device::DeviceId(id)) => Named::device(id)?,
-            Some(Device::Registration(registration)) => Named::registration(registration)?,
+    async fn find_hub(&self, request: LookupRequest) -> Result<LookupResponse, ApiError> {
+        let key = match &request.device {
+            Some(Device::DeviceId(id)) => DeviceKey::device(id)?,
+            Some(Device::Registration(registration)) => DeviceKey::registration(registration)?,
             None => {
                 return Err(ApiError::invalid("device_id", "is missing; name a device or a registration"));
             }
         };
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
-        let (fresh, found) = self.directory.find(consistency, |snapshot| named.find(snapshot)).await?;
-        if let (None, Some(mapping)) = (names::negative(found.mapping.as_ref()), &found.mapping) {
-            let result = result_of(&fresh.snapshot, &named, &found.name, mapping);
-            return Ok(self.looked_up(&fresh, LookupAnswer::Found(result)));
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let (fresh, entry) = self.directory.find(consistency, |snapshot| key.find(snapshot)).await?;
+        if let (None, Some(mapping)) = (names::negative(entry.mapping.as_ref()), &entry.mapping) {
+            let result = lookup_result(&fresh.snapshot, &key, &entry.name, mapping);
+            return Ok(self.lookup_response(&fresh, UnaryResult::Found(result)));
         }
         if consistency != Consistency::Linearizable {
-            let negative = names::negative(found.mapping.as_ref());
-            let negative = negative_message(negative, found.mapping.as_ref(), false);
-            return Ok(self.looked_up(&fresh, LookupAnswer::Negative(negative)));
+            let negative = names::negative(entry.mapping.as_ref());
+            let negative = negative_message(negative, entry.mapping.as_ref(), false);
+            return Ok(self.lookup_response(&fresh, UnaryResult::Negative(negative)));
         }
-        let (fresh, found) = self.look_further(&named, fresh, found).await?;
-        match (names::negative(found.mapping.as_ref()), &found.mapping) {
+        let (fresh, entry) = self.consult_azure(&key, fresh, entry).await?;
+        match (names::negative(entry.mapping.as_ref()), &entry.mapping) {
             (None, Some(mapping)) => {
-                let result = result_of(&fresh.snapshot, &named, &found.name, mapping);
-                Ok(self.looked_up(&fresh, LookupAnswer::Found(result)))
+                let result = lookup_result(&fresh.snapshot, &key, &entry.name, mapping);
+                Ok(self.lookup_response(&fresh, UnaryResult::Found(result)))
             }
-            (Some(_), None) if matches!(named, Named::Registration { .. }) => Err(named.unknown()),
+            (Some(_), None) if matches!(key, DeviceKey::Registration { .. }) => Err(key.unknown()),
             (negative, mapping) => {
                 let negative = negative_message(negative, mapping.as_ref(), true);
-                Err(no_hub(found, &negative))
+                Err(no_hub(entry, &negative))
             }
         }
     }
 
-    fn looked_up(&self, fresh: &Fresh, result: LookupAnswer) -> LookupResponse {
+    fn lookup_response(&self, fresh: &FreshSnapshot, result: UnaryResult) -> LookupResponse {
         LookupResponse { header: Some(self.header(fresh)), result: Some(result) }
     }
 
-    /// What there is of a device for which a linearizable lookup has found no hub to call, after Azure was asked where it
-    /// may be asked: about a device that the directory does not have, and about one whose status says that it has no hub.
-    async fn look_further(
+    /// Consults Azure, if allowed, after a linearizable lookup found no usable hub. An unknown device
+    /// triggers a read-through, and a device with a negative status is verified again. Returns the device's
+    /// updated entry.
+    async fn consult_azure(
         &self,
-        named: &Named,
-        fresh: Fresh,
-        found: Found,
-    ) -> Result<(Fresh, Found), ApiError> {
-        let look_again = match (named, &found.mapping) {
-            (Named::Device(device), None) if self.reconciler.reads_through(&fresh.snapshot) => {
+        key: &DeviceKey,
+        fresh: FreshSnapshot,
+        entry: DeviceEntry,
+    ) -> Result<(FreshSnapshot, DeviceEntry), ApiError> {
+        let may_have_changed = match (key, &entry.mapping) {
+            (DeviceKey::Device(device), None) if self.reconciler.reads_through(&fresh.snapshot) => {
                 self.read_through(device, fresh.role).await?;
                 true
             }
             (_, None) => false,
             (_, Some(mapping)) => {
-                let device = DeviceId::parse(&found.name).ok();
+                let device = DeviceId::parse(&entry.name).ok();
                 match device.filter(|_| self.reconciler.may_recheck(&fresh.snapshot, mapping)) {
                     Some(device) => self.recheck(&device, mapping.epoch, fresh.role).await,
                     None => false,
                 }
             }
         };
-        if !look_again {
-            return Ok((fresh, found));
+        if !may_have_changed {
+            return Ok((fresh, entry));
         }
-        let was_unknown = found.mapping.is_none();
-        let (fresh, found) =
-            self.directory.find(Consistency::Linearizable, |snapshot| named.find(snapshot)).await?;
-        if was_unknown && found.mapping.is_none() {
-            // Whoever looked lost its term meanwhile, so that nobody has asked: this is no "not there".
+        let was_unknown = entry.mapping.is_none();
+        let (fresh, entry) =
+            self.directory.find(Consistency::Linearizable, |snapshot| key.find(snapshot)).await?;
+        if was_unknown && entry.mapping.is_none() {
+            // The leader lost its term during the read-through, so the device's absence is unconfirmed.
             return Err(ApiError::Unverified {
-                device: found.name,
-                problem: "the leadership changed while it was looked for".to_owned(),
-                retry_after: RETRY_AFTER_CHANGE,
+                device: entry.name,
+                problem: "the leadership changed during the read-through".to_owned(),
+                retry_after: LEADER_CHANGE_RETRY,
             });
         }
-        Ok((fresh, found))
+        Ok((fresh, entry))
     }
 
-    /// Has the leader look for a device that the directory does not have. Where this goes well, it has news of it.
+    /// Asks the leader to query DPS for an unknown device. On success, the caller must read the directory
+    /// again.
     async fn read_through(&self, device: &DeviceId, role: Role) -> Result<(), ApiError> {
         if role == Role::Leader {
             return self.reconciler.read_through(device).await.map_err(|error| match error {
                 ApiError::NotLeader { .. } => {
                     ApiError::NoQuorum { cause: "the leadership changed".to_owned() }
                 }
-                told => told,
+                error => error,
             });
         }
         let search = peer::ReadThrough { device_id: device.to_string() };
@@ -204,8 +206,8 @@ impl Api {
         self.reconciler.forward(call).await.map(drop)
     }
 
-    /// Has the leader verify a device without a hub to call. Says whether the directory may have news of it: where it
-    /// could not be verified, what the directory has stands.
+    /// Asks the leader to verify a device that has no usable hub. Returns true if the mapping may have
+    /// changed. If verification fails, the current mapping applies.
     async fn recheck(&self, device: &DeviceId, epoch: Epoch, role: Role) -> bool {
         if role == Role::Leader {
             return self.reconciler.recheck(device, epoch).await;
@@ -215,45 +217,45 @@ impl Api {
         self.reconciler.forward(call).await.is_ok()
     }
 
-    async fn look_up_batch(&self, asked: &BatchLookupRequest) -> Result<BatchLookupResponse, ApiError> {
-        let count = check_batch(asked)?;
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
+    async fn look_up_batch(&self, request: &BatchLookupRequest) -> Result<BatchLookupResponse, ApiError> {
+        let count = check_batch(request)?;
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let fresh = self.directory.read(consistency).await?;
-        let mut batch = Batch::new(&fresh.snapshot, consistency == Consistency::Linearizable, count);
-        let mut named = Vec::with_capacity(count.min(BATCH_TURN));
-        for (turn, ids) in asked.device_ids.chunks(BATCH_TURN).enumerate() {
+        let mut batch = BatchBuilder::new(&fresh.snapshot, consistency == Consistency::Linearizable, count);
+        let mut parsed = Vec::with_capacity(count.min(YIELD_EVERY));
+        for (chunk_no, ids) in request.device_ids.chunks(YIELD_EVERY).enumerate() {
             for (n, id) in ids.iter().enumerate() {
                 let id = DeviceIdRef::parse(id);
-                named.push(id.map_err(|e| illegal("device_ids", turn * BATCH_TURN + n, e))?);
+                parsed.push(id.map_err(|e| invalid_id("device_ids", chunk_no * YIELD_EVERY + n, e))?);
             }
-            batch.add(&mut named)?;
-            others_turn(ids.len()).await;
+            batch.add(&mut parsed)?;
+            yield_after_full_chunk(ids.len()).await;
         }
-        let mut packed = PackedIds::new(&asked.packed_device_ids).enumerate();
+        let mut packed = PackedIds::new(&request.packed_device_ids).enumerate();
         loop {
-            for (n, id) in packed.by_ref().take(BATCH_TURN) {
-                let id = id.map_err(|e| illegal("packed_device_ids", n, e))?;
+            for (n, id) in packed.by_ref().take(YIELD_EVERY) {
+                let id = id.map_err(|e| invalid_id("packed_device_ids", n, e))?;
                 let id = DeviceIdRef::parse(id);
-                named.push(id.map_err(|e| illegal("packed_device_ids", n, e))?);
+                parsed.push(id.map_err(|e| invalid_id("packed_device_ids", n, e))?);
             }
-            let taken = named.len();
-            if taken == 0 {
+            let len = parsed.len();
+            if len == 0 {
                 break;
             }
-            batch.add(&mut named)?;
-            others_turn(taken).await;
+            batch.add(&mut parsed)?;
+            yield_after_full_chunk(len).await;
         }
-        self.count_batch(&batch.answer);
-        Ok(BatchLookupResponse { header: Some(self.header(&fresh)), ..batch.answer })
+        self.count_batch(&batch.response);
+        Ok(BatchLookupResponse { header: Some(self.header(&fresh)), ..batch.response })
     }
 
-    /// Counts the devices of a batch: each outcome that occurs is added once.
-    fn count_batch(&self, answer: &BatchLookupResponse) {
-        let kinds = answer.negatives.iter().filter_map(|n| n.negative.as_ref()).map(Negative::kind);
+    /// Updates the lookup metrics with one increment per outcome.
+    fn count_batch(&self, response: &BatchLookupResponse) {
+        let kinds = response.negatives.iter().filter_map(|n| n.negative.as_ref()).map(Negative::kind);
         let unknown = kinds.filter(|kind| negative_outcome(*kind) == LookupOutcome::Unknown).count();
-        let negatives = answer.negatives.len();
+        let negatives = response.negatives.len();
         for (outcome, devices) in [
-            (LookupOutcome::Hit, answer.epochs.len() - negatives),
+            (LookupOutcome::Hit, response.epochs.len() - negatives),
             (LookupOutcome::Unknown, unknown),
             (LookupOutcome::Unavailable, negatives - unknown),
         ] {
@@ -268,27 +270,27 @@ impl Api {
         message: LookupStreamRequest,
         gate: Option<&LookupGate>,
     ) -> LookupStreamResponse {
-        let answered = match gate.map(LookupGate::enter).transpose() {
-            Ok(_pass) => self.look_up(message.lookup.unwrap_or_default()).await,
+        let lookup = match gate.map(LookupGate::enter).transpose() {
+            Ok(_permit) => self.look_up(message.lookup.unwrap_or_default()).await,
             Err(full) => Err(full),
         };
-        let result = match answered {
-            Ok(answer) => StreamAnswer::Answer(answer),
-            Err(error) => StreamAnswer::Error(self.refusal(error).into()),
+        let result = match lookup {
+            Ok(response) => StreamResult::Answer(response),
+            Err(error) => StreamResult::Error(self.lookup_status(error).into()),
         };
         LookupStreamResponse { tag: message.tag, result: Some(result) }
     }
 }
 
-/// What a lookup came to; `None` where the node could not answer, which says nothing of the device.
-fn outcome_of(answer: &Result<LookupResponse, ApiError>) -> Option<LookupOutcome> {
-    match answer {
-        Ok(answer) => match answer.result.as_ref()? {
-            LookupAnswer::Found(_) => Some(LookupOutcome::Hit),
-            LookupAnswer::Negative(negative) => Some(negative_outcome(negative.kind())),
+/// Classifies a lookup for the metrics. Returns `None` if the node could not serve it.
+fn lookup_outcome(response: &Result<LookupResponse, ApiError>) -> Option<LookupOutcome> {
+    match response {
+        Ok(response) => match response.result.as_ref()? {
+            UnaryResult::Found(_) => Some(LookupOutcome::Hit),
+            UnaryResult::Negative(negative) => Some(negative_outcome(negative.kind())),
         },
         Err(ApiError::NoHub { kind, .. }) => Some(negative_outcome(*kind)),
-        // A scope that is not there knows no device.
+        // An unknown scope implies an unknown device.
         Err(ApiError::RegistrationUnknown { .. } | ApiError::Rejected(Rejection::Unknown { .. })) => {
             Some(LookupOutcome::Unknown)
         }
@@ -308,14 +310,19 @@ fn negative_outcome(kind: NegativeKind) -> LookupOutcome {
     }
 }
 
-pub(super) fn result_of(snapshot: &Snapshot, named: &Named, device: &str, mapping: &Mapping) -> LookupResult {
+pub(super) fn lookup_result(
+    snapshot: &Snapshot,
+    key: &DeviceKey,
+    device: &str,
+    mapping: &Mapping,
+) -> LookupResult {
     let topology = snapshot.topology();
     let hub = mapping.hub.and_then(|no| topology.hub(no));
     let stamp = hub.and_then(|hub| topology.stamp(hub.stamp));
     LookupResult {
-        device_id: match named {
-            Named::Device(_) => String::new(),
-            Named::Registration { .. } => device.to_owned(),
+        device_id: match key {
+            DeviceKey::Device(_) => String::new(),
+            DeviceKey::Registration { .. } => device.to_owned(),
         },
         hub: hub.map(|hub| hub.name.to_string()).unwrap_or_default(),
         stamp: stamp.map(|stamp| stamp.name.to_string()).unwrap_or_default(),
@@ -324,7 +331,7 @@ pub(super) fn result_of(snapshot: &Snapshot, named: &Named, device: &str, mappin
         revision: mapping.revision.0,
         evidence: Some(evidence_of(mapping)),
         hub_state: hub.map_or(AcceptState::Unspecified, |hub| state_message(hub.state)) as i32,
-        r#move: move_of(snapshot, mapping),
+        r#move: current_move(snapshot, mapping),
     }
 }
 
@@ -342,86 +349,84 @@ pub(super) fn negative_message(
     }
 }
 
-fn no_hub(found: Found, negative: &Negative) -> ApiError {
+fn no_hub(entry: DeviceEntry, negative: &Negative) -> ApiError {
     let remember_for = negative.remember_for.and_then(|d| d.try_into().ok()).unwrap_or_default();
-    ApiError::NoHub { device: found.name, kind: negative.kind(), epoch: negative.epoch, remember_for }
+    ApiError::NoHub { device: entry.name, kind: negative.kind(), epoch: negative.epoch, remember_for }
 }
 
-/// How many IDs are asked for.
-fn check_batch(asked: &BatchLookupRequest) -> Result<usize, ApiError> {
-    let count = asked.device_ids.len() + PackedIds::new(&asked.packed_device_ids).count_ids();
-    if count > BATCH_IDS_MAX || count == 0 && asked.packed_device_ids.is_empty() {
-        let field = if asked.device_ids.is_empty() { "packed_device_ids" } else { "device_ids" };
+/// Checks the batch size and returns the number of IDs.
+fn check_batch(request: &BatchLookupRequest) -> Result<usize, ApiError> {
+    let count = request.device_ids.len() + PackedIds::new(&request.packed_device_ids).count_ids();
+    if count > BATCH_IDS_MAX || count == 0 && request.packed_device_ids.is_empty() {
+        let field = if request.device_ids.is_empty() { "packed_device_ids" } else { "device_ids" };
         return Err(ApiError::invalid(field, format_args!("{count} IDs; 1 to {BATCH_IDS_MAX} are allowed")));
     }
     Ok(count)
 }
 
-/// An ID of a batch that cannot be one.
-fn illegal(field: &str, index: usize, problem: impl std::fmt::Display) -> ApiError {
+fn invalid_id(field: &str, index: usize, problem: impl std::fmt::Display) -> ApiError {
     ApiError::invalid(format!("{field}[{index}]"), problem)
 }
 
-/// Lets others go on after a full turn.
-async fn others_turn(done: usize) {
-    if done == BATCH_TURN {
+async fn yield_after_full_chunk(done: usize) {
+    if done == YIELD_EVERY {
         tokio::task::yield_now().await;
     }
 }
 
-/// The answer to a batch, as it grows.
-struct Batch<'a> {
+/// Builds a batch response incrementally.
+struct BatchBuilder<'a> {
     snapshot: &'a Snapshot,
     confirmed: bool,
-    answer: BatchLookupResponse,
+    response: BatchLookupResponse,
     hub_numbers: BTreeMap<HubNo, u32>,
-    /// Neighbours are mostly on the same hub.
+    /// Caches the last entry of `hub_numbers`. Adjacent devices are usually on the same hub.
     last_hub: Option<(HubNo, u32)>,
     moves: BatchMoves,
 }
 
-impl<'a> Batch<'a> {
+impl<'a> BatchBuilder<'a> {
     fn new(snapshot: &'a Snapshot, confirmed: bool, count: usize) -> Self {
-        let answer = BatchLookupResponse {
+        let response = BatchLookupResponse {
             hub_numbers: Vec::with_capacity(count),
             epochs: Vec::with_capacity(count),
             revisions: Vec::with_capacity(count),
             ..BatchLookupResponse::default()
         };
         let (hub_numbers, moves) = (BTreeMap::new(), BatchMoves::default());
-        Self { snapshot, confirmed, answer, hub_numbers, last_hub: None, moves }
+        Self { snapshot, confirmed, response, hub_numbers, last_hub: None, moves }
     }
 
-    /// Looks these devices up, and takes them out of the list.
-    fn add(&mut self, named: &mut Vec<DeviceIdRef<'_>>) -> Result<(), ApiError> {
+    /// Drains `ids` and appends their results.
+    fn add(&mut self, ids: &mut Vec<DeviceIdRef<'_>>) -> Result<(), ApiError> {
         let snapshot = self.snapshot;
-        let added = snapshot.devices(named.drain(..), |mapping| self.put(mapping.as_ref()));
+        let added = snapshot.devices(ids.drain(..), |mapping| self.push(mapping.as_ref()));
         added.map_err(|damage| data_loss(&damage))
     }
 
-    fn put(&mut self, mapping: Option<&Mapping>) {
+    fn push(&mut self, mapping: Option<&Mapping>) {
         let negative = names::negative(mapping);
         let hub = mapping.filter(|_| negative.is_none()).and_then(|mapping| mapping.hub);
         if negative.is_some() {
-            let index = u32::try_from(self.answer.epochs.len()).unwrap_or(u32::MAX);
+            let index = u32::try_from(self.response.epochs.len()).unwrap_or(u32::MAX);
             let negative = negative_message(negative, mapping, self.confirmed);
-            self.answer.negatives.push(BatchNegative { index, negative: Some(negative) });
+            self.response.negatives.push(BatchNegative { index, negative: Some(negative) });
         }
-        self.moves.put(&mut self.answer, self.snapshot, mapping.filter(|_| hub.is_some()));
-        let number = hub.map_or(0, |hub| self.number_of(hub));
-        self.answer.hub_numbers.push(number);
-        self.answer.epochs.push(mapping.map_or(0, |mapping| mapping.epoch.0));
-        self.answer.revisions.push(mapping.map_or(0, |mapping| mapping.revision.0));
+        self.moves.push(&mut self.response, self.snapshot, mapping.filter(|_| hub.is_some()));
+        let number = hub.map_or(0, |hub| self.hub_number(hub));
+        self.response.hub_numbers.push(number);
+        self.response.epochs.push(mapping.map_or(0, |mapping| mapping.epoch.0));
+        self.response.revisions.push(mapping.map_or(0, |mapping| mapping.revision.0));
     }
 
-    /// Number of a hub in the answer's table; a new one is added.
-    fn number_of(&mut self, hub: HubNo) -> u32 {
+    /// Returns the hub's 1-based index in the response's hub table, and adds the hub if needed.
+    fn hub_number(&mut self, hub: HubNo) -> u32 {
         if let Some((last, number)) = self.last_hub
             && last == hub
         {
             return number;
         }
-        let hubs = &mut self.answer.hubs;
+        let hubs = &mut self.response.hubs;
         let topology = self.snapshot.topology();
         let number = *self.hub_numbers.entry(hub).or_insert_with(|| {
             let found = topology.hub(hub);

@@ -1,4 +1,4 @@
-//! The moves that devices are in, as lookups tell them.
+//! Adds migration details (`Move`) to lookup responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,45 +9,44 @@ use berth_proto::convert::move_message;
 use berth_proto::v1::{BatchLookupResponse, Move};
 use berth_store::machine::Snapshot;
 
-/// When a caller looks a device up again that may be on its other hub at any moment: often enough to be told soon, and
-/// seldom enough that a population on its way is no storm of lookups.
-const RETRY_IN_MOVE: Duration = Duration::from_secs(1);
+/// Suggested lookup interval for a device that can change hubs at any moment. It balances prompt updates
+/// against the load from a large migration.
+const MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The move that a device is in.
-pub(super) fn move_of(snapshot: &Snapshot, mapping: &Mapping) -> Option<Move> {
-    move_message(snapshot.topology(), snapshot.migrations(), mapping, Some(RETRY_IN_MOVE))
+pub(super) fn current_move(snapshot: &Snapshot, mapping: &Mapping) -> Option<Move> {
+    move_message(snapshot.topology(), snapshot.migrations(), mapping, Some(MOVE_POLL_INTERVAL))
 }
 
-/// The moves of a batch, each of which stands in the answer once.
+/// Deduplicates the moves in a batch response.
 #[derive(Default)]
 pub(super) struct BatchMoves {
     numbers: BTreeMap<(MigrationNo, HubNo, HubNo, MemberPhase), u32>,
 }
 
 impl BatchMoves {
-    /// Tells the move of the next device of the batch. Until the first one that is in a move there is nothing to tell.
-    pub(super) fn put(
+    /// Appends the next device's move. `move_numbers` stays empty until the first device that has a move.
+    pub(super) fn push(
         &mut self,
-        answer: &mut BatchLookupResponse,
+        response: &mut BatchLookupResponse,
         snapshot: &Snapshot,
         mapping: Option<&Mapping>,
     ) {
-        let number = mapping.and_then(|mapping| self.number_of(&mut answer.moves, snapshot, mapping));
-        if number.is_some() || !answer.move_numbers.is_empty() {
-            answer.move_numbers.resize(answer.epochs.len(), 0);
-            answer.move_numbers.push(number.unwrap_or(0));
+        let number = mapping.and_then(|mapping| self.move_number(&mut response.moves, snapshot, mapping));
+        if number.is_some() || !response.move_numbers.is_empty() {
+            response.move_numbers.resize(response.epochs.len(), 0);
+            response.move_numbers.push(number.unwrap_or(0));
         }
     }
 
-    /// Number of the move in the answer's table; a new one is added.
-    fn number_of(&mut self, moves: &mut Vec<Move>, snapshot: &Snapshot, mapping: &Mapping) -> Option<u32> {
+    /// Returns the move's 1-based index in `moves`, and adds it if needed.
+    fn move_number(&mut self, moves: &mut Vec<Move>, snapshot: &Snapshot, mapping: &Mapping) -> Option<u32> {
         let member = mapping.member?;
         let mode = snapshot.migrations().get(member.migration)?.spec.mode;
         let key = (member.migration, member.source, member.target, member.phase(mode, mapping.hub?));
         if let Some(number) = self.numbers.get(&key) {
             return Some(*number);
         }
-        moves.push(move_of(snapshot, mapping)?);
+        moves.push(current_move(snapshot, mapping)?);
         let number = u32::try_from(moves.len()).unwrap_or(u32::MAX);
         self.numbers.insert(key, number);
         Some(number)

@@ -1,4 +1,4 @@
-//! Finding what a caller names.
+//! Resolves the device and topology names in requests.
 
 use std::time::Duration;
 
@@ -12,29 +12,29 @@ use berth_store::machine::Snapshot;
 
 use crate::directory::data_loss;
 
-/// An unknown or unassigned device may turn up with the next import: a caller should ask again soon.
-const REMEMBER_ABSENT: Duration = Duration::from_secs(5);
-/// A device that is being assigned is there within seconds.
-const REMEMBER_ENROLLING: Duration = Duration::from_secs(1);
-/// Disabled and failed devices wait for people.
-const REMEMBER_DISABLED: Duration = Duration::from_secs(30);
+/// Short, because the next import can add or assign the device.
+const ABSENT_TTL: Duration = Duration::from_secs(5);
+/// Enrollment completes within seconds.
+const ENROLLING_TTL: Duration = Duration::from_secs(1);
+/// Disabled and failed devices change only when an operator acts.
+const DISABLED_TTL: Duration = Duration::from_secs(30);
 
-/// A device, by one of its names.
+/// Identifies a device by its device ID or its registration ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Named {
+pub(super) enum DeviceKey {
     Device(DeviceId),
     Registration { id: RegistrationId, scope: Option<ScopeName> },
 }
 
-/// A device that was looked for.
+/// The result of resolving a [`DeviceKey`].
 #[derive(Debug, Clone)]
-pub(super) struct Found {
-    /// The device ID, or the registration ID where no device has it.
+pub(super) struct DeviceEntry {
+    /// The device ID, or the registration ID if no device matches it.
     pub(super) name: String,
     pub(super) mapping: Option<Mapping>,
 }
 
-impl Named {
+impl DeviceKey {
     pub(super) fn device(text: &str) -> Result<Self, ApiError> {
         DeviceId::parse(text).map(Self::Device).map_err(|error| ApiError::invalid("device_id", error))
     }
@@ -51,30 +51,29 @@ impl Named {
         Ok(Self::Registration { id, scope })
     }
 
-    /// Looks for the device.
-    pub(super) fn find(&self, snapshot: &Snapshot) -> Result<Found, ApiError> {
+    pub(super) fn find(&self, snapshot: &Snapshot) -> Result<DeviceEntry, ApiError> {
         match self {
             Self::Device(id) => {
                 let mapping = snapshot.device(id).map_err(|damage| data_loss(&damage))?;
-                Ok(Found { name: id.to_string(), mapping })
+                Ok(DeviceEntry { name: id.to_string(), mapping })
             }
             Self::Registration { id, scope } => {
                 let scope = scope.as_ref().map(|name| scope_no(snapshot, name)).transpose()?;
-                let mut found = snapshot.registered(id, scope).map_err(|damage| data_loss(&damage))?;
-                match (found.pop(), found.is_empty()) {
-                    (None, _) => Ok(Found { name: id.to_string(), mapping: None }),
+                let mut matches = snapshot.registered(id, scope).map_err(|damage| data_loss(&damage))?;
+                match (matches.pop(), matches.is_empty()) {
+                    (None, _) => Ok(DeviceEntry { name: id.to_string(), mapping: None }),
                     (Some((_, device, mapping)), true) => {
-                        Ok(Found { name: device.to_string(), mapping: Some(mapping) })
+                        Ok(DeviceEntry { name: device.to_string(), mapping: Some(mapping) })
                     }
                     (Some(last), false) => {
-                        Err(ambiguous(snapshot, id, found.iter().chain([&last]).map(|f| f.0)))
+                        Err(ambiguous(snapshot, id, matches.iter().chain([&last]).map(|f| f.0)))
                     }
                 }
             }
         }
     }
 
-    /// The error that says that nothing has this name.
+    /// Returns the "not found" error for this key.
     pub(super) fn unknown(&self) -> ApiError {
         match self {
             Self::Device(id) => Rejection::DeviceUnknown { device: id.to_string() }.into(),
@@ -93,15 +92,15 @@ fn ambiguous(snapshot: &Snapshot, id: &RegistrationId, scopes: impl Iterator<Ite
     ApiError::RegistrationAmbiguous { registration: id.to_string(), scopes }
 }
 
-/// Why there is no hub to call, and how long that may be remembered; `None` where there is one.
+/// If the device has no usable hub, returns the reason and how long a client may cache it.
 pub(super) fn negative(mapping: Option<&Mapping>) -> Option<(NegativeKind, Duration)> {
     match mapping.map(|mapping| mapping.status) {
         Some(Status::Assigned) => None,
-        None => Some((NegativeKind::Unknown, REMEMBER_ABSENT)),
-        Some(Status::Unassigned) => Some((NegativeKind::Unassigned, REMEMBER_ABSENT)),
-        Some(Status::Enrolling) => Some((NegativeKind::Enrolling, REMEMBER_ENROLLING)),
-        Some(Status::Disabled) => Some((NegativeKind::Disabled, REMEMBER_DISABLED)),
-        Some(Status::Failed) => Some((NegativeKind::Failed, REMEMBER_DISABLED)),
+        None => Some((NegativeKind::Unknown, ABSENT_TTL)),
+        Some(Status::Unassigned) => Some((NegativeKind::Unassigned, ABSENT_TTL)),
+        Some(Status::Enrolling) => Some((NegativeKind::Enrolling, ENROLLING_TTL)),
+        Some(Status::Disabled) => Some((NegativeKind::Disabled, DISABLED_TTL)),
+        Some(Status::Failed) => Some((NegativeKind::Failed, DISABLED_TTL)),
     }
 }
 
@@ -120,7 +119,7 @@ pub(super) fn scope_no(snapshot: &Snapshot, name: &ScopeName) -> Result<ScopeNo,
     scope.map(|scope| scope.no).ok_or_else(|| unknown(ObjectKind::Scope, name))
 }
 
-/// The error of a name that no object has.
+/// Returns the "not found" error for a topology object.
 pub(super) fn unknown(kind: ObjectKind, name: impl ToString) -> ApiError {
     Rejection::Unknown { kind, name: name.to_string() }.into()
 }

@@ -1,4 +1,5 @@
-//! What a caller saw at a hub: the epoch rule, the way to the leader, and the answer.
+//! Handles a client's report about a device at a hub. Any node checks the epoch. If the report contradicts
+//! the current mapping, the leader verifies it with Azure.
 
 use std::time::Duration;
 
@@ -6,42 +7,42 @@ use berth_core::{DeviceId, Epoch, HubName, Mapping, Rejection};
 use berth_proto::convert::{Consistency, absence_message, drift_message, duration_message, known_kind};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
-use berth_proto::v1::report_response::Result as Answer;
+use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding, ReportRequest, ReportResponse};
 use berth_store::machine::Snapshot;
 
 use super::Api;
-use super::lookup::{negative_message, result_of};
-use super::names::{self, Named};
-use crate::directory::{Fresh, data_loss};
+use super::lookup::{lookup_result, negative_message};
+use super::names::{self, DeviceKey};
+use crate::directory::{FreshSnapshot, data_loss};
 use crate::raft::Role;
 use crate::reconcile::{Finding, Found, no_leave};
 
-/// A legal report.
-struct Report {
+/// A validated report.
+struct DeviceReport {
     device: DeviceId,
     hub: HubName,
     epoch: Epoch,
     observation: HubObservation,
 }
 
-impl Report {
-    fn read(asked: &ReportRequest) -> Result<Self, ApiError> {
-        let observation = known_kind("observation", asked.observation)
+impl DeviceReport {
+    fn parse(request: &ReportRequest) -> Result<Self, ApiError> {
+        let observation = known_kind("observation", request.observation)
             .map_err(|problem| ApiError::invalid("observation", problem))?;
         if observation == HubObservation::Unspecified {
-            return Err(ApiError::invalid("observation", "is missing; say what was seen at the hub"));
+            return Err(ApiError::invalid("observation", "is missing; specify what the hub returned"));
         }
         Ok(Self {
-            device: DeviceId::parse(&asked.device_id).map_err(|e| ApiError::invalid("device_id", e))?,
-            hub: HubName::parse(&asked.hub).map_err(|e| ApiError::invalid("hub", e))?,
-            epoch: Epoch(asked.epoch),
+            device: DeviceId::parse(&request.device_id).map_err(|e| ApiError::invalid("device_id", e))?,
+            hub: HubName::parse(&request.hub).map_err(|e| ApiError::invalid("hub", e))?,
+            epoch: Epoch(request.epoch),
             observation,
         })
     }
 
-    /// What can be said of the report without Azure; `None` where Azure has to be asked.
-    fn without_azure(
+    /// Returns the finding if the directory alone determines it, or `None` if Azure must be queried.
+    fn local_finding(
         &self,
         snapshot: &Snapshot,
         mapping: &Mapping,
@@ -56,16 +57,16 @@ impl Report {
         }
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| &hub.name);
         if !hub.is_some_and(|hub| hub.same_hub(&self.hub)) {
-            let told = hub.map_or("no hub", HubName::as_str);
+            let expected = hub.map_or("no hub", HubName::as_str);
             let problem = format!(
-                "`{}` is not the hub of epoch {}, which is {told}; report what was called",
+                "`{}` is not the hub of epoch {}, which is {expected}; report the hub that you called",
                 self.hub, self.epoch
             );
             return Err(ApiError::invalid("hub", problem));
         }
         match self.observation {
             HubObservation::NotFound | HubObservation::Disabled => Ok(None),
-            // A device that is not connected is where it is all the same.
+            // An offline device is still registered at its hub.
             HubObservation::Ok | HubObservation::Offline | HubObservation::Unspecified => {
                 Ok(Some(ReportFinding::NothingToCheck))
             }
@@ -73,142 +74,156 @@ impl Report {
     }
 }
 
-/// A report beside the mapping that it is about.
-struct Weighed {
-    report: Report,
+/// A report and the current mapping of its device.
+struct CheckedReport {
+    report: DeviceReport,
     mapping: Mapping,
-    fresh: Fresh,
-    /// What is to be said of it, where Azure need not be asked.
-    settled: Option<ReportFinding>,
+    fresh: FreshSnapshot,
+    /// Set if no Azure query is needed.
+    local_finding: Option<ReportFinding>,
 }
 
 impl Api {
-    /// Takes a report of a caller, on any node.
-    pub(super) async fn take_report(&self, asked: ReportRequest) -> Result<ReportResponse, ApiError> {
-        let weighed = self.weigh(&asked).await?;
-        let Weighed { report, mapping, fresh, settled } = &weighed;
-        if let Some(finding) = settled {
-            return Ok(self.answer_settled(&weighed, *finding));
+    /// Handles a client's report on any node.
+    pub(super) async fn handle_report(&self, request: ReportRequest) -> Result<ReportResponse, ApiError> {
+        let checked = self.check_report(&request).await?;
+        let CheckedReport { report, mapping, fresh, local_finding } = &checked;
+        if let Some(finding) = local_finding {
+            return Ok(self.local_report_response(&checked, *finding));
         }
         if fresh.role == Role::Leader {
-            let found = self.reconciler.verify(&report.device, report.epoch).await;
-            return self.answer_report(&report.device, report.epoch, found).await;
+            let verification = self.reconciler.verify(&report.device, report.epoch).await;
+            return self.verified_report_response(&report.device, report.epoch, verification).await;
         }
         match self.reconciler.without_leader(&fresh.snapshot, &report.device, mapping) {
-            Some(found) => Ok(self.answer_at(fresh, &report.device, mapping, found)),
+            Some(verification) => Ok(self.report_response(fresh, &report.device, mapping, verification)),
             None => {
-                // What was read need not be held while the leader is waited for.
-                drop(weighed);
-                self.reconciler.send_on(asked).await
+                // Release the snapshot before waiting for the leader.
+                drop(checked);
+                self.reconciler.send_on(request).await
             }
         }
     }
 
-    /// Takes a report that another node has sent on, and does not send it on again.
-    pub(super) async fn take_peers_report(
+    /// Handles a report from a peer. Never forwards it again.
+    pub(super) async fn handle_forwarded_report(
         &self,
-        asked: &ReportRequest,
+        request: &ReportRequest,
     ) -> Result<peer::ForwardResponse, ApiError> {
-        let weighed = self.weigh(asked).await?;
-        let (answer, no_leave) = match weighed.settled {
-            Some(finding) => (self.answer_settled(&weighed, finding), None),
-            None if weighed.fresh.role == Role::Leader => {
-                let Report { device, epoch, .. } = weighed.report;
-                let found = self.reconciler.verify(&device, epoch).await;
-                let no_leave = no_leave(&found);
-                (self.answer_report(&device, epoch, found).await?, no_leave)
+        let checked = self.check_report(request).await?;
+        let (response, no_leave) = match checked.local_finding {
+            Some(finding) => (self.local_report_response(&checked, finding), None),
+            None if checked.fresh.role == Role::Leader => {
+                let DeviceReport { device, epoch, .. } = checked.report;
+                let verification = self.reconciler.verify(&device, epoch).await;
+                let no_leave = no_leave(&verification);
+                (self.verified_report_response(&device, epoch, verification).await?, no_leave)
             }
             None => return Err(ApiError::NotLeader { leader: None }),
         };
-        let answer = Some(peer::forward_response::Answer::Report(answer));
-        Ok(peer::ForwardResponse { answer, no_leave })
+        let response = Some(peer::forward_response::Answer::Report(response));
+        Ok(peer::ForwardResponse { answer: response, no_leave })
     }
 
-    async fn weigh(&self, asked: &ReportRequest) -> Result<Weighed, ApiError> {
-        let report = Report::read(asked)?;
+    async fn check_report(&self, request: &ReportRequest) -> Result<CheckedReport, ApiError> {
+        let report = DeviceReport::parse(request)?;
         let fresh = self.directory.barrier().await?;
-        let Some(mapping) = mapping_of(&fresh.snapshot, &report.device)? else {
-            return Err(unknown(&report.device));
+        let Some(mapping) = find_mapping(&fresh.snapshot, &report.device)? else {
+            return Err(unknown_device(&report.device));
         };
-        let settled = report.without_azure(&fresh.snapshot, &mapping)?;
-        Ok(Weighed { report, mapping, fresh, settled })
+        let local_finding = report.local_finding(&fresh.snapshot, &mapping)?;
+        Ok(CheckedReport { report, mapping, fresh, local_finding })
     }
 
-    fn answer_settled(&self, weighed: &Weighed, finding: ReportFinding) -> ReportResponse {
-        let Weighed { report, mapping, fresh, .. } = weighed;
+    fn local_report_response(&self, checked: &CheckedReport, finding: ReportFinding) -> ReportResponse {
+        let CheckedReport { report, mapping, fresh, .. } = checked;
         ReportResponse {
             header: Some(self.header(fresh)),
-            result: Some(mapped(&fresh.snapshot, &report.device, mapping)),
+            result: Some(mapping_result(&fresh.snapshot, &report.device, mapping)),
             finding: finding as i32,
             ..Default::default()
         }
     }
 
-    async fn answer_report(
+    async fn verified_report_response(
         &self,
         device: &DeviceId,
         epoch: Epoch,
-        mut found: Found,
+        mut verification: Found,
     ) -> Result<ReportResponse, ApiError> {
         let fresh = self.directory.read(Consistency::Local).await?;
-        let Some(mapping) = mapping_of(&fresh.snapshot, device)? else { return Err(unknown(device)) };
-        // The device may have changed after it was verified, and what was found is not about what it is now.
-        if mapping.epoch != epoch && found.finding != Finding::Changed {
-            found = Found { finding: Finding::Superseded, again_after: Duration::ZERO };
+        let Some(mapping) = find_mapping(&fresh.snapshot, device)? else {
+            return Err(unknown_device(device));
+        };
+        // The finding is obsolete if another write changed the device after the verification.
+        if mapping.epoch != epoch && verification.finding != Finding::Changed {
+            verification = Found { finding: Finding::Superseded, again_after: Duration::ZERO };
         }
-        Ok(self.answer_at(&fresh, device, &mapping, found))
+        Ok(self.report_response(&fresh, device, &mapping, verification))
     }
 
-    /// What was found, as an answer read at this revision.
-    fn answer_at(&self, fresh: &Fresh, device: &DeviceId, mapping: &Mapping, found: Found) -> ReportResponse {
-        let again_after = (!found.again_after.is_zero()).then(|| duration_message(found.again_after));
-        let mut answer = ReportResponse {
+    fn report_response(
+        &self,
+        fresh: &FreshSnapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+        verification: Found,
+    ) -> ReportResponse {
+        let again_after =
+            (!verification.again_after.is_zero()).then(|| duration_message(verification.again_after));
+        let mut response = ReportResponse {
             header: Some(self.header(fresh)),
-            result: Some(mapped(&fresh.snapshot, device, mapping)),
+            result: Some(mapping_result(&fresh.snapshot, device, mapping)),
             retry_after: again_after,
             ..ReportResponse::default()
         };
-        let (finding, drift) = match found.finding {
+        let (finding, drift) = match verification.finding {
             Finding::Confirmed => (ReportFinding::Confirmed, None),
             Finding::Changed => (ReportFinding::Changed, None),
             Finding::Superseded => (ReportFinding::Stale, None),
             Finding::Drift(drift) => (ReportFinding::Drift, Some(drift)),
             Finding::Negative { kind, drift } => {
-                let negative = Some((absence_message(kind), found.again_after.max(Duration::from_secs(1))));
-                answer.result = Some(Answer::Negative(negative_message(negative, Some(mapping), true)));
+                let negative =
+                    Some((absence_message(kind), verification.again_after.max(Duration::from_secs(1))));
+                response.result =
+                    Some(ReportResult::Negative(negative_message(negative, Some(mapping), true)));
                 (ReportFinding::Negative, drift)
             }
             Finding::NotVerified { problem, .. } => {
-                answer.problem = problem;
+                response.problem = problem;
                 (ReportFinding::NotVerified, None)
             }
         };
-        answer.finding = finding as i32;
+        response.finding = finding as i32;
         if let Some(drift) = drift {
-            answer.drift = drift_message(drift.class) as i32;
-            answer.other_hub = drift.theirs.hub.map(|hub| hub.to_string()).unwrap_or_default();
+            response.drift = drift_message(drift.class) as i32;
+            response.other_hub = drift.theirs.hub.map(|hub| hub.to_string()).unwrap_or_default();
         }
-        answer
+        response
     }
 }
 
-/// The error of a device that the directory does not have.
-fn unknown(device: &DeviceId) -> ApiError {
+fn unknown_device(device: &DeviceId) -> ApiError {
     let (kind, remember_for) = names::negative(None).unwrap_or_default();
     ApiError::NoHub { device: device.to_string(), kind, epoch: 0, remember_for }
 }
 
-fn mapping_of(snapshot: &Snapshot, device: &DeviceId) -> Result<Option<Mapping>, ApiError> {
+fn find_mapping(snapshot: &Snapshot, device: &DeviceId) -> Result<Option<Mapping>, ApiError> {
     snapshot.device(device).map_err(|damage| data_loss(&damage))
 }
 
-/// The mapping as an answer: a hub to call, or why there is none.
-fn mapped(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Answer {
+/// Returns the device's hub, or the reason that it has none.
+fn mapping_result(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> ReportResult {
     match names::negative(Some(mapping)) {
-        None => Answer::Found(result_of(snapshot, &Named::Device(device.clone()), device.as_str(), mapping)),
+        None => ReportResult::Found(lookup_result(
+            snapshot,
+            &DeviceKey::Device(device.clone()),
+            device.as_str(),
+            mapping,
+        )),
         Some((kind, remember_for)) => {
             let negative: Option<(NegativeKind, Duration)> = Some((kind, remember_for));
-            Answer::Negative(negative_message(negative, Some(mapping), true))
+            ReportResult::Negative(negative_message(negative, Some(mapping), true))
         }
     }
 }
@@ -222,9 +237,9 @@ mod tests {
     use crate::run::tests::asking::Asking;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_was_found_of_an_epoch_is_not_said_of_the_next_one() {
-        let mut stage = Asking::start().await;
-        let (device, then) = (DeviceId::parse("d-1").unwrap(), stage.assign("d-1", 0).await);
+    async fn finding_for_old_epoch_is_reported_as_stale() {
+        let mut bed = Asking::start().await;
+        let (device, old_epoch) = (DeviceId::parse("d-1").unwrap(), bed.assign("d-1", 0).await);
         let drift = Drift { class: DriftClass::Pending, ours: Side::default(), theirs: Side::default() };
         let findings = [
             (Finding::Confirmed, ReportFinding::Confirmed),
@@ -235,28 +250,38 @@ mod tests {
                 ReportFinding::NotVerified,
             ),
         ];
-        let found =
+        let verification =
             |finding: &Finding| Found { finding: finding.clone(), again_after: Duration::from_secs(5) };
-        for (finding, told) in &findings {
-            let answer = stage.api().answer_report(&device, then, found(finding)).await.unwrap();
-            assert_eq!((answer.finding(), answer.retry_after.is_some()), (*told, true), "{answer:?}");
-        }
-        // It is moved after that was found, and before it is told.
-        let now = stage.assign("d-1", 1).await;
-        for (finding, _) in &findings {
-            let answer = stage.api().answer_report(&device, then, found(finding)).await.unwrap();
-            assert_eq!((answer.finding(), answer.retry_after), (ReportFinding::Stale, None), "{answer:?}");
-            assert!(
-                answer.problem.is_empty() && answer.other_hub.is_empty() && answer.drift == 0,
-                "{answer:?}"
+        for (finding, expected) in &findings {
+            let response =
+                bed.api().verified_report_response(&device, old_epoch, verification(finding)).await.unwrap();
+            assert_eq!(
+                (response.finding(), response.retry_after.is_some()),
+                (*expected, true),
+                "{response:?}"
             );
-            let Some(Answer::Found(mapped)) = answer.result else { panic!("{answer:?}") };
-            assert_eq!((mapped.hub.as_str(), mapped.epoch), ("hub-2.azure-devices.net", now.0));
         }
-        // Who changed it knows of the change.
+        // The device moves between the verification and the response.
+        let new_epoch = bed.assign("d-1", 1).await;
+        for (finding, _) in &findings {
+            let response =
+                bed.api().verified_report_response(&device, old_epoch, verification(finding)).await.unwrap();
+            assert_eq!(
+                (response.finding(), response.retry_after),
+                (ReportFinding::Stale, None),
+                "{response:?}"
+            );
+            assert!(
+                response.problem.is_empty() && response.other_hub.is_empty() && response.drift == 0,
+                "{response:?}"
+            );
+            let Some(ReportResult::Found(result)) = response.result else { panic!("{response:?}") };
+            assert_eq!((result.hub.as_str(), result.epoch), ("hub-2.azure-devices.net", new_epoch.0));
+        }
+        // `Changed` is kept, because the verification itself raised the epoch.
         let changed = Found { finding: Finding::Changed, again_after: Duration::ZERO };
-        let answer = stage.api().answer_report(&device, then, changed).await.unwrap();
-        assert_eq!(answer.finding(), ReportFinding::Changed);
-        stage.stop().await;
+        let response = bed.api().verified_report_response(&device, old_epoch, changed).await.unwrap();
+        assert_eq!(response.finding(), ReportFinding::Changed);
+        bed.stop().await;
     }
 }

@@ -1,4 +1,4 @@
-//! Walks over the devices of one revision: what listings and exports share.
+//! Filtered, resumable device scans for listings and exports.
 
 use std::collections::BTreeSet;
 
@@ -12,25 +12,24 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::names;
 
-/// Pages that one step looks at: about a million devices, a few tenths of a second.
+/// Storage pages per step: about a million devices, or a few hundred milliseconds.
 const STEP_PAGES_MAX: u32 = 20_000;
-/// Bytes of the devices that one step returns: with its header it stays below the longest answer.
+/// Keeps the response, including its header, within the message size limit.
 const STEP_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Which devices, in the numbers of one revision.
+/// A device filter whose names are resolved against one snapshot.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Filter {
+pub(super) struct ScanFilter {
     hubs: Option<BTreeSet<HubNo>>,
     statuses: Option<BTreeSet<Status>>,
     label_sets: Option<BTreeSet<LabelSetNo>>,
     scope: Option<ScopeNo>,
-    /// Tells filters apart; the same on every page.
+    /// Detects a page token that is used with a different filter.
     pub(super) hash: u64,
 }
 
-impl Filter {
-    /// Reads a filter against the names of one revision.
-    pub(super) fn read(snapshot: &Snapshot, message: Option<&v1::DeviceFilter>) -> Result<Self, ApiError> {
+impl ScanFilter {
+    pub(super) fn parse(snapshot: &Snapshot, message: Option<&v1::DeviceFilter>) -> Result<Self, ApiError> {
         let Some(message) = message else { return Ok(Self::default()) };
         let invalid =
             |field: &str, error: &dyn std::fmt::Display| ApiError::invalid(format!("filter.{field}"), error);
@@ -42,10 +41,13 @@ impl Filter {
         if !message.stamp.is_empty() {
             let name = StampName::parse(&message.stamp).map_err(|error| invalid("stamp", &error))?;
             let stamp = names::stamp_no(snapshot, &name)?;
-            let of_stamp = snapshot.topology().hubs().filter(|hub| hub.stamp == stamp).map(|hub| hub.no);
-            let asked = filter.hubs.take();
-            filter.hubs =
-                Some(of_stamp.filter(|hub| asked.as_ref().is_none_or(|asked| asked.contains(hub))).collect());
+            let stamp_hubs = snapshot.topology().hubs().filter(|hub| hub.stamp == stamp).map(|hub| hub.no);
+            let requested = filter.hubs.take();
+            filter.hubs = Some(
+                stamp_hubs
+                    .filter(|hub| requested.as_ref().is_none_or(|requested| requested.contains(hub)))
+                    .collect(),
+            );
         }
         if !message.statuses.is_empty() {
             let statuses = message.statuses.iter().map(|number| status_from(*number));
@@ -54,8 +56,8 @@ impl Filter {
             filter.statuses = Some(statuses.into_iter().flatten().collect());
         }
         if !message.labels.is_empty() {
-            let wanted = filter_labels(&message.labels)?;
-            let sets = snapshot.label_sets().filter(|(_, labels)| labels.contains_all(&wanted));
+            let required = filter_labels(&message.labels)?;
+            let sets = snapshot.label_sets().filter(|(_, labels)| labels.contains_all(&required));
             filter.label_sets = Some(sets.map(|(no, _)| no).collect());
         }
         if !message.scope.is_empty() {
@@ -65,7 +67,7 @@ impl Filter {
         Ok(filter)
     }
 
-    fn takes(&self, mapping: &Mapping) -> bool {
+    fn matches(&self, mapping: &Mapping) -> bool {
         self.hubs.as_ref().is_none_or(|hubs| mapping.hub.is_some_and(|hub| hubs.contains(&hub)))
             && self.statuses.as_ref().is_none_or(|statuses| statuses.contains(&mapping.status))
             && self.label_sets.as_ref().is_none_or(|sets| sets.contains(&mapping.labels))
@@ -73,47 +75,47 @@ impl Filter {
     }
 }
 
-/// Where a walk stands: the next row to look at.
+/// The next row to scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Place {
+pub(super) struct ScanCursor {
     pub(super) page: u32,
     pub(super) row: u32,
 }
 
-/// Looks at devices from `from` on, up to page `end`, until `count` are found or enough was done for one step.
-/// Returns them, and where to go on; `None` at the end.
+/// Scans from `from` up to storage page `end`. Stops early after `count` matches or at a step limit. Returns
+/// the matches and the next cursor, which is `None` at the end.
 pub(super) fn step(
     snapshot: &Snapshot,
-    filter: &Filter,
-    from: Place,
+    filter: &ScanFilter,
+    from: ScanCursor,
     end: u32,
     count: usize,
-) -> Result<(Vec<v1::Mapping>, Option<Place>), RowDamage> {
-    let (mut found, mut bytes) = (Vec::new(), 0usize);
-    let mut place = from;
+) -> Result<(Vec<v1::Mapping>, Option<ScanCursor>), RowDamage> {
+    let (mut devices, mut bytes) = (Vec::new(), 0usize);
+    let mut cursor = from;
     let last = from.page.saturating_add(STEP_PAGES_MAX).min(end);
-    while place.page < last {
+    while cursor.page < last {
         let (mut row, mut next_row) = (0u32, None);
-        snapshot.devices_in_page(place.page, |device, mapping| {
-            let here = row;
+        snapshot.devices_in_page(cursor.page, |device, mapping| {
+            let current = row;
             row += 1;
-            if here < place.row || next_row.is_some() {
+            if current < cursor.row || next_row.is_some() {
                 return;
             }
-            if found.len() >= count || bytes >= STEP_BYTES_MAX {
-                next_row = Some(here);
-            } else if filter.takes(&mapping) {
+            if devices.len() >= count || bytes >= STEP_BYTES_MAX {
+                next_row = Some(current);
+            } else if filter.matches(&mapping) {
                 let labels = snapshot.labels(mapping.labels);
                 let message =
                     mapping_message(snapshot.topology(), snapshot.migrations(), labels, device, &mapping);
                 bytes += message.encoded_len();
-                found.push(message);
+                devices.push(message);
             }
         })?;
         if let Some(row) = next_row {
-            return Ok((found, Some(Place { page: place.page, row })));
+            return Ok((devices, Some(ScanCursor { page: cursor.page, row })));
         }
-        place = Place { page: place.page + 1, row: 0 };
+        cursor = ScanCursor { page: cursor.page + 1, row: 0 };
     }
-    Ok((found, (place.page < end).then_some(place)))
+    Ok((devices, (cursor.page < end).then_some(cursor)))
 }

@@ -1,4 +1,4 @@
-//! The lookup service with two size limits: a single lookup has no business being as long as a batch.
+//! Gives `BatchLookup` a larger request size limit than the other lookup methods.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -8,10 +8,9 @@ use http::Request;
 use tonic::server::NamedService;
 use tower::Service;
 
-/// Path of the one method with long requests.
 const BATCH_PATH: &str = "/berth.v1.LookupService/BatchLookup";
 
-/// The lookup service under two limits.
+/// Routes each call to one of two servers, because tonic sets size limits per service.
 #[derive(Debug)]
 pub struct SizedLookup<T> {
     single: LookupServiceServer<T>,

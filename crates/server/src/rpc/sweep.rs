@@ -1,4 +1,4 @@
-//! Sweeps, as ReconcileService tells of them.
+//! The sweep methods of `ReconcileService`.
 
 use std::time::Duration;
 
@@ -8,59 +8,59 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::planned_place::Place;
 
-use super::answer::Asked;
-use super::reconcile::{scope_of, timestamp};
+use super::common::WriteContext;
+use super::reconcile::{optional_scope, timestamp};
 use super::{Api, names};
 use crate::reconcile::{NoSweep, SweepOrder, SweepPhase, SweepPlan, SweepReport, SweepState};
 
-/// Places of a plan that are told one by one.
-const PLACES_TOLD_MAX: usize = 1_000;
+/// Maximum number of hubs and scopes listed in a sweep plan.
+const PLAN_ENTRIES_MAX: usize = 1_000;
 
 impl Api {
-    pub(super) async fn start(
+    pub(super) async fn handle_start_sweep(
         &self,
         actor: String,
-        asked: &v1::StartSweepRequest,
+        request: &v1::StartSweepRequest,
     ) -> Result<v1::StartSweepResponse, ApiError> {
-        let change = Asked::read(actor, &asked.request_id, &asked.reason, asked.validate_only)?;
-        if !asked.scope.is_empty() && !asked.hub.is_empty() {
-            return Err(ApiError::invalid("hub", "is named beside a scope; name one of them, or neither"));
+        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
+        if !request.scope.is_empty() && !request.hub.is_empty() {
+            return Err(ApiError::invalid("hub", "cannot be combined with `scope`; set at most one of them"));
         }
-        let fresh = self.led().await?;
-        let scope = scope_of(&fresh.snapshot, &asked.scope)?;
-        let hub = match asked.hub.as_str() {
+        let fresh = self.leader_read().await?;
+        let scope = optional_scope(&fresh.snapshot, &request.scope)?;
+        let hub = match request.hub.as_str() {
             "" => None,
             name => {
                 let name = HubName::parse(name).map_err(|error| ApiError::invalid("hub", error))?;
                 Some(names::hub_no(&fresh.snapshot, &name)?)
             }
         };
-        let order = SweepOrder { scope, hub, request_id: change.request_id() };
+        let order = SweepOrder { scope, hub, request_id: write.request_id() };
         let plan = self.reconciler.sweep_plan(&fresh.snapshot, &order);
-        let takes_ms = plan.iter().map(SweepPlan::takes_ms).max().unwrap_or_default();
-        let calls = plan.iter().map(|place| place.pages).sum();
-        let sweep = match change.validate_only() {
+        let duration_ms = plan.iter().map(SweepPlan::takes_ms).max().unwrap_or_default();
+        let calls = plan.iter().map(|entry| entry.pages).sum();
+        let sweep = match write.validate_only() {
             true => None,
             false => match self.reconciler.start_sweep(order) {
                 Ok(report) => {
                     tracing::info!(
-                        who = change.actor(),
-                        reason = change.reason(),
+                        who = write.actor(),
+                        reason = write.reason(),
                         number = report.number,
                         "sweep requested"
                     );
                     Some(sweep_message(&report))
                 }
-                Err(NoSweep::NotLeader) => return Err(self.led_elsewhere()),
+                Err(NoSweep::NotLeader) => return Err(self.not_leader()),
                 Err(NoSweep::Running) => return Err(ApiError::SweepRunning),
             },
         };
         Ok(v1::StartSweepResponse {
             header: Some(self.header(&fresh)),
             sweep,
-            plan: plan.iter().take(PLACES_TOLD_MAX).map(place_message).collect(),
+            plan: plan.iter().take(PLAN_ENTRIES_MAX).map(plan_entry_message).collect(),
             calls,
-            takes: Some(duration_message(Duration::from_millis(takes_ms))),
+            takes: Some(duration_message(Duration::from_millis(duration_ms))),
         })
     }
 
@@ -71,28 +71,28 @@ impl Api {
         }
     }
 
-    pub(super) async fn cancel(
+    pub(super) async fn handle_cancel_sweep(
         &self,
         actor: String,
-        asked: &v1::CancelSweepRequest,
+        request: &v1::CancelSweepRequest,
     ) -> Result<v1::CancelSweepResponse, ApiError> {
-        let change = Asked::read(actor, "", &asked.reason, false)?;
-        let fresh = self.led().await?;
-        let number = (asked.number != 0).then_some(asked.number);
-        let Ok(report) = self.reconciler.cancel_sweep(number) else { return Err(self.led_elsewhere()) };
-        tracing::info!(who = change.actor(), reason = change.reason(), number, "sweep cancelled");
+        let write = WriteContext::parse(actor, "", &request.reason, false)?;
+        let fresh = self.leader_read().await?;
+        let number = (request.number != 0).then_some(request.number);
+        let Ok(report) = self.reconciler.cancel_sweep(number) else { return Err(self.not_leader()) };
+        tracing::info!(who = write.actor(), reason = write.reason(), number, "sweep cancelled");
         let sweep = report.as_ref().map(sweep_message);
         Ok(v1::CancelSweepResponse { header: Some(self.header(&fresh)), sweep })
     }
 
-    pub(super) async fn told_sweep(&self) -> Result<v1::GetSweepResponse, ApiError> {
-        let fresh = self.led().await?;
+    pub(super) async fn handle_get_sweep(&self) -> Result<v1::GetSweepResponse, ApiError> {
+        let fresh = self.leader_read().await?;
         let sweep = self.reconciler.sweep().as_ref().map(sweep_message);
         Ok(v1::GetSweepResponse { header: Some(self.header(&fresh)), sweep })
     }
 }
 
-fn place_message(plan: &SweepPlan) -> v1::PlannedPlace {
+fn plan_entry_message(plan: &SweepPlan) -> v1::PlannedPlace {
     let place = if plan.is_hub() { Place::Hub(plan.name.clone()) } else { Place::Scope(plan.name.clone()) };
     v1::PlannedPlace {
         place: Some(place),

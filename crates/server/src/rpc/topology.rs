@@ -1,7 +1,7 @@
-//! TopologyService.
+//! `TopologyService`: stamps, hubs, scopes, routes and their capacity.
 
+mod capacity;
 pub(super) mod pages;
-mod room;
 mod stored;
 
 use berth_core::{
@@ -21,17 +21,17 @@ use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
 use self::pages::{PAGE_SIZE_MAX, page, page_size};
-use super::answer::{Asked, actor_of, misfit};
+use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::{Api, names};
 use crate::directory::data_loss;
 
-/// The fields of a change, and its envelope.
-macro_rules! asked {
+/// Splits a write request into its message and its [`WriteContext`].
+macro_rules! parse_write {
     ($request:ident) => {{
-        let actor = actor_of(&$request);
-        let asked = $request.into_inner();
-        let change = Asked::read(actor, &asked.request_id, &asked.reason, asked.validate_only)?;
-        (asked, change)
+        let actor = request_actor(&$request);
+        let request = $request.into_inner();
+        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
+        (request, write)
     }};
 }
 
@@ -41,10 +41,10 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::CreateStampRequest>,
     ) -> Result<Response<v1::CreateStampResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = asked.stamp.as_ref().map(|stamp| stamp.name.clone()).unwrap_or_default();
-        let header = self.patch(&change, new_stamp(asked.stamp)?).await?;
-        let stamp = self.written(&change, |snapshot| stored::stamp(snapshot, &name));
+        let (request, write) = parse_write!(request);
+        let name = request.stamp.as_ref().map(|stamp| stamp.name.clone()).unwrap_or_default();
+        let header = self.patch(&write, new_stamp(request.stamp)?).await?;
+        let stamp = self.read_back(&write, |snapshot| stored::stamp(snapshot, &name));
         Ok(Response::new(v1::CreateStampResponse { header: Some(header), stamp }))
     }
 
@@ -52,9 +52,9 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::GetStampRequest>,
     ) -> Result<Response<v1::GetStampResponse>, Status> {
-        let asked = request.into_inner();
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
-        let find = |snapshot: &Snapshot| stored::stamp(snapshot, &asked.name);
+        let request = request.into_inner();
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let find = |snapshot: &Snapshot| stored::stamp(snapshot, &request.name);
         let (fresh, stamp) = self.directory.find(consistency, find).await?;
         Ok(Response::new(v1::GetStampResponse { header: Some(self.header(&fresh)), stamp: Some(stamp) }))
     }
@@ -63,11 +63,11 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::ListStampsRequest>,
     ) -> Result<Response<v1::ListStampsResponse>, Status> {
-        let asked = request.into_inner();
-        let fresh = self.directory.read(Consistency::from_message(asked.consistency.as_ref())?).await?;
+        let request = request.into_inner();
+        let fresh = self.directory.read(Consistency::from_message(request.consistency.as_ref())?).await?;
         let all = fresh.snapshot.topology().stamps().map(|stamp| (stamp.name.as_str(), stamp));
         let (stamps, next_page_token) =
-            page(all, asked.page_size, &asked.page_token, |_| true, stamp_message)?;
+            page(all, request.page_size, &request.page_token, |_| true, stamp_message)?;
         Ok(Response::new(v1::ListStampsResponse {
             header: Some(self.header(&fresh)),
             stamps,
@@ -79,11 +79,11 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::UpdateStampRequest>,
     ) -> Result<Response<v1::UpdateStampResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = asked.stamp.as_ref().map(|stamp| stamp.name.clone()).unwrap_or_default();
-        let patch = stamp_update(asked.stamp, asked.update_mask, asked.expected_revision)?;
-        let header = self.patch(&change, patch).await?;
-        let stamp = self.written(&change, |snapshot| stored::stamp(snapshot, &name));
+        let (request, write) = parse_write!(request);
+        let name = request.stamp.as_ref().map(|stamp| stamp.name.clone()).unwrap_or_default();
+        let patch = stamp_update(request.stamp, request.update_mask, request.expected_revision)?;
+        let header = self.patch(&write, patch).await?;
+        let stamp = self.read_back(&write, |snapshot| stored::stamp(snapshot, &name));
         Ok(Response::new(v1::UpdateStampResponse { header: Some(header), stamp }))
     }
 
@@ -91,9 +91,9 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::DeleteStampRequest>,
     ) -> Result<Response<v1::DeleteStampResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = StampName::parse(&asked.name).map_err(|error| ApiError::invalid("name", error))?;
-        let header = self.delete(&change, asked.expected_revision, ObjectRef::Stamp(name)).await?;
+        let (request, write) = parse_write!(request);
+        let name = StampName::parse(&request.name).map_err(|error| ApiError::invalid("name", error))?;
+        let header = self.delete(&write, request.expected_revision, ObjectRef::Stamp(name)).await?;
         Ok(Response::new(v1::DeleteStampResponse { header: Some(header) }))
     }
 
@@ -101,10 +101,10 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::CreateHubRequest>,
     ) -> Result<Response<v1::CreateHubResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = asked.hub.as_ref().map(|hub| hub.name.clone()).unwrap_or_default();
-        let header = self.patch(&change, new_hub(asked.hub)?).await?;
-        let hub = self.written(&change, |snapshot| stored::hub(snapshot, &name));
+        let (request, write) = parse_write!(request);
+        let name = request.hub.as_ref().map(|hub| hub.name.clone()).unwrap_or_default();
+        let header = self.patch(&write, new_hub(request.hub)?).await?;
+        let hub = self.read_back(&write, |snapshot| stored::hub(snapshot, &name));
         Ok(Response::new(v1::CreateHubResponse { header: Some(header), hub }))
     }
 
@@ -112,9 +112,9 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::GetHubRequest>,
     ) -> Result<Response<v1::GetHubResponse>, Status> {
-        let asked = request.into_inner();
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
-        let find = |snapshot: &Snapshot| stored::hub(snapshot, &asked.name);
+        let request = request.into_inner();
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let find = |snapshot: &Snapshot| stored::hub(snapshot, &request.name);
         let (fresh, hub) = self.directory.find(consistency, find).await?;
         Ok(Response::new(v1::GetHubResponse { header: Some(self.header(&fresh)), hub: Some(hub) }))
     }
@@ -123,16 +123,16 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::ListHubsRequest>,
     ) -> Result<Response<v1::ListHubsResponse>, Status> {
-        let asked = request.into_inner();
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
-        let find = |snapshot: &Snapshot| optional_stamp(snapshot, &asked.stamp);
+        let request = request.into_inner();
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let find = |snapshot: &Snapshot| optional_stamp(snapshot, &request.stamp);
         let (fresh, stamp) = self.directory.find(consistency, find).await?;
         let topology = fresh.snapshot.topology();
         let all = topology.hubs().map(|hub| (hub.name.as_str(), hub));
         let (hubs, next_page_token) = page(
             all,
-            asked.page_size,
-            &asked.page_token,
+            request.page_size,
+            &request.page_token,
             |hub| stamp.is_none_or(|stamp| hub.stamp == stamp),
             |hub| hub_message(topology, hub),
         )?;
@@ -143,11 +143,11 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::UpdateHubRequest>,
     ) -> Result<Response<v1::UpdateHubResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = asked.hub.as_ref().map(|hub| hub.name.clone()).unwrap_or_default();
-        let patch = hub_update(asked.hub, asked.update_mask, asked.expected_revision)?;
-        let header = self.patch(&change, patch).await?;
-        let hub = self.written(&change, |snapshot| stored::hub(snapshot, &name));
+        let (request, write) = parse_write!(request);
+        let name = request.hub.as_ref().map(|hub| hub.name.clone()).unwrap_or_default();
+        let patch = hub_update(request.hub, request.update_mask, request.expected_revision)?;
+        let header = self.patch(&write, patch).await?;
+        let hub = self.read_back(&write, |snapshot| stored::hub(snapshot, &name));
         Ok(Response::new(v1::UpdateHubResponse { header: Some(header), hub }))
     }
 
@@ -155,9 +155,9 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::DeleteHubRequest>,
     ) -> Result<Response<v1::DeleteHubResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = HubName::parse(&asked.name).map_err(|error| ApiError::invalid("name", error))?;
-        let header = self.delete(&change, asked.expected_revision, ObjectRef::Hub(name)).await?;
+        let (request, write) = parse_write!(request);
+        let name = HubName::parse(&request.name).map_err(|error| ApiError::invalid("name", error))?;
+        let header = self.delete(&write, request.expected_revision, ObjectRef::Hub(name)).await?;
         Ok(Response::new(v1::DeleteHubResponse { header: Some(header) }))
     }
 
@@ -165,10 +165,10 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::CreateScopeRequest>,
     ) -> Result<Response<v1::CreateScopeResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = asked.scope.as_ref().map(|scope| scope.name.clone()).unwrap_or_default();
-        let header = self.patch(&change, new_scope(asked.scope)?).await?;
-        let scope = self.written(&change, |snapshot| stored::scope(snapshot, &name));
+        let (request, write) = parse_write!(request);
+        let name = request.scope.as_ref().map(|scope| scope.name.clone()).unwrap_or_default();
+        let header = self.patch(&write, new_scope(request.scope)?).await?;
+        let scope = self.read_back(&write, |snapshot| stored::scope(snapshot, &name));
         Ok(Response::new(v1::CreateScopeResponse { header: Some(header), scope }))
     }
 
@@ -176,9 +176,9 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::GetScopeRequest>,
     ) -> Result<Response<v1::GetScopeResponse>, Status> {
-        let asked = request.into_inner();
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
-        let find = |snapshot: &Snapshot| stored::scope(snapshot, &asked.name);
+        let request = request.into_inner();
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let find = |snapshot: &Snapshot| stored::scope(snapshot, &request.name);
         let (fresh, scope) = self.directory.find(consistency, find).await?;
         Ok(Response::new(v1::GetScopeResponse { header: Some(self.header(&fresh)), scope: Some(scope) }))
     }
@@ -187,12 +187,12 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::ListScopesRequest>,
     ) -> Result<Response<v1::ListScopesResponse>, Status> {
-        let asked = request.into_inner();
-        let fresh = self.directory.read(Consistency::from_message(asked.consistency.as_ref())?).await?;
+        let request = request.into_inner();
+        let fresh = self.directory.read(Consistency::from_message(request.consistency.as_ref())?).await?;
         let topology = fresh.snapshot.topology();
         let all = topology.scopes().map(|scope| (scope.name.as_str(), scope));
         let message = |scope: &berth_core::Scope| scope_message(topology, scope);
-        let (scopes, next_page_token) = page(all, asked.page_size, &asked.page_token, |_| true, message)?;
+        let (scopes, next_page_token) = page(all, request.page_size, &request.page_token, |_| true, message)?;
         Ok(Response::new(v1::ListScopesResponse {
             header: Some(self.header(&fresh)),
             scopes,
@@ -204,11 +204,11 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::UpdateScopeRequest>,
     ) -> Result<Response<v1::UpdateScopeResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = asked.scope.as_ref().map(|scope| scope.name.clone()).unwrap_or_default();
-        let patch = scope_update(asked.scope, asked.update_mask, asked.expected_revision)?;
-        let header = self.patch(&change, patch).await?;
-        let scope = self.written(&change, |snapshot| stored::scope(snapshot, &name));
+        let (request, write) = parse_write!(request);
+        let name = request.scope.as_ref().map(|scope| scope.name.clone()).unwrap_or_default();
+        let patch = scope_update(request.scope, request.update_mask, request.expected_revision)?;
+        let header = self.patch(&write, patch).await?;
+        let scope = self.read_back(&write, |snapshot| stored::scope(snapshot, &name));
         Ok(Response::new(v1::UpdateScopeResponse { header: Some(header), scope }))
     }
 
@@ -216,9 +216,9 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::DeleteScopeRequest>,
     ) -> Result<Response<v1::DeleteScopeResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = ScopeName::parse(&asked.name).map_err(|error| ApiError::invalid("name", error))?;
-        let header = self.delete(&change, asked.expected_revision, ObjectRef::Scope(name)).await?;
+        let (request, write) = parse_write!(request);
+        let name = ScopeName::parse(&request.name).map_err(|error| ApiError::invalid("name", error))?;
+        let header = self.delete(&write, request.expected_revision, ObjectRef::Scope(name)).await?;
         Ok(Response::new(v1::DeleteScopeResponse { header: Some(header) }))
     }
 
@@ -226,10 +226,10 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::CreateRouteRequest>,
     ) -> Result<Response<v1::CreateRouteResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = asked.route.as_ref().map(|route| route.key.clone()).unwrap_or_default();
-        let header = self.patch(&change, new_route(asked.route)?).await?;
-        let route = self.written(&change, |snapshot| stored::route(snapshot, &name));
+        let (request, write) = parse_write!(request);
+        let name = request.route.as_ref().map(|route| route.key.clone()).unwrap_or_default();
+        let header = self.patch(&write, new_route(request.route)?).await?;
+        let route = self.read_back(&write, |snapshot| stored::route(snapshot, &name));
         Ok(Response::new(v1::CreateRouteResponse { header: Some(header), route }))
     }
 
@@ -237,9 +237,9 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::GetRouteRequest>,
     ) -> Result<Response<v1::GetRouteResponse>, Status> {
-        let asked = request.into_inner();
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
-        let find = |snapshot: &Snapshot| stored::route(snapshot, &asked.key);
+        let request = request.into_inner();
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let find = |snapshot: &Snapshot| stored::route(snapshot, &request.key);
         let (fresh, route) = self.directory.find(consistency, find).await?;
         Ok(Response::new(v1::GetRouteResponse { header: Some(self.header(&fresh)), route: Some(route) }))
     }
@@ -248,16 +248,16 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::ListRoutesRequest>,
     ) -> Result<Response<v1::ListRoutesResponse>, Status> {
-        let asked = request.into_inner();
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
-        let find = |snapshot: &Snapshot| optional_stamp(snapshot, &asked.stamp);
+        let request = request.into_inner();
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let find = |snapshot: &Snapshot| optional_stamp(snapshot, &request.stamp);
         let (fresh, stamp) = self.directory.find(consistency, find).await?;
         let topology = fresh.snapshot.topology();
         let all = topology.routes().map(|route| (route.key.as_str(), route));
         let (routes, next_page_token) = page(
             all,
-            asked.page_size,
-            &asked.page_token,
+            request.page_size,
+            &request.page_token,
             |route| stamp.is_none_or(|stamp| route.stamp == stamp),
             |route| route_message(topology, route),
         )?;
@@ -272,11 +272,11 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::UpdateRouteRequest>,
     ) -> Result<Response<v1::UpdateRouteResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = asked.route.as_ref().map(|route| route.key.clone()).unwrap_or_default();
-        let patch = route_update(asked.route, asked.update_mask, asked.expected_revision)?;
-        let header = self.patch(&change, patch).await?;
-        let route = self.written(&change, |snapshot| stored::route(snapshot, &name));
+        let (request, write) = parse_write!(request);
+        let name = request.route.as_ref().map(|route| route.key.clone()).unwrap_or_default();
+        let patch = route_update(request.route, request.update_mask, request.expected_revision)?;
+        let header = self.patch(&write, patch).await?;
+        let route = self.read_back(&write, |snapshot| stored::route(snapshot, &name));
         Ok(Response::new(v1::UpdateRouteResponse { header: Some(header), route }))
     }
 
@@ -284,18 +284,18 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::DeleteRouteRequest>,
     ) -> Result<Response<v1::DeleteRouteResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let name = RouteKey::parse(&asked.key).map_err(|error| ApiError::invalid("key", error))?;
-        let header = self.delete(&change, asked.expected_revision, ObjectRef::Route(name)).await?;
+        let (request, write) = parse_write!(request);
+        let name = RouteKey::parse(&request.key).map_err(|error| ApiError::invalid("key", error))?;
+        let header = self.delete(&write, request.expected_revision, ObjectRef::Route(name)).await?;
         Ok(Response::new(v1::DeleteRouteResponse { header: Some(header) }))
     }
 
     async fn apply(&self, request: Request<v1::ApplyRequest>) -> Result<Response<v1::ApplyResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let edit = desired_edit(asked.desired, asked.prune)?;
-        let (header, outcome) = self.change(&change, Command::Topology(edit)).await?;
+        let (request, write) = parse_write!(request);
+        let edit = desired_edit(request.desired, request.prune)?;
+        let (header, outcome) = self.execute(&write, Command::Topology(edit)).await?;
         let Outcome::TopologyEdited { diff, over, .. } = &outcome else {
-            return Err(misfit(&outcome).into());
+            return Err(unexpected_outcome(&outcome).into());
         };
         Ok(Response::new(v1::ApplyResponse {
             header: Some(header),
@@ -308,14 +308,16 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::SetStateRequest>,
     ) -> Result<Response<v1::SetStateResponse>, Status> {
-        let (asked, change) = asked!(request);
-        let state = state_from(asked.state).map_err(|problem| ApiError::invalid("state", problem))?;
+        let (request, write) = parse_write!(request);
+        let state = state_from(request.state).map_err(|problem| ApiError::invalid("state", problem))?;
         let state = state.ok_or_else(|| {
-            ApiError::invalid("state", "is not said; it is one of ACTIVE, CORDONED, DRAINING, OFFLINE")
+            ApiError::invalid("state", "is missing; use ACTIVE, CORDONED, DRAINING or OFFLINE")
         })?;
-        let edit = edit_of((Expect::Present, state_patch(asked.target, state)?));
-        let (header, outcome) = self.change(&change, Command::Topology(edit)).await?;
-        let Outcome::TopologyEdited { diff, .. } = &outcome else { return Err(misfit(&outcome).into()) };
+        let edit = single_edit((Expect::Present, state_patch(request.target, state)?));
+        let (header, outcome) = self.execute(&write, Command::Topology(edit)).await?;
+        let Outcome::TopologyEdited { diff, .. } = &outcome else {
+            return Err(unexpected_outcome(&outcome).into());
+        };
         let (state, changed) = (state_message(state) as i32, !diff.is_empty());
         Ok(Response::new(v1::SetStateResponse { header: Some(header), state, changed }))
     }
@@ -324,15 +326,15 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::GetCapacityRequest>,
     ) -> Result<Response<v1::GetCapacityResponse>, Status> {
-        let asked = request.into_inner();
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
-        let after = room::After::of_token(&asked.page_token)?;
-        let size = page_size(asked.page_size, (PAGE_SIZE_MAX, PAGE_SIZE_MAX))? as usize;
-        let find = |snapshot: &Snapshot| optional_stamp(snapshot, &asked.stamp);
+        let request = request.into_inner();
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let after = capacity::CapacityCursor::from_token(&request.page_token)?;
+        let size = page_size(request.page_size, (PAGE_SIZE_MAX, PAGE_SIZE_MAX))? as usize;
+        let find = |snapshot: &Snapshot| optional_stamp(snapshot, &request.stamp);
         let (fresh, stamp) = self.directory.find(consistency, find).await?;
-        let question = room::CapacityOf { stamp, after, size };
+        let query = capacity::CapacityQuery { stamp, after, size };
         let (stamps, hubs, next_page_token) =
-            fresh.snapshot.view(question).map_err(|damage| data_loss(&damage))?;
+            fresh.snapshot.view(query).map_err(|damage| data_loss(&damage))?;
         let header = Some(self.header(&fresh));
         Ok(Response::new(v1::GetCapacityResponse { header, stamps, hubs, next_page_token }))
     }
@@ -341,13 +343,14 @@ impl TopologyService for Api {
         &self,
         request: Request<v1::SuggestPlacementRequest>,
     ) -> Result<Response<v1::SuggestPlacementResponse>, Status> {
-        let asked = request.into_inner();
-        let wanted = room::wanted(&asked)?;
-        let consistency = Consistency::from_message(asked.consistency.as_ref())?;
+        let request = request.into_inner();
+        let placement = capacity::parse_placement(&request)?;
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let find = |snapshot: &Snapshot| {
-            let found =
-                snapshot.view(room::SuggestFor { wanted: &wanted }).map_err(|damage| data_loss(&damage))?;
-            found.map_err(ApiError::from)
+            let result = snapshot
+                .view(capacity::PlacementQuery { placement: &placement })
+                .map_err(|damage| data_loss(&damage))?;
+            result.map_err(ApiError::from)
         };
         let (fresh, placements) = self.directory.find(consistency, find).await?;
         Ok(Response::new(v1::SuggestPlacementResponse { header: Some(self.header(&fresh)), placements }))
@@ -355,31 +358,40 @@ impl TopologyService for Api {
 }
 
 impl Api {
-    async fn patch(&self, change: &Asked, patch: ExpectedPatch) -> Result<v1::ResponseHeader, ApiError> {
-        self.change(change, Command::Topology(edit_of(patch))).await.map(|(header, _)| header)
+    async fn patch(
+        &self,
+        write: &WriteContext,
+        patch: ExpectedPatch,
+    ) -> Result<v1::ResponseHeader, ApiError> {
+        self.execute(write, Command::Topology(single_edit(patch))).await.map(|(header, _)| header)
     }
 
     async fn delete(
         &self,
-        change: &Asked,
+        write: &WriteContext,
         revision: u64,
         object: ObjectRef,
     ) -> Result<v1::ResponseHeader, ApiError> {
         let expect = if revision == 0 { Expect::Present } else { Expect::At(Revision(revision)) };
         let edit = TopologyEdit { deletes: vec![(expect, object)], ..TopologyEdit::default() };
-        self.change(change, Command::Topology(edit)).await.map(|(header, _)| header)
+        self.execute(write, Command::Topology(edit)).await.map(|(header, _)| header)
     }
 
-    /// The object after a change; nothing where nothing was written, or where it is gone again already.
-    fn written<T>(&self, change: &Asked, find: impl FnOnce(&Snapshot) -> Result<T, ApiError>) -> Option<T> {
-        if change.validate_only() {
+    /// Reads an object after a write. Returns `None` after a dry run, or if the object has since been
+    /// deleted.
+    fn read_back<T>(
+        &self,
+        write: &WriteContext,
+        find: impl FnOnce(&Snapshot) -> Result<T, ApiError>,
+    ) -> Option<T> {
+        if write.validate_only() {
             return None;
         }
         find(&self.directory.newest()).ok()
     }
 }
 
-fn edit_of(patch: ExpectedPatch) -> TopologyEdit {
+fn single_edit(patch: ExpectedPatch) -> TopologyEdit {
     TopologyEdit { patches: vec![patch], ..TopologyEdit::default() }
 }
 

@@ -1,36 +1,36 @@
-//! What a process may have open. Connections must leave enough for log and pages, without which a node ends.
+//! Fits the connection limit to the open file limit. The node stops if storage runs out of file descriptors.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// What a node opens beside clients' connections: log, pages, checkpoints, snapshots, peers, probes and the hook.
-const OTHERS: usize = 1_024;
-/// So many clients can connect to whatever is left.
+/// Descriptors reserved for the log, checkpoints, snapshots, peers, probes and the hook.
+const RESERVED_DESCRIPTORS: usize = 1_024;
 const CONNECTIONS_MIN: usize = 16;
 
-/// Raises the limit of open files as far as the system lets this process, and gives how many of so many connections fit.
-pub(super) fn make_room(connections: usize) -> usize {
+/// Raises the soft limit of open files to the hard limit. Returns how many of `connections` fit under it.
+pub(super) fn raise_and_fit(connections: usize) -> usize {
     let limit = getrlimit(Resource::Nofile);
-    // Many shells and containers begin with 1,024, and let a process have far more.
+    // Many shells and containers set a soft limit of 1,024 and a much higher hard limit.
     if limit.current != limit.maximum
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
     {
-        tracing::warn!(%error, "the limit of open files stays as it is");
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
-    let fit = fitting(connections, getrlimit(Resource::Nofile).current);
-    if fit < connections {
+    let allowed = connection_limit(connections, getrlimit(Resource::Nofile).current);
+    if allowed < connections {
         tracing::warn!(
-            connections = fit,
+            connections = allowed,
             wanted = connections,
-            "fewer connections are taken than limits.connections says: raise this process's limit of open files (nofile)"
+            "accepting fewer connections than limits.connections; raise this process's limit of open \
+             files (nofile)"
         );
     }
-    fit
+    allowed
 }
 
-fn fitting(connections: usize, open_max: Option<u64>) -> usize {
+fn connection_limit(connections: usize, open_max: Option<u64>) -> usize {
     let open_max = open_max.map_or(usize::MAX, |max| usize::try_from(max).unwrap_or(usize::MAX));
-    // Of a small limit clients get half.
-    connections.min(open_max.saturating_sub(OTHERS).max(open_max / 2)).max(CONNECTIONS_MIN)
+    // If the limit is small, clients get half of it.
+    connections.min(open_max.saturating_sub(RESERVED_DESCRIPTORS).max(open_max / 2)).max(CONNECTIONS_MIN)
 }
 
 #[cfg(test)]
@@ -38,12 +38,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_room_for_files() {
-        assert_eq!(fitting(4_096, None), 4_096);
-        assert_eq!(fitting(4_096, Some(1 << 20)), 4_096);
-        assert_eq!(fitting(4_096, Some(4_096)), 3_072);
-        assert_eq!(fitting(4_096, Some(1_024)), 512);
-        assert_eq!(fitting(4_096, Some(8)), CONNECTIONS_MIN);
-        assert_eq!(fitting(40, Some(1_024)), 40);
+    fn connection_limit_reserves_descriptors() {
+        assert_eq!(connection_limit(4_096, None), 4_096);
+        assert_eq!(connection_limit(4_096, Some(1 << 20)), 4_096);
+        assert_eq!(connection_limit(4_096, Some(4_096)), 3_072);
+        assert_eq!(connection_limit(4_096, Some(1_024)), 512);
+        assert_eq!(connection_limit(4_096, Some(8)), CONNECTIONS_MIN);
+        assert_eq!(connection_limit(40, Some(1_024)), 40);
     }
 }

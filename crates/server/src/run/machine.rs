@@ -1,4 +1,4 @@
-//! The state machine as Raft's wiring sees it.
+//! Implements the Raft layer's [`MachineView`] for the store's state machine.
 
 use std::io;
 
@@ -14,16 +14,14 @@ use uuid::Uuid;
 use crate::raft::machine::SNAPSHOT_PART_BYTES_MAX;
 use crate::raft::{MachineView, SnapshotSink, SnapshotSource};
 
-/// Parts of a snapshot that are read ahead of the wire.
+/// Number of snapshot parts to read ahead of the network.
 const PARTS_AHEAD_MAX: usize = 2;
 
-/// Gives Raft's wiring what it asks of the state machine.
 pub struct MachineAdaptor {
     machine: Handle,
 }
 
 impl MachineAdaptor {
-    /// An adaptor for `machine`.
     pub fn new(machine: Handle) -> Self {
         Self { machine }
     }
@@ -60,11 +58,11 @@ impl MachineView for MachineAdaptor {
         let (machine, handle) = (self.machine.clone(), handle.clone());
         blocking(move || {
             let mut reader = machine.send_snapshot(&handle).map_err(io::Error::other)?;
-            let (parts, ahead) = mpsc::channel(PARTS_AHEAD_MAX);
-            // Reads block, so they have a thread of their own for as long as the snapshot travels.
+            let (sender, receiver) = mpsc::channel(PARTS_AHEAD_MAX);
+            // Reads block, so the transfer occupies one blocking thread.
             tokio::task::spawn_blocking(move || {
                 loop {
-                    let (part, ended) = match reader.next_chunk() {
+                    let (part, is_last) = match reader.next_chunk() {
                         Ok(Some(chunk)) => (Ok(Bytes::from(chunk)), false),
                         Ok(None) => (Ok(Bytes::from(reader.manifest().encode())), true),
                         Err(error) => (Err(io::Error::other(error)), true),
@@ -77,14 +75,13 @@ impl MachineView for MachineAdaptor {
                             Err(io::Error::other("a part of the snapshot is too large to send"))
                         }
                     });
-                    let ended = ended || part.is_err();
-                    // A receiver that has gone away wants no more.
-                    if parts.blocking_send(part).is_err() || ended {
+                    let is_last = is_last || part.is_err();
+                    if sender.blocking_send(part).is_err() || is_last {
                         return;
                     }
                 }
             });
-            Ok(ReceiverStream::new(ahead).boxed())
+            Ok(ReceiverStream::new(receiver).boxed())
         })
     }
 
@@ -99,34 +96,34 @@ impl MachineView for MachineAdaptor {
     ) -> BoxFuture<'static, io::Result<Box<dyn SnapshotSink>>> {
         let machine = self.machine.clone();
         blocking(move || {
-            let receiving = machine.receive_snapshot().map_err(io::Error::other)?;
-            Ok(Box::new(Sink { receiving: Some(receiving) }) as Box<dyn SnapshotSink>)
+            let writer = machine.receive_snapshot().map_err(io::Error::other)?;
+            Ok(Box::new(DiskSink { writer: Some(writer) }) as Box<dyn SnapshotSink>)
         })
     }
 
     fn drop_received(&self, handle: SnapshotHandle) -> BoxFuture<'static, ()> {
         let machine = self.machine.clone();
         let dropped = tokio::task::spawn_blocking(move || machine.drop_received(&handle));
-        // Should its thread end, the next snapshot takes its place.
+        // If the task fails, the next snapshot replaces this one.
         dropped.map(drop).boxed()
     }
 }
 
-/// A snapshot on its way to disk.
-struct Sink {
-    /// Away while a part is being written.
-    receiving: Option<Receiving>,
+/// Writes an incoming snapshot to disk.
+struct DiskSink {
+    /// `None` while a part is being written, and after a failed write.
+    writer: Option<Receiving>,
 }
 
-impl SnapshotSink for Sink {
+impl SnapshotSink for DiskSink {
     fn write(&mut self, part: Bytes) -> BoxFuture<'_, io::Result<()>> {
         async move {
-            let mut receiving = self.receiving.take().ok_or_else(broken)?;
+            let mut writer = self.writer.take().ok_or_else(earlier_write_failed)?;
             let written = blocking(move || {
-                receiving.write(part.into()).map_err(io::Error::other)?;
-                Ok(receiving)
+                writer.write(part.into()).map_err(io::Error::other)?;
+                Ok(writer)
             });
-            self.receiving = Some(written.await?);
+            self.writer = Some(written.await?);
             Ok(())
         }
         .boxed()
@@ -134,18 +131,18 @@ impl SnapshotSink for Sink {
 
     fn finish(mut self: Box<Self>) -> BoxFuture<'static, io::Result<SnapshotHandle>> {
         async move {
-            let receiving = self.receiving.take().ok_or_else(broken)?;
-            blocking(move || receiving.finish().map_err(io::Error::other)).await
+            let writer = self.writer.take().ok_or_else(earlier_write_failed)?;
+            blocking(move || writer.finish().map_err(io::Error::other)).await
         }
         .boxed()
     }
 }
 
-fn broken() -> io::Error {
+fn earlier_write_failed() -> io::Error {
     io::Error::other("an earlier part of this snapshot could not be written")
 }
 
-/// Runs file work off the async workers.
+/// Runs file I/O on the blocking pool.
 fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> BoxFuture<'static, io::Result<T>> {

@@ -1,4 +1,5 @@
-//! Opening a data directory: lock, identity, log, pages; and fetching the pages from a peer where they are lost.
+//! Opens a data directory: lock, identity, log and checkpoint pages. Fetches the pages from a peer if they
+//! are lost.
 
 use std::io;
 use std::sync::Arc;
@@ -18,23 +19,18 @@ use crate::raft::node::ClusterSeed;
 use crate::raft::{Clock, Dial, RaftStartError, SystemClock, TcpDial};
 use crate::reconcile::Authority;
 
-/// How long a directory that is in use is waited for.
-const LET_GO_MAX: Duration = Duration::from_secs(2);
-/// Between two tries.
-const LET_GO_PAUSE: Duration = Duration::from_millis(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// What a node takes from its surroundings, so that a test or a simulation can set it.
+/// External dependencies that tests and simulations can replace.
 #[derive(Clone)]
+// RENAME Injected=Dependencies
 pub struct Injected {
-    /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// How peers are dialled.
     pub dial: Arc<dyn Dial>,
-    /// Randomness of identities.
     pub entropy: Arc<dyn Entropy>,
-    /// How the state machine is opened.
     pub machine: MachineOptions,
-    /// Who is asked about devices; Azure, where the configuration says that it is, if `None`.
+    /// Replaces the Azure client. `None` uses the one that the configuration describes.
     pub authority: Option<Arc<dyn Authority>>,
 }
 
@@ -50,13 +46,11 @@ impl Default for Injected {
     }
 }
 
-/// Randomness of identities.
+/// Source of randomness for cluster IDs, node incarnations and hash keys.
 pub trait Entropy: Send + Sync + 'static {
-    /// Sixteen random bytes.
     fn bytes(&self) -> [u8; 16];
 }
 
-/// The system's own.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemEntropy;
 
@@ -76,97 +70,89 @@ impl dyn Entropy {
     }
 }
 
-/// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address cannot be listened on.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// A bound listener does not work.
     #[error("cannot use a listener: {0}")]
     Listener(io::Error),
-    /// The data directory is in use, unreadable or damaged beyond what peers can mend.
+    /// The data directory is locked, unreadable, or damaged in a way that peers cannot repair.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// The identity file is unreadable or another's.
+    /// The identity file is unreadable or belongs to another node.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The log is damaged or unreadable.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The pages are lost, and nobody can give them back.
+    /// The checkpoint is damaged, and neither the log nor a peer can replace it.
     #[error(
-        "DATA_LOSS: the pages of `{dir}` are damaged ({damage}) and {why}. The damaged files are kept {kept}; \
-         this node does not start empty in their place. Restore its data directory, or rebuild the directory from an export"
+        "DATA_LOSS: the pages of `{dir}` are damaged ({damage}) and {cause}. The damaged files are kept \
+         {location}. This node does not start empty. Restore its data directory from a backup, \
+         or rebuild the directory from an export"
     )]
     PagesLost {
-        /// The data directory.
         dir: String,
-        /// What is damaged.
         damage: String,
-        /// Why they could not be rebuilt.
-        why: String,
-        /// Where the damaged files are.
-        kept: &'static str,
+        /// The reason that recovery failed.
+        cause: String,
+        /// Location of the damaged files.
+        location: &'static str,
     },
-    /// The state machine does not open.
     #[error(transparent)]
     Machine(#[from] OpenError),
-    /// Raft does not start.
     #[error(transparent)]
     Raft(#[from] RaftStartError),
-    /// A thread of the opening ended.
     #[error("opening the data directory failed: {0}")]
     Opening(String),
-    /// Azure cannot be reached as configured.
-    #[error("the settings in [azure] cannot be used: {0}")]
+    #[error("invalid settings in [azure]: {0}")]
     Azure(#[from] berth_azure::EndpointError),
-    /// The reflection service cannot be built.
     #[error("the reflection service cannot be built: {0}")]
     Reflection(String),
 }
 
 /// An opened data directory.
-pub(super) struct Opened {
+pub(super) struct NodeStorage {
     pub(super) keeper: SharedKeeper,
     pub(super) log: LogStore,
     pub(super) machine: Machine,
+    /// True if the pages were fetched from a peer.
     pub(super) rebuilt: bool,
+    /// True if the latest checkpoint was damaged and the previous one was used.
     pub(super) fell_back: bool,
 }
 
 pub(super) async fn open(
     config: &Config,
-    injected: &Injected,
-    own: &BerthNode,
-) -> Result<Opened, StartError> {
-    let (data_dir, name) = (config.data_dir.clone(), own.name.clone());
-    let incarnation = injected.entropy.uuid();
-    let mut options = injected.machine.clone();
+    deps: &Injected,
+    local_node: &BerthNode,
+) -> Result<NodeStorage, StartError> {
+    let (data_dir, name) = (config.data_dir.clone(), local_node.name.clone());
+    let incarnation = deps.entropy.uuid();
+    let mut options = deps.machine.clone();
     options.bytes_per_second = options.bytes_per_second.or(config.checkpoint.bytes_per_second);
     let files = tokio::task::spawn_blocking(move || open_files(&data_dir, &name, incarnation, options)).await;
     let files = files.map_err(|e| StartError::Opening(e.to_string()))??;
-    let Files { keeper, log, machine, damage, fell_back } = files;
+    let LocalStorage { keeper, log, machine, damage, fell_back } = files;
     let (machine, rebuilt) = match damage {
         None => (machine, false),
         Some(damage) => {
             let (purged, keeper) = (log.purged(), Arc::clone(&keeper));
-            (fetch(machine, purged, keeper, injected, &damage, &config.data_dir).await?, true)
+            (restore_from_peer(machine, purged, keeper, deps, &damage, &config.data_dir).await?, true)
         }
     };
     let applied = machine.handle().reader().position().borrow().applied;
     if let Some(applied) = applied {
-        // At each start: the one that fetched the pages may have ended right after it.
+        // Do this on every start, because the previous run may have crashed right after it fetched the pages.
         log.cut_diverged(applied).await.map_err(|e| StartError::Opening(e.to_string()))?;
     }
-    Ok(Opened { keeper, log, machine, rebuilt, fell_back })
+    Ok(NodeStorage { keeper, log, machine, rebuilt, fell_back })
 }
 
-struct Files {
+struct LocalStorage {
     keeper: SharedKeeper,
     log: LogStore,
     machine: Machine,
-    /// Set where the pages are gone, and the log alone cannot bring them back.
+    /// Set if the pages are lost and the log alone cannot rebuild them.
     damage: Option<String>,
     fell_back: bool,
 }
@@ -176,7 +162,7 @@ fn open_files(
     name: &str,
     incarnation: Uuid,
     options: MachineOptions,
-) -> Result<Files, StartError> {
+) -> Result<LocalStorage, StartError> {
     let dir = Arc::new(lock(data_dir)?);
     tracing::debug!(dir = %dir.path().display(), "opening the data directory");
     let keeper = Arc::new(crate::raft::identity::Keeper::open(dir.path(), name, incarnation)?);
@@ -188,7 +174,7 @@ fn open_files(
             if let Some(damage) = &report.fell_back {
                 tracing::warn!(
                     damage,
-                    "the newest checkpoint is damaged; the one before and the log replace it"
+                    "the newest checkpoint is damaged; recovering from the previous checkpoint and the log"
                 );
             }
             tracing::info!(
@@ -197,72 +183,76 @@ fn open_files(
                 "opened the pages"
             );
             let fell_back = report.fell_back.is_some();
-            Ok(Files { keeper, log, machine, damage: None, fell_back })
+            Ok(LocalStorage { keeper, log, machine, damage: None, fell_back })
         }
         Err(error) if error.is_damage() => {
             let damage = error.to_string();
-            // What the log still holds from its beginning it can replay; what was purged only peers have.
-            let whole_log = log.purged().is_none() && !log.is_blank() && log.unreachable_from(None).is_none();
-            if !whole_log && keeper.identity().peers.is_empty() {
-                // Nothing could take their place, and what is wrong may pass, as a disk that is slow does.
-                let (dir, why) =
-                    (data_dir.display().to_string(), "no other node is known that has them".to_owned());
-                return Err(StartError::PagesLost { dir, damage, why, kept: "where they are" });
+            // A complete log can be replayed. After a purge, only peers have the missing state.
+            let is_log_complete =
+                log.purged().is_none() && !log.is_blank() && log.unreachable_from(None).is_none();
+            if !is_log_complete && keeper.identity().peers.is_empty() {
+                // Leave the files in place: no replacement exists, and the error may be transient, such as a
+                // slow disk.
+                let (dir, cause) =
+                    (data_dir.display().to_string(), "no other node is known to have a copy".to_owned());
+                return Err(StartError::PagesLost { dir, damage, cause, location: "in place" });
             }
             if matches!(error, OpenError::Gap { pages: None, .. } | OpenError::Lost { pages: None, .. }) {
-                // What was damaged was set aside at an earlier start; there is nothing here to keep.
+                // An earlier start has already quarantined the damaged files.
                 tracing::error!(damage, "the pages are lost");
             } else {
-                let kept = dir.quarantine()?.dir.map(|aside| aside.display().to_string());
+                let kept = dir.quarantine()?.dir.map(|path| path.display().to_string());
                 tracing::error!(
                     damage,
                     kept,
-                    "the pages are damaged and were set aside, in place of any set aside before"
+                    "the pages are damaged; moved them to quarantine, replacing any earlier quarantine"
                 );
             }
             let machine = Machine::rebuilding(&dir, &log, options)?;
-            let damage = (!whole_log).then_some(damage);
-            Ok(Files { keeper, log, machine, damage, fell_back: false })
+            let damage = (!is_log_complete).then_some(damage);
+            Ok(LocalStorage { keeper, log, machine, damage, fell_back: false })
         }
         Err(error) => Err(error.into()),
     }
 }
 
-/// Takes the lock of a data directory. A node that has just ended in this process lets go of it a moment later.
+/// Locks the data directory. Retries briefly, because a node that has just stopped in this process may still
+/// hold the lock.
 fn lock(data_dir: &std::path::Path) -> Result<DataDir, DiskError> {
-    let until = Instant::now() + LET_GO_MAX;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match DataDir::lock(data_dir) {
-            Err(DiskError::InUse { .. }) if Instant::now() < until => std::thread::sleep(LET_GO_PAUSE),
+            Err(DiskError::InUse { .. }) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY_DELAY),
             locked => return locked,
         }
     }
 }
 
-/// A position as logs tell it; 0 before the first entry.
+/// Returns the log index, or 0 before the first entry.
 fn index(position: Option<LogId>) -> u64 {
     position.map_or(0, |id| id.index)
 }
 
-/// Fetches a checkpoint from a peer before Raft starts, so that log and vote stay as others rely on them.
+/// Fetches a checkpoint from a peer before Raft starts. The log and the vote are kept, because other nodes
+/// rely on them.
 ///
-/// `purged` is where the log begins: a checkpoint that ends before it leaves a gap.
-async fn fetch(
+/// The checkpoint must reach `purged`, where the local log begins.
+async fn restore_from_peer(
     mut machine: Machine,
     purged: Option<LogId>,
     keeper: SharedKeeper,
-    injected: &Injected,
+    deps: &Injected,
     damage: &str,
     data_dir: &std::path::Path,
 ) -> Result<Machine, StartError> {
     let view: Arc<dyn crate::raft::MachineView> = Arc::new(MachineAdaptor::new(machine.handle()));
-    let lost = |why: String| StartError::PagesLost {
+    let lost = |cause: String| StartError::PagesLost {
         dir: data_dir.display().to_string(),
         damage: damage.to_owned(),
-        why,
-        kept: "in quarantine",
+        cause,
+        location: "in quarantine",
     };
-    let links = crate::raft::network::Links::new(Arc::clone(&injected.dial), keeper, Arc::clone(&view), None);
+    let links = crate::raft::network::Links::new(Arc::clone(&deps.dial), keeper, Arc::clone(&view), None);
     let (meta, handle) = crate::raft::bootstrap::fetch_checkpoint(&links, &*view, purged)
         .await
         .map_err(|error| lost(error.to_string()))?;
@@ -271,7 +261,7 @@ async fn fetch(
         .await
         .map_err(|e| StartError::Opening(e.to_string()))?
         .map_err(|error| match error {
-            InstallError::TooOld(why) => StartError::Machine(OpenError::TooOld(why)),
+            InstallError::TooOld(cause) => StartError::Machine(OpenError::TooOld(cause)),
             error => lost(error.to_string()),
         })?;
     tracing::info!(index = index(position), "the pages were rebuilt from a peer");

@@ -1,5 +1,7 @@
-//! Whole nodes, with real pages and real gRPC, on a clock, on links and on randomness that the test sets.
+//! Tests of complete nodes with real storage and gRPC. The tests control the clock, the network and
+//! randomness.
 
+// RENAME asking=azure_waiters
 pub(crate) mod asking;
 mod upgrade;
 
@@ -22,95 +24,95 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use tempfile::TempDir;
 use tonic::Code;
 
-use super::{Entropy, Injected, Node, StartError, chores};
+use super::{Entropy, Injected, Node, StartError, tasks};
 use crate::config::{Config, Settings};
 use crate::health::Serving;
 use crate::raft::tests::{Cuts, free_address, until};
 use crate::raft::{Clock, Ended, SystemClock};
 
-/// A moment of the year 2001.
+/// September 2001.
 const START_MS: u64 = 1_000_000_000_000;
 const HUBS: [&str; 2] = ["hub-1.azure-devices.net", "hub-2.azure-devices.net"];
 const DEVICE: &str = "meter-1";
-/// So that a checkpoint of next to nothing takes a second or two.
+/// Makes a nearly empty checkpoint take one to two seconds.
 const SLOW_BYTES_PER_SECOND: u64 = 300;
-/// How often a write is tried where leaders change.
+/// Maximum write attempts across leader changes.
 const TRIES_MAX: u32 = 20;
 
-/// A clock that stands until it is set. What it measures passes as it does for others, and by leaps.
+/// Wall time changes only through `set`. Monotonic time runs normally, and `advance` skips it forward.
 #[derive(Clone, Default)]
-struct SetClock {
+struct ManualClock {
     ms: Arc<AtomicU64>,
-    leapt_ms: Arc<AtomicU64>,
+    offset_ms: Arc<AtomicU64>,
 }
 
-impl SetClock {
+impl ManualClock {
     fn set(&self, ms: u64) {
         self.ms.store(ms, Ordering::SeqCst);
     }
 
-    fn leap(&self, time: Duration) {
-        self.leapt_ms.fetch_add(time.as_millis() as u64, Ordering::SeqCst);
+    fn advance(&self, time: Duration) {
+        self.offset_ms.fetch_add(time.as_millis() as u64, Ordering::SeqCst);
     }
 }
 
-impl Clock for SetClock {
+impl Clock for ManualClock {
     fn now_ms(&self) -> u64 {
         self.ms.load(Ordering::SeqCst)
     }
 
     fn monotonic(&self) -> Duration {
-        SystemClock.monotonic() + Duration::from_millis(self.leapt_ms.load(Ordering::SeqCst))
+        SystemClock.monotonic() + Duration::from_millis(self.offset_ms.load(Ordering::SeqCst))
     }
 }
 
-/// Numbers that tell whose they are, and are never the same twice.
-struct Dice {
+/// Returns the node's number followed by a counter.
+struct CountingEntropy {
     node: u8,
-    drawn: AtomicU8,
+    counter: AtomicU8,
 }
 
-impl Entropy for Dice {
+impl Entropy for CountingEntropy {
     fn bytes(&self) -> [u8; 16] {
         let mut bytes = [self.node; 16];
-        bytes[15] = self.drawn.fetch_add(1, Ordering::SeqCst);
+        bytes[15] = self.counter.fetch_add(1, Ordering::SeqCst);
         bytes
     }
 }
 
-struct Cluster {
+struct NodeCluster {
     nodes: Vec<Node>,
     peers: Vec<(String, String)>,
-    clock: SetClock,
+    clock: ManualClock,
     cuts: Cuts,
     dirs: Vec<TempDir>,
 }
 
-impl Cluster {
-    async fn found() -> Self {
-        Self::found_at(FEATURE_LEVEL).await
+impl NodeCluster {
+    async fn bootstrap() -> Self {
+        Self::bootstrap_at(FEATURE_LEVEL).await
     }
 
-    /// A cluster of a build that knows feature levels up to this one.
-    async fn found_at(feature_level: u32) -> Self {
-        let clock = SetClock::default();
+    /// Starts three nodes that support feature levels up to `feature_level`.
+    async fn bootstrap_at(feature_level: u32) -> Self {
+        let clock = ManualClock::default();
         clock.set(START_MS);
         let cuts = Cuts::default();
         let peers: Vec<(String, String)> = (1..=3).map(|n| (format!("n{n}"), free_address())).collect();
         let dirs = peers.iter().map(|_| tempfile::tempdir().unwrap()).collect();
         let mut cluster = Self { nodes: Vec::new(), peers, clock, cuts, dirs };
-        let started = join_all((0..3).map(|place| cluster.start(place, feature_level))).await;
+        let started = join_all((0..3).map(|index| cluster.start(index, feature_level))).await;
         cluster.nodes = started.into_iter().map(Result::unwrap).collect();
-        cluster.until_all_serve().await;
+        cluster.wait_until_ready().await;
         cluster
     }
 
-    /// Starts the node of this place, of a build that knows feature levels up to this one.
-    async fn start(&self, place: usize, feature_level: u32) -> Result<Node, StartError> {
-        let (name, addr) = &self.peers[place];
+    /// Starts one node that supports feature levels up to `feature_level`.
+    async fn start(&self, index: usize, feature_level: u32) -> Result<Node, StartError> {
+        let (name, addr) = &self.peers[index];
         let list: Vec<String> = self.peers.iter().map(|(name, addr)| format!("{name}={addr}")).collect();
         let settings = Settings {
-            data_dir: Some(self.dirs[place].path().to_path_buf()),
+            data_dir: Some(self.dirs[index].path().to_path_buf()),
             node_name: Some(name.clone()),
             listen: Some("127.0.0.1:0".to_owned()),
             peer_listen: Some(addr.clone()),
@@ -118,35 +120,35 @@ impl Cluster {
             bootstrap: Some(list.join(",")),
             ..Settings::default()
         };
-        let injected = Injected {
+        let deps = Injected {
             clock: Arc::new(self.clock.clone()),
             dial: self.cuts.dial(name),
-            entropy: Arc::new(Dice { node: place as u8 + 1, drawn: AtomicU8::new(0) }),
+            entropy: Arc::new(CountingEntropy { node: index as u8 + 1, counter: AtomicU8::new(0) }),
             machine: MachineOptions { feature_level, ..MachineOptions::default() },
             ..Injected::default()
         };
-        Node::start(Config::from_settings([settings]).unwrap(), injected).await
+        Node::start(Config::from_settings([settings]).unwrap(), deps).await
     }
 
-    async fn until_all_serve(&self) {
-        let serve = |node: &Node| {
+    async fn wait_until_ready(&self) {
+        let is_ready = |node: &Node| {
             node.directory().serving().check().is_ok() && node.directory().check_writes().is_ok()
         };
-        until("every node reads and writes", || self.nodes.iter().all(serve)).await;
+        until("every node reads and writes", || self.nodes.iter().all(is_ready)).await;
     }
 
-    /// The place of a node that leads and is not `other`.
-    async fn leader(&self, other: Option<usize>) -> usize {
-        let leads = |place: usize, node: &Node| {
-            Some(place) != other && node.raft().leads() && !node.raft().lacks_quorum()
+    /// Waits for a leader other than `exclude` and returns its index.
+    async fn leader(&self, exclude: Option<usize>) -> usize {
+        let leads = |index: usize, node: &Node| {
+            Some(index) != exclude && node.raft().leads() && !node.raft().lacks_quorum()
         };
-        let find = || self.nodes.iter().enumerate().find(|(place, node)| leads(*place, node));
+        let find = || self.nodes.iter().enumerate().find(|(index, node)| leads(*index, node));
         until("there is a leader", || find().is_some()).await;
         find().unwrap().0
     }
 
-    async fn assign(&self, place: usize, hub: &str) -> Result<(), ApiError> {
-        let address = format!("http://{}", self.nodes[place].addresses().client);
+    async fn assign(&self, index: usize, hub: &str) -> Result<(), ApiError> {
+        let address = format!("http://{}", self.nodes[index].addresses().client);
         let mut devices = DeviceServiceClient::connect(address).await.unwrap();
         let assignment = v1::DeviceAssignment {
             device_id: DEVICE.to_owned(),
@@ -157,16 +159,16 @@ impl Cluster {
         devices.assign(request).await.map(drop).map_err(ApiError::from)
     }
 
-    /// Writes at the leader, and again where a busy machine let it change meanwhile: the same hub twice is one change.
-    async fn assign_at_leader(&self, other: Option<usize>, hub: &str) -> usize {
+    /// Retries if the leader changes on a busy machine. Assigning the same hub again has no effect.
+    async fn assign_at_leader(&self, exclude: Option<usize>, hub: &str) -> usize {
         for _ in 0..TRIES_MAX {
-            let place = self.leader(other).await;
-            match self.assign(place, hub).await {
-                Ok(()) => return place,
+            let index = self.leader(exclude).await;
+            match self.assign(index, hub).await {
+                Ok(()) => return index,
                 Err(error) => assert_eq!(error.code(), Code::Unavailable, "{error}"),
             }
         }
-        panic!("no leader took a write in {TRIES_MAX} tries");
+        panic!("no leader accepted the write in {TRIES_MAX} tries");
     }
 
     async fn create_hubs(&self) {
@@ -176,28 +178,28 @@ impl Cluster {
                 Err(status) => assert_eq!(status.code(), Code::Unavailable, "{status}"),
             }
         }
-        panic!("no leader took the hubs in {TRIES_MAX} tries");
+        panic!("no leader accepted the topology in {TRIES_MAX} tries");
     }
 
     async fn apply_hubs(&self) -> Result<(), tonic::Status> {
         apply_hubs(&self.nodes[self.leader(None).await]).await
     }
 
-    /// What a node answers of the device, and on which hub it is.
+    /// Reads the test device's mapping and hub name from one node.
     async fn mapping(
         &self,
-        place: usize,
+        index: usize,
         consistency: Consistency,
     ) -> Result<(Mapping, &'static str), ApiError> {
-        let fresh = self.nodes[place].directory().read(consistency).await?;
+        let fresh = self.nodes[index].directory().read(consistency).await?;
         let mapping = fresh.snapshot.device(&DeviceId::parse(DEVICE).unwrap()).unwrap().unwrap();
         let hub = fresh.snapshot.topology().hub(mapping.hub.unwrap()).unwrap().name.to_string();
         Ok((mapping, HUBS.into_iter().find(|name| *name == hub).unwrap()))
     }
 
-    /// Cuts one node off from the others, both ways.
-    fn isolate(&self, place: usize) {
-        let (name, addr) = &self.peers[place];
+    /// Partitions one node from the others, in both directions.
+    fn isolate(&self, index: usize) {
+        let (name, addr) = &self.peers[index];
         for (other, other_addr) in self.peers.iter().filter(|(other, _)| other != name) {
             self.cuts.cut(name, other_addr);
             self.cuts.cut(other, addr);
@@ -222,76 +224,79 @@ async fn apply_hubs(node: &Node) -> Result<(), tonic::Status> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_keeps_its_promises_while_the_clock_leaps_and_links_are_cut() {
-    let cluster = Cluster::found().await;
+async fn reads_stay_consistent_across_clock_jumps_and_partition() {
+    let cluster = NodeCluster::bootstrap().await;
     let leader = cluster.leader(None).await;
     let id = cluster.nodes[leader].directory().newest().cluster().unwrap().id;
-    assert!((1..=3).contains(&id.as_bytes()[0]), "{id} was drawn from the dice");
+    assert!((1..=3).contains(&id.as_bytes()[0]), "{id} must come from the injected entropy");
 
-    // Stamps come from the clock that was given, and never go back though it does.
+    // Timestamps come from the injected clock, but never go backwards.
     cluster.create_hubs().await;
-    let mut stamps = Vec::new();
+    let mut timestamps = Vec::new();
     for (ms, hub) in [(START_MS, HUBS[0]), (START_MS - 86_400_000, HUBS[1]), (START_MS + 3_600_000, HUBS[0])]
     {
         cluster.clock.set(ms);
         let leader = cluster.assign_at_leader(None, hub).await;
-        let (mapping, on) = cluster.mapping(leader, Consistency::Linearizable).await.unwrap();
-        assert_eq!(on, hub);
-        stamps.push(u64::from(mapping.evidence.at.seconds()));
+        let (mapping, actual_hub) = cluster.mapping(leader, Consistency::Linearizable).await.unwrap();
+        assert_eq!(actual_hub, hub);
+        timestamps.push(u64::from(mapping.evidence.at.seconds()));
     }
-    assert_eq!(stamps, [START_MS / 1_000, START_MS / 1_000, START_MS / 1_000 + 3_600]);
+    assert_eq!(timestamps, [START_MS / 1_000, START_MS / 1_000, START_MS / 1_000 + 3_600]);
 
-    // A leader cut off confirms nothing; what it has, it gives only to those who ask for no more.
+    // An isolated leader serves local reads, but no linearizable reads or writes.
     let old = cluster.leader(None).await;
     let (before, _) = cluster.mapping(old, Consistency::Linearizable).await.unwrap();
     cluster.isolate(old);
     let new = cluster.assign_at_leader(Some(old), HUBS[1]).await;
-    let (after, on) = cluster.mapping(new, Consistency::Linearizable).await.unwrap();
-    assert_eq!((after.epoch, on), (before.epoch.next(), HUBS[1]));
-    let refused = cluster.mapping(old, Consistency::Linearizable).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-    let refused = cluster.assign(old, HUBS[1]).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-    let (local, on) = cluster.mapping(old, Consistency::Local).await.unwrap();
-    assert_eq!((local.epoch, on), (before.epoch, HUBS[0]));
+    let (after, actual_hub) = cluster.mapping(new, Consistency::Linearizable).await.unwrap();
+    assert_eq!((after.epoch, actual_hub), (before.epoch.next(), HUBS[1]));
+    let error = cluster.mapping(old, Consistency::Linearizable).await.unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable, "{error}");
+    let error = cluster.assign(old, HUBS[1]).await.unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable, "{error}");
+    let (local, actual_hub) = cluster.mapping(old, Consistency::Local).await.unwrap();
+    assert_eq!((local.epoch, actual_hub), (before.epoch, HUBS[0]));
 
-    // Healed, it answers as all others do.
+    // After the partition heals, the old leader returns the new mapping.
     cluster.cuts.heal();
     until("the old leader follows", || {
         cluster.nodes[old].raft().leader().is_some_and(|(id, _)| id != cluster.nodes[old].raft().id())
     })
     .await;
-    let mut seen = (Epoch(0), "");
+    let mut observed = (Epoch(0), "");
     for _ in 0..200 {
-        if let Ok((mapping, on)) = cluster.mapping(old, Consistency::Linearizable).await {
-            seen = (mapping.epoch, on);
+        if let Ok((mapping, actual_hub)) = cluster.mapping(old, Consistency::Linearizable).await {
+            observed = (mapping.epoch, actual_hub);
             break;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(seen, (after.epoch, HUBS[1]), "the first confirmed answer is the newest");
+    assert_eq!(observed, (after.epoch, HUBS[1]), "the first linearizable read must be current");
     join_all(cluster.nodes.into_iter().map(Node::shutdown)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_answers_nothing_more_and_says_why() {
-    let cluster = Cluster::found().await;
+async fn removed_node_stops_serving_and_reports_reason() {
+    let cluster = NodeCluster::bootstrap().await;
     cluster.create_hubs().await;
     cluster.assign_at_leader(None, HUBS[0]).await;
     let leader = cluster.leader(None).await;
     let removed = (leader + 1) % 3;
     let node = &cluster.nodes[removed];
     cluster.nodes[leader].raft().membership().remove(node.raft().id()).await.unwrap();
-    until("it says so", || matches!(node.health().read(), Serving::No(why) if why.contains("was removed")))
-        .await;
-    let refused = cluster.mapping(removed, Consistency::Local).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+    until(
+        "the node reports its removal",
+        || matches!(node.health().read(), Serving::No(reason) if reason.contains("was removed")),
+    )
+    .await;
+    let error = cluster.mapping(removed, Consistency::Local).await.unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable, "{error}");
     assert!(node.directory().check_writes().is_err());
     assert_eq!(node.ended().await, Ended::Removed(node.raft().id()));
     join_all(cluster.nodes.into_iter().map(Node::shutdown)).await;
 }
 
-fn alone(dir: &TempDir) -> Config {
+fn single_node_config(dir: &TempDir) -> Config {
     let any = || Some("127.0.0.1:0".to_owned());
     let settings = Settings {
         data_dir: Some(dir.path().to_path_buf()),
@@ -304,13 +309,13 @@ fn alone(dir: &TempDir) -> Config {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_stops_during_a_checkpoint_takes_another() {
+async fn shutdown_during_checkpoint_takes_another() {
     let dir = tempfile::tempdir().unwrap();
-    let mut injected = Injected::default();
-    // So slow that the first is still being written when the node stops.
-    injected.machine.bytes_per_second = Some(SLOW_BYTES_PER_SECOND);
-    let node = Node::start(alone(&dir), injected).await.unwrap();
-    until("it writes", || node.directory().check_writes().is_ok()).await;
+    let mut deps = Injected::default();
+    // The first checkpoint must still be running at shutdown.
+    deps.machine.bytes_per_second = Some(SLOW_BYTES_PER_SECOND);
+    let node = Node::start(single_node_config(&dir), deps).await.unwrap();
+    until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     node.raft().checkpoint().await.unwrap();
     apply_hubs(&node).await.unwrap();
     let (machine, applied) = (node.machine.clone(), node.directory().position().applied);
@@ -319,40 +324,40 @@ async fn a_node_that_stops_during_a_checkpoint_takes_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_checkpoint_that_raft_did_not_begin_is_asked_for_again() {
+async fn dropped_checkpoint_request_is_retried() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(alone(&dir), Injected::default()).await.unwrap();
-    until("it writes", || node.directory().check_writes().is_ok()).await;
+    let node = Node::start(single_node_config(&dir), Injected::default()).await.unwrap();
+    until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     apply_hubs(&node).await.unwrap();
     let applied = node.directory().position().applied;
-    let asked = AtomicU8::new(0);
-    // As Raft does while it counts the one before as under way: it agrees, and does nothing.
-    let ask = || async {
-        match asked.fetch_add(1, Ordering::SeqCst) {
+    let requests = AtomicU8::new(0);
+    // Drop the first request silently, as Raft does while a checkpoint is running.
+    let request = || async {
+        match requests.fetch_add(1, Ordering::SeqCst) {
             0 => Ok(()),
             _ => node.raft().checkpoint().await,
         }
     };
     let done =
-        tokio::time::timeout(Duration::from_secs(60), chores::checkpoint_all(&node.machine, ask)).await;
-    assert_eq!(done, Ok(true), "there is a checkpoint though the first request was lost");
+        tokio::time::timeout(Duration::from_secs(60), tasks::checkpoint_all(&node.machine, request)).await;
+    assert_eq!(done, Ok(true), "the retry must produce a checkpoint");
     assert!(*node.machine.checkpointed().borrow() >= applied);
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_that_contradict_the_end_of_the_log_are_believed() {
+async fn checkpoint_overrides_diverged_log() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(alone(&dir), Injected::default()).await.unwrap();
-    until("it writes", || node.directory().check_writes().is_ok()).await;
+    let node = Node::start(single_node_config(&dir), Injected::default()).await.unwrap();
+    until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     apply_hubs(&node).await.unwrap();
     let (machine, id) = (node.machine.clone(), node.raft().id());
     node.shutdown().await;
     let applied = machine.checkpointed().borrow().unwrap();
     drop(machine);
 
-    // As if the pages had been damaged, and fetched from those who went on without this node: it has entries of a leader of
-    // before, beyond the one that was committed in their place.
+    // Simulate a checkpoint fetched from peers that continued without this node. The log holds uncommitted
+    // entries of an earlier term that extend past the checkpoint.
     std::fs::remove_dir_all(dir.path().join("log")).unwrap();
     let mut log = LogStore::open(&dir.path().join("log"), PurgeGate::closed()).unwrap();
     log.save_vote(&Vote::new_committed(applied.committed_leader_id().term, id)).await.unwrap();
@@ -360,32 +365,33 @@ async fn pages_that_contradict_the_end_of_the_log_are_believed() {
     log.blocking_append((0..applied.index() + 5).map(entry)).await.unwrap();
     drop(log);
 
-    let node = Node::start(alone(&dir), Injected::default()).await.unwrap();
-    until("it writes", || node.directory().check_writes().is_ok()).await;
+    let node = Node::start(single_node_config(&dir), Injected::default()).await.unwrap();
+    until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     assert_eq!(node.directory().newest().topology().hubs().count(), HUBS.len());
     apply_hubs(&node).await.unwrap();
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn memory_and_disk_are_read_again_from_time_to_time() {
+async fn scrub_runs_periodically() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = alone(&dir);
+    let mut config = single_node_config(&dir);
     assert_eq!(config.scrub_interval, Some(Duration::from_secs(86_400)));
     config.scrub_interval = Some(Duration::from_millis(20));
     let node = Node::start(config, Injected::default()).await.unwrap();
-    until("it writes", || node.directory().check_writes().is_ok()).await;
+    until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     node.raft().checkpoint().await.unwrap();
     let http = node.addresses().http;
-    let figure = |name: &str| {
+    let metric = |name: &str| {
         let mut stream = std::net::TcpStream::connect(http).unwrap();
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: berth\r\nConnection: close\r\n\r\n").unwrap();
         let mut text = String::new();
         stream.read_to_string(&mut text).unwrap();
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
-        value.unwrap_or_else(|| panic!("{name} is not told in {text}"))
+        value.unwrap_or_else(|| panic!("{name} is missing from {text}"))
     };
-    until("it has scrubbed", || tokio::task::block_in_place(|| figure("berth_store_scrubs_total")) > 2).await;
-    assert_eq!(tokio::task::block_in_place(|| figure("berth_store_scrubs_damaged_total")), 0);
+    until("three scrubs have run", || tokio::task::block_in_place(|| metric("berth_store_scrubs_total")) > 2)
+        .await;
+    assert_eq!(tokio::task::block_in_place(|| metric("berth_store_scrubs_damaged_total")), 0);
     node.shutdown().await;
 }

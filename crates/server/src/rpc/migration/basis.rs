@@ -1,4 +1,5 @@
-//! What a plan was judged by, as a number: a migration is not written down as planned where that has changed since.
+//! A plan's basis is a hash of its inputs. Creating a migration from a plan token fails if the basis has
+//! changed.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -14,13 +15,12 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::directory::data_loss;
 use crate::rpc::Api;
 
-/// What a plan for `spec` is judged by at this revision.
 pub(super) fn basis(snapshot: &Snapshot, spec: &MigrationSpec) -> Result<u64, ApiError> {
-    snapshot.view(Basis(&snapshot.topology().canonical_spec(spec))).map_err(|damage| data_loss(&damage))
+    snapshot.view(BasisQuery(&snapshot.topology().canonical_spec(spec))).map_err(|damage| data_loss(&damage))
 }
 
 impl Api {
-    /// Refuses a migration that was planned by something else than there is now.
+    /// Fails with [`ApiError::StalePlan`] if the basis has changed.
     pub(super) async fn check_plan(&self, plan: &PlanToken, spec: &MigrationSpec) -> Result<(), ApiError> {
         let fresh = self.directory.barrier().await?;
         match basis(&fresh.snapshot, spec)? == plan.basis {
@@ -30,29 +30,28 @@ impl Api {
     }
 }
 
-/// The reason with the plan behind it, for the record; what does not fit is cut off the reason.
-pub(super) fn as_planned(reason: &str, plan: &PlanToken) -> String {
+/// Appends a summary of the plan to `reason`. Truncates `reason` if both do not fit.
+pub(super) fn reason_with_plan(reason: &str, plan: &PlanToken) -> String {
     let PlanToken { revision, members, asked, takes_ms, .. } = plan;
     let seconds = takes_ms.div_ceil(1_000);
     let planned = format!("(planned at revision {revision}: {members} of {asked} devices in {seconds} s)");
     if reason.is_empty() {
         return planned;
     }
-    let room = REASON_BYTES_MAX.saturating_sub(planned.len() + 1).min(reason.len());
-    let end = (0..=room).rev().find(|at| reason.is_char_boundary(*at)).unwrap_or(0);
+    let end = reason.floor_char_boundary(REASON_BYTES_MAX.saturating_sub(planned.len() + 1));
     format!("{} {planned}", reason.get(..end).unwrap_or_default())
 }
 
-/// Hashes what is asked for, settings and seats of the hubs that are its target or its source by name, those of their
-/// stamps, and the settings of scopes.
-struct Basis<'a>(&'a MigrationSpec);
+/// Hashes the spec, the revisions of all scopes, and the revision and usage of the source and target hubs and
+/// their stamps. A source counts only if the selector names it.
+struct BasisQuery<'a>(&'a MigrationSpec);
 
-impl Question for Basis<'_> {
+impl Question for BasisQuery<'_> {
     type Answer = u64;
 
     fn ask(self, view: &impl View) -> Self::Answer {
         let (spec, topology) = (self.0, view.topology());
-        // What people call it changes nothing.
+        // The display name does not affect the plan.
         let mut text = format!("{:?}", MigrationSpec { name: String::new(), ..spec.clone() });
         let is_source = |hub: &Hub| match &spec.population {
             Population::Selected(selector) => {
@@ -84,13 +83,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_plan_is_kept_with_the_reason_whatever_its_length() {
+    fn plan_summary_survives_long_reason() {
         let (members, asked, takes_ms) = (2_000, 2_012, 60_001);
         let plan = PlanToken { revision: 300, members, asked, takes_ms, ..PlanToken::default() };
         let planned = "(planned at revision 300: 2000 of 2012 devices in 61 s)";
-        assert_eq!(as_planned("", &plan), planned);
-        assert_eq!(as_planned("why", &plan), format!("why {planned}"));
-        let long = as_planned(&"ü".repeat(128), &plan);
+        assert_eq!(reason_with_plan("", &plan), planned);
+        assert_eq!(reason_with_plan("why", &plan), format!("why {planned}"));
+        let long = reason_with_plan(&"ü".repeat(128), &plan);
         assert!(long.len() <= REASON_BYTES_MAX && long.ends_with(planned), "{long}");
     }
 }

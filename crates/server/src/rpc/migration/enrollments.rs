@@ -1,4 +1,5 @@
-//! What only the provisioning service knows of the members of a plan, by some of their enrollments. The leader reads them.
+//! Samples enrollments to find conflicts in a plan that only DPS knows about. The leader reads the
+//! enrollments.
 
 use std::collections::BTreeMap;
 
@@ -7,79 +8,82 @@ use berth_proto::error::ApiError;
 use berth_proto::{internal as peer, v1};
 
 use crate::reconcile::Against;
-use crate::rpc::{Api, device_of};
+use crate::rpc::{Api, parse_device_id};
 
 impl Api {
-    /// Reads enrollments of up to so many of the members that were drawn, and puts into the plan what they say.
-    pub(super) async fn add_enrollments(&self, drawn: &Drawn, most: u32, plan: &mut v1::MigrationPlan) {
-        let most = usize::try_from(most).unwrap_or(usize::MAX);
-        // In the order in which they were drawn: where time is up, those that were read are drawn evenly, too.
+    /// Reads the enrollments of up to `limit` sampled members, and adds the findings to `plan`.
+    pub(super) async fn add_enrollments(&self, sampled: &Drawn, limit: u32, plan: &mut v1::MigrationPlan) {
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        // Keep the sampling order, so that the sample stays uniform if a timeout cuts it short.
         let device_ids: Vec<String> =
-            drawn.samples().take(most).map(|sample| sample.device.to_string()).collect();
+            sampled.samples().take(limit).map(|sample| sample.device.to_string()).collect();
         if device_ids.is_empty() {
             return;
         }
-        let samples: BTreeMap<String, &Sample> = device_ids.iter().cloned().zip(drawn.samples()).collect();
-        let asked = peer::ReadEnrollments { device_ids };
-        let read = self.enrollments(asked).await;
-        // The rest of the plan is worth having all the same.
-        let read = read
+        let samples: BTreeMap<String, &Sample> = device_ids.iter().cloned().zip(sampled.samples()).collect();
+        let request = peer::ReadEnrollments { device_ids };
+        let response = self.enrollments_from_leader(request).await;
+        // The plan is still useful without enrollments.
+        let response = response
             .unwrap_or_else(|error| peer::EnrollmentsRead { read: Vec::new(), trouble: error.to_string() });
-        plan.conflicts.extend(conflicts(&read, drawn.of, &samples));
-        plan.warnings.extend(policy_warning(&read.read));
-        let waiting: Vec<u64> = read.read.iter().filter_map(|one| one.messages).collect();
-        let messages = waiting.iter().fold(0, |sum: u64, messages| sum.saturating_add(*messages));
+        plan.conflicts.extend(conflicts(&response, sampled.of, &samples));
+        plan.warnings.extend(policy_warning(&response.read));
+        let queued: Vec<u64> = response.read.iter().filter_map(|enrollment| enrollment.messages).collect();
+        let messages = queued.iter().fold(0, |sum: u64, messages| sum.saturating_add(*messages));
         plan.enrollments = Some(v1::PlannedEnrollments {
-            members: drawn.of,
-            read: u32::try_from(read.read.len()).unwrap_or(u32::MAX),
-            trouble: read.trouble,
-            hubs_read: u32::try_from(waiting.len()).unwrap_or(u32::MAX),
-            messages: in_proportion(messages, waiting.len() as u64, drawn.of),
+            members: sampled.of,
+            read: u32::try_from(response.read.len()).unwrap_or(u32::MAX),
+            trouble: response.trouble,
+            hubs_read: u32::try_from(queued.len()).unwrap_or(u32::MAX),
+            messages: extrapolate(messages, queued.len() as u64, sampled.of),
         });
     }
 
     /// Asks the leader to learn missing registration IDs. The plan proceeds if that fails.
     pub(super) async fn learn_registrations(&self) {
-        let _ = self.enrollments(peer::ReadEnrollments::default()).await;
+        let _ = self.enrollments_from_leader(peer::ReadEnrollments::default()).await;
     }
 
-    async fn enrollments(&self, asked: peer::ReadEnrollments) -> Result<peer::EnrollmentsRead, ApiError> {
+    async fn enrollments_from_leader(
+        &self,
+        request: peer::ReadEnrollments,
+    ) -> Result<peer::EnrollmentsRead, ApiError> {
         if self.reconciler.leading_term().is_some() {
-            return self.read_enrollments(&asked).await;
+            return self.read_enrollments(&request).await;
         }
-        let call = Some(peer::forward_request::Call::ReadEnrollments(asked));
+        let call = Some(peer::forward_request::Call::ReadEnrollments(request));
         match self.reconciler.forward(peer::ForwardRequest { call }).await?.answer {
-            Some(peer::forward_response::Answer::EnrollmentsRead(read)) => Ok(read),
-            _ => Err(ApiError::NoQuorum { cause: "the leader gave no answer to the call".to_owned() }),
+            Some(peer::forward_response::Answer::EnrollmentsRead(response)) => Ok(response),
+            _ => Err(ApiError::NoQuorum { cause: "unexpected response from the leader".to_owned() }),
         }
     }
 
     /// Reads enrollments, on the leader. A request without devices only learns registration IDs.
     pub(in crate::rpc) async fn read_enrollments(
         &self,
-        asked: &peer::ReadEnrollments,
+        request: &peer::ReadEnrollments,
     ) -> Result<peer::EnrollmentsRead, ApiError> {
-        if asked.device_ids.len() > PLAN_ENROLLMENTS_MAX {
+        if request.device_ids.len() > PLAN_ENROLLMENTS_MAX {
             let problem = format!("more than {PLAN_ENROLLMENTS_MAX} devices");
             return Err(ApiError::invalid("device_ids", problem));
         }
-        if asked.device_ids.is_empty() {
+        if request.device_ids.is_empty() {
             self.reconciler.learn_registrations().await;
         }
-        let devices: Result<Vec<_>, _> = asked.device_ids.iter().map(|id| device_of(id)).collect();
-        let levers = self.reconciler.levers(devices?).await;
-        let read = levers.read.into_iter().map(|read| peer::EnrollmentRead {
-            device_id: read.device.to_string(),
-            against: read.against.map_or(v1::PlanConflictClass::Unspecified, class_of) as i32,
-            messages: read.messages,
-            lacks_policy: read.lacks_policy,
+        let devices: Result<Vec<_>, _> = request.device_ids.iter().map(|id| parse_device_id(id)).collect();
+        let result = self.reconciler.levers(devices?).await;
+        let read = result.read.into_iter().map(|enrollment| peer::EnrollmentRead {
+            device_id: enrollment.device.to_string(),
+            against: enrollment.against.map_or(v1::PlanConflictClass::Unspecified, conflict_class) as i32,
+            messages: enrollment.messages,
+            lacks_policy: enrollment.lacks_policy,
         });
-        Ok(peer::EnrollmentsRead { read: read.collect(), trouble: levers.trouble.unwrap_or_default() })
+        Ok(peer::EnrollmentsRead { read: read.collect(), trouble: result.trouble.unwrap_or_default() })
     }
 }
 
 fn policy_warning(sample: &[peer::EnrollmentRead]) -> Option<String> {
-    let count = sample.iter().filter(|read| read.lacks_policy).count();
+    let count = sample.iter().filter(|enrollment| enrollment.lacks_policy).count();
     (count > 0).then(|| {
         format!(
             "{count} of {} sampled enrollments have no reprovisioning policy, so devices with SDKs from before \
@@ -90,35 +94,36 @@ fn policy_warning(sample: &[peer::EnrollmentRead]) -> Option<String> {
     })
 }
 
-fn class_of(against: Against) -> v1::PlanConflictClass {
-    match against {
+fn conflict_class(conflict: Against) -> v1::PlanConflictClass {
+    match conflict {
         Against::KeepsHub => v1::PlanConflictClass::KeepsHub,
         Against::OfGroup => v1::PlanConflictClass::OfGroup,
         Against::OtherWebhook => v1::PlanConflictClass::OtherWebhook,
     }
 }
 
-/// What was found, by class, and how many of all members have it in proportion.
+/// Groups the conflicts by class and extrapolates their counts to all members.
 fn conflicts(
-    read: &peer::EnrollmentsRead,
+    response: &peer::EnrollmentsRead,
     members: u64,
     samples: &BTreeMap<String, &Sample>,
 ) -> Vec<v1::PlanConflict> {
     let mut by_class: BTreeMap<i32, Vec<v1::PlannedDevice>> = BTreeMap::new();
-    let told = read.read.iter().filter(|one| one.against() != v1::PlanConflictClass::Unspecified);
-    for one in told {
-        let ordinal = samples.get(&one.device_id).map_or(0, |sample| sample.ordinal);
-        let device = v1::PlannedDevice { ordinal, device_id: one.device_id.clone() };
-        by_class.entry(one.against).or_default().push(device);
+    let conflicting =
+        response.read.iter().filter(|enrollment| enrollment.against() != v1::PlanConflictClass::Unspecified);
+    for enrollment in conflicting {
+        let ordinal = samples.get(&enrollment.device_id).map_or(0, |sample| sample.ordinal);
+        let device = v1::PlannedDevice { ordinal, device_id: enrollment.device_id.clone() };
+        by_class.entry(enrollment.against).or_default().push(device);
     }
-    let all = read.read.len() as u64;
+    let sample_size = response.read.len() as u64;
     let conflict = |(class, mut samples): (i32, Vec<v1::PlannedDevice>)| {
         let found = samples.len() as u64;
         samples.sort_by_key(|device| device.ordinal);
         samples.truncate(PLAN_SAMPLES_MAX);
         v1::PlanConflict {
             class,
-            devices: in_proportion(found, all, members),
+            devices: extrapolate(found, sample_size, members),
             excludes: false,
             samples,
             found: u32::try_from(found).unwrap_or(u32::MAX),
@@ -127,10 +132,11 @@ fn conflicts(
     by_class.into_iter().map(conflict).collect()
 }
 
-/// How many of all members have what so many of those have that were looked at, to the nearest.
-fn in_proportion(found: u64, looked_at: u64, members: u64) -> u64 {
-    let (found, looked_at, members) = (u128::from(found), u128::from(looked_at.max(1)), u128::from(members));
-    u64::try_from((found * members + looked_at / 2) / looked_at).unwrap_or(u64::MAX)
+/// Scales a count from the sample to all members, rounding to the nearest integer.
+fn extrapolate(found: u64, sample_size: u64, members: u64) -> u64 {
+    let (found, sample_size, members) =
+        (u128::from(found), u128::from(sample_size.max(1)), u128::from(members));
+    u64::try_from((found * members + sample_size / 2) / sample_size).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -138,11 +144,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_found_is_reckoned_up_to_all_members() {
-        for (found, looked_at, members, of_all) in
+    fn extrapolation_rounds_to_nearest() {
+        for (found, sample_size, members, expected) in
             [(0, 50, 1_000, 0), (3, 50, 1_000, 60), (7, 7, 7, 7), (1, 3, 100, 33), (0, 0, 9, 0)]
         {
-            assert_eq!(in_proportion(found, looked_at, members), of_all);
+            assert_eq!(extrapolate(found, sample_size, members), expected);
         }
     }
 }

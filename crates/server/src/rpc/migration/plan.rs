@@ -1,4 +1,4 @@
-//! Planning: what a migration would do, judged by one revision. Nothing is written.
+//! Plans a migration: a dry run against one snapshot.
 
 use std::time::Duration;
 
@@ -16,38 +16,39 @@ use berth_store::machine::{Question, RowDamage, Snapshot};
 use tonic::{Status, Streaming};
 
 use super::basis::basis;
-use super::foresee::obstacles;
-use super::unknown;
+use super::preflight::obstacles;
+use super::unknown_migration;
 use crate::directory::data_loss;
 use crate::migrate::members_of;
 use crate::rpc::Api;
-use crate::rpc::answer::misfit_task;
+use crate::rpc::common::task_failed;
 use crate::rpc::device::check_batch_size;
 
-/// How long the first message may take.
-const START_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long each further one may take: whoever waits for it holds a revision of the directory.
-const CHUNK_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Devices that are looked at before it is seen whether anybody still waits for the plan.
+/// Time limit for the first message.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for each later message. The handler holds a snapshot while it waits.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of devices scanned between cancellation points.
 const STEP_DEVICES: usize = 20_000;
 
 impl Api {
-    /// Plans one migration.
     pub(super) async fn plan(
         &self,
         mut messages: Streaming<v1::PlanMigrationRequest>,
     ) -> Result<v1::PlanMigrationResponse, Status> {
-        let first = next(&mut messages, START_WAIT_MAX).await?;
+        let first = next_message(&mut messages, START_TIMEOUT).await?;
         let Some(Message::Start(start)) = first.and_then(|first| first.message) else {
-            return Err(ApiError::invalid("start", "is missing; it is the first message of a plan").into());
+            return Err(
+                ApiError::invalid("start", "is missing; it must be the first message of a plan").into()
+            );
         };
         let consistency = Consistency::from_message(start.consistency.as_ref())?;
         if start.enrollments_max as usize > PLAN_ENROLLMENTS_MAX {
-            let problem = format!("{}; at most {PLAN_ENROLLMENTS_MAX} are read", start.enrollments_max);
+            let problem = format!("{}; at most {PLAN_ENROLLMENTS_MAX} are allowed", start.enrollments_max);
             return Err(ApiError::invalid("start.enrollments_max", problem).into());
         }
         if !start.migration.is_empty() {
-            return Ok(self.plan_rest(&start.migration, consistency).await?);
+            return Ok(self.plan_remaining(&start.migration, consistency).await?);
         }
         let spec = migration_spec_from("", start.spec)?;
         if start.enrollments_max > 0 {
@@ -56,17 +57,17 @@ impl Api {
         let quotas = self.reconciler.quotas();
         let begin = |snapshot: &Snapshot| {
             let spec = snapshot.topology().canonical_spec(&spec);
-            let begun = snapshot.view(Begin(&spec, quotas)).map_err(|damage| data_loss(&damage))?;
-            begun.map_err(ApiError::from)
+            let planner = snapshot.view(StartPlan(&spec, quotas)).map_err(|damage| data_loss(&damage))?;
+            planner.map_err(ApiError::from)
         };
         let (fresh, planner) = self.directory.find(consistency, begin).await?;
         let snapshot = fresh.snapshot.clone();
         let spec = snapshot.topology().canonical_spec(&spec);
         let planner = match spec.population {
-            Population::Listed => listed(&snapshot, planner, messages).await?,
-            Population::Selected(_) => selected(&snapshot, planner).await?,
+            Population::Listed => add_listed(&snapshot, planner, messages).await?,
+            Population::Selected(_) => add_selected(&snapshot, planner).await?,
         };
-        let plan = snapshot.view(End(planner)).map_err(|damage| data_loss(&damage))?;
+        let plan = snapshot.view(FinishPlan(planner)).map_err(|damage| data_loss(&damage))?;
         let token = PlanToken {
             revision: snapshot.revision().0,
             basis: basis(&snapshot, &spec)?,
@@ -77,7 +78,7 @@ impl Api {
         };
         let (header, mut message) = (self.header(&fresh), plan_message(&plan));
         message.obstacles = obstacles(&snapshot, &spec, &plan)?.into_iter().map(Into::into).collect();
-        // Nobody needs that revision while Azure is asked.
+        // Release the snapshot before querying Azure.
         drop((fresh, snapshot));
         self.add_enrollments(&plan.drawn, start.enrollments_max, &mut message).await;
         Ok(v1::PlanMigrationResponse {
@@ -89,8 +90,8 @@ impl Api {
 }
 
 impl Api {
-    /// Plans what is left to do of a migration.
-    async fn plan_rest(
+    /// Plans the remaining work of an existing migration.
+    async fn plan_remaining(
         &self,
         name: &str,
         consistency: Consistency,
@@ -98,27 +99,29 @@ impl Api {
         let no = migration_no(name).map_err(|problem| ApiError::invalid("start.migration", problem))?;
         let quotas = self.reconciler.quotas();
         let begin = |snapshot: &Snapshot| {
-            let migration = snapshot.migrations().get(no).ok_or_else(|| unknown(no))?;
-            let begun = snapshot.view(Rest(&migration.spec, quotas)).map_err(|damage| data_loss(&damage))?;
-            Ok((begun, migration.head.chunks))
+            let migration = snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
+            let planner = snapshot
+                .view(StartRemainingPlan(&migration.spec, quotas))
+                .map_err(|damage| data_loss(&damage))?;
+            Ok((planner, migration.head.chunks))
         };
         let (fresh, (mut planner, chunks)) = self.directory.find(consistency, begin).await?;
         for chunk in 0..chunks {
             let snapshot = fresh.snapshot.clone();
-            let walk = move || left_of(&snapshot, planner, no, chunk);
-            planner = match tokio::task::spawn_blocking(walk).await {
-                Ok(walked) => walked.map_err(|damage| data_loss(&damage))?,
-                Err(error) => return Err(misfit_task(&error)),
+            let task = move || add_unsettled(&snapshot, planner, no, chunk);
+            planner = match tokio::task::spawn_blocking(task).await {
+                Ok(result) => result.map_err(|damage| data_loss(&damage))?,
+                Err(error) => return Err(task_failed(&error)),
             };
         }
-        let plan = fresh.snapshot.view(End(planner)).map_err(|damage| data_loss(&damage))?;
+        let plan = fresh.snapshot.view(FinishPlan(planner)).map_err(|damage| data_loss(&damage))?;
         let (header, plan) = (Some(self.header(&fresh)), Some(plan_message(&plan)));
         Ok(v1::PlanMigrationResponse { header, plan, plan_token: String::new() })
     }
 }
 
-/// Shows a planner the members of a chunk of which Azure does not agree yet, where they come from.
-fn left_of(
+/// Adds a chunk's unsettled members to the planner, as if they were still at their source.
+fn add_unsettled(
     snapshot: &Snapshot,
     mut planner: Planner,
     no: MigrationNo,
@@ -133,12 +136,11 @@ fn left_of(
     Ok(planner)
 }
 
-/// The next message, where it comes in time.
-async fn next(
+async fn next_message(
     messages: &mut Streaming<v1::PlanMigrationRequest>,
-    wait_max: Duration,
+    timeout: Duration,
 ) -> Result<Option<v1::PlanMigrationRequest>, Status> {
-    match tokio::time::timeout(wait_max, messages.message()).await {
+    match tokio::time::timeout(timeout, messages.message()).await {
         Ok(message) => message,
         Err(_) => {
             let waiting_for = "the next message of the plan".to_owned();
@@ -147,26 +149,26 @@ async fn next(
     }
 }
 
-/// Shows a planner all devices of the directory, some at a time: where nobody waits for the plan any more, it ends there.
-pub(super) async fn selected(snapshot: &Snapshot, mut planner: Planner) -> Result<Planner, ApiError> {
+/// Passes all devices to the planner. Works in steps, so that dropping the future stops the scan.
+pub(super) async fn add_selected(snapshot: &Snapshot, mut planner: Planner) -> Result<Planner, ApiError> {
     let mut page = 0;
     while page < snapshot.device_pages() {
         let snapshot = snapshot.clone();
-        let walk = move || walk(&snapshot, planner, page);
-        (planner, page) = match tokio::task::spawn_blocking(walk).await {
-            Ok(walked) => walked.map_err(|damage| data_loss(&damage))?,
-            Err(error) => return Err(misfit_task(&error)),
+        let task = move || scan_step(&snapshot, planner, page);
+        (planner, page) = match tokio::task::spawn_blocking(task).await {
+            Ok(result) => result.map_err(|damage| data_loss(&damage))?,
+            Err(error) => return Err(task_failed(&error)),
         };
     }
     Ok(planner)
 }
 
-/// Shows a planner the devices of the next pages, and tells where to go on.
-fn walk(snapshot: &Snapshot, mut planner: Planner, from: u32) -> Result<(Planner, u32), RowDamage> {
-    let (mut page, mut looked) = (from, 0);
-    while page < snapshot.device_pages() && looked < STEP_DEVICES {
+/// Passes about [`STEP_DEVICES`] devices to the planner. Returns the next storage page.
+fn scan_step(snapshot: &Snapshot, mut planner: Planner, from: u32) -> Result<(Planner, u32), RowDamage> {
+    let (mut page, mut scanned) = (from, 0);
+    while page < snapshot.device_pages() && scanned < STEP_DEVICES {
         snapshot.devices_in_page(page, |device, mapping| {
-            looked += 1;
+            scanned += 1;
             if let Ok(device) = DeviceId::parse(device) {
                 let labels = snapshot.labels(mapping.labels);
                 planner.add(snapshot.topology(), &device, Some(&mapping), labels);
@@ -177,15 +179,19 @@ fn walk(snapshot: &Snapshot, mut planner: Planner, from: u32) -> Result<(Planner
     Ok((planner, page))
 }
 
-/// Shows a planner the devices that the stream names.
-async fn listed(
+/// Passes the devices listed in the stream to the planner.
+async fn add_listed(
     snapshot: &Snapshot,
     mut planner: Planner,
     mut messages: Streaming<v1::PlanMigrationRequest>,
 ) -> Result<Planner, Status> {
-    while let Some(message) = next(&mut messages, CHUNK_WAIT_MAX).await? {
+    while let Some(message) = next_message(&mut messages, CHUNK_TIMEOUT).await? {
         let Some(Message::Chunk(chunk)) = message.message else {
-            return Err(ApiError::invalid("message", "is no chunk; only chunks follow the start").into());
+            return Err(ApiError::invalid(
+                "message",
+                "is not a chunk; only chunks can follow the start message",
+            )
+            .into());
         };
         let count = PackedIds::new(&chunk.packed_device_ids).count_ids();
         check_batch_size(count)?;
@@ -207,10 +213,9 @@ async fn listed(
     Ok(planner)
 }
 
-/// Begins with a plan.
-struct Begin<'a>(&'a MigrationSpec, &'a QuotaConfig);
+struct StartPlan<'a>(&'a MigrationSpec, &'a QuotaConfig);
 
-impl Question for Begin<'_> {
+impl Question for StartPlan<'_> {
     type Answer = Result<Planner, Rejection>;
 
     fn ask(self, view: &impl View) -> Self::Answer {
@@ -218,10 +223,10 @@ impl Question for Begin<'_> {
     }
 }
 
-/// Begins with what is left of a migration.
-struct Rest<'a>(&'a MigrationSpec, &'a QuotaConfig);
+/// Creates a planner for the remaining work of a migration.
+struct StartRemainingPlan<'a>(&'a MigrationSpec, &'a QuotaConfig);
 
-impl Question for Rest<'_> {
+impl Question for StartRemainingPlan<'_> {
     type Answer = Planner;
 
     fn ask(self, view: &impl View) -> Self::Answer {
@@ -229,10 +234,9 @@ impl Question for Rest<'_> {
     }
 }
 
-/// Ends with one.
-pub(super) struct End(pub(super) Planner);
+pub(super) struct FinishPlan(pub(super) Planner);
 
-impl Question for End {
+impl Question for FinishPlan {
     type Answer = Plan;
 
     fn ask(self, view: &impl View) -> Self::Answer {

@@ -1,4 +1,4 @@
-//! Following a migration: an answer at once, and one whenever it has moved.
+//! Streams a migration's state: once immediately, and then whenever it changes.
 
 use std::time::Duration;
 
@@ -13,86 +13,87 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{named, unknown};
-use crate::directory::State;
+use super::{parse_migration_name, unknown_migration};
+use crate::directory::GateState;
 use crate::rpc::Api;
 
-/// The shortest time between two answers: a migration may change a hundred times a second.
-const SPACING: Duration = Duration::from_secs(1);
-/// The longest, so that whoever follows one that stands still knows that somebody is there.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Answers that wait for a slow reader: the one that it gets next is as new as can be.
-const ANSWERS_AHEAD_MAX: usize = 1;
+/// Minimum interval between updates. A migration can change 100 times per second.
+const UPDATE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// An unchanged migration is sent again after this time, to show that the stream is alive.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
+/// A small buffer keeps the updates recent for a slow reader.
+const RESPONSE_BUFFER: usize = 1;
 
-/// The answers of one who follows.
-pub type Answers = ReceiverStream<Result<v1::WatchMigrationResponse, Status>>;
+pub type WatchStream = ReceiverStream<Result<v1::WatchMigrationResponse, Status>>;
 
 impl Api {
-    /// Begins to follow a migration, in the background.
     pub(super) async fn start_watching(
         &self,
-        asked: &v1::WatchMigrationRequest,
-    ) -> Result<Answers, ApiError> {
-        let no = named(&asked.name)?;
+        request: &v1::WatchMigrationRequest,
+    ) -> Result<WatchStream, ApiError> {
+        let no = parse_migration_name(&request.name)?;
         let find = |snapshot: &Snapshot| match snapshot.migrations().get(no) {
             Some(_) => Ok(()),
-            None => Err(unknown(no)),
+            None => Err(unknown_migration(no)),
         };
-        // What is told first is not older than the call.
+        // The first update must include all writes that completed before the call.
         self.directory.find(Consistency::Linearizable, find).await?;
-        let (answers, taken) = mpsc::channel(ANSWERS_AHEAD_MAX);
-        tokio::spawn(self.clone().watch(no, answers));
-        Ok(ReceiverStream::new(taken))
+        let (responses, receiver) = mpsc::channel(RESPONSE_BUFFER);
+        tokio::spawn(self.clone().send_updates(no, responses));
+        Ok(ReceiverStream::new(receiver))
     }
 
-    /// Ends with the migration, with the node, where that is cut off, or when nobody takes the answers.
-    async fn watch(self, no: MigrationNo, answers: mpsc::Sender<Result<v1::WatchMigrationResponse, Status>>) {
+    /// Runs until the migration ends, the node stops or loses its quorum, or the client disconnects.
+    async fn send_updates(
+        self,
+        no: MigrationNo,
+        responses: mpsc::Sender<Result<v1::WatchMigrationResponse, Status>>,
+    ) {
         let mut positions = self.directory.positions();
         let mut serving = self.directory.serving().watch();
         loop {
             positions.borrow_and_update();
-            let told = self.told_now(no).await;
-            let seen = told.as_ref().ok().map(|(seen, _)| *seen);
-            let answer = told.map(|(_, answer)| answer).map_err(Status::from);
-            if answers.send(answer).await.is_err() {
+            let update = self.read_update(no).await;
+            let version = update.as_ref().ok().map(|(version, _)| *version);
+            let response = update.map(|(_, response)| response).map_err(Status::from);
+            if responses.send(response).await.is_err() {
                 return;
             }
-            let Some(seen) = seen.filter(|(phase, _)| !phase.is_terminal()) else { return };
-            let told_at = Instant::now();
-            let news = async {
-                sleep_until(told_at + SPACING).await;
-                while self.standing(no) == Some(seen) {
+            let Some(version) = version.filter(|(phase, _)| !phase.is_terminal()) else { return };
+            let sent_at = Instant::now();
+            let next_change = async {
+                sleep_until(sent_at + UPDATE_INTERVAL_MIN).await;
+                while self.migration_version(no) == Some(version) {
                     if positions.changed().await.is_err() {
                         return;
                     }
                 }
             };
             tokio::select! {
-                () = answers.closed() => return,
-                _ = timeout_at(told_at + SILENCE_MAX, news) => {}
-                // What is asked next is refused, which whoever follows is told.
-                _ = serving.wait_for(|state| *state == State::Stopping) => {}
+                () = responses.closed() => return,
+                _ = timeout_at(sent_at + HEARTBEAT_INTERVAL, next_change) => {}
+                // The next read fails, and the client receives that error.
+                _ = serving.wait_for(|state| *state == GateState::Stopping) => {}
             }
         }
     }
 
-    /// Where a migration stands on this node.
-    fn standing(&self, no: MigrationNo) -> Option<(Phase, Revision)> {
+    fn migration_version(&self, no: MigrationNo) -> Option<(Phase, Revision)> {
         let newest = self.directory.newest();
         newest.migrations().get(no).map(|migration| (migration.head.phase, migration.head.revision))
     }
 
-    /// As new as the next answer would be late: a node that is cut off ends the stream, so that another is asked.
-    async fn told_now(
+    /// Uses a bounded read, so that an isolated node ends the stream and the client tries another node.
+    async fn read_update(
         &self,
         no: MigrationNo,
     ) -> Result<((Phase, Revision), v1::WatchMigrationResponse), ApiError> {
-        let fresh = self.directory.read(Consistency::Bounded(SILENCE_MAX)).await?;
-        let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown(no))?;
-        let answer = v1::WatchMigrationResponse {
+        let fresh = self.directory.read(Consistency::Bounded(HEARTBEAT_INTERVAL)).await?;
+        let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
+        let response = v1::WatchMigrationResponse {
             header: Some(self.header(&fresh)),
             migration: Some(migration_message(fresh.snapshot.topology(), migration)),
         };
-        Ok(((migration.head.phase, migration.head.revision), answer))
+        Ok(((migration.head.phase, migration.head.revision), response))
     }
 }

@@ -1,4 +1,4 @@
-//! Those who wait for Azure, seen from inside a node: how many may, and when they end.
+//! Tests the limit on calls that wait for Azure, and their cancellation.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -25,44 +25,45 @@ use crate::reconcile::{Authority, Cause, Finding, Found, Reconciler, Trouble};
 use crate::rpc::Api;
 use crate::run::{Injected, Node};
 
-/// Calls of a node that may wait at once.
+/// The reconciler's limit on waiting calls.
 const WAITING_MAX: usize = 2_048;
-/// How long any of them waits.
+/// The reconciler's time limit for one waiting call.
 const WAIT_MAX: Duration = Duration::from_secs(4);
 const DEVICES: [&str; 3] = ["d-0", "d-1", "d-2"];
 
-/// An Azure that never answers, and counts who asks.
+/// A mock Azure that counts queries and never responds.
 #[derive(Clone)]
-struct Silent(watch::Sender<usize>);
+struct HangingAzure(watch::Sender<usize>);
 
-impl Silent {
-    async fn say_nothing<T>(&self) -> T {
-        self.0.send_modify(|asked| *asked += 1);
+impl HangingAzure {
+    async fn hang<T>(&self) -> T {
+        self.0.send_modify(|queries| *queries += 1);
         pending().await
     }
 }
 
-impl Authority for Silent {
+impl Authority for HangingAzure {
     fn registration<'a>(
         &'a self,
         _: &'a Scope,
         _: &'a RegistrationId,
     ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
-        Box::pin(self.say_nothing())
+        Box::pin(self.hang())
     }
 }
 
-/// A node alone, with devices in a scope that can be asked.
+/// A single node with one read-through scope, backed by [`HangingAzure`].
+// RENAME Asking=HangingAzureBed
 pub(crate) struct Asking {
     node: Node,
-    silent: Silent,
+    azure: HangingAzure,
     devices: DeviceServiceClient<tonic::transport::Channel>,
     _dir: TempDir,
 }
 
 impl Asking {
     pub(crate) async fn start() -> Self {
-        let (dir, silent) = (tempfile::tempdir().unwrap(), Silent(watch::Sender::new(0)));
+        let (dir, azure) = (tempfile::tempdir().unwrap(), HangingAzure(watch::Sender::new(0)));
         let any = || Some("127.0.0.1:0".to_owned());
         let settings = Settings {
             data_dir: Some(dir.path().to_path_buf()),
@@ -71,9 +72,9 @@ impl Asking {
             http_listen: any(),
             ..Settings::default()
         };
-        let injected = Injected { authority: Some(Arc::new(silent.clone())), ..Injected::default() };
-        let node = Node::start(Config::from_settings([settings]).unwrap(), injected).await.unwrap();
-        until("it reads and writes", || {
+        let deps = Injected { authority: Some(Arc::new(azure.clone())), ..Injected::default() };
+        let node = Node::start(Config::from_settings([settings]).unwrap(), deps).await.unwrap();
+        until("the node is ready", || {
             node.directory().serving().check().is_ok() && node.directory().check_writes().is_ok()
         })
         .await;
@@ -99,7 +100,7 @@ impl Asking {
         let request = v1::ApplyRequest { desired: Some(desired), ..v1::ApplyRequest::default() };
         TopologyServiceClient::connect(address.clone()).await.unwrap().apply(request).await.unwrap();
         let devices = DeviceServiceClient::connect(address).await.unwrap();
-        Self { node, silent, devices, _dir: dir }
+        Self { node, azure, devices, _dir: dir }
     }
 
     pub(crate) fn api(&self) -> &Api {
@@ -110,7 +111,7 @@ impl Asking {
         &self.node.reconciler
     }
 
-    /// Puts a device on one of the hubs; its epoch.
+    /// Assigns `device` to `HUBS[hub]` and returns its epoch.
     pub(crate) async fn assign(&mut self, device: &str, hub: usize) -> Epoch {
         let row = v1::DeviceAssignment {
             device_id: device.to_owned(),
@@ -126,119 +127,119 @@ impl Asking {
         self.node.shutdown().await;
     }
 
-    /// Nobody yet, and devices to wait for.
-    async fn crowd(&mut self) -> Crowd {
+    /// Assigns the test devices and returns an empty set of calls.
+    async fn pending_calls(&mut self) -> PendingCalls {
         let mut devices = Vec::new();
         for device in DEVICES {
             devices.push((DeviceId::parse(device).unwrap(), self.assign(device, 0).await));
         }
-        Crowd { reconciler: self.node.reconciler.clone(), devices, waiting: Vec::new() }
+        PendingCalls { reconciler: self.node.reconciler.clone(), devices, waiting: Vec::new() }
     }
 }
 
-/// Calls that wait, and are not waited for.
-struct Crowd {
+/// Verification calls that have been polled once and are pending.
+struct PendingCalls {
     reconciler: Reconciler,
     devices: Vec<(DeviceId, Epoch)>,
     waiting: Vec<BoxFuture<'static, Found>>,
 }
 
-impl Crowd {
-    /// One more; what it is told if it may not wait.
-    fn join(&mut self) -> Result<(), Found> {
+impl PendingCalls {
+    /// Starts another call. Returns its result as an error if it was rejected instead of waiting.
+    fn add(&mut self) -> Result<(), Found> {
         let (device, epoch) = self.devices[self.waiting.len() % DEVICES.len()].clone();
         let reconciler = self.reconciler.clone();
         let mut call: BoxFuture<'static, Found> =
             Box::pin(async move { reconciler.verify(&device, epoch).await });
         match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Pending => self.waiting.push(call),
-            Poll::Ready(found) => return Err(found),
+            Poll::Ready(result) => return Err(result),
         }
         Ok(())
     }
 
     fn fill(&mut self, count: usize) {
         while self.waiting.len() < count {
-            self.join().unwrap();
+            self.add().unwrap();
         }
     }
 }
 
-fn search(device: &str) -> peer::ForwardRequest {
-    let search = peer::ReadThrough { device_id: device.to_owned() };
-    peer::ForwardRequest { call: Some(peer::forward_request::Call::ReadThrough(search)) }
+fn read_through(device: &str) -> peer::ForwardRequest {
+    let read_through = peer::ReadThrough { device_id: device.to_owned() };
+    peer::ForwardRequest { call: Some(peer::forward_request::Call::ReadThrough(read_through)) }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_more_than_so_many_wait_and_the_others_are_told_when_to_come() {
-    let mut stage = Asking::start().await;
-    let mut crowd = stage.crowd().await;
-    crowd.fill(WAITING_MAX);
-    // A report is answered with what the directory has.
-    let refused = crowd.join().unwrap_err();
-    let Finding::NotVerified { cause: Cause::Crowded, .. } = refused.finding else { panic!("{refused:?}") };
-    assert_eq!(refused.again_after, Duration::from_secs(1));
-    // A lookup of a device that the directory does not have is refused, here and where it would be sent on.
-    let address = format!("http://{}", stage.node.addresses().client);
+async fn waiters_over_limit_are_rejected_with_retry_delay() {
+    let mut bed = Asking::start().await;
+    let mut pending_calls = bed.pending_calls().await;
+    pending_calls.fill(WAITING_MAX);
+    // A report returns without verification.
+    let rejected = pending_calls.add().unwrap_err();
+    let Finding::NotVerified { cause: Cause::Crowded, .. } = rejected.finding else { panic!("{rejected:?}") };
+    assert_eq!(rejected.again_after, Duration::from_secs(1));
+    // A read-through is rejected, both locally and on the forwarding path.
+    let address = format!("http://{}", bed.node.addresses().client);
     let device = Some(v1::lookup_request::Device::DeviceId("new-1".to_owned()));
-    let asked = v1::LookupRequest { device, consistency: None };
+    let request = v1::LookupRequest { device, consistency: None };
     let mut lookups = LookupServiceClient::connect(address).await.unwrap();
-    let status = lookups.lookup(asked).await.unwrap_err();
+    let status = lookups.lookup(request).await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
-    let sent_on = crowd.reconciler.forward(search("new-1")).await.unwrap_err();
-    for error in [ApiError::from(&status), sent_on] {
+    let forwarded = pending_calls.reconciler.forward(read_through("new-1")).await.unwrap_err();
+    for error in [ApiError::from(&status), forwarded] {
         assert!(matches!(error, ApiError::Overloaded { limit: 2_048, .. }), "{error:?}");
         assert_eq!(error.retry_after(), Some(Duration::from_secs(1)));
     }
-    assert_eq!(*stage.silent.0.borrow(), DEVICES.len(), "one question a device");
-    // Whoever gives up makes room for one.
-    crowd.waiting.pop();
-    crowd.join().unwrap();
-    crowd.join().unwrap_err();
-    drop(crowd);
-    stage.stop().await;
+    assert_eq!(*bed.azure.0.borrow(), DEVICES.len(), "one query per device");
+    // A cancelled call frees one slot.
+    pending_calls.waiting.pop();
+    pending_calls.add().unwrap();
+    pending_calls.add().unwrap_err();
+    drop(pending_calls);
+    bed.stop().await;
 }
 
-/// Whether a call that was sent on, and whose caller goes, ends before it would have ended by itself.
+/// Returns true if dropping a forwarded call frees its slot before the time limit.
 async fn ends_with_its_caller() -> bool {
-    let mut stage = Asking::start().await;
-    let mut crowd = stage.crowd().await;
-    let forwarded = stage.node._api.forwarded();
-    let begun = Instant::now();
-    let mut call = forwarded(search("new-1"));
+    let mut bed = Asking::start().await;
+    let mut pending_calls = bed.pending_calls().await;
+    let forwarded = bed.node._api.forward_handler();
+    let started = Instant::now();
+    let mut call = forwarded(read_through("new-1"));
     assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    stage.silent.0.subscribe().wait_for(|asked| *asked == 1).await.unwrap();
-    crowd.fill(WAITING_MAX - 1);
-    let is_full = crowd.join().is_err();
-    assert!(is_full || begun.elapsed() >= WAIT_MAX, "the call waits as well");
+    bed.azure.0.subscribe().wait_for(|queries| *queries == 1).await.unwrap();
+    pending_calls.fill(WAITING_MAX - 1);
+    let is_full = pending_calls.add().is_err();
+    assert!(is_full || started.elapsed() >= WAIT_MAX, "the forwarded call occupies a slot");
     drop(call);
     if is_full {
-        until("there is room for one more", || crowd.join().is_ok()).await;
+        until("a slot is free", || pending_calls.add().is_ok()).await;
     }
-    let is_early = begun.elapsed() < WAIT_MAX;
-    drop(crowd);
-    stage.stop().await;
+    let is_early = started.elapsed() < WAIT_MAX;
+    drop(pending_calls);
+    bed.stop().await;
     is_early
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_was_sent_on_ends_with_its_caller() {
-    // On a machine that stalls the call may have ended by itself.
+async fn forwarded_call_is_cancelled_with_its_caller() {
+    // On a stalled machine the call can time out first, so retry.
     for _ in 0..5 {
         if ends_with_its_caller().await {
             return;
         }
     }
-    panic!("five times the call waited on for {WAIT_MAX:?}");
+    panic!("the dropped call kept waiting for {WAIT_MAX:?} in all five attempts");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_asked_about_an_epoch_that_is_over() {
-    let mut stage = Asking::start().await;
-    let (device, then) = (DeviceId::parse("d-0").unwrap(), stage.assign("d-0", 0).await);
-    stage.assign("d-0", 1).await;
-    let found = stage.node.reconciler.verify(&device, then).await;
-    assert_eq!(found.finding, Finding::Superseded);
-    assert_eq!(*stage.silent.0.borrow(), 0);
-    stage.stop().await;
+async fn stale_epoch_does_not_query_azure() {
+    let mut bed = Asking::start().await;
+    let (device, old_epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
+    bed.assign("d-0", 1).await;
+    let result = bed.node.reconciler.verify(&device, old_epoch).await;
+    assert_eq!(result.finding, Finding::Superseded);
+    assert_eq!(*bed.azure.0.borrow(), 0);
+    bed.stop().await;
 }

@@ -1,4 +1,4 @@
-//! A cluster whose nodes go over to a newer build one by one.
+//! Rolling upgrades and feature levels.
 
 use berth_store::machine::{FeatureLevels, OpenError};
 
@@ -8,13 +8,13 @@ use crate::raft::{Start, rise};
 const OLD: u32 = 1;
 const NEW: u32 = 2;
 
-impl Cluster {
-    /// Ends the node of a place, and starts it with another build.
-    async fn exchange(&mut self, place: usize, feature_level: u32) {
-        self.nodes.remove(place).shutdown().await;
-        let started = self.start(place, feature_level).await.unwrap();
-        self.nodes.insert(place, started);
-        self.until_all_serve().await;
+impl NodeCluster {
+    /// Restarts a node as a build that supports `feature_level`.
+    async fn restart(&mut self, index: usize, feature_level: u32) {
+        self.nodes.remove(index).shutdown().await;
+        let started = self.start(index, feature_level).await.unwrap();
+        self.nodes.insert(index, started);
+        self.wait_until_ready().await;
     }
 
     fn levels(&self) -> Vec<u32> {
@@ -23,61 +23,65 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_rises_with_its_last_node_and_then_knows_no_older_build() {
-    let mut cluster = Cluster::found_at(OLD).await;
-    cluster.exchange(0, NEW).await;
-    cluster.exchange(1, NEW).await;
-    // One that knows better leads, and has looked more than once.
+async fn level_rises_after_last_upgrade_and_rejects_old_builds() {
+    let mut cluster = NodeCluster::bootstrap_at(OLD).await;
+    cluster.restart(0, NEW).await;
+    cluster.restart(1, NEW).await;
+    // Make an upgraded node the leader, and let it check the levels twice.
     while cluster.leader(None).await == 2 {
-        let heir = cluster.nodes[0].raft().id();
-        let _ = cluster.nodes[2].raft().membership().transfer(heir).await;
+        let successor = cluster.nodes[0].raft().id();
+        let _ = cluster.nodes[2].raft().membership().transfer(successor).await;
     }
     for _ in 0..2 {
-        cluster.clock.leap(rise::WAIT);
+        cluster.clock.advance(rise::WAIT);
         tokio::time::sleep(rise::LOOK_EVERY).await;
     }
-    assert_eq!(cluster.levels(), [OLD; 3], "the last node would not decide as the others do");
+    assert_eq!(cluster.levels(), [OLD; 3], "one node still runs the old build");
 
-    cluster.exchange(2, NEW).await;
+    cluster.restart(2, NEW).await;
     tokio::time::sleep(2 * rise::LOOK_EVERY).await;
-    assert_eq!(cluster.levels(), [OLD; 3], "there is a way back for a while");
+    assert_eq!(cluster.levels(), [OLD; 3], "a downgrade is still possible during the wait");
     let rises = || {
-        cluster.clock.leap(rise::WAIT / 100);
+        cluster.clock.advance(rise::WAIT / 100);
         cluster.levels() == [NEW; 3]
     };
-    until("the cluster rises", rises).await;
+    until("the feature level rises", rises).await;
     cluster.create_hubs().await;
     cluster.assign_at_leader(None, HUBS[0]).await;
 
-    // A build of before learns it from its pages or from its log.
+    // An old build finds the new level in its checkpoint or log and refuses to start.
     cluster.nodes.remove(0).shutdown().await;
-    let Err(error) = cluster.start(0, OLD).await else { panic!("it decides by rules that it does not know") };
+    let Err(error) = cluster.start(0, OLD).await else { panic!("the old build started") };
     let levels = FeatureLevels { in_force: NEW, known: OLD };
-    assert!(matches!(&error, StartError::Machine(OpenError::TooOld(told)) if told.0 == levels), "{error}");
+    assert!(
+        matches!(&error, StartError::Machine(OpenError::TooOld(too_old)) if too_old.0 == levels),
+        "{error}"
+    );
     let dirs = std::fs::read_dir(cluster.dirs[0].path()).unwrap();
     let names: Vec<_> = dirs.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     assert!(!names.iter().any(|name| name.starts_with("quarantine")), "nothing is damaged: {names:?}");
     let started = cluster.start(0, NEW).await.unwrap();
     cluster.nodes.insert(0, started);
-    cluster.until_all_serve().await;
+    cluster.wait_until_ready().await;
 
-    // Nor is one taken in.
+    // An old build cannot join either.
     let dir = tempfile::tempdir().unwrap();
-    let mut config = alone(&dir);
+    let mut config = single_node_config(&dir);
     config.node_name = "n4".to_owned();
     config.start = Start::Join(vec![cluster.peers[1].1.clone()]);
     let machine = MachineOptions { feature_level: OLD, ..MachineOptions::default() };
-    let injected = Injected { machine, ..Injected::default() };
-    let Err(error) = Node::start(config, injected).await else { panic!("it was taken in") };
+    let deps = Injected { machine, ..Injected::default() };
+    let Err(error) = Node::start(config, deps).await else { panic!("the old build joined") };
     assert!(error.to_string().contains("install the version that the other nodes run"), "{error}");
     join_all(cluster.nodes.into_iter().map(Node::shutdown)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_has_nothing_to_go_back_to() {
+async fn new_cluster_starts_at_newest_level() {
     let dir = tempfile::tempdir().unwrap();
     let machine = MachineOptions { feature_level: NEW, ..MachineOptions::default() };
-    let node = Node::start(alone(&dir), Injected { machine, ..Injected::default() }).await.unwrap();
-    until("it is born", || node.machine.feature_levels().in_force == NEW).await;
+    let node =
+        Node::start(single_node_config(&dir), Injected { machine, ..Injected::default() }).await.unwrap();
+    until("the cluster is initialized", || node.machine.feature_levels().in_force == NEW).await;
     node.shutdown().await;
 }

@@ -1,4 +1,4 @@
-//! What every answer starts with, and the way every change takes.
+//! Helpers shared by the handlers: response headers, the write path and internal errors.
 
 use std::time::Duration;
 
@@ -10,20 +10,19 @@ use berth_store::machine::Snapshot;
 use tonic::{Request, Status};
 
 use super::Api;
-use crate::directory::Fresh;
+use crate::directory::FreshSnapshot;
 use crate::raft::Role;
 
-/// Who asks for a change, why, and whether it is meant.
+/// The fields common to all write requests.
 #[derive(Debug, Clone)]
-pub(super) struct Asked {
+pub(super) struct WriteContext {
     envelope: Envelope,
     actor: String,
     validate_only: bool,
 }
 
-impl Asked {
-    /// Reads the envelope fields that every change has.
-    pub(super) fn read(
+impl WriteContext {
+    pub(super) fn parse(
         actor: String,
         request_id: &str,
         reason: &str,
@@ -32,32 +31,27 @@ impl Asked {
         Ok(Self { envelope: Envelope::from_fields(request_id, reason)?, actor, validate_only })
     }
 
-    /// Identity of the change, where its caller gave one.
     pub(super) fn request_id(&self) -> Option<RequestId> {
         self.envelope.request_id
     }
 
-    /// True where nothing is to be written.
     pub(super) fn validate_only(&self) -> bool {
         self.validate_only
     }
 
-    /// Who asks.
     pub(super) fn actor(&self) -> &str {
         &self.actor
     }
 
-    /// Why.
     pub(super) fn reason(&self) -> &str {
         &self.envelope.reason
     }
 
-    /// The proposal of a part of the change, which may be made again.
-    pub(super) fn anonymous(&self, command: Command) -> Proposal {
+    /// Builds a proposal without a request ID, for a step that is safe to repeat.
+    pub(super) fn proposal_without_id(&self, command: Command) -> Proposal {
         Proposal { request_id: None, ..self.proposal(command) }
     }
 
-    /// The proposal of `command`.
     pub(super) fn proposal(&self, command: Command) -> Proposal {
         Proposal {
             request_id: self.envelope.request_id,
@@ -70,18 +64,18 @@ impl Asked {
     }
 }
 
-/// Who sent a request: as the caller says, else as far as the connection tells: its address.
-pub(super) fn actor_of<T>(request: &Request<T>) -> String {
-    let said = request.metadata().get(ACTOR_KEY).and_then(|name| name.to_str().ok());
-    match said.filter(|name| !name.is_empty()) {
+/// Returns the actor named in the request metadata, or else the caller's IP address.
+pub(super) fn request_actor<T>(request: &Request<T>) -> String {
+    let name = request.metadata().get(ACTOR_KEY).and_then(|name| name.to_str().ok());
+    match name.filter(|name| !name.is_empty()) {
         Some(name) => Envelope::actor(name),
         None => request.remote_addr().map(|a| Envelope::actor(&a.ip().to_string())).unwrap_or_default(),
     }
 }
 
 impl Api {
-    /// The header of an answer that was read at `fresh`.
-    pub(super) fn header(&self, fresh: &Fresh) -> ResponseHeader {
+    /// Builds the response header of a read.
+    pub(super) fn header(&self, fresh: &FreshSnapshot) -> ResponseHeader {
         let role = match fresh.role {
             Role::Leader => NodeRole::Leader,
             Role::Follower => NodeRole::Follower,
@@ -90,10 +84,10 @@ impl Api {
         self.header_at(&fresh.snapshot, fresh.snapshot.revision(), fresh.age_bound, role)
     }
 
-    /// The status of a refused lookup. Where the refusal tells of the directory it also tells what it was read at, or a little more: what
-    /// this node has by now.
-    pub(super) fn refusal(&self, error: ApiError) -> Status {
-        let is_read = matches!(
+    /// Converts a lookup error to a status. If the error describes directory state, the status carries a
+    /// token for the latest local revision, which is at least the revision that was read.
+    pub(super) fn lookup_status(&self, error: ApiError) -> Status {
+        let describes_state = matches!(
             error,
             ApiError::NoHub { .. }
                 | ApiError::NotAdopted { .. }
@@ -103,12 +97,12 @@ impl Api {
                 | ApiError::Rejected(_)
         );
         let newest = self.directory.newest();
-        let read_at = self.directory.token(&newest, newest.revision()).filter(|_| is_read);
+        let read_at = self.directory.token(&newest, newest.revision()).filter(|_| describes_state);
         error.into_status(read_at)
     }
 
-    /// The header of a write's answer: only the leader writes, and what it wrote is as new as can be.
-    pub(super) fn written_header(&self, revision: Revision) -> ResponseHeader {
+    /// Builds the response header of a write. Only the leader writes, so the age is zero.
+    pub(super) fn write_header(&self, revision: Revision) -> ResponseHeader {
         self.header_at(&self.directory.newest(), revision, Duration::ZERO, NodeRole::Leader)
     }
 
@@ -121,7 +115,7 @@ impl Api {
     ) -> ResponseHeader {
         ResponseHeader {
             token: self.directory.token(snapshot, revision).map(|token| token.encode()).unwrap_or_default(),
-            // The longest duration says that there is no bound.
+            // `Duration::MAX` means that the age is unknown.
             age_bound: (age_bound != Duration::MAX).then(|| duration_message(age_bound)),
             served_by: self.directory.node().name.clone(),
             role: role as i32,
@@ -129,32 +123,32 @@ impl Api {
         }
     }
 
-    /// Makes a change, or only decides it.
-    pub(super) async fn change(
+    /// Proposes `command`, or performs a dry run if `validate_only` is set.
+    pub(super) async fn execute(
         &self,
-        asked: &Asked,
+        write: &WriteContext,
         command: Command,
     ) -> Result<(ResponseHeader, Outcome), ApiError> {
-        let proposal = asked.proposal(command);
-        if asked.validate_only() {
+        let proposal = write.proposal(command);
+        if write.validate_only() {
             let (fresh, outcome) = self.directory.dry_run(proposal).await?;
             return Ok((self.header(&fresh), outcome));
         }
         let outcome = self.directory.propose(proposal).await?;
-        Ok((self.written_header(outcome.revision()), outcome))
+        Ok((self.write_header(outcome.revision()), outcome))
     }
 }
 
-/// An outcome of another command than was proposed: a bug, told as one.
-pub(super) fn misfit(outcome: &Outcome) -> ApiError {
+/// Logs an outcome that does not match its command. This indicates a bug.
+pub(super) fn unexpected_outcome(outcome: &Outcome) -> ApiError {
     let correlation_id = uuid::Uuid::now_v7().to_string();
-    tracing::error!(%correlation_id, ?outcome, "the outcome does not belong to the command");
+    tracing::error!(%correlation_id, ?outcome, "unexpected outcome for the proposed command");
     ApiError::Internal { correlation_id }
 }
 
-/// A task that ended without an answer: a bug, told as one.
-pub(super) fn misfit_task(error: &tokio::task::JoinError) -> ApiError {
+/// Logs a task that panicked or was cancelled. This indicates a bug.
+pub(super) fn task_failed(error: &tokio::task::JoinError) -> ApiError {
     let correlation_id = uuid::Uuid::now_v7().to_string();
-    tracing::error!(%correlation_id, %error, "a task ended without an answer");
+    tracing::error!(%correlation_id, %error, "request task failed");
     ApiError::Internal { correlation_id }
 }

@@ -1,4 +1,4 @@
-//! How full places are, and where newcomers fit.
+//! Capacity reports and placement suggestions.
 
 use berth_core::capacity::{PlaceReport, hub_report, stamp_report};
 use berth_core::placement::{self, PlacementRequest, Suggestion};
@@ -8,22 +8,19 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_store::machine::Question;
 
-/// Most devices to suggest places for.
 const SUGGEST_DEVICES_MAX: u64 = 1_000_000;
-/// Most hubs that a suggestion names.
 const SUGGESTIONS_MAX: usize = 100;
 
-/// What newcomers need, as asked.
-pub(super) fn wanted(asked: &v1::SuggestPlacementRequest) -> Result<PlacementRequest, ApiError> {
-    let scope = match asked.scope.as_str() {
+pub(super) fn parse_placement(request: &v1::SuggestPlacementRequest) -> Result<PlacementRequest, ApiError> {
+    let scope = match request.scope.as_str() {
         "" => None,
         text => Some(ScopeName::parse(text).map_err(|error| ApiError::invalid("scope", error))?),
     };
-    let stamp_labels = labels_from(&asked.labels).map_err(|error| ApiError::invalid("labels", error))?;
-    Ok(PlacementRequest { seats: seats_from(asked.devices)?, stamp_labels, scope })
+    let stamp_labels = labels_from(&request.labels).map_err(|error| ApiError::invalid("labels", error))?;
+    Ok(PlacementRequest { seats: parse_device_count(request.devices)?, stamp_labels, scope })
 }
 
-fn seats_from(devices: u64) -> Result<u64, ApiError> {
+fn parse_device_count(devices: u64) -> Result<u64, ApiError> {
     match devices {
         0 => Ok(1),
         1..=SUGGEST_DEVICES_MAX => Ok(devices),
@@ -34,32 +31,30 @@ fn seats_from(devices: u64) -> Result<u64, ApiError> {
     }
 }
 
-/// A page of how full stamps and hubs are.
-pub(super) struct CapacityOf {
+/// Query for one page of stamp and hub usage.
+pub(super) struct CapacityQuery {
     pub(super) stamp: Option<StampNo>,
-    pub(super) after: After,
+    pub(super) after: CapacityCursor,
     pub(super) size: usize,
 }
 
-/// Where a page begins: stamps come first, then hubs, each by name.
+/// The last entry of the previous page. Stamps come before hubs, and both are sorted by name. An empty name
+/// starts at the first entry of that kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum After {
-    /// Behind this stamp; with an empty name at the first.
+pub(super) enum CapacityCursor {
     Stamp(String),
-    /// Behind this hub, likewise.
     Hub(String),
 }
 
-impl After {
-    /// Reads a page token.
-    pub(super) fn of_token(token: &str) -> Result<Self, ApiError> {
+impl CapacityCursor {
+    pub(super) fn from_token(token: &str) -> Result<Self, ApiError> {
         match token.split_once('/') {
             None if token.is_empty() => Ok(Self::Stamp(String::new())),
             Some(("stamps", name)) => Ok(Self::Stamp(name.to_owned())),
             Some(("hubs", name)) => Ok(Self::Hub(name.to_owned())),
             _ => Err(ApiError::invalid(
                 "page_token",
-                format_args!("`{token}` is not one that GetCapacity gave; begin again without one"),
+                format_args!("`{token}` is not a GetCapacity token; start again without it"),
             )),
         }
     }
@@ -72,20 +67,21 @@ impl After {
     }
 }
 
-impl Question for CapacityOf {
+impl Question for CapacityQuery {
     /// Stamps, hubs, and the token of the next page.
     type Answer = (Vec<v1::Usage>, Vec<v1::Usage>, String);
 
     fn ask(self, view: &impl View) -> Self::Answer {
         let topology = view.topology();
-        let asked = |stamp| self.stamp.is_none_or(|asked| asked == stamp);
+        let is_selected = |stamp| self.stamp.is_none_or(|selected| selected == stamp);
         let (mut stamps, mut hubs) = (Vec::new(), Vec::new());
-        if let After::Stamp(after) = &self.after {
-            for stamp in
-                topology.stamps().filter(|stamp| asked(stamp.no) && stamp.name.as_str() > after.as_str())
+        if let CapacityCursor::Stamp(after) = &self.after {
+            for stamp in topology
+                .stamps()
+                .filter(|stamp| is_selected(stamp.no) && stamp.name.as_str() > after.as_str())
             {
                 if stamps.len() == self.size {
-                    let token = next(After::Stamp, stamps.last());
+                    let token = token_after(CapacityCursor::Stamp, stamps.last());
                     return (stamps, hubs, token);
                 }
                 let report = stamp_report(view, stamp);
@@ -99,12 +95,12 @@ impl Question for CapacityOf {
             }
         }
         let after = match &self.after {
-            After::Stamp(_) => "",
-            After::Hub(name) => name.as_str(),
+            CapacityCursor::Stamp(_) => "",
+            CapacityCursor::Hub(name) => name.as_str(),
         };
-        for hub in topology.hubs().filter(|hub| asked(hub.stamp) && hub.name.as_str() > after) {
+        for hub in topology.hubs().filter(|hub| is_selected(hub.stamp) && hub.name.as_str() > after) {
             if stamps.len() + hubs.len() == self.size {
-                let token = next(After::Hub, hubs.last());
+                let token = token_after(CapacityCursor::Hub, hubs.last());
                 return (stamps, hubs, token);
             }
             let usage = usage(ObjectKind::Hub, hub.name.to_string(), hub.state, &hub_report(view, hub));
@@ -115,8 +111,7 @@ impl Question for CapacityOf {
     }
 }
 
-/// The token of the page behind `last`.
-fn next(kind: fn(String) -> After, last: Option<&v1::Usage>) -> String {
+fn token_after(kind: fn(String) -> CapacityCursor, last: Option<&v1::Usage>) -> String {
     kind(last.map(|usage| usage.name.clone()).unwrap_or_default()).token()
 }
 
@@ -133,23 +128,23 @@ fn usage(kind: ObjectKind, name: String, state: PlaceState, report: &PlaceReport
     }
 }
 
-/// Where newcomers fit.
-pub(super) struct SuggestFor<'a> {
-    pub(super) wanted: &'a PlacementRequest,
+/// Query for the hubs that can take new devices.
+pub(super) struct PlacementQuery<'a> {
+    pub(super) placement: &'a PlacementRequest,
 }
 
-impl Question for SuggestFor<'_> {
+impl Question for PlacementQuery<'_> {
     type Answer = Result<Vec<v1::Placement>, Rejection>;
 
     fn ask(self, view: &impl View) -> Self::Answer {
         let topology = view.topology();
-        let message = |found: Suggestion| v1::Placement {
-            hub: topology.hub(found.hub).map(|hub| hub.name.to_string()).unwrap_or_default(),
-            stamp: topology.stamp(found.stamp).map(|stamp| stamp.name.to_string()).unwrap_or_default(),
-            headroom: found.headroom,
-            over_soft: found.over_soft,
+        let message = |suggestion: Suggestion| v1::Placement {
+            hub: topology.hub(suggestion.hub).map(|hub| hub.name.to_string()).unwrap_or_default(),
+            stamp: topology.stamp(suggestion.stamp).map(|stamp| stamp.name.to_string()).unwrap_or_default(),
+            headroom: suggestion.headroom,
+            over_soft: suggestion.over_soft,
         };
-        let found = placement::suggest(view, self.wanted)?;
-        Ok(found.into_iter().take(SUGGESTIONS_MAX).map(message).collect())
+        let suggestions = placement::suggest(view, self.placement)?;
+        Ok(suggestions.into_iter().take(SUGGESTIONS_MAX).map(message).collect())
     }
 }

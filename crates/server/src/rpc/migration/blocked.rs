@@ -1,0 +1,88 @@
+//! Adds to a member listing the reason that each pending member is blocked. Only the leader tracks these
+//! reasons.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_core::migration::{Migration, Phase};
+use berth_core::{Epoch, Mapping};
+use berth_proto::error::ApiError;
+use berth_proto::{internal as peer, v1};
+
+use crate::rpc::{Api, parse_device_id};
+
+/// After this time, the members are listed without reasons.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// True if the migration still waits for this device, in either direction.
+pub(super) fn is_pending(migration: &Migration, mapping: &Mapping) -> bool {
+    let Some(member) = mapping.member.filter(|member| member.migration == migration.head.no) else {
+        return false;
+    };
+    let is_at_target = mapping.hub == Some(member.target);
+    match migration.head.phase {
+        Phase::RollingBack => is_at_target || member.is_told,
+        _ => member.wave.0 < migration.head.released && !(is_at_target && member.is_agreed),
+    }
+}
+
+impl Api {
+    /// Adds the reasons that the leader has recorded for these pending members.
+    pub(super) async fn add_block_reasons(&self, mut pending: Vec<&mut v1::MigrationMember>) {
+        pending.retain(|member| member.hindrance.is_empty());
+        if pending.is_empty() {
+            return;
+        }
+        let device_ids = pending.iter().map(|member| member.device_id.clone()).collect();
+        let epochs = pending.iter().map(|member| member.epoch).collect();
+        let request = peer::ReadHindrances { device_ids, epochs };
+        let Ok(Ok(response)) =
+            tokio::time::timeout(LEADER_TIMEOUT, self.block_reasons_from_leader(request)).await
+        else {
+            return;
+        };
+        for (member, index) in pending.iter_mut().zip(response.places) {
+            let reason =
+                usize::try_from(index).ok().and_then(|index| response.reasons.get(index.checked_sub(1)?));
+            member.hindrance = reason.cloned().unwrap_or_default();
+        }
+    }
+
+    async fn block_reasons_from_leader(
+        &self,
+        request: peer::ReadHindrances,
+    ) -> Result<peer::HindrancesRead, ApiError> {
+        if self.reconciler.leading_term().is_some() {
+            return self.read_block_reasons(&request);
+        }
+        let call = Some(peer::forward_request::Call::ReadHindrances(request));
+        match self.reconciler.forward(peer::ForwardRequest { call }).await?.answer {
+            Some(peer::forward_response::Answer::HindrancesRead(response)) => Ok(response),
+            _ => Err(ApiError::NoQuorum { cause: "unexpected response from the leader".to_owned() }),
+        }
+    }
+
+    /// Returns the reasons recorded on this leader. `places` holds a 1-based index into `reasons` for each
+    /// member, or 0 if it has none.
+    pub(in crate::rpc) fn read_block_reasons(
+        &self,
+        request: &peer::ReadHindrances,
+    ) -> Result<peer::HindrancesRead, ApiError> {
+        let members = request.device_ids.iter().zip(&request.epochs);
+        let members: Result<Vec<_>, ApiError> =
+            members.map(|(device, epoch)| Ok((parse_device_id(device)?, Epoch(*epoch)))).collect();
+        let mut index_by_reason: BTreeMap<Arc<str>, u32> = BTreeMap::new();
+        let intern = |reason: Option<Arc<str>>| {
+            let next = u32::try_from(index_by_reason.len()).unwrap_or(u32::MAX).saturating_add(1);
+            reason.map_or(0, |reason| *index_by_reason.entry(reason).or_insert(next))
+        };
+        let indexes = self.reconciler.hindrances(&members?).into_iter().map(intern).collect();
+        let mut reasons: Vec<_> = index_by_reason.into_iter().collect();
+        reasons.sort_by_key(|(_, index)| *index);
+        Ok(peer::HindrancesRead {
+            reasons: reasons.into_iter().map(|(reason, _)| reason.to_string()).collect(),
+            places: indexes,
+        })
+    }
+}

@@ -1,0 +1,422 @@
+//! Background tasks: readiness, checkpoints, disk space monitoring, scrubbing and memory reclamation.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_store::disk::DiskError;
+use berth_store::log::LogStore;
+use berth_store::machine::{Handle, Machine};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+
+use super::readiness;
+use crate::config::CheckpointConfig;
+use crate::directory::{Directory, GateState, SpaceGate, UNCONFIRMED_MAX};
+use crate::health::{Health, Serving};
+use crate::metrics::{Metrics, ScrubMetrics, whole};
+use crate::raft::timing::KEPT_ENTRIES;
+use crate::raft::{RaftNode, Rooms};
+use crate::reconcile::Reconciler;
+
+const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Interval between the barriers that check for a quorum.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks for a due checkpoint and for free disk space.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A checkpoint is deferred for a lagging follower for at most this time, or until the log reaches
+/// `DEFER_LOG_FACTOR_MAX` times its threshold.
+const DEFER_MAX: Duration = Duration::from_secs(1_800);
+const DEFER_LOG_FACTOR_MAX: u64 = 16;
+/// Raft ignores a checkpoint request while another checkpoint is running, so the request is repeated.
+const CHECKPOINT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// A follower that has been silent for this long does not defer a checkpoint.
+const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Interval at which the leader polls its peers' free disk space.
+const PEER_SPACE_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between attempts to recreate the ballast file.
+const BALLAST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const WRITE_READINESS_INTERVAL: Duration = Duration::from_millis(50);
+/// Leaves enough disk bandwidth for a concurrent checkpoint.
+const SCRUB_BYTES_PER_SECOND: u64 = 64 << 20;
+/// Limits how long a scrub can prevent the removal of a checkpoint.
+const SCRUB_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Short, because an unused snapshot retains every page that was replaced after it.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct BackgroundTasks {
+    /// True if the latest checkpoint was damaged and the node started from the previous one.
+    pub(super) fell_back: bool,
+    pub(super) raft: Arc<RaftNode<Machine>>,
+    pub(super) machine: Handle,
+    pub(super) log: LogStore,
+    pub(super) directory: Directory,
+    pub(super) health: Health,
+    pub(super) checkpoint: CheckpointConfig,
+    pub(super) ballast_bytes: u64,
+    pub(super) scrub_interval: Option<Duration>,
+    pub(super) scrubs: ScrubMetrics,
+    pub(super) corruption: watch::Sender<Option<String>>,
+    pub(super) space: SpaceGate,
+}
+
+impl BackgroundTasks {
+    pub(super) fn spawn(self, tasks: &mut JoinSet<()>) {
+        tasks.spawn(close_on_install(self.machine.clone(), self.directory.clone()));
+        tasks.spawn(open_gate(self.directory.clone(), self.health.clone()));
+        tasks.spawn(report_write_readiness(self.directory.clone(), self.health.clone()));
+        tasks.spawn(close_on_raft_exit(Arc::clone(&self.raft), self.directory.clone()));
+        if let Some(interval) = self.scrub_interval {
+            let scrubber = Scrubber {
+                raft: Arc::clone(&self.raft),
+                machine: self.machine.clone(),
+                directory: self.directory.clone(),
+                metrics: self.scrubs,
+                corruption: self.corruption,
+            };
+            tasks.spawn(scrubber.run(interval));
+        }
+        tasks.spawn(take_checkpoints(
+            Arc::clone(&self.raft),
+            self.machine.clone(),
+            self.checkpoint,
+            self.fell_back,
+        ));
+        tasks.spawn(watch_disk(
+            self.raft,
+            self.machine.clone(),
+            self.directory.clone(),
+            self.ballast_bytes,
+            self.space,
+        ));
+        tasks.spawn(reclaim_memory(self.machine, self.directory));
+    }
+
+    /// Updates the gauges on every scrape.
+    pub(super) fn register_sampler(&self, metrics: &Metrics, reconciler: &Reconciler) {
+        let sample_reconciler = reconciler.sampler();
+        let (raft, machine, log) = (Arc::downgrade(&self.raft), self.machine.clone(), self.log.clone());
+        let directory = self.directory.clone();
+        metrics.set_sampler(Box::new(move |metrics| {
+            if let Some(raft) = raft.upgrade() {
+                sample_raft(metrics, &raft);
+            }
+            sample_store(metrics, &machine, &log, &directory);
+            sample_reconciler();
+        }));
+    }
+}
+
+fn sample_raft(metrics: &Metrics, raft: &RaftNode<Machine>) {
+    let status = raft.status();
+    let index = |position: Option<berth_store::raft::LogId>| whole(position.map_or(0, |id| id.index));
+    let gauges = &metrics.raft;
+    gauges.term.set(whole(status.term));
+    gauges.is_leader.set(i64::from(status.leads));
+    let voters = status.members.iter().filter(|member| member.voter).count() as u64;
+    gauges.voters.set(whole(voters));
+    gauges.learners.set(whole(status.members.len() as u64 - voters));
+    gauges.last_log_index.set(whole(status.last_index.unwrap_or(0)));
+    gauges.committed_index.set(index(status.committed));
+    gauges.applied_index.set(index(status.applied));
+    gauges.snapshot_index.set(index(status.snapshot));
+    gauges.purged_index.set(index(status.purged));
+    let last = status.last_index.unwrap_or(0);
+    let others = status.members.iter().filter(|member| status.leads && member.id != status.id);
+    gauges.set_peer_lag(others.map(|m| (m.id, last.saturating_sub(m.matched.map_or(0, |id| id.index)))));
+}
+
+fn sample_store(metrics: &Metrics, machine: &Handle, log: &LogStore, directory: &Directory) {
+    let snapshot = directory.newest();
+    let disk = machine.disk_stats();
+    let gauges = &metrics.store;
+    gauges.revision.set(whole(snapshot.revision().0));
+    gauges.devices.set(whole(snapshot.device_count()));
+    gauges.hubs.set(whole(snapshot.topology().hubs().count() as u64));
+    gauges.stamps.set(whole(snapshot.topology().stamps().count() as u64));
+    gauges.live_bytes.set(whole(snapshot.live_bytes()));
+    gauges.pages.set(whole(snapshot.page_count()));
+    gauges.pinned_roots.set(whole(directory.pins().count() as u64));
+    gauges.disk_bytes.set(whole(disk.disk_bytes));
+    gauges.log_bytes.set(whole(log.on_disk_bytes()));
+    gauges.checkpoint_generation.set(whole(disk.generation));
+    gauges.checkpoint_age_seconds.set(machine.checkpoint_age().map_or(0.0, |age| age.as_secs_f64()));
+    gauges.checkpoint_duration_seconds.set(disk.checkpoint_took.as_secs_f64());
+}
+
+/// Opens the read gate with a read-index barrier, after startup and after each snapshot installation.
+async fn open_gate(directory: Directory, health: Health) {
+    let mut state = directory.serving().watch();
+    loop {
+        while directory.serving().check().is_err() {
+            if *state.borrow() == GateState::Stopping {
+                return;
+            }
+            if directory.barrier().await.is_err() {
+                tokio::time::sleep(BARRIER_RETRY_DELAY).await;
+            }
+        }
+        tokio::select! {
+            changed = state.wait_for(|state| *state != GateState::Open) => if changed.is_err() {
+                return;
+            },
+            () = report_read_readiness(&directory, &health) => {}
+        }
+        health.set_read(readiness(directory.serving().check()));
+    }
+}
+
+/// Reports the node as ready while a quorum confirms its reads. An isolated node rejects most reads, so load
+/// balancers should avoid it.
+async fn report_read_readiness(directory: &Directory, health: &Health) {
+    health.set_read(Serving::Yes);
+    let mut confirmed = Instant::now();
+    loop {
+        tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
+        if matches!(timeout(QUORUM_CHECK_INTERVAL, directory.barrier()).await, Ok(Ok(_))) {
+            confirmed = Instant::now();
+            health.set_read(Serving::Yes);
+        } else if confirmed.elapsed() >= UNCONFIRMED_MAX {
+            let seconds = confirmed.elapsed().as_secs();
+            health.set_read(Serving::No(format!("no quorum has confirmed a lookup for {seconds} s")));
+        }
+    }
+}
+
+/// Stops reads at every consistency level once the node is removed or Raft fails. The process may take a
+/// while to exit.
+async fn close_on_raft_exit(raft: Arc<RaftNode<Machine>>, directory: Directory) {
+    directory.serving().fail(raft.ended().await.to_string());
+}
+
+async fn close_on_install(machine: Handle, directory: Directory) {
+    let mut position = machine.reader().position();
+    let mut installs = position.borrow_and_update().installs;
+    while position.changed().await.is_ok() {
+        let current = position.borrow_and_update().installs;
+        if current != installs {
+            installs = current;
+            directory.serving().on_snapshot_installed();
+        }
+    }
+}
+
+/// Publishes [`Directory::check_writes`] as the write readiness.
+async fn report_write_readiness(directory: Directory, health: Health) {
+    let mut ticks = interval(WRITE_READINESS_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        ticks.tick().await;
+        health.set_write(readiness(directory.check_writes()));
+    }
+}
+
+/// If `urgent` is set, the first checkpoint is taken immediately, because no fallback checkpoint is left.
+async fn take_checkpoints(
+    raft: Arc<RaftNode<Machine>>,
+    machine: Handle,
+    checkpoint: CheckpointConfig,
+    mut urgent: bool,
+) {
+    let mut ticks = interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut last = Instant::now();
+    let mut due_since = None;
+    loop {
+        ticks.tick().await;
+        let log_growth = machine.bytes_since_checkpoint();
+        let due = urgent
+            || log_growth >= checkpoint.log_bytes
+            || (log_growth > 0 && last.elapsed() >= checkpoint.interval);
+        if !due {
+            continue;
+        }
+        // A checkpoint purges the log. A lagging follower, including one that is still receiving a snapshot,
+        // would then need another snapshot. Under steady load it would never catch up.
+        let since = *due_since.get_or_insert_with(Instant::now);
+        let may_defer = since.elapsed() < DEFER_MAX
+            && log_growth < checkpoint.log_bytes.saturating_mul(DEFER_LOG_FACTOR_MAX);
+        if !urgent && may_defer && raft.status().is_followed_from(KEPT_ENTRIES, FOLLOWER_SILENCE_MAX) {
+            continue;
+        }
+        due_since = None;
+        if !checkpoint_all(&machine, || raft.checkpoint()).await {
+            return;
+        }
+        (last, urgent) = (Instant::now(), false);
+    }
+}
+
+/// Requests checkpoints until one covers all entries applied before this call. Returns false if Raft has
+/// stopped.
+///
+/// Raft silently drops a request while the previous checkpoint is running, and for a moment afterwards.
+pub(super) async fn checkpoint_all<Fut, E>(machine: &Handle, request: impl Fn() -> Fut) -> bool
+where
+    Fut: Future<Output = Result<(), E>>,
+{
+    let applied = *machine.applied().borrow();
+    let mut checkpointed = machine.checkpointed();
+    while *checkpointed.borrow_and_update() < applied {
+        if request().await.is_err() {
+            return false;
+        }
+        let _ = timeout(CHECKPOINT_RETRY_INTERVAL, checkpointed.changed()).await;
+    }
+    true
+}
+
+/// Monitors free disk space. When it runs low, blocks writes, deletes the ballast file and transfers the leadership.
+async fn watch_disk(
+    raft: Arc<RaftNode<Machine>>,
+    machine: Handle,
+    directory: Directory,
+    ballast_bytes: u64,
+    space: SpaceGate,
+) {
+    let (mut transferred, mut cluster_space, mut last_poll) = (false, Rooms::default(), None::<Instant>);
+    let mut ticks = interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    // Keep an existing ballast file of the configured size, and delete one of any other size. The loop
+    // creates a new file only if there is enough space, because Raft is already writing.
+    let mut has_ballast =
+        machine.has_ballast(ballast_bytes) || !update_ballast(machine.clone(), Handle::drop_ballast).await;
+    let mut last_ballast_attempt = None::<Instant>;
+    loop {
+        ticks.tick().await;
+        let live_bytes = directory.newest().live_bytes();
+        let free = match machine.free_space() {
+            Ok(free) => free,
+            Err(error) => {
+                tracing::warn!(%error, "cannot measure the free space of the data directory");
+                continue;
+            }
+        };
+        let (free_bytes, needed_bytes) = (free.free_bytes, free.needed_bytes(live_bytes));
+        let is_low = free.is_short(live_bytes);
+        raft.tell_room(free_bytes, needed_bytes);
+        if !raft.leads() {
+            (cluster_space, last_poll) = (Rooms::default(), None);
+        } else if last_poll.is_none_or(|at| at.elapsed() >= PEER_SPACE_INTERVAL) {
+            cluster_space = raft.ask_rooms().await;
+            last_poll = Some(Instant::now());
+        }
+        if raft.leads() {
+            cluster_space.told.insert(raft.id(), (free_bytes, needed_bytes));
+        }
+        // Also block writes if this node has space but no quorum does.
+        let (free_bytes, needed_bytes) =
+            cluster_space.lacking().filter(|_| !is_low).unwrap_or((free_bytes, needed_bytes));
+        space.set(free_bytes, needed_bytes);
+        if is_low && has_ballast {
+            tracing::error!(
+                free_bytes = free.free_bytes,
+                "the disk is nearly full; deleting the ballast file"
+            );
+            has_ballast = !update_ballast(machine.clone(), Handle::drop_ballast).await;
+        } else if is_low && raft.leads() && !transferred {
+            // Let a node with free space lead. Transfer at most once per shortage, so that the leadership
+            // does not circulate.
+            transferred = raft.hand_over_to_room(&cluster_space).await;
+            if transferred {
+                tracing::warn!(
+                    free_bytes = free.free_bytes,
+                    "the disk is nearly full; transferred the leadership"
+                );
+            }
+        } else if !has_ballast
+            && ballast_bytes > 0
+            && last_ballast_attempt.is_none_or(|at| at.elapsed() >= BALLAST_RETRY_INTERVAL)
+        {
+            // Hysteresis: leave a margin of one ballast size after creating the file.
+            let has_margin =
+                free.free_bytes >= free.needed_bytes(live_bytes).saturating_add(2 * ballast_bytes);
+            if has_margin {
+                last_ballast_attempt = Some(Instant::now());
+                has_ballast = update_ballast(machine.clone(), move |m| m.take_ballast(ballast_bytes)).await;
+            }
+        }
+        transferred &= is_low;
+    }
+}
+
+/// Creates or deletes the ballast file on the blocking pool. Returns true on success.
+async fn update_ballast(
+    machine: Handle,
+    work: impl FnOnce(&Handle) -> Result<(), berth_store::disk::DiskError> + Send + 'static,
+) -> bool {
+    let done = tokio::task::spawn_blocking(move || work(&machine)).await;
+    match done {
+        Ok(Ok(())) => true,
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "cannot create or delete the ballast file");
+            false
+        }
+        Err(_) => false,
+    }
+}
+
+/// Detects latent corruption by recounting the in-memory state and rereading the latest checkpoint.
+struct Scrubber {
+    raft: Arc<RaftNode<Machine>>,
+    machine: Handle,
+    directory: Directory,
+    metrics: ScrubMetrics,
+    corruption: watch::Sender<Option<String>>,
+}
+
+impl Scrubber {
+    async fn run(self, period: Duration) {
+        // Stagger nodes that started at the same time.
+        tokio::time::sleep(period / 2 + period / 16 * u32::try_from(self.raft.id() % 8).unwrap_or(0)).await;
+        loop {
+            let snapshot = self.directory.newest();
+            // Move the snapshot into the task, so that it is freed before the disk scrub.
+            let Ok(memory) = tokio::task::spawn_blocking(move || snapshot.recount()).await else { return };
+            if let Err(problem) = memory {
+                self.metrics.damaged.inc();
+                tracing::error!(%problem, "the in-memory state is inconsistent; stopping this node");
+                // Stop serving immediately. A restart reloads the state from disk.
+                self.directory.serving().fail("its in-memory state is inconsistent".to_owned());
+                self.corruption.send_replace(Some(problem.to_string()));
+                return;
+            }
+            let machine = self.machine.clone();
+            let disk =
+                tokio::task::spawn_blocking(move || machine.scrub(SCRUB_TIMEOUT, SCRUB_BYTES_PER_SECOND));
+            let Ok(disk) = disk.await else { return };
+            self.metrics.completed.inc();
+            match disk {
+                Ok(report) => tracing::info!(
+                    generation = report.generation,
+                    pages = report.pages,
+                    rows = report.rows,
+                    "scrub found no damage in memory or on disk"
+                ),
+                Err(DiskError::NoCheckpoint) => {}
+                Err(problem) if problem.is_damage() => {
+                    self.metrics.damaged.inc();
+                    tracing::error!(%problem, "the newest checkpoint is damaged; rewriting all pages");
+                    if self.raft.checkpoint().await.is_err() {
+                        return;
+                    }
+                }
+                Err(problem) => tracing::warn!(%problem, "scrub could not read the newest checkpoint"),
+            }
+            tokio::time::sleep(period).await;
+        }
+    }
+}
+
+async fn reclaim_memory(machine: Handle, directory: Directory) {
+    let mut ticks = interval(RECLAIM_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        ticks.tick().await;
+        directory.pins().remove_expired();
+        let machine = machine.clone();
+        if tokio::task::spawn_blocking(move || machine.release_pages()).await.is_err() {
+            return;
+        }
+    }
+}
