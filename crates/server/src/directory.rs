@@ -314,7 +314,7 @@ impl Directory {
 
     /// Returns the outcome of an accepted request, if this node has applied it and still remembers it.
     pub fn reply(&self, id: RequestId) -> Result<Option<Outcome>, ApiError> {
-        self.newest().view(ReplyQuery(id)).map_err(|damage| data_loss(&damage))
+        recorded_outcome(&self.newest(), id)
     }
 
     pub fn has_reply(&self, id: Option<RequestId>) -> Result<bool, ApiError> {
@@ -435,7 +435,11 @@ fn device_count(command: &Command) -> u64 {
     }
 }
 
-/// Looks up a request in the reply table.
+/// Returns the outcome of an accepted request, if the snapshot's reply table still has it.
+pub(crate) fn recorded_outcome(snapshot: &Snapshot, id: RequestId) -> Result<Option<Outcome>, ApiError> {
+    snapshot.view(ReplyQuery(id)).map_err(|damage| data_loss(&damage))
+}
+
 struct ReplyQuery(RequestId);
 
 impl Question for ReplyQuery {

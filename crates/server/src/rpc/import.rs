@@ -35,7 +35,7 @@ use self::capacity::OverCapacity;
 use super::Api;
 use super::common::unexpected_outcome;
 use super::device::check_batch_size;
-use crate::directory::{FreshSnapshot, data_loss};
+use crate::directory::{FreshSnapshot, data_loss, recorded_outcome};
 use crate::edge::{DecodePermit, Movement};
 
 /// Number of parsed chunks queued for the writer.
@@ -151,7 +151,7 @@ impl Api {
             // A stale snapshot could miss a device or contain a removed one.
             let fresh = self.directory.barrier().await?;
             // If this chunk was already written, its own devices must not count as skipped.
-            if options.validate_only || replay::recorded_outcome(&fresh.snapshot, &request_id)?.is_none() {
+            if options.validate_only || recorded_outcome(&fresh.snapshot, request_id)?.is_none() {
                 response.skipped += skip_existing(&fresh.snapshot, &mut rows)?;
             }
             response.header = Some(self.header(&fresh));

@@ -325,9 +325,7 @@ impl Api {
         };
         Ok((header, find_migration(&self.directory.newest(), *migration)))
     }
-}
 
-impl Api {
     /// True if the request has already been applied.
     fn is_repeat(&self, write: &WriteContext) -> Result<bool, ApiError> {
         self.directory.has_reply(write.request_id())

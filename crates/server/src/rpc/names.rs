@@ -54,7 +54,7 @@ impl DeviceKey {
     pub(super) fn find(&self, snapshot: &Snapshot) -> Result<DeviceEntry, ApiError> {
         match self {
             Self::Device(id) => {
-                let mapping = snapshot.device(id).map_err(|damage| data_loss(&damage))?;
+                let mapping = find_mapping(snapshot, id)?;
                 Ok(DeviceEntry { name: id.to_string(), mapping })
             }
             Self::Registration { id, scope } => {
@@ -83,6 +83,10 @@ impl DeviceKey {
             },
         }
     }
+}
+
+pub(super) fn find_mapping(snapshot: &Snapshot, device: &DeviceId) -> Result<Option<Mapping>, ApiError> {
+    snapshot.device(device).map_err(|damage| data_loss(&damage))
 }
 
 fn ambiguous(snapshot: &Snapshot, id: &RegistrationId, scopes: impl Iterator<Item = ScopeNo>) -> ApiError {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use berth_core::reconcile::{Absence, Drift, Side, adopt};
 use berth_core::{
-    Command, DeviceId, Hub, HubName, HubNo, Mapping, ObjectKind, Outcome, Scope, ScopeName, ScopeNo, Topology,
+    Command, DeviceId, Hub, HubName, HubNo, ObjectKind, Outcome, Scope, ScopeName, ScopeNo, Topology,
 };
 use berth_proto::convert::{
     Consistency, absence_message, drift_from, drift_message, duration_message, known_kind, mapping_message,
@@ -20,9 +20,10 @@ use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
 use super::common::{WriteContext, request_actor, unexpected_outcome};
+use super::names::{self, find_mapping};
 use super::topology::pages::{page, page_size};
-use super::{Api, names};
-use crate::directory::{FreshSnapshot, data_loss};
+use super::{Api, parse_device_id};
+use crate::directory::FreshSnapshot;
 use crate::raft::Role;
 use crate::reconcile::{Aspect, BudgetLeft, DriftKey, Enforcement, Finding, GRANT_LASTS, Listed};
 
@@ -366,13 +367,7 @@ impl Api {
         let fresh = self.leader_read().await?;
         let topology = fresh.snapshot.topology();
         let scope_filter = optional_scope(&fresh.snapshot, &request.scope)?;
-        let hub_filter = match request.hub.as_str() {
-            "" => None,
-            name => {
-                let name = HubName::parse(name).map_err(|error| ApiError::invalid("hub", error))?;
-                Some(names::hub_no(&fresh.snapshot, &name)?)
-            }
-        };
+        let hub_filter = optional_hub(&fresh.snapshot, &request.hub)?;
         let mut services: Vec<(String, BudgetedService<'_>)> = Vec::new();
         if scope_filter.is_none() {
             let hubs = topology.hubs().filter(|hub| hub_filter.is_none_or(|no| no == hub.no));
@@ -488,12 +483,13 @@ fn decode_page_token(token: &str) -> Option<DriftKey> {
     Some((DeviceId::parse(device).ok()?, aspect))
 }
 
-fn parse_device_id(id: &str) -> Result<DeviceId, ApiError> {
-    DeviceId::parse(id).map_err(|error| ApiError::invalid("device_id", error))
-}
-
-fn find_mapping(snapshot: &Snapshot, device: &DeviceId) -> Result<Option<Mapping>, ApiError> {
-    snapshot.device(device).map_err(|damage| data_loss(&damage))
+/// Resolves a hub filter. An empty name means no filter.
+pub(super) fn optional_hub(snapshot: &Snapshot, name: &str) -> Result<Option<HubNo>, ApiError> {
+    if name.is_empty() {
+        return Ok(None);
+    }
+    let name = HubName::parse(name).map_err(|error| ApiError::invalid("hub", error))?;
+    names::hub_no(snapshot, &name).map(Some)
 }
 
 /// Resolves a scope filter. An empty name means no filter.

@@ -13,8 +13,8 @@ use berth_store::machine::Snapshot;
 
 use super::Api;
 use super::lookup::{lookup_result, negative_message};
-use super::names::{self, DeviceKey};
-use crate::directory::{FreshSnapshot, data_loss};
+use super::names::{self, DeviceKey, find_mapping};
+use crate::directory::FreshSnapshot;
 use crate::raft::Role;
 use crate::reconcile::{Finding, Found, no_leave};
 
@@ -206,10 +206,6 @@ impl Api {
 fn unknown_device(device: &DeviceId) -> ApiError {
     let (kind, remember_for) = names::negative(None).unwrap_or_default();
     ApiError::NoHub { device: device.to_string(), kind, epoch: 0, remember_for }
-}
-
-fn find_mapping(snapshot: &Snapshot, device: &DeviceId) -> Result<Option<Mapping>, ApiError> {
-    snapshot.device(device).map_err(|damage| data_loss(&damage))
 }
 
 /// Returns the device's hub, or the reason that it has none.

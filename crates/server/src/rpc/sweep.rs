@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use berth_core::HubName;
 use berth_proto::convert::{drift_message, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::planned_place::Place;
 
+use super::Api;
 use super::common::WriteContext;
-use super::reconcile::{optional_scope, timestamp};
-use super::{Api, names};
+use super::reconcile::{optional_hub, optional_scope, timestamp};
 use crate::reconcile::{NoSweep, SweepOrder, SweepPhase, SweepPlan, SweepReport, SweepState};
 
 /// Maximum number of hubs and scopes listed in a sweep plan.
@@ -28,13 +27,7 @@ impl Api {
         }
         let fresh = self.leader_read().await?;
         let scope = optional_scope(&fresh.snapshot, &request.scope)?;
-        let hub = match request.hub.as_str() {
-            "" => None,
-            name => {
-                let name = HubName::parse(name).map_err(|error| ApiError::invalid("hub", error))?;
-                Some(names::hub_no(&fresh.snapshot, &name)?)
-            }
-        };
+        let hub = optional_hub(&fresh.snapshot, &request.hub)?;
         let order = SweepOrder { scope, hub, request_id: write.request_id() };
         let plan = self.reconciler.sweep_plan(&fresh.snapshot, &order);
         let duration_ms = plan.iter().map(SweepPlan::takes_ms).max().unwrap_or_default();

@@ -1,14 +1,13 @@
 //! Reconstructs the acknowledgement of a chunk that the client resends after it was written.
 
-use berth_core::{DeviceId, Outcome, RequestId, View};
+use berth_core::DeviceId;
 use berth_proto::error::ApiError;
 use berth_proto::v1::{IfExists, ImportResponse};
-use berth_store::machine::{Question, Snapshot};
 
 use super::{
     ImportOptions, ParsedRow, RefusedRow, chunk_request_id, copy_counts, remove_rejected, row_errors,
 };
-use crate::directory::data_loss;
+use crate::directory::{data_loss, recorded_outcome};
 use crate::rpc::Api;
 
 /// The state of the current attempt to write a chunk.
@@ -21,21 +20,6 @@ pub(super) struct ChunkAttempt {
     pub(super) malformed: usize,
     /// Number of rows skipped because their device exists.
     pub(super) skipped: u64,
-}
-
-struct Remembered<'a>(&'a RequestId);
-
-impl Question for Remembered<'_> {
-    type Answer = Option<Outcome>;
-
-    fn ask(self, view: &impl View) -> Self::Answer {
-        view.reply(self.0).map(|reply| reply.outcome)
-    }
-}
-
-/// Returns the outcome of an accepted request, if the reply table still has it.
-pub(super) fn recorded_outcome(snapshot: &Snapshot, id: &RequestId) -> Result<Option<Outcome>, ApiError> {
-    snapshot.view(Remembered(id)).map_err(|damage| data_loss(&damage))
 }
 
 impl Api {
@@ -56,7 +40,7 @@ impl Api {
         let ChunkAttempt { mut rows, mut refused, malformed, skipped } = attempt;
         let skips_existing = options.if_exists == IfExists::Skip;
         let (fresh, decision) = self.directory.try_dry_run(options.proposal(None, &rows)).await?;
-        let Some(outcome) = recorded_outcome(&fresh.snapshot, &chunk_request_id(&options.import, chunk_no))?
+        let Some(outcome) = recorded_outcome(&fresh.snapshot, chunk_request_id(&options.import, chunk_no))?
         else {
             return Ok(None);
         };

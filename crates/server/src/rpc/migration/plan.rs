@@ -87,9 +87,7 @@ impl Api {
             plan_token: token.encode(),
         })
     }
-}
 
-impl Api {
     /// Plans the remaining work of an existing migration.
     async fn plan_remaining(
         &self,
