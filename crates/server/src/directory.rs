@@ -153,11 +153,6 @@ impl Directory {
         self.inner.raft.role()
     }
 
-    /// Returns the number of in-flight commands and their size in bytes.
-    pub fn writes_in_flight(&self) -> (usize, usize) {
-        self.inner.raft.in_flight()
-    }
-
     /// Returns a snapshot that satisfies `consistency`.
     pub async fn read(&self, consistency: Consistency) -> Result<FreshSnapshot, ApiError> {
         match consistency {
