@@ -5,4 +5,4 @@
 pub mod bench;
 pub mod demo;
 pub mod emulator;
-mod stage;
+mod testbed;

@@ -1,8 +1,7 @@
-//! A bare gRPC service that answers every call with one recorded answer: what tonic alone can do on this machine. It
-//! runs in a process of its own, as a node does.
+//! A minimal gRPC service that returns one recorded response to every call.
 //!
-//! It either reads and writes the call's protobuf messages, as every gRPC service has to, or moves their bytes unread,
-//! which no service that looks at its requests can reach.
+//! It shows the throughput of tonic alone on this machine. Like a node, it runs in its own process. It either
+//! decodes and encodes the messages, as a real service must, or only transfers their bytes.
 
 use std::convert::Infallible;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -27,23 +26,18 @@ use tonic_prost::ProstCodec;
 
 use super::raw::RawCodec;
 
-/// The one path that is served.
 pub(super) const ECHO_PATH: &str = "/berth.bench.Echo/Call";
-/// Streams of one connection, as a node's.
+// These four limits match those of a node.
 const STREAMS_MAX: u32 = 256;
-/// Flow-control window of one stream, as a node's.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// Flow-control window of one connection, as a node's.
 const CONNECTION_WINDOW_BYTES: u32 = 2 << 20;
-/// Largest request, as a node's.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// Largest answer that is recorded.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// Message handling of the echo service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Echoed {
+pub(super) enum EchoMode {
     /// Decode and encode protobuf messages
     Messages,
     /// Transfer bytes without decoding
@@ -52,7 +46,7 @@ pub(super) enum Echoed {
 
 /// The RPC that the echo service imitates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Method {
+pub(super) enum EchoMethod {
     /// `Lookup`
     Lookup,
     /// `BatchLookup`
@@ -64,37 +58,37 @@ pub(super) enum Method {
 pub struct EchoArgs {
     /// Message handling
     #[arg(long, value_enum)]
-    echoed: Echoed,
+    echoed: EchoMode,
     /// RPC to imitate
     #[arg(long, value_enum)]
-    method: Method,
+    method: EchoMethod,
     /// Size in bytes of the response to read from stdin
     #[arg(long)]
     answer_bytes: usize,
 }
 
-/// Serves until stdin ends, that is, until the parent is gone.
+/// Reads the response from stdin and prints the listen address. Serves until the parent closes stdin.
 pub async fn serve(args: EchoArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let failed = |error: std::io::Error| Failure::refused(format!("the echo cannot listen: {error}"));
-    if args.answer_bytes > ANSWER_BYTES_MAX {
+    let failed = |error: std::io::Error| Failure::refused(format!("cannot start the echo service: {error}"));
+    if args.answer_bytes > RESPONSE_BYTES_MAX {
         return Err(Failure::usage(format!(
-            "--answer-bytes is {}; at most {ANSWER_BYTES_MAX} are allowed",
+            "--answer-bytes is {}; at most {RESPONSE_BYTES_MAX} are allowed",
             args.answer_bytes
         )));
     }
-    let mut answer = vec![0; args.answer_bytes];
-    std::io::stdin().lock().read_exact(&mut answer).map_err(failed)?;
-    let echo = Echo::new(args.echoed, args.method, answer.into())
-        .map_err(|error| Failure::refused(format!("the recorded answer cannot be read: {error}")))?;
+    let mut response = vec![0; args.answer_bytes];
+    std::io::stdin().lock().read_exact(&mut response).map_err(failed)?;
+    let echo = EchoService::new(args.echoed, args.method, response.into())
+        .map_err(|error| Failure::refused(format!("cannot decode the recorded response: {error}")))?;
     let listener = TcpListener::bind("127.0.0.1:0").await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     writeln!(screen.raw(), "{address}")?;
     screen.flush()?;
-    let (gone, parent) = tokio::sync::oneshot::channel::<()>();
+    let (exit_sender, parent_exited) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || {
-        // Whatever ends the stream, the parent is gone.
+        // Both EOF and a read error mean that the parent has exited.
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
-        let _ = gone.send(());
+        let _ = exit_sender.send(());
     });
     let incoming = tokio_stream::StreamExt::map(TcpListenerStream::new(listener), |socket| {
         socket.and_then(|socket| socket.set_nodelay(true).map(|()| socket))
@@ -106,35 +100,37 @@ pub async fn serve(args: EchoArgs, screen: &mut Screen) -> Result<u8, Failure> {
         .add_service(echo)
         .serve_with_incoming(incoming);
     tokio::select! {
-        served = serving => served.map_err(|e| Failure::refused(format!("the echo broke off: {e}")))?,
-        _ = parent => {}
+        served = serving => served.map_err(|e| Failure::refused(format!("the echo service failed: {e}")))?,
+        _ = parent_exited => {}
     }
     Ok(EXIT_DONE)
 }
 
-/// The service, by what it answers.
+/// Holds the recorded response in the form that its codec needs.
 #[derive(Debug, Clone)]
-enum Echo {
+enum EchoService {
     Bytes(Arc<Bytes>),
     Lookup(Arc<v1::LookupResponse>),
     BatchLookup(Arc<v1::BatchLookupResponse>),
 }
 
-impl Echo {
-    fn new(echoed: Echoed, method: Method, answer: Bytes) -> Result<Self, prost::DecodeError> {
+impl EchoService {
+    fn new(echoed: EchoMode, method: EchoMethod, response: Bytes) -> Result<Self, prost::DecodeError> {
         Ok(match (echoed, method) {
-            (Echoed::Bytes, _) => Self::Bytes(Arc::new(answer)),
-            (Echoed::Messages, Method::Lookup) => Self::Lookup(Arc::new(Message::decode(answer)?)),
-            (Echoed::Messages, Method::BatchLookup) => Self::BatchLookup(Arc::new(Message::decode(answer)?)),
+            (EchoMode::Bytes, _) => Self::Bytes(Arc::new(response)),
+            (EchoMode::Messages, EchoMethod::Lookup) => Self::Lookup(Arc::new(Message::decode(response)?)),
+            (EchoMode::Messages, EchoMethod::BatchLookup) => {
+                Self::BatchLookup(Arc::new(Message::decode(response)?))
+            }
         })
     }
 }
 
-impl NamedService for Echo {
+impl NamedService for EchoService {
     const NAME: &'static str = "berth.bench.Echo";
 }
 
-impl tonic::codegen::Service<http::Request<Body>> for Echo {
+impl tonic::codegen::Service<http::Request<Body>> for EchoService {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
@@ -145,19 +141,20 @@ impl tonic::codegen::Service<http::Request<Body>> for Echo {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         match self {
-            Self::Bytes(answer) => respond(RawCodec, answer, request),
-            Self::Lookup(answer) => respond(ProstCodec::<_, v1::LookupRequest>::default(), answer, request),
-            Self::BatchLookup(answer) => {
-                respond(ProstCodec::<_, v1::BatchLookupRequest>::default(), answer, request)
+            Self::Bytes(response) => respond(RawCodec, response, request),
+            Self::Lookup(response) => {
+                respond(ProstCodec::<_, v1::LookupRequest>::default(), response, request)
+            }
+            Self::BatchLookup(response) => {
+                respond(ProstCodec::<_, v1::BatchLookupRequest>::default(), response, request)
             }
         }
     }
 }
 
-/// Answers a call by way of `codec`.
 fn respond<C>(
     codec: C,
-    answer: &Arc<C::Encode>,
+    response: &Arc<C::Encode>,
     request: http::Request<Body>,
 ) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>>
 where
@@ -165,17 +162,16 @@ where
     C::Encode: Clone + Send + Sync + 'static,
     C::Decode: Send + 'static,
 {
-    let answer = Answer(Arc::clone(answer));
+    let response = FixedResponse(Arc::clone(response));
     Box::pin(async move {
         let mut grpc = tonic::server::Grpc::new(codec).max_decoding_message_size(REQUEST_BYTES_MAX);
-        Ok(grpc.unary(answer, request).await)
+        Ok(grpc.unary(response, request).await)
     })
 }
 
-/// The answer to every message.
-struct Answer<T>(Arc<T>);
+struct FixedResponse<T>(Arc<T>);
 
-impl<R, T: Clone> UnaryService<R> for Answer<T> {
+impl<R, T: Clone> UnaryService<R> for FixedResponse<T> {
     type Response = T;
     type Future = std::future::Ready<Result<Response<T>, Status>>;
 
@@ -184,39 +180,38 @@ impl<R, T: Clone> UnaryService<R> for Answer<T> {
     }
 }
 
-/// The echo in another process; it ends with this value.
+/// The echo service as a child process, which is killed on drop.
 pub(super) struct EchoProcess {
     child: Child,
-    /// Held open while the echo shall live.
+    /// The child exits when this pipe closes.
     _stdin: Option<ChildStdin>,
     address: String,
 }
 
 impl EchoProcess {
-    /// Starts this same program as an echo that gives this answer to each call.
-    pub(super) fn start(echoed: Echoed, method: Method, answer: &[u8]) -> Result<Self, Failure> {
-        let failed = |error: std::io::Error| {
-            Failure::refused(format!("cannot start the echo to compare with: {error}"))
-        };
+    /// Runs the current executable as `berth bench-echo`.
+    pub(super) fn start(echoed: EchoMode, method: EchoMethod, response: &[u8]) -> Result<Self, Failure> {
+        let failed =
+            |error: std::io::Error| Failure::refused(format!("cannot start the echo service: {error}"));
         let mut child = Command::new(std::env::current_exe().map_err(failed)?)
             .arg("bench-echo")
-            .args(["--echoed", &name_of(&echoed)])
-            .args(["--method", &name_of(&method)])
-            .args(["--answer-bytes", &answer.len().to_string()])
+            .args(["--echoed", &flag_value(&echoed)])
+            .args(["--method", &flag_value(&method)])
+            .args(["--answer-bytes", &response.len().to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())
             .spawn()
             .map_err(failed)?;
         let mut stdin = child.stdin.take();
-        stdin.as_mut().map(|stdin| stdin.write_all(answer)).transpose().map_err(failed)?;
+        stdin.as_mut().map(|stdin| stdin.write_all(response)).transpose().map_err(failed)?;
         let mut line = String::new();
         let read = child.stdout.take().map(|stdout| BufReader::new(stdout).read_line(&mut line));
         read.transpose().map_err(failed)?;
         let address = line.trim().to_owned();
         let echo = Self { child, _stdin: stdin, address };
         if echo.address.is_empty() {
-            return Err(Failure::refused("the echo to compare with ended at once"));
+            return Err(Failure::refused("the echo service exited during startup"));
         }
         Ok(echo)
     }
@@ -226,14 +221,13 @@ impl EchoProcess {
     }
 }
 
-/// How a value is written as a flag.
-fn name_of(value: &impl ValueEnum) -> String {
+fn flag_value(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 impl Drop for EchoProcess {
     fn drop(&mut self) {
-        // It may have ended by itself; either way it is gone afterwards.
+        // The child may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

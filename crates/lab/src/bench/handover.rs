@@ -1,6 +1,7 @@
-//! The handover of a fleet whose devices register by themselves: how much of what its provisioning service allows is used
-//! as long as there is work, and whether a plan tells beforehand how long all of it takes. It brings up three nodes and an
-//! emulated Azure in this process; Azure's quotas are raised, so that what takes hours takes minutes.
+//! `berth bench handover`: hands over a simulated fleet on the test bed.
+//!
+//! It measures how much of the DPS budget Berth uses, and how well the plan predicts the duration. The
+//! emulator's quotas are raised to shorten the run.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -20,27 +21,26 @@ use v1::MigrationPhase as Phase;
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
 
-use super::thousandths;
-use crate::stage::azure::{Fleet, PROD, TEST, write_fleet_file};
-use crate::stage::{self, Azure, Nodes, client};
+use super::round_to_thousandths;
+use crate::testbed::azure::{FleetConfig, PROD_HUB, TEST_HUB, write_fleet_file};
+use crate::testbed::{self, EmulatedAzure, LocalCluster, client};
 
-/// Share of the budget that is to be used as long as there is work.
+/// Target for the share of the DPS budget that is used while enrollment updates remain.
 const SHARE_MIN: f64 = 0.95;
-/// What a plan's time may differ from the time taken, of the latter.
+/// Allowed deviation from the planned duration, as a fraction of it.
 const PLAN_ERROR_MAX: f64 = 0.1;
-/// A handover that is planned to take less shows its beginning and its end, and nothing of what is between.
+/// A shorter handover has too little steady state to measure.
 const PLANNED_MIN: Duration = Duration::from_secs(15);
-/// A new leader writes nothing at first, and devices come a while after they were told.
+/// Excluded from the rate: a new leader delays its first writes, and devices take time to arrive.
 const WARM_UP: Duration = Duration::from_secs(5);
-/// There is work as long as one device in so many is to be told yet.
-const WORK_ONE_IN: u64 = 50;
-/// Between two looks at what is waited for.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Longest wait for anything, beyond what was planned.
+/// The rate is measured until fewer than one in this many members are uninstructed.
+const TAIL_ONE_IN: u64 = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout of each wait, in addition to its expected duration.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// Registrations a minute of one provisioning service, unless they are raised (DPS, quotas and limits).
+/// Azure's default registration quota for one DPS instance.
 const REGISTRATIONS_PER_MINUTE: f64 = 1_000.0;
-/// Operations a minute that a scope may use unless it says otherwise: 60 percent of what DPS takes.
+/// A scope's default budget: 60% of the DPS quota.
 const OPERATIONS_PER_MINUTE: f64 = 600.0;
 
 /// Flags of `berth bench handover`.
@@ -65,120 +65,128 @@ pub(super) struct HandoverBench {
 }
 
 pub(super) async fn run(common: &Common, args: &HandoverBench, screen: &mut Screen) -> Result<u8, Failure> {
-    // Half as long again as the service needs to take all of them.
-    let registering = f64::from(args.devices) * 90.0 / (REGISTRATIONS_PER_MINUTE * f64::from(args.factor));
-    let fleet = Fleet {
+    // Spread the first registrations over 1.5 times the minimum that the quota allows.
+    let spread_seconds = f64::from(args.devices) * 90.0 / (REGISTRATIONS_PER_MINUTE * f64::from(args.factor));
+    let fleet = FleetConfig {
         devices: args.devices,
         factor: args.factor,
         tier: args.tier.as_str_name().trim_start_matches("HUB_TIER_"),
-        spread: Duration::from_secs_f64(registering.max(0.5)),
+        spread: Duration::from_secs_f64(spread_seconds.max(0.5)),
     };
-    let work = async |folder: &Path, azure: &Azure, nodes: &Nodes| {
-        measure(common, args, folder, azure, nodes, screen).await
+    let work = async |dir: &Path, azure: &EmulatedAzure, nodes: &LocalCluster| {
+        measure(common, args, dir, azure, nodes, screen).await
     };
-    stage::run(fleet, work).await
+    testbed::run(fleet, work).await
 }
 
 async fn measure(
     common: &Common,
     args: &HandoverBench,
-    folder: &Path,
-    azure: &Azure,
-    nodes: &Nodes,
+    dir: &Path,
+    azure: &EmulatedAzure,
+    nodes: &LocalCluster,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     let cluster = client(&nodes.addresses())?;
-    nodes.settled(&cluster).await?;
+    nodes.wait_ready(&cluster).await?;
     let devices = u64::from(args.devices);
-    prepare(common, args, folder, azure, nodes, &cluster, screen).await?;
-    let patience = WAIT_MAX + Duration::from_secs(devices / 100);
-    wait("the fleet is connected", patience, async || Ok(azure.connected(TEST).await? == devices)).await?;
+    prepare(common, args, dir, azure, nodes, &cluster, screen).await?;
+    let timeout = WAIT_MAX + Duration::from_secs(devices / 100);
+    wait("the fleet is connected", timeout, async || Ok(azure.connected_devices(TEST_HUB).await? == devices))
+        .await?;
 
-    let planned = plan(&cluster).await?;
+    let planned = planned_duration(&cluster).await?;
     if planned < PLANNED_MIN {
         return Err(Failure::usage(format!(
-            "{devices} devices are planned to take {:.1} s, of which little can be seen; have more --devices, or a lower --factor",
+            "a handover of {devices} devices would take {:.1} s, which is too short to measure; raise \
+             --devices or lower --factor",
             planned.as_secs_f64()
         )));
     }
-    let name = staged(&cluster, devices).await?;
-    let (throttled, begin) = (azure.throttled(), Instant::now());
+    let name = stage_migration(&cluster, devices).await?;
+    let (throttled, started) = (azure.throttled_calls(), Instant::now());
     let request = v1::StartMigrationRequest { reason: reason(), name: name.clone(), ..Default::default() };
     cluster.start_migration(request).await?;
-    let used = used(azure, &cluster, &name, devices, begin, planned).await?;
+    let usage = measure_dps_usage(azure, &cluster, &name, devices, started, planned).await?;
     let without_hub = Cell::new(0);
     let settled = async || {
-        let connected = azure.connected(TEST).await? + azure.connected(PROD).await?;
+        let connected = azure.connected_devices(TEST_HUB).await? + azure.connected_devices(PROD_HUB).await?;
         without_hub.set(without_hub.get().max(devices.saturating_sub(connected)));
         Ok(members(&cluster, &name).await?.settled == devices)
     };
-    wait("every device has come", planned + WAIT_MAX, settled).await?;
-    let took = begin.elapsed();
-    let throttled = azure.throttled() - throttled;
+    wait("all members have settled", planned + WAIT_MAX, settled).await?;
+    let elapsed = started.elapsed();
+    let throttled = azure.throttled_calls() - throttled;
     let request = v1::CompleteMigrationRequest { reason: reason(), name: name.clone(), ..Default::default() };
     cluster.complete_migration(request).await?;
     let completed = async || Ok(migration(&cluster, &name).await?.phase() == Phase::Completed);
     wait("the migration is complete", WAIT_MAX, completed).await?;
-    wait("the fleet is connected", WAIT_MAX, async || Ok(azure.connected(PROD).await? == devices)).await?;
-    let (written, most) = azure.rewrites().await?;
+    wait(
+        "the fleet is connected",
+        WAIT_MAX,
+        async || Ok(azure.connected_devices(PROD_HUB).await? == devices),
+    )
+    .await?;
+    let (written, max_per_device) = azure.enrollment_updates().await?;
 
     let allowed = OPERATIONS_PER_MINUTE * f64::from(args.factor) / 60.0;
-    let share = used.per_second() / allowed;
-    let of_plan = took.as_secs_f64() / planned.as_secs_f64();
+    let share = usage.per_second() / allowed;
+    let plan_ratio = elapsed.as_secs_f64() / planned.as_secs_f64();
     screen.one(&json!({
         "bench": "handover",
         "devices": devices,
         "quota_factor": args.factor,
-        "seconds": thousandths(took.as_secs_f64()),
-        "planned_seconds": thousandths(planned.as_secs_f64()),
-        "seconds_of_planned": thousandths(of_plan),
-        "devices_per_second": whole(rate(devices, took.as_secs_f64())),
-        "dps_operations_per_second": whole(used.per_second()),
+        "seconds": round_to_thousandths(elapsed.as_secs_f64()),
+        "planned_seconds": round_to_thousandths(planned.as_secs_f64()),
+        "seconds_of_planned": round_to_thousandths(plan_ratio),
+        "devices_per_second": whole(rate(devices, elapsed.as_secs_f64())),
+        "dps_operations_per_second": whole(usage.per_second()),
         "dps_operations_per_second_allowed": whole(allowed),
-        "share_of_budget": thousandths(share),
+        "share_of_budget": round_to_thousandths(share),
         "most_without_hub": without_hub.get(),
         "enrollments_written": written,
-        "one_enrollment_written_at_most": most,
+        "one_enrollment_written_at_most": max_per_device,
         "refused_for_their_number": throttled,
     }))?;
-    let (mut missed, mut wrong) = (Vec::new(), false);
-    // Smaller hubs are what a handover waits for.
+    let (mut missed, mut is_incorrect) = (Vec::new(), false);
+    // Below S3, the hub limits the rate instead of DPS.
     if share < SHARE_MIN && args.tier == v1::HubTier::S3 {
-        missed
-            .push(format!("{share:.3} of the budget was used while there was work; {SHARE_MIN} is expected"));
+        missed.push(format!("used {share:.3} of the DPS budget; the target is at least {SHARE_MIN}"));
     }
     if share > 1.0 + (1.0 - SHARE_MIN) / 2.0 {
-        missed.push(format!("{share:.3} of the budget was used, which is more than there is"));
+        missed.push(format!("used {share:.3} of the DPS budget, which exceeds it"));
     }
-    if (of_plan - 1.0).abs() > PLAN_ERROR_MAX {
+    if (plan_ratio - 1.0).abs() > PLAN_ERROR_MAX {
         missed.push(format!(
-            "it took {of_plan:.2} of the time that was planned; it may differ by {PLAN_ERROR_MAX}"
+            "the handover took {plan_ratio:.2} times the planned time; the allowed deviation is \
+             {PLAN_ERROR_MAX}"
         ));
     }
-    if (written, most, throttled) != (devices, 1, 0) {
-        wrong = true;
+    if (written, max_per_device, throttled) != (devices, 1, 0) {
+        is_incorrect = true;
         missed.push(format!(
-            "{written} enrollments were written, one at most {most} times, and {throttled} calls refused for their number; {devices}, 1 and 0 are expected"
+            "{written} enrollment updates, up to {max_per_device} per device, and {throttled} throttled \
+             calls; expected {devices}, 1 and 0"
         ));
     }
     for missed in &missed {
         screen.complain(missed);
     }
-    // How fast it goes is the machine's matter, too; what is written is not.
+    // Speed depends on the machine, so it fails only with --check. Incorrect counts always fail.
     Ok(match missed.is_empty() {
-        _ if wrong => EXIT_REFUSED,
+        _ if is_incorrect => EXIT_REFUSED,
         false if args.check => EXIT_MISSED,
         _ => EXIT_DONE,
     })
 }
 
-/// The hubs, the scope and the fleet's devices in the directory.
+/// Creates the hubs and the scope, and imports the fleet.
 async fn prepare(
     common: &Common,
     args: &HandoverBench,
-    folder: &Path,
-    azure: &Azure,
-    nodes: &Nodes,
+    dir: &Path,
+    azure: &EmulatedAzure,
+    nodes: &LocalCluster,
     cluster: &Client,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
@@ -192,41 +200,40 @@ async fn prepare(
     };
     let desired = v1::DesiredTopology {
         stamps: vec![stamp("test"), stamp("production")],
-        hubs: vec![hub(TEST, "test"), hub(PROD, "production")],
+        hubs: vec![hub(TEST_HUB, "test"), hub(PROD_HUB, "production")],
         ..Default::default()
     };
     let request = v1::ApplyRequest { reason: reason(), desired: Some(desired), ..Default::default() };
     cluster.apply(request).await?;
-    // Of the default share: devices register of the rest, too.
+    // Zero selects the default budget, which leaves quota for the devices' own registrations.
     let scope = Some(v1::Scope { budget_percent: 0, ..azure.pilot_scope() });
     cluster.create_scope(v1::CreateScopeRequest { reason: reason(), scope, ..Default::default() }).await?;
-    let file = folder.join("fleet.csv");
+    let file = dir.join("fleet.csv");
     write_fleet_file(&file, args.devices)?;
     let common = Common { endpoints: nodes.addresses(), ..common.clone() };
     perform(&common, &ImportArgs::of_csv(file), &Acks::default(), screen).await.map(drop)
 }
 
 fn spec() -> v1::MigrationSpec {
-    let selector = v1::DeviceSelector { hub: TEST.to_owned(), ..Default::default() };
+    let selector = v1::DeviceSelector { hub: TEST_HUB.to_owned(), ..Default::default() };
     v1::MigrationSpec {
         mode: v1::MigrationMode::Handover.into(),
         population: Some(Population::Selector(selector)),
-        target: Some(v1::MigrationPlace { place: Some(Place::Hub(PROD.to_owned())) }),
+        target: Some(v1::MigrationPlace { place: Some(Place::Hub(PROD_HUB.to_owned())) }),
         ramp: Some(v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() }),
         ..Default::default()
     }
 }
 
-/// How long a plan says that it takes.
-async fn plan(cluster: &Client) -> Result<Duration, Failure> {
+async fn planned_duration(cluster: &Client) -> Result<Duration, Failure> {
     let start = v1::PlanMigrationStart { spec: Some(spec()), ..Default::default() };
     let planned = cluster.plan_migration(start, || mpsc::channel(1).1).await?;
-    let takes = planned.plan.and_then(|plan| plan.takes).and_then(|takes| takes.try_into().ok());
-    takes.ok_or_else(|| Failure::refused("the plan tells no time".to_owned()))
+    let duration = planned.plan.and_then(|plan| plan.takes).and_then(|duration| duration.try_into().ok());
+    duration.ok_or_else(|| Failure::refused("the plan has no estimated duration".to_owned()))
 }
 
-/// The migration's name, once all devices are staged.
-async fn staged(cluster: &Client, devices: u64) -> Result<String, Failure> {
+/// Creates and stages the migration. Returns its name.
+async fn stage_migration(cluster: &Client, devices: u64) -> Result<String, Failure> {
     let request = v1::CreateMigrationRequest { reason: reason(), spec: Some(spec()), ..Default::default() };
     let name = cluster.create_migration(request).await?.migration.unwrap_or_default().name;
     let start = v1::StageMigrationStart { reason: reason(), name: name.clone(), ..Default::default() };
@@ -240,32 +247,31 @@ async fn staged(cluster: &Client, devices: u64) -> Result<String, Failure> {
     Ok(name)
 }
 
-/// Operations within a time.
-struct Used {
+struct DpsUsage {
     operations: u64,
-    within: Duration,
+    elapsed: Duration,
 }
 
-impl Used {
+impl DpsUsage {
     fn per_second(&self) -> f64 {
-        rate(self.operations, self.within.as_secs_f64())
+        rate(self.operations, self.elapsed.as_secs_f64())
     }
 }
 
-/// What is used as long as there is work.
-async fn used(
-    azure: &Azure,
+/// Counts DPS operations from the end of the warm-up until nearly all members are instructed.
+async fn measure_dps_usage(
+    azure: &EmulatedAzure,
     cluster: &Client,
     name: &str,
     devices: u64,
-    begin: Instant,
+    started: Instant,
     planned: Duration,
-) -> Result<Used, Failure> {
-    tokio::time::sleep(WARM_UP.saturating_sub(begin.elapsed())).await;
-    let (before, since) = (azure.operations(), Instant::now());
-    let told = async || Ok(members(cluster, name).await?.staged < devices / WORK_ONE_IN);
-    wait("most devices are told", planned + WAIT_MAX, told).await?;
-    Ok(Used { operations: azure.operations() - before, within: since.elapsed() })
+) -> Result<DpsUsage, Failure> {
+    tokio::time::sleep(WARM_UP.saturating_sub(started.elapsed())).await;
+    let (before, since) = (azure.dps_operations(), Instant::now());
+    let instructed = async || Ok(members(cluster, name).await?.staged < devices / TAIL_ONE_IN);
+    wait("nearly all members are instructed", planned + WAIT_MAX, instructed).await?;
+    Ok(DpsUsage { operations: azure.dps_operations() - before, elapsed: since.elapsed() })
 }
 
 async fn migration(cluster: &Client, name: &str) -> Result<v1::Migration, Failure> {
@@ -288,13 +294,13 @@ async fn wait(
     longest: Duration,
     mut is_there: impl AsyncFnMut() -> Result<bool, Failure>,
 ) -> Result<(), Failure> {
-    let begin = Instant::now();
+    let started = Instant::now();
     while !is_there().await? {
-        if begin.elapsed() > longest {
+        if started.elapsed() > longest {
             let seconds = longest.as_secs();
             return Err(Failure::refused(format!("it is not so after {seconds} s that {what}")));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

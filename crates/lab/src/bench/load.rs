@@ -1,4 +1,4 @@
-//! Rounds of load: so many calls in flight, each caller's next call begins when its last one ended.
+//! Closed-loop load: each caller starts its next call when the previous one ends.
 
 use std::time::{Duration, Instant};
 
@@ -9,29 +9,29 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use super::raw;
-use super::work::{Hand, Work};
+use super::work::{RequestScratch, Workload};
 
-/// Longest latency that is told apart: a minute, in microseconds.
+/// Upper bound of the latency histograms: one minute.
 const LATENCY_US_MAX: u64 = 60_000_000;
 /// Significant digits of latencies.
 const DIGITS: u8 = 3;
-/// Of so many answers each caller reads one and checks it.
+/// One in this many responses is decoded and checked.
 pub(super) const CHECK_EVERY: u64 = 64;
-/// Wait after a failed call, so that a cluster that refuses is not hammered.
+/// Pause after a failed call, to avoid flooding a cluster that rejects calls.
 const ERROR_PAUSE: Duration = Duration::from_millis(5);
 
-/// Where load goes.
-pub(super) struct Target {
-    pub(super) lanes: Vec<Channel>,
+/// Sends a workload over a set of connections.
+pub(super) struct LoadGenerator {
+    pub(super) channels: Vec<Channel>,
     in_flight: usize,
-    pub(super) work: Work,
-    /// An empty histogram, of which every caller takes a copy.
-    pub(super) no_latencies: Histogram<u64>,
+    pub(super) work: Workload,
+    pub(super) empty_histogram: Histogram<u64>,
 }
 
-/// What a round saw.
+/// Measurements of one period of load.
 #[derive(Debug)]
 pub(super) struct Round {
+    /// Calls that returned a response.
     pub(super) calls: u64,
     pub(super) seconds: f64,
     pub(super) latencies_us: Histogram<u64>,
@@ -39,95 +39,97 @@ pub(super) struct Round {
     pub(super) first_error: Option<String>,
 }
 
-/// What one call looks like on the wire.
+/// The encoded form of one call.
 #[derive(Debug)]
-pub(super) struct Sample {
+pub(super) struct CallSample {
     pub(super) request_bytes: usize,
     pub(super) response: Bytes,
 }
 
-impl Target {
-    /// So many calls in flight on each of these connections.
-    pub(super) fn new(lanes: Vec<Channel>, in_flight: usize, work: Work) -> Result<Self, Failure> {
-        let no_latencies = Histogram::new_with_max(LATENCY_US_MAX, DIGITS);
-        let no_latencies =
-            no_latencies.map_err(|e| Failure::refused(format!("cannot measure latencies: {e}")))?;
-        Ok(Self { lanes, in_flight, work, no_latencies })
+impl LoadGenerator {
+    /// `in_flight` is the number of concurrent calls per connection.
+    pub(super) fn new(channels: Vec<Channel>, in_flight: usize, work: Workload) -> Result<Self, Failure> {
+        let empty_histogram = Histogram::new_with_max(LATENCY_US_MAX, DIGITS);
+        let empty_histogram =
+            empty_histogram.map_err(|e| Failure::refused(format!("cannot measure latencies: {e}")))?;
+        Ok(Self { channels, in_flight, work, empty_histogram })
     }
 
-    /// Makes one call and checks its answer.
-    pub(super) async fn sample(&self) -> Result<Sample, Failure> {
-        let message = self.work.next(&mut Hand::new());
-        let lane = self.lanes.first().ok_or_else(|| Failure::usage("no connection is asked for"))?;
-        let answer = raw::call(lane, &self.work.path, message.clone()).await.map_err(|status| Failure {
-            code: EXIT_UNAVAILABLE,
-            message: format!("the first call failed: {}", status.message()),
-        })?;
-        match self.work.check(&answer) {
+    /// Makes one call and checks its response.
+    pub(super) async fn sample(&self) -> Result<CallSample, Failure> {
+        let message = self.work.next_request(&mut RequestScratch::new());
+        let channel =
+            self.channels.first().ok_or_else(|| Failure::usage("at least one connection is required"))?;
+        let response =
+            raw::call(channel, &self.work.path, message.clone()).await.map_err(|status| Failure {
+                code: EXIT_UNAVAILABLE,
+                message: format!("the first call failed: {}", status.message()),
+            })?;
+        match self.work.check(&response) {
             Some(problem) => Err(Failure::refused(problem)),
-            None => Ok(Sample { request_bytes: message.len(), response: answer }),
+            None => Ok(CallSample { request_bytes: message.len(), response }),
         }
     }
 
-    /// Keeps the load up for so long.
-    pub(super) async fn round(&self, length: Duration) -> Round {
-        let callers = self.lanes.iter().flat_map(|lane| vec![vec![lane.clone()]; self.in_flight]);
-        self.round_of(callers, length).await
+    /// Runs all callers for `duration`.
+    pub(super) async fn round(&self, duration: Duration) -> Round {
+        let callers = self.channels.iter().flat_map(|channel| vec![vec![channel.clone()]; self.in_flight]);
+        self.run_callers(callers, duration).await
     }
 
-    /// One caller for so long, who takes the connections in turns.
-    pub(super) async fn round_of_one(&self, length: Duration) -> Round {
-        self.round_of([self.lanes.clone()], length).await
+    /// Runs a single caller that rotates through the connections.
+    pub(super) async fn single_caller_round(&self, duration: Duration) -> Round {
+        self.run_callers([self.channels.clone()], duration).await
     }
 
-    async fn round_of(
+    async fn run_callers(
         &self,
-        lanes_of_callers: impl IntoIterator<Item = Vec<Channel>>,
-        length: Duration,
+        channels_per_caller: impl IntoIterator<Item = Vec<Channel>>,
+        duration: Duration,
     ) -> Round {
-        let begin = Instant::now();
-        let end = begin + length;
+        let started = Instant::now();
+        let end = started + duration;
         let mut callers = JoinSet::new();
-        for lanes in lanes_of_callers {
-            let round = Round::new(self.no_latencies.clone());
-            callers.spawn(caller(lanes, self.work.clone(), end, round));
+        for channels in channels_per_caller {
+            let round = Round::new(self.empty_histogram.clone());
+            callers.spawn(run_caller(channels, self.work.clone(), end, round));
         }
-        let mut round = Round::new(self.no_latencies.clone());
+        let mut round = Round::new(self.empty_histogram.clone());
         while let Some(part) = callers.join_next().await {
             match part {
                 Ok(part) => round.add(&part),
-                Err(error) => round.fail(error.to_string()),
+                Err(error) => round.record_error(error.to_string()),
             }
         }
-        round.seconds = begin.elapsed().as_secs_f64();
+        round.seconds = started.elapsed().as_secs_f64();
         round
     }
 }
 
-async fn caller(lanes: Vec<Channel>, work: Work, end: Instant, mut round: Round) -> Round {
-    let mut hand = Hand::new();
-    let mut began = Instant::now();
-    let mut in_turn = lanes.iter().cycle();
-    while began < end
-        && let Some(lane) = in_turn.next()
+async fn run_caller(channels: Vec<Channel>, work: Workload, end: Instant, mut round: Round) -> Round {
+    let mut scratch = RequestScratch::new();
+    let mut call_started = Instant::now();
+    let mut rotation = channels.iter().cycle();
+    while call_started < end
+        && let Some(channel) = rotation.next()
     {
-        let answer = raw::call(lane, &work.path, work.next(&mut hand)).await;
+        let response = raw::call(channel, &work.path, work.next_request(&mut scratch)).await;
         let ended = Instant::now();
-        match answer {
-            Ok(answer) => {
-                round.succeed(ended - began);
+        match response {
+            Ok(response) => {
+                round.record_success(ended - call_started);
                 if round.calls % CHECK_EVERY == 1
-                    && let Some(problem) = work.check(&answer)
+                    && let Some(problem) = work.check(&response)
                 {
-                    round.fail(problem);
+                    round.record_error(problem);
                 }
             }
             Err(status) => {
-                round.fail(format!("{:?}: {}", status.code(), status.message()));
+                round.record_error(format!("{:?}: {}", status.code(), status.message()));
                 tokio::time::sleep(ERROR_PAUSE).await;
             }
         }
-        began = ended;
+        call_started = ended;
     }
     round
 }
@@ -143,17 +145,16 @@ impl Round {
         if self.first_error.is_none() {
             self.first_error.clone_from(&part.first_error);
         }
-        // Both have the same bounds.
+        // Adding cannot fail, because both histograms have the same bounds.
         let _ = self.latencies_us.add(&part.latencies_us);
     }
 
-    /// A call was answered after so long.
-    pub(super) fn succeed(&mut self, after: Duration) {
+    pub(super) fn record_success(&mut self, latency: Duration) {
         self.calls += 1;
-        self.latencies_us.saturating_record(u64::try_from(after.as_micros()).unwrap_or(LATENCY_US_MAX));
+        self.latencies_us.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(LATENCY_US_MAX));
     }
 
-    pub(super) fn fail(&mut self, problem: String) {
+    pub(super) fn record_error(&mut self, problem: String) {
         self.errors += 1;
         self.first_error.get_or_insert(problem);
     }

@@ -1,6 +1,7 @@
-//! `berth bench`: a load generator. It keeps so many calls in flight over so many connections, measures in rounds of
-//! two seconds, and can measure a bare service of the same message sizes in turns, so that a ratio means something
-//! on any machine.
+//! `berth bench`: load generators and benchmarks.
+//!
+//! Throughput is measured in two-second rounds. Rounds can alternate with a baseline service, which gives a
+//! ratio that is comparable across machines.
 
 mod clean;
 mod cutover;
@@ -25,17 +26,15 @@ use berth_commands::parse;
 use berth_commands::screen::Screen;
 use clap::{Args, Subcommand};
 
-use echo::{Echoed, Method};
-use load::{Round, Target};
-use report::Report;
+use echo::{EchoMethod, EchoMode};
+use load::{LoadGenerator, Round};
+use report::BenchReport;
 
-/// Length of a round.
-const ROUND: Duration = Duration::from_secs(2);
-/// Length of the warm-up, which is not counted.
+const ROUND_DURATION: Duration = Duration::from_secs(2);
+/// The warm-up is excluded from the results.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// Most devices that a bench works on; what they take on the server is the operator's choice below that.
 const DEVICES_MAX: u64 = 10_000_000;
-/// Most calls in flight over all connections.
+/// Maximum concurrent calls over all connections.
 const IN_FLIGHT_MAX: usize = 16_384;
 
 /// Flags of `berth bench`.
@@ -102,7 +101,7 @@ struct LookupBench {
     consistency: v1::Consistency,
     /// Compare with a minimal gRPC echo service
     #[arg(long, value_name = "WHAT", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "messages")]
-    compare_echo: Option<Echoed>,
+    compare_echo: Option<EchoMode>,
 }
 
 #[derive(Debug, Args)]
@@ -161,9 +160,9 @@ pub async fn run(common: &Common, args: BenchArgs, screen: &mut Screen) -> Resul
     }
 }
 
-/// As it is told: to three places.
-fn thousandths(figure: f64) -> f64 {
-    (figure * 1_000.0).round() / 1_000.0
+/// Rounds to three decimal places.
+fn round_to_thousandths(value: f64) -> f64 {
+    (value * 1_000.0).round() / 1_000.0
 }
 
 /// Measures lookups, singly or in batches.
@@ -174,7 +173,7 @@ async fn lookup(
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     let load = &args.load;
-    check(
+    validate_load(
         load.connections,
         load.connections.saturating_mul(load.in_flight),
         load.devices,
@@ -182,38 +181,38 @@ async fn lookup(
     )?;
     let client = common.client()?;
     prepare::devices(&client, load.devices, screen).await?;
-    let lanes = raw::connect(&common.endpoints, load.connections).await?;
+    let channels = raw::connect(&common.endpoints, load.connections).await?;
     let consistency = args.consistency.clone();
     let work = match batch {
-        None => work::Work::lookup(load.devices, consistency),
-        Some(batch) => work::Work::batch(load.devices, batch, consistency),
+        None => work::Workload::lookup(load.devices, consistency),
+        Some(batch) => work::Workload::batch(load.devices, batch, consistency),
     };
-    let target = Target::new(lanes, load.in_flight, work)?;
-    // One answer tells how large answers are, and that the cluster answers at all.
-    let sample = target.sample().await?;
-    let method = if batch.is_some() { Method::BatchLookup } else { Method::Lookup };
+    let generator = LoadGenerator::new(channels, load.in_flight, work)?;
+    // The sample checks that the cluster responds, and gives the echo service its response.
+    let sample = generator.sample().await?;
+    let method = if batch.is_some() { EchoMethod::BatchLookup } else { EchoMethod::Lookup };
     let echo = if let Some(echoed) = args.compare_echo {
         let echo = echo::EchoProcess::start(echoed, method, &sample.response)?;
-        let lanes = raw::connect(&[echo.address()], load.connections).await?;
-        let work = target.work.as_echo();
-        Some((Target::new(lanes, load.in_flight, work)?, echo))
+        let channels = raw::connect(&[echo.address()], load.connections).await?;
+        let work = generator.work.as_echo();
+        Some((LoadGenerator::new(channels, load.in_flight, work)?, echo))
     } else {
         None
     };
 
-    target.round(WARM_UP).await;
+    generator.round(WARM_UP).await;
     if let Some((echo, _)) = &echo {
         echo.round(WARM_UP).await;
     }
     let (mut rounds, mut echo_rounds) = (Vec::new(), Vec::new());
-    for _ in 0..(load.seconds / ROUND.as_secs()).max(1) {
-        rounds.push(target.round(ROUND).await);
+    for _ in 0..(load.seconds / ROUND_DURATION.as_secs()).max(1) {
+        rounds.push(generator.round(ROUND_DURATION).await);
         if let Some((echo, _)) = &echo {
-            echo_rounds.push(echo.round(ROUND).await);
+            echo_rounds.push(echo.round(ROUND_DURATION).await);
         }
     }
     let name = if batch.is_some() { "batch" } else { "lookup" };
-    let report = Report::new(name, &rounds, batch.unwrap_or(1) as u64)
+    let report = BenchReport::new(name, &rounds, batch.unwrap_or(1) as u64)
         .with("connections", load.connections)
         .with("in_flight", load.in_flight)
         .with("devices", load.devices)
@@ -221,44 +220,43 @@ async fn lookup(
         .with("request_bytes", sample.request_bytes)
         .with("response_bytes", sample.response.len())
         .with("endpoints", common.endpoints.join(","))
-        .compared("echo", &echo_rounds);
-    tell(&report, &rounds, screen)
+        .with_baseline("echo", &echo_rounds);
+    print_report(&report, &rounds, screen)
 }
 
 /// Measures assignments against the leader.
 async fn assign(common: &Common, args: &AssignBench, screen: &mut Screen) -> Result<u8, Failure> {
     let callers = args.callers.unwrap_or(if args.batch > 1 { 8 } else { 256 });
-    check(args.connections, callers, args.devices, args.batch)?;
+    validate_load(args.connections, callers, args.devices, args.batch)?;
     let client = common.client()?;
     prepare::devices(&client, args.devices, screen).await?;
-    let leader = leader(&client).await?;
+    let leader = leader_address(&client).await?;
     let connections = args.connections.min(callers);
-    let lanes = raw::connect(std::slice::from_ref(&leader), connections).await?;
-    let work = work::Work::assign(args.devices, args.batch);
+    let channels = raw::connect(std::slice::from_ref(&leader), connections).await?;
+    let work = work::Workload::assign(args.devices, args.batch);
     let in_flight = callers.div_ceil(connections);
-    let target = Target::new(lanes, in_flight, work)?;
-    target.sample().await?;
+    let generator = LoadGenerator::new(channels, in_flight, work)?;
+    generator.sample().await?;
 
-    target.round(WARM_UP).await;
-    let before = checkpoint(&client, &leader).await?;
-    let mut seen = std::collections::BTreeSet::from([before]);
+    generator.round(WARM_UP).await;
+    let before = checkpoint_index(&client, &leader).await?;
+    let mut checkpoints = std::collections::BTreeSet::from([before]);
     let mut rounds = Vec::new();
-    for _ in 0..(args.seconds / ROUND.as_secs()).max(1) {
-        rounds.push(target.round(ROUND).await);
-        seen.insert(checkpoint(&client, &leader).await?);
+    for _ in 0..(args.seconds / ROUND_DURATION.as_secs()).max(1) {
+        rounds.push(generator.round(ROUND_DURATION).await);
+        checkpoints.insert(checkpoint_index(&client, &leader).await?);
     }
-    let report = Report::new("assign", &rounds, args.batch as u64)
+    let report = BenchReport::new("assign", &rounds, args.batch as u64)
         .with("connections", connections)
         .with("callers", in_flight * connections)
         .with("devices", args.devices)
         .with("batch", args.batch)
-        .with("checkpoints", seen.len() - 1)
+        .with("checkpoints", checkpoints.len() - 1)
         .with("endpoints", leader);
-    tell(&report, &rounds, screen)
+    print_report(&report, &rounds, screen)
 }
 
-/// Client address of the leader.
-async fn leader(client: &Client) -> Result<String, Failure> {
+async fn leader_address(client: &Client) -> Result<String, Failure> {
     let status = client.status(v1::StatusRequest {}).await?;
     let leader = status.nodes.iter().find(|node| node.id == status.leader_id);
     leader.map(|node| node.client_address.clone()).ok_or_else(|| Failure {
@@ -267,43 +265,44 @@ async fn leader(client: &Client) -> Result<String, Failure> {
     })
 }
 
-/// Index of the newest checkpoint at this node.
-async fn checkpoint(client: &Client, endpoint: &str) -> Result<u64, Failure> {
+/// Returns the log index of the node's latest checkpoint.
+async fn checkpoint_index(client: &Client, endpoint: &str) -> Result<u64, Failure> {
     Ok(client.status_of(endpoint).await?.checkpoint_index)
 }
 
 /// Measures a whole import, reading and parsing included.
 async fn import(common: &Common, args: &ImportBench, screen: &mut Screen) -> Result<u8, Failure> {
-    check(1, 1, args.devices, 1)?;
+    validate_load(1, 1, args.devices, 1)?;
     let client = common.client()?;
     prepare::topology(&client).await?;
     let report = report::import(common, args.devices, screen).await?;
-    report.tell(screen)?;
+    report.print(screen)?;
     Ok(EXIT_DONE)
 }
 
-fn tell(report: &Report, rounds: &[Round], screen: &mut Screen) -> Result<u8, Failure> {
-    report.tell(screen)?;
+/// Prints the report and returns the exit code, which is nonzero if any call failed.
+fn print_report(report: &BenchReport, rounds: &[Round], screen: &mut Screen) -> Result<u8, Failure> {
+    report.print(screen)?;
     let errors: u64 = rounds.iter().map(|round| round.errors).sum();
     if let Some(error) = rounds.iter().find_map(|round| round.first_error.as_deref()) {
-        screen.complain(&format!("{errors} calls failed, the first with: {error}"));
+        screen.complain(&format!("{errors} calls failed; first error: {error}"));
         return Ok(EXIT_REFUSED);
     }
     Ok(EXIT_DONE)
 }
 
-fn check(connections: usize, in_flight: usize, devices: u64, batch: usize) -> Result<(), Failure> {
-    let wrong = |what: &str, value: u64, most: u64| {
-        Failure::usage(format!("--{what} is {value}; 1 to {most} are allowed"))
+fn validate_load(connections: usize, in_flight: usize, devices: u64, batch: usize) -> Result<(), Failure> {
+    let out_of_range = |flag: &str, value: u64, max: u64| {
+        Failure::usage(format!("--{flag} is {value}; 1 to {max} are allowed"))
     };
     if connections == 0 || connections > 1_024 {
-        return Err(wrong("connections", connections as u64, 1_024));
+        return Err(out_of_range("connections", connections as u64, 1_024));
     }
     if in_flight == 0 || in_flight > IN_FLIGHT_MAX {
-        return Err(wrong("in-flight", in_flight as u64, IN_FLIGHT_MAX as u64));
+        return Err(out_of_range("in-flight", in_flight as u64, IN_FLIGHT_MAX as u64));
     }
     if batch == 0 || batch > 10_000 {
-        return Err(wrong("batch", batch as u64, 10_000));
+        return Err(out_of_range("batch", batch as u64, 10_000));
     }
     if devices < batch as u64 || devices > DEVICES_MAX {
         let problem = format!("--devices is {devices}; {batch} (the batch) to {DEVICES_MAX} are allowed");

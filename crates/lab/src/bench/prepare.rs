@@ -1,30 +1,28 @@
-//! What a bench needs to be there: a stamp, hubs, devices.
+//! Creates the stamp, hubs and devices that the load benchmarks use.
 
 use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
 use berth_commands::progress::Progress;
 use berth_commands::screen::Screen;
 
-/// Hubs that a bench spreads its devices over.
 pub(super) const HUBS: u64 = 4;
-/// The stamp that they belong to.
 pub(super) const STAMP: &str = "bench";
-/// Devices of one preparing batch.
+/// Devices created per call.
 const BATCH: u64 = 10_000;
 
-/// ID of a bench's device: 16 bytes.
-pub(super) fn device_id(no: u64) -> String {
-    format!("bench-{no:010}")
+/// Returns a 16-byte device ID.
+pub(super) fn device_id(number: u64) -> String {
+    format!("bench-{number:010}")
 }
 
-/// Host name of a bench's hub.
-pub(super) fn hub(no: u64) -> String {
-    format!("bench-{}.azure-devices.net", no % HUBS + 1)
+pub(super) fn hub(number: u64) -> String {
+    format!("bench-{}.azure-devices.net", number % HUBS + 1)
 }
 
-/// Makes stamp and hubs where they are missing.
+/// Creates the stamp and hubs if they are missing.
 pub(super) async fn topology(client: &Client) -> Result<(), Failure> {
-    let hub = |no| v1::DesiredHub { name: hub(no), stamp: Some(STAMP.to_owned()), ..Default::default() };
+    let hub =
+        |number| v1::DesiredHub { name: hub(number), stamp: Some(STAMP.to_owned()), ..Default::default() };
     let desired = v1::DesiredTopology {
         stamps: vec![v1::DesiredStamp { name: STAMP.to_owned(), ..Default::default() }],
         hubs: (0..HUBS).map(hub).collect(),
@@ -36,7 +34,7 @@ pub(super) async fn topology(client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes stamp, hubs and so many devices where they are missing.
+/// Creates the topology and any missing devices numbered below `devices`.
 pub(super) async fn devices(client: &Client, devices: u64, screen: &mut Screen) -> Result<(), Failure> {
     topology(client).await?;
     let mut progress = Progress::new("devices prepared", Some(devices));
@@ -51,7 +49,7 @@ pub(super) async fn devices(client: &Client, devices: u64, screen: &mut Screen) 
             let assignment = v1::PackedAssignment {
                 hub: hub(first / BATCH),
                 packed_device_ids: berth_client::pack_ids(missing).unwrap_or_default().into(),
-                // One that is there but disabled has no hub to call either.
+                // A disabled device also has no hub in a lookup, so enable it.
                 status: v1::MappingStatus::Assigned.into(),
                 ..Default::default()
             };

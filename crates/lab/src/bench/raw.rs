@@ -1,4 +1,4 @@
-//! Calls whose messages stay bytes, so that the generator spends its time on the wire rather than on messages.
+//! gRPC calls with pre-encoded messages, which keep the load generator's CPU use low.
 
 use std::time::Duration;
 
@@ -9,16 +9,14 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-/// Time to set a connection up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest answer; a batch of 10,000 takes far less.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
-/// Flow-control window of one stream, as the client library's.
+/// Far larger than the response to a batch of 10,000 devices.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+// Both flow-control windows match those of the client library.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// Flow-control window of one connection, as the client library's.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// Bytes in, bytes out.
+/// Passes messages through as bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RawCodec;
 
@@ -41,8 +39,8 @@ impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
-    fn encode(&mut self, item: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put(item);
+    fn encode(&mut self, item: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put(item);
         Ok(())
     }
 }
@@ -51,12 +49,12 @@ impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
     }
 }
 
-/// Connections, spread evenly over the endpoints.
+/// Opens `connections` connections, spread evenly over the endpoints.
 pub(super) async fn connect<A: AsRef<str>>(
     endpoints: &[A],
     connections: usize,
@@ -73,24 +71,23 @@ pub(super) async fn connect<A: AsRef<str>>(
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let channel = endpoint.connect().await.map_err(|error| Failure {
             code: EXIT_UNAVAILABLE,
-            message: format!("cannot connect to {address}: {}", deepest(&error)),
+            message: format!("cannot connect to {address}: {}", root_cause(&error)),
         })?;
         channels.push(channel);
     }
     Ok(channels)
 }
 
-/// One call.
 pub(super) async fn call(channel: &Channel, path: &PathAndQuery, message: Bytes) -> Result<Bytes, Status> {
-    let mut grpc = tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
-    grpc.ready().await.map_err(|error| Status::unavailable(deepest(&error)))?;
+    let mut grpc = tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    grpc.ready().await.map_err(|error| Status::unavailable(root_cause(&error)))?;
     grpc.unary(Request::new(message), path.clone(), RawCodec).await.map(tonic::Response::into_inner)
 }
 
-fn deepest(error: &dyn std::error::Error) -> String {
-    let mut deepest = error;
-    while let Some(source) = deepest.source() {
-        deepest = source;
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    deepest.to_string()
+    cause.to_string()
 }

@@ -1,4 +1,4 @@
-//! What a bench says: one object, or a few lines.
+//! Computes and prints benchmark results.
 
 use berth_commands::failure::Failure;
 use berth_commands::import;
@@ -12,16 +12,15 @@ use super::load::Round;
 use super::prepare;
 use crate::demo::export_file;
 
-/// Figures of a bench.
-pub(super) struct Report {
+pub(super) struct BenchReport {
     fields: Map<String, Value>,
 }
 
-impl Report {
-    /// Figures of these rounds, with `unit` devices a call.
-    pub(super) fn new(name: &str, rounds: &[Round], unit: u64) -> Self {
+impl BenchReport {
+    /// Summarizes `rounds`. The `per_second` field is the median rate in devices per second.
+    pub(super) fn new(name: &str, rounds: &[Round], devices_per_call: u64) -> Self {
         let per_round: Vec<f64> =
-            rounds.iter().map(|round| rate(round.calls * unit, round.seconds)).collect();
+            rounds.iter().map(|round| rate(round.calls * devices_per_call, round.seconds)).collect();
         let calls: u64 = rounds.iter().map(|round| round.calls).sum();
         let seconds: f64 = rounds.iter().map(|round| round.seconds).sum();
         let mut fields = Map::new();
@@ -32,7 +31,7 @@ impl Report {
         put("p99_us", latency(rounds, 0.99).into());
         put("p999_us", latency(rounds, 0.999).into());
         put("max_us", latency(rounds, 1.0).into());
-        put("mean_per_second", whole(rate(calls * unit, seconds)).into());
+        put("mean_per_second", whole(rate(calls * devices_per_call, seconds)).into());
         put("calls_per_second", whole(rate(calls, seconds)).into());
         put("calls", calls.into());
         put("seconds", json!((seconds * 1_000.0).round() / 1_000.0));
@@ -46,38 +45,43 @@ impl Report {
         self
     }
 
-    /// Adds the figures of what this was measured in turns with, and the ratio to them; nothing where there was nothing.
-    pub(super) fn compared(self, with: &str, rounds: &[Round]) -> Self {
+    /// Adds the results of a baseline under `prefix`, and the throughput ratio. Does nothing if `rounds` is
+    /// empty.
+    pub(super) fn with_baseline(self, prefix: &str, rounds: &[Round]) -> Self {
         if rounds.is_empty() {
             return self;
         }
-        let unit = self.fields.get("batch").and_then(Value::as_u64).unwrap_or(1);
+        let devices_per_call = self.fields.get("batch").and_then(Value::as_u64).unwrap_or(1);
         let per_round: Vec<f64> =
-            rounds.iter().map(|round| rate(round.calls * unit, round.seconds)).collect();
-        let peer_per_second = median(&per_round);
+            rounds.iter().map(|round| rate(round.calls * devices_per_call, round.seconds)).collect();
+        let baseline_per_second = median(&per_round);
         let per_second = self.fields.get("per_second").and_then(Value::as_f64).unwrap_or(0.0);
-        let ratio = if peer_per_second > 0.0 { per_second / peer_per_second } else { 0.0 };
-        self.with(&format!("{with}_per_second"), whole(peer_per_second))
+        let ratio = if baseline_per_second > 0.0 { per_second / baseline_per_second } else { 0.0 };
+        self.with(&format!("{prefix}_per_second"), whole(baseline_per_second))
             .with("ratio", (ratio * 1_000.0).round() / 1_000.0)
-            .with(&format!("{with}_p50_us"), latency(rounds, 0.5))
-            .with(&format!("{with}_p99_us"), latency(rounds, 0.99))
+            .with(&format!("{prefix}_p50_us"), latency(rounds, 0.5))
+            .with(&format!("{prefix}_p99_us"), latency(rounds, 0.99))
             .with(
-                &format!("{with}_rounds"),
+                &format!("{prefix}_rounds"),
                 per_round.iter().map(|rate| Value::from(whole(*rate))).collect::<Value>(),
             )
     }
 
-    pub(super) fn tell(&self, screen: &mut Screen) -> Result<(), Failure> {
+    pub(super) fn print(&self, screen: &mut Screen) -> Result<(), Failure> {
         screen.one(&Value::Object(self.fields.clone()))?;
         Ok(())
     }
 }
 
-/// Imports a generated file of so many lines, and tells how fast that went.
-pub(super) async fn import(common: &Common, devices: u64, screen: &mut Screen) -> Result<Report, Failure> {
-    let folder =
-        tempfile::tempdir().map_err(|e| Failure::refused(format!("cannot make a temporary folder: {e}")))?;
-    let file = folder.path().join("devices.txt");
+/// Imports a generated export file and reports the rate and the intervals between acknowledgements.
+pub(super) async fn import(
+    common: &Common,
+    devices: u64,
+    screen: &mut Screen,
+) -> Result<BenchReport, Failure> {
+    let dir = tempfile::tempdir()
+        .map_err(|e| Failure::refused(format!("cannot create a temporary directory: {e}")))?;
+    let file = dir.path().join("devices.txt");
     export_file::write(&file, devices, "import-").map_err(|e| Failure::file("write", &file, &e))?;
     let acks = import::Acks::default();
     let args = import::ImportArgs::of_hub_export(file, prepare::hub(0));
@@ -99,20 +103,20 @@ pub(super) async fn import(common: &Common, devices: u64, screen: &mut Screen) -
         "errors": summary["bad"],
         "chunks": summary["chunks"],
     });
-    Ok(Report { fields: fields.as_object().cloned().unwrap_or_default() })
+    Ok(BenchReport { fields: fields.as_object().cloned().unwrap_or_default() })
 }
 
-/// Latencies of all rounds at this share, in microseconds; 0 where there is no round.
+/// Returns a latency quantile over all rounds in microseconds, or 0 if there are none.
 pub(super) fn latency(rounds: &[Round], quantile: f64) -> u64 {
-    let mut all: Option<Histogram<u64>> = None;
+    let mut merged: Option<Histogram<u64>> = None;
     for round in rounds {
-        match &mut all {
-            None => all = Some(round.latencies_us.clone()),
-            // All rounds have the same bounds.
-            Some(all) => drop(all.add(&round.latencies_us)),
+        match &mut merged {
+            None => merged = Some(round.latencies_us.clone()),
+            // Adding cannot fail, because all histograms have the same bounds.
+            Some(merged) => drop(merged.add(&round.latencies_us)),
         }
     }
-    all.map_or(0, |all| all.value_at_quantile(quantile))
+    merged.map_or(0, |merged| merged.value_at_quantile(quantile))
 }
 
 pub(super) fn median(values: &[f64]) -> f64 {
@@ -131,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians_are_of_the_middle() {
+    fn median_handles_odd_even_and_empty_input() {
         assert!((median(&[3.0, 1.0, 2.0]) - 2.0).abs() < f64::EPSILON);
         assert!((median(&[4.0, 1.0, 2.0, 3.0]) - 2.5).abs() < f64::EPSILON);
         assert!(median(&[]).abs() < f64::EPSILON);

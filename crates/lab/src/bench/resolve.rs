@@ -1,4 +1,4 @@
-//! `berth bench resolve`: what services get that link the client library, against one call for each lookup.
+//! `berth bench resolve`: compares the batching [`Resolver`] with one call per lookup.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,12 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
-use super::load::{Round, Target};
-use super::report::{Report, latency};
-use super::work::Work;
-use super::{ROUND, WARM_UP, check, prepare, raw, tell, thousandths};
+use super::load::{LoadGenerator, Round};
+use super::report::{BenchReport, latency};
+use super::work::Workload;
+use super::{ROUND_DURATION, WARM_UP, prepare, print_report, raw, round_to_thousandths, validate_load};
 
-/// Connections of the callers that make a call for each lookup, as `berth bench lookup` has them.
+/// Connections for unbatched lookups. Matches the default of `berth bench lookup`.
 const CONNECTIONS: usize = 4;
 
 #[derive(Debug, Args)]
@@ -33,91 +33,96 @@ pub(super) struct ResolveBench {
     devices: u64,
 }
 
-/// Measures the library and plain calls in turns: with many callers, and with one.
+/// Alternates between the resolver and unbatched lookups, with many callers and with one.
 pub(super) async fn run(common: &Common, args: &ResolveBench, screen: &mut Screen) -> Result<u8, Failure> {
-    check(CONNECTIONS, args.callers, args.devices, 1)?;
+    validate_load(CONNECTIONS, args.callers, args.devices, 1)?;
     let client = common.client()?;
     prepare::devices(&client, args.devices, screen).await?;
     client.discover().await?;
-    // The library goes round all nodes, of which only one answers without asking another one.
+    // The resolver rotates through all nodes, and followers must contact the leader. For a fair comparison,
+    // the single unbatched caller also uses all nodes.
     let nodes = client.addresses();
     let nodes: Vec<&str> = nodes.split(", ").collect();
     let resolver = Resolver::new(client, ResolverOptions::default())
         .map_err(|problem| Failure::refused(problem.to_string()))?;
     let connections = CONNECTIONS.min(args.callers);
-    let lanes = raw::connect(&common.endpoints, connections).await?;
-    let work = Work::lookup(args.devices, linearizable().unwrap_or_default());
-    let alone = Target::new(raw::connect(&nodes, nodes.len()).await?, 1, work.clone())?;
-    let many = Target::new(lanes, args.callers.div_ceil(connections), work)?;
-    many.sample().await?;
+    let channels = raw::connect(&common.endpoints, connections).await?;
+    let work = Workload::lookup(args.devices, linearizable().unwrap_or_default());
+    let single = LoadGenerator::new(raw::connect(&nodes, nodes.len()).await?, 1, work.clone())?;
+    let concurrent = LoadGenerator::new(channels, args.callers.div_ceil(connections), work)?;
+    concurrent.sample().await?;
 
-    let resolve =
-        async |callers, length| round(&resolver, callers, args.devices, length, &many.no_latencies).await;
+    let resolve = async |callers, duration| {
+        resolver_round(&resolver, callers, args.devices, duration, &concurrent.empty_histogram).await
+    };
     resolve(args.callers, WARM_UP).await;
-    many.round(WARM_UP).await;
-    let (mut rounds, mut calls, mut idle, mut idle_calls) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    concurrent.round(WARM_UP).await;
+    let (mut rounds, mut unbatched, mut single_rounds, mut single_unbatched) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let before = resolver.stats();
-    for _ in 0..(args.seconds / ROUND.as_secs()).max(1) {
-        rounds.push(resolve(args.callers, ROUND).await);
-        calls.push(many.round(ROUND).await);
-        idle.push(resolve(1, ROUND / 2).await);
-        idle_calls.push(alone.round_of_one(ROUND / 2).await);
+    for _ in 0..(args.seconds / ROUND_DURATION.as_secs()).max(1) {
+        rounds.push(resolve(args.callers, ROUND_DURATION).await);
+        unbatched.push(concurrent.round(ROUND_DURATION).await);
+        single_rounds.push(resolve(1, ROUND_DURATION / 2).await);
+        single_unbatched.push(single.single_caller_round(ROUND_DURATION / 2).await);
     }
     let stats = resolver.stats();
-    let shared = (stats.shared_calls - before.shared_calls).max(1);
-    let (one, plain) = (latency(&idle, 0.5), latency(&idle_calls, 0.5));
-    let report = Report::new("resolve", &rounds, 1)
+    let batch_calls = (stats.shared_calls - before.shared_calls).max(1);
+    let (resolver_p50, unbatched_p50) = (latency(&single_rounds, 0.5), latency(&single_unbatched, 0.5));
+    let report = BenchReport::new("resolve", &rounds, 1)
         .with("callers", args.callers)
         .with("devices", args.devices)
         .with(
             "devices_per_call",
-            thousandths((stats.shared_devices - before.shared_devices) as f64 / shared as f64),
+            round_to_thousandths((stats.shared_devices - before.shared_devices) as f64 / batch_calls as f64),
         )
         .with("endpoints", common.endpoints.join(","))
-        .compared("lookup", &calls)
-        .with("alone_p50_us", one)
-        .with("alone_lookup_p50_us", plain)
-        .with("alone_ratio", thousandths(one as f64 / plain.max(1) as f64));
-    rounds.extend(idle);
-    tell(&report, &rounds, screen)
+        .with_baseline("lookup", &unbatched)
+        .with("alone_p50_us", resolver_p50)
+        .with("alone_lookup_p50_us", unbatched_p50)
+        .with("alone_ratio", round_to_thousandths(resolver_p50 as f64 / unbatched_p50.max(1) as f64));
+    rounds.extend(single_rounds);
+    print_report(&report, &rounds, screen)
 }
 
-async fn round(
+async fn resolver_round(
     resolver: &Resolver,
     callers: usize,
     devices: u64,
-    length: Duration,
-    no_latencies: &Histogram<u64>,
+    duration: Duration,
+    empty_histogram: &Histogram<u64>,
 ) -> Round {
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut tasks = JoinSet::new();
     for _ in 0..callers {
-        let round = Round::new(no_latencies.clone());
-        tasks.spawn(caller(resolver.clone(), devices, begin + length, round));
+        let round = Round::new(empty_histogram.clone());
+        tasks.spawn(run_caller(resolver.clone(), devices, started + duration, round));
     }
-    let mut round = Round::new(no_latencies.clone());
+    let mut round = Round::new(empty_histogram.clone());
     while let Some(part) = tasks.join_next().await {
         match part {
             Ok(part) => round.add(&part),
-            Err(error) => round.fail(error.to_string()),
+            Err(error) => round.record_error(error.to_string()),
         }
     }
-    round.seconds = begin.elapsed().as_secs_f64();
+    round.seconds = started.elapsed().as_secs_f64();
     round
 }
 
-async fn caller(resolver: Resolver, devices: u64, end: Instant, mut round: Round) -> Round {
+async fn run_caller(resolver: Resolver, devices: u64, end: Instant, mut round: Round) -> Round {
     let mut random = SmallRng::seed_from_u64(rand::random());
-    let mut began = Instant::now();
-    while began < end {
-        let answer = resolver.resolve(&prepare::device_id(random.random_range(0..devices))).await;
+    let mut call_started = Instant::now();
+    while call_started < end {
+        let response = resolver.resolve(&prepare::device_id(random.random_range(0..devices))).await;
         let ended = Instant::now();
-        match answer {
-            Ok(found) if found.source == Source::Linearizable => round.succeed(ended - began),
-            Ok(found) => round.fail(format!("an answer is only {:?}", found.source)),
-            Err(error) => round.fail(error.to_string()),
+        match response {
+            Ok(found) if found.source == Source::Linearizable => round.record_success(ended - call_started),
+            Ok(found) => {
+                round.record_error(format!("expected a linearizable result, got {:?}", found.source))
+            }
+            Err(error) => round.record_error(error.to_string()),
         }
-        began = ended;
+        call_started = ended;
     }
     round
 }

@@ -1,4 +1,4 @@
-//! What is sent: requests as bytes, made anew or taken from a pool.
+//! Generates encoded requests and checks their responses.
 
 use berth_client::v1;
 use bytes::Bytes;
@@ -11,33 +11,34 @@ use uuid::Uuid;
 use super::echo::ECHO_PATH;
 use super::prepare::{HUBS, device_id, hub};
 
-/// Batch requests made in advance: enough that pages are hit all over, few enough that they fit the cache.
+/// Number of pre-encoded batch requests: enough to touch pages across the store, few enough to fit in the CPU
+/// cache.
 const BATCH_POOL: usize = 128;
 
-/// A kind of request.
+/// An RPC and the method of generating its requests.
 #[derive(Debug, Clone)]
-pub(super) struct Work {
+pub(super) struct Workload {
     pub(super) path: PathAndQuery,
-    kind: Kind,
+    kind: RequestKind,
 }
 
 #[derive(Debug, Clone)]
-enum Kind {
-    /// One ID at random, and what stands behind it in the message.
+enum RequestKind {
+    /// Looks up a random device. `rest` holds the encoded fields that follow the ID.
     Lookup { devices: u64, rest: Vec<u8> },
-    /// A message of the pool.
+    /// Picks a random pre-encoded batch lookup.
     Pool(Vec<Bytes>),
-    /// So many devices to a hub, under a new request ID.
+    /// Assigns `batch` random devices to a random hub, with a new request ID.
     Assign { devices: u64, batch: usize },
 }
 
-/// A caller's own randomness and buffers.
-pub(super) struct Hand {
+/// Per-caller state for generating requests.
+pub(super) struct RequestScratch {
     random: SmallRng,
     buffer: Vec<u8>,
 }
 
-impl Hand {
+impl RequestScratch {
     pub(super) fn new() -> Self {
         Self::seeded(rand::random())
     }
@@ -47,10 +48,10 @@ impl Hand {
     }
 }
 
-impl Work {
+impl Workload {
     pub(super) fn lookup(devices: u64, consistency: v1::Consistency) -> Self {
         let rest = v1::LookupRequest { device: None, consistency: Some(consistency) }.encode_to_vec();
-        Self { path: lookup_path("Lookup"), kind: Kind::Lookup { devices, rest } }
+        Self { path: lookup_path("Lookup"), kind: RequestKind::Lookup { devices, rest } }
     }
 
     pub(super) fn batch(devices: u64, batch: usize, consistency: v1::Consistency) -> Self {
@@ -64,50 +65,52 @@ impl Work {
             };
             Bytes::from(request.encode_to_vec())
         };
-        Self { path: lookup_path("BatchLookup"), kind: Kind::Pool((0..BATCH_POOL).map(message).collect()) }
+        Self {
+            path: lookup_path("BatchLookup"),
+            kind: RequestKind::Pool((0..BATCH_POOL).map(message).collect()),
+        }
     }
 
     pub(super) fn assign(devices: u64, batch: usize) -> Self {
         let method = if batch == 1 { "Assign" } else { "BatchAssign" };
         let path = PathAndQuery::from_maybe_shared(format!("/berth.v1.DeviceService/{method}"));
         let path = path.unwrap_or_else(|_| PathAndQuery::from_static("/"));
-        Self { path, kind: Kind::Assign { devices, batch } }
+        Self { path, kind: RequestKind::Assign { devices, batch } }
     }
 
-    /// The same messages, sent to the echo.
+    /// Returns a workload that sends the same requests to the echo service.
     pub(super) fn as_echo(&self) -> Self {
         Self { path: PathAndQuery::from_static(ECHO_PATH), kind: self.kind.clone() }
     }
 
-    /// The next message.
-    pub(super) fn next(&self, hand: &mut Hand) -> Bytes {
+    pub(super) fn next_request(&self, scratch: &mut RequestScratch) -> Bytes {
         match &self.kind {
-            Kind::Lookup { devices, rest } => {
-                let id = device_id(hand.random.random_range(0..*devices));
-                hand.buffer.clear();
-                // Field 1, a text; its length is below 128, so that it takes one byte.
-                hand.buffer.push(0x0a);
-                hand.buffer.push(u8::try_from(id.len()).unwrap_or(0));
-                hand.buffer.extend_from_slice(id.as_bytes());
-                hand.buffer.extend_from_slice(rest);
-                Bytes::copy_from_slice(&hand.buffer)
+            RequestKind::Lookup { devices, rest } => {
+                let id = device_id(scratch.random.random_range(0..*devices));
+                scratch.buffer.clear();
+                // Protobuf field 1, a string. Its length is below 128, so the varint is one byte.
+                scratch.buffer.push(0x0a);
+                scratch.buffer.push(u8::try_from(id.len()).unwrap_or(0));
+                scratch.buffer.extend_from_slice(id.as_bytes());
+                scratch.buffer.extend_from_slice(rest);
+                Bytes::copy_from_slice(&scratch.buffer)
             }
-            Kind::Pool(pool) => pool[hand.random.random_range(0..pool.len())].clone(),
-            Kind::Assign { devices, batch: 1 } => {
+            RequestKind::Pool(pool) => pool[scratch.random.random_range(0..pool.len())].clone(),
+            RequestKind::Assign { devices, batch: 1 } => {
                 let request = v1::AssignRequest {
                     request_id: Uuid::now_v7().to_string(),
                     assignment: Some(v1::DeviceAssignment {
-                        device_id: device_id(hand.random.random_range(0..*devices)),
-                        hub: hub(hand.random.random_range(0..HUBS)),
+                        device_id: device_id(scratch.random.random_range(0..*devices)),
+                        hub: hub(scratch.random.random_range(0..HUBS)),
                         ..Default::default()
                     }),
                     ..Default::default()
                 };
                 request.encode_to_vec().into()
             }
-            Kind::Assign { devices, batch } => {
-                let hub = hub(hand.random.random_range(0..HUBS));
-                let ids = distinct(&mut hand.random, *devices, *batch).map(device_id);
+            RequestKind::Assign { devices, batch } => {
+                let hub = hub(scratch.random.random_range(0..HUBS));
+                let ids = distinct(&mut scratch.random, *devices, *batch).map(device_id);
                 let assignment =
                     v1::PackedAssignment { hub, packed_device_ids: packed(ids).into(), ..Default::default() };
                 let request = v1::BatchAssignRequest {
@@ -120,21 +123,21 @@ impl Work {
         }
     }
 
-    /// What is wrong with an answer, where something is.
-    pub(super) fn check(&self, answer: &Bytes) -> Option<String> {
+    /// Returns a description of the problem if the response is wrong.
+    pub(super) fn check(&self, response: &Bytes) -> Option<String> {
         match &self.kind {
             _ if self.path.as_str() == ECHO_PATH => None,
-            Kind::Lookup { .. } => match v1::LookupResponse::decode(answer.clone()) {
+            RequestKind::Lookup { .. } => match v1::LookupResponse::decode(response.clone()) {
                 Ok(v1::LookupResponse { result: Some(v1::lookup_response::Result::Found(_)), .. }) => None,
                 Ok(_) => Some("a device has no hub".to_owned()),
-                Err(error) => Some(format!("an answer cannot be read: {error}")),
+                Err(error) => Some(format!("cannot decode a response: {error}")),
             },
-            Kind::Pool(_) => match v1::BatchLookupResponse::decode(answer.clone()) {
-                Ok(answer) if answer.negatives.is_empty() && !answer.hub_numbers.contains(&0) => None,
-                Ok(answer) => Some(format!("{} devices of a batch have no hub", answer.negatives.len())),
-                Err(error) => Some(format!("an answer cannot be read: {error}")),
+            RequestKind::Pool(_) => match v1::BatchLookupResponse::decode(response.clone()) {
+                Ok(response) if response.negatives.is_empty() && !response.hub_numbers.contains(&0) => None,
+                Ok(response) => Some(format!("{} devices of a batch have no hub", response.negatives.len())),
+                Err(error) => Some(format!("cannot decode a response: {error}")),
             },
-            Kind::Assign { .. } => answer.is_empty().then(|| "an answer is empty".to_owned()),
+            RequestKind::Assign { .. } => response.is_empty().then(|| "a response is empty".to_owned()),
         }
     }
 }
@@ -144,7 +147,7 @@ pub(super) fn lookup_path(method: &str) -> PathAndQuery {
     path.unwrap_or_else(|_| PathAndQuery::from_static("/"))
 }
 
-/// So many different devices, scattered: a walk in steps that share no factor with their number.
+/// Returns `count` distinct, scattered device numbers, using a stride that is coprime to `devices`.
 fn distinct(random: &mut SmallRng, devices: u64, count: usize) -> impl Iterator<Item = u64> + use<> {
     let start = random.random_range(0..devices);
     let mut step = random.random_range(1..=devices);
@@ -174,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_never_holds_a_device_twice() {
+    fn batch_has_no_duplicate_devices() {
         let mut random = SmallRng::seed_from_u64(7);
         for devices in [1_000, 1_001, 1_024, 30_030] {
             let ids: BTreeSet<u64> = distinct(&mut random, devices, 1_000).collect();
@@ -184,11 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lookup_made_by_hand_is_one_on_the_wire() {
-        let work = Work::lookup(10, berth_client::linearizable().unwrap());
-        let read = v1::LookupRequest::decode(work.next(&mut Hand::new())).unwrap();
-        let Some(v1::lookup_request::Device::DeviceId(id)) = read.device else { panic!("a device ID") };
+    fn hand_encoded_lookup_decodes() {
+        let work = Workload::lookup(10, berth_client::linearizable().unwrap());
+        let request = v1::LookupRequest::decode(work.next_request(&mut RequestScratch::new())).unwrap();
+        let Some(v1::lookup_request::Device::DeviceId(id)) = request.device else { panic!("a device ID") };
         assert!(id.starts_with("bench-") && id.len() == 16);
-        assert_eq!(read.consistency, berth_client::linearizable());
+        assert_eq!(request.consistency, berth_client::linearizable());
     }
 }

@@ -11,7 +11,7 @@ use berth_commands::present;
 use tokio::task::JoinSet;
 
 use super::check;
-use crate::stage::{Nodes, client};
+use crate::testbed::{LocalCluster, client};
 
 /// Answers that one caller keeps to be judged, so that memory stays bounded.
 const ANSWERS_MAX: usize = 200_000;
@@ -66,7 +66,7 @@ impl Asking {
     /// Begins with so many callers on each node, each asking for these devices one by one.
     pub(super) async fn start(
         cluster: &Client,
-        nodes: &Nodes,
+        nodes: &LocalCluster,
         callers_each: usize,
         ids: Vec<String>,
     ) -> Result<Self, Failure> {
@@ -107,7 +107,7 @@ impl Asking {
         self.shared.stop.store(true, Ordering::SeqCst);
         let mut answers = Vec::new();
         while let Some(told) = self.callers.join_next().await {
-            let told = told.map_err(|e| Failure::refused(format!("a caller broke off: {e}")))??;
+            let told = told.map_err(|e| Failure::refused(format!("a caller task failed: {e}")))??;
             answers.extend(told);
         }
         let unanswered = self.shared.unanswered.load(Ordering::SeqCst);
@@ -124,18 +124,19 @@ impl Told {
     ) -> Result<BTreeMap<usize, u64>, Failure> {
         let steps: Vec<Vec<Step<'a>>> = self.devices.iter().map(|device| steps(&device.id)).collect();
         let mut counts: BTreeMap<usize, u64> = BTreeMap::new();
-        for answer in &self.answers {
-            let (Some(device), Some(steps)) = (self.devices.get(answer.device), steps.get(answer.device))
+        for response in &self.answers {
+            let (Some(device), Some(steps)) = (self.devices.get(response.device), steps.get(response.device))
             else {
                 continue;
             };
-            let taken = steps.iter().take_while(|(revision, _)| *revision <= answer.revision).count();
+            let taken = steps.iter().take_while(|(revision, _)| *revision <= response.revision).count();
             let before = taken.checked_sub(1).and_then(|last| steps.get(last));
             let hub = before.map_or(device.hub.as_str(), |(_, hub)| hub);
             let epoch = device.epoch + taken as u64;
-            let is_right = *answer.hub == *hub && answer.epoch == epoch && answer.revision >= answer.least;
+            let is_right =
+                *response.hub == *hub && response.epoch == epoch && response.revision >= response.least;
             check(is_right, || {
-                format!("{device:?} was answered with {answer:?} where {hub} and epoch {epoch} are due")
+                format!("{device:?} was answered with {response:?} where {hub} and epoch {epoch} are due")
             })?;
             *counts.entry(taken).or_default() += 1;
         }
@@ -151,8 +152,8 @@ async fn ask(client: Client, devices: Arc<Vec<Asked>>, shared: Arc<Shared>) -> R
         let device = rand::random_range(0..devices.len());
         let Some(Asked { id, .. }) = devices.get(device) else { continue };
         let least = shared.acknowledged.load(Ordering::SeqCst);
-        let answer = match client.lookup(id, berth_client::linearizable()).await {
-            Ok(answer) => answer,
+        let response = match client.lookup(id, berth_client::linearizable()).await {
+            Ok(response) => response,
             // The node is dead, and was not opened again in time.
             Err(error) if error.is_unavailable() => {
                 shared.unanswered.fetch_add(1, Ordering::SeqCst);
@@ -160,8 +161,8 @@ async fn ask(client: Client, devices: Arc<Vec<Asked>>, shared: Arc<Shared>) -> R
             }
             Err(error) => return Err(error.into()),
         };
-        let revision = present::revision(answer.header.as_ref());
-        let Some(v1::lookup_response::Result::Found(found)) = answer.result else {
+        let revision = present::revision(response.header.as_ref());
+        let Some(v1::lookup_response::Result::Found(found)) = response.result else {
             return Err(Failure::refused(format!("device {id} has no hub at revision {revision}")));
         };
         let last = newest.insert(device, found.epoch).unwrap_or(0);

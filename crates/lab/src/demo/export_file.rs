@@ -16,30 +16,30 @@ const REGIONS: [&str; 3] = ["westeurope", "northeurope", "eastus"];
 /// Writes a file of so many devices, whose IDs are the prefix and ten digits.
 pub(crate) fn write(path: &Path, devices: u64, prefix: &str) -> io::Result<()> {
     let mut file = BufWriter::with_capacity(WRITE_BYTES, File::create(path)?);
-    for no in 0..devices {
-        line(&mut file, no, prefix)?;
+    for number in 0..devices {
+        line(&mut file, number, prefix)?;
     }
     file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()
 }
 
 /// True where the device of this number stands in the file as disabled.
-pub(crate) fn is_disabled(no: u64) -> bool {
-    no % DISABLED_EVERY == DISABLED_EVERY - 1
+pub(crate) fn is_disabled(number: u64) -> bool {
+    number % DISABLED_EVERY == DISABLED_EVERY - 1
 }
 
 /// ID of the device of this number.
-pub(crate) fn device_id(no: u64, prefix: &str) -> String {
-    format!("{prefix}{no:010}")
+pub(crate) fn device_id(number: u64, prefix: &str) -> String {
+    format!("{prefix}{number:010}")
 }
 
-fn line(to: &mut impl Write, no: u64, prefix: &str) -> io::Result<()> {
-    let status = if is_disabled(no) { "disabled" } else { "enabled" };
-    let region = REGIONS[usize::try_from(no % REGIONS.len() as u64).unwrap_or(0)];
-    let (primary, secondary) = (key(no, 1), key(no, 2));
-    let (hours, minutes, seconds) = (no / 3_600 % 24, no / 60 % 60, no % 60);
+fn line(to: &mut impl Write, number: u64, prefix: &str) -> io::Result<()> {
+    let status = if is_disabled(number) { "disabled" } else { "enabled" };
+    let region = REGIONS[usize::try_from(number % REGIONS.len() as u64).unwrap_or(0)];
+    let (primary, secondary) = (key(number, 1), key(number, 2));
+    let (hours, minutes, seconds) = (number / 3_600 % 24, number / 60 % 60, number % 60);
     write!(
         to,
-        "{{\"id\":\"{prefix}{no:010}\",\"eTag\":\"{etag}\",\"status\":\"{status}\",\
+        "{{\"id\":\"{prefix}{number:010}\",\"eTag\":\"{etag}\",\"status\":\"{status}\",\
          \"authentication\":{{\"symmetricKey\":{{\"primaryKey\":\"{primary}\",\"secondaryKey\":\"{secondary}\"}},\
          \"x509Thumbprint\":{{\"primaryThumbprint\":null,\"secondaryThumbprint\":null}},\"type\":\"sas\"}},\
          \"twinETag\":\"AAAAAAAAAAE=\",\
@@ -50,18 +50,18 @@ fn line(to: &mut impl Write, no: u64, prefix: &str) -> io::Result<()> {
          \"reported\":{{\"$metadata\":{{\"$lastUpdated\":\"2025-03-01T{hours:02}:{minutes:02}:{seconds:02}.0000000Z\"}},\
          \"$version\":1}}}},\
          \"capabilities\":{{\"iotEdge\":{edge}}}",
-        etag = base64(&no.to_be_bytes()[5..]),
-        ring = no % 4,
-        line = no % 9 + 1,
-        edge = no.is_multiple_of(40),
+        etag = base64(&number.to_be_bytes()[5..]),
+        ring = number % 4,
+        line = number % 9 + 1,
+        edge = number.is_multiple_of(40),
     )?;
     to.write_all(b"}\r\n")
 }
 
 /// 32 bytes that depend on the number, in base64, as a hub's generated keys look.
-fn key(no: u64, which: u64) -> String {
+fn key(number: u64, which: u64) -> String {
     let mut bytes = [0; 32];
-    let mut state = no.wrapping_mul(2).wrapping_add(which).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+    let mut state = number.wrapping_mul(2).wrapping_add(which).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     for chunk in bytes.chunks_mut(8) {
         state ^= state << 13;
         state ^= state >> 7;
@@ -99,14 +99,14 @@ mod tests {
     #[test]
     fn lines_are_json_with_the_fields_of_the_export_job() {
         let mut bytes = Vec::new();
-        for no in 0..1_000 {
-            line(&mut bytes, no, "dev-").unwrap();
+        for number in 0..1_000 {
+            line(&mut bytes, number, "dev-").unwrap();
         }
         let text = String::from_utf8(bytes).unwrap();
         let mut disabled = 0;
-        for (no, line) in text.split_terminator("\r\n").enumerate() {
+        for (number, line) in text.split_terminator("\r\n").enumerate() {
             let value: serde_json::Value = serde_json::from_str(line).unwrap();
-            assert_eq!(value["id"], device_id(no as u64, "dev-"));
+            assert_eq!(value["id"], device_id(number as u64, "dev-"));
             let fields: Vec<&String> = value.as_object().unwrap().keys().collect();
             for field in
                 ["authentication", "capabilities", "eTag", "properties", "status", "tags", "twinETag"]

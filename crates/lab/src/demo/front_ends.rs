@@ -17,7 +17,7 @@ use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 
 use super::{check, say};
-use crate::stage::{Azure, Nodes, gateway};
+use crate::testbed::{EmulatedAzure, LocalCluster, gateway};
 
 const GATEWAYS: usize = 2;
 /// Front-ends of each gateway.
@@ -52,10 +52,14 @@ struct Seen {
 
 impl FrontEnds {
     /// Starts them; they wait for devices to call.
-    pub(super) async fn start(folder: &Path, azure: &Azure, nodes: &Nodes) -> Result<Self, Failure> {
+    pub(super) async fn start(
+        dir: &Path,
+        azure: &EmulatedAzure,
+        nodes: &LocalCluster,
+    ) -> Result<Self, Failure> {
         let (mut gateways, shared, mut callers) = (Vec::new(), Arc::new(Shared::default()), JoinSet::new());
         for _ in 0..GATEWAYS {
-            let (gateway, app) = gateway::start(folder, azure, nodes).await?;
+            let (gateway, app) = gateway::start(dir, azure, nodes).await?;
             gateways.push(gateway);
             for _ in 0..FRONT_ENDS_EACH {
                 // The gateway repeats what may be repeated.
@@ -127,19 +131,19 @@ async fn call(app: hub::Service, shared: Arc<Shared>) -> Seen {
         let devices = shared.devices.read().await;
         let Some(device) = devices.choose(&mut rand::rng()) else { continue };
         let is_method = seen.calls % 2 == 0;
-        let begin = Instant::now();
+        let started = Instant::now();
         let answered = match is_method {
             true => app.invoke(device, &MethodCall::new("ping")).await.map(drop),
             false => app.twin(device).await.map(drop),
         };
         seen.calls += 1;
-        seen.longest = seen.longest.max(begin.elapsed());
+        seen.longest = seen.longest.max(started.elapsed());
         match answered {
             Ok(()) => seen.methods += u64::from(is_method),
             Err(error) => {
                 seen.failed += 1;
                 let what = if is_method { "a method" } else { "the twin" };
-                let after = begin.elapsed().as_millis();
+                let after = started.elapsed().as_millis();
                 seen.first_failure
                     .get_or_insert_with(|| format!("{what} of {device}, after {after} ms: {error}"));
             }

@@ -16,8 +16,10 @@ use berth_emulator::Command;
 use tokio::task::JoinSet;
 
 use super::{check, count_on, say};
-use crate::stage::azure::{Called, DPS, FIELD_1, FIELD_2, QUERY_LAG, SCOPE, device_id, write_file};
-use crate::stage::{Azure, Nodes, PATIENCE, client};
+use crate::testbed::azure::{
+    FIELD_DPS, FIELD_HUB_1, FIELD_HUB_2, FIELD_SCOPE, MethodOutcome, QUERY_LAG, device_id, write_field_file,
+};
+use crate::testbed::{EmulatedAzure, LocalCluster, TIMEOUT, client};
 
 /// Devices that the provisioning service knows.
 const DEVICES: u32 = 2_000;
@@ -40,28 +42,28 @@ const ASSIGNED: u32 = 201;
 /// How long a sweep may take.
 const SWEEP_MAX: Duration = Duration::from_secs(60);
 /// Time between two looks at a sweep.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Shortest time between two reports that had nobody to ask.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 
 /// Plays the chapter; returns how many devices the directory has gained.
 pub(super) async fn play(
     common: &Common,
-    folder: &Path,
-    azure: &Azure,
+    dir: &Path,
+    azure: &EmulatedAzure,
     cluster: &Client,
-    nodes: &Nodes,
+    nodes: &LocalCluster,
     screen: &mut Screen,
 ) -> Result<u64, Failure> {
     found_by_lookup(azure, cluster, screen).await?;
-    import(common, folder, nodes, screen).await?;
+    import(common, dir, nodes, screen).await?;
     reported(azure, cluster, nodes, screen).await?;
     in_the_dark(azure, cluster, screen).await?;
     swept(azure, cluster, screen).await?;
 
     let all = u64::from(DEVICES + NEW);
     let moved = 2 + (UNNOTICED.end - UNNOTICED.start) + 1;
-    let (first, second) = (count_on(cluster, FIELD_1).await?, count_on(cluster, FIELD_2).await?);
+    let (first, second) = (count_on(cluster, FIELD_HUB_1).await?, count_on(cluster, FIELD_HUB_2).await?);
     check((first, second) == (all - u64::from(moved), u64::from(moved)), || {
         format!(
             "{first} and {second} devices are counted on the hubs of the field where {moved} of {all} have moved"
@@ -71,34 +73,43 @@ pub(super) async fn play(
 }
 
 /// A device that is registered with the provisioning service, and that nobody told the directory of.
-async fn found_by_lookup(azure: &Azure, cluster: &Client, screen: &mut Screen) -> Result<(), Failure> {
+async fn found_by_lookup(
+    azure: &EmulatedAzure,
+    cluster: &Client,
+    screen: &mut Screen,
+) -> Result<(), Failure> {
     azure.seed(0, DEVICES).await?;
     let request = v1::CreateScopeRequest {
         reason: "demo".to_owned(),
-        scope: Some(azure.scope()),
+        scope: Some(azure.field_scope()),
         ..Default::default()
     };
     cluster.create_scope(request).await?;
 
-    let (id, before) = (device_id(UNKNOWN), azure.questions());
-    let begin = Instant::now();
+    let (id, before) = (device_id(UNKNOWN), azure.dps_queries());
+    let started = Instant::now();
     let found = look_up(cluster, &id).await?;
-    let questions = azure.questions() - before;
-    check(found.hub == FIELD_1 && questions == 1, || {
+    let questions = azure.dps_queries() - before;
+    check(found.hub == FIELD_HUB_1 && questions == 1, || {
         format!("device {id} was found on {} with {questions} questions", found.hub)
     })?;
     say(
         screen,
         &format!(
             "{DEVICES} devices are registered with an emulated DPS, and the directory had none of them: a lookup of {id} asked DPS once, took it in and answered in {} ms.",
-            begin.elapsed().as_millis()
+            started.elapsed().as_millis()
         ),
     )
 }
 
-async fn import(common: &Common, folder: &Path, nodes: &Nodes, screen: &mut Screen) -> Result<(), Failure> {
-    let file = folder.join("field.csv");
-    write_file(&file, DEVICES)?;
+async fn import(
+    common: &Common,
+    dir: &Path,
+    nodes: &LocalCluster,
+    screen: &mut Screen,
+) -> Result<(), Failure> {
+    let file = dir.join("field.csv");
+    write_field_file(&file, DEVICES)?;
     let common = Common { endpoints: nodes.addresses(), ..common.clone() };
     let summary = perform(&common, &ImportArgs::of_csv(file), &Acks::default(), screen).await?;
     let created = summary["created"].as_u64().unwrap_or(0);
@@ -109,39 +120,40 @@ async fn import(common: &Common, folder: &Path, nodes: &Nodes, screen: &mut Scre
 
 /// A device moves unseen; a gateway's call fails; a thousand report it at once.
 async fn reported(
-    azure: &Azure,
+    azure: &EmulatedAzure,
     cluster: &Client,
-    nodes: &Nodes,
+    nodes: &LocalCluster,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let id = device_id(MOVED);
-    azure.move_unseen(&id).await?;
+    azure.move_and_connect(&id).await?;
     let old = look_up(cluster, &id).await?;
-    check(old.hub == FIELD_1, || format!("device {id} is on {} before anybody reported", old.hub))?;
+    check(old.hub == FIELD_HUB_1, || format!("device {id} is on {} before anybody reported", old.hub))?;
     let called = azure.call_method(&old.hub, &id).await?;
-    check(called == Called::NotFound, || format!("{FIELD_1} answers for {id}, which has moved"))?;
+    check(called == MethodOutcome::NotFound, || format!("{FIELD_HUB_1} answers for {id}, which has moved"))?;
 
     let term = cluster.status(v1::StatusRequest {}).await?.term;
-    let before = azure.questions();
+    let before = azure.dps_queries();
     let report = Arc::new(report(&id, &old));
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut reporters = JoinSet::new();
     let clients = nodes.addresses().into_iter().map(|address| client(&[address]));
     let clients = clients.collect::<Result<Vec<_>, _>>()?;
     for client in clients.iter().cycle().take(REPORTERS) {
         let (client, report) = (client.clone(), Arc::clone(&report));
         reporters.spawn(async move {
-            let answer = client.report((*report).clone()).await?;
-            report_again(&client, &report, answer).await
+            let response = client.report((*report).clone()).await?;
+            report_again(&client, &report, response).await
         });
     }
-    while let Some(answer) = reporters.join_next().await {
-        let (answer, _) = answer.map_err(|e| Failure::refused(format!("a reporter broke off: {e}")))??;
-        let right = matches!(&answer.result, Some(v1::report_response::Result::Found(found))
-            if found.hub == FIELD_2 && found.epoch == old.epoch + 1);
-        check(right, || format!("a report of {id} was answered with {answer:?}"))?;
+    while let Some(response) = reporters.join_next().await {
+        let (response, _) =
+            response.map_err(|e| Failure::refused(format!("a reporter broke off: {e}")))??;
+        let right = matches!(&response.result, Some(v1::report_response::Result::Found(found))
+            if found.hub == FIELD_HUB_2 && found.epoch == old.epoch + 1);
+        check(right, || format!("a report of {id} was answered with {response:?}"))?;
     }
-    let (took, questions) = (begin.elapsed(), azure.questions() - before);
+    let (elapsed, questions) = (started.elapsed(), azure.dps_queries() - before);
     // On a busy machine another node may come to lead, which knows of no question and asks its own.
     let is_led_anew = cluster.status(v1::StatusRequest {}).await?.term != term;
     check(questions == 1 || is_led_anew && questions > 1, || {
@@ -151,29 +163,29 @@ async fn reported(
         1 => "once".to_owned(),
         more => format!("{more} times (the leadership changed)"),
     };
-    let called = azure.call_method(FIELD_2, &id).await?;
-    check(called == Called::Answered, || format!("{id} does not answer at {FIELD_2}"))?;
+    let called = azure.call_method(FIELD_HUB_2, &id).await?;
+    check(called == MethodOutcome::Responded, || format!("{id} does not answer at {FIELD_HUB_2}"))?;
     say(
         screen,
         &format!(
             "{id} moved behind everybody's back: a method call got 404001, {REPORTERS} gateways reported it at once through all nodes, DPS was asked {asked}, each was told the right hub within {} ms, and the method call went well there.",
-            took.as_millis()
+            elapsed.as_millis()
         ),
     )
 }
 
 /// A device moves while the provisioning service is away.
-async fn in_the_dark(azure: &Azure, cluster: &Client, screen: &mut Screen) -> Result<(), Failure> {
+async fn in_the_dark(azure: &EmulatedAzure, cluster: &Client, screen: &mut Screen) -> Result<(), Failure> {
     let id = device_id(MOVED_IN_THE_DARK);
-    azure.move_unseen(&id).await?;
-    let outage = |out| azure.command(Command::Outage { service: DPS.to_owned(), out });
+    azure.move_and_connect(&id).await?;
+    let outage = |out| azure.command(Command::Outage { service: FIELD_DPS.to_owned(), out });
     outage(true).await?;
     let old = look_up(cluster, &id).await?;
-    let answer = cluster.report(report(&id, &old)).await?;
-    let stands = matches!(&answer.result, Some(v1::report_response::Result::Found(found))
+    let response = cluster.report(report(&id, &old)).await?;
+    let stands = matches!(&response.result, Some(v1::report_response::Result::Found(found))
         if found.hub == old.hub && found.epoch == old.epoch);
-    check(stands && answer.finding() == v1::ReportFinding::NotVerified, || {
-        format!("a report of {id} without DPS was answered with {answer:?}")
+    check(stands && response.finding() == v1::ReportFinding::NotVerified, || {
+        format!("a report of {id} without DPS was answered with {response:?}")
     })?;
     let ids: Vec<String> = (0..DEVICES).map(device_id).collect();
     let request = v1::BatchLookupRequest { device_ids: ids, ..Default::default() };
@@ -184,30 +196,30 @@ async fn in_the_dark(azure: &Azure, cluster: &Client, screen: &mut Screen) -> Re
     })?;
     outage(false).await?;
 
-    let begin = Instant::now();
-    let (answer, reports) = report_again(cluster, &report(&id, &old), answer).await?;
-    let followed = matches!(&answer.result, Some(v1::report_response::Result::Found(found))
-        if found.hub == FIELD_2 && found.epoch == old.epoch + 1);
-    check(followed, || format!("a report of {id} after the outage was answered with {answer:?}"))?;
+    let started = Instant::now();
+    let (response, reports) = report_again(cluster, &report(&id, &old), response).await?;
+    let followed = matches!(&response.result, Some(v1::report_response::Result::Found(found))
+        if found.hub == FIELD_HUB_2 && found.epoch == old.epoch + 1);
+    check(followed, || format!("a report of {id} after the outage was answered with {response:?}"))?;
     say(
         screen,
         &format!(
             "DPS went down while {id} moved: a report of it was told that nobody could be asked, all {DEVICES} devices kept their answers, and report {reports}, made when the first had said, brought the directory to the new hub {:.1} s after DPS was back.",
-            begin.elapsed().as_secs_f64()
+            started.elapsed().as_secs_f64()
         ),
     )
 }
 
 /// What nobody has noticed: moves, newcomers, a deleted identity; and an assignment that DPS does not know of yet.
-async fn swept(azure: &Azure, cluster: &Client, screen: &mut Screen) -> Result<(), Failure> {
-    for no in UNNOTICED {
-        azure.place_unseen(&device_id(no)).await?;
+async fn swept(azure: &EmulatedAzure, cluster: &Client, screen: &mut Screen) -> Result<(), Failure> {
+    for number in UNNOTICED {
+        azure.move_device(&device_id(number)).await?;
     }
     azure.seed(DEVICES, NEW).await?;
-    azure.delete_identity(FIELD_1, &device_id(DELETED)).await?;
+    azure.delete_identity(FIELD_HUB_1, &device_id(DELETED)).await?;
     let assignment = v1::DeviceAssignment {
         device_id: device_id(ASSIGNED),
-        hub: FIELD_2.to_owned(),
+        hub: FIELD_HUB_2.to_owned(),
         ..Default::default()
     };
     let request =
@@ -216,16 +228,19 @@ async fn swept(azure: &Azure, cluster: &Client, screen: &mut Screen) -> Result<(
     // What changes within the lag of the hubs' listings is found by the next sweep.
     tokio::time::sleep(QUERY_LAG).await;
 
-    let (before, begin) = (azure.questions(), Instant::now());
+    let (before, started) = (azure.dps_queries(), Instant::now());
     // The hubs of the first chapter are not emulated.
-    let request =
-        v1::StartSweepRequest { reason: "demo".to_owned(), scope: SCOPE.to_owned(), ..Default::default() };
+    let request = v1::StartSweepRequest {
+        reason: "demo".to_owned(),
+        scope: FIELD_SCOPE.to_owned(),
+        ..Default::default()
+    };
     cluster.start_sweep(request.clone()).await?;
     let mut is_again = false;
     let sweep = loop {
         let sweep = cluster.sweep().await?.sweep.unwrap_or_default();
         match sweep.state() {
-            _ if begin.elapsed() > SWEEP_MAX => break sweep,
+            _ if started.elapsed() > SWEEP_MAX => break sweep,
             v1::SweepState::Running => {}
             // On a busy machine another node may come to lead, which knows of no sweep and begins with what is left.
             v1::SweepState::Unspecified => {
@@ -234,7 +249,7 @@ async fn swept(azure: &Azure, cluster: &Client, screen: &mut Screen) -> Result<(
             }
             _ => break sweep,
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     let moved = u64::from(UNNOTICED.end - UNNOTICED.start);
     let mut found: Vec<_> = sweep.found.iter().map(|found| (found.class(), found.count)).collect();
@@ -247,15 +262,17 @@ async fn swept(azure: &Azure, cluster: &Client, screen: &mut Screen) -> Result<(
         && due.iter().all(|due| found.contains(due));
     check(is_right, || format!("the sweep ended with {sweep:?}"))?;
     let stands = look_up(cluster, &device_id(ASSIGNED)).await?;
-    check(stands.hub == FIELD_2, || format!("the fresh assignment of {} was undone", device_id(ASSIGNED)))?;
+    check(stands.hub == FIELD_HUB_2, || {
+        format!("the fresh assignment of {} was undone", device_id(ASSIGNED))
+    })?;
     say(
         screen,
         &format!(
             "A sweep compared {} rows of DPS and two hubs in {} pages and {:.1} s, asked about {} devices, and left the rest alone: {moved} that had moved unnoticed were repaired, {NEW} newcomers taken in, one deleted identity listed as MISSING; an assignment made seconds before, which DPS does not know of yet, stands and is listed as PENDING.",
             sweep.rows,
             sweep.pages,
-            begin.elapsed().as_secs_f64(),
-            azure.questions() - before
+            started.elapsed().as_secs_f64(),
+            azure.dps_queries() - before
         ),
     )
 }
@@ -272,23 +289,25 @@ async fn look_up(cluster: &Client, id: &str) -> Result<v1::LookupResult, Failure
 async fn report_again(
     cluster: &Client,
     report: &v1::ReportRequest,
-    mut answer: v1::ReportResponse,
+    mut response: v1::ReportResponse,
 ) -> Result<(v1::ReportResponse, u32), Failure> {
-    let is_open = |answer: &v1::ReportResponse| match answer.finding() {
+    let is_open = |response: &v1::ReportResponse| match response.finding() {
         v1::ReportFinding::NotVerified => true,
         // The mapping is the one that was reported: whoever was to verify it leads no longer.
-        v1::ReportFinding::Stale => matches!(&answer.result, Some(v1::report_response::Result::Found(found))
-            if found.epoch == report.epoch),
+        v1::ReportFinding::Stale => {
+            matches!(&response.result, Some(v1::report_response::Result::Found(found))
+            if found.epoch == report.epoch)
+        }
         _ => false,
     };
-    let (begin, mut reports) = (Instant::now(), 1);
-    while is_open(&answer) && begin.elapsed() < PATIENCE {
-        let asked = answer.retry_after.map(|after| Duration::try_from(after).unwrap_or_default());
-        tokio::time::sleep(asked.unwrap_or_default().clamp(REPORT_EVERY, PATIENCE)).await;
-        answer = cluster.report(report.clone()).await?;
+    let (started, mut reports) = (Instant::now(), 1);
+    while is_open(&response) && started.elapsed() < TIMEOUT {
+        let asked = response.retry_after.map(|after| Duration::try_from(after).unwrap_or_default());
+        tokio::time::sleep(asked.unwrap_or_default().clamp(REPORT_EVERY, TIMEOUT)).await;
+        response = cluster.report(report.clone()).await?;
         reports += 1;
     }
-    Ok((answer, reports))
+    Ok((response, reports))
 }
 
 /// What a gateway tells of a device that its hub did not know.

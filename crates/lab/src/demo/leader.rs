@@ -3,7 +3,7 @@
 use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
 
-use crate::stage::Nodes;
+use crate::testbed::LocalCluster;
 
 /// The node that leads.
 pub(super) struct Leader {
@@ -14,7 +14,7 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) async fn find(cluster: &Client, nodes: &Nodes) -> Result<Self, Failure> {
+    pub(super) async fn find(cluster: &Client, nodes: &LocalCluster) -> Result<Self, Failure> {
         let status = cluster.status(v1::StatusRequest {}).await?;
         let leader = status.nodes.into_iter().find(|node| node.id == status.leader_id);
         let leader = leader.ok_or_else(|| Failure::refused("no node leads"))?;

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::export_file::{device_id, is_disabled};
 use super::{HUB_FROM, PREFIX, say};
-use crate::stage::{Nodes, client};
+use crate::testbed::{LocalCluster, client};
 
 /// How long the load lasts.
 const LENGTH: Duration = Duration::from_secs(3);
@@ -29,7 +29,7 @@ struct Seen {
     batch_devices: u64,
 }
 
-pub(super) async fn play(devices: u64, nodes: &Nodes, screen: &mut Screen) -> Result<(), Failure> {
+pub(super) async fn play(devices: u64, nodes: &LocalCluster, screen: &mut Screen) -> Result<(), Failure> {
     let end = Instant::now() + LENGTH;
     let mut callers = JoinSet::new();
     for address in nodes.addresses() {
@@ -43,7 +43,7 @@ pub(super) async fn play(devices: u64, nodes: &Nodes, screen: &mut Screen) -> Re
     }
     let mut all = Seen::default();
     while let Some(seen) = callers.join_next().await {
-        let seen = seen.map_err(|e| Failure::refused(format!("a caller broke off: {e}")))??;
+        let seen = seen.map_err(|e| Failure::refused(format!("a caller task failed: {e}")))??;
         all.lookups += seen.lookups;
         all.disabled += seen.disabled;
         all.batch_devices += seen.batch_devices;
@@ -63,13 +63,13 @@ pub(super) async fn play(devices: u64, nodes: &Nodes, screen: &mut Screen) -> Re
 async fn lookups(client: Client, devices: u64, end: Instant) -> Result<Seen, Failure> {
     let mut seen = Seen::default();
     while Instant::now() < end {
-        let no = rand::random_range(0..devices);
-        let id = device_id(no, PREFIX);
+        let number = rand::random_range(0..devices);
+        let id = device_id(number, PREFIX);
         match client.lookup(&id, berth_client::linearizable()).await {
             Ok(v1::LookupResponse { result: Some(v1::lookup_response::Result::Found(found)), .. })
-                if found.hub == HUB_FROM && !is_disabled(no) => {}
+                if found.hub == HUB_FROM && !is_disabled(number) => {}
             Err(Error::Refused { reason, .. })
-                if is_disabled(no)
+                if is_disabled(number)
                     && matches!(*reason, ApiError::NoHub { kind: v1::NegativeKind::Disabled, .. }) =>
             {
                 seen.disabled += 1;
@@ -86,18 +86,18 @@ async fn batches(client: Client, devices: u64, end: Instant) -> Result<Seen, Fai
     let mut seen = Seen::default();
     while Instant::now() < end {
         let first = rand::random_range(0..=devices - BATCH);
-        let ids = (first..first + BATCH).map(|no| device_id(no, PREFIX)).collect();
+        let ids = (first..first + BATCH).map(|number| device_id(number, PREFIX)).collect();
         let request = v1::BatchLookupRequest { device_ids: ids, ..Default::default() };
-        let answer = client.batch_lookup(request).await?;
-        for (at, hub) in answer.hub_numbers.iter().enumerate() {
-            let no = first + at as u64;
+        let response = client.batch_lookup(request).await?;
+        for (at, hub) in response.hub_numbers.iter().enumerate() {
+            let number = first + at as u64;
             let has_hub = *hub != 0;
-            if has_hub == is_disabled(no) {
-                let id = device_id(no, PREFIX);
+            if has_hub == is_disabled(number) {
+                let id = device_id(number, PREFIX);
                 return Err(Failure::refused(format!("a batch is wrong about device {id}")));
             }
         }
-        seen.batch_devices += answer.hub_numbers.len() as u64;
+        seen.batch_devices += response.hub_numbers.len() as u64;
     }
     Ok(seen)
 }

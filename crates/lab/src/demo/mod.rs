@@ -23,7 +23,7 @@ use berth_commands::options::Common;
 use berth_commands::screen::{Format, Screen};
 use clap::Args;
 
-use crate::stage::{self, Azure, Nodes, azure, client};
+use crate::testbed::{self, EmulatedAzure, LocalCluster, azure, client};
 
 /// Most devices of a demo: what one hub takes.
 const DEVICES_MAX: u64 = 1_000_000;
@@ -132,23 +132,23 @@ pub struct DemoArgs {
 }
 
 pub async fn run(common: &Common, args: DemoArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let begin = Instant::now();
-    let folder = stage::folder()?;
-    let azure = Azure::start(folder.path(), azure::SMALL).await?;
-    let mut nodes = Nodes::start(folder.path(), &azure.settings()).await?;
-    let told = play(common, &args, folder.path(), &azure, &mut nodes, screen).await;
+    let started = Instant::now();
+    let dir = testbed::temp_dir()?;
+    let azure = EmulatedAzure::start(dir.path(), azure::SMALL_FLEET).await?;
+    let mut nodes = LocalCluster::start(dir.path(), &azure.settings()).await?;
+    let told = play(common, &args, dir.path(), &azure, &mut nodes, screen).await;
     match told {
         Ok(()) => {
-            say(screen, &format!("All checks passed in {:.1} s.", begin.elapsed().as_secs_f64()))?;
+            say(screen, &format!("All checks passed in {:.1} s.", started.elapsed().as_secs_f64()))?;
             if args.keep {
-                keep(folder.keep(), &nodes, screen).await?;
+                keep(dir.keep(), &nodes, screen).await?;
             }
             nodes.stop().await;
             azure.stop().await;
             Ok(EXIT_DONE)
         }
         Err(failure) => {
-            nodes.abandon();
+            nodes.abort();
             Err(Failure { message: format!("the demo failed: {}", failure.message), ..failure })
         }
     }
@@ -157,13 +157,13 @@ pub async fn run(common: &Common, args: DemoArgs, screen: &mut Screen) -> Result
 async fn play(
     common: &Common,
     args: &DemoArgs,
-    folder: &Path,
-    azure: &Azure,
-    nodes: &mut Nodes,
+    dir: &Path,
+    azure: &EmulatedAzure,
+    nodes: &mut LocalCluster,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let cluster = client(&nodes.addresses())?;
-    let status = nodes.settled(&cluster).await?;
+    let status = nodes.wait_ready(&cluster).await?;
     say(
         screen,
         &format!(
@@ -183,13 +183,13 @@ async fn play(
         &format!("{} stamps, hubs and routes were made at revision {revision}.", applied.changes.len()),
     )?;
 
-    import(common, args, folder, nodes, screen).await?;
+    import(common, args, dir, nodes, screen).await?;
     load::play(args.devices, nodes, screen).await?;
     let moved = moving::play(args.devices, &cluster, nodes, screen).await?;
     crash::play(&cluster, nodes, screen).await?;
     expect(&cluster, (args.devices - moved, moved)).await?;
-    let field = healing::play(common, folder, azure, &cluster, nodes, screen).await?;
-    let fleet = populations::play(common, args.devices, folder, azure, &cluster, nodes, screen).await?;
+    let field = healing::play(common, dir, azure, &cluster, nodes, screen).await?;
+    let fleet = populations::play(common, args.devices, dir, azure, &cluster, nodes, screen).await?;
     expect(&cluster, (0, args.devices)).await?;
     recount(args.devices + field + fleet, &cluster, nodes, screen).await
 }
@@ -203,11 +203,11 @@ async fn expect(cluster: &Client, due: (u64, u64)) -> Result<(), Failure> {
 async fn import(
     common: &Common,
     args: &DemoArgs,
-    folder: &Path,
-    nodes: &Nodes,
+    dir: &Path,
+    nodes: &LocalCluster,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
-    let file = folder.join("devices.txt");
+    let file = dir.join("devices.txt");
     export_file::write(&file, args.devices, PREFIX).map_err(|e| Failure::file("write", &file, &e))?;
     let bytes = std::fs::metadata(&file).map_or(0, |metadata| metadata.len());
     let common = Common { endpoints: nodes.addresses(), ..common.clone() };
@@ -230,17 +230,22 @@ async fn import(
 }
 
 /// Counts every device on every node, and compares the replicas.
-async fn recount(devices: u64, cluster: &Client, nodes: &Nodes, screen: &mut Screen) -> Result<(), Failure> {
+async fn recount(
+    devices: u64,
+    cluster: &Client,
+    nodes: &LocalCluster,
+    screen: &mut Screen,
+) -> Result<(), Failure> {
     let request = v1::DigestRequest { consistency: berth_client::linearizable(), recount: true };
     let mut digests = Vec::new();
     for address in nodes.addresses() {
-        let answer = cluster.digest_of(&address, request.clone()).await?;
-        let recount = answer.recount.clone().unwrap_or_default();
+        let response = cluster.digest_of(&address, request.clone()).await?;
+        let recount = response.recount.clone().unwrap_or_default();
         check(recount.agrees && recount.devices == devices, || {
             let told = recount.disagreements.join("; ");
             format!("a recount at {address} found {} of {devices} devices: {told}", recount.devices)
         })?;
-        digests.push((answer.applied_index, answer.digest));
+        digests.push((response.applied_index, response.digest));
     }
     let is_equal = digests.windows(2).all(|pair| pair[0] == pair[1]);
     check(is_equal, || format!("the replicas differ: {digests:?}"))?;
@@ -259,11 +264,11 @@ async fn count_on(cluster: &Client, hub: &str) -> Result<u64, Failure> {
     Ok(usage.hubs.iter().find(|usage| usage.name == hub).map_or(0, |usage| usage.devices))
 }
 
-async fn keep(folder: PathBuf, nodes: &Nodes, screen: &mut Screen) -> Result<(), Failure> {
+async fn keep(dir: PathBuf, nodes: &LocalCluster, screen: &mut Screen) -> Result<(), Failure> {
     let endpoints = nodes.addresses().join(",");
     say(
         screen,
-        &format!("The cluster stays up; its files are in {}. Try, in another terminal:", folder.display()),
+        &format!("The cluster stays up; its files are in {}. Try, in another terminal:", dir.display()),
     )?;
     for line in [
         format!("  export BERTH_ENDPOINTS={endpoints}"),

@@ -12,7 +12,7 @@ use berth_commands::screen::Screen;
 use super::asking::{Asking, DEVICES_MAX};
 use super::export_file::{device_id, is_disabled};
 use super::{HUB_TO, PREFIX, check, say};
-use crate::stage::Nodes;
+use crate::testbed::LocalCluster;
 
 /// Callers on each node.
 const CALLERS: usize = 4;
@@ -23,12 +23,12 @@ const AROUND: Duration = Duration::from_millis(700);
 pub(super) async fn play(
     devices: u64,
     cluster: &Client,
-    nodes: &Nodes,
+    nodes: &LocalCluster,
     screen: &mut Screen,
 ) -> Result<u64, Failure> {
-    let enabled = (0..devices).filter(|no| !is_disabled(*no));
+    let enabled = (0..devices).filter(|number| !is_disabled(*number));
     let size = usize::try_from(devices / 5).unwrap_or(0).min(DEVICES_MAX);
-    let ids: Vec<String> = enabled.take(size).map(|no| device_id(no, PREFIX)).collect();
+    let ids: Vec<String> = enabled.take(size).map(|number| device_id(number, PREFIX)).collect();
     let asking = Asking::start(cluster, nodes, CALLERS, ids.clone()).await?;
     tokio::time::sleep(AROUND).await;
     let assignment = v1::PackedAssignment {

@@ -1,4 +1,4 @@
-//! The commands of a running emulator, sent to its control API.
+//! Subcommands that call the control API of a running emulator.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,14 +13,13 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-/// How long the emulator may take to answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(30);
-/// Longest answer that is read: the counts of all operations take far less.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Far larger than the largest response, the call counts.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Connection to the emulator's control API.
 #[derive(Debug, Args)]
-pub(crate) struct At {
+pub(crate) struct ControlApiArgs {
     /// Plain HTTP address of the emulator
     #[arg(
         long,
@@ -37,11 +36,11 @@ pub(crate) struct At {
 
 /// Commands that control a running emulator.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Control {
+pub(crate) enum ControlCommand {
     /// Count enrollments, registrations, identities and connections
-    Status(#[command(flatten)] At),
+    Status(#[command(flatten)] ControlApiArgs),
     /// Count completed calls by operation and status
-    Calls(#[command(flatten)] At),
+    Calls(#[command(flatten)] ControlApiArgs),
     /// Make the next calls of an operation fail
     FailNext(FailNextArgs),
     /// Add latency to an operation
@@ -75,11 +74,11 @@ pub(crate) enum Control {
     /// Advance the emulator's clock
     Advance(AdvanceArgs),
     /// Print the emulator's time
-    Now(#[command(flatten)] At),
+    Now(#[command(flatten)] ControlApiArgs),
     /// Clear all faults, outages, latencies and stale reads
-    ClearFaults(#[command(flatten)] At),
+    ClearFaults(#[command(flatten)] ControlApiArgs),
     /// Write the state file
-    Save(#[command(flatten)] At),
+    Save(#[command(flatten)] ControlApiArgs),
 }
 
 /// Flags of `berth emulator fail-next`.
@@ -105,10 +104,9 @@ pub(crate) struct FailNextArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     count: u32,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
-/// An operation and a time.
 #[derive(Debug, Args)]
 pub(crate) struct OperationArgs {
     /// Operation, such as dps.enrollment.put, or a prefix, such as dps, hub.twin, device or arm
@@ -117,10 +115,9 @@ pub(crate) struct OperationArgs {
     #[arg(value_parser = parse::duration)]
     time: Duration,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
-/// A host and a time.
 #[derive(Debug, Args)]
 pub(crate) struct ServiceArgs {
     /// Host name of the service
@@ -129,19 +126,17 @@ pub(crate) struct ServiceArgs {
     #[arg(value_parser = parse::duration)]
     time: Duration,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
-/// A host.
 #[derive(Debug, Args)]
 pub(crate) struct HostArgs {
     /// Host name of the hub
     host: String,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
-/// An outage.
 #[derive(Debug, Args)]
 pub(crate) struct OutageArgs {
     /// Host name of a hub or DPS instance, or arm for Resource Manager
@@ -150,10 +145,9 @@ pub(crate) struct OutageArgs {
     #[arg(value_enum)]
     state: OnOff,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
-/// State of a switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OnOff {
     /// Enabled
@@ -169,17 +163,17 @@ pub(crate) struct MovingArgs {
     dps: String,
     /// Hubs that list the device during a move
     #[arg(value_enum)]
-    moving: Moving,
+    moving: MoveVisibility,
     /// Time for which both hubs list the device
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse::duration)]
     overlap: Duration,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
 /// Hubs that list a device while DPS moves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Moving {
+pub(crate) enum MoveVisibility {
     /// No hub until the move ends
     Neither,
     /// Exactly one hub at all times
@@ -198,7 +192,7 @@ pub(crate) struct ThrottleArgs {
     #[arg(long, value_name = "F", default_value_t = 1.0)]
     factor: f64,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
 /// Flags of `berth emulator behave`.
@@ -207,13 +201,12 @@ pub(crate) struct BehaveArgs {
     /// Device ID
     device: String,
     /// Response: echo, silent, offline, slow:MILLISECONDS or fails:STATUS
-    #[arg(value_parser = behaviour)]
+    #[arg(value_parser = parse_behaviour)]
     behaviour: Value,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
-/// A device at a hub.
 #[derive(Debug, Args)]
 pub(crate) struct DeviceArgs {
     /// Host name of the hub
@@ -221,7 +214,7 @@ pub(crate) struct DeviceArgs {
     /// Device ID
     device: String,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
 /// Flags of `berth emulator queue`.
@@ -234,7 +227,7 @@ pub(crate) struct QueueArgs {
     /// Number of messages
     messages: u8,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
 /// Flags of `berth emulator seed`.
@@ -256,10 +249,9 @@ pub(crate) struct SeedArgs {
     #[arg(long, value_name = "N", default_value_t = 0)]
     first: u32,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
-/// A device to move.
 #[derive(Debug, Args)]
 pub(crate) struct PlaceArgs {
     /// Host name of the DPS instance
@@ -269,7 +261,7 @@ pub(crate) struct PlaceArgs {
     /// Host name of a hub linked to the DPS instance
     hub: String,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
 /// Flags of `berth emulator advance`.
@@ -279,147 +271,152 @@ pub(crate) struct AdvanceArgs {
     #[arg(value_parser = parse::duration)]
     time: Duration,
     #[command(flatten)]
-    at: At,
+    api: ControlApiArgs,
 }
 
-/// As the control API writes it.
-fn behaviour(text: &str) -> Result<Value, String> {
-    let number = |text: &str| text.parse::<i64>().map_err(|e| format!("`{text}` is no number: {e}"));
+/// Parses a device behaviour into the control API's JSON form.
+fn parse_behaviour(text: &str) -> Result<Value, String> {
+    let number = |text: &str| text.parse::<i64>().map_err(|e| format!("`{text}` is not a number: {e}"));
     match text.split_once(':') {
         None if matches!(text, "echo" | "silent" | "offline") => Ok(json!(text)),
         Some(("slow", ms)) => Ok(json!({"slow": {"ms": number(ms)?}})),
         Some(("fails", status)) => Ok(json!({"fails": {"status": number(status)?}})),
-        _ => Err(format!("`{text}` is none of echo, silent, offline, slow:MILLISECONDS, fails:STATUS")),
+        _ => Err(format!(
+            "unknown behaviour `{text}`; use echo, silent, offline, slow:MILLISECONDS or fails:STATUS"
+        )),
     }
 }
 
-fn ms(time: Duration) -> u64 {
+fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Control {
-    /// The command as the control API takes it, and where that is.
-    fn into_command(self) -> (Value, At) {
+impl ControlCommand {
+    /// Returns the JSON request and the connection options.
+    fn into_command(self) -> (Value, ControlApiArgs) {
         match self {
-            Self::Status(at) => (json!({"command": "status"}), at),
-            Self::Calls(at) => (json!({"command": "calls"}), at),
-            Self::Now(at) => (json!({"command": "now"}), at),
-            Self::ClearFaults(at) => (json!({"command": "clear_faults"}), at),
-            Self::Save(at) => (json!({"command": "save"}), at),
+            Self::Status(api) => (json!({"command": "status"}), api),
+            Self::Calls(api) => (json!({"command": "calls"}), api),
+            Self::Now(api) => (json!({"command": "now"}), api),
+            Self::ClearFaults(api) => (json!({"command": "clear_faults"}), api),
+            Self::Save(api) => (json!({"command": "save"}), api),
             Self::FailNext(args) => {
                 let fault = json!({
                     "operation": args.operation, "host": args.host, "status": args.status, "code": args.code,
                     "message": args.message, "retry_after_s": args.retry_after, "count": args.count,
                 });
-                (json!({"command": "fail_next", "fault": fault}), args.at)
+                (json!({"command": "fail_next", "fault": fault}), args.api)
             }
-            Self::Latency(args) => {
-                (json!({"command": "latency", "operation": args.operation, "ms": ms(args.time)}), args.at)
-            }
+            Self::Latency(args) => (
+                json!({"command": "latency", "operation": args.operation, "ms": millis(args.time)}),
+                args.api,
+            ),
             Self::Outage(args) => (
                 json!({"command": "outage", "service": args.service, "out": args.state == OnOff::On}),
-                args.at,
+                args.api,
             ),
             Self::Lie(args) => {
-                (json!({"command": "lie", "service": args.host, "ms": ms(args.time)}), args.at)
+                (json!({"command": "lie", "service": args.host, "ms": millis(args.time)}), args.api)
             }
             Self::QueryLag(args) => {
-                (json!({"command": "query_lag", "hub": args.host, "ms": ms(args.time)}), args.at)
+                (json!({"command": "query_lag", "hub": args.host, "ms": millis(args.time)}), args.api)
             }
             Self::Assigning(args) => {
-                (json!({"command": "assigning", "dps": args.host, "ms": ms(args.time)}), args.at)
+                (json!({"command": "assigning", "dps": args.host, "ms": millis(args.time)}), args.api)
             }
             Self::Moving(args) => {
                 let moving = match args.moving {
-                    Moving::Neither => "neither",
-                    Moving::Atomic => "atomic",
-                    Moving::Both => "both",
+                    MoveVisibility::Neither => "neither",
+                    MoveVisibility::Atomic => "atomic",
+                    MoveVisibility::Both => "both",
                 };
-                let overlap = ms(args.overlap);
+                let overlap = millis(args.overlap);
                 (
                     json!({"command": "moving", "dps": args.dps, "moving": moving, "overlap_ms": overlap}),
-                    args.at,
+                    args.api,
                 )
             }
             Self::Throttle(args) => (
                 json!({"command": "throttle", "enabled": args.state == OnOff::On, "factor": args.factor}),
-                args.at,
+                args.api,
             ),
             Self::Behave(args) => {
-                (json!({"command": "behave", "device": args.device, "behaviour": args.behaviour}), args.at)
+                (json!({"command": "behave", "device": args.device, "behaviour": args.behaviour}), args.api)
             }
             Self::Connect(args) => {
-                (json!({"command": "connect", "hub": args.hub, "device": args.device}), args.at)
+                (json!({"command": "connect", "hub": args.hub, "device": args.device}), args.api)
             }
             Self::Disconnect(args) => {
-                (json!({"command": "disconnect", "hub": args.hub, "device": args.device}), args.at)
+                (json!({"command": "disconnect", "hub": args.hub, "device": args.device}), args.api)
             }
             Self::Queue(args) => (
                 json!({"command": "queue", "hub": args.hub, "device": args.device, "messages": args.messages}),
-                args.at,
+                args.api,
             ),
-            Self::DisconnectAll(args) => (json!({"command": "disconnect_all", "hub": args.host}), args.at),
+            Self::DisconnectAll(args) => (json!({"command": "disconnect_all", "hub": args.host}), args.api),
             Self::Seed(args) => (
                 json!({
                     "command": "seed", "dps": args.dps, "hub": args.hub, "prefix": args.prefix, "first": args.first,
                     "count": args.count, "registration_prefix": args.registration_prefix,
                 }),
-                args.at,
+                args.api,
             ),
             Self::Place(args) => (
                 json!({
                     "command": "place", "dps": args.dps, "registration_id": args.registration, "hub": args.hub,
                 }),
-                args.at,
+                args.api,
             ),
-            Self::Advance(args) => (json!({"command": "advance", "ms": ms(args.time)}), args.at),
+            Self::Advance(args) => (json!({"command": "advance", "ms": millis(args.time)}), args.api),
         }
     }
 }
 
-pub(super) async fn run(control: Control, screen: &mut Screen) -> Result<u8, Failure> {
-    let (command, at) = control.into_command();
-    let token = match &at.token_file {
+pub(super) async fn run(control: ControlCommand, screen: &mut Screen) -> Result<u8, Failure> {
+    let (command, api) = control.into_command();
+    let token = match &api.token_file {
         Some(file) => Some(berth_commands::text::read_file(file)?),
         None => None,
     };
     let unavailable = |problem: String| Failure {
         code: EXIT_UNAVAILABLE,
-        message: format!("the emulator at {} does not answer: {problem}", at.control),
+        message: format!("cannot reach the emulator at {}: {problem}", api.control),
     };
-    let sent = tokio::time::timeout(ANSWER_WAIT, send(at.control, &command, token.as_deref().map(str::trim)));
     let sent =
-        sent.await.map_err(|_| unavailable(format!("nothing came within {} s", ANSWER_WAIT.as_secs())))?;
+        tokio::time::timeout(RESPONSE_TIMEOUT, send(api.control, &command, token.as_deref().map(str::trim)));
+    let sent = sent
+        .await
+        .map_err(|_| unavailable(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())))?;
     let (status, body) = sent.map_err(|error| unavailable(error.to_string()))?;
     if status != http::StatusCode::OK {
-        let told = serde_json::from_slice::<Value>(&body).ok();
-        let told = told.as_ref().and_then(|told| told["message"].as_str());
-        let message = told.map_or_else(|| String::from_utf8_lossy(&body).trim().to_owned(), str::to_owned);
+        let error = serde_json::from_slice::<Value>(&body).ok();
+        let error = error.as_ref().and_then(|error| error["message"].as_str());
+        let message = error.map_or_else(|| String::from_utf8_lossy(&body).trim().to_owned(), str::to_owned);
         let unknown = status == http::StatusCode::NOT_FOUND && !message.contains("control");
         let code = if unknown { EXIT_NOT_FOUND } else { berth_commands::failure::EXIT_REFUSED };
         return Err(Failure { code, message });
     }
-    let answer: Value = serde_json::from_slice(&body)
-        .map_err(|e| Failure::refused(format!("the emulator's answer is no JSON: {e}")))?;
-    match answer.get("result") {
+    let response: Value = serde_json::from_slice(&body)
+        .map_err(|e| Failure::refused(format!("the emulator returned invalid JSON: {e}")))?;
+    match response.get("result") {
         None | Some(Value::Null) => screen.one(&json!({"done": true}))?,
         Some(result) => screen.one(result)?,
     }
     Ok(EXIT_DONE)
 }
 
-type Problem = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 async fn send(
-    at: SocketAddr,
+    address: SocketAddr,
     command: &Value,
     token: Option<&str>,
-) -> Result<(http::StatusCode, bytes::Bytes), Problem> {
-    let stream = TcpStream::connect(at).await?;
+) -> Result<(http::StatusCode, bytes::Bytes), BoxError> {
+    let stream = TcpStream::connect(address).await?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     let mut request = http::Request::post("/_emulator/commands")
-        .header(http::header::HOST, at.to_string())
+        .header(http::header::HOST, address.to_string())
         .header(http::header::CONTENT_TYPE, "application/json");
     if let Some(token) = token {
         let mut value = http::HeaderValue::from_str(&format!("Bearer {token}"))?;
@@ -427,9 +424,9 @@ async fn send(
         request = request.header(http::header::AUTHORIZATION, value);
     }
     let request = request.body(Full::new(bytes::Bytes::from(serde_json::to_vec(command)?)))?;
-    let answer = sender.send_request(request).await?;
-    let status = answer.status();
-    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await?.to_bytes();
+    let response = sender.send_request(request).await?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await?.to_bytes();
     Ok((status, body))
 }
 
@@ -446,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_one_that_the_emulator_takes() {
+    fn subcommands_produce_valid_emulator_commands() {
         let lines = [
             "status",
             "calls",
@@ -474,15 +471,16 @@ mod tests {
         for line in lines {
             let words = ["emulator"].into_iter().chain(line.split(' '));
             let Cli { args } = Cli::try_parse_from(words).unwrap_or_else(|e| panic!("{line}: {e}"));
-            let (command, _) = args.control.unwrap_or_else(|| panic!("{line} drives nothing")).into_command();
+            let (command, _) =
+                args.control.unwrap_or_else(|| panic!("{line} is not a control command")).into_command();
             serde_json::from_value::<berth_emulator::Command>(command.clone())
                 .unwrap_or_else(|e| panic!("{line}: {command}: {e}"));
         }
     }
 
     #[test]
-    fn an_unknown_behaviour_is_refused() {
-        assert!(behaviour("sleepy").unwrap_err().contains("slow:MILLISECONDS"));
-        assert!(behaviour("slow:soon").unwrap_err().contains("`soon`"));
+    fn unknown_behaviour_is_rejected() {
+        assert!(parse_behaviour("sleepy").unwrap_err().contains("slow:MILLISECONDS"));
+        assert!(parse_behaviour("slow:soon").unwrap_err().contains("`soon`"));
     }
 }

@@ -1,4 +1,4 @@
-//! `berth emulator`: Azure, for tests and for trying things out; and what drives one that runs.
+//! `berth emulator`: runs the Azure emulator, or sends a command to a running one.
 
 mod control;
 
@@ -14,10 +14,11 @@ use clap::Args;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::control::Control;
+use self::control::ControlCommand;
 
-/// What is emulated where no file says otherwise: one DPS instance, two hubs, a thousand devices.
-const EXAMPLE: &str = include_str!("../../emulator.toml");
+/// One DPS instance, two hubs and 1,000 devices. The file is a symlink to `deploy/emulator.toml`, so that
+/// `cargo package` includes it.
+const DEFAULT_CONFIG: &str = include_str!("../../emulator.toml");
 
 /// Flags of `berth emulator`. They override the configuration file.
 #[derive(Debug, Args)]
@@ -36,7 +37,7 @@ pub struct EmulatorArgs {
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     #[command(subcommand)]
-    control: Option<Control>,
+    control: Option<ControlCommand>,
 }
 
 pub async fn run(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -47,15 +48,15 @@ pub async fn run(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure>
 }
 
 fn read_config(args: &EmulatorArgs) -> Result<Config, Failure> {
-    let (text, from) = match &args.config {
+    let (text, source) = match &args.config {
         Some(file) => {
             let text = berth_commands::text::read_file(file)?;
             (text, file.as_path())
         }
-        None => (EXAMPLE.to_owned(), Path::new("the built-in configuration")),
+        None => (DEFAULT_CONFIG.to_owned(), Path::new("the built-in configuration")),
     };
     let mut config =
-        Config::from_toml(&text).map_err(|e| Failure::usage(format!("{}: {e}", from.display())))?;
+        Config::from_toml(&text).map_err(|e| Failure::usage(format!("{}: {e}", source.display())))?;
     if let Some(listen) = args.listen {
         config.listen = listen;
     }
@@ -74,23 +75,23 @@ async fn serve(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
         .map(|dps| dps.host.clone())
         .chain(config.hubs.iter().map(|h| h.host.clone()))
         .collect();
-    // Listened for from the start, so that what asks it to end is never lost.
+    // Install the handlers first, so that a signal during startup is not lost.
     let listen = |kind| signal(kind).map_err(|e: io::Error| Failure::refused(e.to_string()));
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let running = Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await;
-    let running = running.map_err(|e| Failure::refused(told(&e)))?;
+    let running = running.map_err(|e| Failure::refused(error_chain(&e)))?;
     let http = running.http_address();
     match screen.format {
         Format::Table => {
-            screen.say(&format!("Azure is emulated at https://{}", running.https_address()))?;
+            screen.say(&format!("Azure emulator: https://{}", running.https_address()))?;
             if let Some(http) = http {
-                screen.say(&format!("and without TLS at http://{http}"))?;
+                screen.say(&format!("Plain HTTP: http://{http}"))?;
             }
             screen.say(&format!("Hosts: {}", hosts.join(", ")))?;
             if let Some(file) = &ca_file {
-                screen.say(&format!("Trust the authority in {}", file.display()))?;
+                screen.say(&format!("CA certificate: {}", file.display()))?;
             }
-            screen.say("Ctrl-C ends it.")?;
+            screen.say("Press Ctrl-C to stop.")?;
         }
         _ => screen.one(&json!({
             "https": running.https_address().to_string(),
@@ -108,8 +109,7 @@ async fn serve(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
     Ok(EXIT_DONE)
 }
 
-/// An error with what caused it.
-fn told(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
-    causes.fold(error.to_string(), |told, cause| format!("{told}: {cause}"))
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

@@ -1,5 +1,7 @@
-//! How long a cut-over takes to be committed, by the size of its population: every population is staged, started, settled
-//! and rolled back in turns, and each of the two flips is measured while nothing else goes on.
+//! Measures flip latency by population size on an idle cluster.
+//!
+//! Each cycle stages, starts, settles and rolls back a migration. The start and the rollback are one flip
+//! each.
 
 use std::time::Duration;
 
@@ -10,121 +12,119 @@ use berth_commands::screen::Screen;
 use serde_json::{Value, json};
 
 use super::super::report::median;
-use super::field::Population;
-use super::moves::{Move, Told};
-use crate::stage::{Nodes, PATIENCE};
+use super::migration::{StagingMethod, TimedMigration};
+use super::population::Population;
+use crate::testbed::{LocalCluster, TIMEOUT};
 
-/// Flips of one staging: there and back.
-const FLIPS_EACH: u32 = 2;
-/// Between two looks at whether all nodes have done what they had to.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const FLIPS_PER_CYCLE: u32 = 2;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What was seen of one population.
+/// Measurements of one population.
 #[derive(Debug, Default)]
-pub(super) struct Flips {
+pub(super) struct FlipStats {
     starts_us: Vec<f64>,
-    returns_us: Vec<f64>,
-    /// Devices staged a second, where they were selected, and where they were named.
+    rollbacks_us: Vec<f64>,
+    /// Staging rates in devices per second, for each [`StagingMethod`].
     selected: Vec<f64>,
     listed: Vec<f64>,
 }
 
-impl Flips {
-    /// The flip in the middle of all, in microseconds.
+impl FlipStats {
     pub(super) fn median_us(&self) -> f64 {
-        median(&self.all())
+        median(&self.latencies_us())
     }
 
-    /// Devices staged a second, the slower way of the two.
+    /// Returns the median rate of the slower staging method.
     pub(super) fn staged_per_second(&self) -> f64 {
         let measured = [&self.selected, &self.listed].into_iter().filter(|rates| !rates.is_empty());
         measured.map(|rates| median(rates)).reduce(f64::min).unwrap_or(0.0)
     }
 
-    fn all(&self) -> Vec<f64> {
-        self.starts_us.iter().chain(&self.returns_us).copied().collect()
+    fn latencies_us(&self) -> Vec<f64> {
+        self.starts_us.iter().chain(&self.rollbacks_us).copied().collect()
     }
 
-    pub(super) fn told(&self, population: &Population) -> Value {
-        let mut all = self.all();
-        all.sort_by(f64::total_cmp);
+    pub(super) fn to_json(&self, population: &Population) -> Value {
+        let mut latencies = self.latencies_us();
+        latencies.sort_by(f64::total_cmp);
         let staged = |rates: &[f64]| if rates.is_empty() { Value::Null } else { whole(median(rates)).into() };
         json!({
             "devices": population.devices(),
-            "flips": all.len(),
-            "flip_p50_us": whole(median(&all)),
-            "flip_p99_us": whole(last_but_one_in_a_hundred(&all)),
-            "flip_max_us": whole(all.last().copied().unwrap_or(0.0)),
+            "flips": latencies.len(),
+            "flip_p50_us": whole(median(&latencies)),
+            "flip_p99_us": whole(p99(&latencies)),
+            "flip_max_us": whole(latencies.last().copied().unwrap_or(0.0)),
             "start_p50_us": whole(median(&self.starts_us)),
-            "roll_back_p50_us": whole(median(&self.returns_us)),
+            "roll_back_p50_us": whole(median(&self.rollbacks_us)),
             "staged_selected_per_second": staged(&self.selected),
             "staged_listed_per_second": staged(&self.listed),
-            "flips_us": all.iter().map(|us| whole(*us)).collect::<Value>(),
+            "flips_us": latencies.iter().map(|us| whole(*us)).collect::<Value>(),
         })
     }
 }
 
-/// The value that at most one in a hundred passes; of fewer the last.
-fn last_but_one_in_a_hundred(sorted: &[f64]) -> f64 {
-    let at = (sorted.len() * 99).div_ceil(100);
-    sorted.get(at.saturating_sub(1)).copied().unwrap_or(0.0)
+/// Returns the 99th percentile by nearest rank. For fewer than 100 values, this is the maximum.
+fn p99(sorted: &[f64]) -> f64 {
+    let rank = (sorted.len() * 99).div_ceil(100);
+    sorted.get(rank.saturating_sub(1)).copied().unwrap_or(0.0)
 }
 
-/// Flips every population so often.
+/// Flips each population at least `flips` times.
 pub(super) async fn measure(
     populations: &[Population],
     flips: u32,
     cluster: &Client,
-    nodes: &Nodes,
+    nodes: &LocalCluster,
     screen: &mut Screen,
-) -> Result<Vec<Flips>, Failure> {
-    let mut seen: Vec<Flips> = populations.iter().map(|_| Flips::default()).collect();
-    let rounds = flips.div_ceil(FLIPS_EACH);
+) -> Result<Vec<FlipStats>, Failure> {
+    let mut stats: Vec<FlipStats> = populations.iter().map(|_| FlipStats::default()).collect();
+    let rounds = flips.div_ceil(FLIPS_PER_CYCLE);
     let mut progress =
         Progress::new("migrations flipped", Some(u64::from(rounds) * populations.len() as u64));
     let mut done = 0;
     for round in 0..rounds {
-        let told = if round % 2 == 0 { Told::Selected } else { Told::Listed };
-        let mut turns: Vec<(&Population, &mut Flips)> = populations.iter().zip(&mut seen).collect();
-        // What one leaves behind meets another one each time.
+        let method = if round % 2 == 0 { StagingMethod::Selected } else { StagingMethod::Listed };
+        let mut order: Vec<(&Population, &mut FlipStats)> = populations.iter().zip(&mut stats).collect();
+        // Vary the order, so that leftover work from one population does not always affect the same
+        // successor.
         if round % 4 >= 2 {
-            turns.reverse();
+            order.reverse();
         }
-        for (population, seen) in turns {
-            flip(population, told, seen, cluster, nodes).await?;
+        for (population, stats) in order {
+            run_cycle(population, method, stats, cluster, nodes).await?;
             done += 1;
             progress.at(done, screen);
         }
     }
     progress.finish();
-    Ok(seen)
+    Ok(stats)
 }
 
-async fn flip(
+async fn run_cycle(
     population: &Population,
-    told: Told,
-    seen: &mut Flips,
+    method: StagingMethod,
+    stats: &mut FlipStats,
     cluster: &Client,
-    nodes: &Nodes,
+    nodes: &LocalCluster,
 ) -> Result<(), Failure> {
-    let migration = Move::create(cluster, population, told).await?;
+    let migration = TimedMigration::create(cluster, population, method).await?;
     let staged = rate(population.devices(), migration.stage().await?.as_secs_f64());
-    match told {
-        Told::Selected => seen.selected.push(staged),
-        Told::Listed => seen.listed.push(staged),
+    match method {
+        StagingMethod::Selected => stats.selected.push(staged),
+        StagingMethod::Listed => stats.listed.push(staged),
     }
-    calm(cluster, nodes).await?;
-    seen.starts_us.push(microseconds(migration.start().await?));
-    migration.settled().await?;
-    calm(cluster, nodes).await?;
-    seen.returns_us.push(microseconds(migration.roll_back().await?));
-    migration.rolled_back().await?;
-    calm(cluster, nodes).await
+    wait_idle(cluster, nodes).await?;
+    stats.starts_us.push(microseconds(migration.start().await?));
+    migration.wait_settled().await?;
+    wait_idle(cluster, nodes).await?;
+    stats.rollbacks_us.push(microseconds(migration.roll_back().await?));
+    migration.finish_rollback().await?;
+    wait_idle(cluster, nodes).await
 }
 
-/// Waits until all nodes have applied the same, and nothing new has come meanwhile.
-pub(super) async fn calm(cluster: &Client, nodes: &Nodes) -> Result<(), Failure> {
-    let begin = std::time::Instant::now();
+/// Waits until all nodes report the same applied index in two consecutive polls.
+pub(super) async fn wait_idle(cluster: &Client, nodes: &LocalCluster) -> Result<(), Failure> {
+    let started = std::time::Instant::now();
     let mut before = None;
     loop {
         let mut applied = Vec::new();
@@ -135,16 +135,18 @@ pub(super) async fn calm(cluster: &Client, nodes: &Nodes) -> Result<(), Failure>
         if is_equal && before.as_ref() == Some(&applied) {
             return Ok(());
         }
-        if begin.elapsed() > PATIENCE {
-            return Err(Failure::refused(format!("the nodes do not come to rest: they are at {applied:?}")));
+        if started.elapsed() > TIMEOUT {
+            return Err(Failure::refused(format!(
+                "the nodes did not become idle; applied indexes: {applied:?}"
+            )));
         }
         before = Some(applied);
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn microseconds(took: Duration) -> f64 {
-    took.as_secs_f64() * 1e6
+fn microseconds(elapsed: Duration) -> f64 {
+    elapsed.as_secs_f64() * 1e6
 }
 
 #[cfg(test)]
@@ -152,18 +154,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_99th_percentile_of_few_is_the_last() {
+    fn p99_of_few_values_is_the_maximum() {
         let many: Vec<f64> = (1..=200).map(f64::from).collect();
-        assert!((last_but_one_in_a_hundred(&many) - 198.0).abs() < f64::EPSILON);
-        assert!((last_but_one_in_a_hundred(&many[..20]) - 20.0).abs() < f64::EPSILON);
-        assert!(last_but_one_in_a_hundred(&[]).abs() < f64::EPSILON);
+        assert!((p99(&many) - 198.0).abs() < f64::EPSILON);
+        assert!((p99(&many[..20]) - 20.0).abs() < f64::EPSILON);
+        assert!(p99(&[]).abs() < f64::EPSILON);
     }
 
     #[test]
-    fn both_flips_and_the_slower_staging_count() {
-        let flips = Flips {
+    fn stats_use_both_flips_and_slower_staging() {
+        let flips = FlipStats {
             starts_us: vec![10.0, 30.0],
-            returns_us: vec![20.0],
+            rollbacks_us: vec![20.0],
             selected: vec![100.0],
             listed: vec![90.0, 70.0, 80.0],
         };

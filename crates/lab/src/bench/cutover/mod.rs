@@ -1,10 +1,12 @@
-//! Cut-overs by the size of their population. A flip writes one number a wave, so that it should not matter how many
-//! devices it moves; and callers should not notice what follows upon it. It brings up three nodes in this process.
+//! `berth bench cutover`: measures cut-overs of several sizes on an in-process cluster.
+//!
+//! A flip writes one number per wave, so its latency should not depend on the number of devices. The work
+//! that follows a flip should barely affect lookups.
 
-mod field;
 mod flips;
 mod lookups;
-mod moves;
+mod migration;
+mod population;
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,18 +18,17 @@ use berth_server::config::AzureSettings;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::load::Target;
-use super::{DEVICES_MAX, raw, thousandths, work};
-use crate::stage::{self, Nodes, client};
-use field::Population;
+use super::load::LoadGenerator;
+use super::{DEVICES_MAX, raw, round_to_thousandths, work};
+use crate::testbed::{self, LocalCluster, client};
+use population::Population;
 
-/// How much longer the flip of the largest population may take than that of the smallest.
+/// Target for the median flip latency of the largest population, relative to the smallest.
 const FLIP_RATIO_MAX: f64 = 1.5;
-/// How much longer lookups may take through flip and fold than while nothing goes on, at the 99th percentile.
+/// Target for the p99 lookup latency during a cut-over, relative to the baseline.
 const LOOKUP_RATIO_MAX: f64 = 2.0;
-/// Devices of the largest population that are to be staged in a second.
+/// Target for the staging rate of the largest population.
 const STAGED_PER_SECOND_MIN: f64 = 80_000.0;
-/// Most populations.
 const SIZES_MAX: usize = 8;
 
 /// Flags of `berth bench cutover`.
@@ -66,90 +67,98 @@ pub(super) struct CutoverBench {
 
 pub(super) async fn run(common: &Common, args: &CutoverBench, screen: &mut Screen) -> Result<u8, Failure> {
     if args.devices.is_empty() || args.devices.len() > SIZES_MAX {
-        let problem = format!("--devices names {} sizes; 1 to {SIZES_MAX} are allowed", args.devices.len());
+        let problem = format!("--devices has {} sizes; 1 to {SIZES_MAX} are allowed", args.devices.len());
         return Err(Failure::usage(problem));
     }
     let sum = args.devices.iter().fold(0u64, |sum, size| sum.saturating_add(*size));
     if args.devices.contains(&0) || sum > DEVICES_MAX {
         return Err(Failure::usage(format!(
-            "--devices names {sum} devices; each size is at least 1, and all are at most {DEVICES_MAX}"
+            "invalid --devices (total {sum}); each size must be at least 1, and the total at most \
+             {DEVICES_MAX}"
         )));
     }
-    let folder = stage::folder()?;
-    let mut nodes = Nodes::start(folder.path(), &AzureSettings::default()).await?;
-    let told = measure(common, args, folder.path(), &nodes, screen).await;
+    let dir = testbed::temp_dir()?;
+    let mut nodes = LocalCluster::start(dir.path(), &AzureSettings::default()).await?;
+    let result = measure(common, args, dir.path(), &nodes, screen).await;
     nodes.stop().await;
-    told
+    result
 }
 
 async fn measure(
     common: &Common,
     args: &CutoverBench,
-    folder: &Path,
-    nodes: &Nodes,
+    dir: &Path,
+    nodes: &LocalCluster,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
     let cluster = client(&nodes.addresses())?;
-    nodes.settled(&cluster).await?;
-    let populations = field::populations(&args.devices);
+    nodes.wait_ready(&cluster).await?;
+    let populations = population::from_sizes(&args.devices);
     let common = Common { endpoints: nodes.addresses(), ..common.clone() };
-    let imported = field::prepare(&common, &populations, folder, &cluster, screen).await?;
+    let imported = population::prepare(&common, &populations, dir, &cluster, screen).await?;
     let flips = flips::measure(&populations, args.flips, &cluster, nodes, screen).await?;
 
-    let mut sized: Vec<(&Population, &flips::Flips)> = populations.iter().zip(&flips).collect();
-    sized.sort_by_key(|(population, _)| population.devices());
-    let (Some((_, least)), Some((largest, most))) = (sized.first(), sized.last()) else {
-        return Err(Failure::usage("--devices names no size"));
+    let mut by_size: Vec<(&Population, &flips::FlipStats)> = populations.iter().zip(&flips).collect();
+    by_size.sort_by_key(|(population, _)| population.devices());
+    let (Some((_, smallest_stats)), Some((largest, largest_stats))) = (by_size.first(), by_size.last())
+    else {
+        return Err(Failure::usage("--devices needs at least one size"));
     };
-    let flip_ratio = if least.median_us() > 0.0 { most.median_us() / least.median_us() } else { 0.0 };
-    let staged = most.staged_per_second();
+    let flip_ratio = if smallest_stats.median_us() > 0.0 {
+        largest_stats.median_us() / smallest_stats.median_us()
+    } else {
+        0.0
+    };
+    let staged = largest_stats.staged_per_second();
     let mut missed = Vec::new();
     if flip_ratio > FLIP_RATIO_MAX {
-        missed.push(format!("a flip of the largest population took {flip_ratio:.2} times as long as one of the smallest; {FLIP_RATIO_MAX} is expected"));
+        missed.push(format!(
+            "the largest flip took {flip_ratio:.2} times as long as the smallest; the target is at most \
+         {FLIP_RATIO_MAX}"
+        ));
     }
     if staged < STAGED_PER_SECOND_MIN {
-        missed
-            .push(format!("{staged:.0} devices a second were staged; {STAGED_PER_SECOND_MIN} are expected"));
+        missed.push(format!("staged {staged:.0} devices/s; the target is at least {STAGED_PER_SECOND_MIN}"));
     }
-    let sizes: Vec<Value> = sized.iter().map(|(population, flips)| flips.told(population)).collect();
-    let mut figures = json!({
+    let sizes: Vec<Value> = by_size.iter().map(|(population, flips)| flips.to_json(population)).collect();
+    let mut results = json!({
         "bench": "cutover",
-        "flip_ratio": thousandths(flip_ratio),
+        "flip_ratio": round_to_thousandths(flip_ratio),
         "staged_per_second": berth_commands::progress::whole(staged),
         "imported_per_second": imported,
         "seed": seed,
     });
     let mut failed = None;
     if args.turns > 0 {
-        let lanes = raw::connect(&nodes.addresses(), usize::from(args.connections)).await?;
+        let channels = raw::connect(&nodes.addresses(), usize::from(args.connections)).await?;
         let linearizable = berth_client::linearizable().unwrap_or_default();
-        let work = work::Work::lookup(largest.devices(), linearizable);
-        let target = Target::new(lanes, usize::from(args.in_flight), work)?;
-        target.sample().await?;
-        let times = (args.turns, Duration::from_secs(args.quiet.into()));
-        let noticed = lookups::measure(largest, times, &target, seed, &cluster, nodes).await?;
-        let ratio = noticed.ratio();
+        let work = work::Workload::lookup(largest.devices(), linearizable);
+        let generator = LoadGenerator::new(channels, usize::from(args.in_flight), work)?;
+        generator.sample().await?;
+        let schedule = (args.turns, Duration::from_secs(args.quiet.into()));
+        let impact = lookups::measure(largest, schedule, &generator, seed, &cluster, nodes).await?;
+        let ratio = impact.ratio();
         if ratio > LOOKUP_RATIO_MAX {
-            missed.push(format!("lookups took {ratio:.2} times as long through flip and fold at the 99th percentile; {LOOKUP_RATIO_MAX} is expected"));
+            missed.push(format!("p99 lookup latency was {ratio:.2} times the baseline; the target is at most {LOOKUP_RATIO_MAX}"));
         }
-        figures["lookup_p99_ratio"] = thousandths(ratio).into();
-        figures["lookups"] = noticed.told();
-        failed = noticed.first_error.map(|error| (noticed.errors, error));
+        results["lookup_p99_ratio"] = round_to_thousandths(ratio).into();
+        results["lookups"] = impact.to_json();
+        failed = impact.first_error.map(|error| (impact.errors, error));
     }
-    tell(figures, &sizes, screen)?;
+    print_results(results, &sizes, screen)?;
     for missed in &missed {
         screen.complain(missed);
     }
     if let Some((errors, error)) = failed {
-        screen.complain(&format!("{errors} lookups failed, the first with: {error}"));
+        screen.complain(&format!("{errors} lookups failed; first error: {error}"));
         return Ok(EXIT_REFUSED);
     }
     Ok(if args.check && !missed.is_empty() { EXIT_MISSED } else { EXIT_DONE })
 }
 
-/// One object; for people a table of the sizes, and the rest below it.
-fn tell(mut figures: Value, sizes: &[Value], screen: &mut Screen) -> Result<(), Failure> {
+/// Prints one JSON object, or a table of the sizes followed by the other results.
+fn print_results(mut results: Value, sizes: &[Value], screen: &mut Screen) -> Result<(), Failure> {
     if screen.format == Format::Table {
         let columns = [
             Column("DEVICES", "/devices"),
@@ -163,8 +172,8 @@ fn tell(mut figures: Value, sizes: &[Value], screen: &mut Screen) -> Result<(), 
         ];
         screen.list(&columns, sizes)?;
     } else {
-        figures["sizes"] = sizes.into();
+        results["sizes"] = sizes.into();
     }
-    screen.one(&figures)?;
+    screen.one(&results)?;
     Ok(())
 }

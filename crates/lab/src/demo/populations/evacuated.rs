@@ -13,23 +13,23 @@ use crate::demo::asking::{Asking, DEVICES_MAX};
 use crate::demo::export_file::{device_id, is_disabled};
 use crate::demo::leader::Leader;
 use crate::demo::{HUB_FROM, HUB_TO, PREFIX, check, count_on, say};
-use crate::stage::Nodes;
+use crate::testbed::LocalCluster;
 
 pub(super) async fn play(
     devices: u64,
     cluster: &Client,
-    nodes: &mut Nodes,
+    nodes: &mut LocalCluster,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let population = count_on(cluster, HUB_FROM).await?;
     // The last of the file have not moved yet.
-    let enabled = (0..devices).rev().filter(|no| !is_disabled(*no));
+    let enabled = (0..devices).rev().filter(|number| !is_disabled(*number));
     let size = usize::try_from(population / 2).unwrap_or(0).min(DEVICES_MAX);
-    let ids = enabled.take(size).map(|no| device_id(no, PREFIX)).collect();
+    let ids = enabled.take(size).map(|number| device_id(number, PREFIX)).collect();
     let asking = Asking::start(cluster, nodes, CALLERS, ids).await?;
     tokio::time::sleep(AROUND).await;
 
-    let begin = Instant::now();
+    let started = Instant::now();
     let request = v1::EvacuateRequest {
         reason: reason("its region is down"),
         source: hub(HUB_FROM),
@@ -42,11 +42,11 @@ pub(super) async fn play(
     nodes.kill(leader.at).await?;
     let flips = |migration: &v1::Migration| migration.waves.first().map_or(0, |wave| wave.flips);
     let moved = until(cluster, &name, |migration| flips(migration) > 0).await?;
-    let took = begin.elapsed();
+    let elapsed = started.elapsed();
     let revision = moved.waves.first().map_or(0, |wave| wave.flip_revision);
     asking.acknowledge(revision);
-    nodes.reopen(leader.at).await?;
-    nodes.settled(cluster).await?;
+    nodes.restart(leader.at).await?;
+    nodes.wait_ready(cluster).await?;
     // It could be rolled back for a while; but the hub is not coming back.
     let has_settled = |migration: &v1::Migration| {
         let settled = migration.members.map_or(0, |members| members.settled);
@@ -77,7 +77,7 @@ pub(super) async fn play(
             leader.name,
             met.population,
             present::migration_phase(met.phase),
-            took.as_secs_f64()
+            elapsed.as_secs_f64()
         ),
     )
 }

@@ -15,8 +15,8 @@ use super::{AROUND, CALLERS, hub, reason, until, wait_for};
 use crate::demo::asking::{Asking, Step};
 use crate::demo::leader::Leader;
 use crate::demo::{check, say};
-use crate::stage::azure::{PROD, TEST};
-use crate::stage::{Azure, Nodes};
+use crate::testbed::azure::{PROD_HUB, TEST_HUB};
+use crate::testbed::{EmulatedAzure, LocalCluster};
 
 /// Devices of the canary.
 const CANARY: u64 = 4;
@@ -28,15 +28,15 @@ const STAMP: &str = "prod-1";
 const NUDGE: &str = "reprovision";
 
 pub(super) async fn play(
-    azure: &Azure,
+    azure: &EmulatedAzure,
     cluster: &Client,
-    nodes: &mut Nodes,
+    nodes: &mut LocalCluster,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
-    let ids = on_hub(cluster, TEST).await?;
+    let ids = on_hub(cluster, TEST_HUB).await?;
     let asking = Asking::start(cluster, nodes, CALLERS, ids.keys().cloned().collect()).await?;
     tokio::time::sleep(AROUND).await;
-    let begin = Instant::now();
+    let started = Instant::now();
     let name = create(cluster).await?;
     let come = |migration: &v1::Migration| migration.members.as_ref().map_or(0, |members| members.settled);
     let canary = until(cluster, &name, |migration| come(migration) >= CANARY).await?;
@@ -46,13 +46,13 @@ pub(super) async fn play(
         migration.phase() == Phase::Completed || migration.waves.iter().all(|wave| wave.released)
     });
     met.await?;
-    nodes.reopen(leader.at).await?;
-    nodes.settled(cluster).await?;
+    nodes.restart(leader.at).await?;
+    nodes.wait_ready(cluster).await?;
     let done = until(cluster, &name, |migration| migration.phase() == Phase::Completed).await?;
-    let took = begin.elapsed();
+    let elapsed = started.elapsed();
     tokio::time::sleep(AROUND).await;
 
-    let now = on_hub(cluster, PROD).await?;
+    let now = on_hub(cluster, PROD_HUB).await?;
     let population = ids.len() as u64;
     let settled = done.outcomes.as_ref().map_or(0, |outcomes| outcomes.settled);
     check(done.population == population && settled == population && canary.population == population, || {
@@ -60,7 +60,7 @@ pub(super) async fn play(
     })?;
     // Each has its own moment, and moves once.
     let steps = |id: &str| -> Vec<Step<'static>> {
-        now.get(id).map(|revision| (*revision, PROD)).into_iter().collect()
+        now.get(id).map(|revision| (*revision, PROD_HUB)).into_iter().collect()
     };
     let counts = asking.stop().await?.judge(steps)?;
     let count = |taken| counts.get(&taken).copied().unwrap_or(0);
@@ -70,15 +70,15 @@ pub(super) async fn play(
     let route = cluster.lookup_route(ROUTE, berth_client::linearizable()).await?;
     check(route.stamp == STAMP, || format!("the route {ROUTE} leads to {}", route.stamp))?;
     for id in ids.keys() {
-        wait_for("all devices answer in production", async || azure.answers(PROD, id).await).await?;
-        let told = azure.is_told(id, PROD).await?;
+        wait_for("all devices answer in production", async || azure.is_reachable(PROD_HUB, id).await).await?;
+        let told = azure.is_enrolled_for(id, PROD_HUB).await?;
         check(told, || format!("DPS was not told that {id} is in production"))?;
     }
     say(
         screen,
         &format!(
             "{population} simulated devices were handed over from test to production in {:.1} s: DPS was told first, a canary of {CANARY} registered anew, then the others, each in the directory when DPS had it there, at {} revisions; the leader, {}, was killed behind the canary; the route {ROUTE} followed at the end, all answer in production, and of {} lookups {before} saw a device before its move and {after} behind it.",
-            took.as_secs_f64(),
+            elapsed.as_secs_f64(),
             moments.len(),
             leader.name,
             before + after,
@@ -89,12 +89,12 @@ pub(super) async fn play(
 /// Writes a handover down that goes by itself.
 async fn create(cluster: &Client) -> Result<String, Failure> {
     let size = |size| v1::WaveSize { size: Some(size) };
-    let selector = v1::DeviceSelector { hub: TEST.to_owned(), ..Default::default() };
+    let selector = v1::DeviceSelector { hub: TEST_HUB.to_owned(), ..Default::default() };
     let ramp = v1::MigrationRamp { nudge_method: NUDGE.to_owned(), ..Default::default() };
     let spec = v1::MigrationSpec {
         mode: v1::MigrationMode::Handover.into(),
         population: Some(Population::Selector(selector)),
-        target: hub(PROD),
+        target: hub(PROD_HUB),
         waves: vec![size(Size::Devices(CANARY)), size(Size::Rest(v1::WaveRest {}))],
         routes: vec![ROUTE.to_owned()],
         automatic: true,

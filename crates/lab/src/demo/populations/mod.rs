@@ -16,10 +16,10 @@ use berth_commands::screen::Screen;
 use v1::migration_place::Place;
 
 use super::front_ends::FrontEnds;
-use crate::stage::{Azure, Nodes, PATIENCE};
+use crate::testbed::{EmulatedAzure, LocalCluster, TIMEOUT};
 
 /// Between two looks at a state that is waited for.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The same of a state of Azure's, which counts every question.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 /// How long a migration may take from one state to the next: that of the largest demo takes minutes.
@@ -33,14 +33,14 @@ const CALLERS: usize = 1;
 pub(super) async fn play(
     common: &Common,
     devices: u64,
-    folder: &Path,
-    azure: &Azure,
+    dir: &Path,
+    azure: &EmulatedAzure,
     cluster: &Client,
-    nodes: &mut Nodes,
+    nodes: &mut LocalCluster,
     screen: &mut Screen,
 ) -> Result<u64, Failure> {
-    let front_ends = FrontEnds::start(folder, azure, nodes).await?;
-    let fleet = rolled_back::play(common, folder, azure, cluster, nodes, &front_ends, screen).await?;
+    let front_ends = FrontEnds::start(dir, azure, nodes).await?;
+    let fleet = rolled_back::play(common, dir, azure, cluster, nodes, &front_ends, screen).await?;
     handed_over::play(azure, cluster, nodes, screen).await?;
     evacuated::play(devices, cluster, nodes, screen).await?;
     front_ends.stop(screen).await?;
@@ -61,28 +61,28 @@ async fn until(
     name: &str,
     is_there: impl Fn(&v1::Migration) -> bool,
 ) -> Result<v1::Migration, Failure> {
-    let begin = Instant::now();
+    let started = Instant::now();
     loop {
         let request = v1::GetMigrationRequest { name: name.to_owned(), ..Default::default() };
         let migration = cluster.migration(request).await?.migration.unwrap_or_default();
         if is_there(&migration) {
             return Ok(migration);
         }
-        if migration.phase() == v1::MigrationPhase::Paused || begin.elapsed() > WAIT_MAX {
+        if migration.phase() == v1::MigrationPhase::Paused || started.elapsed() > WAIT_MAX {
             let why = migration.history.last().map_or("", |change| change.reason.as_str());
             let phase = present::migration_phase(migration.phase);
             return Err(Failure::refused(format!("{name} stays {phase}: {why}")));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Asks Azure again and again until something is so.
 async fn wait_for(what: &str, mut is_so: impl AsyncFnMut() -> Result<bool, Failure>) -> Result<(), Failure> {
-    let begin = Instant::now();
+    let started = Instant::now();
     while !is_so().await? {
-        if begin.elapsed() > PATIENCE {
-            return Err(Failure::refused(format!("{what}: not within {} s", PATIENCE.as_secs())));
+        if started.elapsed() > TIMEOUT {
+            return Err(Failure::refused(format!("{what}: not within {} s", TIMEOUT.as_secs())));
         }
         tokio::time::sleep(ASK_EVERY).await;
     }

@@ -19,10 +19,10 @@ use crate::demo::asking::{Asking, Step};
 use crate::demo::front_ends::FrontEnds;
 use crate::demo::leader::Leader;
 use crate::demo::{check, say};
-use crate::stage::azure::{
-    FLEET, PILOT_SCOPE, PROD, PROD_LINK, TEST, fleet_id, fleet_registration_id, write_fleet_file,
+use crate::testbed::azure::{
+    FLEET_SIZE, PILOT_SCOPE, PROD_HUB, PROD_LINK, TEST_HUB, fleet_id, fleet_registration_id, write_fleet_file,
 };
-use crate::stage::{Azure, Nodes};
+use crate::testbed::{EmulatedAzure, LocalCluster};
 
 /// Devices of the canary.
 const CANARY: u64 = 4;
@@ -36,19 +36,19 @@ const ELSEWHERE: &str = "contoso-prod-1b.azure-devices.net";
 /// Plays the act; returns how many devices the directory has gained.
 pub(super) async fn play(
     common: &Common,
-    folder: &Path,
-    azure: &Azure,
+    dir: &Path,
+    azure: &EmulatedAzure,
     cluster: &Client,
-    nodes: &mut Nodes,
+    nodes: &mut LocalCluster,
     front_ends: &FrontEnds,
     screen: &mut Screen,
 ) -> Result<u64, Failure> {
-    import(common, folder, azure, cluster, nodes, screen).await?;
+    import(common, dir, azure, cluster, nodes, screen).await?;
     let name = stage(cluster).await?;
     let waves = waves(cluster, &name).await?;
     let canary: Vec<&String> = waves.iter().filter(|(_, wave)| **wave == 0).map(|(id, _)| id).collect();
     let rest: Vec<&String> = waves.iter().filter(|(_, wave)| **wave == 1).map(|(id, _)| id).collect();
-    let whole = canary.len() as u64 == CANARY && (canary.len() + rest.len()) as u64 == u64::from(FLEET);
+    let whole = canary.len() as u64 == CANARY && (canary.len() + rest.len()) as u64 == u64::from(FLEET_SIZE);
     let (Some(removed), Some(moved), true) = (rest.first(), rest.last(), whole) else {
         return Err(Failure::refused(format!("the waves are {waves:?}")));
     };
@@ -61,7 +61,7 @@ pub(super) async fn play(
     say(
         screen,
         &format!(
-            "{FLEET} simulated devices were imported without their registration IDs. Berth learned them from DPS: {moved} registers as {}.",
+            "{FLEET_SIZE} simulated devices were imported without their registration IDs. Berth learned them from DPS: {moved} registers as {}.",
             fleet_registration_id(moved)
         ),
     )?;
@@ -76,15 +76,17 @@ pub(super) async fn play(
     let canary_at = present::revision(cluster.start_migration(request).await?.header.as_ref());
     asking.acknowledge(canary_at);
     for id in &canary {
-        wait_for("DPS is told of the canary", async || azure.is_told(id, PROD).await).await?;
-        azure.have_registered(TEST, id).await?;
+        wait_for("DPS is told of the canary", async || azure.is_enrolled_for(id, PROD_HUB).await).await?;
+        azure.nudge(TEST_HUB, id).await?;
     }
     for id in &canary {
-        wait_for("the canary answers in production", async || azure.answers(PROD, id).await).await?;
+        wait_for("the canary answers in production", async || azure.is_reachable(PROD_HUB, id).await).await?;
     }
     say(
         screen,
-        &format!("DPS links hub {PROD} by its device host name. Berth wrote {PROD_LINK} to the enrollments."),
+        &format!(
+            "DPS links hub {PROD_HUB} by its device host name. Berth wrote {PROD_LINK} to the enrollments."
+        ),
     )?;
 
     // All of them and the route; the leader dies while it tells DPS, and somebody changes two devices.
@@ -108,8 +110,8 @@ pub(super) async fn play(
         v1::RollBackMigrationRequest { reason: reason("a defect"), name: name.clone(), ..Default::default() };
     let back_at = present::revision(cluster.roll_back_migration(request).await?.header.as_ref());
     asking.acknowledge(back_at);
-    nodes.reopen(leader.at).await?;
-    nodes.settled(cluster).await?;
+    nodes.restart(leader.at).await?;
+    nodes.wait_ready(cluster).await?;
     let done = until(cluster, &name, |migration| migration.phase() == Phase::RolledBack).await?;
     tokio::time::sleep(AROUND).await;
     let told = asking.stop().await?;
@@ -123,12 +125,12 @@ pub(super) async fn play(
     exact(&before, &mappings(cluster, &kept).await?, back_at)?;
     exceptions(cluster, &done, removed, moved).await?;
     for id in &canary {
-        let told = azure.is_told(id, TEST).await?;
+        let told = azure.is_enrolled_for(id, TEST_HUB).await?;
         check(told, || format!("DPS was not told that {id} is back"))?;
-        azure.have_registered(PROD, id).await?;
+        azure.nudge(PROD_HUB, id).await?;
     }
     for id in &kept {
-        wait_for("all devices answer in test again", async || azure.answers(TEST, id).await).await?;
+        wait_for("all devices answer in test again", async || azure.is_reachable(TEST_HUB, id).await).await?;
     }
     let last = mappings(cluster, std::slice::from_ref(moved)).await?;
     let is_elsewhere = last.values().all(|mapping| mapping.hub == ELSEWHERE);
@@ -136,46 +138,47 @@ pub(super) async fn play(
     say(
         screen,
         &format!(
-            "{FLEET} simulated devices went from test to production: a canary of {CANARY} at revision {canary_at}, which registered anew and answered there, the others with the route {ROUTE} at {rest_at}; the leader, {}, was killed, {removed} removed and {moved} put elsewhere; rolled back at {back_at}, the {} others are exactly as they were, two epochs on, the two are listed as REMOVED and CHANGED_ELSEWHERE, all answer in test again, and {lookups} lookups meanwhile were right.",
+            "{FLEET_SIZE} simulated devices went from test to production: a canary of {CANARY} at revision {canary_at}, which registered anew and answered there, the others with the route {ROUTE} at {rest_at}; the leader, {}, was killed, {removed} removed and {moved} put elsewhere; rolled back at {back_at}, the {} others are exactly as they were, two epochs on, the two are listed as REMOVED and CHANGED_ELSEWHERE, all answer in test again, and {lookups} lookups meanwhile were right.",
             leader.name,
             kept.len()
         ),
     )?;
-    Ok(u64::from(FLEET) - 1)
+    Ok(u64::from(FLEET_SIZE) - 1)
 }
 
 /// The fleet, once it has registered, in the directory.
 async fn import(
     common: &Common,
-    folder: &Path,
-    azure: &Azure,
+    dir: &Path,
+    azure: &EmulatedAzure,
     cluster: &Client,
-    nodes: &Nodes,
+    nodes: &LocalCluster,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
-    for no in 0..FLEET {
-        wait_for("the fleet is connected", async || azure.answers(TEST, &fleet_id(no)).await).await?;
+    for number in 0..FLEET_SIZE {
+        wait_for("the fleet is connected", async || azure.is_reachable(TEST_HUB, &fleet_id(number)).await)
+            .await?;
     }
     let scope = Some(azure.pilot_scope());
     let request = v1::CreateScopeRequest { reason: reason("a fleet"), scope, ..Default::default() };
     cluster.create_scope(request).await?;
-    let file = folder.join("fleet.csv");
-    write_fleet_file(&file, FLEET)?;
+    let file = dir.join("fleet.csv");
+    write_fleet_file(&file, FLEET_SIZE)?;
     let common = Common { endpoints: nodes.addresses(), ..common.clone() };
     let summary = perform(&common, &ImportArgs::of_csv(file), &Acks::default(), screen).await?;
-    check(summary["created"].as_u64() == Some(FLEET.into()), || {
-        format!("{} devices of {PILOT_SCOPE} were created where {FLEET} are due", summary["created"])
+    check(summary["created"].as_u64() == Some(FLEET_SIZE.into()), || {
+        format!("{} devices of {PILOT_SCOPE} were created where {FLEET_SIZE} are due", summary["created"])
     })
 }
 
 /// Writes the migration down and stages it; returns its name.
 async fn stage(cluster: &Client) -> Result<String, Failure> {
     let size = |size| v1::WaveSize { size: Some(size) };
-    let selector = v1::DeviceSelector { hub: TEST.to_owned(), ..Default::default() };
+    let selector = v1::DeviceSelector { hub: TEST_HUB.to_owned(), ..Default::default() };
     let spec = v1::MigrationSpec {
         mode: v1::MigrationMode::CutOver.into(),
         population: Some(Population::Selector(selector)),
-        target: hub(PROD),
+        target: hub(PROD_HUB),
         waves: vec![size(Size::Devices(CANARY)), size(Size::Rest(v1::WaveRest {}))],
         routes: vec![ROUTE.to_owned()],
         ..Default::default()
@@ -191,8 +194,8 @@ async fn stage(cluster: &Client) -> Result<String, Failure> {
     let (_, none) = tokio::sync::mpsc::channel(1);
     cluster.stage_migration(start, none, |_| ()).await?;
     let staged = until(cluster, &name, |migration| migration.phase() == Phase::Staged).await?;
-    check(staged.population == u64::from(FLEET), || {
-        format!("{} of {FLEET} devices were staged", staged.population)
+    check(staged.population == u64::from(FLEET_SIZE), || {
+        format!("{} of {FLEET_SIZE} devices were staged", staged.population)
     })?;
     Ok(name)
 }
@@ -255,7 +258,7 @@ fn steps(
     (canary, rest, back): (u64, u64, u64),
 ) -> Vec<Step<'static>> {
     let there = if waves.get(id) == Some(&0) { canary } else { rest };
-    vec![(there, PROD), (back, TEST)]
+    vec![(there, PROD_HUB), (back, TEST_HUB)]
 }
 
 /// Every device that nobody else changed is as it was, two flips on.
@@ -291,7 +294,7 @@ async fn exceptions(
 ) -> Result<(), Failure> {
     let outcomes = done.outcomes.unwrap_or_default();
     let due = v1::MemberOutcomes {
-        rolled_back: u64::from(FLEET) - 2,
+        rolled_back: u64::from(FLEET_SIZE) - 2,
         removed: 1,
         changed_elsewhere: 1,
         ..Default::default()

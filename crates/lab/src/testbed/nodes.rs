@@ -1,4 +1,4 @@
-//! Three nodes in this process, each on a runtime of its own, so that one can be aborted without the others.
+//! Three in-process nodes. Each has its own runtime, so it can be killed independently.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -11,40 +11,36 @@ use berth_server::health::Serving;
 use berth_server::run::{Injected, Node};
 use tokio::runtime::Runtime;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
-/// Names of the nodes.
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
-/// Worker threads of a node's runtime; Raft has its own besides.
+/// Worker threads per node, in addition to Raft's threads.
 const WORKERS: usize = 2;
-/// Tries to find free ports: another process may take one between the look and the use.
-const PORT_TRIES: u32 = 5;
-/// Time between looks at a state that is waited for.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Another process can take a free port before a node binds it, so startup is retried.
+const START_ATTEMPTS: u32 = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// All nodes.
-pub(crate) struct Nodes {
-    nodes: Vec<DemoNode>,
+pub(crate) struct LocalCluster {
+    nodes: Vec<LocalNode>,
 }
 
-/// One node.
-struct DemoNode {
+struct LocalNode {
     config: Config,
     running: Option<(Runtime, Node)>,
 }
 
-impl Nodes {
-    /// Starts three nodes below `folder`, which find Azure as they are told.
-    pub(crate) async fn start(folder: &Path, azure: &AzureSettings) -> Result<Self, Failure> {
-        let mut tries = 0;
+impl LocalCluster {
+    /// Starts the nodes with their data under `dir`.
+    pub(crate) async fn start(dir: &Path, azure: &AzureSettings) -> Result<Self, Failure> {
+        let mut attempts = 0;
         loop {
-            tries += 1;
-            let mut nodes = Self { nodes: configs(&folder.join(format!("try-{tries}")), azure)? };
+            attempts += 1;
+            let mut nodes = Self { nodes: configure_nodes(&dir.join(format!("try-{attempts}")), azure)? };
             match nodes.start_all().await {
                 Ok(()) => return Ok(nodes),
                 Err(failure) => {
-                    nodes.abandon();
-                    if tries == PORT_TRIES {
+                    nodes.abort();
+                    if attempts == START_ATTEMPTS {
                         return Err(failure);
                     }
                 }
@@ -53,30 +49,30 @@ impl Nodes {
     }
 
     async fn start_all(&mut self) -> Result<(), Failure> {
-        // A node of a bootstrap list waits for its peers, so all have to start at the same time.
-        let starting = self.nodes.iter_mut().map(DemoNode::start);
+        // A bootstrapping node waits for its peers, so all nodes must start concurrently.
+        let starting = self.nodes.iter_mut().map(LocalNode::start);
         futures_util::future::try_join_all(starting).await?;
         Ok(())
     }
 
-    /// Client addresses of all nodes, whether they run or not.
+    /// Returns the client addresses of all nodes, including killed ones.
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.config.listen.to_string()).collect()
     }
 
-    /// Waits until all running nodes serve reads and one leads.
-    pub(crate) async fn settled(&self, cluster: &Client) -> Result<v1::StatusResponse, Failure> {
-        let begin = Instant::now();
+    /// Waits until all running nodes serve reads and the cluster accepts writes.
+    pub(crate) async fn wait_ready(&self, cluster: &Client) -> Result<v1::StatusResponse, Failure> {
+        let started = Instant::now();
         for node in &self.nodes {
             if let Some((_, running)) = &node.running {
                 let mut read = running.health().watch_read();
                 let served =
-                    tokio::time::timeout(PATIENCE, read.wait_for(|serving| *serving == Serving::Yes)).await;
+                    tokio::time::timeout(TIMEOUT, read.wait_for(|serving| *serving == Serving::Yes)).await;
                 if !matches!(served, Ok(Ok(_))) {
                     let name = &node.config.node_name;
                     return Err(Failure::refused(format!(
-                        "node {name} did not serve within {} s",
-                        PATIENCE.as_secs()
+                        "node {name} was not ready within {} s",
+                        TIMEOUT.as_secs()
                     )));
                 }
             }
@@ -86,48 +82,53 @@ impl Nodes {
             if status.serving_writes && status.leader_id != 0 {
                 return Ok(status);
             }
-            if begin.elapsed() > PATIENCE {
-                return Err(Failure::refused(format!("no node led within {} s", PATIENCE.as_secs())));
+            if started.elapsed() > TIMEOUT {
+                return Err(Failure::refused(format!(
+                    "no leader was elected within {} s",
+                    TIMEOUT.as_secs()
+                )));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Position of the node with this client address.
+    /// Returns the index of the node with this client address.
     pub(crate) fn position(&self, address: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.config.listen.to_string() == address)
     }
 
-    /// Kills a node as a crash would: nothing is flushed, told or handed over, and its runtime is gone.
-    pub(crate) async fn kill(&mut self, at: usize) -> Result<(), Failure> {
-        let running = self.nodes.get_mut(at).and_then(|node| node.running.take());
-        let Some((runtime, node)) = running else { return Err(Failure::refused("the node does not run")) };
+    /// Simulates a crash: stops the node and its runtime without a flush or a leadership transfer.
+    pub(crate) async fn kill(&mut self, index: usize) -> Result<(), Failure> {
+        let running = self.nodes.get_mut(index).and_then(|node| node.running.take());
+        let Some((runtime, node)) = running else {
+            return Err(Failure::refused(format!("node {index} is not running")));
+        };
         let halted = runtime.spawn(node.halt()).await;
         runtime.shutdown_background();
         halted.map_err(|e| Failure::refused(format!("the node could not be killed: {e}")))
     }
 
-    /// Opens a killed node again, from its disk, and waits until it serves.
-    pub(crate) async fn reopen(&mut self, at: usize) -> Result<(), Failure> {
-        let Some(node) = self.nodes.get_mut(at) else {
+    /// Restarts a killed node from its data directory.
+    pub(crate) async fn restart(&mut self, index: usize) -> Result<(), Failure> {
+        let Some(node) = self.nodes.get_mut(index) else {
             return Err(Failure::refused("there is no such node"));
         };
         node.start().await
     }
 
-    /// Stops all nodes, each in order: unready, hand over, drain, checkpoint.
+    /// Shuts down all nodes gracefully.
     pub(crate) async fn stop(&mut self) {
         let running = self.nodes.iter_mut().filter_map(|node| node.running.take());
         let stopping = running.map(|(runtime, node)| async move {
-            // A node that breaks off while stopping has nothing left to lose here.
+            // The data is temporary, so a failed shutdown does not matter.
             let _ = runtime.spawn(node.shutdown()).await;
             runtime.shutdown_background();
         });
         futures_util::future::join_all(stopping).await;
     }
 
-    /// Drops all nodes as they are.
-    pub(crate) fn abandon(&mut self) {
+    /// Drops all nodes without a graceful shutdown.
+    pub(crate) fn abort(&mut self) {
         for node in &mut self.nodes {
             if let Some((runtime, node)) = node.running.take() {
                 runtime.shutdown_background();
@@ -137,7 +138,7 @@ impl Nodes {
     }
 }
 
-impl DemoNode {
+impl LocalNode {
     async fn start(&mut self) -> Result<(), Failure> {
         let refused = |problem: String| Failure::refused(format!("cannot start a node: {problem}"));
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -147,7 +148,7 @@ impl DemoNode {
             .build()
             .map_err(|e| refused(e.to_string()))?;
         let starting = runtime.spawn(Node::start(self.config.clone(), Injected::default()));
-        let started = tokio::time::timeout(PATIENCE, starting).await;
+        let started = tokio::time::timeout(TIMEOUT, starting).await;
         let problem = match started {
             Ok(Ok(Ok(node))) => {
                 self.running = Some((runtime, node));
@@ -155,26 +156,27 @@ impl DemoNode {
             }
             Ok(Ok(Err(error))) => error.to_string(),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("it did not start within {} s", PATIENCE.as_secs()),
+            Err(_) => format!("it did not start within {} s", TIMEOUT.as_secs()),
         };
         runtime.shutdown_background();
         Err(refused(problem))
     }
 }
 
-fn configs(folder: &Path, azure: &AzureSettings) -> Result<Vec<DemoNode>, Failure> {
+fn configure_nodes(dir: &Path, azure: &AzureSettings) -> Result<Vec<LocalNode>, Failure> {
     let no_ports = |e: std::io::Error| Failure::refused(format!("cannot find free ports on 127.0.0.1: {e}"));
     let ports = free_addresses(3 * NAMES.len()).map_err(no_ports)?;
-    let of = |node: usize| (ports[3 * node], ports[3 * node + 1], ports[3 * node + 2]);
+    let ports_of = |node: usize| (ports[3 * node], ports[3 * node + 1], ports[3 * node + 2]);
     let named = NAMES.iter().enumerate();
-    let bootstrap = named.map(|(node, name)| format!("{name}={}", of(node).1)).collect::<Vec<_>>().join(",");
+    let bootstrap =
+        named.map(|(node, name)| format!("{name}={}", ports_of(node).1)).collect::<Vec<_>>().join(",");
     NAMES
         .iter()
         .enumerate()
         .map(|(node, name)| {
-            let (client, peer, http) = of(node);
+            let (client, peer, http) = ports_of(node);
             let settings = Settings {
-                data_dir: Some(folder.join(name)),
+                data_dir: Some(dir.join(name)),
                 node_name: Some((*name).to_owned()),
                 listen: Some(client.to_string()),
                 peer_listen: Some(peer.to_string()),
@@ -184,15 +186,15 @@ fn configs(folder: &Path, azure: &AzureSettings) -> Result<Vec<DemoNode>, Failur
                 ..Settings::default()
             };
             let config = Config::from_settings([settings]).map_err(|e| Failure::refused(e.to_string()))?;
-            Ok(DemoNode { config, running: None })
+            Ok(LocalNode { config, running: None })
         })
         .collect()
 }
 
-/// So many addresses that are free now.
+/// Returns `count` loopback addresses that are currently free.
 pub(crate) fn free_addresses(count: usize) -> std::io::Result<Vec<SocketAddr>> {
-    // All are held until all are known, so that none is given twice.
-    let held: Vec<TcpListener> =
+    // Keep all listeners open until the end, so that the ports are distinct.
+    let listeners: Vec<TcpListener> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    held.iter().map(TcpListener::local_addr).collect()
+    listeners.iter().map(TcpListener::local_addr).collect()
 }

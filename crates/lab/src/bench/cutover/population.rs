@@ -1,4 +1,4 @@
-//! Populations of several sizes in one directory, each with two hubs of its own that it goes to and fro between.
+//! The populations that the benchmark moves. Each has its own pair of hubs.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -12,15 +12,14 @@ use berth_commands::screen::Screen;
 
 use super::super::prepare::device_id;
 
-/// The stamps that populations go between.
 const STAMPS: [&str; 2] = ["bench-a", "bench-b"];
 
-/// Devices that are moved together.
+/// Devices that migrate together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Population {
-    /// Their numbers; see [`device_id`].
+    /// Arguments to [`device_id`].
     pub(super) numbers: Range<u64>,
-    /// The hub that they are on, and the one that they go to.
+    /// Source and target hub.
     pub(super) hubs: [String; 2],
 }
 
@@ -29,34 +28,35 @@ impl Population {
         self.numbers.end - self.numbers.start
     }
 
-    /// The same, once they have moved.
-    pub(super) fn moved(&self) -> Self {
+    /// Returns the population with source and target swapped.
+    pub(super) fn reversed(&self) -> Self {
         let [from, to] = &self.hubs;
         Self { numbers: self.numbers.clone(), hubs: [to.clone(), from.clone()] }
     }
 }
 
-/// Populations of these sizes. The largest has the first numbers, so that lookups of so many devices are lookups of it.
-pub(super) fn populations(sizes: &[u64]) -> Vec<Population> {
-    let mut numbered: Vec<usize> = (0..sizes.len()).collect();
-    numbered.sort_by_key(|at| std::cmp::Reverse(sizes.get(*at).copied()));
+/// Creates one population per size. The largest starts at device 0, because the lookup load draws from
+/// `0..n`.
+pub(super) fn from_sizes(sizes: &[u64]) -> Vec<Population> {
+    let mut largest_first: Vec<usize> = (0..sizes.len()).collect();
+    largest_first.sort_by_key(|index| std::cmp::Reverse(sizes.get(*index).copied()));
     let mut populations: Vec<(usize, Population)> = Vec::with_capacity(sizes.len());
     let mut first = 0;
-    for at in numbered {
-        let last = first + sizes.get(at).copied().unwrap_or(0);
-        let hubs = ["a", "b"].map(|side| format!("bench-{}{side}.azure-devices.net", at + 1));
-        populations.push((at, Population { numbers: first..last, hubs }));
+    for index in largest_first {
+        let last = first + sizes.get(index).copied().unwrap_or(0);
+        let hubs = ["a", "b"].map(|side| format!("bench-{}{side}.azure-devices.net", index + 1));
+        populations.push((index, Population { numbers: first..last, hubs }));
         first = last;
     }
-    populations.sort_by_key(|(at, _)| *at);
+    populations.sort_by_key(|(index, _)| *index);
     populations.into_iter().map(|(_, population)| population).collect()
 }
 
-/// Makes hubs and devices; lines a second that were imported.
+/// Creates the hubs and imports the devices. Returns the import rate in lines per second.
 pub(super) async fn prepare(
     common: &Common,
     populations: &[Population],
-    folder: &Path,
+    dir: &Path,
     cluster: &Client,
     screen: &mut Screen,
 ) -> Result<u64, Failure> {
@@ -76,12 +76,12 @@ pub(super) async fn prepare(
         v1::ApplyRequest { reason: "bench".to_owned(), desired: Some(desired), ..Default::default() };
     cluster.apply(request).await?;
 
-    let file = folder.join("devices.csv");
+    let file = dir.join("devices.csv");
     write_file(&file, populations)?;
     let summary = perform(common, &ImportArgs::of_csv(file), &Acks::default(), screen).await?;
-    let all: u64 = populations.iter().map(Population::devices).sum();
-    if summary["created"].as_u64() != Some(all) {
-        return Err(Failure::refused(format!("{} of {all} devices were created", summary["created"])));
+    let total: u64 = populations.iter().map(Population::devices).sum();
+    if summary["created"].as_u64() != Some(total) {
+        return Err(Failure::refused(format!("{} of {total} devices were created", summary["created"])));
     }
     Ok(summary["lines_per_second"].as_u64().unwrap_or(0))
 }
@@ -90,9 +90,9 @@ fn write_file(file: &Path, populations: &[Population]) -> Result<(), Failure> {
     let mut text = "device_id,hub\n".to_owned();
     for population in populations {
         let [hub, _] = &population.hubs;
-        for no in population.numbers.clone() {
-            // Writing to a text does not fail.
-            let _ = writeln!(text, "{},{hub}", device_id(no));
+        for number in population.numbers.clone() {
+            // Writing to a string cannot fail.
+            let _ = writeln!(text, "{},{hub}", device_id(number));
         }
     }
     std::fs::write(file, text).map_err(|e| Failure::file("write", file, &e))
@@ -103,12 +103,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_population_has_the_first_numbers() {
-        let numbers: Vec<_> = populations(&[5, 100, 20]).into_iter().map(|p| p.numbers).collect();
+    fn largest_population_starts_at_zero() {
+        let numbers: Vec<_> = from_sizes(&[5, 100, 20]).into_iter().map(|p| p.numbers).collect();
         assert_eq!(numbers, [120..125, 0..100, 100..120]);
-        let of_two = populations(&[7, 7]);
-        assert_eq!((of_two[0].numbers.clone(), of_two[1].numbers.clone()), (0..7, 7..14));
-        assert_ne!(of_two[0].hubs, of_two[1].hubs);
-        assert_eq!(of_two[0].moved().moved(), of_two[0]);
+        let equal = from_sizes(&[7, 7]);
+        assert_eq!((equal[0].numbers.clone(), equal[1].numbers.clone()), (0..7, 7..14));
+        assert_ne!(equal[0].hubs, equal[1].hubs);
+        assert_eq!(equal[0].reversed().reversed(), equal[0]);
     }
 }

@@ -1,0 +1,82 @@
+//! A gateway in front of the emulator, and IoT Hub service clients that call it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use berth_azure::id::HostName;
+use berth_azure::{CONNECTIONS_PER_HOST, Client, Credential, Endpoints, KeySource, System, Transport, hub};
+use berth_commands::failure::Failure;
+use berth_gateway::config::{AzureSettings, Permission, PolicySettings};
+use berth_gateway::{Config, Gateway, Settings};
+
+use super::{EmulatedAzure, LocalCluster};
+
+pub(crate) const HOST: &str = "gateway.example";
+/// Name of the clients' shared access policy.
+pub(crate) const POLICY: &str = "app";
+/// The policy's key: a public test value, bytes 0 to 31.
+const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+fn start_error(error: &dyn std::fmt::Display) -> Failure {
+    Failure::refused(format!("cannot start a gateway: {error}"))
+}
+
+/// Writes the policy's key to a file for the gateway's configuration.
+pub(crate) fn write_key_file(dir: &Path) -> Result<PathBuf, Failure> {
+    write_file(dir, "app.key", KEY)
+}
+
+fn write_file(dir: &Path, name: &str, text: &str) -> Result<PathBuf, Failure> {
+    let file = dir.join(name);
+    std::fs::write(&file, text).map_err(|e| Failure::file("write", &file, &e))?;
+    Ok(file)
+}
+
+/// Creates a service client that reaches the gateway through `endpoints`.
+pub(crate) fn connect_app(
+    dir: &Path,
+    endpoints: Endpoints,
+    connections: usize,
+) -> Result<hub::Service, Failure> {
+    let text = format!("HostName={HOST};SharedAccessKeyName={POLICY};SharedAccessKey={KEY}");
+    let source = KeySource::File(write_file(dir, "app.txt", &text)?);
+    let credential = Credential::connection_string(source).map_err(|e| start_error(&e))?;
+    let transport = Transport::with_connections(endpoints, connections).map_err(|e| start_error(&e))?;
+    let host = HostName::new(HOST).map_err(|e| start_error(&e))?;
+    Ok(hub::Service::new(Client::new(transport, Arc::new(System::new())), host, credential))
+}
+
+/// Starts an in-process gateway and waits until it is ready. Returns it with a client.
+pub(crate) async fn start(
+    dir: &Path,
+    azure: &EmulatedAzure,
+    nodes: &LocalCluster,
+) -> Result<(Gateway, hub::Service), Failure> {
+    let policy = PolicySettings {
+        permissions: Some(vec![Permission::ServiceConnect]),
+        primary_key: Some(format!("file:{}", write_key_file(dir)?.display())),
+        ..PolicySettings::default()
+    };
+    let azure_settings = azure.settings();
+    let settings = Settings {
+        listen: Some("127.0.0.1:0".to_owned()),
+        http_listen: Some("127.0.0.1:0".to_owned()),
+        endpoints: Some(nodes.addresses()),
+        hosts: Some(vec![HOST.to_owned()]),
+        policies: Some([(POLICY.to_owned(), policy)].into_iter().collect()),
+        azure: AzureSettings {
+            authority_file: azure_settings.authority_file,
+            all_at: azure_settings.all_at,
+            hub_credentials: azure_settings.hub_credentials,
+            ..AzureSettings::default()
+        },
+        ..Settings::default()
+    };
+    let config = Config::from_settings([settings]).map_err(|e| start_error(&e))?;
+    let gateway = Gateway::start(config).await.map_err(|e| start_error(&e))?;
+    gateway.ready().await;
+    let address = HostName::new(&gateway.addresses().calls.to_string()).map_err(|e| start_error(&e))?;
+    let host = HostName::new(HOST).map_err(|e| start_error(&e))?;
+    let app = connect_app(dir, Endpoints::public().plain_at(host, address), CONNECTIONS_PER_HOST)?;
+    Ok((gateway, app))
+}
