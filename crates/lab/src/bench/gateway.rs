@@ -23,6 +23,7 @@ use rcgen::{CertifiedKey, generate_simple_self_signed};
 use tokio::task::JoinSet;
 
 use super::load::Round;
+use super::progress::PhaseProgress;
 use super::report::{BenchReport, latency};
 use super::{ROUND_DURATION, WARM_UP, reconcile, round_to_thousandths};
 use crate::testbed::azure::{FIELD_HUB_1, SMALL_FLEET, device_id};
@@ -92,7 +93,9 @@ async fn measure(
     let mut lookups = Vec::new();
     let mut cpu = 0.0;
     // Each iteration runs five rounds.
-    for _ in 0..(u64::from(args.seconds) / (5 * ROUND_DURATION.as_secs())).max(1) {
+    let total = (u64::from(args.seconds) / (5 * ROUND_DURATION.as_secs())).max(1);
+    let progress = PhaseProgress::new("iterations", total);
+    for _ in 0..total {
         lookups.push(lookup_round(&cluster, ROUND_DURATION).await?);
         single_direct.push(twin_round(&direct, 1, ROUND_DURATION).await?);
         single.push(twin_round(&proxied, 1, ROUND_DURATION).await?);
@@ -100,7 +103,9 @@ async fn measure(
         let before = gateway_cpu_seconds(&process)?;
         concurrent.push(twin_round(&proxied, callers, ROUND_DURATION).await?);
         cpu += gateway_cpu_seconds(&process)? - before;
+        progress.set_rounds(&concurrent);
     }
+    drop(progress);
     drop(process);
     let limits = format!("[limits]\ncalls = {}\n", overload::CONCURRENCY_LIMIT);
     let (_process, app) = start(dir, azure, nodes, overload::CALLERS, &limits).await?;

@@ -3,7 +3,6 @@
 //! It measures how much of the DPS budget Berth uses, and how well the plan predicts the duration. The
 //! emulator's quotas are raised to shorten the run.
 
-use std::cell::Cell;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -11,9 +10,9 @@ use berth_client::{Client, v1};
 use berth_commands::failure::{EXIT_DONE, EXIT_MISSED, EXIT_REFUSED, Failure};
 use berth_commands::import::{Acks, ImportArgs, perform};
 use berth_commands::options::Common;
+use berth_commands::parse;
 use berth_commands::progress::{rate, whole};
 use berth_commands::screen::Screen;
-use berth_commands::{parse, present};
 use clap::Args;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -21,8 +20,10 @@ use v1::MigrationPhase as Phase;
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
 
+use super::progress::PhaseProgress;
 use super::round_to_thousandths;
 use crate::testbed::azure::{FleetConfig, PROD_HUB, TEST_HUB, write_fleet_file};
+use crate::testbed::poll::{Poller, get_unpaused_migration};
 use crate::testbed::{self, EmulatedAzure, LocalCluster, client};
 
 /// Target for the share of the DPS budget that is used while enrollment updates remain.
@@ -91,9 +92,7 @@ async fn measure(
     nodes.wait_ready(&cluster).await?;
     let devices = u64::from(args.devices);
     prepare(common, args, dir, azure, nodes, &cluster, screen).await?;
-    let timeout = WAIT_MAX + Duration::from_secs(devices / 100);
-    wait("the fleet is connected", timeout, async || Ok(azure.connected_devices(TEST_HUB).await? == devices))
-        .await?;
+    wait_connected(azure, TEST_HUB, devices, Duration::from_secs(devices / 100)).await?;
 
     let planned = planned_duration(&cluster).await?;
     if planned < PLANNED_MIN {
@@ -107,26 +106,27 @@ async fn measure(
     let (throttled, started) = (azure.throttled_calls(), Instant::now());
     let request = v1::StartMigrationRequest { reason: reason(), name: name.clone(), ..Default::default() };
     cluster.start_migration(request).await?;
-    let usage = measure_dps_usage(azure, &cluster, &name, devices, started, planned).await?;
-    let without_hub = Cell::new(0);
+    let progress = PhaseProgress::new("devices moved", devices);
+    let read_members = async || {
+        let members = get_unpaused_migration(&cluster, &name).await?.members.unwrap_or_default();
+        progress.set(members.settled);
+        Ok(members)
+    };
+    let usage = measure_dps_usage(azure, &read_members, devices, started, planned).await?;
+    let mut max_disconnected = 0;
     let settled = async || {
         let connected = azure.connected_devices(TEST_HUB).await? + azure.connected_devices(PROD_HUB).await?;
-        without_hub.set(without_hub.get().max(devices.saturating_sub(connected)));
-        Ok(members(&cluster, &name).await?.settled == devices)
+        max_disconnected = devices.saturating_sub(connected).max(max_disconnected);
+        Ok(read_members().await?.settled == devices)
     };
-    wait("all members have settled", planned + WAIT_MAX, settled).await?;
+    poller(planned).until("all members have settled", settled).await?;
+    drop(progress);
     let elapsed = started.elapsed();
     let throttled = azure.throttled_calls() - throttled;
     let request = v1::CompleteMigrationRequest { reason: reason(), name: name.clone(), ..Default::default() };
     cluster.complete_migration(request).await?;
-    let completed = async || Ok(migration(&cluster, &name).await?.phase() == Phase::Completed);
-    wait("the migration is complete", WAIT_MAX, completed).await?;
-    wait(
-        "the fleet is connected",
-        WAIT_MAX,
-        async || Ok(azure.connected_devices(PROD_HUB).await? == devices),
-    )
-    .await?;
+    wait_for_phase(&cluster, &name, Phase::Completed).await?;
+    wait_connected(azure, PROD_HUB, devices, Duration::ZERO).await?;
     let (written, max_per_device) = azure.enrollment_updates().await?;
 
     let allowed = OPERATIONS_PER_MINUTE * f64::from(args.factor) / 60.0;
@@ -143,7 +143,7 @@ async fn measure(
         "dps_operations_per_second": whole(usage.per_second()),
         "dps_operations_per_second_allowed": whole(allowed),
         "share_of_budget": round_to_thousandths(share),
-        "most_without_hub": without_hub.get(),
+        "most_without_hub": max_disconnected,
         "enrollments_written": written,
         "one_enrollment_written_at_most": max_per_device,
         "refused_for_their_number": throttled,
@@ -238,9 +238,7 @@ async fn stage_migration(cluster: &Client, devices: u64) -> Result<String, Failu
     let name = cluster.create_migration(request).await?.migration.unwrap_or_default().name;
     let start = v1::StageMigrationStart { reason: reason(), name: name.clone(), ..Default::default() };
     cluster.stage_migration(start, mpsc::channel(1).1, |_| ()).await?;
-    let staged = async || Ok(migration(cluster, &name).await?.phase() == Phase::Staged);
-    wait("all devices are staged", WAIT_MAX, staged).await?;
-    let population = migration(cluster, &name).await?.population;
+    let population = wait_for_phase(cluster, &name, Phase::Staged).await?.population;
     if population != devices {
         return Err(Failure::refused(format!("{population} of {devices} devices were staged")));
     }
@@ -261,48 +259,39 @@ impl DpsUsage {
 /// Counts DPS operations from the end of the warm-up until nearly all members are instructed.
 async fn measure_dps_usage(
     azure: &EmulatedAzure,
-    cluster: &Client,
-    name: &str,
+    read_members: impl AsyncFn() -> Result<v1::MemberCounts, Failure>,
     devices: u64,
     started: Instant,
     planned: Duration,
 ) -> Result<DpsUsage, Failure> {
     tokio::time::sleep(WARM_UP.saturating_sub(started.elapsed())).await;
     let (before, since) = (azure.dps_operations(), Instant::now());
-    let instructed = async || Ok(members(cluster, name).await?.staged < devices / TAIL_ONE_IN);
-    wait("nearly all members are instructed", planned + WAIT_MAX, instructed).await?;
+    let instructed = async || Ok(read_members().await?.staged < devices / TAIL_ONE_IN);
+    poller(planned).until("nearly all members are instructed", instructed).await?;
     Ok(DpsUsage { operations: azure.dps_operations() - before, elapsed: since.elapsed() })
 }
 
-async fn migration(cluster: &Client, name: &str) -> Result<v1::Migration, Failure> {
-    let request = v1::GetMigrationRequest { name: name.to_owned(), ..Default::default() };
-    let migration = cluster.migration(request).await?.migration.unwrap_or_default();
-    if migration.phase() == Phase::Paused {
-        let why = migration.history.last().map_or("", |change| change.reason.as_str());
-        let phase = present::migration_phase(migration.phase);
-        return Err(Failure::refused(format!("{name} stays {phase}: {why}")));
-    }
-    Ok(migration)
+async fn wait_for_phase(cluster: &Client, name: &str, phase: Phase) -> Result<v1::Migration, Failure> {
+    poller(Duration::ZERO).migration(cluster, name, |migration| migration.phase() == phase).await
 }
 
-async fn members(cluster: &Client, name: &str) -> Result<v1::MemberCounts, Failure> {
-    Ok(migration(cluster, name).await?.members.unwrap_or_default())
-}
-
-async fn wait(
-    what: &str,
-    longest: Duration,
-    mut is_there: impl AsyncFnMut() -> Result<bool, Failure>,
+async fn wait_connected(
+    azure: &EmulatedAzure,
+    hub: &str,
+    devices: u64,
+    expected: Duration,
 ) -> Result<(), Failure> {
-    let started = Instant::now();
-    while !is_there().await? {
-        if started.elapsed() > longest {
-            let seconds = longest.as_secs();
-            return Err(Failure::refused(format!("it is not so after {seconds} s that {what}")));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
+    let progress = PhaseProgress::new("devices connected", devices);
+    let all_connected = async || {
+        let connected = azure.connected_devices(hub).await?;
+        progress.set(connected);
+        Ok(connected == devices)
+    };
+    poller(expected).until("the fleet is connected", all_connected).await
+}
+
+fn poller(expected: Duration) -> Poller {
+    Poller { interval: POLL_INTERVAL, timeout: expected + WAIT_MAX }
 }
 
 fn reason() -> String {

@@ -11,6 +11,7 @@ mod handover;
 mod load;
 mod paced;
 mod prepare;
+mod progress;
 mod raw;
 mod reconcile;
 mod report;
@@ -28,6 +29,7 @@ use clap::{Args, Subcommand};
 
 use echo::{EchoMethod, EchoMode};
 use load::{LoadGenerator, Round};
+use progress::PhaseProgress;
 use report::BenchReport;
 
 const ROUND_DURATION: Duration = Duration::from_secs(2);
@@ -205,12 +207,16 @@ async fn lookup(
         echo.round(WARM_UP).await;
     }
     let (mut rounds, mut echo_rounds) = (Vec::new(), Vec::new());
-    for _ in 0..(load.seconds / ROUND_DURATION.as_secs()).max(1) {
+    let total = (load.seconds / ROUND_DURATION.as_secs()).max(1);
+    let progress = PhaseProgress::new("rounds", total);
+    for _ in 0..total {
         rounds.push(generator.round(ROUND_DURATION).await);
         if let Some((echo, _)) = &echo {
             echo_rounds.push(echo.round(ROUND_DURATION).await);
         }
+        progress.set_rounds(&rounds);
     }
+    drop(progress);
     let name = if batch.is_some() { "batch" } else { "lookup" };
     let report = BenchReport::new(name, &rounds, batch.unwrap_or(1) as u64)
         .with("connections", load.connections)
@@ -242,10 +248,14 @@ async fn assign(common: &Common, args: &AssignBench, screen: &mut Screen) -> Res
     let before = checkpoint_index(&client, &leader).await?;
     let mut checkpoints = std::collections::BTreeSet::from([before]);
     let mut rounds = Vec::new();
-    for _ in 0..(args.seconds / ROUND_DURATION.as_secs()).max(1) {
+    let total = (args.seconds / ROUND_DURATION.as_secs()).max(1);
+    let progress = PhaseProgress::new("rounds", total);
+    for _ in 0..total {
         rounds.push(generator.round(ROUND_DURATION).await);
         checkpoints.insert(checkpoint_index(&client, &leader).await?);
+        progress.set_rounds(&rounds);
     }
+    drop(progress);
     let report = BenchReport::new("assign", &rounds, args.batch as u64)
         .with("connections", connections)
         .with("callers", in_flight * connections)

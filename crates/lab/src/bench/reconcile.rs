@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use super::load::{LoadGenerator, Round};
+use super::progress::PhaseProgress;
 use super::report::BenchReport;
 use super::{ROUND_DURATION, WARM_UP, prepare, raw, work};
 use crate::testbed::azure::{FIELD_HUB_1, FIELD_HUB_2, SMALL_FLEET, device_id, write_field_file};
@@ -98,12 +99,15 @@ async fn measure(
     let mut reports = Reporter::new(args, epochs, nodes).await?;
     let (mut baseline, mut with_reports) = (Vec::new(), Vec::new());
     let (before, started) = (azure.dps_queries(), Instant::now());
+    let progress = PhaseProgress::new("devices reported", devices);
     while reports.next < args.devices {
         baseline.push(lookups.round(ROUND_DURATION).await);
         let (round, reported) = tokio::join!(lookups.round(ROUND_DURATION), reports.round(ROUND_DURATION));
         reported?;
         with_reports.push(round);
+        progress.set(reports.next.into());
     }
+    drop(progress);
     let (queries, seconds) = (azure.dps_queries() - before, started.elapsed().as_secs_f64());
     let allowed = berth_commands::progress::whole(BUDGET_PER_SECOND * (seconds + BURST_SECONDS));
     let findings = reports.findings.lock().clone();

@@ -13,6 +13,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::load::{LoadGenerator, Round};
+use super::progress::PhaseProgress;
 use super::report::{BenchReport, latency};
 use super::work::Workload;
 use super::{ROUND_DURATION, WARM_UP, prepare, print_report, raw, round_to_thousandths, validate_load};
@@ -60,12 +61,16 @@ pub(super) async fn run(common: &Common, args: &ResolveBench, screen: &mut Scree
     let (mut rounds, mut unbatched, mut single_rounds, mut single_unbatched) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let before = resolver.stats();
-    for _ in 0..(args.seconds / ROUND_DURATION.as_secs()).max(1) {
+    let total = (args.seconds / ROUND_DURATION.as_secs()).max(1);
+    let progress = PhaseProgress::new("rounds", total);
+    for _ in 0..total {
         rounds.push(resolve(args.callers, ROUND_DURATION).await);
         unbatched.push(concurrent.round(ROUND_DURATION).await);
         single_rounds.push(resolve(1, ROUND_DURATION / 2).await);
         single_unbatched.push(single.single_caller_round(ROUND_DURATION / 2).await);
+        progress.set_rounds(&rounds);
     }
+    drop(progress);
     let stats = resolver.stats();
     let batch_calls = (stats.shared_calls - before.shared_calls).max(1);
     let (resolver_p50, unbatched_p50) = (latency(&single_rounds, 0.5), latency(&single_unbatched, 0.5));

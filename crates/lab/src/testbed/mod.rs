@@ -3,6 +3,7 @@
 pub(crate) mod azure;
 pub(crate) mod gateway;
 mod nodes;
+pub(crate) mod poll;
 
 use std::path::Path;
 use std::time::Duration;

@@ -11,9 +11,9 @@ use berth_commands::progress::{Progress, rate, whole};
 use berth_commands::screen::Screen;
 use serde_json::{Value, json};
 
-use super::super::report::median;
 use super::migration::{StagingMethod, TimedMigration};
 use super::population::Population;
+use crate::bench::report::median;
 use crate::testbed::{LocalCluster, TIMEOUT};
 
 const FLIPS_PER_CYCLE: u32 = 2;

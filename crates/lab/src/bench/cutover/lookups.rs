@@ -7,17 +7,18 @@ use berth_commands::failure::Failure;
 use berth_commands::progress::{rate, whole};
 use serde_json::{Value, json};
 
-use super::super::load::{LoadGenerator, Round};
-use super::super::paced::PacedLoad;
-use super::super::report::{latency, median};
-use super::super::{ROUND_DURATION, WARM_UP, round_to_thousandths};
 use super::flips::wait_idle;
 use super::migration::{StagingMethod, TimedMigration};
 use super::population::Population;
+use crate::bench::load::{LoadGenerator, Round};
+use crate::bench::paced::PacedLoad;
+use crate::bench::progress::PhaseProgress;
+use crate::bench::report::{latency, median};
+use crate::bench::{ROUND_DURATION, WARM_UP, round_to_thousandths};
 use crate::testbed::LocalCluster;
 
 /// Rounds that measure peak throughput.
-const PEAK_ROUNDS: usize = 3;
+const PEAK_ROUNDS: u64 = 3;
 /// Prefixes of the result keys. `quiet` is the baseline. `settling` lasts from the flip until all members
 /// have settled. `folding` lasts while the migration finalizes its members.
 const PHASES: [&str; 4] = ["quiet", "staging", "settling", "folding"];
@@ -76,9 +77,12 @@ pub(super) async fn measure(
 ) -> Result<LookupImpact, Failure> {
     generator.round(WARM_UP).await;
     let mut rounds = Vec::new();
+    let progress = PhaseProgress::new("rounds", PEAK_ROUNDS);
     for _ in 0..PEAK_ROUNDS {
         rounds.push(generator.round(ROUND_DURATION).await);
+        progress.set_rounds(&rounds);
     }
+    drop(progress);
     let rates: Vec<f64> = rounds.iter().map(|round| rate(round.calls, round.seconds)).collect();
     let max_per_second = median(&rates);
     let per_second = max_per_second / 2.0;
@@ -108,7 +112,8 @@ async fn run_migrations(
     let mut flips = Vec::new();
     let mut population = population.clone();
     let mut timer = PhaseTimer { durations, phase: QUIET, since: Instant::now() };
-    for _ in 0..turns {
+    let progress = PhaseProgress::new("cut-overs under load", turns.into());
+    for turn in 1..=turns {
         tokio::time::sleep(quiet / 2).await;
         timer.enter(STAGING, paced);
         let migration = TimedMigration::create(cluster, &population, StagingMethod::Selected).await?;
@@ -126,6 +131,7 @@ async fn run_migrations(
         timer.enter(QUIET, paced);
         migration.forget().await?;
         population = population.reversed();
+        progress.set(turn.into());
     }
     Ok(flips)
 }

@@ -4,19 +4,18 @@ use std::time::{Duration, Instant};
 
 use berth_client::{Client, STAGE_CHUNK_IDS_MAX, pack_ids, v1};
 use berth_commands::failure::Failure;
-use berth_commands::present;
 use tokio::sync::mpsc;
 use v1::MigrationPhase as Phase;
 use v1::migration_place::Place;
 use v1::migration_spec::Population as PopulationSpec;
 
-use super::super::prepare::device_id;
 use super::population::Population;
+use crate::bench::prepare::device_id;
+use crate::testbed::poll::Poller;
 
 /// Chunks of IDs buffered ahead of the staging stream.
 const CHUNKS_AHEAD: usize = 4;
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const WAIT_MAX: Duration = Duration::from_secs(1_800);
+const POLLER: Poller = Poller { interval: Duration::from_millis(5), timeout: Duration::from_secs(1_800) };
 
 /// How a migration specifies its members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +125,7 @@ impl<'a> TimedMigration<'a> {
             migration.phase() == Phase::Settling
                 && migration.members.as_ref().is_some_and(|members| members.settled == devices)
         };
-        self.wait(is_settled).await.map(drop)
+        POLLER.migration(self.client, &self.name, is_settled).await.map(drop)
     }
 
     /// Waits until the rollback ends, then forgets the migration.
@@ -142,24 +141,7 @@ impl<'a> TimedMigration<'a> {
     }
 
     async fn wait_for_phase(&self, phase: Phase) -> Result<v1::Migration, Failure> {
-        self.wait(|migration| migration.phase() == phase).await
-    }
-
-    async fn wait(&self, is_there: impl Fn(&v1::Migration) -> bool) -> Result<v1::Migration, Failure> {
-        let started = Instant::now();
-        loop {
-            let request = v1::GetMigrationRequest { name: self.name.clone(), ..Default::default() };
-            let migration = self.client.migration(request).await?.migration.unwrap_or_default();
-            if is_there(&migration) {
-                return Ok(migration);
-            }
-            if migration.phase() == Phase::Paused || started.elapsed() > WAIT_MAX {
-                let why = migration.history.last().map_or("", |change| change.reason.as_str());
-                let phase = present::migration_phase(migration.phase);
-                return Err(Failure::refused(format!("{} stays {phase}: {why}", self.name)));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        POLLER.migration(self.client, &self.name, |migration| migration.phase() == phase).await
     }
 }
 

@@ -10,7 +10,7 @@ use berth_commands::import::{Acks, ImportArgs, perform};
 use berth_commands::options::Common;
 use berth_commands::screen::Screen;
 
-use super::super::prepare::device_id;
+use crate::bench::prepare::device_id;
 
 const STAMPS: [&str; 2] = ["bench-a", "bench-b"];
 

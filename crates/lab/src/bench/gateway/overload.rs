@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 
 use super::{DEVICES, device, empty_round, twin_round};
 use crate::bench::load::Round;
+use crate::bench::progress::PhaseProgress;
 use crate::bench::{ROUND_DURATION, round_to_thousandths};
 use crate::testbed::{EmulatedAzure, TIMEOUT};
 
@@ -107,7 +108,10 @@ pub(super) async fn measure(azure: &EmulatedAzure, app: &hub::Service) -> Result
 async fn offer_load(app: &hub::Service, per_second: f64) -> Result<OverloadStats, Failure> {
     let devices = (0..DEVICES).map(device).collect::<Result<Arc<[DeviceId]>, Failure>>()?;
     let (started, next, mut tasks) = (Instant::now(), Arc::new(AtomicU64::new(0)), JoinSet::new());
+    let progress =
+        Arc::new(PhaseProgress::new("overload calls", whole(per_second * LOAD_DURATION.as_secs_f64())));
     for _ in 0..CALLERS {
+        let progress = Arc::clone(&progress);
         let (app, devices, next) = (app.attempts(1), Arc::clone(&devices), Arc::clone(&next));
         let mut stats = OverloadStats { accepted: empty_round()?, shed: 0, end: started + LOAD_DURATION };
         tasks.spawn(async move {
@@ -120,6 +124,7 @@ async fn offer_load(app: &hub::Service, per_second: f64) -> Result<OverloadStats
                 };
                 let due = started + offset;
                 tokio::time::sleep_until(due.into()).await;
+                progress.set(number);
                 match app.twin(device).await {
                     Ok(_) => stats.accepted.record_success(due.elapsed()),
                     Err(error) if is_shed(&error) => stats.shed += 1,
