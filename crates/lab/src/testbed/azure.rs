@@ -30,7 +30,7 @@ pub(crate) const TEST_HUB: &str = "contoso-test-1.azure-devices.net";
 /// Target hub of the fleet's migrations.
 pub(crate) const PROD_HUB: &str = "contoso-prod-1c.azure-devices.net";
 /// The device host name by which DPS links [`PROD_HUB`].
-pub(crate) const PROD_LINK: &str = "contoso-prod-1c.device.azure-devices.net";
+const PROD_LINK: &str = "contoso-prod-1c.device.azure-devices.net";
 pub(crate) const FLEET_SIZE: u32 = 20;
 
 /// The key of every service: a public test value, bytes 0 to 31.

@@ -1,0 +1,36 @@
+//! Runs three migrations and kills the leader during each. Callers use the gateways throughout.
+
+mod evacuation;
+mod handover;
+mod rollback;
+mod support;
+
+use std::path::Path;
+
+use berth_client::Client;
+use berth_commands::failure::Failure;
+use berth_commands::options::Common;
+
+use super::gateway_load::GatewayLoad;
+use super::steps::Steps;
+use crate::testbed::{EmulatedAzure, LocalCluster};
+
+/// Returns the number of devices added to the directory.
+pub(super) async fn run(
+    common: &Common,
+    devices: u64,
+    dir: &Path,
+    azure: &EmulatedAzure,
+    cluster: &Client,
+    nodes: &mut LocalCluster,
+    steps: &mut Steps<'_>,
+) -> Result<u64, Failure> {
+    steps.begin("Start two gateways that route calls to each device's hub");
+    let gateway_load = GatewayLoad::start(dir, azure, nodes).await?;
+    steps.pass_timed()?;
+    let fleet = rollback::run(common, dir, azure, cluster, nodes, &gateway_load, steps).await?;
+    handover::run(azure, cluster, nodes, steps).await?;
+    evacuation::run(devices, cluster, nodes, steps).await?;
+    gateway_load.stop(steps).await?;
+    Ok(fleet)
+}
