@@ -1,26 +1,25 @@
-//! Deliberate breakages of decisions, so that it can be proved that their checkers bite. Only a build with
-//! `--cfg berth_break="core"` has them; which one of them it shows, the environment says, so that one build serves all.
+//! Injects bugs into `decide`, so that `.ci/break-it` can prove that the tests detect them.
+//!
+//! Only builds with `--cfg berth_break="core"` contain the bugs. `BERTH_BREAK` selects one at run time.
 
-/// Whether this build breaks what `name` stands for.
+/// Returns true if the bug `name` is selected.
 #[cfg(berth_break = "core")]
 pub(crate) fn is_broken(name: &str) -> bool {
     std::env::var("BERTH_BREAK").is_ok_and(|broken| broken == name)
 }
 
-/// Whether two replicas that are told the same now decide differently.
+/// Returns true on every third call if the `replicas` bug is selected. This makes `decide` nondeterministic.
 #[cfg(berth_break = "core")]
-pub(crate) fn differs() -> bool {
-    static ASKED: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
-    is_broken("replicas") && ASKED.fetch_add(1, std::sync::atomic::Ordering::Relaxed) % 3 == 1
+pub(crate) fn replica_diverges() -> bool {
+    static CALLS: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
+    is_broken("replicas") && CALLS.fetch_add(1, std::sync::atomic::Ordering::Relaxed) % 3 == 1
 }
 
-/// Never: this build breaks nothing.
 #[cfg(not(berth_break = "core"))]
-pub(crate) const fn differs() -> bool {
+pub(crate) const fn replica_diverges() -> bool {
     false
 }
 
-/// Never: this build breaks nothing.
 #[cfg(not(berth_break = "core"))]
 pub(crate) const fn is_broken(_: &str) -> bool {
     false

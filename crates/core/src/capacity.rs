@@ -1,31 +1,28 @@
-//! How full places are and what they cost.
+//! Usage and cost reports for hubs and stamps.
 
 use crate::{Capacity, Cost, Hub, Seats, Stamp, View};
 
-/// Use, room and cost of one place.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME PlaceReport=CapacityReport
 pub struct PlaceReport {
-    /// Seats taken.
     pub seats: Seats,
-    /// Limits.
     pub capacity: Capacity,
-    /// Seats free until the hard limit; `None` is unlimited.
+    /// Free capacity below the hard limit. `None` means unlimited.
     pub headroom: Option<u64>,
-    /// True where the soft limit is passed.
+    /// True if usage exceeds the soft limit.
     pub over_soft: bool,
-    /// Cost a month in micros of the stamp's currency; zero where no figures are known.
+    /// Monthly cost in millionths of the stamp's currency, or zero if no cost is configured.
     pub cost_micros: u64,
-    /// Cost a device and month in micros; `None` without devices.
+    /// `None` if there are no devices.
     pub cost_per_device_micros: Option<u64>,
 }
 
-/// The report of a stamp.
 pub fn stamp_report(view: &impl View, stamp: &Stamp) -> PlaceReport {
     let seats = view.stamp_seats(stamp.no);
     report(seats, stamp.capacity, stamp.cost.fixed_micros, &stamp.cost)
 }
 
-/// The report of a hub. Its cost is that of its devices; the fixed part belongs to the stamp.
+/// A hub's cost covers only its devices. The fixed cost belongs to the stamp.
 pub fn hub_report(view: &impl View, hub: &Hub) -> PlaceReport {
     let cost = view.topology().stamp(hub.stamp).map(|s| s.cost.clone()).unwrap_or_default();
     report(view.hub_seats(hub.no), hub.capacity, 0, &cost)

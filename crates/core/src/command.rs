@@ -1,4 +1,4 @@
-//! What callers ask for, in the order of the log.
+//! The commands in the replicated log.
 
 use crate::migration::{MigrationSpec, TrafficNote};
 use crate::topology::edit::TopologyEdit;
@@ -7,38 +7,31 @@ use crate::{
     RequestId, Revision, ScopeName, Status, WaveNo,
 };
 
-/// Most devices of one batch command: what one entry of the log may carry.
+/// Maximum devices in one command. This bounds the size of a log entry.
 pub const BATCH_DEVICES_MAX: usize = 10_000;
 
-/// A command with its envelope: who asked, why, and under which identity.
+/// A command with its request metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// Identity of the write; a repeat gets the first outcome. Without one, nothing is remembered.
+    /// Idempotency key. A retry with the same ID returns the first outcome.
     pub request_id: Option<RequestId>,
-    /// Hash of the command's bytes, to tell a repeat from another command under the same ID.
+    /// Hash of the encoded command. Detects reuse of a request ID for a different command.
     pub payload_hash: u128,
-    /// Who asked.
+    /// The user or component that sent the command.
     pub actor: String,
-    /// Why.
     pub reason: String,
-    /// What.
     pub command: Command,
 }
 
 /// A change to the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// Create or change one device.
     Assign(Assign),
-    /// Create or change up to [`BATCH_DEVICES_MAX`] devices: all or nothing, one revision.
+    /// Creates or updates up to [`BATCH_DEVICES_MAX`] devices atomically.
     BatchAssign(Vec<Assign>),
-    /// Remove one device.
     Remove(Remove),
-    /// Change stamps, hubs, scopes and routes: diff and write in one command.
     Topology(TopologyEdit),
-    /// Write down a migration.
     CreateMigration(Box<MigrationSpec>),
-    /// Take a migration a step further.
     Migration(MigrationStep),
     /// Store registration IDs that were read from DPS. Must not be proposed below feature level 2.
     Learn(Learn),
@@ -50,166 +43,150 @@ pub enum Command {
 /// No device is created, and devices of other scopes are not changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Learn {
-    /// The DPS instance.
     pub scope: ScopeName,
     /// Up to [`BATCH_DEVICES_MAX`] devices, each with its registration ID.
     pub devices: Vec<(DeviceId, RegistrationId)>,
 }
 
-/// What must hold for a command to be accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Precondition {
-    /// Nothing.
     #[default]
     None,
-    /// The device is not in the directory.
+    /// The device must not exist.
     Absent,
-    /// The device is in the directory at exactly this epoch.
+    /// The device must exist at this epoch.
     Epoch(Epoch),
 }
 
-/// Create a device, or change the given fields of one; fields left out stay as they are.
+/// Creates or updates a device. Fields that are `None` are not changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assign {
-    /// The device.
     pub device: DeviceId,
-    /// Its hub; left out: unchanged, or none for a new device.
     pub hub: Option<HubName>,
-    /// Its status; left out: `ASSIGNED` once it has a hub, but a disabled device stays disabled.
+    /// Defaults to `ASSIGNED` when the device gets a new hub. A disabled device stays disabled.
     pub status: Option<Status>,
-    /// Its labels, as a whole.
+    /// Replaces all labels.
     pub labels: Option<Labels>,
-    /// Its DPS instance. A device changes its scope only through remove and create.
+    /// Once set, the scope can change only by removing and recreating the device.
     pub scope: Option<ScopeName>,
-    /// Its identity in that scope; left out for a new device: its device ID, where DPS's alphabet allows it.
+    /// Defaults to the device ID, if that is a valid registration ID.
     pub registration: Option<RegistrationId>,
-    /// What must hold.
     pub precondition: Precondition,
-    /// How the mapping comes to be.
     pub origin: Origin,
-    /// Who vouches for it. Where an observer ([`EvidenceSource::observes`]) changes the status of a device that stays on
-    /// its hub, whoever vouched for the hub still does, since the same time.
+    /// If an observer ([`EvidenceSource::is_observer`]) changes only the status, the mapping keeps its
+    /// evidence.
     pub evidence: EvidenceSource,
 }
 
-/// Remove a device from the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remove {
-    /// The device.
     pub device: DeviceId,
-    /// What must hold.
     pub precondition: Precondition,
 }
 
-/// A step of a migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MigrationStep {
-    /// Which one.
     pub migration: MigrationNo,
-    /// Only while this is the revision of its last change.
+    /// If set, the migration must be at this revision.
     pub expected: Option<Revision>,
-    /// What to do.
+    // RENAME verb=action
     pub verb: Verb,
 }
 
-/// What is done with a migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Verb=MigrationAction
 pub enum Verb {
-    /// Choose the members: whoever leads does, where they are selected.
+    /// Enters `STAGING`. If the migration has a selector, the leader then selects the members.
+    // RENAME Open=BeginStaging
     Open,
-    /// Take in members, and keep seats for them.
+    /// Adds members and reserves capacity for them.
     Stage(StageChunk),
-    /// The population is complete.
+    /// Ends staging and fixes the member list.
     Seal,
-    /// Begin with the first wave.
+    /// Releases the first wave.
     Start {
-        /// Whether members of a cut-over may be moved that their provisioning service cannot be told of.
+        /// Start even if Berth cannot make DPS assign some members to their target.
         accepts_no_lever: bool,
     },
-    /// Begin with the next wave, which is this one.
+    /// Releases this wave, which must be the next one.
     Release(WaveNo),
-    /// Begin nothing new.
     Pause,
-    /// Go on.
     Resume,
-    /// Let the members go before anything was moved.
+    /// Ends a migration that has not started.
     Cancel,
-    /// Bring the members back.
     RollBack {
-        /// Whether the source is in force at once for devices that were seen at the target, rather than when they are
-        /// seen at the source again.
+        /// Map arrived members back to the source now, without waiting for them to register there.
         at_once: bool,
     },
-    /// All waves are on their way: what is left is to see them arrive.
+    /// Enters `SETTLING`. All waves must be released.
     Settle,
-    /// End it: from now on it cannot be rolled back.
+    /// Ends the migration. It can no longer be rolled back.
     Complete {
-        /// How many members may be left that Azure does not agree of.
+        /// Maximum number of unsettled members to accept.
         stragglers_max: u64,
     },
-    /// Let the members of a chunk go.
+    /// Records the outcomes of a chunk's members and clears their membership.
+    // RENAME Fold=Finalize
     Fold {
-        /// The chunk: the first that was not folded yet.
+        /// Must be the first chunk that is not finalized.
         chunk: ChunkNo,
-        /// Whether, rolling back, those that have not returned are let go too.
+        /// During a rollback, also finalize members that have not returned.
         leaves_stragglers: bool,
     },
-    /// All members are let go: give their seats back.
+    /// Releases the reservations and enters a terminal phase. All chunks must be finalized.
     Finish,
-    /// Forget the last chunk of an ended migration, or all of one without chunks.
+    /// Deletes the last chunk of an ended migration, or the migration itself if no chunk remains.
     Forget,
-    /// Note how far members are.
+    // RENAME Note=UpdateMembers
     Note(MemberNotes),
-    /// Note how far an endpoint of Traffic Manager is.
+    /// Records the progress of a Traffic Manager step.
     Traffic(TrafficNote),
-    /// Keep the command's reason with the history: something that people should know of it.
+    /// Adds the proposal's reason to the history.
     Remark,
 }
 
-/// Members to take in. They have one source and one target.
+/// Members to add. They share one source and one target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StageChunk {
-    /// The next chunk's number: the chunks so far.
+    /// Must equal the number of chunks staged so far.
     pub chunk: ChunkNo,
-    /// The hub that all of them are on.
     pub source: HubName,
-    /// The hub that they go to.
     pub target: HubName,
-    /// Up to [`BATCH_DEVICES_MAX`] devices, each with its wave.
+    /// Up to [`BATCH_DEVICES_MAX`] devices.
     pub members: Vec<(DeviceId, WaveNo)>,
 }
 
-/// How far members are. Those that are elsewhere, or at another epoch, by the time this is decided are passed over.
+/// Records one event for many members. Devices that left the migration or changed epoch are skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME MemberNotes=MemberUpdate
 pub struct MemberNotes {
-    /// What was done or seen.
     pub event: MemberEvent,
-    /// Who vouches for it.
     pub evidence: EvidenceSource,
-    /// Up to [`BATCH_DEVICES_MAX`] members, each with the epoch of its mapping.
+    /// Up to [`BATCH_DEVICES_MAX`] members, each with its expected epoch.
     pub members: Vec<(DeviceId, Epoch)>,
 }
 
-/// What was done with a member, or seen of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum MemberEvent {
-    /// DPS is about to be told the target.
+    /// Berth is about to point the enrollment at the target.
+    // RENAME Told=Instructed
     Told = 0,
-    /// DPS was told the source again.
+    /// The enrollment points at the source again, or was never updated.
+    // RENAME Untold=Uninstructed
     Untold = 1,
-    /// It was seen at the target.
+    /// The device registered at the target.
     Arrived = 2,
-    /// It was seen at the source again.
+    /// The device registered at the source again.
     Returned = 3,
-    /// Azure agrees with the hub in force.
+    /// Azure confirms the mapped hub.
+    // RENAME Agreed=Settled
     Agreed = 4,
-    /// It was seen registered at the hub in force, where the directory did not know that it was.
+    /// The device is registered at its mapped hub, but its status was not `ASSIGNED`.
     Online = 5,
 }
 
 impl MemberEvent {
-    /// The event numbered `byte`, where there is one.
     pub fn from_byte(byte: u8) -> Option<Self> {
         [Self::Told, Self::Untold, Self::Arrived, Self::Returned, Self::Agreed, Self::Online]
             .into_iter()

@@ -1,4 +1,4 @@
-//! What an accepted command writes.
+//! The result of [`crate::decide`].
 
 use crate::migration::MigrationChange;
 use crate::{
@@ -6,47 +6,38 @@ use crate::{
     ScopeNo, StampNo, TopologyChange,
 };
 
-/// What became of a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// Accepted: write the delta, take the revision, answer the outcome.
-    Accepted {
-        /// The answer.
-        outcome: Outcome,
-        /// What to write.
-        delta: Box<Delta>,
-    },
-    /// A repeat: answer the first outcome, write nothing, take no revision.
+    /// The caller writes the delta and advances the revision.
+    Accepted { outcome: Outcome, delta: Box<Delta> },
+    /// A retry, with its first outcome. The state and the revision do not change.
     Repeated(Outcome),
-    /// Refused: write nothing, take no revision.
+    /// The state and the revision do not change.
+    // RENAME Refused=Rejected
     Refused(Rejection),
 }
 
-/// Rows and counters to write, all at one revision. Lists are in a fixed order; each key stands at most once.
+/// The writes of one revision, in a deterministic order.
+///
+/// A `None` value deletes its key. An `i64` is added to a counter.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Delta {
-    /// Mappings to put, or to drop where `None`.
     pub devices: Vec<(DeviceId, Option<Mapping>)>,
-    /// Explicit registrations to put, or to drop where `None`.
+    /// Index entries for explicit registration IDs.
     pub registrations: Vec<(ScopeNo, RegistrationId, Option<DeviceId>)>,
-    /// Change of devices per hub; a stamp changes by the sum over its hubs.
+    /// A stamp's device count changes by the sum over its hubs.
     pub hub_devices: Vec<(HubNo, i64)>,
-    /// Change of reservations per hub.
     pub hub_reserved: Vec<(HubNo, i64)>,
-    /// Change of reservations per stamp.
     pub stamp_reserved: Vec<(StampNo, i64)>,
-    /// Change of devices per scope.
     pub scope_devices: Vec<(ScopeNo, i64)>,
-    /// Label sets to intern, or to drop where `None`.
     pub label_sets: Vec<(LabelSetNo, Option<Labels>)>,
-    /// Change of devices per label set, the empty one left out.
+    /// Excludes the empty label set.
     pub label_set_devices: Vec<(LabelSetNo, i64)>,
-    /// Topology objects to write.
     pub topology: Vec<TopologyChange>,
-    /// Migrations to write, in this order.
+    /// Must be applied in order.
     pub migrations: Vec<MigrationChange>,
-    /// The reply to remember.
     pub reply: Option<(RequestId, Reply)>,
-    /// The reply to forget.
+    /// The reply to evict.
+    // RENAME forget=evicted_reply
     pub forget: Option<RequestId>,
 }

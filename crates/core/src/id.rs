@@ -1,26 +1,26 @@
-//! Typed, validated identifiers. A value of one of these types is legal by construction.
+//! Identifier types. Each is validated on construction.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// Longest piece of a refused value that an error repeats, in characters.
-const SHOWN_CHARS_MAX: usize = 64;
+/// Maximum characters of an invalid value that an error includes.
+const ERROR_CHARS_MAX: usize = 64;
 
-/// Why a text is not a legal identifier.
+/// An invalid identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} `{value}` {problem}")]
 pub struct IdError {
-    /// What it was meant to be, in words: `device ID`.
+    /// The expected kind of identifier, such as `device ID`.
     pub kind: &'static str,
-    /// The refused text, shortened to 64 characters.
+    /// The invalid text, truncated to 64 characters.
     pub value: String,
-    /// What is wrong and what is allowed.
+    /// The rule that the value violates.
     pub problem: String,
 }
 
 impl IdError {
     pub(crate) fn new(kind: &'static str, value: &str, problem: impl Into<String>) -> Self {
-        let mut shown: String = value.chars().take(SHOWN_CHARS_MAX).collect();
+        let mut shown: String = value.chars().take(ERROR_CHARS_MAX).collect();
         if shown.len() < value.len() {
             shown.push('…');
         }
@@ -28,11 +28,10 @@ impl IdError {
     }
 }
 
-/// The bytes that an identifier may have: a table, as every ID of every lookup is checked.
+/// The allowed bytes. This is a table for speed, because every lookup validates its IDs.
 struct Alphabet([bool; 256]);
 
 impl Alphabet {
-    /// Letters and digits, and these.
     const fn alphanumeric_and(others: &[u8]) -> Self {
         let mut allowed = [false; 256];
         let mut byte = 0;
@@ -53,15 +52,14 @@ impl Alphabet {
     }
 }
 
-/// The shape of one kind of identifier.
-struct Shape {
+struct IdFormat {
     kind: &'static str,
     length_max: usize,
     alphabet: Alphabet,
-    allowed_words: &'static str,
+    alphabet_description: &'static str,
 }
 
-impl Shape {
+impl IdFormat {
     fn check(&self, text: &str) -> Result<(), IdError> {
         if text.is_empty() {
             return Err(IdError::new(
@@ -77,8 +75,9 @@ impl Shape {
         match text.bytes().position(|b| !self.alphabet.has(b)) {
             None => Ok(()),
             Some(at) => {
-                let found = text.get(at..).and_then(|rest| rest.chars().next()).unwrap_or('\u{fffd}');
-                let problem = format!("has {found:?} at byte {at}; allowed are {}", self.allowed_words);
+                let character = text.get(at..).and_then(|rest| rest.chars().next()).unwrap_or('\u{fffd}');
+                let problem =
+                    format!("has {character:?} at byte {at}; allowed are {}", self.alphabet_description);
                 Err(IdError::new(self.kind, text, problem))
             }
         }
@@ -92,16 +91,11 @@ macro_rules! text_id {
         pub struct $name($inner);
 
         impl $name {
-            /// Checks and wraps `text`.
-            ///
-            /// # Errors
-            /// [`IdError`] says which character or length is not allowed.
             pub fn parse(text: &str) -> Result<Self, IdError> {
                 let parse: fn(&str) -> Result<$inner, IdError> = $parse;
                 parse(text).map(Self)
             }
 
-            /// The text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -123,57 +117,61 @@ macro_rules! text_id {
     };
 }
 
-static DEVICE: Shape = Shape {
+static DEVICE: IdFormat = IdFormat {
     kind: "device ID",
     length_max: 128,
     alphabet: Alphabet::alphanumeric_and(b"-.+%_#*?!(),=@$':;"),
-    allowed_words: "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' : ;",
+    alphabet_description: "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' : ;",
 };
-static REGISTRATION: Shape = Shape {
+static REGISTRATION: IdFormat = IdFormat {
     kind: "registration ID",
     length_max: 128,
     alphabet: Alphabet::alphanumeric_and(b"-._:"),
-    allowed_words: "ASCII letters, digits and - . _ :",
+    alphabet_description: "ASCII letters, digits and - . _ :",
 };
-static HUB: Shape = Shape {
+static HUB: IdFormat = IdFormat {
     kind: "hub name",
     length_max: 128,
     alphabet: Alphabet::alphanumeric_and(b"-."),
-    allowed_words: "ASCII letters, digits, - and .",
+    alphabet_description: "ASCII letters, digits, - and .",
 };
-static STAMP: Shape = Shape {
+static STAMP: IdFormat = IdFormat {
     kind: "stamp name",
     length_max: 63,
     alphabet: Alphabet::alphanumeric_and(b"-._"),
-    allowed_words: "ASCII letters, digits and - . _",
+    alphabet_description: "ASCII letters, digits and - . _",
 };
-static SCOPE: Shape = Shape {
+static SCOPE: IdFormat = IdFormat {
     kind: "ID scope",
     length_max: 32,
     alphabet: Alphabet::alphanumeric_and(b""),
-    allowed_words: "ASCII letters and digits",
+    alphabet_description: "ASCII letters and digits",
 };
-static ROUTE: Shape = Shape {
+static ROUTE: IdFormat = IdFormat {
     kind: "route key",
     length_max: 253,
     alphabet: Alphabet::alphanumeric_and(b"!#$%&()*+,-./:;=?@[]_~"),
-    allowed_words: "printable ASCII without space, quotes, \\ < > { } | ^",
+    alphabet_description: "printable ASCII without space, quotes, \\ < > { } | ^",
 };
-static ARM: Shape = Shape {
+static ARM: IdFormat = IdFormat {
     kind: "name in Azure Resource Manager",
     length_max: 260,
     alphabet: Alphabet::alphanumeric_and(b"-_.()"),
-    allowed_words: "ASCII letters, digits and - _ . ( )",
+    alphabet_description: "ASCII letters, digits and - _ . ( )",
 };
 
 text_id! {
-    /// ID of a device in its hub's identity registry: case-sensitive, 1 to 128 characters of the hub's alphabet
-    /// (Azure: iot-hub-devguide-identity-registry; `:` and `;` are accepted in practice).
+    /// A device's ID in its hub's identity registry. Case-sensitive, 1 to 128 characters.
+    ///
+    /// The alphabet follows Azure's iot-hub-devguide-identity-registry, plus `:` and `;`, which hubs accept
+    /// in practice.
     DeviceId(Box<str>), |text| DEVICE.check(text).map(|()| text.into())
 }
 text_id! {
-    /// ID of a registration in DPS: 1 to 128 characters of DPS's alphabet, the last one alphanumeric or `-`
-    /// (Azure: concepts-service). Case-insensitive: kept as first written, compared by [`RegistrationId::folded`].
+    /// A device's ID in DPS: 1 to 128 characters, ending in a letter, a digit or `-` (Azure:
+    /// concepts-service).
+    ///
+    /// The value keeps its case, but DPS ignores case. Compare with [`RegistrationId::same_as`].
     RegistrationId(Box<str>), |text| {
         REGISTRATION.check(text)?;
         match text.bytes().last() {
@@ -183,11 +181,11 @@ text_id! {
     }
 }
 text_id! {
-    /// Host name of an IoT hub, lower-cased: DNS names compare without case.
+    /// Host name of an IoT hub, converted to lower case.
     HubName(Arc<str>), |text| {
         HUB.check(text)?;
-        let part_is_legal = |part: &str| !part.is_empty() && part.len() <= 63 && !part.starts_with('-') && !part.ends_with('-');
-        if !text.split('.').all(part_is_legal) {
+        let is_valid_label = |part: &str| !part.is_empty() && part.len() <= 63 && !part.starts_with('-') && !part.ends_with('-');
+        if !text.split('.').all(is_valid_label) {
             let problem = "is not a host name: parts between dots need 1 to 63 characters and neither start nor end with -";
             return Err(IdError::new("hub name", text, problem));
         }
@@ -195,20 +193,19 @@ text_id! {
     }
 }
 text_id! {
-    /// Name of a deployment stamp: 1 to 63 characters, case-sensitive.
     StampName(Arc<str>), |text| STAMP.check(text).map(|()| text.into())
 }
 text_id! {
-    /// ID scope of a DPS instance, such as `0ne00112233`.
     ScopeName(Arc<str>), |text| SCOPE.check(text).map(|()| text.into())
 }
 text_id! {
-    /// Key of a route: a host or a tenant, lower-cased, 1 to 253 characters.
     RouteKey(Arc<str>), |text| ROUTE.check(text).map(|()| text.to_ascii_lowercase().into())
 }
 text_id! {
-    /// A name in a path of Azure Resource Manager: a subscription, a resource group, a profile, an endpoint. 1 to 260
-    /// characters, the last of which is no dot (Azure Resource Manager, naming rules). Kept as written; compared without case.
+    /// The name of a subscription, resource group, profile or endpoint in Azure Resource Manager.
+    ///
+    /// It has 1 to 260 characters and does not end in a dot. The value keeps its case, but Azure ignores
+    /// case.
     ArmName(Box<str>), |text| {
         ARM.check(text)?;
         match text.ends_with('.') {
@@ -219,43 +216,37 @@ text_id! {
 }
 
 impl ArmName {
-    /// True where `other` names the same.
+    /// Compares case-insensitively.
     pub fn same_as(&self, other: &str) -> bool {
         self.0.eq_ignore_ascii_case(other)
     }
 }
 
 impl RegistrationId {
-    /// The form by which registration IDs compare: ASCII lower case.
+    // RENAME folded=to_lowercase
     pub fn folded(&self) -> String {
         self.0.to_ascii_lowercase()
     }
 
-    /// True where `other` names the same registration.
+    /// Compares case-insensitively.
     pub fn same_as(&self, other: &str) -> bool {
         self.0.eq_ignore_ascii_case(other)
     }
 }
 
-/// A device ID that is not kept: what a lookup needs.
+/// A borrowed [`DeviceId`], which lets lookups avoid an allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceIdRef<'a>(&'a str);
 
 impl<'a> DeviceIdRef<'a> {
-    /// Checks `text` as [`DeviceId::parse`] does.
-    ///
-    /// # Errors
-    /// [`IdError`] says which character or length is not allowed.
     pub fn parse(text: &'a str) -> Result<Self, IdError> {
         DEVICE.check(text).map(|()| Self(text))
     }
 
-    /// The text.
     pub fn as_str(self) -> &'a str {
         self.0
     }
 
-    /// The text's bytes, each an ASCII character.
     pub fn as_bytes(self) -> &'a [u8] {
         self.0.as_bytes()
     }
@@ -268,28 +259,25 @@ impl<'a> From<&'a DeviceId> for DeviceIdRef<'a> {
 }
 
 impl From<&RegistrationId> for DeviceId {
-    /// What DPS calls a device at its hub unless an enrollment says otherwise; its alphabet is the narrower one.
+    /// Returns the default device ID of a registration. Every registration ID is a valid device ID.
     fn from(id: &RegistrationId) -> Self {
         Self(id.0.clone())
     }
 }
 
 impl DeviceId {
-    /// This ID as a registration ID, where DPS's narrower alphabet allows it.
+    /// Returns `None` if this ID is not a valid registration ID.
     pub fn as_registration(&self) -> Option<RegistrationId> {
         RegistrationId::parse(&self.0).ok()
     }
 }
 
-/// Identity of a write, chosen by the caller: a UUIDv7, so that it carries the time it was made.
+/// The idempotency key of a write, chosen by the caller. It is a UUIDv7, so it contains its creation time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId([u8; 16]);
 
 impl RequestId {
-    /// Checks that `bytes` are a UUID of version 7 and RFC 9562's variant.
-    ///
-    /// # Errors
-    /// [`IdError`] where another version or variant is found.
+    /// Checks that `bytes` are an RFC 9562 UUID of version 7.
     pub fn from_bytes(bytes: [u8; 16]) -> Result<Self, IdError> {
         if bytes[6] >> 4 != 7 || bytes[8] >> 6 != 0b10 {
             let value = Self(bytes).to_string();

@@ -1,10 +1,10 @@
-//! What is allowed, and what changes?
+//! Berth's data model and decision logic.
 //!
-//! The pure core of Berth: typed identifiers, the topology of stamps and hubs, mappings, commands, and the one
-//! door by which state changes, [`decide`]. Nothing here knows a clock, randomness, I/O, threads or unordered
-//! iteration: every replica that decides the same command on the same state computes the same [`Decision`].
+//! [`decide`] takes a [`View`] of the directory and a [`Proposal`]. It returns the writes to apply, or a
+//! [`Rejection`].
 //!
-//! Refusals are values ([`Rejection`]); there is no error path in `decide`.
+//! This crate uses no clock, randomness, I/O, threads or unordered iteration. Every replica therefore
+//! computes the same [`Decision`] for the same command and state.
 
 pub mod allocation;
 mod broken;

@@ -1,4 +1,4 @@
-//! Azure's limits that Berth reckons with, and the share of them that is its own.
+//! Azure's quotas, and the share of them that Berth may use.
 
 use std::collections::BTreeMap;
 
@@ -12,20 +12,19 @@ pub const DPS_REGISTRATIONS_PER_MINUTE: u64 = 1_000;
 pub const HUB_DEVICES_MAX: u64 = 1_000_000;
 /// Maximum enrollments per bulk call. Berth assumes that the call counts as one operation; Azure does not document it.
 pub const DPS_BULK_ENROLLMENTS_MAX: u64 = 10;
-/// Messages that a hub keeps at most for a device that is away (IoT Hub, quotas and throttling).
+/// Maximum queued cloud-to-device messages per device (IoT Hub, quotas and throttling).
 pub const QUEUED_MESSAGES_MAX: u64 = 50;
-/// Registry operations of one hub a minute and unit, in tiers F1 to S2 (IoT Hub, quotas and throttling).
+/// Per hub unit, in all tiers except B3 and S3 (IoT Hub, quotas and throttling).
 const REGISTRY_OPERATIONS_PER_MINUTE: u64 = 100;
-/// The same in tiers B3 and S3.
+/// Per hub unit, in tiers B3 and S3.
 const REGISTRY_OPERATIONS_PER_MINUTE_TIER_3: u64 = 5_000;
-/// New connections of one hub a second, in tiers F1, B1 and S1, however few units it has (IoT Hub, quotas and
-/// throttling).
+/// Per hub, in tiers F1, B1 and S1 (IoT Hub, quotas and throttling).
 const CONNECTIONS_PER_SECOND_MIN: u64 = 100;
-/// The same a unit, where that is more.
+/// Per hub unit, in tiers F1, B1 and S1.
 const CONNECTIONS_PER_SECOND: u64 = 12;
-/// The same a unit in tiers B2 and S2.
+/// Per hub unit, in tiers B2 and S2.
 const CONNECTIONS_PER_SECOND_TIER_2: u64 = 120;
-/// The same a unit in tiers B3 and S3.
+/// Per hub unit, in tiers B3 and S3.
 const CONNECTIONS_PER_SECOND_TIER_3: u64 = 6_000;
 
 /// Quotas that differ from Azure's documented values.
@@ -79,7 +78,8 @@ impl QuotaConfig {
     }
 }
 
-/// Registry operations a minute that a hub allows for each of its units; one of unknown tier counts as the smallest.
+/// Returns the registry operations per minute of one hub unit. An unknown tier counts as the lowest.
+// RENAME registry_of_unit=unit_registry_limit
 pub fn registry_of_unit(hub: &Hub) -> u64 {
     match hub.tier {
         Tier::B3 | Tier::S3 => REGISTRY_OPERATIONS_PER_MINUTE_TIER_3,
@@ -87,12 +87,14 @@ pub fn registry_of_unit(hub: &Hub) -> u64 {
     }
 }
 
-/// Registry operations a minute that a hub allows.
+/// Returns a hub's registry operations per minute.
+// RENAME registry_of_hub=hub_registry_limit
 pub fn registry_of_hub(hub: &Hub) -> u64 {
     registry_of_unit(hub) * units_of_hub(hub)
 }
 
-/// New connections a second that a hub allows; one of unknown tier counts as the smallest.
+/// Returns a hub's new connections per second. An unknown tier counts as the lowest.
+// RENAME connections_of_hub=hub_connection_limit
 pub fn connections_of_hub(hub: &Hub) -> u64 {
     let units = units_of_hub(hub);
     match hub.tier {
@@ -104,7 +106,8 @@ pub fn connections_of_hub(hub: &Hub) -> u64 {
     }
 }
 
-/// Units of a hub; where none are told it has one.
+/// Returns a hub's units, or 1 if they are not configured.
+// RENAME units_of_hub=hub_units
 pub fn units_of_hub(hub: &Hub) -> u64 {
     u64::from(hub.units.max(1))
 }

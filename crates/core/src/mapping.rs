@@ -1,68 +1,60 @@
-//! The fact that Berth exists for: which hub a device is on.
+//! The mapping of a device to its hub.
 
 use crate::migration::Member;
 use crate::{DeviceId, Epoch, HubNo, LabelSetNo, RegistrationId, Revision, ScopeNo, Timestamp};
 
-/// Where a device stands with its hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Status {
     /// Enrolled, never registered.
     Unassigned = 0,
-    /// DPS says assigning, or Berth placed it and it has not registered yet.
+    /// DPS is assigning the device, or Berth placed it and it has not registered yet.
     Enrolling = 1,
-    /// On its hub.
     Assigned = 2,
-    /// Its identity is disabled at the hub.
+    /// The identity is disabled at the hub.
     Disabled = 3,
-    /// Its registration failed.
+    /// The registration failed.
     Failed = 4,
 }
 
 impl Status {
-    /// Whether the device is not known to have registered; one that is disabled may have.
+    /// Returns true if the device is not known to have registered. A disabled device may have registered.
     pub fn awaits_registration(self) -> bool {
         matches!(self, Self::Unassigned | Self::Enrolling | Self::Failed)
     }
 }
 
-/// How a mapping came to be.
+/// The kind of operation that set a mapping's hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Origin {
-    /// From an export file.
     Imported = 0,
-    /// By an operator, or by Berth's own placement.
+    /// Set by an operator or by Berth's placement.
     Placed = 1,
-    /// Taken over from DPS.
+    /// Copied from DPS.
     Adopted = 2,
-    /// By a migration.
     Migrated = 3,
 }
 
-/// Who vouches for a mapping.
+/// The source of the information in a mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum EvidenceSource {
-    /// An import file.
     Import = 0,
-    /// A DPS answer.
     Dps = 1,
-    /// A gateway's report.
+    /// A report that Azure confirmed.
     Gateway = 2,
     /// The allocation hook.
     Hook = 3,
-    /// A person or program through the API.
+    /// An API caller.
     Operator = 4,
 }
 
 macro_rules! from_byte {
     ($name:ident: $($variant:ident = $byte:literal),+) => {
         impl $name {
-            /// Every value, in order.
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
 
-            /// The value numbered `byte`, where there is one.
             pub fn from_byte(byte: u8) -> Option<Self> {
                 match byte {
                     $($byte => Some(Self::$variant),)+
@@ -77,30 +69,29 @@ from_byte!(Origin: Imported = 0, Placed = 1, Adopted = 2, Migrated = 3);
 from_byte!(EvidenceSource: Import = 0, Dps = 1, Gateway = 2, Hook = 3, Operator = 4);
 
 impl EvidenceSource {
-    /// Whether it tells what it saw, rather than decides where a device belongs.
+    /// Returns true if the source observes where a device is, and does not decide where it belongs.
+    // RENAME observes=is_observer
     pub fn observes(self) -> bool {
         matches!(self, Self::Dps | Self::Gateway)
     }
 }
 
-/// Evidence of a mapping: who put the device on its hub and when, to the second. A status that was observed there leaves
-/// it as it was, since it says nothing of the hub.
+/// The source and time of a hub assignment. An observed status change does not update it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Evidence {
-    /// Who vouches.
     pub source: EvidenceSource,
-    /// When the command was stamped, in whole seconds.
+    /// The command's timestamp, truncated to seconds.
     pub at: Timestamp,
 }
 
-/// The DPS identity of a device. Only devices in a scope have one.
+/// The stored form of a registration ID. Only devices in a scope have one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Registration {
-    /// No registration ID: no scope, or an ID that DPS's alphabet cannot say.
+    /// The device has no scope, or its registration ID is unknown.
     None,
-    /// Equal to the device ID up to ASCII case; needs no row of its own.
+    /// Equal to the device ID, ignoring ASCII case. Needs no row in the registration table.
     SameAsDevice,
-    /// Another one, with a row in the registration table.
+    /// Different from the device ID. Has a row in the registration table.
     Explicit(RegistrationId),
 }
 
@@ -110,7 +101,8 @@ impl Registration {
         if id.same_as(device.as_str()) { Self::SameAsDevice } else { Self::Explicit(id.clone()) }
     }
 
-    /// The registration ID of the device whose this is.
+    /// Returns the registration ID of `device`, which must own this value.
+    // RENAME of=resolve
     pub fn of(&self, device: &DeviceId) -> Option<RegistrationId> {
         match self {
             Self::None => None,
@@ -120,28 +112,22 @@ impl Registration {
     }
 }
 
-/// Device → hub, with all that a lookup answers.
+/// The directory's record of one device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mapping {
-    /// The hub whose seat the device holds, whatever its status.
+    /// The device counts against this hub's capacity, whatever its status.
     pub hub: Option<HubNo>,
-    /// Where it stands.
     pub status: Status,
-    /// Fence: +1 per change of hub or status.
+    /// Increases by one with each change of hub or status.
     pub epoch: Epoch,
-    /// Revision of the last change of anything in this row.
+    /// Revision of the last change.
     pub revision: Revision,
-    /// How it came to be.
     pub origin: Origin,
-    /// Who vouches for it.
     pub evidence: Evidence,
-    /// The DPS instance it belongs to.
     pub scope: Option<ScopeNo>,
-    /// Its identity there.
     pub registration: Registration,
-    /// Its interned labels.
     pub labels: LabelSetNo,
-    /// The migration that it is in.
+    /// Set while the device is in a migration.
     pub member: Option<Member>,
 }
 

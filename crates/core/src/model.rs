@@ -1,4 +1,4 @@
-//! The directory as plain maps: the model that every other [`View`] is compared with.
+//! A reference implementation of [`View`]. Tests compare other implementations with it.
 
 use std::collections::BTreeMap;
 
@@ -9,42 +9,31 @@ use crate::{
     StampNo, Timestamp, Topology, View, decide,
 };
 
-/// A directory in memory, slow and simple.
+/// A simple, slow in-memory directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Model {
     /// Revision of the last accepted command.
     pub revision: Revision,
-    /// Mappings, as their rows are: [`View::device`] tells what is in force.
+    /// Stored mappings. [`View::device`] returns the effective ones.
     pub devices: BTreeMap<DeviceId, Mapping>,
     /// Explicit registrations by scope and lower-cased ID.
     pub registrations: BTreeMap<(ScopeNo, String), DeviceId>,
-    /// Stamps, hubs, scopes, routes.
     pub topology: Topology,
-    /// Devices per hub.
     pub hub_devices: BTreeMap<HubNo, u64>,
-    /// Reservations per hub.
     pub hub_reserved: BTreeMap<HubNo, u64>,
-    /// Reservations per stamp.
     pub stamp_reserved: BTreeMap<StampNo, u64>,
-    /// Migrations.
     pub migrations: Migrations,
-    /// Chunks of their members.
     pub chunks: BTreeMap<(MigrationNo, ChunkNo), Chunk>,
-    /// How members left, where that is not what usually becomes of them.
+    /// Only outcomes that are exceptions to the migration's default.
     pub member_outcomes: BTreeMap<(MigrationNo, DeviceId), MemberOutcome>,
-    /// Devices per scope.
     pub scope_devices: BTreeMap<ScopeNo, u64>,
-    /// Interned label sets.
     pub label_sets: BTreeMap<LabelSetNo, Labels>,
-    /// Devices per label set.
     pub label_set_devices: BTreeMap<LabelSetNo, u64>,
-    /// Replies by request.
     pub replies: BTreeMap<RequestId, Reply>,
-    /// Newest time among forgotten request IDs.
+    /// The newest timestamp among evicted request IDs.
+    // RENAME forgotten_until=evicted_until
     pub forgotten_until: Option<Timestamp>,
-    /// How many replies to remember.
     pub replies_max: u64,
-    /// Active feature level.
     pub feature_level: u32,
     empty: Labels,
 }
@@ -56,7 +45,6 @@ impl Default for Model {
 }
 
 impl Model {
-    /// An empty directory that remembers `replies_max` replies.
     pub fn with_replies_max(replies_max: u64) -> Self {
         Self {
             feature_level: crate::FEATURE_LEVEL,
@@ -80,10 +68,7 @@ impl Model {
         }
     }
 
-    /// Decides and applies one proposal.
-    ///
-    /// # Errors
-    /// The [`Rejection`], where it is refused; nothing has changed then.
+    /// Decides and applies one proposal. A rejection changes nothing.
     pub fn propose(&mut self, proposal: &Proposal, now: Timestamp) -> Result<Outcome, Rejection> {
         let revision = self.revision.next();
         match decide(self, proposal, revision, now) {
@@ -104,11 +89,11 @@ impl Model {
         for (scope, id, device) in &delta.registrations {
             put(&mut self.registrations, (*scope, id.folded()), device.clone());
         }
-        delta.hub_devices.iter().for_each(|&(no, by)| add(&mut self.hub_devices, no, by));
-        delta.hub_reserved.iter().for_each(|&(no, by)| add(&mut self.hub_reserved, no, by));
-        delta.stamp_reserved.iter().for_each(|&(no, by)| add(&mut self.stamp_reserved, no, by));
-        delta.scope_devices.iter().for_each(|&(no, by)| add(&mut self.scope_devices, no, by));
-        delta.label_set_devices.iter().for_each(|&(no, by)| add(&mut self.label_set_devices, no, by));
+        delta.hub_devices.iter().for_each(|&(no, change)| add(&mut self.hub_devices, no, change));
+        delta.hub_reserved.iter().for_each(|&(no, change)| add(&mut self.hub_reserved, no, change));
+        delta.stamp_reserved.iter().for_each(|&(no, change)| add(&mut self.stamp_reserved, no, change));
+        delta.scope_devices.iter().for_each(|&(no, change)| add(&mut self.scope_devices, no, change));
+        delta.label_set_devices.iter().for_each(|&(no, change)| add(&mut self.label_set_devices, no, change));
         for (no, labels) in &delta.label_sets {
             put(&mut self.label_sets, *no, labels.clone());
         }
@@ -141,9 +126,9 @@ fn put<K: Ord, T>(map: &mut BTreeMap<K, T>, key: K, value: Option<T>) {
     };
 }
 
-fn add<K: Ord + Copy>(counts: &mut BTreeMap<K, u64>, key: K, by: i64) {
+fn add<K: Ord + Copy>(counts: &mut BTreeMap<K, u64>, key: K, change: i64) {
     let count = counts.entry(key).or_default();
-    *count = count.saturating_add_signed(by);
+    *count = count.saturating_add_signed(change);
     if *count == 0 {
         counts.remove(&key);
     }
@@ -172,8 +157,8 @@ impl View for Model {
             return Some(device.clone());
         }
         let implied = |m: &Mapping| m.scope == Some(scope) && m.registration == Registration::SameAsDevice;
-        let found = self.devices.iter().find(|(device, m)| implied(m) && id.same_as(device.as_str()));
-        found.map(|(device, _)| device.clone())
+        let entry = self.devices.iter().find(|(device, m)| implied(m) && id.same_as(device.as_str()));
+        entry.map(|(device, _)| device.clone())
     }
 
     fn topology(&self) -> &Topology {

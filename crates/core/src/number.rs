@@ -1,4 +1,4 @@
-//! Counted things: revisions, epochs, times and the internal numbers of topology objects.
+//! Numeric newtypes: revisions, epochs, timestamps and object numbers.
 
 use std::fmt;
 
@@ -17,16 +17,18 @@ macro_rules! number {
 }
 
 number! {
-    /// Position of an accepted command in the history of the whole directory: dense, strictly increasing from 1.
-    /// Zero is the empty directory. Fits 48 bits.
+    /// Sequence number of an accepted command. Starts at 1, has no gaps and fits in 48 bits. The empty
+    /// directory is at 0.
     Revision(u64)
 }
 number! {
-    /// Fence of one mapping. A row starts at the revision that created it; each change of hub or status adds 1.
+    /// Version of one mapping. Starts at the revision that created it and grows by 1 with each change of hub
+    /// or status.
     Epoch(u64)
 }
 number! {
-    /// Milliseconds since the Unix epoch, stamped by the leader into the log; never read from a clock while applying.
+    /// Milliseconds since the Unix epoch. The leader writes it to the log, so applying an entry never reads a
+    /// clock.
     Timestamp(u64)
 }
 number! {
@@ -55,7 +57,6 @@ number! {
 }
 
 impl Revision {
-    /// The revision after this one.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -63,7 +64,6 @@ impl Revision {
 }
 
 impl Epoch {
-    /// The epoch after one effective change.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -71,12 +71,11 @@ impl Epoch {
 }
 
 impl Timestamp {
-    /// Whole seconds since the Unix epoch, as rows keep them; saturates in 2106.
+    /// Returns whole seconds since the Unix epoch, as stored in rows. Saturates in 2106.
     pub fn seconds(self) -> u32 {
         u32::try_from(self.0 / 1_000).unwrap_or(u32::MAX)
     }
 
-    /// The time of whole `seconds` since the Unix epoch.
     pub fn from_seconds(seconds: u32) -> Self {
         Self(u64::from(seconds) * 1_000)
     }

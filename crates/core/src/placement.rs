@@ -1,11 +1,10 @@
-//! Where newcomers fit: a pure ranking of hubs by state, labels, capacity and headroom.
+//! Ranks the hubs that can accept new devices.
 
 use crate::{HubNo, Labels, ObjectKind, Rejection, ScopeName, StampNo, View};
 
-/// What newcomers need.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PlacementRequest {
-    /// How many seats.
+    /// Number of devices to place.
     pub seats: u64,
     /// Labels that the stamp must have.
     pub stamp_labels: Labels,
@@ -13,23 +12,19 @@ pub struct PlacementRequest {
     pub scope: Option<ScopeName>,
 }
 
-/// A hub with room.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Suggestion {
-    /// The hub.
     pub hub: HubNo,
-    /// Its stamp.
     pub stamp: StampNo,
-    /// Seats free until the nearest hard limit of hub or stamp; `None` is unlimited.
+    /// Free capacity below the hard limits of both hub and stamp. `None` means unlimited.
     pub headroom: Option<u64>,
-    /// True where the newcomers would pass a soft limit of hub or stamp.
+    /// True if the placement would exceed a soft limit of the hub or stamp.
     pub over_soft: bool,
 }
 
-/// Hubs that can take the newcomers, best first: within soft limits before beyond them, then by headroom, then by name.
+/// Returns the eligible hubs, best first. Fails if the scope is unknown.
 ///
-/// # Errors
-/// [`Rejection::Unknown`] where the scope is not known.
+/// Hubs within their soft limits come first. Ties go to the most headroom, then the name.
 pub fn suggest(view: &impl View, request: &PlacementRequest) -> Result<Vec<Suggestion>, Rejection> {
     let topology = view.topology();
     let scope = match &request.scope {
@@ -39,7 +34,7 @@ pub fn suggest(view: &impl View, request: &PlacementRequest) -> Result<Vec<Sugge
             None => return Err(Rejection::Unknown { kind: ObjectKind::Scope, name: name.to_string() }),
         },
     };
-    let mut found: Vec<Suggestion> = topology
+    let mut suggestions: Vec<Suggestion> = topology
         .hubs()
         .filter(|hub| topology.takes_newcomers(hub) && scope.is_none_or(|s| s.linked_hubs.contains(&hub.no)))
         .filter_map(|hub| {
@@ -50,15 +45,15 @@ pub fn suggest(view: &impl View, request: &PlacementRequest) -> Result<Vec<Sugge
             let at_hub = view.hub_seats(hub.no).taken();
             let at_stamp = view.stamp_seats(stamp.no).taken();
             let free = |limit: Option<u64>, taken: u64| limit.map(|limit| limit.saturating_sub(taken));
-            let least = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
-            let headroom = least(free(hub.capacity.hard, at_hub), free(stamp.capacity.hard, at_stamp));
-            let soft = least(free(hub.capacity.soft, at_hub), free(stamp.capacity.soft, at_stamp));
+            let min_limit = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
+            let headroom = min_limit(free(hub.capacity.hard, at_hub), free(stamp.capacity.hard, at_stamp));
+            let soft = min_limit(free(hub.capacity.soft, at_hub), free(stamp.capacity.soft, at_stamp));
             let fits = headroom.is_none_or(|seats| seats >= request.seats);
             let over_soft = soft.is_some_and(|seats| seats < request.seats);
             fits.then_some(Suggestion { hub: hub.no, stamp: stamp.no, headroom, over_soft })
         })
         .collect();
-    // Stable: hubs come by name, and stay so among equals.
-    found.sort_by_key(|s| (s.over_soft, std::cmp::Reverse(s.headroom.unwrap_or(u64::MAX))));
-    Ok(found)
+    // The sort is stable, so ties stay in name order.
+    suggestions.sort_by_key(|s| (s.over_soft, std::cmp::Reverse(s.headroom.unwrap_or(u64::MAX))));
+    Ok(suggestions)
 }

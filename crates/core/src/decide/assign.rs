@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::Decided;
+use super::DecideResult;
 use super::ledger::{Ledger, bump, nonzero};
-use crate::broken::{differs, is_broken};
+use crate::broken::{is_broken, replica_diverges};
 use crate::migration::MemberOutcome;
 use crate::{
     Assign, BATCH_DEVICES_MAX, DEVICE_TWINS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
@@ -12,29 +12,29 @@ use crate::{
     Registration, RegistrationId, Rejection, Remove, Revision, ScopeNo, SoftLimit, Status, Timestamp, View,
 };
 
-/// Most label sets: numbers are 16 bits, and 0 is the empty set.
+/// Label set numbers have 16 bits. Number 0 is the empty set.
 const LABEL_SETS_MAX: usize = 65_536;
 
-/// One device.
-pub(super) fn one(view: &impl View, assign: &Assign, revision: Revision, now: Timestamp) -> Decided {
-    let mut plan = Plan::new(view, revision, now);
-    let change = plan.add(assign)?;
-    let (delta, over_soft) = plan.finish()?;
-    let (epoch, created, moved) = (change.epoch, change.kind == Kind::Created, change.kind <= Kind::Moved);
+pub(super) fn one(view: &impl View, assign: &Assign, revision: Revision, now: Timestamp) -> DecideResult {
+    let mut pending = AssignBatch::new(view, revision, now);
+    let change = pending.add(assign)?;
+    let (delta, over_soft) = pending.finish()?;
+    let (epoch, created, moved) =
+        (change.epoch, change.kind == ChangeKind::Created, change.kind <= ChangeKind::Moved);
     Ok((Outcome::Assigned { revision, epoch, created, moved, over_soft }, delta))
 }
 
-/// Many devices, all or nothing.
-pub(super) fn batch(view: &impl View, batch: &[Assign], revision: Revision, now: Timestamp) -> Decided {
+/// Assigns all devices, or none if any item is rejected.
+pub(super) fn batch(view: &impl View, batch: &[Assign], revision: Revision, now: Timestamp) -> DecideResult {
     if batch.is_empty() || batch.len() > BATCH_DEVICES_MAX {
         return Err(Rejection::BatchSize { count: batch.len() as u64, max: BATCH_DEVICES_MAX as u64 });
     }
-    let mut items = duplicates(view, batch);
-    let mut plan = Plan::new(view, revision, now);
-    plan.devices.reserve(batch.len());
+    let mut items = find_duplicates(view, batch);
+    let mut pending = AssignBatch::new(view, revision, now);
+    pending.devices.reserve(batch.len());
     let mut counts = [0u32; 4];
     for (index, assign) in (0u32..).zip(batch) {
-        match plan.add(assign) {
+        match pending.add(assign) {
             Ok(change) => counts[change.kind as usize] += 1,
             Err(rejection) => items.push(ItemRejection { index, rejection }),
         }
@@ -44,58 +44,59 @@ pub(super) fn batch(view: &impl View, batch: &[Assign], revision: Revision, now:
         items.dedup_by_key(|item| item.index);
         return Err(Rejection::Batch { items });
     }
-    let (delta, over_soft) = plan.finish()?;
+    let (delta, over_soft) = pending.finish()?;
     let [created, moved, touched, unchanged] = counts;
     Ok((Outcome::BatchAssigned { revision, created, moved, touched, unchanged, over_soft }, delta))
 }
 
-/// Remove one device.
-pub(super) fn remove(view: &impl View, remove: &Remove, revision: Revision) -> Decided {
-    let held = view.device(&remove.device);
-    check_precondition(&remove.device, remove.precondition, held.as_ref())?;
-    let Some(held) = held else {
+pub(super) fn remove(view: &impl View, remove: &Remove, revision: Revision) -> DecideResult {
+    let current = view.device(&remove.device);
+    check_precondition(&remove.device, remove.precondition, current.as_ref())?;
+    let Some(current) = current else {
         return Err(Rejection::DeviceUnknown { device: remove.device.to_string() });
     };
     let mut delta = Delta { devices: vec![(remove.device.clone(), None)], ..Delta::default() };
     let mut ledger = Ledger::new(view, revision);
-    if let Some(hub) = held.hub {
+    if let Some(hub) = current.hub {
         ledger.seat(hub, -1);
-        if let Some(member) = &held.member {
+        if let Some(member) = &current.member {
             ledger.leave(&remove.device, member, hub, MemberOutcome::Removed);
         }
     }
     ledger.close(&mut delta);
-    if let Some(scope) = held.scope {
+    if let Some(scope) = current.scope {
         delta.scope_devices.push((scope, -1));
-        if let Registration::Explicit(id) = held.registration {
+        if let Registration::Explicit(id) = current.registration {
             delta.registrations.push((scope, id, None));
         }
     }
-    if held.labels != LabelSetNo::EMPTY {
-        delta.label_set_devices.push((held.labels, -1));
-        if view.label_set_devices(held.labels) <= 1 {
-            delta.label_sets.push((held.labels, None));
+    if current.labels != LabelSetNo::EMPTY {
+        delta.label_set_devices.push((current.labels, -1));
+        if view.label_set_devices(current.labels) <= 1 {
+            delta.label_sets.push((current.labels, None));
         }
     }
-    Ok((Outcome::Removed { revision, epoch: held.epoch }, delta))
+    Ok((Outcome::Removed { revision, epoch: current.epoch }, delta))
 }
 
-/// How much of a device an assignment changes, from most to least.
+/// Ordered from the largest change to the smallest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum ChangeKind {
     Created = 0,
+    /// The hub or status changed.
     Moved = 1,
+    /// Only the labels, scope or registration ID changed.
     Touched = 2,
     Unchanged = 3,
 }
 
-struct Change {
+struct DeviceChange {
     epoch: Epoch,
-    kind: Kind,
+    kind: ChangeKind,
 }
 
-/// The effects of the items so far. An item that is refused adds nothing.
-struct Plan<'v, V> {
+/// Accumulates the effects of a command's assignments. A rejected item adds nothing.
+struct AssignBatch<'v, V> {
     view: &'v V,
     revision: Revision,
     now: Timestamp,
@@ -104,19 +105,19 @@ struct Plan<'v, V> {
     ledger: Ledger<'v, V>,
     scope_devices: BTreeMap<ScopeNo, i64>,
     label_devices: BTreeMap<LabelSetNo, i64>,
-    /// Sets that this command interns.
+    /// Label sets that this command interns.
     new_sets: BTreeMap<Labels, LabelSetNo>,
-    /// Numbers free for them, fetched in doubling portions, since finding them may mean a walk over those in use.
+    /// Unused label set numbers. Finding them may need a scan, so each fetch doubles the count.
     free_sets: Vec<LabelSetNo>,
-    /// Why no set is interned any more: found once, since it means a walk over all of them.
+    /// Cached rejection for a full label set table. Building it scans all sets.
     sets_full: Option<Rejection>,
-    /// Registrations that this command claims.
+    /// Registration IDs that this command claims, in lower case.
     claims: BTreeMap<(ScopeNo, String), DeviceId>,
-    /// The hub of the item before, since most batches name few hubs.
+    /// Caches the previous item's hub, because most batches name few hubs.
     last_hub: Option<(HubName, HubNo)>,
 }
 
-impl<'v, V: View> Plan<'v, V> {
+impl<'v, V: View> AssignBatch<'v, V> {
     fn new(view: &'v V, revision: Revision, now: Timestamp) -> Self {
         Self {
             view,
@@ -135,53 +136,55 @@ impl<'v, V: View> Plan<'v, V> {
         }
     }
 
-    /// Checks one item and, where it stands, adds its effects.
-    fn add(&mut self, assign: &Assign) -> Result<Change, Rejection> {
-        let held = self.view.device(&assign.device);
-        check_precondition(&assign.device, assign.precondition, held.as_ref())?;
-        if held.is_none() && self.view.device_twins(&assign.device) >= DEVICE_TWINS_MAX {
-            return Err(too_many_twins(&assign.device));
+    /// Validates one assignment and adds its effects.
+    fn add(&mut self, assign: &Assign) -> Result<DeviceChange, Rejection> {
+        let current = self.view.device(&assign.device);
+        check_precondition(&assign.device, assign.precondition, current.as_ref())?;
+        if current.is_none() && self.view.device_twins(&assign.device) >= DEVICE_TWINS_MAX {
+            return Err(too_many_case_variants(&assign.device));
         }
         let hub = match &assign.hub {
             Some(name) => Some(self.hub_no(name)?),
-            None => held.as_ref().and_then(|m| m.hub),
+            None => current.as_ref().and_then(|m| m.hub),
         };
-        let arrives = hub.filter(|&hub| held.as_ref().and_then(|m| m.hub) != Some(hub));
-        if let Some(hub) = arrives {
+        let new_hub = hub.filter(|&hub| current.as_ref().and_then(|m| m.hub) != Some(hub));
+        if let Some(hub) = new_hub {
             check_open(self.view, hub)?;
         }
-        let status = wanted_status(assign.status, held.as_ref(), hub);
+        let status = resolve_status(assign.status, current.as_ref(), hub);
         if status == Status::Assigned && hub.is_none() {
             return Err(Rejection::HubRequired { device: assign.device.to_string() });
         }
-        let (scope, registration) = self.identity(assign, held.as_ref())?;
+        let (scope, registration) = self.resolve_identity(assign, current.as_ref())?;
         let labels = match &assign.labels {
-            None => held.as_ref().map_or(LabelSetNo::EMPTY, |m| m.labels),
+            None => current.as_ref().map_or(LabelSetNo::EMPTY, |m| m.labels),
             Some(labels) => self.label_set(labels)?,
         };
 
-        let kind = match &held {
-            None => Kind::Created,
-            Some(m) if m.hub != hub || m.status != status => Kind::Moved,
+        let kind = match &current {
+            None => ChangeKind::Created,
+            Some(m) if m.hub != hub || m.status != status => ChangeKind::Moved,
             Some(m) if m.scope != scope || m.registration != registration || m.labels != labels => {
-                Kind::Touched
+                ChangeKind::Touched
             }
-            Some(_) => Kind::Unchanged,
+            Some(_) => ChangeKind::Unchanged,
         };
-        let stamped = Evidence { source: assign.evidence, at: Timestamp::from_seconds(self.now.seconds()) };
-        let (epoch, origin, evidence) = match (&held, kind) {
-            // Stamped anew, an old word on the hub would pass for the observer's, which the next answer may undo.
-            (Some(m), Kind::Moved) if m.hub == hub && assign.evidence.observes() => {
+        let new_evidence =
+            Evidence { source: assign.evidence, at: Timestamp::from_seconds(self.now.seconds()) };
+        let (epoch, origin, evidence) = match (&current, kind) {
+            // An observed status says nothing about the hub. Keep the evidence, or a stale DPS response could
+            // later override an operator's assignment.
+            (Some(m), ChangeKind::Moved) if m.hub == hub && assign.evidence.observes() => {
                 (m.epoch.next(), m.origin, m.evidence)
             }
-            (Some(m), Kind::Moved) => (m.epoch.next(), assign.origin, stamped),
+            (Some(m), ChangeKind::Moved) => (m.epoch.next(), assign.origin, new_evidence),
             (Some(m), _) => (m.epoch, m.origin, m.evidence),
-            (None, _) if differs() => (Epoch(self.revision.0), Origin::Placed, stamped),
-            (None, _) => (Epoch(self.revision.0), assign.origin, stamped),
+            (None, _) if replica_diverges() => (Epoch(self.revision.0), Origin::Placed, new_evidence),
+            (None, _) => (Epoch(self.revision.0), assign.origin, new_evidence),
         };
-        if kind != Kind::Unchanged {
-            if let Some((held, was_on)) = held.as_ref().and_then(|m| Some((m, m.hub?))) {
-                self.leave_migration(assign, held, was_on, hub);
+        if kind != ChangeKind::Unchanged {
+            if let Some((current, old_hub)) = current.as_ref().and_then(|m| Some((m, m.hub?))) {
+                self.leave_migration(assign, current, old_hub, hub);
             }
             let mapping = Mapping {
                 hub,
@@ -195,40 +198,40 @@ impl<'v, V: View> Plan<'v, V> {
                 labels,
                 member: None,
             };
-            self.write(&assign.device, held.as_ref(), mapping);
+            self.write(&assign.device, current.as_ref(), mapping);
         }
-        Ok(Change { epoch, kind })
+        Ok(DeviceChange { epoch, kind })
     }
 
-    /// A member that anything else changes is a member no longer.
-    fn leave_migration(&mut self, assign: &Assign, held: &Mapping, was_on: HubNo, hub: Option<HubNo>) {
-        let Some(member) = &held.member else { return };
-        let is_third = hub.is_some_and(|hub| hub != member.source && hub != member.target);
-        let outcome = if is_third && assign.evidence.observes() {
+    /// Removes the device from its migration, if any. Every change by an assignment ends the membership.
+    fn leave_migration(&mut self, assign: &Assign, current: &Mapping, old_hub: HubNo, hub: Option<HubNo>) {
+        let Some(member) = &current.member else { return };
+        let is_third_hub = hub.is_some_and(|hub| hub != member.source && hub != member.target);
+        let outcome = if is_third_hub && assign.evidence.observes() {
             MemberOutcome::Diverted
         } else {
             MemberOutcome::ChangedElsewhere
         };
-        self.ledger.leave(&assign.device, member, was_on, outcome);
+        self.ledger.leave(&assign.device, member, old_hub, outcome);
     }
 
-    /// Adds the row and all that hangs on it.
-    fn write(&mut self, device: &DeviceId, held: Option<&Mapping>, mapping: Mapping) {
-        let before = held.and_then(|m| m.hub);
+    /// Adds the row and updates the counters and the registration index.
+    fn write(&mut self, device: &DeviceId, current: Option<&Mapping>, mapping: Mapping) {
+        let before = current.and_then(|m| m.hub);
         if before != mapping.hub {
             before.into_iter().for_each(|hub| self.ledger.seat(hub, -1));
             mapping.hub.into_iter().for_each(|hub| self.ledger.seat(hub, 1));
         }
-        let labels_before = held.map_or(LabelSetNo::EMPTY, |m| m.labels);
+        let labels_before = current.map_or(LabelSetNo::EMPTY, |m| m.labels);
         if labels_before != mapping.labels {
             bump(&mut self.label_devices, labels_before, -1);
             bump(&mut self.label_devices, mapping.labels, 1);
         }
         if let Some(scope) = mapping.scope {
-            if held.and_then(|m| m.scope).is_none() {
+            if current.and_then(|m| m.scope).is_none() {
                 bump(&mut self.scope_devices, scope, 1);
             }
-            let registered_before = held.map_or(&Registration::None, |m| &m.registration);
+            let registered_before = current.map_or(&Registration::None, |m| &m.registration);
             if *registered_before != mapping.registration {
                 if let Registration::Explicit(old) = registered_before {
                     self.registrations.push((scope, old.clone(), None));
@@ -255,31 +258,31 @@ impl<'v, V: View> Plan<'v, V> {
         Ok(hub.no)
     }
 
-    /// The scope and registration the device will have.
-    fn identity(
+    /// Returns the scope and registration that the device will have.
+    fn resolve_identity(
         &self,
         assign: &Assign,
-        held: Option<&Mapping>,
+        current: Option<&Mapping>,
     ) -> Result<(Option<ScopeNo>, Registration), Rejection> {
         let device = &assign.device;
-        let held_scope = held.and_then(|m| m.scope);
-        let asked = match &assign.scope {
+        let current_scope = current.and_then(|m| m.scope);
+        let requested = match &assign.scope {
             None => None,
             Some(name) => match self.view.topology().scope_named(name) {
                 Some(scope) => Some(scope.no),
                 None => return Err(Rejection::Unknown { kind: ObjectKind::Scope, name: name.to_string() }),
             },
         };
-        if let (Some(held), Some(asked)) = (held_scope, asked)
-            && held != asked
+        if let (Some(current), Some(requested)) = (current_scope, requested)
+            && current != requested
         {
             return Err(Rejection::ScopeConflict {
                 device: device.to_string(),
-                held: self.scope_name(held),
-                asked: self.scope_name(asked),
+                held: self.scope_name(current),
+                asked: self.scope_name(requested),
             });
         }
-        let Some(scope) = held_scope.or(asked) else {
+        let Some(scope) = current_scope.or(requested) else {
             return match assign.registration {
                 Some(_) => Err(Rejection::ScopeRequired { device: device.to_string() }),
                 None => Ok((None, Registration::None)),
@@ -287,13 +290,13 @@ impl<'v, V: View> Plan<'v, V> {
         };
         let registration = match &assign.registration {
             Some(id) => Registration::new(device, id),
-            None => match held.filter(|m| m.scope.is_some()) {
+            None => match current.filter(|m| m.scope.is_some()) {
                 Some(m) => m.registration.clone(),
                 None if device.as_registration().is_some() => Registration::SameAsDevice,
                 None => Registration::None,
             },
         };
-        let unchanged = held.is_some_and(|m| m.scope == Some(scope) && m.registration == registration);
+        let unchanged = current.is_some_and(|m| m.scope == Some(scope) && m.registration == registration);
         if !unchanged && let Some(id) = registration.of(device) {
             let holder = self.view.registration(scope, &id).filter(|holder| holder != device);
             let holder =
@@ -318,7 +321,7 @@ impl<'v, V: View> Plan<'v, V> {
         self.view.topology().scope(no).map_or_else(|| no.to_string(), |s| s.name.to_string())
     }
 
-    /// The number of `labels`, interned now where they are new.
+    /// Returns the number of `labels`, and interns them if they are new.
     fn label_set(&mut self, labels: &Labels) -> Result<LabelSetNo, Rejection> {
         if let Some(no) = self.view.label_set_no(labels).or_else(|| self.new_sets.get(labels).copied()) {
             return Ok(no);
@@ -340,26 +343,26 @@ impl<'v, V: View> Plan<'v, V> {
         }
     }
 
-    /// Names the key that has the most values, since that is the one to use less.
-    fn label_sets_full(&self, asked: &Labels) -> Rejection {
+    /// Builds a rejection that names the label key with the most distinct values.
+    fn label_sets_full(&self, requested: &Labels) -> Rejection {
         let mut values: BTreeMap<&str, BTreeMap<&str, ()>> = BTreeMap::new();
         let known =
             (1..LABEL_SETS_MAX).filter_map(|no| self.view.label_set(LabelSetNo(u16::try_from(no).ok()?)));
-        for (key, value) in known.chain(self.new_sets.keys()).chain([asked]).flat_map(Labels::iter) {
+        for (key, value) in known.chain(self.new_sets.keys()).chain([requested]).flat_map(Labels::iter) {
             values.entry(key).or_default().insert(value, ());
         }
-        let most = values.iter().max_by_key(|(_, values)| values.len());
+        let largest = values.iter().max_by_key(|(_, values)| values.len());
         let (key, values) =
-            most.map_or((String::new(), 0), |(key, values)| ((*key).to_owned(), values.len() as u64));
+            largest.map_or((String::new(), 0), |(key, values)| ((*key).to_owned(), values.len() as u64));
         Rejection::LabelSetsFull { key, values }
     }
 
-    /// Checks capacities over the whole command and closes the delta.
+    /// Checks capacity for the whole command and builds the delta.
     fn finish(self) -> Result<(Delta, Vec<SoftLimit>), Rejection> {
         let over_soft = self.ledger.check_capacity(false)?;
         let mut delta = Delta {
             devices: self.devices,
-            registrations: settled(self.registrations),
+            registrations: deletes_first(self.registrations),
             scope_devices: nonzero(self.scope_devices),
             label_set_devices: nonzero(self.label_devices),
             ..Delta::default()
@@ -367,7 +370,7 @@ impl<'v, V: View> Plan<'v, V> {
         self.ledger.close(&mut delta);
         delta.label_set_devices.retain(|(no, _)| *no != LabelSetNo::EMPTY);
         for (labels, no) in self.new_sets {
-            // A set named only by items that were refused or taken back is not interned.
+            // Intern only the sets that a device uses.
             let used = delta.label_set_devices.binary_search_by_key(&no, |(used, _)| *used);
             if used.is_ok() {
                 delta.label_sets.push((no, Some(labels)));
@@ -383,7 +386,7 @@ impl<'v, V: View> Plan<'v, V> {
     }
 }
 
-/// A newcomer needs an active hub in an active stamp.
+/// Checks that the hub and its stamp are both active.
 pub(super) fn check_open(view: &impl View, hub: HubNo) -> Result<(), Rejection> {
     let topology = view.topology();
     let Some(hub) = topology.hub(hub) else { return Ok(()) };
@@ -403,9 +406,9 @@ pub(super) fn check_open(view: &impl View, hub: HubNo) -> Result<(), Rejection> 
 fn check_precondition(
     device: &DeviceId,
     precondition: Precondition,
-    held: Option<&Mapping>,
+    current: Option<&Mapping>,
 ) -> Result<(), Rejection> {
-    match (precondition, held) {
+    match (precondition, current) {
         (Precondition::None, _) | (Precondition::Absent, None) => Ok(()),
         (Precondition::Absent, Some(m)) => {
             Err(Rejection::DeviceExists { device: device.to_string(), actual: m.epoch })
@@ -418,10 +421,10 @@ fn check_precondition(
     }
 }
 
-/// The status asked for, or the one that follows: a device that gets a hub is assigned, but stays disabled if it was.
-fn wanted_status(asked: Option<Status>, held: Option<&Mapping>, hub: Option<HubNo>) -> Status {
-    let moved = held.is_none_or(|m| m.hub != hub);
-    match (asked, held) {
+/// Returns the requested status or the default. A device that gets a hub is assigned, unless it is disabled.
+fn resolve_status(requested: Option<Status>, current: Option<&Mapping>, hub: Option<HubNo>) -> Status {
+    let moved = current.is_none_or(|m| m.hub != hub);
+    match (requested, current) {
         (Some(status), _) => status,
         (None, Some(m)) if m.status == Status::Disabled || !moved => m.status,
         (None, _) if hub.is_some() => Status::Assigned,
@@ -430,52 +433,52 @@ fn wanted_status(asked: Option<Status>, held: Option<&Mapping>, hub: Option<HubN
     }
 }
 
-/// Drops first, then puts: a registration that changes only its letter case must end as put.
-fn settled(
+/// Orders deletes before puts, so that a registration ID that changes only in case stays in the index.
+fn deletes_first(
     mut registrations: Vec<(ScopeNo, RegistrationId, Option<DeviceId>)>,
 ) -> Vec<(ScopeNo, RegistrationId, Option<DeviceId>)> {
     registrations.sort_by_key(|(_, _, device)| device.is_some());
     registrations
 }
 
-fn too_many_twins(device: &DeviceId) -> Rejection {
+fn too_many_case_variants(device: &DeviceId) -> Rejection {
     Rejection::TooManyTwins { device: device.to_string(), max: DEVICE_TWINS_MAX as u64 }
 }
 
-/// Devices that stand in the batch more than once, or as one of too many spellings of one ID.
-fn duplicates(view: &impl View, batch: &[Assign]) -> Vec<ItemRejection> {
-    // Sorting short hashes is several times cheaper than sorting texts; equal hashes are then compared as texts.
+/// Rejects items that repeat a device or exceed the limit on case variants.
+fn find_duplicates(view: &impl View, batch: &[Assign]) -> Vec<ItemRejection> {
+    // Sorting hashes is several times faster than sorting strings. Only IDs with equal hashes are compared.
     let mut order: Vec<(u64, u32)> =
-        batch.iter().zip(0u32..).map(|(a, i)| (folded_mix(a.device.as_str()), i)).collect();
+        batch.iter().zip(0u32..).map(|(a, i)| (case_insensitive_hash(a.device.as_str()), i)).collect();
     order.sort_unstable();
     let device = |at: u32| batch.get(at as usize).map(|a| &a.device);
-    let mut found = Vec::new();
+    let mut rejections = Vec::new();
     for group in order.chunk_by(|a, b| a.0 == b.0).filter(|group| group.len() > 1) {
         let mut first: BTreeMap<&DeviceId, u32> = BTreeMap::new();
-        let mut twins: BTreeMap<String, usize> = BTreeMap::new();
+        let mut case_variants: BTreeMap<String, usize> = BTreeMap::new();
         for &(_, index) in group {
             let Some(id) = device(index) else { continue };
             if let Some(&first) = first.get(id) {
                 let rejection = Rejection::DuplicateInBatch { device: id.to_string(), first };
-                found.push(ItemRejection { index, rejection });
+                rejections.push(ItemRejection { index, rejection });
                 continue;
             }
             first.insert(id, index);
             if view.device(id).is_none() {
                 let folded = id.as_str().to_ascii_lowercase();
-                let count = twins.entry(folded).or_insert_with(|| view.device_twins(id));
+                let count = case_variants.entry(folded).or_insert_with(|| view.device_twins(id));
                 *count += 1;
                 if *count > DEVICE_TWINS_MAX {
-                    found.push(ItemRejection { index, rejection: too_many_twins(id) });
+                    rejections.push(ItemRejection { index, rejection: too_many_case_variants(id) });
                 }
             }
         }
     }
-    found
+    rejections
 }
 
-/// A cheap unkeyed hash without regard to ASCII case, only to bring equal IDs together.
-fn folded_mix(text: &str) -> u64 {
+/// A fast unkeyed hash, used only to group equal IDs.
+fn case_insensitive_hash(text: &str) -> u64 {
     let (words, rest) = text.as_bytes().as_chunks::<8>();
     let mut tail = [0u8; 8];
     tail[..rest.len()].copy_from_slice(rest);

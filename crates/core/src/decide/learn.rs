@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Decided;
+use super::DecideResult;
 use super::ledger::Ledger;
 use crate::migration::is_without_lever;
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     Revision, View,
 };
 
-pub(super) fn registrations(view: &impl View, learn: &Learn, revision: Revision) -> Decided {
+pub(super) fn registrations(view: &impl View, learn: &Learn, revision: Revision) -> DecideResult {
     let count = learn.devices.len();
     if count == 0 || count > BATCH_DEVICES_MAX {
         return Err(Rejection::BatchSize { count: count as u64, max: BATCH_DEVICES_MAX as u64 });

@@ -1,4 +1,4 @@
-//! Seats, and counts of a migration's members: what any change of a device does to them.
+//! Tracks how a command changes device counts, reservations and migration counters.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,14 @@ use crate::{
     SoftLimit, StampNo, Timestamp, View, WaveNo,
 };
 
-/// What a command does to seats and members so far.
+/// The pending counter changes of one command.
 pub(super) struct Ledger<'v, V> {
     view: &'v V,
     revision: Revision,
     hub_devices: BTreeMap<HubNo, i64>,
     hub_reserved: BTreeMap<HubNo, i64>,
     stamp_reserved: BTreeMap<StampNo, i64>,
+    // RENAME triples=pairs
     triples: BTreeMap<(MigrationNo, WaveNo, HubNo, HubNo), Triple>,
     waves: BTreeMap<(MigrationNo, WaveNo), WaveState>,
     heads: BTreeMap<MigrationNo, MigrationHead>,
@@ -37,20 +38,20 @@ impl<'v, V: View> Ledger<'v, V> {
         }
     }
 
-    /// `by` devices more on a hub.
-    pub(super) fn seat(&mut self, hub: HubNo, by: i64) {
-        bump(&mut self.hub_devices, hub, by);
+    // RENAME seat=add_devices
+    pub(super) fn seat(&mut self, hub: HubNo, change: i64) {
+        bump(&mut self.hub_devices, hub, change);
     }
 
-    /// `by` seats more kept at a hub for devices that are on `other`.
-    pub(super) fn reserve(&mut self, hub: HubNo, other: HubNo, by: i64) {
-        bump(&mut self.hub_reserved, hub, by);
+    /// Adjusts the capacity reserved at `hub` for devices that are on `other`.
+    pub(super) fn reserve(&mut self, hub: HubNo, other: HubNo, change: i64) {
+        bump(&mut self.hub_reserved, hub, change);
         if let Some(stamp) = self.view.topology().keeps_seat_too(hub, other) {
-            bump(&mut self.stamp_reserved, stamp, by);
+            bump(&mut self.stamp_reserved, stamp, change);
         }
     }
 
-    /// What a migration's head is to be.
+    /// Returns the pending copy of a migration's head.
     pub(super) fn head(&mut self, no: MigrationNo) -> Option<&mut MigrationHead> {
         if !self.heads.contains_key(&no) {
             let head = self.view.migrations().get(no)?.head.clone();
@@ -59,7 +60,8 @@ impl<'v, V: View> Ledger<'v, V> {
         self.heads.get_mut(&no)
     }
 
-    /// What the count of a wave's members from `source` to `target` is to be.
+    /// Returns the pending counts of a wave's members that move from `source` to `target`.
+    // RENAME triple=pair_counts
     pub(super) fn triple(
         &mut self,
         no: MigrationNo,
@@ -74,57 +76,60 @@ impl<'v, V: View> Ledger<'v, V> {
         })
     }
 
-    /// How many pairs of source and target a migration would have.
+    /// Counts a migration's source-target pairs over all waves, including pending ones.
+    // RENAME triple_count=pair_count
     pub(super) fn triple_count(&self, no: MigrationNo) -> usize {
         let Some(migration) = self.view.migrations().get(no) else { return 0 };
-        let new = self.triples.keys().filter(|(of, wave, source, target)| {
-            let has = |wave: &Wave| wave.triples.contains_key(&(*source, *target));
-            *of == no && !migration.wave(*wave).is_some_and(has)
+        let new = self.triples.keys().filter(|(migration_no, wave, source, target)| {
+            let has_pair = |wave: &Wave| wave.triples.contains_key(&(*source, *target));
+            *migration_no == no && !migration.wave(*wave).is_some_and(has_pair)
         });
         migration.triple_count() + new.count()
     }
 
-    /// A device on `hub` becomes a member.
+    /// Adds a member that is on `hub` and reserves capacity at its other hub.
     pub(super) fn join(&mut self, member: &Member, hub: HubNo) {
         self.triple(member.migration, member.wave, member.source, member.target).pointing.add(member, hub, 1);
         self.reserve(member.reserved_at(hub), hub, 1);
     }
 
-    /// A member on `hub` is one no longer, since something else has changed it. The seat that was kept for it is free.
+    /// Removes a member that an outside command changed, and releases its reservation.
     pub(super) fn leave(&mut self, device: &DeviceId, member: &Member, hub: HubNo, outcome: MemberOutcome) {
         let migration = self.view.migrations().get(member.migration);
-        let is_on_its_way = migration.is_some_and(|found| member.wave.0 < found.head.released);
-        let has_failed = is_on_its_way && outcome.is_failure();
-        let triple = self.triple(member.migration, member.wave, member.source, member.target);
-        triple.failed = triple.failed.saturating_add(has_failed.into());
-        self.part(device, member, hub, outcome);
+        let is_released = migration.is_some_and(|migration| member.wave.0 < migration.head.released);
+        let has_failed = is_released && outcome.is_failure();
+        let counts = self.triple(member.migration, member.wave, member.source, member.target);
+        counts.failed = counts.failed.saturating_add(has_failed.into());
+        self.remove_member(device, member, hub, outcome);
     }
 
-    /// A member on `hub` leaves for an evacuation. That is no failure of its migration, whose abort rule would send others
-    /// back to a hub that is lost.
+    /// Removes a member that an evacuation takes over. This does not count as a failure, because the abort
+    /// rule could then send other members back to the evacuated hub.
+    // RENAME pass_on=yield_to_evacuation
     pub(super) fn pass_on(&mut self, device: &DeviceId, member: &Member, hub: HubNo) {
-        self.part(device, member, hub, MemberOutcome::ChangedElsewhere);
+        self.remove_member(device, member, hub, MemberOutcome::ChangedElsewhere);
     }
 
-    fn part(&mut self, device: &DeviceId, member: &Member, hub: HubNo, outcome: MemberOutcome) {
+    fn remove_member(&mut self, device: &DeviceId, member: &Member, hub: HubNo, outcome: MemberOutcome) {
         self.triple(member.migration, member.wave, member.source, member.target)
             .pointing
             .add(member, hub, -1);
         self.reserve(member.reserved_at(hub), hub, -1);
-        self.count_out(member.migration, device, outcome);
+        self.record_outcome(member.migration, device, outcome);
     }
 
-    /// A member on `hub` is let go as it is. The seat is kept until its migration ends.
+    /// Finalizes a member that is on `hub`. Its reservation remains until the migration ends.
+    // RENAME fold=finalize
     pub(super) fn fold(&mut self, device: &DeviceId, member: &Member, hub: HubNo, outcome: MemberOutcome) {
-        let triple = self.triple(member.migration, member.wave, member.source, member.target);
-        triple.pointing.add(member, hub, -1);
-        let folded =
-            if hub == member.target { &mut triple.folded_at_target } else { &mut triple.folded_at_source };
-        *folded = folded.saturating_add(1);
-        self.count_out(member.migration, device, outcome);
+        let counts = self.triple(member.migration, member.wave, member.source, member.target);
+        counts.pointing.add(member, hub, -1);
+        let finalized =
+            if hub == member.target { &mut counts.folded_at_target } else { &mut counts.folded_at_source };
+        *finalized = finalized.saturating_add(1);
+        self.record_outcome(member.migration, device, outcome);
     }
 
-    fn count_out(&mut self, no: MigrationNo, device: &DeviceId, outcome: MemberOutcome) {
+    fn record_outcome(&mut self, no: MigrationNo, device: &DeviceId, outcome: MemberOutcome) {
         let Some(head) = self.head(no) else { return };
         head.outcomes.add(outcome);
         if is_broken("outcome_twice") {
@@ -135,68 +140,72 @@ impl<'v, V: View> Ledger<'v, V> {
         }
     }
 
-    /// A member's row changes from `before` to `after`; both point at the same migration.
+    /// Accounts for a change of a member's mapping. Both mappings must belong to the same migration.
+    // RENAME change=update_member
     pub(super) fn change(&mut self, before: &Mapping, after: &Mapping) {
-        let (Some(was), Some(is), Some(from), Some(to)) =
+        let (Some(old), Some(new), Some(from), Some(to)) =
             (before.member, after.member, before.hub, after.hub)
         else {
             return;
         };
-        let triple = self.triple(was.migration, was.wave, was.source, was.target);
-        triple.pointing.add(&was, from, -1);
-        triple.pointing.add(&is, to, 1);
+        let counts = self.triple(old.migration, old.wave, old.source, old.target);
+        counts.pointing.add(&old, from, -1);
+        counts.pointing.add(&new, to, 1);
         if from != to {
             self.seat(from, -1);
             self.seat(to, 1);
-            self.reserve(was.reserved_at(from), from, -1);
-            self.reserve(is.reserved_at(to), to, 1);
+            self.reserve(old.reserved_at(from), from, -1);
+            self.reserve(new.reserved_at(to), to, 1);
         }
     }
 
-    /// All members of a wave that point at it are on their other hub.
-    pub(super) fn flip(&mut self, no: MigrationNo, at: WaveNo, now: Timestamp) {
+    /// Moves all active members of a wave to their other hub.
+    pub(super) fn flip(&mut self, no: MigrationNo, wave_no: WaveNo, now: Timestamp) {
         let view = self.view;
-        let Some(wave) = view.migrations().get(no).and_then(|migration| migration.wave(at)) else { return };
-        for (&(source, target), triple) in &wave.triples {
-            let at_source = signed(triple.pointing.at(false));
-            let at_target = signed(triple.pointing.at(true));
+        let Some(wave) = view.migrations().get(no).and_then(|migration| migration.wave(wave_no)) else {
+            return;
+        };
+        for (&(source, target), counts) in &wave.triples {
+            let at_source = signed(counts.pointing.at(false));
+            let at_target = signed(counts.pointing.at(true));
             self.seat(source, at_target - at_source);
             self.seat(target, at_source - at_target);
             if !is_broken("flip_seats") {
                 self.reserve(target, source, at_target - at_source);
                 self.reserve(source, target, at_source - at_target);
             }
-            let pointing = triple.pointing.flipped();
-            self.triples.insert((no, at, source, target), Triple { pointing, ..*triple });
+            let active = counts.pointing.flipped();
+            self.triples.insert((no, wave_no, source, target), Triple { pointing: active, ..*counts });
         }
         let state = WaveState {
             flips: wave.state.flips.saturating_add(1),
             flipped_revision: self.revision,
             flipped_at: Timestamp::from_seconds(now.seconds()),
         };
-        self.waves.insert((no, at), state);
+        self.waves.insert((no, wave_no), state);
     }
 
-    /// A wave of a handover is on its way.
-    pub(super) fn begin(&mut self, no: MigrationNo, at: WaveNo, now: Timestamp) {
-        let wave = self.view.migrations().get(no).and_then(|migration| migration.wave(at));
+    /// Records when a handover wave was released.
+    // RENAME begin=release_wave
+    pub(super) fn begin(&mut self, no: MigrationNo, wave_no: WaveNo, now: Timestamp) {
+        let wave = self.view.migrations().get(no).and_then(|migration| migration.wave(wave_no));
         let flips = wave.map_or(0, |wave| wave.state.flips);
         let flipped_at = Timestamp::from_seconds(now.seconds());
-        self.waves.insert((no, at), WaveState { flips, flipped_revision: self.revision, flipped_at });
+        self.waves.insert((no, wave_no), WaveState { flips, flipped_revision: self.revision, flipped_at });
     }
 
-    /// The seats that a migration still keeps are free.
+    // RENAME release=release_reservations
     pub(super) fn release(&mut self, no: MigrationNo) {
         let view = self.view;
         let Some(migration) = view.migrations().get(no) else { return };
-        for (&(source, target), triple) in migration.waves.iter().flat_map(|wave| &wave.triples) {
-            let (at_target, at_source) = triple.reserved();
+        for (&(source, target), counts) in migration.waves.iter().flat_map(|wave| &wave.triples) {
+            let (at_target, at_source) = counts.reserved();
             self.reserve(target, source, -signed(at_target));
             self.reserve(source, target, -signed(at_source));
         }
     }
 
-    /// Refuses what passes a hard capacity, unless `overcommits`; tells of soft ones that are passed.
+    /// Rejects growth beyond a hard limit, unless `overcommits` is set. Returns the exceeded soft limits.
     pub(super) fn check_capacity(&self, overcommits: bool) -> Result<Vec<SoftLimit>, Rejection> {
         let topology = self.view.topology();
         let mut over_soft = Vec::new();
@@ -210,7 +219,7 @@ impl<'v, V: View> Ledger<'v, V> {
         self.hub_reserved.iter().for_each(|(&no, &change)| bump(&mut hubs, no, change));
         let mut check = |kind, name: &str, capacity: Capacity, seats, change| {
             let capacity = if overcommits { Capacity { hard: None, ..capacity } } else { capacity };
-            check_seats(kind, name, capacity, seats, change).map(|passed| over_soft.extend(passed))
+            check_seats(kind, name, capacity, seats, change).map(|exceeded| over_soft.extend(exceeded))
         };
         for (no, change) in hubs {
             let Some(hub) = topology.hub(no) else { continue };
@@ -223,7 +232,7 @@ impl<'v, V: View> Ledger<'v, V> {
         Ok(over_soft)
     }
 
-    /// Puts it all into a delta.
+    // RENAME close=write_to
     pub(super) fn close(self, delta: &mut Delta) {
         delta.hub_devices = nonzero(self.hub_devices);
         delta.hub_reserved = nonzero(self.hub_reserved);
@@ -232,18 +241,18 @@ impl<'v, V: View> Ledger<'v, V> {
         let heads =
             self.heads.into_values().map(|head| MigrationChange::Head(MigrationHead { revision, ..head }));
         let waves = self.waves.into_iter().map(|((no, wave), state)| MigrationChange::Wave(no, wave, state));
-        let triples = self.triples.into_iter().map(|((no, wave, source, target), triple)| {
-            MigrationChange::Triple(no, wave, source, target, triple)
+        let pairs = self.triples.into_iter().map(|((no, wave, source, target), counts)| {
+            MigrationChange::Triple(no, wave, source, target, counts)
         });
         let outcomes = self
             .outcomes
             .into_iter()
             .map(|(no, device, outcome)| MigrationChange::Outcome(no, device, Some(outcome)));
-        delta.migrations.extend(heads.chain(waves).chain(triples).chain(outcomes));
+        delta.migrations.extend(heads.chain(waves).chain(pairs).chain(outcomes));
     }
 }
 
-/// Refuses an arrival past the hard capacity; reports one past the soft.
+/// Rejects growth beyond the hard limit. Returns the soft limit if the growth exceeds it.
 fn check_seats(
     kind: ObjectKind,
     name: &str,
@@ -251,22 +260,22 @@ fn check_seats(
     seats: Seats,
     change: i64,
 ) -> Result<Option<SoftLimit>, Rejection> {
-    let Ok(asked) = u64::try_from(change) else { return Ok(None) };
-    let after = seats.taken().saturating_add(asked);
-    if asked == 0 {
+    let Ok(added) = u64::try_from(change) else { return Ok(None) };
+    let after = seats.taken().saturating_add(added);
+    if added == 0 {
         return Ok(None);
     }
     if let Some(hard) = capacity.hard.filter(|&hard| after > hard) {
         let (name, used, reserved) = (name.to_owned(), seats.devices, seats.reserved);
-        return Err(Rejection::Full { kind, name, asked, used, reserved, hard });
+        return Err(Rejection::Full { kind, name, asked: added, used, reserved, hard });
     }
-    let passed = capacity.soft.filter(|&soft| after > soft);
-    Ok(passed.map(|limit| SoftLimit { kind, name: name.to_owned(), used: after, limit }))
+    let exceeded = capacity.soft.filter(|&soft| after > soft);
+    Ok(exceeded.map(|limit| SoftLimit { kind, name: name.to_owned(), used: after, limit }))
 }
 
-pub(super) fn bump<K: Ord>(counts: &mut BTreeMap<K, i64>, key: K, by: i64) {
+pub(super) fn bump<K: Ord>(counts: &mut BTreeMap<K, i64>, key: K, change: i64) {
     let count = counts.entry(key).or_default();
-    *count = count.saturating_add(by);
+    *count = count.saturating_add(change);
 }
 
 pub(super) fn nonzero<K: Ord>(counts: BTreeMap<K, i64>) -> Vec<(K, i64)> {

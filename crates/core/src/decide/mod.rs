@@ -1,26 +1,26 @@
-//! The one door by which state changes.
+//! Validates commands and computes their effects. Every change to the directory goes through [`decide`].
 
 mod assign;
+mod dedup;
 mod learn;
 mod ledger;
 mod migration;
-mod repeat;
 mod topology;
 
 pub(crate) use migration::check_target;
 
 use crate::{Command, Decision, Delta, Outcome, Proposal, Rejection, Revision, Timestamp, View};
 
-/// Decides `proposal` on the state in `view`: what to answer and what to write.
+/// Computes the outcome and the writes of `proposal` against `view`.
 ///
-/// `revision` is the one it takes if accepted; `now` is the leader's stamp from the log. The answer depends on these
-/// arguments alone. Total: whatever decodable proposal arrives, it ends in a [`Decision`].
+/// An accepted proposal gets `revision`. `now` is the leader's timestamp from the log. The result depends
+/// only on the arguments, and no proposal causes a panic.
 pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Timestamp) -> Decision {
-    if let Some(known) = repeat::check(view, proposal, now) {
-        return known;
+    if let Some(decision) = dedup::check(view, proposal, now) {
+        return decision;
     }
     let canonical = (view.feature_level() >= 2).then(|| view.topology().canonical_command(&proposal.command));
-    let decided = match canonical.as_deref().unwrap_or(&proposal.command) {
+    let result = match canonical.as_deref().unwrap_or(&proposal.command) {
         Command::Assign(assign) => assign::one(view, assign, revision, now),
         Command::BatchAssign(batch) => assign::batch(view, batch, revision, now),
         Command::Remove(remove) => assign::remove(view, remove, revision),
@@ -29,17 +29,19 @@ pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Ti
         Command::CreateMigration(spec) => migration::create(view, spec, proposal, revision, now),
         Command::Migration(step) => migration::step(view, step, proposal, revision, now),
     };
-    match decided {
+    match result {
         Ok((outcome, mut delta)) => {
-            repeat::remember(view, proposal, &outcome, &mut delta);
+            dedup::store_reply(view, proposal, &outcome, &mut delta);
             Decision::Accepted { outcome, delta: Box::new(delta) }
         }
         Err(rejection) => Decision::Refused(rejection),
     }
 }
 
-/// The refusal of a command that holds a secret where the name of one belongs. [`decide`] refuses it too, but only when
-/// it is in the log, which keeps what is refused as well: so this is asked before a command is written anywhere.
+/// Returns a rejection if the command has a secret in place of a credential reference.
+///
+/// Call this before appending to the log. [`decide`] also rejects such a command, but the log keeps rejected
+/// entries.
 pub fn misplaced_secret(command: &Command) -> Option<Rejection> {
     match command {
         Command::Topology(edit) => topology::misplaced_secret(edit),
@@ -52,5 +54,4 @@ pub fn misplaced_secret(command: &Command) -> Option<Rejection> {
     }
 }
 
-/// What a kind of command makes of itself: its answer and what to write, or why not.
-type Decided = Result<(Outcome, Delta), Rejection>;
+type DecideResult = Result<(Outcome, Delta), Rejection>;

@@ -1,4 +1,4 @@
-//! Editing the topology: patches and deletions are tried on a copy, and the whole edit stands or falls.
+//! Applies a topology edit atomically, by validating its patches and deletions on a copy.
 
 mod fields;
 
@@ -9,7 +9,7 @@ use self::fields::{
     check_credential_ref, check_endpoint, check_host, differences, hub_fields, route_fields, scope_fields,
     stamp_fields,
 };
-use super::Decided;
+use super::DecideResult;
 use crate::migration::Migration;
 use crate::topology::edit::{
     Expect, HubPatch, ObjectPatch, ObjectRef, RoutePatch, ScopePatch, StampPatch, TopologyEdit,
@@ -20,19 +20,16 @@ use crate::{
     StampNo, Tier, Topology, TopologyChange, View,
 };
 
-/// Most objects named by one edit.
 const EDIT_OBJECTS_MAX: usize = 10_000;
-/// Most objects of each kind: the topology is held decoded and copied on every edit.
+/// The object counts are bounded because every edit clones the topology.
 const STAMPS_MAX: usize = 10_000;
 const HUBS_MAX: usize = 20_000;
 const SCOPES_MAX: usize = 1_000;
 const ROUTES_MAX: usize = 100_000;
-/// Most hubs linked to one scope.
 const LINKED_HUBS_MAX: usize = 100;
-/// Berth's share of a scope's operation budget where none is given: devices' own registrations need the rest.
+/// Default share of a DPS instance's quotas that Berth may use.
 const BUDGET_PERCENT_DEFAULT: u8 = 60;
 
-/// Why an edit that holds a secret is refused.
 pub(super) fn misplaced_secret(edit: &TopologyEdit) -> Option<Rejection> {
     edit.patches.iter().find_map(|(_, patch)| match patch {
         ObjectPatch::Scope(scope) => {
@@ -43,23 +40,22 @@ pub(super) fn misplaced_secret(edit: &TopologyEdit) -> Option<Rejection> {
     })
 }
 
-/// Edits stamps, hubs, scopes and routes.
-pub(super) fn edit(view: &impl View, edit: &TopologyEdit, revision: Revision) -> Decided {
+pub(super) fn edit(view: &impl View, edit: &TopologyEdit, revision: Revision) -> DecideResult {
     let named = edit.patches.len() + edit.deletes.len();
     if named > EDIT_OBJECTS_MAX {
         return Err(Rejection::BatchSize { count: named as u64, max: EDIT_OBJECTS_MAX as u64 });
     }
     check_named_once(edit)?;
-    let mut draft = Draft {
+    let mut draft = TopologyDraft {
         view,
         topology: view.topology().clone(),
         revision,
         changes: Vec::new(),
         diff: Vec::new(),
         open: view.migrations().open().collect(),
-        passed: OnceCell::new(),
+        migrating_hubs: OnceCell::new(),
     };
-    // Stamps before the hubs in them, hubs before the scopes linked to them.
+    // Patch referenced objects first: stamps before their hubs, and hubs before their scopes.
     for kind in [ObjectKind::Stamp, ObjectKind::Hub, ObjectKind::Scope, ObjectKind::Route] {
         for (expect, patch) in edit.patches.iter().filter(|(_, patch)| kind_of(&patch.object()) == kind) {
             draft.patch(*expect, patch)?;
@@ -67,24 +63,24 @@ pub(super) fn edit(view: &impl View, edit: &TopologyEdit, revision: Revision) ->
     }
     let mut deletes: Vec<(Expect, ObjectRef)> = edit.deletes.clone();
     if edit.prune {
-        deletes.extend(draft.unnamed(edit).into_iter().map(|object| (Expect::Any, object)));
+        deletes.extend(draft.objects_to_prune(edit).into_iter().map(|object| (Expect::Any, object)));
     }
-    // The other way round, so that what uses a thing goes before the thing.
+    // Delete in the opposite order, so that no remaining object refers to a deleted one.
     deletes.sort_by(|a, b| b.1.cmp(&a.1));
     for same_kind in deletes.chunk_by(|a, b| kind_of(&a.1) == kind_of(&b.1)) {
-        // Nothing is used by its own kind, so that one count serves all deletions of a kind.
-        let uses = Uses::of(&draft.topology);
+        // Objects never refer to their own kind, so one count serves all deletions of a kind.
+        let uses = ReferenceCounts::new(&draft.topology);
         for (expect, object) in same_kind {
             draft.delete(*expect, object, &uses)?;
         }
     }
     draft.check_counts()?;
-    let over = draft.over();
-    let Draft { changes, diff, .. } = draft;
+    let over = draft.over_capacity();
+    let TopologyDraft { changes, diff, .. } = draft;
     Ok((Outcome::TopologyEdited { revision, diff, over }, Delta { topology: changes, ..Delta::default() }))
 }
 
-/// Two patches of one object, or a patch and a deletion, would leave it to their order what is meant.
+/// Rejects an edit that names an object twice, because the result would depend on the order.
 fn check_named_once(edit: &TopologyEdit) -> Result<(), Rejection> {
     let mut named = BTreeSet::new();
     let patched = edit.patches.iter().map(|(_, patch)| patch.object());
@@ -101,16 +97,16 @@ fn check_named_once(edit: &TopologyEdit) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// How often stamps and hubs are used by other objects.
+/// Counts the hubs and routes that refer to each stamp, and the scopes that link each hub.
 #[derive(Default)]
-struct Uses {
+struct ReferenceCounts {
     hubs: BTreeMap<StampNo, u64>,
     routes: BTreeMap<StampNo, u64>,
     scopes: BTreeMap<HubNo, u64>,
 }
 
-impl Uses {
-    fn of(topology: &Topology) -> Self {
+impl ReferenceCounts {
+    fn new(topology: &Topology) -> Self {
         let mut uses = Self::default();
         topology.hubs().for_each(|hub| *uses.hubs.entry(hub.stamp).or_default() += 1);
         topology.routes().for_each(|route| *uses.routes.entry(route.stamp).or_default() += 1);
@@ -121,8 +117,7 @@ impl Uses {
     }
 }
 
-/// The topology as edited so far.
-struct Draft<'v, V> {
+struct TopologyDraft<'v, V> {
     view: &'v V,
     topology: Topology,
     revision: Revision,
@@ -130,11 +125,11 @@ struct Draft<'v, V> {
     diff: Vec<DiffEntry>,
     /// Migrations that have not ended.
     open: Vec<&'v Migration>,
-    /// Hubs that they keep seats for, or at; found when it is first asked for.
-    passed: OnceCell<BTreeSet<HubNo>>,
+    /// Cache for `is_in_migration`.
+    migrating_hubs: OnceCell<BTreeSet<HubNo>>,
 }
 
-impl<V: View> Draft<'_, V> {
+impl<V: View> TopologyDraft<'_, V> {
     fn patch(&mut self, expect: Expect, patch: &ObjectPatch) -> Result<(), Rejection> {
         match patch {
             ObjectPatch::Stamp(patch) => self.patch_stamp(expect, patch),
@@ -212,8 +207,8 @@ impl<V: View> Draft<'_, V> {
         };
         if hub.stamp != stamp {
             let seats = self.view.hub_seats(hub.no);
-            // Where a seat is kept depends on the stamps of both hubs of its migration, until that ends.
-            if self.is_passed_by(hub.no) {
+            // Stamp reservations depend on the stamps of both the source and the target.
+            if self.is_in_migration(hub.no) {
                 let problem = "cannot change its stamp while a migration from or to it is open".to_owned();
                 return Err(invalid(kind, name, problem));
             }
@@ -323,7 +318,7 @@ impl<V: View> Draft<'_, V> {
         Ok(())
     }
 
-    /// Takes up a written object, unless nothing of it changed.
+    /// Records a created or updated object. Skips an update that changes no field.
     fn put(
         &mut self,
         kind: ObjectKind,
@@ -348,7 +343,7 @@ impl<V: View> Draft<'_, V> {
         }
     }
 
-    fn unnamed(&self, edit: &TopologyEdit) -> Vec<ObjectRef> {
+    fn objects_to_prune(&self, edit: &TopologyEdit) -> Vec<ObjectRef> {
         let patched = edit.patches.iter().map(|(_, patch)| patch.object());
         let named: BTreeSet<ObjectRef> =
             patched.chain(edit.deletes.iter().map(|(_, object)| object.clone())).collect();
@@ -359,36 +354,41 @@ impl<V: View> Draft<'_, V> {
         stamps.chain(hubs).chain(scopes).chain(routes).filter(|object| !named.contains(object)).collect()
     }
 
-    fn delete(&mut self, expect: Expect, object: &ObjectRef, uses: &Uses) -> Result<(), Rejection> {
+    fn delete(
+        &mut self,
+        expect: Expect,
+        object: &ObjectRef,
+        uses: &ReferenceCounts,
+    ) -> Result<(), Rejection> {
         let (kind, name) = (kind_of(object), name_of(object));
         let topology = &self.topology;
-        let found = match object {
+        let entry = match object {
             ObjectRef::Stamp(name) => topology.stamp_named(name).map(|s| {
                 let seats = self.view.stamp_seats(s.no);
                 let (hubs, routes) = (count(&uses.hubs, s.no), count(&uses.routes, s.no));
                 (
                     s.revision,
-                    [seats.devices, seats.reserved, hubs, routes, 0, self.migrations_of(object)],
+                    [seats.devices, seats.reserved, hubs, routes, 0, self.migration_references(object)],
                     TopologyChange::DropStamp(s.no),
                 )
             }),
             ObjectRef::Hub(name) => topology.hub_named(name).map(|h| {
                 let seats = self.view.hub_seats(h.no);
                 let scopes = count(&uses.scopes, h.no);
-                let migrations = self.migrations_of(object).max(u64::from(self.is_passed_by(h.no)));
+                let migrations = self.migration_references(object).max(u64::from(self.is_in_migration(h.no)));
                 let uses = [seats.devices, seats.reserved, 0, 0, scopes, migrations];
                 (h.revision, uses, TopologyChange::DropHub(h.no))
             }),
             ObjectRef::Scope(name) => topology.scope_named(name).map(|s| {
-                let uses = [self.view.scope_devices(s.no), 0, 0, 0, 0, self.migrations_of(object)];
+                let uses = [self.view.scope_devices(s.no), 0, 0, 0, 0, self.migration_references(object)];
                 (s.revision, uses, TopologyChange::DropScope(s.no))
             }),
             ObjectRef::Route(key) => {
-                let uses = [0, 0, 0, 0, 0, self.migrations_of(object)];
+                let uses = [0, 0, 0, 0, 0, self.migration_references(object)];
                 topology.route(key).map(|r| (r.revision, uses, TopologyChange::DropRoute(key.clone())))
             }
         };
-        let Some((revision, uses, change)) = found else {
+        let Some((revision, uses, change)) = entry else {
             return Err(Rejection::Unknown { kind, name: name.to_owned() });
         };
         check_expected(expect, kind, name, Some(revision))?;
@@ -416,20 +416,20 @@ impl<V: View> Draft<'_, V> {
         Ok(())
     }
 
-    /// Open migrations that name an object.
-    fn migrations_of(&self, object: &ObjectRef) -> u64 {
+    /// Counts the open migrations whose spec names the object.
+    fn migration_references(&self, object: &ObjectRef) -> u64 {
         self.open.iter().filter(|migration| migration.spec.names(object)).count() as u64
     }
 
-    /// Whether an open migration keeps seats for devices that leave this hub or go to it.
-    fn is_passed_by(&self, hub: HubNo) -> bool {
-        let passed = || {
+    /// Returns true if an open migration has reservations for moves from or to this hub.
+    fn is_in_migration(&self, hub: HubNo) -> bool {
+        let migrating_hubs = || {
             let waves = self.open.iter().flat_map(|migration| &migration.waves);
-            let triples = waves.flat_map(|wave| &wave.triples);
-            let kept = triples.filter(|(_, triple)| triple.reserved() != (0, 0));
-            kept.flat_map(|((source, target), _)| [*source, *target]).collect()
+            let pairs = waves.flat_map(|wave| &wave.triples);
+            let reserving = pairs.filter(|(_, counts)| counts.reserved() != (0, 0));
+            reserving.flat_map(|((source, target), _)| [*source, *target]).collect()
         };
-        self.passed.get_or_init(passed).contains(&hub)
+        self.migrating_hubs.get_or_init(migrating_hubs).contains(&hub)
     }
 
     fn check_counts(&self) -> Result<(), Rejection> {
@@ -447,8 +447,8 @@ impl<V: View> Draft<'_, V> {
         }
     }
 
-    /// Places whose new hard capacity lies below what they hold.
-    fn over(&self) -> Vec<SoftLimit> {
+    /// Returns the edited hubs and stamps whose usage exceeds their hard limit.
+    fn over_capacity(&self) -> Vec<SoftLimit> {
         let place = |kind, name: &str, capacity: Capacity, seats: Seats| {
             let limit = capacity.hard.filter(|&hard| seats.taken() > hard)?;
             Some(SoftLimit { kind, name: name.to_owned(), used: seats.taken(), limit })

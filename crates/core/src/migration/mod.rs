@@ -1,10 +1,11 @@
-//! A population on its way from hub to hub: what is asked for, how far it is, and what a device's row tells meanwhile.
+//! The specification and state of migrations.
 //!
-//! A migration is a resource with phases, not an operation of a process: whoever leads reads from it what comes next.
-//! Its members' rows point at it, so that one number, the flips of a wave, moves a whole population at one revision
-//! whatever its size; [`crate::Mapping::in_force`] tells what such a row means.
+//! A migration is replicated state, so any leader can continue it by calling [`next_step`].
+//!
+//! Each member's mapping refers to its wave. A cut-over increments the wave's flip counter, which moves any
+//! number of devices at one revision. [`crate::Mapping::effective`] applies the flips on read.
 
-mod lever;
+mod enrollment;
 mod member;
 mod next;
 mod plan;
@@ -14,7 +15,7 @@ mod state;
 mod traffic;
 mod waves;
 
-pub use lever::is_without_lever;
+pub use enrollment::is_without_lever;
 pub use member::{Member, MemberOutcome, MemberPhase, Tally, Way};
 pub use next::{
     Next, Source, THINKING_SECONDS, check_seats, next, next_unless_aborted, no_other_hub, target_for,
@@ -33,7 +34,7 @@ pub use state::{
     Chunk, HISTORY_MAX, MIGRATIONS_MAX, Migration, MigrationChange, MigrationHead, Migrations, OPEN_MAX,
     Outcomes, Phase, PhaseChange, TRIPLES_MAX, Triple, Wave, WaveState,
 };
-pub(crate) use traffic::problem_of;
+pub(crate) use traffic::validate_steps;
 pub use traffic::{
     EndpointKind, EndpointSetting, TRAFFIC_BYTES_MAX, TRAFFIC_STEPS_MAX, TROUBLE_BYTES_MAX, TTL_SECONDS_MAX,
     TrafficBefore, TrafficDue, TrafficEvent, TrafficMove, TrafficNote, TrafficProfile, TrafficStage,

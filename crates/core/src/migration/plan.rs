@@ -1,20 +1,20 @@
-//! What a migration would do and what it would take, before anything is written.
+//! Dry run of a migration: members, conflicts, capacity, duration and cost.
 //!
-//! A [`Planner`] is shown devices one by one, as staging would be, and keeps counts: nothing is asked of anybody, nothing
-//! is written. Who is a member and where seats are found is judged as staging judges it.
+//! The caller passes devices to a [`Planner`] one at a time. The planner applies the same rules as staging,
+//! but writes nothing and does not call Azure.
 
 mod conflict;
-mod drawn;
-mod reckon;
-mod told;
+mod estimate;
+mod messages;
+mod sample;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::conflict::{Conflict, ConflictFound, Sample};
-pub use self::drawn::{Drawn, PLAN_ENROLLMENTS_MAX};
-use self::reckon::{Moves, Rates, Scopes};
-pub use self::told::hub_limit_warning;
-use super::lever::lever;
+use self::estimate::{MovesByPair, Rates, UpdatesByScope};
+pub use self::messages::hub_limit_warning;
+pub use self::sample::{Drawn, PLAN_ENROLLMENTS_MAX};
+use super::enrollment::controlling_scope;
 use super::next::{Source, target_among};
 use super::spec::{digest_of, mixed};
 use super::{MigrationSpec, Population, TRIPLES_MAX, Target, TrafficStep, WaveCursor};
@@ -25,62 +25,54 @@ use crate::{
     WaveNo, decide,
 };
 
-/// Most devices of a listed population that are planned at once: that one was listed before is remembered of each.
+/// Maximum listed devices in a plan. The planner stores a hash of each to detect duplicates.
 pub const PLAN_LISTED_MAX: u64 = 5_000_000;
-/// Devices that a plan names for each conflict.
+/// Maximum example devices per conflict.
 pub const PLAN_SAMPLES_MAX: usize = 10;
-/// Pairs of source and target that a plan tells.
 pub const PLAN_PAIRS_MAX: usize = 1_000;
-/// Hubs and stamps whose seats a plan tells.
+/// Maximum hubs and stamps in [`Plan::seats`].
 pub const PLAN_PLACES_MAX: usize = 1_000;
-/// Limits that a plan tells: those that take longest.
 pub const PLAN_LIMITS_MAX: usize = 100;
-/// Devices that wait, over all hubs, for as many as staging takes together.
-const WAITING_MAX: u64 = 100_000;
-/// By which devices that were listed are known again, unlike shares and waves.
+/// Maximum members that are buffered, over all sources, before a target is chosen for the largest group.
+const PENDING_MAX: u64 = 100_000;
+/// Hash salt for duplicate detection.
 const LISTED_SALT: u64 = 2;
 
-/// Devices that would go from one hub to another. Where the target is a stamp its hubs are chosen while devices are being
-/// staged, by the room that they have then.
+/// The number of devices that would move between two hubs. If the target is a stamp, staging may choose other
+/// hubs, depending on their free capacity at that time.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Pair=PlannedMove
 pub struct Pair {
-    /// The hub that they leave.
     pub source: HubName,
-    /// The hub that they go to.
     pub target: HubName,
-    /// How many.
     pub devices: u64,
 }
 
-/// Seats at a hub or stamp of the target.
+/// The capacity that the migration needs at one target hub or stamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedSeats {
-    /// Hub or stamp.
     pub kind: ObjectKind,
-    /// Its name.
     pub name: String,
-    /// Seats that the migration would take there. Within a stamp a device has its seat already.
+    /// A move within a stamp needs no capacity at the stamp.
     pub needed: u64,
-    /// Seats taken now.
+    /// Current usage.
     pub seats: Seats,
-    /// Its limits.
     pub capacity: Capacity,
 }
 
 impl PlannedSeats {
-    /// Seats free now; `None` is unlimited.
+    /// Returns the current free capacity. `None` means unlimited.
     pub fn free(&self) -> Option<u64> {
         self.capacity.headroom(self.seats.taken())
     }
 
-    /// Whether the soft limit would be passed.
+    /// Returns true if the migration would exceed the soft limit.
     pub fn over_soft(&self) -> bool {
         let after = self.seats.taken().saturating_add(self.needed);
         self.needed > 0 && self.capacity.soft.is_some_and(|soft| after > soft)
     }
 }
 
-/// What is limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LimitKind {
     /// Berth's share of the operations of a DPS instance.
@@ -89,154 +81,141 @@ pub enum LimitKind {
     ScopeQuota,
     /// Berth's share of the device registrations of a DPS instance.
     ScopeRegistrations,
-    /// Registry operations of a hub, by which DPS moves identities.
+    /// Registry operations of a hub. DPS uses them to move identities.
     HubRegistry,
-    /// New connections of a hub.
+    /// New connections to a hub.
     HubConnections,
-    /// Devices whose move is begun, as the migration itself says.
+    /// The migration's own rate limit.
     Rate,
 }
 
-/// Where it is limited.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME LimitPlace=LimitOwner
 pub enum LimitPlace {
-    /// At a DPS instance.
     Scope(ScopeName),
-    /// At a hub.
     Hub(HubName),
-    /// Everywhere, by the migration itself.
     Migration,
 }
 
-/// A limit of Azure's, and what it means for the migration.
+/// A rate limit and its effect on the migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Limit=PlannedLimit
 pub struct Limit {
-    /// What is limited.
     pub kind: LimitKind,
-    /// Where.
+    // RENAME place=owner
     pub place: LimitPlace,
-    /// Units a minute that are allowed.
     pub per_minute: u64,
-    /// Units that the migration takes.
+    /// Number of operations, registrations or connections that the migration needs.
     pub units: u64,
-    /// How long they take, wave after wave, in milliseconds.
+    /// Total over all waves.
+    // RENAME takes_ms=duration_ms
     pub takes_ms: u64,
-    /// How these figures come about, line by line.
+    /// The calculation, as lines for display.
     pub arithmetic: Vec<String>,
 }
 
-/// One wave of a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlannedWave {
-    /// Its devices.
     pub devices: u64,
-    /// How long it takes, by the limit that binds it, until the last of its devices is at its target, in milliseconds.
+    /// Time until the last device reaches its target, under the slowest limit.
+    // RENAME takes_ms=duration_ms
     pub takes_ms: u64,
 }
 
-/// An endpoint of Traffic Manager that would turn with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedTraffic {
-    /// What it becomes.
     pub step: TrafficStep,
-    /// For how long answers of its profile were remembered when a migration last noted it, in seconds; none where none has.
+    /// The profile's DNS TTL, if an earlier migration recorded it.
     pub ttl_seconds: Option<u32>,
 }
 
-/// What a migration changes of the monthly cost in one currency.
+/// The change in monthly cost in one currency.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CostChange {
-    /// As the stamps tell it; empty where they tell none.
+    /// Empty if the stamps have no currency.
     pub currency: String,
-    /// Micros a month more than now; below zero for less.
+    /// Millionths of the currency unit. Negative for a saving.
     pub micros: i64,
 }
 
-/// What a migration would do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// Devices that were listed, or that the selector fits.
+    /// Number of listed or selected devices.
+    // RENAME asked=candidates
     pub asked: u64,
-    /// Of these, those that would be members.
+    /// Number of candidates that would become members.
     pub members: u64,
-    /// These by their digest.
+    /// Order-independent digest of the members.
     pub digest: u64,
-    /// Conflicts, by class.
     pub conflicts: BTreeMap<Conflict, ConflictFound>,
-    /// Members whose enrollments tell more than the directory knows.
+    // RENAME drawn=enrollment_sample
     pub drawn: Drawn,
-    /// Members that find a seat, by source and target; the first [`PLAN_PAIRS_MAX`] pairs.
+    /// Members that fit at the target, by hub pair. At most [`PLAN_PAIRS_MAX`] entries.
     pub pairs: Vec<Pair>,
-    /// Seats at the target: a stamp first, then its hubs; at most [`PLAN_PLACES_MAX`].
+    /// The target stamp, then its hubs. At most [`PLAN_PLACES_MAX`] entries.
     pub seats: Vec<PlannedSeats>,
-    /// Limits of Azure's, the one that binds first; at most [`PLAN_LIMITS_MAX`].
+    /// Slowest first. At most [`PLAN_LIMITS_MAX`] entries.
     pub limits: Vec<Limit>,
-    /// Waves, in order.
     pub waves: Vec<PlannedWave>,
-    /// Endpoints of Traffic Manager, in order.
     pub traffic: Vec<PlannedTraffic>,
-    /// How long all waves take, one after the other, and what DNS answered before, as far as that is known, in milliseconds. What lookups tell of a wave that is cut over changes
-    /// at one revision; this is how long Azure takes to follow.
+    /// The sum over all waves, plus the longest known DNS TTL. For a cut-over, lookups change at once, and
+    /// this is the time that Azure needs to catch up.
+    // RENAME takes_ms=duration_ms
     pub takes_ms: u64,
-    /// What it changes of the monthly cost.
     pub costs: Vec<CostChange>,
-    /// What else whoever starts it should know.
     pub warnings: Vec<String>,
-    /// Why it could not be staged as a whole now; empty where it could.
+    /// Reasons why staging would fail now.
     pub obstacles: Vec<Rejection>,
 }
 
 impl Plan {
-    /// How many devices have this conflict.
+    // RENAME with_conflict=conflict_count
     pub fn with_conflict(&self, conflict: Conflict) -> u64 {
-        self.conflicts.get(&conflict).map_or(0, |found| found.devices)
+        self.conflicts.get(&conflict).map_or(0, |group| group.devices)
     }
 }
 
-/// Plans one migration. All that it is shown has to be of the revision that it began with.
+/// Builds a [`Plan`]. All inputs must come from the same revision.
 #[derive(Debug)]
 pub struct Planner {
     spec: MigrationSpec,
     quotas: QuotaConfig,
     waves: WaveCursor,
+    // RENAME asked=candidates
     asked: u64,
     members: u64,
     digest: u64,
+    // RENAME drawn=enrollment_sample
     drawn: Drawn,
-    /// Members of each wave.
+    /// Member count of each wave.
     by_wave: Vec<u64>,
     conflicts: BTreeMap<Conflict, ConflictFound>,
-    /// What was listed so far, in eight bytes each. Of [`PLAN_LISTED_MAX`] different devices two have the same with a chance
-    /// of one in a million, and the second is then told as listed twice.
+    /// Hashes of the listed devices. With [`PLAN_LISTED_MAX`] devices, the chance of any collision is about
+    /// one in a million. A collision is reported as a duplicate.
     listed: BTreeSet<u64>,
-    /// Seats of the target's hubs and of their stamps, with those that the migration would take.
+    /// Usage of the target hubs and stamps, including the planned reservations.
     hub_seats: BTreeMap<HubNo, Seats>,
     stamp_seats: BTreeMap<StampNo, Seats>,
-    /// Members whose target is not chosen yet, by source.
-    waiting: BTreeMap<Source, Waiting>,
-    held: u64,
-    /// Members that found no seat, by source.
-    unseated: BTreeMap<HubNo, u64>,
-    /// Members by wave, source and target; at most [`TRIPLES_MAX`] entries.
-    moves: Moves,
-    has_too_many_triples: bool,
-    /// Members that DPS is told of, by wave and scope.
-    scopes: Scopes,
+    /// Members that have no target hub yet.
+    pending: BTreeMap<Source, PendingMembers>,
+    pending_count: u64,
+    /// Members that do not fit at the target, by source hub.
+    unplaced: BTreeMap<HubNo, u64>,
+    /// At most [`HUB_PAIRS_MAX`] entries.
+    moves: MovesByPair,
+    has_too_many_pairs: bool,
+    scopes: UpdatesByScope,
 }
 
-/// Members of one source whose target is not chosen yet.
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingMembers {
     devices: u64,
-    /// By wave, and by the scope whose provisioning service can be told.
+    /// Keyed by wave and by the scope in which Berth can update the enrollment.
     groups: BTreeMap<(WaveNo, Option<ScopeNo>), ConflictFound>,
 }
 
 impl Planner {
-    /// Starts a plan with Azure's documented quotas.
-    ///
-    /// # Errors
-    /// The [`Rejection`] by which such a migration would not even be written down.
+    /// Starts a plan with Azure's documented quotas. Fails if creating the migration would fail.
     pub fn new(view: &impl View, spec: MigrationSpec) -> Result<Self, Rejection> {
         let proposal = Proposal {
             request_id: None,
@@ -247,26 +226,27 @@ impl Planner {
         };
         match decide(view, &proposal, Revision(1), Timestamp(0)) {
             Decision::Refused(rejection) => Err(rejection),
-            Decision::Accepted { .. } | Decision::Repeated(_) => Ok(Self::begin(view, spec)),
+            Decision::Accepted { .. } | Decision::Repeated(_) => Ok(Self::empty(view, spec)),
         }
     }
 
-    /// The same for a migration that is written down, before its members are chosen.
-    ///
-    /// # Errors
-    /// [`Rejection`] where its target takes nobody now.
+    /// Starts a plan for a migration that exists but is not staged. Fails if the target accepts no new
+    /// devices.
+    // RENAME of_written=for_existing
     pub fn of_written(view: &impl View, spec: MigrationSpec) -> Result<Self, Rejection> {
         decide::check_target(view, &spec.target)?;
-        Ok(Self::begin(view, spec))
+        Ok(Self::empty(view, spec))
     }
 
-    /// For what is left to do of a migration whose members have their seats; they are shown as if they were in none.
+    /// Starts a plan for the remaining work of a staged migration. Add its members with their membership
+    /// cleared.
+    // RENAME of_rest=for_remaining
     pub fn of_rest(view: &impl View, spec: &MigrationSpec) -> Self {
         let rest = MigrationSpec { population: Population::Listed, overcommits: true, ..spec.clone() };
-        Self::begin(view, rest)
+        Self::empty(view, rest)
     }
 
-    fn begin(view: &impl View, spec: MigrationSpec) -> Self {
+    fn empty(view: &impl View, spec: MigrationSpec) -> Self {
         let topology = view.topology();
         let targets = topology.hubs().filter(|hub| spec.target.includes(topology, hub.no));
         let (mut hub_seats, mut stamp_seats) = (BTreeMap::new(), BTreeMap::new());
@@ -287,11 +267,11 @@ impl Planner {
             listed: BTreeSet::new(),
             hub_seats,
             stamp_seats,
-            waiting: BTreeMap::new(),
-            held: 0,
-            unseated: BTreeMap::new(),
+            pending: BTreeMap::new(),
+            pending_count: 0,
+            unplaced: BTreeMap::new(),
             moves: BTreeMap::new(),
-            has_too_many_triples: false,
+            has_too_many_pairs: false,
             scopes: BTreeMap::new(),
         }
     }
@@ -302,13 +282,14 @@ impl Planner {
         Self { quotas, ..self }
     }
 
-    /// Devices of the population so far.
+    /// Returns the number of listed or selected devices so far.
+    // RENAME asked=candidates
     pub fn asked(&self) -> u64 {
         self.asked
     }
 
-    /// Takes up a device. Of a selected population every device of the directory may be shown: whoever does not fit is
-    /// passed over. `mapping` is as in force, and none where the directory does not have the device; `labels` are its own.
+    /// Adds a device with its effective mapping and its labels, or with `None` if it is unknown. Ignores a
+    /// device that does not match the selector.
     pub fn add(
         &mut self,
         topology: &Topology,
@@ -324,14 +305,14 @@ impl Planner {
         }
         let sample = Sample { ordinal: self.asked, device: device.clone() };
         self.asked += 1;
-        match self.judge(topology, device, mapping) {
-            Ok((source, mapping)) => self.take(topology, source, mapping, labels, sample),
-            Err(conflict) => self.conflicts.entry(conflict).or_default().note(sample),
+        match self.check_eligible(topology, device, mapping) {
+            Ok((source, mapping)) => self.add_member(topology, source, mapping, labels, sample),
+            Err(conflict) => self.conflicts.entry(conflict).or_default().record(sample),
         }
     }
 
-    /// Whether staging takes a device, and from which hub.
-    fn judge<'m>(
+    /// Returns the device's source if staging would accept it.
+    fn check_eligible<'m>(
         &mut self,
         topology: &Topology,
         device: &DeviceId,
@@ -342,7 +323,7 @@ impl Planner {
             return Err(Conflict::Repeated);
         }
         let mapping = mapping.ok_or(Conflict::Unknown)?;
-        // What is planned now is later than all that there is: see `Migrations::gives_up`.
+        // A planned evacuation is the newest one, so it can take any member. See `Migrations::can_take_over`.
         if mapping.member.is_some() && !self.spec.is_evacuation() {
             return Err(Conflict::InMigration);
         }
@@ -353,8 +334,7 @@ impl Planner {
         }
     }
 
-    /// Takes up a member.
-    fn take(
+    fn add_member(
         &mut self,
         topology: &Topology,
         source: Source,
@@ -369,116 +349,118 @@ impl Planner {
         if let Some(count) = self.by_wave.get_mut(usize::from(wave.0)) {
             *count += 1;
         }
-        let mut noted = |conflict| self.conflicts.entry(conflict).or_default().note(sample.clone());
+        let mut record_conflict =
+            |conflict| self.conflicts.entry(conflict).or_default().record(sample.clone());
         for (label, conflict) in [("iot-edge", Conflict::IotEdge), ("iot-edge-child", Conflict::IotEdgeChild)]
         {
             if labels.and_then(|labels| labels.get(label)) == Some("true") {
-                noted(conflict);
+                record_conflict(conflict);
             }
         }
         if mapping.status == Status::Disabled {
-            noted(Conflict::Disabled);
+            record_conflict(Conflict::Disabled);
         }
-        let lever = lever(topology, &sample.device, mapping);
-        match lever {
+        let scope = controlling_scope(topology, &sample.device, mapping);
+        match scope {
             Ok(_) => self.drawn.offer(digest, &sample),
-            Err(conflict) => noted(conflict),
+            Err(conflict) => record_conflict(conflict),
         }
-        let waiting = self.waiting.entry(source).or_default();
-        waiting.groups.entry((wave, lever.ok())).or_default().note(sample);
-        waiting.devices += 1;
-        self.held += 1;
-        if waiting.devices >= BATCH_DEVICES_MAX as u64 {
-            self.send(topology, source);
-        } else if self.held > WAITING_MAX {
+        let pending = self.pending.entry(source).or_default();
+        pending.groups.entry((wave, scope.ok())).or_default().record(sample);
+        pending.devices += 1;
+        self.pending_count += 1;
+        if pending.devices >= BATCH_DEVICES_MAX as u64 {
+            self.place_pending(topology, source);
+        } else if self.pending_count > PENDING_MAX {
             let fullest =
-                self.waiting.iter().max_by_key(|(_, waiting)| waiting.devices).map(|(source, _)| *source);
-            self.send(topology, fullest.unwrap_or(source));
+                self.pending.iter().max_by_key(|(_, pending)| pending.devices).map(|(source, _)| *source);
+            self.place_pending(topology, fullest.unwrap_or(source));
         }
     }
 
-    /// Chooses the target of those that wait at a source, as staging does: of all of them, or of as many as it has room for.
-    fn send(&mut self, topology: &Topology, source: Source) {
-        let Some(mut waiting) = self.waiting.remove(&source) else { return };
-        let of_hub = |hub| self.hub_seats.get(&hub).copied().unwrap_or_default();
-        let of_stamp = |stamp| self.stamp_seats.get(&stamp).copied().unwrap_or_default();
-        let Some((target, room)) = target_among(topology, &self.spec, source, of_hub, of_stamp) else {
-            self.held -= waiting.devices;
-            *self.unseated.entry(source.hub).or_default() += waiting.devices;
-            let unseated = self.conflicts.entry(Conflict::NoSeat).or_default();
-            waiting.groups.into_values().for_each(|group| unseated.add(group));
+    /// Chooses a target for the pending members of `source` and places as many as fit, as staging does.
+    fn place_pending(&mut self, topology: &Topology, source: Source) {
+        let Some(mut pending) = self.pending.remove(&source) else { return };
+        let hub_usage = |hub| self.hub_seats.get(&hub).copied().unwrap_or_default();
+        let stamp_usage = |stamp| self.stamp_seats.get(&stamp).copied().unwrap_or_default();
+        let Some((target, free)) = target_among(topology, &self.spec, source, hub_usage, stamp_usage) else {
+            self.pending_count -= pending.devices;
+            *self.unplaced.entry(source.hub).or_default() += pending.devices;
+            let unplaced = self.conflicts.entry(Conflict::NoSeat).or_default();
+            pending.groups.into_values().for_each(|group| unplaced.add(group));
             return;
         };
-        let mut room = room.min(BATCH_DEVICES_MAX as u64);
-        while let Some(mut group) = waiting.groups.first_entry().filter(|_| room > 0) {
+        let mut free = free.min(BATCH_DEVICES_MAX as u64);
+        while let Some(mut group) = pending.groups.first_entry().filter(|_| free > 0) {
             let (wave, scope) = *group.key();
-            let some = group.get_mut().split_off(room);
+            let batch = group.get_mut().split_off(free);
             if group.get().devices == 0 {
                 group.remove();
             }
-            room -= some.devices;
-            waiting.devices -= some.devices;
-            self.held -= some.devices;
-            self.seat(topology, (wave, source, target), scope, some);
+            free -= batch.devices;
+            pending.devices -= batch.devices;
+            self.pending_count -= batch.devices;
+            self.reserve(topology, (wave, source, target), scope, batch);
         }
-        if waiting.devices > 0 {
-            self.waiting.insert(source, waiting);
+        if pending.devices > 0 {
+            self.pending.insert(source, pending);
         }
     }
 
-    /// Members of a wave go from a hub to a hub.
-    fn seat(
+    /// Reserves capacity for a batch of members and counts their move.
+    fn reserve(
         &mut self,
         topology: &Topology,
-        (wave, Source { hub: source, kept, .. }, target): (WaveNo, Source, HubNo),
+        (wave, Source { hub: source, kept: reserved_at, .. }, target): (WaveNo, Source, HubNo),
         scope: Option<ScopeNo>,
-        some: ConflictFound,
+        batch: ConflictFound,
     ) {
-        let devices = some.devices;
-        let given_back = |seats: Option<&mut Seats>| {
+        let devices = batch.devices;
+        let release = |seats: Option<&mut Seats>| {
             if let Some(seats) = seats {
                 seats.reserved = seats.reserved.saturating_sub(devices);
             }
         };
-        if let Some(kept) = kept {
-            given_back(self.hub_seats.get_mut(&kept));
-            given_back(topology.keeps_seat_too(kept, source).and_then(|no| self.stamp_seats.get_mut(&no)));
+        if let Some(reserved_at) = reserved_at {
+            release(self.hub_seats.get_mut(&reserved_at));
+            release(
+                topology.keeps_seat_too(reserved_at, source).and_then(|no| self.stamp_seats.get_mut(&no)),
+            );
         }
-        let taken = |seats: Option<&mut Seats>| {
+        let reserve = |seats: Option<&mut Seats>| {
             if let Some(seats) = seats {
                 seats.reserved = seats.reserved.saturating_add(devices);
             }
         };
-        taken(self.hub_seats.get_mut(&target));
-        taken(topology.keeps_seat_too(target, source).and_then(|no| self.stamp_seats.get_mut(&no)));
+        reserve(self.hub_seats.get_mut(&target));
+        reserve(topology.keeps_seat_too(target, source).and_then(|no| self.stamp_seats.get_mut(&no)));
         let linked = scope.filter(|no| topology.scope(*no).is_some_and(|s| s.linked_hubs.contains(&target)));
         match (scope, linked) {
             (_, Some(no)) => *self.scopes.entry((wave, no)).or_default() += devices,
-            (Some(_), None) => self.conflicts.entry(Conflict::TargetNotLinked).or_default().add(some),
+            (Some(_), None) => self.conflicts.entry(Conflict::TargetNotLinked).or_default().add(batch),
             (None, None) => {}
         }
         if self.moves.len() >= TRIPLES_MAX && !self.moves.contains_key(&(wave, source, target)) {
-            self.has_too_many_triples = true;
+            self.has_too_many_pairs = true;
             return;
         }
-        let moving = self.moves.entry((wave, source, target)).or_default();
-        moving.devices += devices;
-        moving.told += if linked.is_some() { devices } else { 0 };
+        let counts = self.moves.entry((wave, source, target)).or_default();
+        counts.devices += devices;
+        counts.enrollment_updates += if linked.is_some() { devices } else { 0 };
     }
 
-    /// The plan for all that was shown.
     pub fn finish(mut self, view: &impl View) -> Plan {
         let topology = view.topology();
-        while let Some(source) = self.waiting.keys().next().copied() {
-            self.send(topology, source);
+        while let Some(source) = self.pending.keys().next().copied() {
+            self.place_pending(topology, source);
         }
         let seats = self.seats(view);
         let obstacles = self.obstacles(&seats);
         let mut pairs: BTreeMap<(HubNo, HubNo), u64> = BTreeMap::new();
-        for ((_, source, target), moving) in &self.moves {
-            *pairs.entry((*source, *target)).or_default() += moving.devices;
+        for ((_, source, target), counts) in &self.moves {
+            *pairs.entry((*source, *target)).or_default() += counts.devices;
         }
-        let costs = reckon::costs(topology, &pairs);
+        let costs = estimate::costs(topology, &pairs);
         let planned = |step: &TrafficStep| PlannedTraffic {
             step: step.clone(),
             ttl_seconds: view.migrations().ttl_known_of(&step.profile),
@@ -493,7 +475,7 @@ impl Planner {
         });
         let pairs = pairs.take(PLAN_PAIRS_MAX).collect();
         let rates = Rates { quotas: &self.quotas, per_minute: self.spec.ramp.per_minute };
-        let reckoned = reckon::reckon(topology, rates, &self.by_wave, &self.moves, &self.scopes);
+        let estimate = estimate::estimate(topology, rates, &self.by_wave, &self.moves, &self.scopes);
         Plan {
             asked: self.asked,
             members: self.members,
@@ -502,9 +484,9 @@ impl Planner {
             drawn: self.drawn,
             pairs,
             seats: seats.into_iter().take(PLAN_PLACES_MAX).collect(),
-            limits: reckoned.limits,
-            takes_ms: reckoned.waves.iter().fold(ttl_ms, |sum, wave| sum.saturating_add(wave.takes_ms)),
-            waves: reckoned.waves,
+            limits: estimate.limits,
+            takes_ms: estimate.waves.iter().fold(ttl_ms, |sum, wave| sum.saturating_add(wave.takes_ms)),
+            waves: estimate.waves,
             traffic,
             costs,
             warnings,
@@ -512,27 +494,30 @@ impl Planner {
         }
     }
 
-    /// Seats at the target: stamps, each before its hubs.
+    /// Returns the capacity needed at each target stamp, followed by its hubs.
     fn seats(&self, view: &impl View) -> Vec<PlannedSeats> {
         let topology = view.topology();
-        let all = |fits: &dyn Fn(HubNo) -> bool| {
-            let of = self.unseated.iter().filter(|(source, _)| fits(**source));
-            of.fold(0u64, |sum, (_, devices)| sum.saturating_add(*devices))
+        let count_unplaced = |filter: &dyn Fn(HubNo) -> bool| {
+            let matching = self.unplaced.iter().filter(|(source, _)| filter(**source));
+            matching.fold(0u64, |sum, (_, devices)| sum.saturating_add(*devices))
         };
         let is_hub = matches!(self.spec.target, Target::Hub(_));
         let mut places = Vec::new();
         for stamp in topology.stamps() {
-            let Some(then) = self.stamp_seats.get(&stamp.no) else { continue };
+            let Some(planned) = self.stamp_seats.get(&stamp.no) else { continue };
             let seats = view.stamp_seats(stamp.no);
             let from_elsewhere = |source: HubNo| topology.hub(source).map(|hub| hub.stamp) != Some(stamp.no);
-            let needed = then.reserved.saturating_sub(seats.reserved).saturating_add(all(&from_elsewhere));
+            let needed = planned
+                .reserved
+                .saturating_sub(seats.reserved)
+                .saturating_add(count_unplaced(&from_elsewhere));
             let (kind, name) = (ObjectKind::Stamp, stamp.name.to_string());
             places.push(PlannedSeats { kind, name, needed, seats, capacity: stamp.capacity });
             for hub in topology.hubs().filter(|hub| hub.stamp == stamp.no) {
-                let Some(then) = self.hub_seats.get(&hub.no) else { continue };
+                let Some(planned) = self.hub_seats.get(&hub.no) else { continue };
                 let seats = view.hub_seats(hub.no);
-                let unseated = if is_hub { all(&|_| true) } else { 0 };
-                let needed = then.reserved.saturating_sub(seats.reserved).saturating_add(unseated);
+                let unplaced = if is_hub { count_unplaced(&|_| true) } else { 0 };
+                let needed = planned.reserved.saturating_sub(seats.reserved).saturating_add(unplaced);
                 if needed == 0 && !topology.takes_newcomers(hub) {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! What a migration is asked to do.
+//! The specification of a migration.
 
 use super::{Ramp, TrafficStep};
 use crate::topology::edit::ObjectRef;
@@ -6,101 +6,98 @@ use crate::{
     DeviceId, Hub, HubName, HubNo, Labels, Mapping, RouteKey, ScopeName, StampName, Status, Topology,
 };
 
-/// Longest name of a migration, in bytes.
 pub const MIGRATION_NAME_BYTES_MAX: usize = 128;
-/// Most waves.
 pub const WAVES_MAX: usize = 64;
-/// Most routes that turn with a population.
+/// Maximum routes per migration.
 pub const ROUTES_MAX: usize = 16;
-/// Longest that the keys of these routes are together, in bytes: a specification is kept in one row.
+/// Maximum total length of the route keys, so that a spec fits in one row.
 pub const ROUTES_BYTES_MAX: usize = 1_024;
-/// Keeps digests apart from shares and waves.
+/// Makes digests independent of the hashes for selectors and waves.
 const DIGEST_SALT: u64 = 3;
-/// Into how many parts [`share`] divides all devices: hundredths of a percent.
+/// The denominator of all shares. One part is 0.01%.
 pub const SHARE_PARTS: u16 = 10_000;
 
-/// What a migration is asked to do. It does not change once it is written.
+/// The immutable parameters of a migration.
+///
+/// Plan tokens hash the `Debug` output. Renaming a field or a nested type invalidates them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MigrationSpec {
-    /// What people call it; need not be unique.
+    /// Display name. Need not be unique.
     pub name: String,
-    /// How devices come to their target.
     pub mode: Mode,
-    /// Which devices.
     pub population: Population,
-    /// Where to.
     pub target: Target,
-    /// How the population is divided, in order; the last one takes all that is left.
+    /// Wave sizes in release order. The last must be [`WaveSize::Rest`].
     pub waves: Vec<WaveSize>,
-    /// Routes that turn to the target's stamp, in the same entry as the last wave.
+    /// Routes to switch to the target stamp: with the last wave of a cut-over, or on completion of a
+    /// handover.
     pub routes: Vec<RouteKey>,
-    /// Endpoints of Traffic Manager that turn when all waves are at their targets, in this order; at most
-    /// [`super::TRAFFIC_STEPS_MAX`].
+    /// Traffic Manager changes to apply in order, after the routes. At most [`super::TRAFFIC_STEPS_MAX`].
     pub traffic: Vec<TrafficStep>,
-    /// Whether the source takes no newcomers from the moment of the migration's creation.
+    /// Cordon the source when the migration is created.
     pub cordons_source: bool,
-    /// Whether seats are taken beyond the target's hard capacity.
+    /// Allow reservations beyond the target's hard limit.
     pub overcommits: bool,
-    /// Whether whoever leads stages, starts, releases and completes it without being asked again; the next wave of a
-    /// handover once enough of those before has come.
+    /// The leader stages, starts, advances and completes the migration without operator commands.
     pub is_automatic: bool,
-    /// How fast a handover goes, when it goes on by itself, and when it stops by itself.
     pub ramp: Ramp,
-    /// The members of the plan that it was written down by, where they are listed while it is being staged: it is sealed
-    /// with these only.
+    /// For a listed population that was planned: sealing fails unless the staged members match.
     pub planned: Option<Members>,
 }
 
-/// Members, by how many and which they are.
+/// The fingerprint of a member set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Members {
-    /// How many.
     pub members: u64,
-    /// [`digest_of`] each, added up: the same in whatever order they come.
+    /// The wrapping sum of [`device_digest`] over all members, which is independent of their order.
     pub digest: u64,
 }
 
-/// What a device adds to the digest of a population.
+// RENAME digest_of=device_digest
 pub fn digest_of(device: &DeviceId) -> u64 {
     mixed(device, DIGEST_SALT)
 }
 
 impl MigrationSpec {
-    /// Whether devices on `hub` have nowhere to go: they are at the target already. A hub that is to be emptied into its own
-    /// stamp is left all the same.
+    /// Returns true if devices on `hub` need not move. The selected source hub never qualifies, even if it is
+    /// in the target stamp.
     pub fn is_at_target(&self, topology: &Topology, hub: HubNo) -> bool {
-        let is_left = match &self.population {
+        let is_source = match &self.population {
             Population::Selected(selector) => {
                 let name = topology.hub(hub).map(|hub| &hub.name);
                 selector.hub.is_some() && selector.hub.as_ref() == name
             }
             Population::Listed => false,
         };
-        !is_left && self.target.includes(topology, hub)
+        !is_source && self.target.includes(topology, hub)
     }
 
-    /// Whether it empties a hub or stamp at one revision, without a further word. Who is there goes with it whatever else was
-    /// planned for it, since the place may be lost: see [`super::Migrations::gives_up`].
+    /// Returns true for an automatic, single-wave cut-over that cordons and empties a whole hub or stamp.
+    ///
+    /// The source may be lost, so an evacuation also takes members of other migrations. See
+    /// [`super::Migrations::can_take_over`].
     pub fn is_evacuation(&self) -> bool {
         let Population::Selected(selector) = &self.population else { return false };
         let Selector { hub, stamp, scope, labels, status, parts, is_everything: _ } = selector;
-        let is_whole_place = scope.is_none() && labels.is_empty() && status.is_none() && parts.is_none();
-        let is_at_once = self.mode == Mode::CutOver && self.is_automatic && self.waves == [WaveSize::Rest];
-        is_at_once && self.cordons_source && is_whole_place && (hub.is_some() || stamp.is_some())
+        let is_unfiltered = scope.is_none() && labels.is_empty() && status.is_none() && parts.is_none();
+        let is_single_flip =
+            self.mode == Mode::CutOver && self.is_automatic && self.waves == [WaveSize::Rest];
+        is_single_flip && self.cordons_source && is_unfiltered && (hub.is_some() || stamp.is_some())
     }
 
-    /// Whether it is an evacuation of this hub, or of its stamp.
+    /// Returns true if this is an evacuation of `hub` or its stamp.
+    // RENAME empties=evacuates
     pub fn empties(&self, topology: &Topology, hub: &Hub) -> bool {
         let Population::Selected(selector) = &self.population else { return false };
         let stamp = topology.stamp(hub.stamp).map(|stamp| &stamp.name);
-        let is_meant = match &selector.hub {
+        let is_selected = match &selector.hub {
             Some(name) => *name == hub.name,
             None => selector.stamp.is_some() && selector.stamp.as_ref() == stamp,
         };
-        is_meant && self.is_evacuation()
+        is_selected && self.is_evacuation()
     }
 
-    /// Whether it names an object of the topology.
+    // RENAME names=refers_to
     pub fn names(&self, object: &ObjectRef) -> bool {
         let selector = match &self.population {
             Population::Selected(selector) => Some(selector),
@@ -121,59 +118,53 @@ impl MigrationSpec {
     }
 }
 
-/// How devices come to their target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Mode {
-    /// Each device keeps its source until it was seen at its target.
+    /// Each mapping changes after the device has registered at the target.
     Handover = 0,
-    /// A wave's devices are all on their target at one revision.
+    /// All mappings of a wave change at one revision.
     CutOver = 1,
 }
 
 impl Mode {
-    /// The mode numbered `byte`, where there is one.
     pub fn from_byte(byte: u8) -> Option<Self> {
         [Self::Handover, Self::CutOver].into_iter().find(|mode| *mode as u8 == byte)
     }
 }
 
-/// Which devices.
+/// The devices to migrate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Population {
-    /// Those that are named while it is being staged.
+    /// The caller lists the devices during staging.
     Listed,
-    /// Those that fit when it is being staged.
+    /// The leader stages the devices that match.
     Selected(Selector),
 }
 
-/// What devices have to be like; all that is set has to hold.
+/// A device filter. Every field that is set must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selector {
-    /// On this hub.
     pub hub: Option<HubName>,
-    /// On a hub of this stamp.
     pub stamp: Option<StampName>,
-    /// Of this DPS instance.
     pub scope: Option<ScopeName>,
-    /// With these labels.
     pub labels: Labels,
-    /// Of this status.
     pub status: Option<Status>,
-    /// So many of [`SHARE_PARTS`] of those, always the same ones.
+    /// Selects a deterministic sample of this share, out of [`SHARE_PARTS`].
     pub parts: Option<u16>,
-    /// Said by whoever means every device there is.
+    /// Confirms that an unbounded selector is intended.
     pub is_everything: bool,
 }
 
 impl Selector {
-    /// Whether nothing narrows it down.
+    /// Returns true if no filter is set, apart from `parts`.
     pub fn is_unbounded(&self) -> bool {
         let Self { hub, stamp, scope, labels, status, parts: _, is_everything: _ } = self;
         hub.is_none() && stamp.is_none() && scope.is_none() && labels.is_empty() && status.is_none()
     }
 
-    /// Whether a device fits; `labels` are its own.
+    /// `labels` must be the device's labels.
+    // RENAME fits=matches
     pub fn fits(&self, topology: &Topology, device: &DeviceId, mapping: &Mapping, labels: &Labels) -> bool {
         let hub = mapping.hub.and_then(|no| topology.hub(no));
         let stamp = hub.and_then(|hub| topology.stamp(hub.stamp));
@@ -187,17 +178,14 @@ impl Selector {
     }
 }
 
-/// Where to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// This hub.
     Hub(HubName),
-    /// The hubs of this stamp that have room.
+    /// Any hub of this stamp that has capacity.
     Stamp(StampName),
 }
 
 impl Target {
-    /// Whether `hub` is one of those that it means.
     pub fn includes(&self, topology: &Topology, hub: HubNo) -> bool {
         let Some(hub) = topology.hub(hub) else { return false };
         match self {
@@ -207,26 +195,29 @@ impl Target {
     }
 }
 
-/// How many devices a wave takes of those that no wave before has taken.
+/// The size of a wave. A device joins the first wave that accepts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WaveSize {
-    /// The first so many that are staged.
+    /// This many devices, in staging order.
     Devices(u64),
-    /// So many of [`SHARE_PARTS`] of the population, always the same ones.
+    /// A deterministic sample of this share, out of [`SHARE_PARTS`].
     Parts(u16),
-    /// All that are left.
+    /// All remaining devices.
     Rest,
 }
 
-/// Which of [`SHARE_PARTS`] parts a device belongs to, the same on every machine and in every version. Another `salt`
-/// divides all devices anew, so that a share of a share is not all or nothing.
+/// Maps a device to a bucket in `0..SHARE_PARTS`. The result must be the same on all machines and in all
+/// versions.
+///
+/// Different salts give independent buckets, so a sample can be sampled again.
+// RENAME share=share_bucket
 pub fn share(device: &DeviceId, salt: u64) -> u16 {
     u16::try_from(mixed(device, salt) % u64::from(SHARE_PARTS)).unwrap_or_default()
 }
 
-/// A number that a device always has, and hardly any other.
+// RENAME mixed=stable_hash
 pub(super) fn mixed(device: &DeviceId, salt: u64) -> u64 {
-    // FNV-1a, then the finish of MurmurHash3: the first alone leaves the high bits of short texts alike.
+    // FNV-1a mixes the high bits of short strings poorly, so the MurmurHash3 finalizer follows it.
     let mut hash = 0xcbf2_9ce4_8422_2325 ^ salt.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     for byte in device.as_str().bytes() {
         hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);

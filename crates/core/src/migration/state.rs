@@ -1,4 +1,4 @@
-//! How far a migration is.
+//! The replicated state of migrations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,47 +9,48 @@ use crate::{
     Topology, WaveNo,
 };
 
-/// Most migrations that are kept, ended ones included: each is held decoded.
+/// Maximum stored migrations, including ended ones. All are held in memory.
 pub const MIGRATIONS_MAX: usize = 4_096;
-/// Most migrations that have not ended.
+/// Maximum migrations that have not ended.
+// RENAME OPEN_MAX=OPEN_MIGRATIONS_MAX
 pub const OPEN_MAX: usize = 256;
-/// Most pairs of source and target over all waves of a migration: what one flip writes.
+/// Maximum source-target pairs over all waves of a migration. This bounds the writes of a flip.
+// RENAME TRIPLES_MAX=HUB_PAIRS_MAX
 pub const TRIPLES_MAX: usize = 4_096;
-/// Most entries that are kept of a migration's history: changes of phase before all else, of these the first and the latest.
+/// Maximum history entries per migration. The first and the latest entries are always kept.
 pub const HISTORY_MAX: usize = 64;
 
-/// Where a migration stands.
+/// The lifecycle phase of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Phase {
-    /// Written down; it has no members yet.
+    /// Created, with no members yet.
     Planned = 0,
-    /// Its members are being chosen.
+    /// Members are being added.
     Staging = 1,
-    /// Its members are chosen, and their seats kept.
+    /// The member list is fixed and capacity is reserved.
     Staged = 2,
-    /// Its waves are on their way.
+    /// At least one wave is released.
     Moving = 3,
-    /// Nothing new is begun until it is resumed.
+    /// No new work starts until the migration is resumed.
     Paused = 4,
-    /// All waves are on their way; it waits until Azure agrees of each member.
+    /// All waves are released. The migration waits for Azure to confirm each member.
     Settling = 5,
-    /// It can no longer be rolled back; its members are let go.
+    /// Members are being finalized. A rollback is no longer possible.
     Completing = 6,
-    /// Its members return.
+    /// Members are returning to their source.
     RollingBack = 7,
-    /// Its members are let go before anything was moved.
+    /// Members are being finalized without having moved.
     Cancelling = 8,
-    /// Ended: members are at the target.
+    /// Ended at the target.
     Completed = 9,
-    /// Ended: members are where they were.
+    /// Ended at the source.
     RolledBack = 10,
-    /// Ended before it began.
+    /// Ended without starting.
     Cancelled = 11,
 }
 
 impl Phase {
-    /// Every phase, in order.
     pub const ALL: &'static [Self] = &[
         Self::Planned,
         Self::Staging,
@@ -65,17 +66,14 @@ impl Phase {
         Self::Cancelled,
     ];
 
-    /// The phase numbered `byte`, where there is one.
     pub fn from_byte(byte: u8) -> Option<Self> {
         Self::ALL.get(usize::from(byte)).copied()
     }
 
-    /// Whether it has ended.
     pub fn is_terminal(self) -> bool {
         matches!(self, Self::Completed | Self::RolledBack | Self::Cancelled)
     }
 
-    /// Its name, as operators know it.
     pub fn name(self) -> &'static str {
         match self {
             Self::Planned => "PLANNED",
@@ -93,7 +91,7 @@ impl Phase {
         }
     }
 
-    /// What becomes of a member that nothing else became of, once a migration ended so.
+    /// Returns the default outcome of members finalized in this phase. Only exceptions are stored per device.
     pub fn usual_outcome(self) -> Option<MemberOutcome> {
         match self {
             Self::Completing | Self::Completed => Some(MemberOutcome::Settled),
@@ -110,87 +108,86 @@ impl std::fmt::Display for Phase {
     }
 }
 
-/// Members that have left a migration, by outcome.
+/// Counts of former members, in the order of [`MemberOutcome::ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+// RENAME Outcomes=OutcomeCounts
 pub struct Outcomes([u64; 9]);
 
 impl Outcomes {
-    /// From counts in the order of [`MemberOutcome::ALL`].
     pub fn from_counts(counts: [u64; 9]) -> Self {
         Self(counts)
     }
 
-    /// The counts in the order of [`MemberOutcome::ALL`].
     pub fn counts(&self) -> [u64; 9] {
         self.0
     }
 
-    /// How many left so.
+    // RENAME of=count
     pub fn of(&self, outcome: MemberOutcome) -> u64 {
         self.0.get(outcome as usize).copied().unwrap_or(0)
     }
 
-    /// How many were given up.
     pub fn stragglers(&self) -> u64 {
         MemberOutcome::STRAGGLERS.iter().fold(0, |sum, outcome| sum.saturating_add(self.of(*outcome)))
     }
 
-    /// Counts one more.
     pub fn add(&mut self, outcome: MemberOutcome) {
         if let Some(count) = self.0.get_mut(outcome as usize) {
             *count = count.saturating_add(1);
         }
     }
 
-    /// All that have left.
+    // RENAME all=total
     pub fn all(&self) -> u64 {
         self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 }
 
-/// What of a migration changes with most of its commands.
+/// The frequently updated part of a migration, stored as one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MigrationHead {
-    /// Its number.
     pub no: MigrationNo,
-    /// Where it stands.
     pub phase: Phase,
-    /// Where it goes on from when it is resumed.
+    /// The phase in which a paused migration resumes.
     pub paused_in: Option<Phase>,
-    /// Revision of its last change; its etag.
+    /// Revision of the last change. Serves as the etag.
     pub revision: Revision,
-    /// Waves that are on their way.
+    /// Number of released waves.
     pub released: u16,
-    /// Chunks of members.
+    /// Number of staged chunks.
     pub chunks: u32,
-    /// Chunks whose members have been let go, from the first on.
+    /// Number of finalized chunks. Chunks are finalized in order.
+    // RENAME folded=finalized_chunks
     pub folded: u32,
-    /// Members ever.
+    /// Number of devices ever staged.
     pub population: u64,
-    /// Members whose provisioning service, when they were staged, could not be told where they go.
+    /// Number of members that Berth cannot make DPS assign to their target, counted during staging.
     pub without_lever: u64,
-    /// Those of [`Self::population`] by their digest, where they are compared with a plan; else 0.
+    /// Digest of the staged devices if the spec has a plan, otherwise 0.
     pub digest: u64,
-    /// Members that DPS was told of lately, and how many at about the same time; see `Self::note_told`.
+    /// Counts of recently instructed members by time bucket, for the abort rule.
+    // RENAME told=recently_instructed
     pub told: Vec<(Timestamp, u64)>,
-    /// Members that have left it.
     pub outcomes: Outcomes,
-    /// Members that had failed on their way when it was last resumed: whoever resumed it knows of them.
+    /// The failure count at the last resume. The abort rule ignores those failures.
+    // RENAME excused=failed_at_resume
     pub excused: u64,
-    /// Routes that were turned, with the stamp each had before.
+    /// Each switched route with its previous stamp.
+    // RENAME turned=switched_routes
     pub turned: Vec<(RouteKey, StampNo)>,
-    /// Where each endpoint of Traffic Manager stands that turns with it.
+    /// One entry per Traffic Manager step in the spec.
     pub traffic: Vec<TrafficState>,
-    /// Whether, rolling back, the source is in force at once rather than with the evidence of a return.
+    /// The rollback maps members to the source without waiting for them to register there.
     pub returns_at_once: bool,
-    /// Whether, rolling back, members that cannot be brought back are let go.
+    /// The rollback also finalizes members that have not returned.
     pub leaves_stragglers: bool,
-    /// Number that the next change of phase is kept under.
+    /// Key of the next history entry.
+    // RENAME next_change=next_history_key
     pub next_change: u32,
 }
 
 impl MigrationHead {
-    /// That of a migration which is written down at `revision`.
+    /// Returns the head of a migration created at `revision`.
     pub fn planned(no: MigrationNo, revision: Revision) -> Self {
         Self {
             no,
@@ -214,38 +211,41 @@ impl MigrationHead {
         }
     }
 
-    /// Members ever.
+    /// Returns the fingerprint of all devices ever staged.
     pub fn staged(&self) -> Members {
         Members { members: self.population, digest: self.digest }
     }
 }
 
-/// The flips of a wave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WaveState {
-    /// How often it was flipped.
+    /// Number of flips. An odd number means that the wave is at the target.
     pub flips: u16,
-    /// At which revision last; in a handover, at which it was released.
+    /// Revision of the last flip or, in a handover, of the release.
     pub flipped_revision: Revision,
-    /// When last, or when it was released, in whole seconds.
+    /// Time of that revision, truncated to seconds.
     pub flipped_at: Timestamp,
 }
 
-/// Members of one wave from one hub to another.
+/// Member counts for one source-target pair in one wave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+// RENAME Triple=PairCounts
 pub struct Triple {
-    /// Those whose rows point at the migration.
+    /// Members whose mappings still refer to the migration.
+    // RENAME pointing=active
     pub pointing: Tally,
-    /// Those that were let go at the source; their seats at the target are kept until the end.
+    /// These keep their reservation at the target until the migration ends.
+    // RENAME folded_at_source=finalized_at_source
     pub folded_at_source: u64,
-    /// Those that were let go at the target; their seats at the source are kept until the end.
+    /// These keep their reservation at the source until the migration ends.
+    // RENAME folded_at_target=finalized_at_target
     pub folded_at_target: u64,
-    /// Those that have failed while their wave was on its way: were taken to a third hub, or changed by somebody.
+    /// Members that were diverted or changed elsewhere after the wave was released.
     pub failed: u64,
 }
 
 impl Triple {
-    /// Seats kept at the target, and at the source.
+    /// Returns the reservations as `(at target, at source)`.
     pub fn reserved(&self) -> (u64, u64) {
         (
             self.pointing.at(false).saturating_add(self.folded_at_source),
@@ -254,114 +254,99 @@ impl Triple {
     }
 }
 
-/// A wave: its flips, and its members by source and target.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Wave {
-    /// Its flips.
     pub state: WaveState,
-    /// Its members by source and target.
+    /// Keyed by source and target.
+    // RENAME triples=pairs
     pub triples: BTreeMap<(HubNo, HubNo), Triple>,
 }
 
 impl Wave {
-    /// Members whose rows point at the migration.
+    /// Counts the active members.
     pub fn tally(&self) -> Tally {
-        self.triples.values().fold(Tally::default(), |sum, triple| sum.plus(&triple.pointing))
+        self.triples.values().fold(Tally::default(), |sum, counts| sum.plus(&counts.pointing))
     }
 }
 
-/// Who brought a migration into a phase, when and why.
+/// An entry in a migration's history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PhaseChange {
-    /// The phase.
     pub phase: Phase,
-    /// The command's revision.
     pub revision: Revision,
-    /// The leader's stamp.
     pub at: Timestamp,
-    /// Who asked.
     pub actor: String,
-    /// Why.
     pub reason: String,
 }
 
-/// A migration, as the core sees it. A clone shares what is large.
+/// The in-memory state of a migration. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Migration {
-    /// What changes most.
     pub head: MigrationHead,
-    /// What was asked for.
     pub spec: Arc<MigrationSpec>,
-    /// Its waves, as many as the specification has.
+    /// One entry per wave in the spec.
     pub waves: Vec<Arc<Wave>>,
-    /// Its changes of phase, waves that were begun, and remarks, by number; the latter two have the phase that they were made in.
+    /// Phase changes, wave releases and remarks. The latter two repeat the current phase.
     pub history: Arc<BTreeMap<u32, PhaseChange>>,
 }
 
 impl Migration {
-    /// Members whose rows point at it.
+    /// Counts the active members.
     pub fn tally(&self) -> Tally {
         self.waves.iter().fold(Tally::default(), |sum, wave| sum.plus(&wave.tally()))
     }
 
-    /// The wave numbered `no`.
     pub fn wave(&self, no: WaveNo) -> Option<&Wave> {
         self.waves.get(usize::from(no.0)).map(|wave| &**wave)
     }
 
-    /// The revision of its first change of phase, and of its last: both are kept however many there were.
-    fn first(&self) -> Revision {
+    /// The first and last history entries are never evicted.
+    fn first_revision(&self) -> Revision {
         self.history.values().next().map_or(self.head.revision, |change| change.revision)
     }
 
-    fn last(&self) -> Revision {
+    fn last_revision(&self) -> Revision {
         self.history.values().next_back().map_or(self.head.revision, |change| change.revision)
     }
 
-    /// Whether all its waves are on their way.
     pub fn is_all_released(&self) -> bool {
         usize::from(self.head.released) == self.waves.len()
     }
 
-    /// How many pairs of source and target it has over all waves.
+    /// Counts the source-target pairs over all waves.
+    // RENAME triple_count=pair_count
     pub fn triple_count(&self) -> usize {
         self.waves.iter().map(|wave| wave.triples.len()).sum()
     }
 }
 
-/// Members that were staged together. They have one source and one target.
+/// Members that one command staged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// The hub that they leave.
     pub source: HubNo,
-    /// The hub that they go to.
     pub target: HubNo,
-    /// The members, each with its wave.
     pub members: Vec<(DeviceId, WaveNo)>,
 }
 
-/// One part of a migration written or dropped.
+/// A write to one part of a migration. `None` deletes that part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MigrationChange {
-    /// What it is asked to do; the first change of a new one.
+    /// Creates the migration. Must precede its other changes.
     Spec(MigrationNo, Arc<MigrationSpec>),
-    /// What changes most.
     Head(MigrationHead),
-    /// The flips of a wave.
     Wave(MigrationNo, WaveNo, WaveState),
-    /// Members of a wave from one hub to another.
+    /// The hubs are the source and the target.
+    // RENAME Triple=Pair
     Triple(MigrationNo, WaveNo, HubNo, HubNo, Triple),
-    /// A change of phase, or one to forget.
     History(MigrationNo, u32, Option<PhaseChange>),
-    /// A chunk of members, or one to forget.
     Chunk(MigrationNo, ChunkNo, Option<Chunk>),
-    /// How a member left, where that is not what usually becomes of its members; or one to forget.
+    /// A member's outcome, if it is an exception to [`Phase::usual_outcome`].
     Outcome(MigrationNo, DeviceId, Option<MemberOutcome>),
-    /// All but chunks and outcomes, which are forgotten before.
+    /// Deletes the migration. Its chunks and outcomes must be deleted first.
     Drop(MigrationNo),
 }
 
-/// Every migration by number. A clone shares them.
+/// All migrations, ordered by number. Clones share the entries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Migrations {
     by_no: BTreeMap<MigrationNo, Arc<Migration>>,
@@ -369,28 +354,24 @@ pub struct Migrations {
 }
 
 impl Migrations {
-    /// The migration numbered `no`.
     pub fn get(&self, no: MigrationNo) -> Option<&Migration> {
         self.by_no.get(&no).map(|migration| &**migration)
     }
 
-    /// All of them by number.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Migration> {
         self.by_no.values().map(|migration| &**migration)
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.by_no.len()
     }
 
-    /// True where there is none.
     pub fn is_empty(&self) -> bool {
         self.by_no.is_empty()
     }
 
-    /// The hub at which a device of this mapping is to register: the one in force, but the target for a member of a wave
-    /// that is on its way, and the source while members return.
+    /// Returns the hub at which the device should register. This is the target once its wave is released, and
+    /// the source during a rollback. Otherwise, and while paused, it is the mapped hub.
     pub fn hub_to_register_at(&self, mapping: &Mapping) -> Option<HubNo> {
         let Some(member) = &mapping.member else { return mapping.hub };
         let Some(head) = self.get(member.migration).map(|migration| &migration.head) else {
@@ -403,74 +384,91 @@ impl Migrations {
         }
     }
 
-    /// The way that a device of this mapping has set out on, or is back from. Until its wave is released it is like any
-    /// other.
+    /// Returns how the device moves, or `None` unless it is a member of a released wave.
+    // RENAME way_of=move_kind
     pub fn way_of(&self, mapping: &Mapping) -> Option<Way> {
         let member = mapping.member.as_ref()?;
-        let migration = self.get(member.migration).filter(|found| member.wave.0 < found.head.released)?;
+        let migration =
+            self.get(member.migration).filter(|migration| member.wave.0 < migration.head.released)?;
         Some(match (migration.spec.mode, migration.head.phase) {
             (Mode::CutOver, _) => Way::CutOver,
-            // Who is back at once is where its migration says.
+            // An immediate rollback sets the mapping without waiting for DPS.
             (Mode::Handover, Phase::RollingBack) if migration.head.returns_at_once => Way::CutOver,
             (Mode::Handover, Phase::RollingBack) => Way::Return,
             (Mode::Handover, _) => Way::Handover,
         })
     }
 
-    /// Whether a device that is in a migration is let go to another one, `to`, on its way: only to an evacuation, and of two
-    /// evacuations to the later one, so that they do not take devices from each other in turn.
+    /// Returns true if migration `to` may take this member from its current migration.
+    ///
+    /// Only an evacuation may. The newer of two evacuations wins, so they cannot take a device back and
+    /// forth.
+    // RENAME gives_up=can_take_over
     pub fn gives_up(&self, member: &Member, to: MigrationNo) -> bool {
         let is_evacuation = |no| self.get(no).is_some_and(|migration| migration.spec.is_evacuation());
         let is_later = member.migration > to;
         member.migration != to && is_evacuation(to) && !(is_later && is_evacuation(member.migration))
     }
 
-    /// Whether devices are sent away from a hub, as far as a migration has to know: it or its stamp is DRAINING or OFFLINE, or
-    /// was evacuated and nobody has opened it since. An evacuation that had ended before the migration was written down says
-    /// nothing to it: either the hub was opened in between, or the migration takes those whom the evacuation gave up.
-    pub fn is_left(&self, topology: &Topology, hub: &Hub, of: &Migration) -> bool {
-        let had_ended = |other: &Migration| other.head.phase.is_terminal() && other.last() < of.first();
-        // One may return to where it has itself sent devices away from.
-        let concerns = |other: &Migration| other.head.no != of.head.no && !had_ended(other);
-        self.is_left_by(topology, hub, concerns)
+    /// Returns true if `migration` must not send devices to `hub`.
+    ///
+    /// That holds if the hub or its stamp is draining, offline, or still closed after an evacuation.
+    /// Evacuations that ended before `migration` was created do not count: either the hub was reopened since,
+    /// or `migration` moves their stragglers.
+    // RENAME is_left=is_vacated
+    pub fn is_left(&self, topology: &Topology, hub: &Hub, migration: &Migration) -> bool {
+        let had_ended = |other: &Migration| {
+            other.head.phase.is_terminal() && other.last_revision() < migration.first_revision()
+        };
+        // An evacuation may roll back to its own source.
+        let is_relevant = |other: &Migration| other.head.no != migration.head.no && !had_ended(other);
+        self.is_vacated_by(topology, hub, is_relevant)
     }
 
-    /// Whether all hubs that the target of a migration means are being left.
+    /// Returns the first target hub if all target hubs are vacated.
+    // RENAME is_target_left=fully_vacated_target
     pub fn is_target_left(&self, topology: &Topology, migration: &Migration) -> Option<HubNo> {
-        let mut meant =
+        let mut targets =
             topology.hubs().filter(|hub| migration.spec.target.includes(topology, hub.no)).peekable();
-        let first = meant.peek()?.no;
-        meant.all(|hub| self.is_left(topology, hub, migration)).then_some(first)
+        let first = targets.peek()?.no;
+        targets.all(|hub| self.is_left(topology, hub, migration)).then_some(first)
     }
 
-    fn is_left_by(&self, topology: &Topology, hub: &Hub, concerns: impl Fn(&Migration) -> bool) -> bool {
-        let goes = |state| matches!(state, PlaceState::Draining | PlaceState::Offline);
-        if goes(hub.state) || topology.stamp(hub.stamp).is_some_and(|stamp| goes(stamp.state)) {
+    fn is_vacated_by(
+        &self,
+        topology: &Topology,
+        hub: &Hub,
+        is_relevant: impl Fn(&Migration) -> bool,
+    ) -> bool {
+        let is_vacating = |state| matches!(state, PlaceState::Draining | PlaceState::Offline);
+        if is_vacating(hub.state) || topology.stamp(hub.stamp).is_some_and(|stamp| is_vacating(stamp.state)) {
             return true;
         }
         let is_undone = |phase| {
             matches!(phase, Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled)
         };
-        let empties = |other: &Migration| {
-            concerns(other) && !is_undone(other.head.phase) && other.spec.empties(topology, hub)
+        let evacuates = |other: &Migration| {
+            is_relevant(other) && !is_undone(other.head.phase) && other.spec.empties(topology, hub)
         };
-        !topology.takes_newcomers(hub) && self.iter().any(empties)
+        !topology.takes_newcomers(hub) && self.iter().any(evacuates)
     }
 
-    /// A hub that devices are sent away from, and to which a handover is still sending some, where there is one.
+    /// Returns a vacated hub to which this handover is still sending devices.
+    // RENAME dead_end=vacated_destination
     pub fn dead_end<'a>(&self, topology: &'a Topology, migration: &Migration) -> Option<&'a Hub> {
-        let sends = matches!(migration.head.phase, Phase::Moving | Phase::Settling);
-        if migration.spec.mode != Mode::Handover || !sends {
+        let is_active = matches!(migration.head.phase, Phase::Moving | Phase::Settling);
+        if migration.spec.mode != Mode::Handover || !is_active {
             return None;
         }
         let released = migration.waves.iter().take(usize::from(migration.head.released));
-        let going =
-            released.flat_map(|wave| &wave.triples).filter(|(_, triple)| triple.pointing.at(false) > 0);
-        let mut targets = going.filter_map(|((_, target), _)| topology.hub(*target));
+        let unfinished =
+            released.flat_map(|wave| &wave.triples).filter(|(_, counts)| counts.pointing.at(false) > 0);
+        let mut targets = unfinished.filter_map(|((_, target), _)| topology.hub(*target));
         targets.find(|hub| self.is_left(topology, hub, migration))
     }
 
-    /// Whether members of a migration would return to where devices are sent away from.
+    /// Returns true if a rollback would send members to a vacated hub.
+    // RENAME returns_to_left=has_vacated_source
     pub fn returns_to_left(&self, topology: &Topology, migration: &Migration) -> bool {
         let sources = migration.waves.iter().flat_map(|wave| wave.triples.keys());
         sources
@@ -478,23 +476,22 @@ impl Migrations {
             .any(|hub| self.is_left(topology, hub, migration))
     }
 
-    /// Those that have not ended.
+    /// Returns the migrations that have not ended.
     pub fn open(&self) -> impl Iterator<Item = &Migration> {
         self.iter().filter(|migration| !migration.head.phase.is_terminal())
     }
 
-    /// The number of the next one.
     pub fn next_no(&self) -> MigrationNo {
         MigrationNo(self.next.max(1))
     }
 
-    /// Raises the next number to at least `next`; numbers of forgotten ones are not given again.
+    /// Raises the next number to at least `next`, so that numbers of deleted migrations are not reused.
     pub fn raise_next_no(&mut self, next: MigrationNo) {
         self.next = self.next.max(next.0);
     }
 
-    /// Writes one change. Parts of a migration that was not begun by its specification are passed over: rows that are
-    /// read back come in any order, and [`Migrations::apply`] is given the specifications first.
+    /// Applies one change. Changes to an unknown migration are ignored, so a loader must apply the specs
+    /// first.
     pub fn apply(&mut self, change: &MigrationChange) {
         match change {
             MigrationChange::Spec(no, spec) => {
@@ -508,9 +505,9 @@ impl Migrations {
             MigrationChange::Wave(no, wave, state) => {
                 self.change_wave(*no, *wave, |wave| wave.state = *state);
             }
-            MigrationChange::Triple(no, wave, source, target, triple) => {
+            MigrationChange::Triple(no, wave, source, target, counts) => {
                 self.change_wave(*no, *wave, |wave| {
-                    wave.triples.insert((*source, *target), *triple);
+                    wave.triples.insert((*source, *target), *counts);
                 });
             }
             MigrationChange::History(no, at, entry) => self.change(*no, |m| {

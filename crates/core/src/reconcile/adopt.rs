@@ -1,17 +1,17 @@
-//! Taking Azure's side of a drift because somebody says so.
+//! Resolves drift at an operator's request.
 
 use super::{Drift, DriftClass};
 use crate::{Assign, DeviceId, EvidenceSource, Mapping, Origin, Precondition};
 
 impl Drift {
-    /// Whether Azure's side is one that the directory could take.
+    /// Returns true if the directory can copy Azure's state.
     pub fn is_adoptable(&self) -> bool {
-        let says_where =
+        let is_representable =
             matches!(self.class, DriftClass::WrongHub | DriftClass::Pending | DriftClass::Disabled);
-        says_where && self.theirs.status.is_some()
+        is_representable && self.theirs.status.is_some()
     }
 
-    /// Whether DPS could be made to name our hub: it names another one.
+    /// Returns true if updating the enrollment to the directory's hub can resolve the drift.
     pub fn is_enforceable(&self) -> bool {
         let names_other = matches!(
             self.class,
@@ -21,9 +21,10 @@ impl Drift {
     }
 }
 
-/// The command by which the directory takes Azure's side, at the epoch of this mapping. `None` where Azure names nothing
-/// that a mapping could say: a hub that the directory or the scope does not have, another device, or nothing at all. What
-/// is to become of such a device is for its operator to say, by an assignment or a removal.
+/// Builds the command that copies Azure's state, conditional on the mapping's epoch.
+///
+/// Returns `None` if Azure reports an unknown or unlinked hub, another device, or nothing. The operator must
+/// then assign or remove the device.
 pub fn adopt(device: &DeviceId, mapping: &Mapping, drift: &Drift) -> Option<Assign> {
     if !drift.is_adoptable() {
         return None;

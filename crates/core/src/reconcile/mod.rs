@@ -1,8 +1,9 @@
-//! When reality disagrees: what follows from what Azure says of one device.
+//! Compares Azure's view of a device with the directory.
 //!
-//! [`judge`] is pure: all that was seen comes in, and one [`Verdict`] comes out. Whoever asks Azure carries no rule of
-//! its own. The provisioning service (DPS) names a device's old hub until the device registers again, whatever was
-//! decided meanwhile: so its word is taken over only where it is known to be the newer one, and is drift otherwise.
+//! The server queries Azure and passes the responses to [`judge`], which contains all the rules.
+//!
+//! DPS reports a device's old hub until the device registers again. Berth therefore adopts that hub only if
+//! the DPS record is newer, or the mapping came from DPS or an import. Any other mismatch is drift.
 
 mod adopt;
 mod judge;
@@ -15,73 +16,71 @@ use crate::{
     Assign, DeviceId, EvidenceSource, HubName, HubNo, Mapping, MemberEvent, Scope, Status, Timestamp,
 };
 
-/// By how much a registration has to be newer than our mapping to undo it, in milliseconds: clocks differ, and a
-/// mapping's time is kept to the second.
+/// A registration must be this much newer than a mapping to override it. Clocks differ, and mappings store
+/// whole seconds.
+// RENAME NEWER_BY_MS=CLOCK_SKEW_MARGIN_MS
 pub const NEWER_BY_MS: u64 = 60_000;
-/// How long it is remembered that Azure agrees, in milliseconds: a hub that keeps saying otherwise is not asked about
-/// with each message.
+/// Cache time of a confirmation, so that repeated reports do not each query Azure.
+// RENAME REMEMBER_CONFIRMED_MS=CONFIRMED_TTL_MS
 pub const REMEMBER_CONFIRMED_MS: u64 = 5_000;
-/// How long drift is remembered, in milliseconds: it ends when the device registers again, or by people.
+/// Cache time of drift, which lasts until the device registers again or an operator acts.
+// RENAME REMEMBER_DRIFT_MS=DRIFT_TTL_MS
 pub const REMEMBER_DRIFT_MS: u64 = 30_000;
-/// How long a missing, disabled, failed or unregistered device is remembered, in milliseconds, until somebody's report
-/// has it verified again.
+/// Cache time of a missing, disabled, failed or unregistered device.
+// RENAME REMEMBER_NEGATIVE_MS=NEGATIVE_TTL_MS
 pub const REMEMBER_NEGATIVE_MS: u64 = 60_000;
-/// How long it is remembered that a device is being assigned, in milliseconds: that takes seconds.
+/// Cache time of an assignment in progress, which takes a few seconds.
+// RENAME REMEMBER_ASSIGNING_MS=ASSIGNING_TTL_MS
 pub const REMEMBER_ASSIGNING_MS: u64 = 2_000;
 
-/// What DPS says of a registration (DPS REST API, DeviceRegistrationState and IndividualEnrollment).
+/// A device's state in DPS (REST API: DeviceRegistrationState and IndividualEnrollment).
+///
+/// `updated` is the time of the registration's last change, if DPS reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME RegistrationSeen=ObservedRegistration
 pub enum RegistrationSeen {
-    /// It has a hub.
     Assigned {
-        /// The hub.
         hub: HubName,
-        /// The device's name there.
         device: DeviceId,
-        /// When the registration last changed, where DPS says so.
         updated: Option<Timestamp>,
     },
-    /// It is being given a hub.
     Assigning,
     /// Enrolled, never registered.
     Unassigned,
-    /// The enrollment is disabled; a device that registered before stays in its hub.
+    /// The enrollment is disabled. A device that registered earlier stays on its hub.
     Disabled,
-    /// The last attempt to register failed.
     Failed {
-        /// When, where DPS says so.
         updated: Option<Timestamp>,
     },
-    /// DPS knows neither a registration nor an enrollment of its own.
+    /// DPS has neither a registration nor an individual enrollment.
     NotEnrolled,
 }
 
-/// What a hub's registry says of an identity (IoT Hub REST API, get identity).
+/// A device's state in a hub's identity registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME IdentitySeen=ObservedIdentity
 pub enum IdentitySeen {
-    /// It may connect.
     Enabled,
-    /// It may not.
     Disabled,
-    /// There is none.
     Missing,
 }
 
-/// Why Azure was asked.
+/// The reason for querying Azure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Why=VerifyTrigger
 pub enum Why {
-    /// A gateway was told by a hub that the device is not there.
+    /// A client reported that a hub did not find the device.
     Report,
-    /// A device that the directory does not have was looked up.
+    /// A lookup found no mapping.
     ReadThrough,
-    /// An operator wants to know, or all devices are compared.
+    /// A sweep or an operator's request.
     Sweep,
-    /// It is seen whether a member of a migration has come. Its hub is not asked: DPS's word decides that.
+    /// An arrival check for a migration member. Queries DPS only.
     Move,
 }
 
 impl Why {
-    /// Whose word an answer is. What Azure said at a gateway's instance is the gateway's, confirmed.
+    /// Returns the evidence source to store with the result.
     pub fn evidence(self) -> EvidenceSource {
         match self {
             Self::Report => EvidenceSource::Gateway,
@@ -90,91 +89,84 @@ impl Why {
     }
 }
 
-/// All that a verdict rests on.
 #[derive(Debug, Clone, Copy)]
+// RENAME Case=JudgeInput
 pub struct Case<'a> {
-    /// The DPS instance that was asked.
     pub scope: &'a Scope,
-    /// The device.
     pub device: &'a DeviceId,
-    /// What the directory has.
     pub mapping: Option<&'a Mapping>,
-    /// The way that the device has set out on, as a member of a migration.
+    /// Set if the device is a member of a released wave.
+    // RENAME way=move_kind
     pub way: Option<Way>,
-    /// What DPS said.
     pub registration: &'a RegistrationSeen,
-    /// What the hub said, where it was asked.
+    /// `None` if the hub has not been queried.
     pub identity: Option<IdentitySeen>,
-    /// Why they were asked.
+    // RENAME why=trigger
     pub why: Why,
-    /// The leader's time.
+    /// The leader's clock.
     pub now: Timestamp,
 }
 
-/// What follows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// Azure agrees with the directory.
     Confirmed,
-    /// It depends on what this hub's registry says of the device: ask it, and judge again.
+    /// Query this hub's registry, then call [`judge`] again.
+    // RENAME AskIdentity=QueryIdentity
     AskIdentity(HubNo),
-    /// The directory has to change so. The precondition is always set: what changed meanwhile is not overwritten.
+    /// Commit this assignment. Its precondition protects concurrent changes.
     Write(Box<Assign>),
-    /// The device has come to the other of its migration's hubs: note this of it.
+    /// Record this event for the migration member.
     Moved(MemberEvent),
-    /// Azure disagrees, and the directory stands.
+    /// Azure disagrees, and the directory stays unchanged.
     Drift(Drift),
-    /// There is no hub to call.
+    /// The device has no usable hub. The directory stays unchanged.
     Negative {
-        /// Why.
         kind: Absence,
-        /// How long that may be remembered, in milliseconds.
+        /// Maximum time to cache this result.
+        // RENAME remember_ms=ttl_ms
         remember_ms: u64,
-        /// What disagrees, where the directory says otherwise.
+        /// Set if the directory disagrees.
         drift: Option<Drift>,
     },
 }
 
-/// Why there is no hub to call, though nothing is to be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Absence=NoHubReason
 pub enum Absence {
     /// DPS does not know the device.
     Unknown,
     /// Enrolled, never registered.
     Unassigned,
-    /// Being assigned.
     Enrolling,
-    /// Disabled.
     Disabled,
-    /// Its registration failed.
+    /// The registration failed.
     Failed,
-    /// DPS names a hub that has no such identity.
+    /// The hub that DPS reports has no such identity.
     Missing,
 }
 
-/// How Azure and the directory disagree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DriftClass {
-    /// The hub that both name has no such identity.
+    /// DPS and the directory agree on the hub, but the hub has no such identity.
     Missing,
-    /// DPS names another hub, and knows better, but the directory may not or cannot follow.
+    /// DPS reports another hub and takes precedence, but the directory may not or cannot adopt it.
     WrongHub,
-    /// DPS names another hub or none, and the directory's word is the newer one: the device has not registered since.
+    /// DPS reports another hub or none, but the mapping is newer. The device has not registered since.
     Pending,
-    /// The registration is that of another device, or a hub other than the device's own has an identity of it too.
+    /// The registration belongs to another device, or a second hub also has this identity.
     Duplicate,
     /// Disabled on one side only.
     Disabled,
-    /// DPS does not know the device: one that the directory has, or one that only a hub has.
+    /// The directory or a hub has the device, but DPS does not.
     Orphan,
-    /// DPS names a hub that the directory does not have.
+    /// DPS reports a hub that is not in the topology.
     HubUnknown,
-    /// DPS names a hub that is not among the hubs linked to the scope.
+    /// DPS reports a hub that is not linked to the scope.
     HubNotLinked,
 }
 
 impl DriftClass {
-    /// Every class, in order.
     pub const ALL: &'static [Self] = &[
         Self::Missing,
         Self::WrongHub,
@@ -186,7 +178,6 @@ impl DriftClass {
         Self::HubNotLinked,
     ];
 
-    /// Its name, as operators know it.
     pub fn name(self) -> &'static str {
         match self {
             Self::Missing => "MISSING",
@@ -201,22 +192,18 @@ impl DriftClass {
     }
 }
 
-/// A disagreement, with both sides.
+/// A mismatch between the directory (`ours`) and Azure (`theirs`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drift {
-    /// Of which kind.
     pub class: DriftClass,
-    /// What the directory says.
     pub ours: Side,
-    /// What Azure says.
     pub theirs: Side,
 }
 
-/// What one side says of a device.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+// RENAME Side=DriftSide
 pub struct Side {
-    /// The hub that it names.
     pub hub: Option<HubName>,
-    /// The status that it gives; none where it does not know the device.
+    /// `None` if this side does not know the device.
     pub status: Option<Status>,
 }

@@ -1,4 +1,6 @@
-//! Stamps, hubs, scopes and routes: the places a device can be, and how they are named and numbered.
+//! Stamps, hubs, scopes and routes.
+//!
+//! Each object's `revision` is the revision of its last change and serves as its etag.
 
 pub mod edit;
 pub mod hosts;
@@ -7,26 +9,24 @@ use std::collections::BTreeMap;
 
 use crate::{HubName, HubNo, Labels, Revision, RouteKey, ScopeName, ScopeNo, StampName, StampNo};
 
-/// Whether a stamp or hub takes newcomers.
+/// The administrative state of a stamp or hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum PlaceState {
-    /// Takes newcomers.
+    /// Accepts new devices.
     #[default]
     Active = 0,
-    /// Takes no newcomers; those on it stay.
+    /// Accepts no new devices. Existing devices stay.
     Cordoned = 1,
-    /// Takes no newcomers and is being emptied.
+    /// Accepts no new devices and is being emptied.
     Draining = 2,
     /// Out of service.
     Offline = 3,
 }
 
 impl PlaceState {
-    /// Every state, in order.
     pub const ALL: &'static [Self] = &[Self::Active, Self::Cordoned, Self::Draining, Self::Offline];
 
-    /// The state numbered `byte`, where there is one.
     pub fn from_byte(byte: u8) -> Option<Self> {
         Self::ALL.get(usize::from(byte)).copied()
     }
@@ -43,35 +43,29 @@ impl std::fmt::Display for PlaceState {
     }
 }
 
-/// How many devices a place holds. Unset is unlimited.
+/// The device limits of a hub or stamp. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Capacity {
-    /// Past this, arrivals are accepted and reported.
+    /// Devices beyond this limit are accepted with a warning.
     pub soft: Option<u64>,
-    /// Past this, arrivals are refused.
+    /// Devices beyond this limit are rejected.
     pub hard: Option<u64>,
 }
 
-/// A soft limit above the hard one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("soft capacity {soft} is above hard capacity {hard}; soft must not exceed hard")]
 pub struct CapacityError {
-    /// The soft limit asked for, in devices.
     pub soft: u64,
-    /// The hard limit asked for, in devices.
     pub hard: u64,
 }
 
 impl Capacity {
-    /// Seats free until the hard limit where so many are taken; `None` is unlimited.
+    /// Returns the free capacity below the hard limit. `None` means unlimited.
     pub fn headroom(&self, taken: u64) -> Option<u64> {
         self.hard.map(|hard| hard.saturating_sub(taken))
     }
 
-    /// Checks that soft does not exceed hard.
-    ///
-    /// # Errors
-    /// [`CapacityError`] with both figures.
+    /// Checks that the soft limit does not exceed the hard limit.
     pub fn check(&self) -> Result<(), CapacityError> {
         match (self.soft, self.hard) {
             (Some(soft), Some(hard)) if soft > hard => Err(CapacityError { soft, hard }),
@@ -80,44 +74,33 @@ impl Capacity {
     }
 }
 
-/// What a stamp costs, in millionths of the currency unit a month.
+/// The monthly cost of a stamp, in millionths of the currency unit.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Cost {
-    /// ISO 4217 code, such as `EUR`; empty where nothing is known.
+    /// An ISO 4217 code such as `EUR`, or empty.
     pub currency: String,
-    /// Cost of the stamp without any device, micros a month.
     pub fixed_micros: u64,
-    /// Additional cost of each device, micros a month.
     pub per_device_micros: u64,
 }
 
-/// A deployment stamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stamp {
-    /// Internal number.
     pub no: StampNo,
-    /// Name.
     pub name: StampName,
-    /// Whether it takes newcomers.
     pub state: PlaceState,
-    /// Labels such as region, lifecycle, ring.
     pub labels: Labels,
-    /// Devices it holds, over all its hubs.
+    /// Applies to the total over all hubs of the stamp.
     pub capacity: Capacity,
-    /// URL of its app endpoint; empty where it has none.
+    /// The application's URL, or empty.
     pub app_endpoint: String,
-    /// Cost figures.
     pub cost: Cost,
-    /// Revision of its last change; its etag.
     pub revision: Revision,
 }
 
 /// Tier of an IoT hub, which sets its throttles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
-#[allow(missing_docs)]
 pub enum Tier {
-    /// Not told.
     #[default]
     Unknown = 0,
     F1 = 1,
@@ -130,11 +113,9 @@ pub enum Tier {
 }
 
 impl Tier {
-    /// Every tier, in order.
     pub const ALL: &'static [Self] =
         &[Self::Unknown, Self::F1, Self::B1, Self::B2, Self::B3, Self::S1, Self::S2, Self::S3];
 
-    /// The tier numbered `byte`, where there is one.
     pub fn from_byte(byte: u8) -> Option<Self> {
         Self::ALL.get(usize::from(byte)).copied()
     }
@@ -155,75 +136,59 @@ impl std::fmt::Display for Tier {
     }
 }
 
-/// An IoT hub in one stamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hub {
-    /// Internal number.
     pub no: HubNo,
-    /// Host name.
     pub name: HubName,
-    /// The stamp it is in.
     pub stamp: StampNo,
-    /// Whether it takes newcomers.
     pub state: PlaceState,
-    /// Devices it holds.
     pub capacity: Capacity,
-    /// Tier.
     pub tier: Tier,
-    /// Units of that tier.
+    /// Number of IoT Hub units.
     pub units: u32,
-    /// Revision of its last change; its etag.
     pub revision: Revision,
 }
 
-/// How drift of a scope is repaired.
+/// A scope's policy for repairing drift.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum RepairRule {
-    /// Berth takes over what DPS says, where DPS knows better.
+    /// Update the directory if the DPS record takes precedence.
     #[default]
     Adopt = 0,
-    /// DPS is made to follow Berth.
+    /// Update DPS to match the directory.
     Enforce = 1,
 }
 
 /// A DPS instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scope {
-    /// Internal number.
     pub no: ScopeNo,
     /// ID scope.
     pub name: ScopeName,
-    /// Host of its service API; empty where Berth does not call it.
+    /// Host of the service API. If empty, Berth does not call this instance.
     pub service_host: String,
-    /// Where its credential is found (a name, never the secret).
+    /// The name of the credential. Never the secret itself.
     pub credential_ref: String,
     /// Hubs that DPS may assign to.
     pub linked_hubs: Vec<HubNo>,
-    /// Berth's share of the DPS operation budget, percent.
+    /// The share of the DPS quotas that Berth may use.
     pub budget_percent: u8,
-    /// How drift is repaired.
     pub repair: RepairRule,
-    /// Whether unknown devices are looked up in DPS.
+    /// Query DPS for devices that are not in the directory.
     pub read_through: bool,
-    /// Revision of its last change; its etag.
     pub revision: Revision,
 }
 
-/// App key (host or tenant) → stamp.
+/// Points a key, such as a host or tenant, to a stamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// The key.
     pub key: RouteKey,
-    /// The stamp that serves it.
     pub stamp: StampNo,
-    /// Revision of its last change; its etag.
     pub revision: Revision,
 }
 
-/// One object written or dropped.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub enum TopologyChange {
     PutStamp(Stamp),
     DropStamp(StampNo),
@@ -245,7 +210,7 @@ pub struct Topology {
     scopes: BTreeMap<ScopeNo, Scope>,
     scope_names: BTreeMap<ScopeName, ScopeNo>,
     routes: BTreeMap<RouteKey, Route>,
-    /// Next numbers to give away; numbers of dropped objects are never given again.
+    /// The next numbers to allocate. Numbers of deleted objects are never reused.
     next_stamp: u32,
     next_hub: u32,
     next_scope: u16,
@@ -255,30 +220,30 @@ impl Topology {
     /// The highest hub number that a row can hold.
     pub const HUB_NO_MAX: u32 = (1 << 24) - 2;
 
-    /// Whether a hub takes newcomers: it and its stamp are active.
+    /// Returns true if the hub and its stamp are both active.
+    // RENAME takes_newcomers=accepts_new_devices
     pub fn takes_newcomers(&self, hub: &Hub) -> bool {
         let stamp = self.stamps.get(&hub.stamp).map(|stamp| stamp.state);
         hub.state == PlaceState::Active && stamp == Some(PlaceState::Active)
     }
 
-    /// The stamp at which a seat is kept too, where one is kept at `hub` for a device that is on `other`. Within a stamp
-    /// there is none: the device has its seat there already.
+    /// Returns the stamp against which a reservation at `hub` counts, for a device that is on `other`.
+    ///
+    /// Returns `None` if both hubs are in one stamp, which already counts the device.
+    // RENAME keeps_seat_too=reservation_stamp
     pub fn keeps_seat_too(&self, hub: HubNo, other: HubNo) -> Option<StampNo> {
         let stamp = |no| self.hub(no).map(|hub| hub.stamp);
         stamp(hub).filter(|at| stamp(other) != Some(*at))
     }
 
-    /// The stamp numbered `no`.
     pub fn stamp(&self, no: StampNo) -> Option<&Stamp> {
         self.stamps.get(&no)
     }
 
-    /// The stamp called `name`.
     pub fn stamp_named(&self, name: &StampName) -> Option<&Stamp> {
         self.stamp_names.get(name).and_then(|no| self.stamps.get(no))
     }
 
-    /// The hub numbered `no`.
     pub fn hub(&self, no: HubNo) -> Option<&Hub> {
         self.hubs.get(&no)
     }
@@ -288,54 +253,50 @@ impl Topology {
         self.hub_names.get(name).and_then(|no| self.hubs.get(no))
     }
 
-    /// The scope numbered `no`.
     pub fn scope(&self, no: ScopeNo) -> Option<&Scope> {
         self.scopes.get(&no)
     }
 
-    /// The scope called `name`.
     pub fn scope_named(&self, name: &ScopeName) -> Option<&Scope> {
         self.scope_names.get(name).and_then(|no| self.scopes.get(no))
     }
 
-    /// The route of `key`.
     pub fn route(&self, key: &RouteKey) -> Option<&Route> {
         self.routes.get(key)
     }
 
-    /// All stamps by name.
+    /// Iterates in name order.
     pub fn stamps(&self) -> impl Iterator<Item = &Stamp> {
         self.stamp_names.values().filter_map(|no| self.stamps.get(no))
     }
 
-    /// All hubs by name.
+    /// Iterates in name order.
     pub fn hubs(&self) -> impl Iterator<Item = &Hub> {
         self.hub_names.values().filter_map(|no| self.hubs.get(no))
     }
 
-    /// All scopes by name.
+    /// Iterates in name order.
     pub fn scopes(&self) -> impl Iterator<Item = &Scope> {
         self.scope_names.values().filter_map(|no| self.scopes.get(no))
     }
 
-    /// All routes by key.
+    /// Iterates in key order.
     pub fn routes(&self) -> impl Iterator<Item = &Route> {
         self.routes.values()
     }
 
-    /// The next numbers of stamp, hub and scope: what a checkpoint must keep beside the objects.
+    /// Returns the next stamp, hub and scope numbers. A checkpoint must store them with the objects.
     pub fn next_numbers(&self) -> (u32, u32, u16) {
         (self.next_stamp, self.next_hub, self.next_scope)
     }
 
-    /// Raises the next numbers to at least these; for reading a checkpoint.
+    /// Raises the next numbers to at least these values. Used when loading a checkpoint.
     pub fn raise_next_numbers(&mut self, (stamp, hub, scope): (u32, u32, u16)) {
         self.next_stamp = self.next_stamp.max(stamp);
         self.next_hub = self.next_hub.max(hub);
         self.next_scope = self.next_scope.max(scope);
     }
 
-    /// Writes or drops one object.
     pub fn apply(&mut self, change: &TopologyChange) {
         match change {
             TopologyChange::PutStamp(stamp) => {

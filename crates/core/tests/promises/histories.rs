@@ -1,105 +1,103 @@
-//! Whatever commands arrive in whatever order, the directory keeps its promises.
+//! Property tests over random command sequences.
 
 use crate::strategies::{Stamped, histories, hostile_proposal};
-use crate::support::{Step, Walk};
+use crate::support::{CheckedModel, StepResult};
 use berth_core::{Command, Rejection, Timestamp, View, decide};
 use proptest::prelude::*;
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
-    /// Rows, counters, epochs, numbers, registrations, labels, replies and capacities hold after every single step.
     #[test]
-    fn every_step_keeps_every_promise(history in histories(80), replies_max in prop_oneof![Just(3u64), Just(1_000)]) {
-        let mut walk = Walk::new(replies_max);
+    fn every_step_preserves_invariants(history in histories(80), replies_max in prop_oneof![Just(3u64), Just(1_000)]) {
+        let mut checked = CheckedModel::new(replies_max);
         for (proposal, now) in &history {
-            walk.step(proposal, *now);
+            checked.step(proposal, *now);
         }
     }
 
-    /// The same history gives the same directory and the same answers.
+    /// The same history gives the same state and results.
     #[test]
     fn replicas_agree(history in histories(60)) {
         let run = |history: &[Stamped]| {
-            let mut walk = Walk::new(4);
-            let steps: Vec<Step> = history.iter().map(|(proposal, now)| walk.step(proposal, *now)).collect();
-            (walk.model, steps)
+            let mut checked = CheckedModel::new(4);
+            let steps: Vec<StepResult> = history.iter().map(|(proposal, now)| checked.step(proposal, *now)).collect();
+            (checked.model, steps)
         };
         prop_assert_eq!(run(&history), run(&history));
     }
 
-    /// A batch is worth its items one by one where none of them stands in another's way, but for the revisions.
     #[test]
-    fn an_accepted_batch_of_one_is_an_assign(history in histories(30), assign in crate::strategies::assign()) {
-        let mut walk = Walk::new(4);
+    fn batch_of_one_equals_single_assign(history in histories(30), assign in crate::strategies::assign()) {
+        let mut checked = CheckedModel::new(4);
         for (proposal, now) in &history {
-            walk.step(proposal, *now);
+            checked.step(proposal, *now);
         }
         let now = Timestamp(crate::strategies::NOW_FIRST.0 + 10_000);
-        let mut other = walk.model.clone();
-        let alone = walk.step(&crate::strategies::anonymous(Command::Assign(assign.clone())), now);
+        let mut other = checked.model.clone();
+        let single = checked.step(&crate::strategies::anonymous(Command::Assign(assign.clone())), now);
         let batch = other.propose(&crate::strategies::anonymous(Command::BatchAssign(vec![assign])), now);
-        prop_assert_eq!(&walk.model, &other);
-        match (alone, batch) {
-            (Step::Accepted(a), Ok(b)) => prop_assert_eq!(a.revision(), b.revision()),
-            (Step::Refused(a), Err(Rejection::Batch { items })) => {
+        prop_assert_eq!(&checked.model, &other);
+        match (single, batch) {
+            (StepResult::Accepted(a), Ok(b)) => prop_assert_eq!(a.revision(), b.revision()),
+            (StepResult::Rejected(a), Err(Rejection::Batch { items })) => {
                 prop_assert_eq!(items.len(), 1);
                 prop_assert_eq!(a, items[0].rejection.clone());
             }
-            (Step::Refused(a), Err(b)) => prop_assert_eq!(a, b),
+            (StepResult::Rejected(a), Err(b)) => prop_assert_eq!(a, b),
             (a, b) => prop_assert!(false, "{:?} alone, {:?} as a batch", a, b),
         }
     }
 
-    /// Decide is total: hostile commands on a lived-in directory end in a decision, and break no promise.
+    /// Extreme inputs cause no panic and violate no invariant.
     #[test]
-    fn hostile_commands_end_in_a_decision(
+    fn hostile_commands_preserve_invariants(
         history in histories(20),
         hostile in proptest::collection::vec(hostile_proposal(), 1..12),
         now in any::<u64>(),
         revision in any::<u64>(),
     ) {
-        let mut walk = Walk::new(3);
+        let mut checked = CheckedModel::new(3);
         for (proposal, now) in &history {
-            walk.step(proposal, *now);
+            checked.step(proposal, *now);
         }
         for proposal in &hostile {
-            let _ = decide(&walk.model, proposal, berth_core::Revision(revision), Timestamp(now));
-            walk.step(proposal, Timestamp(now));
-            let topology = walk.model.topology();
+            let _ = decide(&checked.model, proposal, berth_core::Revision(revision), Timestamp(now));
+            checked.step(proposal, Timestamp(now));
+            let topology = checked.model.topology();
             for stamp in topology.stamps() {
-                let _ = berth_core::capacity::stamp_report(&walk.model, stamp);
+                let _ = berth_core::capacity::stamp_report(&checked.model, stamp);
             }
             for hub in topology.hubs() {
-                let _ = berth_core::capacity::hub_report(&walk.model, hub);
+                let _ = berth_core::capacity::hub_report(&checked.model, hub);
             }
         }
     }
 }
 
-/// The strategies reach what they are meant to reach: without this, a green property may have tried nothing.
+/// Checks the generators' coverage, so that the properties above cannot pass vacuously.
 #[test]
-fn histories_meet_every_refusal_and_outcome() {
+fn histories_cover_outcomes_and_rejections() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let mut met = std::collections::BTreeMap::<String, u32>::new();
+    let mut counts = std::collections::BTreeMap::<String, u32>::new();
     for _ in 0..300 {
-        let history = histories(80).new_tree(&mut runner).expect("a history").current();
-        let mut walk = Walk::new(3);
+        let history = histories(80).new_tree(&mut runner).unwrap().current();
+        let mut checked = CheckedModel::new(3);
         for (proposal, now) in &history {
-            let (kind, text) = match walk.step(proposal, *now) {
-                Step::Accepted(outcome) => ("accepted", format!("{outcome:?}")),
-                Step::Repeated(outcome) => ("repeated", format!("{outcome:?}")),
-                Step::Refused(rejection) => ("refused", format!("{rejection:?}")),
+            let (kind, text) = match checked.step(proposal, *now) {
+                StepResult::Accepted(outcome) => ("accepted", format!("{outcome:?}")),
+                StepResult::Repeated(outcome) => ("repeated", format!("{outcome:?}")),
+                StepResult::Rejected(rejection) => ("refused", format!("{rejection:?}")),
             };
             for name in
                 text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|w| w.starts_with(char::is_uppercase))
             {
-                *met.entry(format!("{kind} {name}")).or_default() += 1;
+                *counts.entry(format!("{kind} {name}")).or_default() += 1;
             }
         }
     }
-    for wanted in [
+    for expected in [
         "accepted Assigned",
         "accepted BatchAssigned",
         "accepted Removed",
@@ -126,6 +124,9 @@ fn histories_meet_every_refusal_and_outcome() {
         "refused RequestIdExpired",
         "refused RequestIdAhead",
     ] {
-        assert!(met.get(wanted).copied().unwrap_or(0) >= 5, "`{wanted}` is hardly ever met: {met:?}");
+        assert!(
+            counts.get(expected).copied().unwrap_or(0) >= 5,
+            "`{expected}` is rarely generated: {counts:?}"
+        );
     }
 }

@@ -9,9 +9,9 @@ use berth_core::{
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::allocation::{go_on, late, move_over, put, small};
+use crate::allocation::{after_history, apply_action, import_device, small_model, start_migration};
 use crate::strategies::{DEVICES, HUBS, REGISTRATIONS, SCOPES, anonymous, histories};
-use crate::support::{Walk, check_state};
+use crate::support::{CheckedModel, check_state};
 
 fn proposal(pairs: &[(&str, &str)]) -> Proposal {
     let devices = pairs.iter().map(|(device, id)| (device.parse().unwrap(), id.parse().unwrap())).collect();
@@ -19,7 +19,7 @@ fn proposal(pairs: &[(&str, &str)]) -> Proposal {
 }
 
 fn learn(model: &mut Model, pairs: &[(&str, &str)]) {
-    model.propose(&proposal(pairs), late()).unwrap();
+    model.propose(&proposal(pairs), after_history()).unwrap();
     check_state(model);
 }
 
@@ -38,21 +38,21 @@ proptest! {
         ),
     ) {
         // `step` checks the invariants.
-        let mut walk = Walk::new(64);
+        let mut checked = CheckedModel::new(64);
         for (proposal, now) in &history {
-            walk.step(proposal, *now);
+            checked.step(proposal, *now);
         }
         for batch in pairs.chunks(4) {
-            walk.step(&proposal(batch), late());
+            checked.step(&proposal(batch), after_history());
         }
     }
 }
 
 #[test]
 fn learned_id_displaces_only_a_guess() {
-    let mut model = small();
+    let mut model = small_model();
     for device in ["a", "b", "c", "d"] {
-        put(&mut model, device, Some(HUBS[3]), Some(SCOPES[0]), None);
+        import_device(&mut model, device, Some(HUBS[3]), Some(SCOPES[0]), None);
     }
     learn(&mut model, &[("a", "b"), ("b", "a"), ("absent", "c")]);
     learn(&mut model, &[("d", "A")]);
@@ -61,8 +61,8 @@ fn learned_id_displaces_only_a_guess() {
 
 #[test]
 fn import_drops_a_taken_guess_from_level_2() {
-    let mut model = small();
-    put(&mut model, "a", Some(HUBS[3]), Some(SCOPES[0]), Some("b"));
+    let mut model = small_model();
+    import_device(&mut model, "a", Some(HUBS[3]), Some(SCOPES[0]), Some("b"));
     let import = anonymous(Command::Assign(Assign {
         device: "b".parse().unwrap(),
         hub: Some(HUBS[3].parse().unwrap()),
@@ -75,26 +75,26 @@ fn import_drops_a_taken_guess_from_level_2() {
         evidence: EvidenceSource::Import,
     }));
     model.feature_level = 1;
-    assert!(matches!(model.propose(&import, late()), Err(Rejection::RegistrationTaken { .. })));
+    assert!(matches!(model.propose(&import, after_history()), Err(Rejection::RegistrationTaken { .. })));
     model.feature_level = 2;
-    model.propose(&import, late()).unwrap();
+    model.propose(&import, after_history()).unwrap();
     assert_eq!(["a", "b"].map(|device| id_of(&model, device)), ["b", ""]);
 }
 
 #[test]
-fn member_that_gains_an_id_keeps_its_epoch_and_settles_again() {
-    let mut model = small();
+fn member_gaining_id_keeps_epoch_and_settles_again() {
+    let mut model = small_model();
     let device: DeviceId = "pump@1".parse().unwrap();
     let mut scope = berth_core::ScopePatch::of(SCOPES[0].parse().unwrap());
     scope.service_host = Some("dps.example".to_owned());
     let patches = vec![(berth_core::Expect::Any, berth_core::ObjectPatch::Scope(scope))];
     let edit = berth_core::TopologyEdit { patches, ..Default::default() };
-    model.propose(&anonymous(Command::Topology(edit)), late()).unwrap();
-    put(&mut model, "pump@1", Some(HUBS[0]), Some(SCOPES[0]), None);
-    move_over(&mut model, Mode::CutOver, "pump@1", HUBS[0], HUBS[1]);
+    model.propose(&anonymous(Command::Topology(edit)), after_history()).unwrap();
+    import_device(&mut model, "pump@1", Some(HUBS[0]), Some(SCOPES[0]), None);
+    start_migration(&mut model, Mode::CutOver, "pump@1", HUBS[0], HUBS[1]);
     let before = model.device(&device).unwrap();
     let members = vec![(device.clone(), before.epoch)];
-    go_on(
+    apply_action(
         &mut model,
         Verb::Note(MemberNotes { event: MemberEvent::Agreed, evidence: EvidenceSource::Operator, members }),
     );

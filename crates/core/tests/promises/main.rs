@@ -1,13 +1,13 @@
-//! What the core promises, tried on arbitrary histories and on the situations that are easy to get wrong.
+//! Property tests and edge-case scenarios for `berth-core`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod allocation;
-mod begins;
 mod histories;
 mod identity;
 #[path = "../../../../tests/src/moves.rs"]
 mod intentions;
 mod learn;
+mod lifecycle;
 mod moves;
 mod plans;
 mod reconcile;

@@ -1,4 +1,4 @@
-//! Plans: who is told to be a member, and where seats are told to be, is what staging makes of it, device by device.
+//! Checks that plans match real staging, and checks their estimates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,19 +21,18 @@ use proptest::sample::select;
 use crate::intentions::{Intention, inhabitants, intend, intention, spec};
 use crate::strategies::{DEVICES, HUBS, NOW_FIRST, SCOPES, anonymous, small_world};
 
-/// Nobody in the small world.
-const STRANGERS: [&str; 2] = ["nobody", "noone"];
+const UNKNOWN_DEVICES: [&str; 2] = ["unknown-1", "unknown-2"];
 
-/// A directory in which this happened.
-fn lived(intentions: &[Intention]) -> Model {
+/// Builds a directory that can produce every conflict, then applies `intentions`.
+fn model_after(intentions: &[Intention]) -> Model {
     let mut model = Model::default();
     let scope = ScopePatch {
         service_host: Some("dps.example".to_owned()),
         ..ScopePatch::of(SCOPES[0].parse().unwrap())
     };
-    let served = vec![(Expect::Any, ObjectPatch::Scope(scope))];
-    let served = TopologyEdit { patches: served, deletes: Vec::new(), prune: false };
-    let gone = Remove { device: device("d8"), precondition: Precondition::None };
+    let edit = vec![(Expect::Any, ObjectPatch::Scope(scope))];
+    let edit = TopologyEdit { patches: edit, deletes: Vec::new(), prune: false };
+    let remove = Remove { device: device("d8"), precondition: Precondition::None };
     let scoped = |id: &str, scope: Option<&str>| {
         Command::Assign(Assign {
             device: device(id),
@@ -50,20 +49,20 @@ fn lived(intentions: &[Intention]) -> Model {
     };
     for command in [
         Command::Topology(small_world()),
-        Command::Topology(served),
+        Command::Topology(edit),
         inhabitants(),
-        Command::Remove(gone),
+        Command::Remove(remove),
         scoped("d8", None),
         scoped("d2", Some(SCOPES[0])),
         scoped("d3", Some(SCOPES[0])),
-        // No registration ID is like that.
+        // This device ID is not a valid registration ID.
         scoped("d#7", Some(SCOPES[0])),
     ] {
         model.propose(&anonymous(command), NOW_FIRST).unwrap();
     }
     for intention in intentions {
         let command = intend(&model, intention);
-        // What is refused has changed nothing.
+        // Rejected commands change nothing.
         let _ = model.propose(&anonymous(command), NOW_FIRST);
     }
     model
@@ -87,7 +86,7 @@ fn plan(model: &Model, spec: &MigrationSpec, listed: &[DeviceId]) -> Result<Plan
     Ok(planner.finish(model))
 }
 
-/// A staging by `decide`, on a copy of a directory.
+/// Stages a migration through `decide`, on a copy of the directory.
 struct Staging {
     model: Model,
     no: MigrationNo,
@@ -95,14 +94,14 @@ struct Staging {
 }
 
 impl Staging {
-    fn begin(model: &Model, spec: &MigrationSpec) -> Result<Self, Rejection> {
+    fn new(model: &Model, spec: &MigrationSpec) -> Result<Self, Rejection> {
         let mut model = model.clone();
         let no = model.migrations.next_no();
         model.propose(&anonymous(Command::CreateMigration(Box::new(spec.clone()))), NOW_FIRST)?;
         Ok(Self { model, no, chunk: 0 })
     }
 
-    fn take(
+    fn stage_chunk(
         &mut self,
         source: HubNo,
         target: HubNo,
@@ -117,26 +116,26 @@ impl Staging {
         Ok(())
     }
 
-    /// Whom staging takes, seats left aside: each by itself, until it is refused. None where somebody has no hub to go to
-    /// whatever its room, so that staging cannot tell.
+    /// Stages each device individually, ignoring capacity, and returns the accepted ones. Returns `None` if a
+    /// device has no open target hub.
     fn eligible(
         model: &Model,
         spec: &MigrationSpec,
         devices: &[DeviceId],
     ) -> Option<Vec<(DeviceId, Source)>> {
-        let mut staging = Self::begin(model, &MigrationSpec { overcommits: true, ..spec.clone() }).unwrap();
-        let mut taken = Vec::new();
+        let mut staging = Self::new(model, &MigrationSpec { overcommits: true, ..spec.clone() }).unwrap();
+        let mut accepted = Vec::new();
         for device in devices {
-            // Who is at the target already is not proposed at all.
+            // Devices that are already at the target are not proposed.
             let Some(mapping) = staging.model.device(device) else { continue };
             let source = Source::of(&mapping).filter(|from| !spec.is_at_target(&model.topology, from.hub));
             let Some(source) = source else { continue };
             let (target, _) = target_for(&staging.model, &staging.spec(), source)?;
-            if staging.take(source.hub, target, vec![(device.clone(), WaveNo(0))]).is_ok() {
-                taken.push((device.clone(), source));
+            if staging.stage_chunk(source.hub, target, vec![(device.clone(), WaveNo(0))]).is_ok() {
+                accepted.push((device.clone(), source));
             }
         }
-        Some(taken)
+        Some(accepted)
     }
 
     fn spec(&self) -> MigrationSpec {
@@ -144,83 +143,87 @@ impl Staging {
     }
 }
 
-/// Members by wave, source and target after staging them hub by hub, and how many found no seat.
-fn seated(
+/// Stages the members. Returns their counts by wave, source and target, and the number that did not fit.
+fn stage_all(
     model: &Model,
     spec: &MigrationSpec,
     members: &[(DeviceId, Source)],
 ) -> (BTreeMap<(WaveNo, HubNo, HubNo), u64>, u64) {
-    let mut staging = Staging::begin(model, spec).unwrap();
-    let (mut waves, mut waiting) = (WaveCursor::new(spec), BTreeMap::<Source, Vec<_>>::new());
+    let mut staging = Staging::new(model, spec).unwrap();
+    let (mut waves, mut pending) = (WaveCursor::new(spec), BTreeMap::<Source, Vec<_>>::new());
     for (device, source) in members {
-        waiting.entry(*source).or_default().push((device.clone(), waves.place(device)));
+        pending.entry(*source).or_default().push((device.clone(), waves.place(device)));
     }
-    let (mut seated, mut unseated) = (BTreeMap::new(), 0);
-    for (source, mut left) in waiting {
-        // Waves go first to last where not all have room.
-        left.sort_by_key(|(_, wave)| *wave);
-        while !left.is_empty() {
-            let Some((target, room)) = target_for(&staging.model, spec, source) else { break };
-            let rest = left.split_off(left.len().min(usize::try_from(room).unwrap_or(usize::MAX)));
-            for (_, wave) in &left {
-                *seated.entry((*wave, source.hub, target)).or_default() += 1;
+    let (mut placed, mut unplaced) = (BTreeMap::new(), 0);
+    for (source, mut remaining) in pending {
+        // Earlier waves get capacity first.
+        remaining.sort_by_key(|(_, wave)| *wave);
+        while !remaining.is_empty() {
+            let Some((target, free)) = target_for(&staging.model, spec, source) else { break };
+            let rest = remaining.split_off(remaining.len().min(usize::try_from(free).unwrap_or(usize::MAX)));
+            for (_, wave) in &remaining {
+                *placed.entry((*wave, source.hub, target)).or_default() += 1;
             }
-            staging.take(source.hub, target, std::mem::replace(&mut left, rest)).expect("there is room");
+            staging.stage_chunk(source.hub, target, std::mem::replace(&mut remaining, rest)).unwrap();
         }
-        unseated += left.len() as u64;
+        unplaced += remaining.len() as u64;
     }
-    (seated, unseated)
+    (placed, unplaced)
 }
 
-fn check(model: &Model, spec: &MigrationSpec, listed: &[DeviceId]) -> Option<Plan> {
+fn check_against_staging(model: &Model, spec: &MigrationSpec, listed: &[DeviceId]) -> Option<Plan> {
     let before = model.clone();
     let planned = plan(model, spec, listed);
     assert_eq!(&before, model, "a plan writes nothing");
-    let refused = Staging::begin(model, spec).err();
+    let create_error = Staging::new(model, spec).err();
     let plan = match planned {
         Ok(plan) => plan,
         Err(rejection) => {
-            assert_eq!(Some(rejection), refused, "a plan is refused as its migration would be");
+            assert_eq!(Some(rejection), create_error, "planning and creation must fail alike");
             return None;
         }
     };
-    assert_eq!(refused, None, "what can be planned can be written down");
+    assert_eq!(create_error, None, "a planned migration can be created");
     let all: Vec<DeviceId> = match spec.population {
         Population::Listed => listed.to_vec(),
         Population::Selected(_) => model.devices.keys().cloned().collect(),
     };
     let eligible = Staging::eligible(model, spec, &all)?;
-    assert_eq!(plan.members, eligible.len() as u64, "members are those that staging takes: {plan:?}");
-    let (seated, unseated) = seated(model, spec, &eligible);
-    assert_eq!(plan.with_conflict(Conflict::NoSeat), unseated, "who finds no seat: {plan:?}");
+    assert_eq!(plan.members, eligible.len() as u64, "the member count differs from staging: {plan:?}");
+    let (placed, unplaced) = stage_all(model, spec, &eligible);
+    assert_eq!(
+        plan.with_conflict(Conflict::NoSeat),
+        unplaced,
+        "the unplaced count differs from staging: {plan:?}"
+    );
     let mut pairs = BTreeMap::new();
-    for ((_, source, target), devices) in &seated {
+    for ((_, source, target), devices) in &placed {
         let name = |no: &HubNo| model.topology.hub(*no).unwrap().name.clone();
         *pairs.entry((name(source), name(target))).or_insert(0) += devices;
     }
     let planned: BTreeMap<_, _> =
         plan.pairs.iter().map(|p| ((p.source.clone(), p.target.clone()), p.devices)).collect();
-    assert_eq!(planned, pairs, "seats are where staging finds them");
-    assert_eq!(plan.obstacles.is_empty(), unseated == 0 && plan.members > 0, "{:?}", plan.obstacles);
+    assert_eq!(planned, pairs, "the hub pairs differ from staging");
+    assert_eq!(plan.obstacles.is_empty(), unplaced == 0 && plan.members > 0, "{:?}", plan.obstacles);
     check_sums(model, spec, listed, &plan);
     Some(plan)
 }
 
-/// What a plan says adds up, whoever is a member.
+/// Checks that the plan's totals are consistent.
 fn check_sums(model: &Model, spec: &MigrationSpec, listed: &[DeviceId], plan: &Plan) {
     let excluded: u64 =
-        plan.conflicts.iter().filter(|(c, _)| c.excludes()).map(|(_, found)| found.devices).sum();
-    assert_eq!(plan.asked, plan.members + excluded, "each is a member, or has one reason not to be");
+        plan.conflicts.iter().filter(|(c, _)| c.excludes()).map(|(_, group)| group.devices).sum();
+    assert_eq!(plan.asked, plan.members + excluded, "each candidate is a member or is excluded once");
     if spec.population == Population::Listed {
         assert_eq!(plan.asked, listed.len() as u64);
-        let different: BTreeSet<_> = listed.iter().collect();
-        let repeated = listed.len() - different.len();
+        let distinct: BTreeSet<_> = listed.iter().collect();
+        let repeated = listed.len() - distinct.len();
         assert_eq!(plan.with_conflict(Conflict::Repeated), repeated as u64);
-        let unknown = different.iter().filter(|device| model.device(device).is_none()).count();
+        let unknown = distinct.iter().filter(|device| model.device(device).is_none()).count();
         assert_eq!(plan.with_conflict(Conflict::Unknown), unknown as u64);
     }
-    for found in plan.conflicts.values() {
-        assert!(found.devices > 0 && found.samples.len() as u64 == found.devices.min(10));
+    for group in plan.conflicts.values() {
+        assert!(group.devices > 0 && group.samples.len() as u64 == group.devices.min(10));
     }
     assert_eq!(plan.waves.iter().map(|wave| wave.devices).sum::<u64>(), plan.members);
     assert_eq!(plan.waves.len(), spec.waves.len());
@@ -228,14 +231,14 @@ fn check_sums(model: &Model, spec: &MigrationSpec, listed: &[DeviceId], plan: &P
     assert!(plan.limits.is_sorted_by_key(|limit| std::cmp::Reverse(limit.takes_ms)));
     assert!(plan.limits.iter().all(|limit| limit.units > 0 && !limit.arithmetic.is_empty()));
     let longest = plan.limits.first().map_or(0, |limit| limit.takes_ms);
-    assert!(longest <= plan.takes_ms, "a limit binds at least its own time");
+    assert!(longest <= plan.takes_ms, "the plan takes at least as long as its slowest limit");
     let needed = |kind| plan.seats.iter().filter(|p| p.kind == kind).map(|p| p.needed).sum::<u64>();
     match &spec.target {
-        // Some may have their seats there already, kept by the migrations that they leave.
+        // An evacuation can inherit reservations from other migrations.
         _ if spec.is_evacuation() => assert!(needed(ObjectKind::Stamp) <= plan.members),
         Target::Hub(_) => assert_eq!(needed(ObjectKind::Hub), plan.members),
         Target::Stamp(name) => {
-            // Who is only to leave its hub has its seat at the stamp.
+            // A move within a stamp needs no stamp capacity.
             let source = match &spec.population {
                 Population::Selected(selector) => selector.hub.as_ref(),
                 Population::Listed => None,
@@ -249,43 +252,42 @@ fn check_sums(model: &Model, spec: &MigrationSpec, listed: &[DeviceId], plan: &P
 }
 
 fn lists() -> impl Strategy<Value = Vec<DeviceId>> {
-    let all = [DEVICES.as_slice(), STRANGERS.as_slice()].concat();
+    let all = [DEVICES.as_slice(), UNKNOWN_DEVICES.as_slice()].concat();
     vec(select(all).prop_map(device), 0..24)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 600, ..ProptestConfig::default() })]
 
-    /// Eligible are exactly those whom staging takes, and seats are found or lacking where staging finds or lacks them.
     #[test]
-    fn a_plan_is_what_staging_makes_of_it(
+    fn plan_matches_staging(
         intentions in vec(intention(), 0..40),
         spec in spec(),
         listed in lists(),
     ) {
-        check(&lived(&intentions), &spec, &listed);
+        check_against_staging(&model_after(&intentions), &spec, &listed);
     }
 }
 
-/// The strategies reach what they are meant to reach.
+/// Checks the generators' coverage.
 #[test]
-fn plans_meet_every_conflict() {
+fn plans_cover_every_conflict() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let mut met = BTreeMap::<Conflict, u64>::new();
+    let mut counts = BTreeMap::<Conflict, u64>::new();
     let strategy = (vec(intention(), 0..40), spec(), lists());
     for _ in 0..800 {
         let (intentions, spec, listed) = strategy.new_tree(&mut runner).unwrap().current();
-        let Some(plan) = check(&lived(&intentions), &spec, &listed) else { continue };
-        for (conflict, found) in plan.conflicts {
-            *met.entry(conflict).or_default() += found.devices;
+        let Some(plan) = check_against_staging(&model_after(&intentions), &spec, &listed) else { continue };
+        for (conflict, group) in plan.conflicts {
+            *counts.entry(conflict).or_default() += group.devices;
         }
     }
-    let missing: Vec<_> = Conflict::ALL.iter().filter(|conflict| !met.contains_key(conflict)).collect();
-    assert!(missing.is_empty(), "{missing:?} of {met:?}");
+    let missing: Vec<_> = Conflict::ALL.iter().filter(|conflict| !counts.contains_key(conflict)).collect();
+    assert!(missing.is_empty(), "{missing:?} of {counts:?}");
 }
 
-/// Two stamps of one hub each, one scope, and figures of cost.
+/// Builds two stamps with costs and one hub each, and one scope.
 fn two_stamps(target: HubPatch) -> Model {
     let mut model = Model::default();
     let stamp = |name: &str, micros| {
@@ -321,11 +323,11 @@ fn target(tier: Tier, units: u32) -> HubPatch {
     HubPatch { tier: Some(tier), units: Some(units), ..HubPatch::of("b.example".parse().unwrap()) }
 }
 
-fn plan_of(model: &Model, waves: Vec<WaveSize>, devices: u64) -> Plan {
+fn default_plan(model: &Model, waves: Vec<WaveSize>, devices: u64) -> Plan {
     plan_with(model, waves, devices, Ramp::default(), QuotaConfig::default())
 }
 
-/// A plan for so many devices that are all alike.
+/// Plans a handover of identical devices from hub `a` to hub `b`.
 fn plan_with(model: &Model, waves: Vec<WaveSize>, devices: u64, ramp: Ramp, quotas: QuotaConfig) -> Plan {
     let spec = MigrationSpec {
         name: String::new(),
@@ -367,9 +369,9 @@ fn limit(plan: &Plan, kind: LimitKind) -> (u64, u64, u64) {
 }
 
 #[test]
-fn operations_are_counted_as_they_will_be_sent() {
+fn estimate_counts_azure_operations() {
     let model = two_stamps(target(Tier::S3, 1));
-    let plan = plan_of(&model, vec![WaveSize::Rest], 25_000);
+    let plan = default_plan(&model, vec![WaveSize::Rest], 25_000);
     // Read, keys, arrival, a tenth of a write. Registrations have their own limit.
     assert_eq!(limit(&plan, LimitKind::ScopeRegistrations), (25_000, 600, 2_500_000));
     assert_eq!(limit(&plan, LimitKind::ScopeShare), (77_500, 600, 7_750_000));
@@ -386,13 +388,13 @@ fn operations_are_counted_as_they_will_be_sent() {
     assert_eq!(plan.costs, [CostChange { currency: "EUR".to_owned(), micros: -50_000_000_000 }]);
     assert!(plan.warnings[0].contains("up to 50 for each of 25,000 devices"), "{:?}", plan.warnings);
 
-    // Bulks are of ten, and each wave ends with its own.
+    // A bulk update holds ten enrollments and never spans waves.
     let waves = vec![WaveSize::Devices(15), WaveSize::Rest];
-    let plan = plan_of(&model, waves, 30);
+    let plan = default_plan(&model, waves, 30);
     assert_eq!(limit(&plan, LimitKind::ScopeShare), (2 * (45 + 2), 600, 2 * 4_700));
     assert_eq!(plan.waves.iter().map(|wave| wave.takes_ms).collect::<Vec<_>>(), [4_700, 4_700]);
 
-    // Where Azure has raised its quotas all goes faster, but not faster than the migration itself says.
+    // Raised quotas shorten the estimate, until the migration's own rate is the limit.
     let ramp = Ramp { per_minute: Some(20_000), ..Ramp::default() };
     let plan = plan_with(
         &model,
@@ -433,28 +435,32 @@ fn each_quota_is_raised_separately() {
 }
 
 #[test]
-fn the_narrowest_place_binds() {
-    for (tier, units, binding, takes_ms) in [
-        // A hundred identities a minute, where Berth could have 1,500 devices follow in ten.
+fn slowest_limit_sets_duration() {
+    for (tier, units, slowest, takes_ms) in [
+        // The hub allows 100 identities per minute, which is slower than the DPS budget.
         (Tier::S1, 1, LimitKind::HubRegistry, 900_000),
         (Tier::S2, 3, LimitKind::ScopeShare, 465_000),
         (Tier::Unknown, 0, LimitKind::HubRegistry, 900_000),
     ] {
         let model = two_stamps(target(tier, units.max(1)));
-        let plan = plan_of(&model, vec![WaveSize::Rest], 1_500);
-        assert_eq!((plan.limits[0].kind, plan.takes_ms), (binding, takes_ms), "{tier} {units}");
-        let said = plan.limits[0].arithmetic.join(" ").contains("tier not told");
-        assert_eq!(said, tier == Tier::Unknown, "{:?}", plan.limits[0].arithmetic);
+        let plan = default_plan(&model, vec![WaveSize::Rest], 1_500);
+        assert_eq!((plan.limits[0].kind, plan.takes_ms), (slowest, takes_ms), "{tier} {units}");
+        let mentions_tier = plan.limits[0].arithmetic.join(" ").contains("tier not set");
+        assert_eq!(mentions_tier, tier == Tier::Unknown, "{:?}", plan.limits[0].arithmetic);
     }
 }
 
 #[test]
-fn who_lacks_seats_and_why_is_said_with_figures() {
+fn capacity_shortfall_is_reported_with_counts() {
     let tight =
         HubPatch { capacity_soft: Some(Some(5)), capacity_hard: Some(Some(7)), ..target(Tier::S1, 1) };
-    let plan = plan_of(&two_stamps(tight), vec![WaveSize::Rest], 12);
+    let plan = default_plan(&two_stamps(tight), vec![WaveSize::Rest], 12);
     assert_eq!((plan.members, plan.with_conflict(Conflict::NoSeat)), (12, 5));
-    assert_eq!(plan.conflicts[&Conflict::NoSeat].samples[0].device, device("d7"), "the last to come");
+    assert_eq!(
+        plan.conflicts[&Conflict::NoSeat].samples[0].device,
+        device("d7"),
+        "the first device that does not fit"
+    );
     let Rejection::Full { name, asked, used, reserved, hard, .. } = &plan.obstacles[0] else {
         panic!("{:?}", plan.obstacles)
     };
@@ -466,8 +472,7 @@ fn who_lacks_seats_and_why_is_said_with_figures() {
     );
 }
 
-/// A move of all that is on one hub to another place.
-fn emptying(hub: &str, target: Target) -> MigrationSpec {
+fn evacuation(hub: &str, target: Target) -> MigrationSpec {
     MigrationSpec {
         name: String::new(),
         mode: Mode::CutOver,
@@ -485,17 +490,17 @@ fn emptying(hub: &str, target: Target) -> MigrationSpec {
 }
 
 #[test]
-fn a_hub_is_emptied_into_its_own_stamp() {
-    let model = lived(&[]);
+fn hub_can_be_evacuated_within_its_stamp() {
+    let model = model_after(&[]);
     let alpha = Target::Stamp("alpha".parse().unwrap());
-    let plan = check(&model, &emptying(HUBS[0], alpha), &[]).unwrap();
-    assert!(plan.members > 0, "its devices are not there already: {plan:?}");
+    let plan = check_against_staging(&model, &evacuation(HUBS[0], alpha), &[]).unwrap();
+    assert!(plan.members > 0, "source devices must not count as at the target: {plan:?}");
     assert_eq!(plan.pairs[0].target, HUBS[2].parse().unwrap(), "the other hub of the stamp");
 }
 
 #[test]
-fn devices_go_where_their_provisioning_service_can_send_them() {
-    let mut model = lived(&[]);
+fn target_choice_prefers_linked_hub() {
+    let mut model = model_after(&[]);
     let linked = ScopePatch {
         linked_hubs: Some(vec![HUBS[0].parse().unwrap(), HUBS[1].parse().unwrap()]),
         ..ScopePatch::of(SCOPES[0].parse().unwrap())
@@ -505,10 +510,10 @@ fn devices_go_where_their_provisioning_service_can_send_them() {
     model.propose(&anonymous(Command::Topology(edit)), NOW_FIRST).unwrap();
     let no = |name: &str| model.topology.hub_named(&name.parse().unwrap()).unwrap().no;
     let scope = model.topology.scope_named(&SCOPES[0].parse().unwrap()).map(|scope| scope.no);
-    let spec = emptying(HUBS[0], Target::Stamp("beta".parse().unwrap()));
-    // The other hub of the stamp has more room, and is not linked.
-    for (scope, wanted) in [(None, HUBS[3]), (scope, HUBS[1])] {
-        let found = target_for(&model, &spec, Source { hub: no(HUBS[0]), scope, kept: None });
-        assert_eq!(found.map(|(hub, _)| hub), Some(no(wanted)), "{scope:?}");
+    let spec = evacuation(HUBS[0], Target::Stamp("beta".parse().unwrap()));
+    // Hub 3 has more free capacity, but is not linked.
+    for (scope, expected) in [(None, HUBS[3]), (scope, HUBS[1])] {
+        let chosen = target_for(&model, &spec, Source { hub: no(HUBS[0]), scope, kept: None });
+        assert_eq!(chosen.map(|(hub, _)| hub), Some(no(expected)), "{scope:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! What follows from what Azure says: the adopt rule against one written down as a table, and what no answer may do.
+//! Tests the rules for adopting Azure's state, and that stale responses never undo an assignment.
 
 use berth_core::migration::{Member, Way};
 use berth_core::model::Model;
@@ -14,7 +14,7 @@ use proptest::prelude::*;
 
 use crate::strategies::anonymous;
 
-/// The device's own hub, two linked ones beside it, one that is not linked, and one that nobody knows.
+/// The mapped hub, two other linked hubs, an unlinked hub and a hub that is not in the topology.
 const HUBS: [&str; 5] = ["a.example", "b.example", "c.example", "unlinked.example", "stranger.example"];
 const NOW: u64 = 1_700_000_000_000;
 
@@ -22,7 +22,7 @@ fn hub(text: &str) -> HubName {
     text.parse().unwrap()
 }
 
-fn world(repair: RepairRule) -> (Model, Scope) {
+fn setup(repair: RepairRule) -> (Model, Scope) {
     let mut model = Model::default();
     let mut patches = vec![ObjectPatch::Stamp(StampPatch::of("s".parse().unwrap()))];
     for name in &HUBS[..4] {
@@ -42,7 +42,7 @@ fn world(repair: RepairRule) -> (Model, Scope) {
     (model, scope)
 }
 
-fn seen() -> impl Strategy<Value = RegistrationSeen> {
+fn any_registration() -> impl Strategy<Value = RegistrationSeen> {
     let at = prop_oneof![
         Just(None),
         (0..240u64).prop_map(|s| Some(Timestamp(NOW - 120_000 + s * 1_000))),
@@ -63,13 +63,13 @@ fn seen() -> impl Strategy<Value = RegistrationSeen> {
     ]
 }
 
-fn identity() -> impl Strategy<Value = Option<IdentitySeen>> {
-    let said =
+fn any_identity() -> impl Strategy<Value = Option<IdentitySeen>> {
+    let identity =
         prop_oneof![Just(IdentitySeen::Enabled), Just(IdentitySeen::Disabled), Just(IdentitySeen::Missing)];
-    prop::option::of(said)
+    prop::option::of(identity)
 }
 
-fn why() -> impl Strategy<Value = Why> {
+fn any_trigger() -> impl Strategy<Value = Why> {
     prop::sample::select(&[Why::Report, Why::ReadThrough, Why::Sweep, Why::Move][..])
 }
 
@@ -77,7 +77,7 @@ fn named_hub(model: &Model, name: &HubName) -> Option<HubNo> {
     model.topology.hub_named(name).map(|hub| hub.no)
 }
 
-/// A mapping at hub `a`, or at none.
+/// Generates a mapping on hub `a` or without a hub.
 fn mapping(model: &Model) -> impl Strategy<Value = Mapping> + use<> {
     let own = model.topology.hub_named(&hub(HUBS[0])).unwrap().no;
     let scope = model.topology.scopes().next().unwrap().no;
@@ -99,17 +99,20 @@ fn mapping(model: &Model) -> impl Strategy<Value = Mapping> + use<> {
     )
 }
 
-/// What is to come of an answer that names a hub for a device that has one, by the letter of the rule, as a table.
-fn table(
+/// The adoption rule as a table, for a mapped device that DPS reports as assigned.
+///
+/// `own`, `linked` and `known` describe the hub that DPS reports. The DPS record is `gap_s` seconds newer
+/// than the mapping and `ahead_s` seconds ahead of the leader's clock.
+fn expected_verdict(
     own: bool,
     linked: bool,
     known: bool,
-    exact: bool,
-    hearsay: bool,
+    same_device: bool,
+    copied_from_azure: bool,
     gap_s: Option<i64>,
     ahead_s: i64,
 ) -> &'static str {
-    match (exact, known, own, linked, hearsay, gap_s) {
+    match (same_device, known, own, linked, copied_from_azure, gap_s) {
         (false, ..) => "DUPLICATE",
         (_, false, ..) => "HUB_UNKNOWN",
         (_, _, true, ..) => "ask",
@@ -120,7 +123,7 @@ fn table(
     }
 }
 
-fn outcome(verdict: &Verdict) -> &'static str {
+fn verdict_name(verdict: &Verdict) -> &'static str {
     match verdict {
         Verdict::Confirmed => "confirmed",
         Verdict::AskIdentity(_) => "ask",
@@ -133,15 +136,15 @@ fn outcome(verdict: &Verdict) -> &'static str {
 
 proptest! {
     #[test]
-    fn the_adopt_rule_is_the_table(
+    fn adoption_matches_decision_table(
         at in 0..HUBS.len(),
-        exact: bool,
+        same_device: bool,
         source in prop::sample::select(EvidenceSource::ALL),
         changed_s_ago in 0..400i64,
         updated_s_ago in prop::option::of(-200..400i64),
         enforce: bool,
     ) {
-        let (model, scope) = world(if enforce { RepairRule::Enforce } else { RepairRule::Adopt });
+        let (model, scope) = setup(if enforce { RepairRule::Enforce } else { RepairRule::Adopt });
         let seconds_ago = |seconds: i64| Timestamp(NOW.saturating_add_signed(-seconds * 1_000));
         let device: DeviceId = "d".parse().unwrap();
         let mapping = Mapping {
@@ -158,10 +161,10 @@ member: None,
         };
         let registration = RegistrationSeen::Assigned {
             hub: hub(HUBS[at]),
-            device: if exact { device.clone() } else { "e".parse().unwrap() },
+            device: if same_device { device.clone() } else { "e".parse().unwrap() },
             updated: updated_s_ago.map(seconds_ago),
         };
-        let case = Case {
+        let input = Case {
             scope: &scope,
             device: &device,
             mapping: Some(&mapping),
@@ -171,13 +174,13 @@ member: None,
             why: Why::Report,
             now: Timestamp(NOW),
         };
-        let hearsay = matches!(source, EvidenceSource::Import | EvidenceSource::Dps);
+        let copied_from_azure = matches!(source, EvidenceSource::Import | EvidenceSource::Dps);
         let gap = updated_s_ago.map(|updated| changed_s_ago - updated);
         let ahead = updated_s_ago.map_or(0, |updated| -updated);
-        let expected = table(at == 0, at < 3, at < 4, exact, hearsay, gap, ahead);
+        let expected = expected_verdict(at == 0, at < 3, at < 4, same_device, copied_from_azure, gap, ahead);
         let expected = if enforce && expected == "adopt" { "WRONG_HUB" } else { expected };
-        let verdict = judge(&model.topology, &case);
-        prop_assert_eq!(outcome(&verdict), expected, "{:?}", verdict);
+        let verdict = judge(&model.topology, &input);
+        prop_assert_eq!(verdict_name(&verdict), expected, "{:?}", verdict);
         if let Verdict::Write(assign) = verdict {
             prop_assert_eq!(assign.precondition, Precondition::Epoch(Epoch(7)));
             prop_assert_eq!(assign.hub, Some(hub(HUBS[at])));
@@ -186,13 +189,13 @@ member: None,
     }
 
     #[test]
-    fn a_fresh_assignment_survives_every_older_answer(
-        registration in seen(),
-        identity in identity(),
-        why in why(),
+    fn stale_response_does_not_undo_assignment(
+        registration in any_registration(),
+        identity in any_identity(),
+        trigger in any_trigger(),
         source in prop::sample::select(&[EvidenceSource::Operator, EvidenceSource::Hook, EvidenceSource::Gateway][..]),
     ) {
-        let (model, scope) = world(RepairRule::Adopt);
+        let (model, scope) = setup(RepairRule::Adopt);
         let device: DeviceId = "d".parse().unwrap();
         let changed = Timestamp(NOW - 1_000);
         let mapping = Mapping {
@@ -214,23 +217,23 @@ member: None,
             _ => true,
         };
         prop_assume!(older);
-        let case = Case {
-            scope: &scope, device: &device, mapping: Some(&mapping), way: None, registration: &registration, identity, why,
+        let input = Case {
+            scope: &scope, device: &device, mapping: Some(&mapping), way: None, registration: &registration, identity, why: trigger,
             now: Timestamp(NOW),
         };
-        if let Verdict::Write(assign) = judge(&model.topology, &case) {
+        if let Verdict::Write(assign) = judge(&model.topology, &input) {
             prop_assert_eq!(assign.hub, None, "{:?} moved a fresh assignment", registration);
-            prop_assert_eq!(assign.status, Some(Status::Disabled), "DPS's old word took its hub from a device");
+            prop_assert_eq!(assign.status, Some(Status::Disabled), "a stale DPS response changed the status");
         }
     }
 
     #[test]
-    fn no_sequence_of_older_answers_undoes_an_assignment(
-        answers in prop::collection::vec((seen(), identity(), why(), 0..400_000u64), 1..20),
+    fn stale_response_sequence_does_not_undo_assignment(
+        responses in prop::collection::vec((any_registration(), any_identity(), any_trigger(), 0..400_000u64), 1..20),
         source in prop::sample::select(&[EvidenceSource::Operator, EvidenceSource::Hook][..]),
-        was_hearsay: bool,
+        was_adopted: bool,
     ) {
-        let (mut model, scope) = world(RepairRule::Adopt);
+        let (mut model, scope) = setup(RepairRule::Adopt);
         let device: DeviceId = "d".parse().unwrap();
         let assign = |named: &str, evidence| Assign {
             device: device.clone(),
@@ -244,23 +247,23 @@ member: None,
             evidence,
         };
         let mut now = NOW;
-        if was_hearsay {
+        if was_adopted {
             let earlier = assign(HUBS[1], EvidenceSource::Dps);
             model.propose(&anonymous(Command::Assign(earlier)), Timestamp(NOW - 5_000)).unwrap();
         }
         model.propose(&anonymous(Command::Assign(assign(HUBS[0], source))), Timestamp(now)).unwrap();
         let assigned = model.devices[&device].clone();
-        for (mut registration, identity, why, passed) in answers {
-            now += passed;
+        for (mut registration, identity, trigger, elapsed_ms) in responses {
+            now += elapsed_ms;
             if let RegistrationSeen::Assigned { updated, .. } | RegistrationSeen::Failed { updated } = &mut registration {
                 *updated = updated.map(|at| Timestamp(at.0.min(NOW + NEWER_BY_MS)));
             }
             let before = model.devices[&device].clone();
-            let case = Case {
-                scope: &scope, device: &device, mapping: Some(&before), way: None, registration: &registration, identity, why,
+            let input = Case {
+                scope: &scope, device: &device, mapping: Some(&before), way: None, registration: &registration, identity, why: trigger,
                 now: Timestamp(now),
             };
-            if let Verdict::Write(assign) = judge(&model.topology, &case) {
+            if let Verdict::Write(assign) = judge(&model.topology, &input) {
                 model.propose(&anonymous(Command::Assign(*assign)), Timestamp(now)).unwrap();
             }
             let after = &model.devices[&device];
@@ -271,12 +274,12 @@ member: None,
     }
 
     #[test]
-    fn an_observed_status_leaves_who_vouches_for_the_hub(
-        start in mapping(&world(RepairRule::Adopt).0),
+    fn observed_status_change_keeps_evidence(
+        start in mapping(&setup(RepairRule::Adopt).0),
         status in prop::sample::select(Status::ALL),
         evidence in prop::sample::select(EvidenceSource::ALL),
     ) {
-        let (mut model, scope) = world(RepairRule::Adopt);
+        let (mut model, scope) = setup(RepairRule::Adopt);
         let device: DeviceId = "d".parse().unwrap();
         let assign = |status, origin, evidence| Assign {
             device: device.clone(),
@@ -293,10 +296,10 @@ member: None,
         model.propose(&anonymous(Command::Assign(first)), Timestamp(NOW)).unwrap();
         let later = NOW + 3_600_000;
         let second = assign(status, Origin::Adopted, evidence);
-        let done = model.propose(&anonymous(Command::Assign(second)), Timestamp(later));
+        let result = model.propose(&anonymous(Command::Assign(second)), Timestamp(later));
         let after = &model.devices[&device];
-        let stands = done.is_err() || status == start.status || evidence.observes();
-        let (origin, source, at) = match stands {
+        let is_unchanged = result.is_err() || status == start.status || evidence.observes();
+        let (origin, source, at) = match is_unchanged {
             true => (start.origin, start.evidence.source, NOW),
             false => (Origin::Adopted, evidence, later),
         };
@@ -304,11 +307,11 @@ member: None,
     }
 
     #[test]
-    fn whatever_is_seen_epochs_only_grow_and_hubs_come_from_answers_alone(
-        answers in prop::collection::vec((seen(), identity(), why(), 0..90_000u64), 1..20),
-        start in mapping(&world(RepairRule::Adopt).0),
+    fn writes_increment_epoch_and_use_reported_hub(
+        responses in prop::collection::vec((any_registration(), any_identity(), any_trigger(), 0..90_000u64), 1..20),
+        start in mapping(&setup(RepairRule::Adopt).0),
     ) {
-        let (mut model, scope) = world(RepairRule::Adopt);
+        let (mut model, scope) = setup(RepairRule::Adopt);
         let device: DeviceId = "d".parse().unwrap();
         let first = Assign {
             device: device.clone(),
@@ -323,14 +326,14 @@ member: None,
         };
         let mut now = NOW;
         model.propose(&anonymous(Command::Assign(first)), Timestamp(now)).unwrap();
-        for (registration, identity, why, passed) in answers {
-            now += passed;
+        for (registration, identity, trigger, elapsed_ms) in responses {
+            now += elapsed_ms;
             let before = model.devices[&device].clone();
-            let case = Case {
-                scope: &scope, device: &device, mapping: Some(&before), way: None, registration: &registration, identity, why,
+            let input = Case {
+                scope: &scope, device: &device, mapping: Some(&before), way: None, registration: &registration, identity, why: trigger,
                 now: Timestamp(now),
             };
-            let verdict = judge(&model.topology, &case);
+            let verdict = judge(&model.topology, &input);
             if let Verdict::Write(assign) = &verdict {
                 prop_assert_eq!(assign.precondition, Precondition::Epoch(before.epoch));
                 model.propose(&anonymous(Command::Assign((**assign).clone())), Timestamp(now)).unwrap();
@@ -344,23 +347,23 @@ member: None,
                     panic!("{registration:?} moved the device")
                 };
                 prop_assert_eq!(named.as_ref(), Some(hub));
-                prop_assert_eq!(named_device, &device, "an answer for another device moved this one");
+                prop_assert_eq!(named_device, &device, "a response for another device moved this one");
             }
         }
     }
 
-    /// A device in a migration is moved by that alone: only a third hub that DPS knows better about is written.
+    /// Only the migration moves a member between its source and target.
     #[test]
-    fn a_member_is_written_only_onto_a_third_hub(
-        held in mapping(&world(RepairRule::Adopt).0),
-        registration in seen(),
-        identity in identity(),
-        why in why(),
+    fn member_is_reassigned_only_to_third_hub(
+        base in mapping(&setup(RepairRule::Adopt).0),
+        registration in any_registration(),
+        identity in any_identity(),
+        trigger in any_trigger(),
         is_at_target: bool,
-        way in prop::sample::select(&[Way::CutOver, Way::Handover, Way::Return][..]),
+        move_kind in prop::sample::select(&[Way::CutOver, Way::Handover, Way::Return][..]),
         enforce: bool,
     ) {
-        let (model, scope) = world(if enforce { RepairRule::Enforce } else { RepairRule::Adopt });
+        let (model, scope) = setup(if enforce { RepairRule::Enforce } else { RepairRule::Adopt });
         let no = |at: usize| model.topology.hub_named(&hub(HUBS[at])).unwrap().no;
         let (source, target) = if is_at_target { (no(1), no(0)) } else { (no(0), no(1)) };
         let member = Member {
@@ -375,26 +378,26 @@ member: None,
             home: Origin::Imported,
         };
         let device: DeviceId = "d".parse().unwrap();
-        let moving = Mapping { hub: Some(no(0)), member: Some(member), ..held.clone() };
-        let staying = Mapping { member: None, ..moving.clone() };
-        let case = |mapping| Case {
+        let moving = Mapping { hub: Some(no(0)), member: Some(member), ..base.clone() };
+        let non_member = Mapping { member: None, ..moving.clone() };
+        let input = |mapping| Case {
             scope: &scope,
             device: &device,
             mapping: Some(mapping),
-            way: Some(way),
+            way: Some(move_kind),
             registration: &registration,
             identity,
-            why,
+            why: trigger,
             now: Timestamp(NOW),
         };
-        let verdict = judge(&model.topology, &case(&moving));
-        let otherwise = judge(&model.topology, &case(&staying));
+        let verdict = judge(&model.topology, &input(&moving));
+        let non_member_verdict = judge(&model.topology, &input(&non_member));
         let named = |side: &Option<HubName>| side.as_ref().and_then(|name| named_hub(&model, name));
         match &verdict {
             Verdict::Write(assign) => {
                 let third = named(&assign.hub).filter(|hub| *hub != source && *hub != target);
                 prop_assert!(third.is_some(), "{:?}", assign);
-                prop_assert_eq!(&verdict, &otherwise);
+                prop_assert_eq!(&verdict, &non_member_verdict);
             }
             Verdict::Drift(drift) if drift.class == DriftClass::WrongHub => {
                 let third = named(&drift.theirs.hub).filter(|hub| *hub != source && *hub != target);
@@ -402,19 +405,19 @@ member: None,
             }
             _ => {}
         }
-        // It moves where DPS has it on the other of its two hubs, and its migration waits for that.
-        let there = match &registration {
+        // A handover member moves when DPS reports it on its other hub.
+        let dps_hub = match &registration {
             RegistrationSeen::Assigned { hub, device: named, .. } if *named == device => named_hub(&model, hub),
             _ => None,
         };
-        let expected = match way {
-            Way::Handover | Way::Return if !is_at_target && there == Some(target) => Some(MemberEvent::Arrived),
-            Way::Return if is_at_target && there == Some(source) => Some(MemberEvent::Returned),
-            // Who wants more than that it has come asks the hub, too.
-            _ if there == moving.hub && matches!(registration, RegistrationSeen::Assigned { .. }) => {
+        let expected = match move_kind {
+            Way::Handover | Way::Return if !is_at_target && dps_hub == Some(target) => Some(MemberEvent::Arrived),
+            Way::Return if is_at_target && dps_hub == Some(source) => Some(MemberEvent::Returned),
+            // Every trigger except an arrival check also needs the hub's response.
+            _ if dps_hub == moving.hub && matches!(registration, RegistrationSeen::Assigned { .. }) => {
                 let is_online = match (moving.status, identity) {
                     (Status::Assigned, _) => false,
-                    (status, None) => why == Why::Move && status.awaits_registration(),
+                    (status, None) => trigger == Why::Move && status.awaits_registration(),
                     (_, Some(identity)) => identity == IdentitySeen::Enabled,
                 };
                 is_online.then_some(MemberEvent::Online)
@@ -423,20 +426,20 @@ member: None,
         };
         let moved = if let Verdict::Moved(event) = &verdict { Some(*event) } else { None };
         prop_assert_eq!(moved, expected, "{:?}", verdict);
-        // Whether there is a hub to call is told of it as of any other device.
+        // Membership never hides a negative verdict.
         let negative = |verdict: &Verdict| matches!(verdict, Verdict::Negative { .. });
-        prop_assert!(negative(&verdict) || !negative(&otherwise), "{:?} instead of {:?}", verdict, otherwise);
+        prop_assert!(negative(&verdict) || !negative(&non_member_verdict), "{:?} instead of {:?}", verdict, non_member_verdict);
     }
 
     #[test]
-    fn a_newcomer_is_taken_in_only_under_its_exact_name(registration in seen(), identity in identity(), why in why()) {
-        let (mut model, scope) = world(RepairRule::Adopt);
+    fn unknown_device_is_adopted_only_with_exact_id(registration in any_registration(), identity in any_identity(), trigger in any_trigger()) {
+        let (mut model, scope) = setup(RepairRule::Adopt);
         let device: DeviceId = "d".parse().unwrap();
-        let case = Case {
-            scope: &scope, device: &device, mapping: None, way: None, registration: &registration, identity, why,
+        let input = Case {
+            scope: &scope, device: &device, mapping: None, way: None, registration: &registration, identity, why: trigger,
             now: Timestamp(NOW),
         };
-        let verdict = judge(&model.topology, &case);
+        let verdict = judge(&model.topology, &input);
         let fits = matches!(&registration, RegistrationSeen::Assigned { hub, device: named, .. }
             if *named == device && HUBS[..3].contains(&hub.as_str()));
         prop_assert_eq!(matches!(verdict, Verdict::Write(_)), fits, "{:?}", verdict);
@@ -449,8 +452,8 @@ member: None,
 }
 
 #[test]
-fn what_the_hub_says_decides_where_both_name_it() {
-    let (model, scope) = world(RepairRule::Adopt);
+fn hub_identity_decides_when_dps_agrees() {
+    let (model, scope) = setup(RepairRule::Adopt);
     let device: DeviceId = "d".parse().unwrap();
     let own = model.topology.hub_named(&hub(HUBS[0])).unwrap().no;
     let mapping = |status| Mapping {
@@ -468,7 +471,7 @@ fn what_the_hub_says_decides_where_both_name_it() {
     let same = RegistrationSeen::Assigned { hub: hub(HUBS[0]), device: device.clone(), updated: None };
     let verdict = |status, registration: &RegistrationSeen, identity| {
         let mapping = mapping(status);
-        let case = Case {
+        let input = Case {
             scope: &scope,
             device: &device,
             mapping: Some(&mapping),
@@ -478,7 +481,7 @@ fn what_the_hub_says_decides_where_both_name_it() {
             why: Why::Report,
             now: Timestamp(NOW),
         };
-        judge(&model.topology, &case)
+        judge(&model.topology, &input)
     };
     assert_eq!(verdict(Status::Assigned, &same, None), Verdict::AskIdentity(own));
     assert_eq!(verdict(Status::Assigned, &same, Some(IdentitySeen::Enabled)), Verdict::Confirmed);
@@ -487,7 +490,7 @@ fn what_the_hub_says_decides_where_both_name_it() {
         matches!(&missing, Verdict::Negative { kind: Absence::Missing, drift: Some(drift), .. } if drift.class == DriftClass::Missing),
         "{missing:?}"
     );
-    for (status, identity, wanted) in [
+    for (status, identity, expected) in [
         (Status::Assigned, IdentitySeen::Disabled, Some(Status::Disabled)),
         (Status::Disabled, IdentitySeen::Enabled, Some(Status::Assigned)),
         (Status::Enrolling, IdentitySeen::Enabled, Some(Status::Assigned)),
@@ -501,49 +504,52 @@ fn what_the_hub_says_decides_where_both_name_it() {
             Verdict::Negative { kind: Absence::Disabled, .. } => None,
             other => panic!("{other:?}"),
         };
-        assert_eq!(written, wanted, "{status:?} and {identity:?}");
+        assert_eq!(written, expected, "{status:?} and {identity:?}");
     }
-    // A disabled enrollment keeps a device from registering, not from its hub.
-    let barred = verdict(Status::Assigned, &RegistrationSeen::Disabled, Some(IdentitySeen::Enabled));
-    assert!(matches!(&barred, Verdict::Drift(drift) if drift.class == DriftClass::Disabled), "{barred:?}");
+    // A disabled enrollment blocks registration, but the device can still connect to its hub.
+    let disabled = verdict(Status::Assigned, &RegistrationSeen::Disabled, Some(IdentitySeen::Enabled));
+    assert!(
+        matches!(&disabled, Verdict::Drift(drift) if drift.class == DriftClass::Disabled),
+        "{disabled:?}"
+    );
 }
 
 proptest! {
     #[test]
-    fn a_drift_is_adopted_only_as_azure_says_it(
-        registration in seen(),
-        said in identity(),
+    fn adopting_drift_copies_azure_state(
+        registration in any_registration(),
+        identity in any_identity(),
         enforced in any::<bool>(),
-        row in mapping(&world(RepairRule::Adopt).0),
+        row in mapping(&setup(RepairRule::Adopt).0),
     ) {
         let rule = if enforced { RepairRule::Enforce } else { RepairRule::Adopt };
-        let (mut model, scope) = world(rule);
+        let (mut model, scope) = setup(rule);
         let device: DeviceId = "d".parse().unwrap();
-        let case = Case {
+        let input = Case {
             scope: &scope,
             device: &device,
             mapping: Some(&row),
             way: None,
             registration: &registration,
-            identity: said,
+            identity,
             why: Why::Sweep,
             now: Timestamp(NOW),
         };
-        let drift = match judge(&model.topology, &case) {
+        let drift = match judge(&model.topology, &input) {
             Verdict::Drift(drift) | Verdict::Negative { drift: Some(drift), .. } => drift,
             _ => return Ok(()),
         };
-        let taken = adopt(&device, &row, &drift);
-        prop_assert_eq!(taken.is_some(), drift.is_adoptable());
-        let Some(assign) = taken else { return Ok(()) };
+        let adopted = adopt(&device, &row, &drift);
+        prop_assert_eq!(adopted.is_some(), drift.is_adoptable());
+        let Some(assign) = adopted else { return Ok(()) };
         prop_assert_eq!(assign.precondition, Precondition::Epoch(row.epoch));
         prop_assert_eq!((&assign.hub, assign.status), (&drift.theirs.hub, drift.theirs.status));
-        // The directory takes it as it takes any other change, and the two agree then.
+        // The directory accepts the command, and no adoptable drift remains.
         model.devices.insert(device.clone(), row.clone());
         prop_assert!(model.propose(&anonymous(Command::Assign(assign)), Timestamp(NOW)).is_ok());
         let row = model.devices[&device].clone();
-        let case = Case { mapping: Some(&row), ..case };
-        let again = judge(&model.topology, &case);
+        let input = Case { mapping: Some(&row), ..input };
+        let again = judge(&model.topology, &input);
         prop_assert!(!matches!(again, Verdict::Drift(ref drift) if drift.is_adoptable()), "{:?}", again);
     }
 }

@@ -1,4 +1,4 @@
-//! The reply table: a repeat gets the first outcome, and what can no longer be told apart is never run.
+//! Request deduplication: a retry returns the first outcome, and an expired request is never executed.
 
 use crate::strategies::{HUBS, NOW_FIRST, anonymous, request_id, small_world};
 use berth_core::model::Model;
@@ -7,9 +7,9 @@ use berth_core::{
     REQUEST_ID_AHEAD_MS_MAX, Rejection, Remove, Timestamp, View, decide,
 };
 
-fn world(replies_max: u64) -> Model {
+fn new_model(replies_max: u64) -> Model {
     let mut model = Model::with_replies_max(replies_max);
-    model.propose(&anonymous(Command::Topology(small_world())), NOW_FIRST).expect("a legal topology");
+    model.propose(&anonymous(Command::Topology(small_world())), NOW_FIRST).unwrap();
     model
 }
 
@@ -31,7 +31,7 @@ fn remove(device: &str) -> Command {
     Command::Remove(Remove { device: device.parse().unwrap(), precondition: Precondition::None })
 }
 
-/// `command` under an ID made `after_ms` milliseconds after the first stamp.
+/// Wraps `command` with a request ID created `after_ms` after `NOW_FIRST`.
 fn request(after_ms: u64, command: Command) -> Proposal {
     Proposal { request_id: Some(request_id(at(after_ms), 1)), ..anonymous(command) }
 }
@@ -41,8 +41,8 @@ fn at(after_ms: u64) -> Timestamp {
 }
 
 #[test]
-fn a_repeat_gets_the_first_outcome_even_after_the_world_moved_on() {
-    let mut model = world(8);
+fn retry_returns_first_outcome_after_other_writes() {
+    let mut model = new_model(8);
     let first = request(1, assign("d1", HUBS[0]));
     let outcome = model.propose(&first, at(1)).unwrap();
     model.propose(&anonymous(remove("d1")), at(2)).unwrap();
@@ -53,35 +53,35 @@ fn a_repeat_gets_the_first_outcome_even_after_the_world_moved_on() {
 }
 
 #[test]
-fn another_payload_under_a_used_id_is_refused() {
-    let mut model = world(8);
+fn reused_id_with_other_payload_is_rejected() {
+    let mut model = new_model(8);
     model.propose(&request(1, assign("d1", HUBS[0])), at(1)).unwrap();
     let other = model.propose(&request(1, assign("d1", HUBS[1])), at(2));
     assert!(matches!(other, Err(Rejection::RequestIdReused { .. })), "{other:?}");
 }
 
 #[test]
-fn a_retry_after_eviction_is_refused_and_never_run_again() {
-    let mut model = world(2);
+fn retry_after_eviction_is_rejected() {
+    let mut model = new_model(2);
     let first = request(1, remove("d1"));
     model.propose(&anonymous(assign("d1", HUBS[0])), at(0)).unwrap();
     model.propose(&first, at(1)).unwrap();
-    // The device comes back; the late retry of its removal must not take it away again.
+    // Recreate the device. The late retry must not remove it again.
     model.propose(&request(2, assign("d1", HUBS[1])), at(2)).unwrap();
     model.propose(&request(3, assign("d2", HUBS[1])), at(3)).unwrap();
     let retry = model.propose(&first, at(4));
     assert!(matches!(retry, Err(Rejection::RequestIdExpired { .. })), "{retry:?}");
     assert!(model.device(&"d1".parse().unwrap()).is_some(), "the retry was run");
-    // So is every ID as old as that one, also one never seen: it cannot be told from one that was run.
+    // An unused ID of the same age is also rejected, because it could have been evicted.
     let unseen = Proposal { request_id: Some(request_id(at(1), 9)), ..anonymous(remove("d2")) };
     assert!(matches!(model.propose(&unseen, at(5)), Err(Rejection::RequestIdExpired { .. })));
-    // The younger replies are still there.
+    // Newer replies are still stored.
     assert!(matches!(model.propose(&request(3, assign("d2", HUBS[1])), at(6)), Ok(Outcome::Assigned { .. })));
 }
 
 #[test]
-fn a_refusal_is_not_remembered() {
-    let mut model = world(8);
+fn rejection_is_not_stored() {
+    let mut model = new_model(8);
     let early = request(1, remove("d1"));
     assert!(matches!(model.propose(&early, at(1)), Err(Rejection::DeviceUnknown { .. })));
     model.propose(&anonymous(assign("d1", HUBS[0])), at(2)).unwrap();
@@ -89,17 +89,17 @@ fn a_refusal_is_not_remembered() {
 }
 
 #[test]
-fn an_id_from_the_far_future_is_refused() {
-    // Were it accepted, its eviction would make every honest ID look expired.
-    let mut model = world(8);
+fn id_from_far_future_is_rejected() {
+    // Evicting such an ID would make all current IDs look expired.
+    let mut model = new_model(8);
     let ahead = request(REQUEST_ID_AHEAD_MS_MAX + 2, assign("d1", HUBS[0]));
     assert!(matches!(model.propose(&ahead, at(1)), Err(Rejection::RequestIdAhead { .. })));
-    assert!(model.propose(&ahead, at(2)).is_ok(), "exactly at the bound it is taken");
+    assert!(model.propose(&ahead, at(2)).is_ok(), "an ID exactly at the limit is accepted");
 }
 
 #[test]
-fn evicting_an_id_made_ahead_of_time_expires_no_more_than_its_own_time() {
-    let mut model = world(1);
+fn eviction_expires_ids_up_to_evicted_time() {
+    let mut model = new_model(1);
     model.propose(&request(50, assign("d1", HUBS[0])), at(1)).unwrap();
     model.propose(&request(60, assign("d2", HUBS[0])), at(2)).unwrap();
     assert_eq!(model.replies_forgotten_until(), Some(at(50)));
@@ -111,22 +111,27 @@ fn evicting_an_id_made_ahead_of_time_expires_no_more_than_its_own_time() {
 }
 
 #[test]
-fn a_remembered_diff_is_cut_to_what_a_stored_reply_can_hold() {
+fn stored_diff_is_truncated() {
     let mut model = Model::with_replies_max(8);
     let edit = request(1, Command::Topology(small_world()));
     let Ok(Outcome::TopologyEdited { diff, .. }) = model.propose(&edit, at(1)) else { panic!("refused") };
-    assert!(diff.len() > 4, "the first answer is whole");
-    let Decision::Repeated(Outcome::TopologyEdited { diff: kept, .. }) =
+    assert!(diff.len() > 4, "the first response is complete");
+    let Decision::Repeated(Outcome::TopologyEdited { diff: stored, .. }) =
         decide(&model, &edit, model.revision.next(), at(2))
     else {
         panic!("not a repeat")
     };
-    assert_eq!(kept.len(), 4);
-    assert!(kept.iter().zip(&diff).all(|(kept, whole)| kept.name == whole.name && kept.fields.is_empty()));
+    assert_eq!(stored.len(), 4);
+    assert!(
+        stored
+            .iter()
+            .zip(&diff)
+            .all(|(stored, original)| stored.name == original.name && stored.fields.is_empty())
+    );
 }
 
 #[test]
-fn the_table_remembers_what_the_documentation_says() {
+fn reply_limit_matches_documentation() {
     assert_eq!(REPLIES_MAX, 262_144);
     assert_eq!(Model::default().replies_max(), REPLIES_MAX);
 }

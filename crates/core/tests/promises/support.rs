@@ -1,4 +1,4 @@
-//! What every step of a history must keep, checked without asking `decide`.
+//! Invariant checks that are independent of `decide`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,63 +9,60 @@ use berth_core::{
     Rejection, ScopeNo, Stamp, Status, Timestamp, Topology, View,
 };
 
-/// Walks a directory through a history and checks each step.
-pub struct Walk {
-    /// The directory.
+/// A [`Model`] that checks all invariants after each proposal.
+pub struct CheckedModel {
     pub model: Model,
-    /// The highest epoch each device ever had.
+    /// The highest epoch that each device has had.
     epochs: BTreeMap<DeviceId, Epoch>,
-    /// Every number ever given away, with the name that got it, by kind.
+    /// Every object number ever allocated, with the object's name.
     numbers: BTreeMap<(ObjectKind, u32), String>,
-    /// What was refused so far.
-    pub refused: Vec<Rejection>,
+    pub rejections: Vec<Rejection>,
 }
 
-/// What became of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum StepResult {
     Accepted(Outcome),
     Repeated(Outcome),
-    Refused(Rejection),
+    Rejected(Rejection),
 }
 
-impl Walk {
+impl CheckedModel {
     pub fn new(replies_max: u64) -> Self {
         Self {
             model: Model::with_replies_max(replies_max),
             epochs: BTreeMap::new(),
             numbers: BTreeMap::new(),
-            refused: Vec::new(),
+            rejections: Vec::new(),
         }
     }
 
-    /// Proposes and checks that nothing but the allowed changed.
-    pub fn step(&mut self, proposal: &Proposal, now: Timestamp) -> Step {
+    /// Applies a proposal and panics if it violates an invariant.
+    pub fn step(&mut self, proposal: &Proposal, now: Timestamp) -> StepResult {
         let before = self.model.clone();
         let result = self.model.propose(proposal, now);
         let after = &self.model;
         let step = match result {
             Err(rejection) => {
-                assert_eq!(&before, after, "a refusal changed something");
-                check_refusal(&before, proposal, &rejection, now);
-                self.refused.push(rejection.clone());
-                Step::Refused(rejection)
+                assert_eq!(&before, after, "a rejection changed the state");
+                check_rejection(&before, proposal, &rejection, now);
+                self.rejections.push(rejection.clone());
+                StepResult::Rejected(rejection)
             }
             Ok(outcome) if after.revision == before.revision => {
                 assert_eq!(&before, after, "a repeat changed something");
-                let id = proposal.request_id.expect("only requests with an ID repeat");
+                let id = proposal.request_id.unwrap();
                 assert_eq!(before.replies[&id].outcome, outcome);
                 assert_eq!(before.replies[&id].payload_hash, proposal.payload_hash);
-                Step::Repeated(outcome)
+                StepResult::Repeated(outcome)
             }
             Ok(outcome) => {
                 assert_eq!(after.revision, before.revision.next(), "revisions are dense");
                 assert_eq!(outcome.revision(), after.revision);
                 check_rows(&before, after, proposal, now);
-                check_arrivals(&before, after, proposal);
+                check_placement(&before, after, proposal);
                 check_replies(&before, after, proposal);
                 check_label_numbers(&before, after);
-                Step::Accepted(outcome)
+                StepResult::Accepted(outcome)
             }
         };
         self.check_epochs();
@@ -75,7 +72,7 @@ impl Walk {
     }
 
     fn check_epochs(&mut self) {
-        for (device, mapping) in &in_force(&self.model) {
+        for (device, mapping) in &effective_mappings(&self.model) {
             let highest = self.epochs.entry(device.clone()).or_insert(mapping.epoch);
             assert!(
                 mapping.epoch >= *highest,
@@ -95,14 +92,14 @@ impl Walk {
         let current: BTreeMap<_, _> = stamps.chain(hubs).chain(scopes).collect();
         for (key, name) in &current {
             match self.numbers.get(key) {
-                Some(owner) => assert_eq!(owner, name, "number {key:?} was given twice"),
+                Some(owner) => assert_eq!(owner, name, "number {key:?} was reused"),
                 None => assert!(
                     self.numbers.keys().all(|known| known.0 != key.0 || known.1 < key.1),
                     "number {key:?} of `{name}` is not above all former ones"
                 ),
             }
         }
-        // A number that is gone is marked, so that its coming back under the same name is seen too.
+        // Mark deleted objects, to detect reuse of a number even under the same name.
         for (key, name) in &mut self.numbers {
             if !current.contains_key(key) && !name.ends_with('\0') {
                 name.push('\0');
@@ -114,15 +111,14 @@ impl Walk {
     }
 }
 
-/// What callers see of every device.
-pub fn in_force(model: &Model) -> BTreeMap<DeviceId, Mapping> {
-    let seen = |device: &DeviceId| (device.clone(), model.device(device).expect("its row is there"));
-    model.devices.keys().map(seen).collect()
+pub fn effective_mappings(model: &Model) -> BTreeMap<DeviceId, Mapping> {
+    let entry = |device: &DeviceId| (device.clone(), model.device(device).unwrap());
+    model.devices.keys().map(entry).collect()
 }
 
-/// Everything that holds of a directory at rest.
+/// Checks the invariants that hold in every state.
 pub fn check_state(model: &Model) {
-    let rows = in_force(model);
+    let rows = effective_mappings(model);
     let topology = &model.topology;
     let mut hubs: BTreeMap<HubNo, u64> = BTreeMap::new();
     let mut scopes: BTreeMap<ScopeNo, u64> = BTreeMap::new();
@@ -131,7 +127,7 @@ pub fn check_state(model: &Model) {
     let mut registered: BTreeMap<(ScopeNo, String), &DeviceId> = BTreeMap::new();
     for (device, mapping) in &rows {
         if let Some(hub) = mapping.hub {
-            assert!(topology.hub(hub).is_some(), "{device} is on a hub that is not there");
+            assert!(topology.hub(hub).is_some(), "{device} is on an unknown hub");
             *hubs.entry(hub).or_default() += 1;
         }
         assert!(
@@ -144,23 +140,21 @@ pub fn check_state(model: &Model) {
         let id = match (&mapping.registration, mapping.scope) {
             (Registration::None, _) => None,
             (_, None) => panic!("{device} is registered without a scope"),
-            (Registration::SameAsDevice, Some(_)) => {
-                Some(device.as_registration().expect("a legal registration"))
-            }
+            (Registration::SameAsDevice, Some(_)) => Some(device.as_registration().unwrap()),
             (Registration::Explicit(id), Some(scope)) => {
-                assert!(!id.same_as(device.as_str()), "{device} has a row for what its own ID says");
+                assert!(!id.same_as(device.as_str()), "{device} has a redundant registration row");
                 explicit.insert((scope, id.folded()), device.clone());
                 Some(id.clone())
             }
         };
         if let Some(scope) = mapping.scope {
-            assert!(topology.scope(scope).is_some(), "{device} is in a scope that is not there");
+            assert!(topology.scope(scope).is_some(), "{device} is in an unknown scope");
             *scopes.entry(scope).or_default() += 1;
             if let Some(id) = id {
                 let holder = registered.insert((scope, id.folded()), device);
                 assert_eq!(holder, None, "`{id}` names two devices of one scope, {device} is the second");
                 for text in [id.to_string(), id.folded(), id.to_string().to_ascii_uppercase()] {
-                    let id = RegistrationId::parse(&text).expect("another case of a legal ID");
+                    let id = RegistrationId::parse(&text).unwrap();
                     assert_eq!(
                         model.registration(scope, &id).as_ref(),
                         Some(device),
@@ -173,7 +167,7 @@ pub fn check_state(model: &Model) {
     assert_eq!(model.hub_devices, hubs, "devices per hub equal a recount");
     assert_eq!(model.scope_devices, scopes, "devices per scope equal a recount");
     assert_eq!(model.label_set_devices, sets, "devices per label set equal a recount");
-    assert_eq!(model.registrations, explicit, "explicit registrations are those of the rows");
+    assert_eq!(model.registrations, explicit, "the registration index matches the mappings");
     for stamp in topology.stamps() {
         let recount = rows.values().filter(|m| stamp_of(topology, m.hub) == Some(stamp.no)).count() as u64;
         assert_eq!(model.stamp_seats(stamp.no).devices, recount, "devices per stamp equal a recount");
@@ -189,13 +183,13 @@ pub fn check_state(model: &Model) {
         topology.routes().all(|route| topology.stamp(route.stamp).is_some()),
         "routes lead to stamps that exist"
     );
-    let mut twins: BTreeMap<String, usize> = BTreeMap::new();
+    let mut case_variants: BTreeMap<String, usize> = BTreeMap::new();
     for device in model.devices.keys() {
-        *twins.entry(device.as_str().to_ascii_lowercase()).or_default() += 1;
+        *case_variants.entry(device.as_str().to_ascii_lowercase()).or_default() += 1;
     }
     assert!(
-        twins.values().all(|&count| count <= berth_core::DEVICE_TWINS_MAX),
-        "too many spellings of one ID"
+        case_variants.values().all(|&count| count <= berth_core::DEVICE_TWINS_MAX),
+        "too many case variants of one ID"
     );
     let linked = |no: &HubNo| topology.hub(*no).is_some();
     assert!(
@@ -206,10 +200,10 @@ pub fn check_state(model: &Model) {
         topology.stamps().all(|s| s.capacity.check().is_ok())
             && topology.hubs().all(|h| h.capacity.check().is_ok())
     );
-    assert!(model.replies.len() as u64 <= model.replies_max, "the reply table keeps to its bound");
+    assert!(model.replies.len() as u64 <= model.replies_max, "the reply table exceeds its limit");
 }
 
-/// Rows change only as the command says.
+/// Checks that the mappings changed only as the command requested.
 fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp) {
     let assigns: BTreeMap<&DeviceId, &Assign> = match &proposal.command {
         Command::Assign(assign) => [(&assign.device, assign)].into(),
@@ -236,7 +230,7 @@ fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp
         }
         Command::Learn(_) => {
             let without_ids = |model| {
-                let mut rows = in_force(model);
+                let mut rows = effective_mappings(model);
                 for row in rows.values_mut() {
                     (row.registration, row.revision) = (Registration::None, before.revision);
                     row.member.iter_mut().for_each(|member| member.is_agreed = false);
@@ -246,15 +240,15 @@ fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp
             assert_eq!(without_ids(before), without_ids(after), "only registration IDs change");
             return;
         }
-        // What becomes of members is followed one by one where devices are moved.
+        // The `moves` module checks migration commands.
         Command::CreateMigration(_) | Command::Migration(_) => return,
     };
-    let (was, is) = (in_force(before), in_force(after));
+    let (old, new) = (effective_mappings(before), effective_mappings(after));
     if !matches!(proposal.command, Command::Topology(_)) {
         assert_eq!(before.topology, after.topology, "only topology edits change the topology");
     }
     for (device, assign) in &assigns {
-        let row = is.get(*device).expect("an assigned device exists");
+        let row = new.get(*device).unwrap();
         check_precondition(before, device, assign.precondition);
         check_assigned(before, after, assign, row, now);
     }
@@ -264,55 +258,54 @@ fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp
     };
     for device in before.devices.keys().chain(after.devices.keys()) {
         if Some(device) != removed && !assigns.contains_key(device) {
-            assert_eq!(was.get(device), is.get(device), "{device} was not named");
+            assert_eq!(old.get(device), new.get(device), "{device} changed, but is not in the command");
         }
     }
 }
 
 fn check_assigned(before: &Model, after: &Model, assign: &Assign, row: &Mapping, now: Timestamp) {
-    let held = before.device(&assign.device);
-    let held = held.as_ref();
+    let previous = before.device(&assign.device);
+    let previous = previous.as_ref();
     let topology = &after.topology;
     let hub = match &assign.hub {
-        Some(name) => Some(topology.hub_named(name).expect("the hub exists").no),
-        None => held.and_then(|m| m.hub),
+        Some(name) => Some(topology.hub_named(name).unwrap().no),
+        None => previous.and_then(|m| m.hub),
     };
-    assert_eq!(row.hub, hub, "the hub is the one asked for, or as it was");
+    assert_eq!(row.hub, hub, "the hub is the requested one, or unchanged");
     if let Some(status) = assign.status {
-        assert_eq!(row.status, status, "the status is the one asked for");
-    } else if let Some(held) = held.filter(|m| m.hub == hub || m.status == Status::Disabled) {
-        assert_eq!(row.status, held.status, "the status is as it was");
+        assert_eq!(row.status, status, "the status is the requested one");
+    } else if let Some(previous) = previous.filter(|m| m.hub == hub || m.status == Status::Disabled) {
+        assert_eq!(row.status, previous.status, "the status is unchanged");
     } else {
-        let follows = if hub.is_some() { Status::Assigned } else { Status::Unassigned };
-        assert_eq!(row.status, follows, "the status follows from the hub");
+        let default = if hub.is_some() { Status::Assigned } else { Status::Unassigned };
+        assert_eq!(row.status, default, "the status follows from the hub");
     }
     let empty = Labels::default();
-    let labels = |model: &Model, no: LabelSetNo| model.label_set(no).expect("an interned set").clone();
-    let held_labels = held.map_or(empty, |m| labels(before, m.labels));
-    assert_eq!(labels(after, row.labels), assign.labels.clone().unwrap_or(held_labels));
-    let held_scope = held.and_then(|m| m.scope);
-    let asked_scope =
-        assign.scope.as_ref().map(|name| topology.scope_named(name).expect("the scope exists").no);
-    assert_eq!(row.scope, held_scope.or(asked_scope));
+    let labels = |model: &Model, no: LabelSetNo| model.label_set(no).unwrap().clone();
+    let previous_labels = previous.map_or(empty, |m| labels(before, m.labels));
+    assert_eq!(labels(after, row.labels), assign.labels.clone().unwrap_or(previous_labels));
+    let previous_scope = previous.and_then(|m| m.scope);
+    let requested_scope = assign.scope.as_ref().map(|name| topology.scope_named(name).unwrap().no);
+    assert_eq!(row.scope, previous_scope.or(requested_scope));
     assert!(
-        held_scope.is_none() || asked_scope.is_none() || held_scope == asked_scope,
+        previous_scope.is_none() || requested_scope.is_none() || previous_scope == requested_scope,
         "scopes never change"
     );
     let is_guess_taken = || {
         let holder = |model: &Model| model.registration(row.scope?, &assign.device.as_registration()?);
         [before, after].into_iter().filter_map(holder).any(|holder| holder != assign.device)
     };
-    let registration = match (&assign.registration, held.filter(|m| m.scope.is_some())) {
+    let registration = match (&assign.registration, previous.filter(|m| m.scope.is_some())) {
         _ if row.scope.is_none() => Registration::None,
         (Some(id), _) if id.same_as(assign.device.as_str()) => Registration::SameAsDevice,
         (Some(id), _) => Registration::Explicit(id.clone()),
-        (None, Some(held)) => held.registration.clone(),
+        (None, Some(previous)) => previous.registration.clone(),
         (None, None) if assign.evidence == EvidenceSource::Import && is_guess_taken() => Registration::None,
         (None, None) if assign.device.as_registration().is_some() => Registration::SameAsDevice,
         (None, None) => Registration::None,
     };
     assert_eq!(row.registration, registration);
-    match held {
+    match previous {
         None => {
             assert_eq!(
                 (row.epoch.0, row.revision),
@@ -321,33 +314,37 @@ fn check_assigned(before: &Model, after: &Model, assign: &Assign, row: &Mapping,
             );
             assert_eq!((row.origin, row.evidence.source), (assign.origin, assign.evidence));
         }
-        Some(held) if (held.hub, held.status) != (row.hub, row.status) => {
+        Some(previous) if (previous.hub, previous.status) != (row.hub, row.status) => {
             assert_eq!(
                 (row.epoch.0, row.revision),
-                (held.epoch.0 + 1, after.revision),
+                (previous.epoch.0 + 1, after.revision),
                 "an effective change adds one"
             );
             let is_observed = matches!(assign.evidence, EvidenceSource::Dps | EvidenceSource::Gateway);
-            if is_observed && held.hub == row.hub {
+            if is_observed && previous.hub == row.hub {
                 assert_eq!(
                     (row.origin, row.evidence),
-                    (held.origin, held.evidence),
-                    "who put it there stays"
+                    (previous.origin, previous.evidence),
+                    "an observed status change keeps the evidence"
                 );
             } else {
                 assert_eq!((row.origin, row.evidence.source), (assign.origin, assign.evidence));
                 assert_eq!(row.evidence.at, Timestamp::from_seconds(now.seconds()));
             }
         }
-        Some(held) => {
-            assert_eq!((row.epoch, row.origin, row.evidence), (held.epoch, held.origin, held.evidence));
-            let revision = if same_but_revision(held, row) { held.revision } else { after.revision };
+        Some(previous) => {
+            assert_eq!(
+                (row.epoch, row.origin, row.evidence),
+                (previous.epoch, previous.origin, previous.evidence)
+            );
+            let revision =
+                if equal_ignoring_revision(previous, row) { previous.revision } else { after.revision };
             assert_eq!(row.revision, revision, "the revision is that of the last change");
         }
     }
 }
 
-fn same_but_revision(a: &Mapping, b: &Mapping) -> bool {
+fn equal_ignoring_revision(a: &Mapping, b: &Mapping) -> bool {
     Mapping { revision: b.revision, ..a.clone() } == *b
 }
 
@@ -355,40 +352,42 @@ fn check_precondition(before: &Model, device: &DeviceId, precondition: Precondit
     let epoch = before.device(device).map(|m| m.epoch);
     match precondition {
         Precondition::None => {}
-        Precondition::Absent => assert_eq!(epoch, None, "{device} was to be absent"),
-        Precondition::Epoch(expected) => assert_eq!(epoch, Some(expected), "{device} was to be at its epoch"),
+        Precondition::Absent => assert_eq!(epoch, None, "{device} violates its absence precondition"),
+        Precondition::Epoch(expected) => {
+            assert_eq!(epoch, Some(expected), "{device} violates its epoch precondition")
+        }
     }
 }
 
-/// Who arrives finds an open hub and stamp, and never one seat too many.
-fn check_arrivals(before: &Model, after: &Model, proposal: &Proposal) {
+/// Checks that devices are placed only on active hubs and stamps, within their hard limits.
+fn check_placement(before: &Model, after: &Model, proposal: &Proposal) {
     let topology = &before.topology;
-    let is_move = matches!(proposal.command, Command::CreateMigration(_) | Command::Migration(_));
-    for (device, row) in &in_force(after) {
+    let is_migration = matches!(proposal.command, Command::CreateMigration(_) | Command::Migration(_));
+    for (device, row) in &effective_mappings(after) {
         let arrived = |hub: &HubNo| before.device(device).and_then(|m| m.hub) != Some(*hub);
-        // Who moves has had a seat kept for it while the place was open.
-        let Some(hub) = row.hub.filter(arrived).filter(|_| !is_move) else { continue };
-        let hub = topology.hub(hub).expect("the hub was there before");
-        let stamp = topology.stamp(hub.stamp).expect("its stamp was there before");
+        // Members are exempt, because their capacity was reserved while the hub was active.
+        let Some(hub) = row.hub.filter(arrived).filter(|_| !is_migration) else { continue };
+        let hub = topology.hub(hub).unwrap();
+        let stamp = topology.stamp(hub.stamp).unwrap();
         assert_eq!(
             (hub.state, stamp.state),
             (PlaceState::Active, PlaceState::Active),
-            "{device} came to a closed place"
+            "{device} was placed on an inactive hub or stamp"
         );
     }
     for hub in topology.hubs() {
-        let (was, is) = (before.hub_seats(hub.no).taken(), after.hub_seats(hub.no).taken());
+        let (old, new) = (before.hub_seats(hub.no).taken(), after.hub_seats(hub.no).taken());
         assert!(
-            is <= was || within(hub.capacity.hard, is) || overcommits(before, proposal),
-            "{} went from {was} to {is} past its capacity",
+            new <= old || within(hub.capacity.hard, new) || overcommits(before, proposal),
+            "{} went from {old} to {new} past its capacity",
             hub.name
         );
     }
     for stamp in topology.stamps() {
-        let (was, is) = (before.stamp_seats(stamp.no).taken(), after.stamp_seats(stamp.no).taken());
-        let is_allowed = within(stamp.capacity.hard, is) || overcommits(before, proposal);
-        // A hub without devices may change its stamp, which moves no seat.
-        assert!(is <= was || is_allowed, "{} went from {was} to {is}", stamp.name);
+        let (old, new) = (before.stamp_seats(stamp.no).taken(), after.stamp_seats(stamp.no).taken());
+        let is_allowed = within(stamp.capacity.hard, new) || overcommits(before, proposal);
+        // Only an empty hub can change its stamp, so that does not affect usage.
+        assert!(new <= old || is_allowed, "{} went from {old} to {new}", stamp.name);
     }
 }
 
@@ -402,27 +401,31 @@ fn within(hard: Option<u64>, seats: u64) -> bool {
 }
 
 fn check_replies(before: &Model, after: &Model, proposal: &Proposal) {
-    assert!(after.forgotten_until >= before.forgotten_until, "what is forgotten stays forgotten");
+    assert!(after.forgotten_until >= before.forgotten_until, "the eviction time never decreases");
     match proposal.request_id {
         None => assert_eq!(before.replies, after.replies),
         Some(id) => {
             assert!(!before.replies.contains_key(&id), "an accepted command had not run before");
             assert!(before.forgotten_until.is_none_or(|until| id.time() > until), "{id} may have run before");
             assert_eq!(after.replies[&id].outcome.revision(), after.revision);
-            let gone: Vec<_> =
+            let evicted: Vec<_> =
                 before.replies.iter().filter(|(id, _)| !after.replies.contains_key(id)).collect();
             let full = before.replies.len() as u64 == before.replies_max;
-            assert_eq!(gone.len(), usize::from(full), "one is forgotten exactly when the table is full");
-            for (id, reply) in gone {
+            assert_eq!(
+                evicted.len(),
+                usize::from(full),
+                "one reply is evicted exactly when the table is full"
+            );
+            for (id, reply) in evicted {
                 assert!(after.forgotten_until.is_some_and(|until| until >= id.time()));
                 let oldest = before.replies.values().map(|r| r.outcome.revision()).min();
-                assert_eq!(Some(reply.outcome.revision()), oldest, "the oldest is forgotten first");
+                assert_eq!(Some(reply.outcome.revision()), oldest, "the oldest reply is evicted first");
             }
         }
     }
 }
 
-/// New label sets take the lowest numbers that were free.
+/// Checks that new label sets get the lowest free numbers.
 fn check_label_numbers(before: &Model, after: &Model) {
     let new: Vec<LabelSetNo> = after
         .label_sets
@@ -434,10 +437,10 @@ fn check_label_numbers(before: &Model, after: &Model) {
     assert_eq!(new, free.take(new.len()).collect::<Vec<_>>(), "lowest free numbers first");
 }
 
-/// A refusal tells the truth about the state that it was decided on.
-fn check_refusal(before: &Model, proposal: &Proposal, rejection: &Rejection, now: Timestamp) {
+/// Checks that the facts in a rejection match the state.
+fn check_rejection(before: &Model, proposal: &Proposal, rejection: &Rejection, now: Timestamp) {
     let topology = &before.topology;
-    let row = |device: &str| before.device(&DeviceId::parse(device).expect("a legal ID"));
+    let row = |device: &str| before.device(&DeviceId::parse(device).unwrap());
     assert!(!rejection.to_string().is_empty());
     match rejection {
         Rejection::DeviceUnknown { device } => assert_eq!(row(device), None),
@@ -447,8 +450,8 @@ fn check_refusal(before: &Model, proposal: &Proposal, rejection: &Rejection, now
             assert_ne!(expected, actual);
         }
         Rejection::Closed { hub, .. } => {
-            let hub = topology.hub_named(hub).expect("a closed hub exists");
-            let stamp = topology.stamp(hub.stamp).expect("its stamp exists");
+            let hub = topology.hub_named(hub).unwrap();
+            let stamp = topology.stamp(hub.stamp).unwrap();
             assert!(hub.state != PlaceState::Active || stamp.state != PlaceState::Active);
         }
         Rejection::Full { kind, name, asked, used, reserved, hard } => {
@@ -463,8 +466,7 @@ fn check_refusal(before: &Model, proposal: &Proposal, rejection: &Rejection, now
                     .map(|s: &Stamp| (s.name.to_string(), s.capacity, before.stamp_seats(s.no)))
                     .collect(),
             };
-            let (_, capacity, seats) =
-                places.into_iter().find(|p| p.0 == *name).expect("the full place exists");
+            let (_, capacity, seats) = places.into_iter().find(|p| p.0 == *name).unwrap();
             assert_eq!((capacity.hard, seats.devices, seats.reserved), (Some(*hard), *used, *reserved));
         }
         Rejection::Unknown { kind, name } => {
@@ -480,8 +482,7 @@ fn check_refusal(before: &Model, proposal: &Proposal, rejection: &Rejection, now
             assert!(!known || edit, "{kind} `{name}` is known");
         }
         Rejection::ScopeConflict { device, held, asked } => {
-            let scope =
-                row(device).and_then(|m| m.scope).and_then(|no| topology.scope(no)).expect("it has a scope");
+            let scope = row(device).and_then(|m| m.scope).and_then(|no| topology.scope(no)).unwrap();
             assert_eq!(scope.name.as_str(), held);
             assert_ne!(held, asked);
         }
@@ -491,10 +492,7 @@ fn check_refusal(before: &Model, proposal: &Proposal, rejection: &Rejection, now
                 Command::BatchAssign(batch) => batch.iter().any(named),
                 _ => false,
             };
-            assert!(
-                row(holder).is_some() || in_command,
-                "`{registration}` is taken by a device that is not there"
-            );
+            assert!(row(holder).is_some() || in_command, "`{registration}` is taken by an unknown device");
         }
         Rejection::Batch { items } => {
             let batch = match &proposal.command {
@@ -504,15 +502,15 @@ fn check_refusal(before: &Model, proposal: &Proposal, rejection: &Rejection, now
             };
             assert!(
                 !items.is_empty() && items.windows(2).all(|w| w[0].index < w[1].index),
-                "items come in order, once"
+                "items are ordered and unique"
             );
             for item in items {
-                let assign = batch.get(item.index as usize).expect("the item is in the batch");
+                let assign = batch.get(item.index as usize).unwrap();
                 if let Rejection::DuplicateInBatch { device, first } = &item.rejection {
                     assert_eq!(assign.device.as_str(), device);
                     assert!(*first < item.index && batch[*first as usize].device == assign.device);
                 } else {
-                    check_refusal(before, proposal, &item.rejection, now);
+                    check_rejection(before, proposal, &item.rejection, now);
                 }
             }
         }
@@ -523,20 +521,20 @@ fn check_refusal(before: &Model, proposal: &Proposal, rejection: &Rejection, now
                 }
                 _ => 1,
             };
-            let here = before.devices.keys().filter(|d| d.as_str().eq_ignore_ascii_case(device)).count();
-            assert!((here + in_command) as u64 > *max, "`{device}` has room among its spellings");
+            let existing = before.devices.keys().filter(|d| d.as_str().eq_ignore_ascii_case(device)).count();
+            assert!((existing + in_command) as u64 > *max, "`{device}` is within the case variant limit");
         }
         Rejection::BatchSize { count, max } => assert!(*count == 0 || count > max),
         Rejection::RequestIdReused { .. } => {
-            let id = proposal.request_id.expect("an ID");
+            let id = proposal.request_id.unwrap();
             assert_ne!(before.replies[&id].payload_hash, proposal.payload_hash);
         }
         Rejection::RequestIdExpired { made, kept_since, .. } => {
             assert!(made <= kept_since && before.forgotten_until == Some(*kept_since));
-            assert!(!before.replies.contains_key(&proposal.request_id.expect("an ID")));
+            assert!(!before.replies.contains_key(&proposal.request_id.unwrap()));
         }
-        Rejection::RequestIdAhead { made, now: told, .. } => {
-            assert!(*told == now && made.0 > now.0 + berth_core::REQUEST_ID_AHEAD_MS_MAX);
+        Rejection::RequestIdAhead { made, now: reported, .. } => {
+            assert!(*reported == now && made.0 > now.0 + berth_core::REQUEST_ID_AHEAD_MS_MAX);
         }
         Rejection::InUse { devices, reserved, hubs, routes, scopes, migrations, .. } => {
             assert!(devices + reserved + hubs + routes + scopes + migrations > 0);

@@ -1,4 +1,4 @@
-//! Declarative topology: diff and write in one revision, absent fields untouched, things in use kept.
+//! Topology edits: atomicity, diffs, partial patches and protection of objects in use.
 
 use crate::strategies::{HUBS, NOW_FIRST, ROUTES, SCOPES, STAMPS, anonymous, histories, small_world};
 use berth_core::model::Model;
@@ -9,9 +9,9 @@ use berth_core::{
 };
 use proptest::prelude::*;
 
-fn world() -> Model {
+fn new_model() -> Model {
     let mut model = Model::default();
-    edit(&mut model, small_world()).expect("a legal topology");
+    edit(&mut model, small_world()).unwrap();
     model
 }
 
@@ -62,16 +62,16 @@ fn diff(outcome: Result<Outcome, Rejection>) -> Vec<(ObjectKind, String, DiffAct
 }
 
 #[test]
-fn applying_the_same_twice_changes_nothing_the_second_time() {
-    let mut model = world();
+fn repeated_edit_changes_nothing() {
+    let mut model = new_model();
     let before = model.topology.clone();
     assert_eq!(diff(edit(&mut model, small_world())), []);
     assert_eq!(model.topology, before);
 }
 
 #[test]
-fn a_cordon_survives_an_apply_that_does_not_speak_of_it() {
-    let mut model = world();
+fn patch_without_state_keeps_cordon() {
+    let mut model = new_model();
     edit(&mut model, patches([hub(HUBS[0], |h| h.state = Some(PlaceState::Cordoned))])).unwrap();
     edit(&mut model, small_world()).unwrap();
     assert_eq!(model.topology.hub_named(&HUBS[0].parse().unwrap()).unwrap().state, PlaceState::Cordoned);
@@ -79,8 +79,8 @@ fn a_cordon_survives_an_apply_that_does_not_speak_of_it() {
 }
 
 #[test]
-fn a_diff_names_each_field_with_both_values() {
-    let mut model = world();
+fn diff_lists_old_and_new_values() {
+    let mut model = new_model();
     let change = patches([stamp(STAMPS[1], |s| {
         s.labels = Some(Labels::parse([("region", "west")]).unwrap());
         s.capacity_hard = Some(Some(7));
@@ -91,40 +91,40 @@ fn a_diff_names_each_field_with_both_values() {
 }
 
 #[test]
-fn prune_deletes_what_is_not_named_and_nothing_else() {
-    let mut model = world();
+fn prune_deletes_only_unlisted_objects() {
+    let mut model = new_model();
     let mut keep = small_world();
     keep.patches.retain(|(_, patch)| !matches!(patch, ObjectPatch::Route(_) | ObjectPatch::Scope(_)));
     keep.prune = true;
-    let gone = diff(edit(&mut model, keep));
-    assert_eq!(gone.len(), 3, "two scopes and a route: {gone:?}");
-    assert!(gone.iter().all(|(_, _, action)| *action == DiffAction::Deleted));
+    let deleted = diff(edit(&mut model, keep));
+    assert_eq!(deleted.len(), 3, "two scopes and a route: {deleted:?}");
+    assert!(deleted.iter().all(|(_, _, action)| *action == DiffAction::Deleted));
     assert_eq!(model.topology.hubs().count(), 4);
 }
 
 #[test]
-fn a_hub_with_devices_is_kept_with_the_count_told() {
-    let mut model = world();
+fn hub_with_devices_cannot_be_deleted() {
+    let mut model = new_model();
     assign(&mut model, "d1", HUBS[1]).unwrap();
     assign(&mut model, "d2", HUBS[1]).unwrap();
     let before = model.clone();
-    let refused = edit(&mut model, deletes([ObjectRef::Hub(HUBS[1].parse().unwrap())]));
-    let Err(Rejection::InUse { devices: 2, hubs: 0, scopes: 0, .. }) = refused else { panic!("{refused:?}") };
-    // A prune with it among the unnamed is refused as a whole.
+    let result = edit(&mut model, deletes([ObjectRef::Hub(HUBS[1].parse().unwrap())]));
+    let Err(Rejection::InUse { devices: 2, hubs: 0, scopes: 0, .. }) = result else { panic!("{result:?}") };
+    // A prune that includes the hub is rejected entirely.
     let pruned = edit(&mut model, TopologyEdit { prune: true, ..TopologyEdit::default() });
     assert!(matches!(pruned, Err(Rejection::InUse { .. })), "{pruned:?}");
     assert_eq!(model, before);
 }
 
 #[test]
-fn a_stamp_with_hubs_and_routes_is_kept_and_goes_with_them() {
-    let mut model = world();
-    let refused = edit(&mut model, deletes([ObjectRef::Stamp(STAMPS[0].parse().unwrap())]));
-    let Err(Rejection::InUse { hubs: 2, routes: 1, .. }) = refused else { panic!("{refused:?}") };
-    // A hub linked to scopes is kept for them.
-    let refused = edit(&mut model, deletes([ObjectRef::Hub(HUBS[0].parse().unwrap())]));
-    let Err(Rejection::InUse { scopes: 2, .. }) = refused else { panic!("{refused:?}") };
-    // Together they go, in whatever order they are named.
+fn stamp_is_deleted_only_with_its_dependents() {
+    let mut model = new_model();
+    let result = edit(&mut model, deletes([ObjectRef::Stamp(STAMPS[0].parse().unwrap())]));
+    let Err(Rejection::InUse { hubs: 2, routes: 1, .. }) = result else { panic!("{result:?}") };
+    // A hub that scopes link cannot be deleted either.
+    let result = edit(&mut model, deletes([ObjectRef::Hub(HUBS[0].parse().unwrap())]));
+    let Err(Rejection::InUse { scopes: 2, .. }) = result else { panic!("{result:?}") };
+    // One edit can delete all of them, in any order.
     let all = deletes([
         ObjectRef::Stamp(STAMPS[0].parse().unwrap()),
         ObjectRef::Hub(HUBS[0].parse().unwrap()),
@@ -137,21 +137,21 @@ fn a_stamp_with_hubs_and_routes_is_kept_and_goes_with_them() {
 }
 
 #[test]
-fn labels_that_read_alike_are_told_apart() {
-    let mut model = world();
+fn diff_distinguishes_labels_with_separators() {
+    let mut model = new_model();
     let with = |pairs: &[(&str, &str)]| {
         let labels = Labels::parse(pairs.iter().copied()).unwrap();
         patches([stamp(STAMPS[0], |s| s.labels = Some(labels))])
     };
     edit(&mut model, with(&[("a", "1"), ("b", "2")])).unwrap();
     assert_eq!(diff(edit(&mut model, with(&[("a", "1,b=2")]))).len(), 1);
-    let kept = model.topology.stamp_named(&STAMPS[0].parse().unwrap()).unwrap();
-    assert_eq!(kept.labels.get("a"), Some("1,b=2"));
+    let stored = model.topology.stamp_named(&STAMPS[0].parse().unwrap()).unwrap();
+    assert_eq!(stored.labels.get("a"), Some("1,b=2"));
 }
 
 #[test]
-fn numbers_of_deleted_hubs_are_not_given_again() {
-    let mut model = world();
+fn hub_numbers_are_not_reused() {
+    let mut model = new_model();
     let name: berth_core::HubName = HUBS[3].parse().unwrap();
     let before = model.topology.hub_named(&name).unwrap().no;
     edit(&mut model, deletes([ObjectRef::Hub(name.clone())])).unwrap();
@@ -161,8 +161,8 @@ fn numbers_of_deleted_hubs_are_not_given_again() {
 }
 
 #[test]
-fn an_edit_stands_or_falls_as_a_whole() {
-    let mut model = world();
+fn edit_is_atomic() {
+    let mut model = new_model();
     let before = model.clone();
     let bad = patches([
         stamp("gamma", |_| {}),
@@ -177,8 +177,8 @@ fn an_edit_stands_or_falls_as_a_whole() {
 }
 
 #[test]
-fn an_etag_of_another_revision_is_refused() {
-    let mut model = world();
+fn wrong_etag_is_rejected() {
+    let mut model = new_model();
     let stale = TopologyEdit {
         patches: vec![(Expect::At(berth_core::Revision(7)), hub(HUBS[0], |h| h.units = Some(2)))],
         ..TopologyEdit::default()
@@ -188,7 +188,7 @@ fn an_etag_of_another_revision_is_refused() {
 
 #[test]
 fn lowering_capacity_below_use_is_accepted_and_reported() {
-    let mut model = world();
+    let mut model = new_model();
     for device in ["d1", "d2", "d3"] {
         assign(&mut model, device, HUBS[3]).unwrap();
     }
@@ -196,17 +196,17 @@ fn lowering_capacity_below_use_is_accepted_and_reported() {
     let Ok(Outcome::TopologyEdited { over, .. }) = edit(&mut model, lower) else { panic!("refused") };
     assert_eq!((over[0].used, over[0].limit), (3, 2));
     let Err(Rejection::Full { asked: 1, used: 3, hard: 2, .. }) = assign(&mut model, "d4", HUBS[3]) else {
-        panic!("a seat too many")
+        panic!("expected the hub to be full")
     };
-    // Those on it may leave and are not seen as arrivals when they change otherwise.
-    assign(&mut model, "d1", HUBS[3]).expect("it is there already");
-    let gone = Command::Remove(Remove { device: "d1".parse().unwrap(), precondition: Precondition::None });
-    model.propose(&anonymous(gone), NOW_FIRST).unwrap();
+    // Existing devices can still be updated and removed.
+    assign(&mut model, "d1", HUBS[3]).unwrap();
+    let remove = Command::Remove(Remove { device: "d1".parse().unwrap(), precondition: Precondition::None });
+    model.propose(&anonymous(remove), NOW_FIRST).unwrap();
 }
 
 #[test]
-fn soft_limits_are_reported_and_let_pass() {
-    let mut model = world();
+fn exceeding_soft_limit_is_accepted_and_reported() {
+    let mut model = new_model();
     assign(&mut model, "d1", HUBS[0]).unwrap();
     assign(&mut model, "d2", HUBS[0]).unwrap();
     let Ok(Outcome::Assigned { over_soft, .. }) = assign(&mut model, "d3", HUBS[0]) else {
@@ -216,8 +216,8 @@ fn soft_limits_are_reported_and_let_pass() {
 }
 
 #[test]
-fn an_object_is_named_once_in_an_edit() {
-    let mut model = world();
+fn edit_naming_object_twice_is_rejected() {
+    let mut model = new_model();
     let before = model.clone();
     let twice = patches([hub(HUBS[0], |h| h.units = Some(1)), hub(HUBS[0], |h| h.units = Some(2))]);
     assert!(matches!(edit(&mut model, twice), Err(Rejection::Invalid { .. })));
@@ -228,31 +228,29 @@ fn an_object_is_named_once_in_an_edit() {
 }
 
 proptest! {
-    /// What is written is what was asked: an accepted edit asked again is without effect.
     #[test]
-    fn an_accepted_edit_is_idempotent(history in histories(30), asked in crate::strategies::edit()) {
-        let mut walk = crate::support::Walk::new(4);
+    fn accepted_edit_is_idempotent(history in histories(30), request in crate::strategies::edit()) {
+        let mut checked = crate::support::CheckedModel::new(4);
         for (proposal, now) in &history {
-            walk.step(proposal, *now);
+            checked.step(proposal, *now);
         }
-        let asked = TopologyEdit { deletes: Vec::new(), prune: false, ..asked };
+        let request = TopologyEdit { deletes: Vec::new(), prune: false, ..request };
         let any = |(_, patch): &(Expect, ObjectPatch)| (Expect::Any, patch.clone());
-        let again = TopologyEdit { patches: asked.patches.iter().map(any).collect(), ..asked.clone() };
-        if edit(&mut walk.model, asked).is_ok() {
-            let before = walk.model.topology.clone();
-            prop_assert_eq!(diff(edit(&mut walk.model, again)), vec![]);
-            prop_assert_eq!(before, walk.model.topology);
+        let again = TopologyEdit { patches: request.patches.iter().map(any).collect(), ..request.clone() };
+        if edit(&mut checked.model, request).is_ok() {
+            let before = checked.model.topology.clone();
+            prop_assert_eq!(diff(edit(&mut checked.model, again)), vec![]);
+            prop_assert_eq!(before, checked.model.topology);
         }
     }
 
-    /// The delta of an accepted command names each key once.
     #[test]
-    fn a_delta_names_each_key_once(history in histories(40)) {
+    fn delta_keys_are_unique(history in histories(40)) {
         use berth_core::{Decision, TopologyChange, decide};
         let mut model = Model::with_replies_max(4);
         for (proposal, now) in &history {
             if let Decision::Accepted { delta, .. } = decide(&model, proposal, model.revision.next(), *now) {
-                let once = |keys: Vec<String>| {
+                let all_distinct = |keys: Vec<String>| {
                     let count = keys.len();
                     let distinct: std::collections::BTreeSet<String> = keys.into_iter().collect();
                     distinct.len() == count
@@ -267,11 +265,11 @@ proptest! {
                     TopologyChange::PutRoute(r) => format!("route {}", r.key),
                     TopologyChange::DropRoute(key) => format!("route {key}"),
                 };
-                prop_assert!(once(delta.topology.iter().map(key).collect()), "{:?}", delta.topology);
-                prop_assert!(once(delta.devices.iter().map(|(id, _)| id.to_string()).collect()));
-                prop_assert!(once(delta.hub_devices.iter().map(|(no, _)| no.to_string()).collect()));
-                prop_assert!(once(delta.label_sets.iter().map(|(no, _)| no.0.to_string()).collect()));
-                prop_assert!(once(delta.label_set_devices.iter().map(|(no, _)| no.0.to_string()).collect()));
+                prop_assert!(all_distinct(delta.topology.iter().map(key).collect()), "{:?}", delta.topology);
+                prop_assert!(all_distinct(delta.devices.iter().map(|(id, _)| id.to_string()).collect()));
+                prop_assert!(all_distinct(delta.hub_devices.iter().map(|(no, _)| no.to_string()).collect()));
+                prop_assert!(all_distinct(delta.label_sets.iter().map(|(no, _)| no.0.to_string()).collect()));
+                prop_assert!(all_distinct(delta.label_set_devices.iter().map(|(no, _)| no.0.to_string()).collect()));
             }
             let _ = model.propose(proposal, *now);
         }

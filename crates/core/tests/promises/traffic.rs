@@ -1,8 +1,6 @@
-//! Endpoints of Traffic Manager that turn with a population: the directory first, Traffic Manager second, then what DNS
-//! answered before is waited out; and what is rolled back is as it was.
+//! Traffic Manager steps: they follow the flip, wait for the DNS TTL, and are restored on rollback.
 //!
-//! A [`Play`] is a directory with one migration, endpoints that are somewhere else, and a leader that is replaced, is
-//! refused and falls over between any two of its steps.
+//! A [`Simulation`] runs one migration against fake endpoints, with random failures and leader crashes.
 
 use std::collections::BTreeMap;
 
@@ -19,16 +17,16 @@ use proptest::prelude::*;
 
 use crate::intentions::inhabitants;
 use crate::strategies::{HUBS, NOW_FIRST, anonymous, small_world};
-use crate::support::{Step, Walk};
+use crate::support::{CheckedModel, StepResult};
 
 const TTL_SECONDS: u32 = 60;
-const NO: MigrationNo = MigrationNo(1);
+const MIGRATION: MigrationNo = MigrationNo(1);
 
 fn arm(text: &str) -> ArmName {
-    text.parse().expect("a legal name")
+    text.parse().unwrap()
 }
 
-fn step_of(endpoint: &str, weight: Option<u16>, is_enabled: Option<bool>) -> TrafficStep {
+fn traffic_step(endpoint: &str, weight: Option<u16>, is_enabled: Option<bool>) -> TrafficStep {
     let profile =
         TrafficProfile { subscription: arm("sub"), resource_group: arm("group"), profile: arm("fleet") };
     let change = EndpointSetting { weight, is_enabled };
@@ -36,7 +34,7 @@ fn step_of(endpoint: &str, weight: Option<u16>, is_enabled: Option<bool>) -> Tra
 }
 
 fn hub(at: usize) -> HubName {
-    HUBS[at].parse().expect("a legal name")
+    HUBS[at].parse().unwrap()
 }
 
 fn spec(traffic: Vec<TrafficStep>) -> MigrationSpec {
@@ -56,115 +54,113 @@ fn spec(traffic: Vec<TrafficStep>) -> MigrationSpec {
     }
 }
 
-/// What happens next.
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    /// Some seconds pass.
-    Pass(u64),
-    /// The leader does what comes next of endpoints.
-    Turn,
-    /// It falls over before what it did is noted, where it writes; another one leads.
-    TurnAndFall,
-    /// It says that it cannot.
+    /// Advances the clock by this many seconds.
+    Elapse(u64),
+    /// The leader performs the next Traffic Manager action.
+    RunStep,
+    /// Like `RunStep`, but the leader crashes between writing to Azure and recording the result.
+    RunStepAndCrash,
+    /// The leader records a failure of the due step.
     Fail,
-    /// The driver does what comes next of all else.
+    /// The leader proposes the migration's next action.
     Drive,
-    /// Somebody says to go on, to pause, to complete it, to roll it back.
     Resume,
     Pause,
     Complete,
     RollBack,
-    /// Somebody changes an endpoint behind the leader's back.
-    Meddle(usize, u16),
+    /// Sets an endpoint's weight outside Berth.
+    ExternalChange(usize, u16),
 }
 
-fn event(meddles: bool) -> impl Strategy<Value = Event> {
-    let meddling = if meddles { 1 } else { 0 };
+fn event(external_changes: bool) -> impl Strategy<Value = Event> {
+    let external_weight = if external_changes { 1 } else { 0 };
     prop_oneof![
-        2 => (1..90u64).prop_map(Event::Pass),
-        8 => Just(Event::Turn),
-        2 => Just(Event::TurnAndFall),
+        2 => (1..90u64).prop_map(Event::Elapse),
+        8 => Just(Event::RunStep),
+        2 => Just(Event::RunStepAndCrash),
         1 => Just(Event::Fail),
         4 => Just(Event::Drive),
         1 => Just(Event::Resume),
         1 => Just(Event::Pause),
         1 => Just(Event::Complete),
-        1 => prop::bool::weighted(0.3).prop_map(|back| if back { Event::RollBack } else { Event::Turn }),
-        meddling => (0..3usize, 1..9u16).prop_map(|(at, weight)| Event::Meddle(at, weight)),
+        1 => prop::bool::weighted(0.3).prop_map(|back| if back { Event::RollBack } else { Event::RunStep }),
+        external_weight => (0..3usize, 1..9u16).prop_map(|(at, weight)| Event::ExternalChange(at, weight)),
     ]
 }
 
-struct Play {
-    walk: Walk,
+struct Simulation {
+    checked: CheckedModel,
     now: Timestamp,
-    /// What each endpoint is, as ARM would tell.
-    found: Vec<EndpointSetting>,
-    first: Vec<EndpointSetting>,
-    /// Writes that changed something, and notes that one is about to, by step and direction.
+    /// The current settings in the simulated Azure.
+    endpoints: Vec<EndpointSetting>,
+    initial: Vec<EndpointSetting>,
+    /// Counts of effective writes and of recorded intents, keyed by `(step, is_rollback)`.
     writes: BTreeMap<(u8, bool), u32>,
     intents: BTreeMap<(u8, bool), u32>,
-    falls: u32,
-    has_meddled: bool,
+    crashes: u32,
+    has_external_change: bool,
 }
 
-impl Play {
-    fn begin(traffic: Vec<TrafficStep>) -> Self {
-        Self::begin_as(Mode::CutOver, traffic)
+impl Simulation {
+    fn start(traffic: Vec<TrafficStep>) -> Self {
+        Self::start_with_mode(Mode::CutOver, traffic)
     }
 
-    fn begin_as(mode: Mode, traffic: Vec<TrafficStep>) -> Self {
+    fn start_with_mode(mode: Mode, traffic: Vec<TrafficStep>) -> Self {
         let setting = |at: u16| EndpointSetting { weight: Some(5 + at), is_enabled: Some(at != 1) };
-        let found: Vec<_> = (0..3).map(setting).collect();
-        let mut play = Self {
-            walk: Walk::new(1_000),
+        let endpoints: Vec<_> = (0..3).map(setting).collect();
+        let mut sim = Self {
+            checked: CheckedModel::new(1_000),
             now: NOW_FIRST,
-            first: found.clone(),
-            found,
+            initial: endpoints.clone(),
+            endpoints,
             writes: BTreeMap::new(),
             intents: BTreeMap::new(),
-            falls: 0,
-            has_meddled: false,
+            crashes: 0,
+            has_external_change: false,
         };
         for command in [Command::Topology(small_world()), inhabitants()] {
-            play.propose(command).expect("the world is as it should be");
+            sim.propose(command).unwrap();
         }
         let spec = MigrationSpec { mode, ..spec(traffic) };
-        play.propose(Command::CreateMigration(Box::new(spec))).expect("it is written down");
-        let member = |id: &str, wave| (id.parse::<DeviceId>().expect("a legal ID"), WaveNo(wave));
+        sim.propose(Command::CreateMigration(Box::new(spec))).unwrap();
+        let member = |id: &str, wave| (id.parse::<DeviceId>().unwrap(), WaveNo(wave));
         let members = vec![member("d0", 0), member("d3", 1)];
         let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(2), members };
         for verb in [Verb::Stage(chunk), Verb::Seal, Verb::Start { accepts_no_lever: mode == Mode::Handover }]
         {
-            play.ask(verb).expect("it goes its way");
+            sim.act(verb).unwrap();
         }
-        play
+        sim
     }
 
     fn migration(&self) -> &Migration {
-        self.walk.model.migrations.get(NO).expect("it is there")
+        self.checked.model.migrations.get(MIGRATION).unwrap()
     }
 
     fn propose(&mut self, command: Command) -> Result<(), Rejection> {
         self.now.0 += 1;
-        match self.walk.step(&anonymous(command), self.now) {
-            Step::Accepted(_) => Ok(()),
-            Step::Refused(refused) => Err(refused),
-            Step::Repeated(_) => unreachable!("nothing has a request ID"),
+        match self.checked.step(&anonymous(command), self.now) {
+            StepResult::Accepted(_) => Ok(()),
+            StepResult::Rejected(rejection) => Err(rejection),
+            StepResult::Repeated(_) => unreachable!("the proposal has no request ID"),
         }
     }
 
-    /// Takes the migration a step further, and checks that it was the time for that.
-    fn ask(&mut self, verb: Verb) -> Result<(), Rejection> {
+    /// Proposes an action. If it is accepted, checks that it was not premature.
+    fn act(&mut self, verb: Verb) -> Result<(), Rejection> {
         let before = self.migration().clone();
         let result = self.propose(Command::Migration(MigrationStep {
-            migration: NO,
+            migration: MIGRATION,
             expected: None,
             verb: verb.clone(),
         }));
         result?;
-        let waited = |stage: TrafficStage| {
+        let ttl_elapsed = |stage: TrafficStage| {
             before.traffic().filter(|(.., state)| state.stage == stage).all(|(.., state)| {
-                let ttl = state.before.expect("it is known what was there").ttl_seconds;
+                let ttl = state.before.unwrap().ttl_seconds;
                 self.now.0 >= state.at.0 + u64::from(ttl) * 1_000
             })
         };
@@ -173,397 +169,399 @@ impl Play {
                 if before.head.phase == Phase::Moving && before.spec.mode == Mode::CutOver =>
             {
                 assert!(before.traffic().all(|(.., state)| state.stage == TrafficStage::Done));
-                assert!(waited(TrafficStage::Done), "DNS may still answer as before");
+                assert!(ttl_elapsed(TrafficStage::Done), "the DNS TTL has not elapsed");
             }
             Verb::Finish if before.head.phase == Phase::RollingBack => {
                 use TrafficStage::{LeftAlone, Returned, Waiting};
                 let is_over = |stage| matches!(stage, Waiting | Returned | LeftAlone);
                 assert!(before.traffic().all(|(.., state)| is_over(state.stage)));
-                assert!(waited(Returned), "DNS may still answer as it did after the flip");
+                assert!(ttl_elapsed(Returned), "the DNS TTL has not elapsed since the restore");
             }
             Verb::Traffic(TrafficNote { step, event: TrafficEvent::Intended(_) }) => {
-                self.is_time(&before, false);
+                self.check_order(&before, false);
                 *self.intents.entry((*step, false)).or_default() += 1;
             }
             Verb::Traffic(TrafficNote { step, event: TrafficEvent::Returning }) => {
-                self.is_time(&before, true);
+                self.check_order(&before, true);
                 *self.intents.entry((*step, true)).or_default() += 1;
             }
             _ => {}
         }
-        assert!(self.intents.values().all(|count| *count == 1), "one note a step and direction");
+        assert!(self.intents.values().all(|count| *count == 1), "one intent per step and direction");
         Ok(())
     }
 
-    /// Endpoints turn when all members are at the target, and turn back when none is.
-    fn is_time(&self, migration: &Migration, is_back: bool) {
-        let is_there = |flips: u16| flips % 2 == 1;
+    /// Checks that endpoints change only after all waves have flipped, or on completion of a handover.
+    fn check_order(&self, migration: &Migration, is_rollback: bool) {
+        let is_at_target = |flips: u16| flips % 2 == 1;
         if migration.spec.mode == Mode::Handover {
             assert_eq!(
-                (migration.head.phase, is_back),
+                (migration.head.phase, is_rollback),
                 (Phase::Completing, false),
-                "it cannot be rolled back"
+                "a handover changes endpoints only while completing"
             );
             return;
         }
-        match is_back {
+        match is_rollback {
             false => {
                 assert_eq!(migration.head.phase, Phase::Moving);
                 assert!(
-                    migration.waves.iter().all(|wave| is_there(wave.state.flips)),
+                    migration.waves.iter().all(|wave| is_at_target(wave.state.flips)),
                     "the flip comes first"
                 );
             }
             true => {
                 assert_eq!(migration.head.phase, Phase::RollingBack);
                 assert!(
-                    !migration.waves.iter().any(|wave| is_there(wave.state.flips)),
+                    !migration.waves.iter().any(|wave| is_at_target(wave.state.flips)),
                     "the flip comes first"
                 );
             }
         }
     }
 
-    /// What a leader does that finds something to turn; one that falls over does not note what it wrote.
-    fn turn(&mut self, falls: bool) {
+    /// Performs the due Traffic Manager action. If `crashes` is set, a write is not recorded.
+    fn run_step(&mut self, crashes: bool) {
         let migration = self.migration().clone();
-        let (at, is_back) = match migration.traffic_due(self.now) {
+        let (at, is_rollback) = match migration.traffic_due(self.now) {
             Some(TrafficDue::Turn(at)) => (at, false),
             Some(TrafficDue::Return(at)) => (at, true),
             _ => return,
         };
-        let (_, step, state) = migration.traffic().nth(at.into()).expect("the step is there");
-        let found = &mut self.found[usize::from(at)];
-        let next = if is_back { step.returning(&state, found) } else { step.turning(&state, found) };
+        let (_, step, state) = migration.traffic().nth(at.into()).unwrap();
+        let current = &mut self.endpoints[usize::from(at)];
+        let next = if is_rollback { step.returning(&state, current) } else { step.turning(&state, current) };
         let event = match next {
             TrafficMove::Keep => {
-                TrafficEvent::Intended(TrafficBefore { setting: *found, ttl_seconds: TTL_SECONDS })
+                TrafficEvent::Intended(TrafficBefore { setting: *current, ttl_seconds: TTL_SECONDS })
             }
             TrafficMove::Note(event) => event,
             TrafficMove::Write(setting) => {
-                let was = *found;
-                found.weight = setting.weight.or(was.weight);
-                found.is_enabled = setting.is_enabled.or(was.is_enabled);
-                let changes = u32::from(*found != was);
-                self.is_time(&migration, is_back);
-                assert!(state.before.is_some(), "what was there is noted first");
-                *self.writes.entry((at, is_back)).or_default() += changes;
-                if falls {
-                    self.falls += 1;
+                let old = *current;
+                current.weight = setting.weight.or(old.weight);
+                current.is_enabled = setting.is_enabled.or(old.is_enabled);
+                let changes = u32::from(*current != old);
+                self.check_order(&migration, is_rollback);
+                assert!(state.before.is_some(), "the baseline must be recorded first");
+                *self.writes.entry((at, is_rollback)).or_default() += changes;
+                if crashes {
+                    self.crashes += 1;
                     return;
                 }
-                if is_back { TrafficEvent::Returned } else { TrafficEvent::Done }
+                if is_rollback { TrafficEvent::Returned } else { TrafficEvent::Done }
             }
         };
-        self.ask(Verb::Traffic(TrafficNote { step: at, event })).expect("what comes next is taken");
+        self.act(Verb::Traffic(TrafficNote { step: at, event })).unwrap();
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
-            Event::Pass(seconds) => self.now.0 += seconds * 1_000,
-            Event::Turn => self.turn(false),
-            Event::TurnAndFall => self.turn(true),
+            Event::Elapse(seconds) => self.now.0 += seconds * 1_000,
+            Event::RunStep => self.run_step(false),
+            Event::RunStepAndCrash => self.run_step(true),
             Event::Fail => {
                 let due = self.migration().traffic_due(self.now);
                 if let Some(TrafficDue::Turn(step) | TrafficDue::Return(step)) = due {
-                    let was = self.migration().head.clone();
-                    let event = TrafficEvent::Failed("ARM is away".to_owned());
-                    self.ask(Verb::Traffic(TrafficNote { step, event })).expect("it may be told");
-                    let is = &self.migration().head;
-                    let paused = if was.phase == Phase::Moving { Phase::Paused } else { was.phase };
-                    assert_eq!(is.phase, paused, "it pauses what goes there");
+                    let old = self.migration().head.clone();
+                    let event = TrafficEvent::Failed("ARM unavailable".to_owned());
+                    self.act(Verb::Traffic(TrafficNote { step, event })).unwrap();
+                    let new = &self.migration().head;
+                    let paused = if old.phase == Phase::Moving { Phase::Paused } else { old.phase };
+                    assert_eq!(new.phase, paused, "a failure pauses only a moving migration");
                     let flips = |migration: &Migration| {
                         migration.waves.iter().map(|wave| wave.state.flips).collect::<Vec<_>>()
                     };
                     let flips = flips(self.migration());
-                    let odd = u16::from(was.phase == Phase::Moving);
-                    assert!(flips.iter().all(|flips| flips % 2 == odd), "and unflips nothing");
+                    let parity = u16::from(old.phase == Phase::Moving);
+                    assert!(flips.iter().all(|flips| flips % 2 == parity), "a failure must not flip a wave");
                 }
             }
             Event::Drive => {
                 if let Next::Do(verb) = next(self.migration(), self.now) {
-                    self.ask(verb).expect("what comes next is taken");
+                    self.act(verb).unwrap();
                 } else if self.migration().head.released < 2 {
-                    let _ = self.ask(Verb::Release(WaveNo(1)));
+                    let _ = self.act(Verb::Release(WaveNo(1)));
                 }
             }
-            Event::Resume => drop(self.ask(Verb::Resume)),
-            Event::Pause => drop(self.ask(Verb::Pause)),
-            Event::Complete => drop(self.ask(Verb::Complete { stragglers_max: u64::MAX })),
-            Event::RollBack => drop(self.ask(Verb::RollBack { at_once: false })),
-            Event::Meddle(at, weight) => {
-                self.found[at].weight = Some(weight);
-                self.has_meddled = true;
+            Event::Resume => drop(self.act(Verb::Resume)),
+            Event::Pause => drop(self.act(Verb::Pause)),
+            Event::Complete => drop(self.act(Verb::Complete { stragglers_max: u64::MAX })),
+            Event::RollBack => drop(self.act(Verb::RollBack { at_once: false })),
+            Event::ExternalChange(at, weight) => {
+                self.endpoints[at].weight = Some(weight);
+                self.has_external_change = true;
             }
         }
     }
 
-    /// Lets it go on until it has ended.
-    fn end(&mut self) {
+    fn run_to_end(&mut self) {
         for _ in 0..200 {
             if self.migration().head.phase.is_terminal() {
                 return;
             }
-            let asked = match (self.migration().head.phase, self.has_meddled) {
-                // Where somebody has changed an endpoint it is paused over and over.
+            let operator_event = match (self.migration().head.phase, self.has_external_change) {
+                // After an external change, every resume would pause again.
                 (Phase::Paused, true) => Event::RollBack,
                 (Phase::Paused, false) => Event::Resume,
                 (Phase::Settling, _) => Event::Complete,
-                _ => Event::Turn,
+                _ => Event::RunStep,
             };
-            for event in [asked, Event::Turn, Event::Drive, Event::Pass(30)] {
-                self.happen(event);
+            for event in [operator_event, Event::RunStep, Event::Drive, Event::Elapse(30)] {
+                self.handle(event);
             }
         }
-        panic!("it does not end: {:?}", self.migration().head);
+        panic!("the migration did not end: {:?}", self.migration().head);
     }
 }
 
 fn steps() -> Vec<TrafficStep> {
     vec![
-        step_of("blue", Some(500), None),
-        step_of("green", Some(7), Some(true)),
-        step_of("red", None, Some(false)),
+        traffic_step("blue", Some(500), None),
+        traffic_step("green", Some(7), Some(true)),
+        traffic_step("red", None, Some(false)),
     ]
 }
 
-fn play(events: &[Event]) -> Play {
-    let mut play = Play::begin(steps());
+fn simulate(events: &[Event]) -> Simulation {
+    let mut sim = Simulation::start(steps());
     for event in events {
-        play.happen(*event);
+        sim.handle(*event);
     }
-    play.end();
-    play
+    sim.run_to_end();
+    sim
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
-    /// The order holds whatever happens, each endpoint is written once each way, and once more for each leader that fell;
-    /// in the end it is what was asked for, or what was before.
+    /// Each endpoint is written at most once per direction, plus once per crash. It ends with the requested
+    /// setting, or with the original one after a rollback.
     #[test]
-    fn endpoints_turn_after_the_flip_and_return_exactly(events in prop::collection::vec(event(false), 0..80)) {
-        let play = play(&events);
-        for (turning, count) in &play.writes {
-            prop_assert!(*count <= 1 + play.falls, "{turning:?} was written {count} times");
+    fn endpoints_switch_after_flip_and_restore_exactly(events in prop::collection::vec(event(false), 0..80)) {
+        let sim = simulate(&events);
+        for (key, count) in &sim.writes {
+            prop_assert!(*count <= 1 + sim.crashes, "{key:?} was written {count} times");
         }
-        let migration = play.migration();
+        let migration = sim.migration();
         match migration.head.phase {
             Phase::Completed => {
-                for ((at, step, _), found) in migration.traffic().zip(&play.found) {
-                    prop_assert!(step.change.holds_in(found), "step {at} is {found}");
+                for ((at, step, _), current) in migration.traffic().zip(&sim.endpoints) {
+                    prop_assert!(step.change.holds_in(current), "step {at} is {current}");
                 }
             }
             _ => {
-                for ((.., state), (found, first)) in migration.traffic().zip(play.found.iter().zip(&play.first)) {
-                    // It was given up, which somebody asked for.
-                    let is_given_up = state.stage == TrafficStage::LeftAlone;
-                    prop_assert!(is_given_up || found == first, "{found} instead of {first}");
+                for ((.., state), (current, initial)) in migration.traffic().zip(sim.endpoints.iter().zip(&sim.initial)) {
+                    // The operator abandoned this step with `complete`.
+                    let is_abandoned = state.stage == TrafficStage::LeftAlone;
+                    prop_assert!(is_abandoned || current == initial, "{current} instead of {initial}");
                 }
             }
         }
     }
 
-    /// What somebody else makes of an endpoint is never overwritten by a rollback.
     #[test]
-    fn what_somebody_changed_is_left_alone(events in prop::collection::vec(event(true), 0..80)) {
-        let play = play(&events);
-        let migration = play.migration();
+    fn rollback_keeps_external_changes(events in prop::collection::vec(event(true), 0..80)) {
+        let sim = simulate(&events);
+        let migration = sim.migration();
         if migration.head.phase == Phase::RolledBack {
-            for ((_, step, state), found) in migration.traffic().zip(&play.found) {
+            for ((_, step, state), current) in migration.traffic().zip(&sim.endpoints) {
                 let Some(before) = state.before else { continue };
                 let before = before.setting.where_named_by(&step.change);
                 if state.stage == TrafficStage::LeftAlone {
-                    prop_assert!(!state.trouble.is_empty(), "why is told");
-                } else if !play.has_meddled {
-                    prop_assert!(before.holds_in(found));
+                    prop_assert!(!state.trouble.is_empty(), "an abandoned step has a reason");
+                } else if !sim.has_external_change {
+                    prop_assert!(before.holds_in(current));
                 }
             }
         }
     }
 }
 
-/// The plays reach what they are meant to reach.
+/// Checks the generators' coverage.
 #[test]
-fn plays_meet_every_end_and_stage() {
+fn simulations_cover_final_phases_and_stages() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let mut met = BTreeMap::<String, u32>::new();
+    let mut counts = BTreeMap::<String, u32>::new();
     for _ in 0..200 {
-        let events =
-            prop::collection::vec(event(true), 0..80).new_tree(&mut runner).expect("a play").current();
-        let play = play(&events);
-        *met.entry(play.migration().head.phase.to_string()).or_default() += 1;
-        for (.., state) in play.migration().traffic() {
-            *met.entry(format!("{:?}", state.stage)).or_default() += 1;
+        let events = prop::collection::vec(event(true), 0..80).new_tree(&mut runner).unwrap().current();
+        let sim = simulate(&events);
+        *counts.entry(sim.migration().head.phase.to_string()).or_default() += 1;
+        for (.., state) in sim.migration().traffic() {
+            *counts.entry(format!("{:?}", state.stage)).or_default() += 1;
         }
-        *met.entry("falls".to_owned()).or_default() += play.falls;
-        for refusal in &play.walk.refused {
+        *counts.entry("crashes".to_owned()).or_default() += sim.crashes;
+        for rejection in &sim.checked.rejections {
             let name: String =
-                format!("{refusal:?}").chars().take_while(char::is_ascii_alphanumeric).collect();
-            *met.entry(name).or_default() += 1;
+                format!("{rejection:?}").chars().take_while(char::is_ascii_alphanumeric).collect();
+            *counts.entry(name).or_default() += 1;
         }
     }
-    for wanted in ["COMPLETED", "ROLLED_BACK", "Done", "Returned", "LeftAlone", "falls", "TrafficPending"] {
-        assert!(met.get(wanted).copied().unwrap_or(0) >= 5, "`{wanted}` is hardly ever met: {met:?}");
-    }
-}
-
-#[test]
-fn a_step_keeps_completion_waiting_and_says_for_what() {
-    let mut play = Play::begin(vec![step_of("blue", Some(500), None)]);
-    play.turn(false);
-    assert_eq!(play.intents.len(), 0, "the second wave is not released");
-    play.ask(Verb::Release(WaveNo(1))).expect("it is next");
-    let complete = || Verb::Complete { stragglers_max: u64::MAX };
-    let told = play.ask(complete()).unwrap_err().to_string();
-    assert!(told.contains("endpoint `blue` of profile `fleet` is not turned yet"), "{told}");
-    play.turn(false);
-    play.turn(false);
-    assert_eq!(play.found[0].weight, Some(500));
-    for verb in [complete(), Verb::Settle] {
-        let told = play.ask(verb).unwrap_err().to_string();
-        assert!(told.contains("for 60 s more"), "{told}");
-    }
-    play.happen(Event::Pass(u64::from(TTL_SECONDS)));
-    play.ask(complete()).expect("DNS has forgotten");
-}
-
-#[test]
-fn endpoints_of_a_handover_turn_when_it_is_completed() {
-    let mut play = Play::begin_as(Mode::Handover, steps());
-    play.ask(Verb::Release(WaveNo(1))).expect("it is next");
-    play.turn(false);
-    assert!(play.intents.is_empty(), "its devices may return yet");
-    let complete = || Verb::Complete { stragglers_max: u64::MAX };
-    play.ask(complete()).expect("nobody waits for the two");
-    (0..4).for_each(|_| play.turn(false));
-    assert_eq!((play.found[0].weight, play.found[1].weight), (Some(500), Some(7)));
-    assert!(play.ask(complete()).is_err(), "nothing stands against it");
-    let event = TrafficEvent::Failed("ARM is away".to_owned());
-    play.ask(Verb::Traffic(TrafficNote { step: 2, event })).expect("it may be told");
-    assert_eq!(play.migration().head.phase, Phase::Completing, "there is nothing to be held");
-    while let Next::Do(verb) = next(play.migration(), play.now) {
-        play.ask(verb).expect("what comes next is taken");
-    }
-    assert_eq!(next(play.migration(), play.now), Next::Traffic(TrafficDue::Turn(2)), "it is tried again");
-    play.ask(complete()).expect("somebody has given it up");
-    assert!(matches!(next(play.migration(), play.now), Next::Traffic(TrafficDue::Until(_))));
-    assert!(play.ask(Verb::Finish).is_err(), "DNS may still answer as before");
-    play.happen(Event::Pass(u64::from(TTL_SECONDS)));
-    play.ask(Verb::Finish).expect("DNS has forgotten");
-    assert_eq!(play.found[2], play.first[2]);
-}
-
-#[test]
-fn an_endpoint_that_cannot_be_turned_back_holds_up_no_other() {
-    let mut play = Play::begin(steps());
-    play.ask(Verb::Release(WaveNo(1))).expect("it is next");
-    while play.migration().traffic().any(|(.., state)| state.stage != TrafficStage::Done) {
-        play.turn(false);
-    }
-    play.ask(Verb::RollBack { at_once: false }).expect("it has not ended");
-    let mut fail = |step| {
-        let event = TrafficEvent::Failed("ARM is away".to_owned());
-        play.ask(Verb::Traffic(TrafficNote { step, event })).expect("it may be told");
-        play.migration().traffic_returning()
-    };
-    assert_eq!(fail(2), [1]);
-    assert_eq!(fail(1), [0]);
-    assert_eq!(fail(0), [2, 1, 0], "each is tried again");
-    play.end();
-    assert_eq!(play.found, play.first);
-}
-
-#[test]
-fn a_route_goes_with_one_migration() {
-    let mut play = Play::begin(Vec::new());
-    let key = play.walk.model.topology.routes().next().expect("there is a route").key.clone();
-    let with_route = || MigrationSpec { routes: vec![key.clone()], ..spec(Vec::new()) };
-    play.propose(Command::CreateMigration(Box::new(with_route()))).expect("nobody else turns it");
-    let told = play.propose(Command::CreateMigration(Box::new(with_route()))).unwrap_err().to_string();
-    assert!(told.contains("goes with migration 2"), "{told}");
-    let cancel = MigrationStep { migration: MigrationNo(2), expected: None, verb: Verb::Cancel };
-    play.propose(Command::Migration(cancel)).expect("it has not begun");
-    play.propose(Command::CreateMigration(Box::new(with_route()))).expect("the other has ended");
-}
-
-#[test]
-fn a_plan_adds_the_time_to_live_that_a_migration_has_noted() {
-    let mut play = Play::begin(vec![step_of("blue", Some(500), None)]);
-    let plan = |play: &Play| {
-        let planner = Planner::new(&play.walk.model, spec(vec![step_of("green", Some(7), None)]));
-        planner.expect("it could be written down").finish(&play.walk.model)
-    };
-    let is_unknown = |warning: &String| warning.contains("is not known before");
-    let before = plan(&play);
-    assert_eq!((before.traffic[0].ttl_seconds, before.takes_ms), (None, 0));
-    assert!(before.warnings.iter().any(is_unknown), "{:?}", before.warnings);
-    play.ask(Verb::Release(WaveNo(1))).expect("it is next");
-    play.turn(false);
-    let after = plan(&play);
-    assert_eq!((after.traffic[0].ttl_seconds, after.takes_ms), (Some(TTL_SECONDS), 60_000));
-    assert!(!after.warnings.iter().any(is_unknown), "{:?}", after.warnings);
-}
-
-#[test]
-fn what_makes_no_sense_is_refused_before_it_is_written_down() {
-    let refused = |spec: MigrationSpec| {
-        let mut walk = Walk::new(10);
-        walk.step(&anonymous(Command::Topology(small_world())), NOW_FIRST);
-        match walk.step(&anonymous(Command::CreateMigration(Box::new(spec))), Timestamp(NOW_FIRST.0 + 1)) {
-            Step::Refused(refused) => refused.to_string(),
-            other => panic!("{other:?}"),
-        }
-    };
-    let named = |name: &str| step_of(name, Some(1), None);
-    let same = TrafficStep { endpoint: arm("BLUE"), ..named("blue") };
-    let far = "g".repeat(85);
-    let many: Vec<_> = (0..=TRAFFIC_STEPS_MAX).map(|n| named(&format!("e{n}"))).collect();
-    let long: Vec<_> = (0..7).map(|n| named(&format!("{far}{n}"))).collect();
-    for (traffic, problem) in [
-        (vec![step_of("blue", None, None)], "changes nothing"),
-        (vec![step_of("blue", Some(0), None)], "a weight of 0"),
-        (vec![step_of("blue", Some(1_001), None)], "a weight of 1001"),
-        (vec![named("blue"), same], "is named twice"),
-        (many, "at most 8"),
-        (long, "at most 448"),
-    ] {
-        let told = refused(spec(traffic));
-        assert!(told.contains(problem), "{told}");
-    }
-    let seven: Vec<_> = (0..7).map(|n| named(&format!("{}{n}", "g".repeat(60)))).collect();
-    let mut walk = Walk::new(10);
-    walk.step(&anonymous(Command::Topology(small_world())), NOW_FIRST);
-    for (at, is_taken) in [(1, true), (2, false)] {
-        let create = Command::CreateMigration(Box::new(spec(seven.clone())));
-        let step = walk.step(&anonymous(create), Timestamp(NOW_FIRST.0 + at));
-        assert_eq!(
-            matches!(step, Step::Accepted(_)),
-            is_taken,
-            "no two open migrations turn the same: {step:?}"
+    for expected in ["COMPLETED", "ROLLED_BACK", "Done", "Returned", "LeftAlone", "crashes", "TrafficPending"]
+    {
+        assert!(
+            counts.get(expected).copied().unwrap_or(0) >= 5,
+            "`{expected}` is rarely generated: {counts:?}"
         );
     }
 }
 
 #[test]
-fn an_endpoint_that_could_not_be_turned_back_is_not_turned() {
-    let mut play = Play::begin(vec![step_of("blue", Some(500), None)]);
-    play.ask(Verb::Release(WaveNo(1))).expect("it is next");
+fn pending_step_blocks_completion_with_reason() {
+    let mut sim = Simulation::start(vec![traffic_step("blue", Some(500), None)]);
+    sim.run_step(false);
+    assert_eq!(sim.intents.len(), 0, "the second wave is not released");
+    sim.act(Verb::Release(WaveNo(1))).unwrap();
+    let complete = || Verb::Complete { stragglers_max: u64::MAX };
+    let message = sim.act(complete()).unwrap_err().to_string();
+    assert!(message.contains("endpoint `blue` of profile `fleet` is not switched yet"), "{message}");
+    sim.run_step(false);
+    sim.run_step(false);
+    assert_eq!(sim.endpoints[0].weight, Some(500));
+    for verb in [complete(), Verb::Settle] {
+        let message = sim.act(verb).unwrap_err().to_string();
+        assert!(message.contains("for 60 s more"), "{message}");
+    }
+    sim.handle(Event::Elapse(u64::from(TTL_SECONDS)));
+    sim.act(complete()).unwrap();
+}
+
+#[test]
+fn handover_switches_endpoints_on_completion() {
+    let mut sim = Simulation::start_with_mode(Mode::Handover, steps());
+    sim.act(Verb::Release(WaveNo(1))).unwrap();
+    sim.run_step(false);
+    assert!(sim.intents.is_empty(), "a rollback is still possible");
+    let complete = || Verb::Complete { stragglers_max: u64::MAX };
+    sim.act(complete()).unwrap();
+    (0..4).for_each(|_| sim.run_step(false));
+    assert_eq!((sim.endpoints[0].weight, sim.endpoints[1].weight), (Some(500), Some(7)));
+    assert!(sim.act(complete()).is_err(), "no step has failed");
+    let event = TrafficEvent::Failed("ARM unavailable".to_owned());
+    sim.act(Verb::Traffic(TrafficNote { step: 2, event })).unwrap();
+    assert_eq!(sim.migration().head.phase, Phase::Completing, "a completing migration does not pause");
+    while let Next::Do(verb) = next(sim.migration(), sim.now) {
+        sim.act(verb).unwrap();
+    }
+    assert_eq!(next(sim.migration(), sim.now), Next::Traffic(TrafficDue::Turn(2)), "the step is retried");
+    sim.act(complete()).expect("a second `complete` abandons the failed step");
+    assert!(matches!(next(sim.migration(), sim.now), Next::Traffic(TrafficDue::Until(_))));
+    assert!(sim.act(Verb::Finish).is_err(), "the DNS TTL has not elapsed");
+    sim.handle(Event::Elapse(u64::from(TTL_SECONDS)));
+    sim.act(Verb::Finish).unwrap();
+    assert_eq!(sim.endpoints[2], sim.initial[2]);
+}
+
+#[test]
+fn failed_restore_does_not_block_other_steps() {
+    let mut sim = Simulation::start(steps());
+    sim.act(Verb::Release(WaveNo(1))).unwrap();
+    while sim.migration().traffic().any(|(.., state)| state.stage != TrafficStage::Done) {
+        sim.run_step(false);
+    }
+    sim.act(Verb::RollBack { at_once: false }).unwrap();
+    let mut fail = |step| {
+        let event = TrafficEvent::Failed("ARM unavailable".to_owned());
+        sim.act(Verb::Traffic(TrafficNote { step, event })).unwrap();
+        sim.migration().traffic_returning()
+    };
+    assert_eq!(fail(2), [1]);
+    assert_eq!(fail(1), [0]);
+    assert_eq!(fail(0), [2, 1, 0], "all failed steps are retried");
+    sim.run_to_end();
+    assert_eq!(sim.endpoints, sim.initial);
+}
+
+#[test]
+fn open_migrations_cannot_share_route() {
+    let mut sim = Simulation::start(Vec::new());
+    let key = sim.checked.model.topology.routes().next().unwrap().key.clone();
+    let with_route = || MigrationSpec { routes: vec![key.clone()], ..spec(Vec::new()) };
+    sim.propose(Command::CreateMigration(Box::new(with_route()))).unwrap();
+    let message = sim.propose(Command::CreateMigration(Box::new(with_route()))).unwrap_err().to_string();
+    assert!(message.contains("is used by migration 2"), "{message}");
+    let cancel = MigrationStep { migration: MigrationNo(2), expected: None, verb: Verb::Cancel };
+    sim.propose(Command::Migration(cancel)).unwrap();
+    sim.propose(Command::CreateMigration(Box::new(with_route()))).unwrap();
+}
+
+#[test]
+fn plan_includes_recorded_ttl() {
+    let mut sim = Simulation::start(vec![traffic_step("blue", Some(500), None)]);
+    let plan = |sim: &Simulation| {
+        let planner = Planner::new(&sim.checked.model, spec(vec![traffic_step("green", Some(7), None)]));
+        planner.unwrap().finish(&sim.checked.model)
+    };
+    let is_unknown = |warning: &String| warning.contains("is not known before");
+    let before = plan(&sim);
+    assert_eq!((before.traffic[0].ttl_seconds, before.takes_ms), (None, 0));
+    assert!(before.warnings.iter().any(is_unknown), "{:?}", before.warnings);
+    sim.act(Verb::Release(WaveNo(1))).unwrap();
+    sim.run_step(false);
+    let after = plan(&sim);
+    assert_eq!((after.traffic[0].ttl_seconds, after.takes_ms), (Some(TTL_SECONDS), 60_000));
+    assert!(!after.warnings.iter().any(is_unknown), "{:?}", after.warnings);
+}
+
+#[test]
+fn invalid_steps_are_rejected_on_creation() {
+    let rejection_message = |spec: MigrationSpec| {
+        let mut checked = CheckedModel::new(10);
+        checked.step(&anonymous(Command::Topology(small_world())), NOW_FIRST);
+        match checked.step(&anonymous(Command::CreateMigration(Box::new(spec))), Timestamp(NOW_FIRST.0 + 1)) {
+            StepResult::Rejected(rejection) => rejection.to_string(),
+            other => panic!("{other:?}"),
+        }
+    };
+    let named = |name: &str| traffic_step(name, Some(1), None);
+    let same = TrafficStep { endpoint: arm("BLUE"), ..named("blue") };
+    let prefix = "g".repeat(85);
+    let many: Vec<_> = (0..=TRAFFIC_STEPS_MAX).map(|n| named(&format!("e{n}"))).collect();
+    let long: Vec<_> = (0..7).map(|n| named(&format!("{prefix}{n}"))).collect();
+    for (traffic, problem) in [
+        (vec![traffic_step("blue", None, None)], "changes nothing"),
+        (vec![traffic_step("blue", Some(0), None)], "a weight of 0"),
+        (vec![traffic_step("blue", Some(1_001), None)], "a weight of 1001"),
+        (vec![named("blue"), same], "is named twice"),
+        (many, "at most 8"),
+        (long, "at most 448"),
+    ] {
+        let message = rejection_message(spec(traffic));
+        assert!(message.contains(problem), "{message}");
+    }
+    let seven: Vec<_> = (0..7).map(|n| named(&format!("{}{n}", "g".repeat(60)))).collect();
+    let mut checked = CheckedModel::new(10);
+    checked.step(&anonymous(Command::Topology(small_world())), NOW_FIRST);
+    for (at, is_accepted) in [(1, true), (2, false)] {
+        let create = Command::CreateMigration(Box::new(spec(seven.clone())));
+        let step = checked.step(&anonymous(create), Timestamp(NOW_FIRST.0 + at));
+        assert_eq!(
+            matches!(step, StepResult::Accepted(_)),
+            is_accepted,
+            "open migrations cannot share an endpoint: {step:?}"
+        );
+    }
+}
+
+#[test]
+fn invalid_traffic_events_are_rejected() {
+    let mut sim = Simulation::start(vec![traffic_step("blue", Some(500), None)]);
+    sim.act(Verb::Release(WaveNo(1))).unwrap();
     let intend = |setting, ttl_seconds| {
         let event = TrafficEvent::Intended(TrafficBefore { setting, ttl_seconds });
         Verb::Traffic(TrafficNote { step: 0, event })
     };
-    let (bare, whole) = (EndpointSetting::default(), EndpointSetting { weight: Some(5), is_enabled: None });
+    let (empty, complete) =
+        (EndpointSetting::default(), EndpointSetting { weight: Some(5), is_enabled: None });
     for (verb, problem) in [
-        (intend(bare, 60), "tells less than is to be changed"),
-        (intend(whole, TTL_SECONDS_MAX + 1), "time to live"),
+        (intend(empty, 60), "weight or status is unknown"),
+        (intend(complete, TTL_SECONDS_MAX + 1), "time to live"),
         (Verb::Traffic(TrafficNote { step: 9, event: TrafficEvent::Done }), "there is no step 9"),
-        (Verb::Traffic(TrafficNote { step: 0, event: TrafficEvent::Done }), "does not follow"),
+        (Verb::Traffic(TrafficNote { step: 0, event: TrafficEvent::Done }), "is not valid in"),
         (Verb::Traffic(TrafficNote { step: 0, event: TrafficEvent::Failed("x".repeat(193)) }), "192 bytes"),
     ] {
-        let told = play.ask(verb).unwrap_err().to_string();
-        assert!(told.contains(problem), "{told}");
+        let message = sim.act(verb).unwrap_err().to_string();
+        assert!(message.contains(problem), "{message}");
     }
-    play.ask(intend(whole, TTL_SECONDS_MAX)).expect("a day is waited out");
+    sim.act(intend(complete, TTL_SECONDS_MAX)).unwrap();
 }

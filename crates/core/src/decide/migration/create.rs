@@ -1,31 +1,30 @@
-//! Writing a migration down.
+//! Validates and creates a migration.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::super::Decided;
+use super::super::DecideResult;
 use super::super::assign::check_open;
-use super::note_change;
+use super::history_entry;
 use crate::migration::{
     LATE_SECONDS_MAX, MIGRATION_NAME_BYTES_MAX, MIGRATIONS_MAX, MigrationChange, MigrationHead,
     MigrationSpec, Mode, NUDGE_BYTES_MAX, Nudge, OPEN_MAX, Phase, Population, ROUTES_BYTES_MAX, ROUTES_MAX,
-    Ramp, SHARE_PARTS, Selector, Target, TrafficState, WAVES_MAX, WaveSize, problem_of,
+    Ramp, SHARE_PARTS, Selector, Target, TrafficState, WAVES_MAX, WaveSize, validate_steps,
 };
 use crate::{
     Delta, Hub, ObjectKind, Outcome, PlaceState, Proposal, Rejection, Revision, RouteKey, Timestamp,
     TopologyChange, View,
 };
 
-/// Writes a migration down.
 pub(in crate::decide) fn create(
     view: &impl View,
     spec: &MigrationSpec,
     proposal: &Proposal,
     revision: Revision,
     now: Timestamp,
-) -> Decided {
-    check_room(view)?;
-    check_shape(spec)?;
+) -> DecideResult {
+    check_migration_count(view)?;
+    check_spec(spec)?;
     check_feature_level(view, spec)?;
     check_target(view, &spec.target)?;
     if let Population::Selected(selector) = &spec.population {
@@ -39,12 +38,12 @@ pub(in crate::decide) fn create(
     head.traffic = vec![TrafficState::default(); spec.traffic.len()];
     delta.migrations.push(MigrationChange::Spec(migration, Arc::new(spec.clone())));
     let actor = &proposal.actor;
-    let mut history = vec![note_change(&mut head, (actor, &proposal.reason), revision, now)];
-    if let Some(place) = deserted(view, spec) {
-        // What was asked for is done: it takes no newcomers.
+    let mut history = vec![history_entry(&mut head, (actor, &proposal.reason), revision, now)];
+    if let Some(place) = empty_source(view, spec) {
+        // The cordon is all there is to do. The reason below is replicated state: do not reword it.
         head.phase = Phase::Completed;
         let reason = format!("there is no device on `{place}` to move; it takes no newcomers now");
-        history.push(note_change(&mut head, (actor, &reason), revision, now));
+        history.push(history_entry(&mut head, (actor, &reason), revision, now));
     }
     let phase = head.phase;
     delta.migrations.push(MigrationChange::Head(head));
@@ -55,11 +54,11 @@ pub(in crate::decide) fn create(
     Ok((outcome, delta))
 }
 
-fn bad(spec: &MigrationSpec, problem: impl Into<String>) -> Rejection {
+fn invalid_spec(spec: &MigrationSpec, problem: impl Into<String>) -> Rejection {
     Rejection::BadMigration { name: spec.name.clone(), problem: problem.into() }
 }
 
-fn check_room(view: &impl View) -> Result<(), Rejection> {
+fn check_migration_count(view: &impl View) -> Result<(), Rejection> {
     let full = |count: usize, kind: &str, max: usize, advice: &str| Rejection::TooManyMigrations {
         count: count as u64,
         kind: kind.to_owned(),
@@ -68,11 +67,11 @@ fn check_room(view: &impl View) -> Result<(), Rejection> {
     };
     let open = view.migrations().open().count();
     if open >= OPEN_MAX {
-        return Err(full(open, "open", OPEN_MAX, "end some first"));
+        return Err(full(open, "open", OPEN_MAX, "complete or cancel some first"));
     }
-    let kept = view.migrations().len();
-    if kept >= MIGRATIONS_MAX {
-        return Err(full(kept, "kept", MIGRATIONS_MAX, "forget some that have ended"));
+    let stored = view.migrations().len();
+    if stored >= MIGRATIONS_MAX {
+        return Err(full(stored, "kept", MIGRATIONS_MAX, "forget some that have ended"));
     }
     if view.migrations().next_no().0 == u32::MAX {
         return Err(Rejection::NumbersExhausted { kind: ObjectKind::Migration });
@@ -80,41 +79,46 @@ fn check_room(view: &impl View) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn check_shape(spec: &MigrationSpec) -> Result<(), Rejection> {
+fn check_spec(spec: &MigrationSpec) -> Result<(), Rejection> {
     let name = &spec.name;
     if name.len() > MIGRATION_NAME_BYTES_MAX || name.chars().any(char::is_control) {
         let problem = format!(
-            "its name has {} bytes or control characters; at most {MIGRATION_NAME_BYTES_MAX} bytes of plain text are allowed",
+            "invalid name of {} bytes; use at most {MIGRATION_NAME_BYTES_MAX} bytes without control \
+             characters",
             name.len()
         );
-        return Err(bad(spec, problem));
+        return Err(invalid_spec(spec, problem));
     }
     let waves = &spec.waves;
     if waves.is_empty() || waves.len() > WAVES_MAX {
-        return Err(bad(spec, format!("{} waves; 1 to {WAVES_MAX} are allowed", waves.len())));
+        return Err(invalid_spec(spec, format!("{} waves; 1 to {WAVES_MAX} are allowed", waves.len())));
     }
     if waves.iter().position(|wave| *wave == WaveSize::Rest) != Some(waves.len() - 1) {
-        return Err(bad(spec, "the last wave, and only that one, takes the rest"));
+        return Err(invalid_spec(spec, "the last wave, and no other, must take the rest"));
     }
     let parts = waves.iter().filter_map(|wave| match wave {
         WaveSize::Parts(parts) => Some(u64::from(*parts)),
         WaveSize::Devices(_) | WaveSize::Rest => None,
     });
     let parts: u64 = parts.sum();
-    let is_void = |wave: &WaveSize| matches!(wave, WaveSize::Devices(0) | WaveSize::Parts(0));
-    if parts > u64::from(SHARE_PARTS) || waves.iter().any(is_void) {
-        return Err(bad(spec, "a wave takes at least one device, and the shares of all waves at most 100 %"));
+    let is_empty = |wave: &WaveSize| matches!(wave, WaveSize::Devices(0) | WaveSize::Parts(0));
+    if parts > u64::from(SHARE_PARTS) || waves.iter().any(is_empty) {
+        return Err(invalid_spec(
+            spec,
+            "each wave needs at least one device, and the wave shares must total at most 100 %",
+        ));
     }
     let routes: BTreeSet<_> = spec.routes.iter().collect();
     if routes.len() != spec.routes.len() || routes.len() > ROUTES_MAX {
-        let problem = format!("{} routes; at most {ROUTES_MAX} different ones", spec.routes.len());
-        return Err(bad(spec, problem));
+        let problem =
+            format!("{} routes; at most {ROUTES_MAX} are allowed, without duplicates", spec.routes.len());
+        return Err(invalid_spec(spec, problem));
     }
     check_ramp(spec)?;
     let bytes: usize = routes.iter().map(|key| key.as_str().len()).sum();
     if bytes > ROUTES_BYTES_MAX {
-        let problem = format!("routes of {bytes} bytes together; at most {ROUTES_BYTES_MAX} are allowed");
-        return Err(bad(spec, problem));
+        let problem = format!("route keys total {bytes} bytes; at most {ROUTES_BYTES_MAX} are allowed");
+        return Err(invalid_spec(spec, problem));
     }
     Ok(())
 }
@@ -129,58 +133,75 @@ fn check_feature_level(view: &impl View, spec: &MigrationSpec) -> Result<(), Rej
         Mode::Handover if !spec.traffic.is_empty() => "is a handover with Traffic Manager steps",
         _ => return Ok(()),
     };
-    Err(bad(spec, format!("{option}, which needs feature level 2; upgrade all nodes and wait ten minutes")))
+    Err(invalid_spec(
+        spec,
+        format!("{option}, which needs feature level 2; upgrade all nodes and wait ten minutes"),
+    ))
 }
 
 fn check_ramp(spec: &MigrationSpec) -> Result<(), Rejection> {
     let ramp = &spec.ramp;
     if spec.mode == Mode::CutOver && ramp.per_minute.is_some() {
-        return Err(bad(
+        return Err(invalid_spec(
             spec,
-            "is a cut-over, which has no rate: all of a wave are at their targets at once",
+            "a cut-over has no rate, because each wave moves at once; remove the rate",
         ));
     }
     if ramp.per_minute == Some(0) {
-        return Err(bad(spec, "would begin with no device a minute; allow one at least, or do not say"));
+        return Err(invalid_spec(spec, "the rate is 0 devices per minute; use at least 1, or omit the rate"));
     }
     if spec.is_evacuation() && ramp.abort.is_some() {
-        return Err(bad(
+        return Err(invalid_spec(
             spec,
-            "empties a place that may be lost: it has no abort rule, which could bring devices back there",
+            "an evacuation cannot have an abort rule, because it could return devices to a hub that may \
+             be lost",
         ));
     }
-    let holds_nothing = spec.mode == Mode::CutOver && spec.waves.len() == 1 && spec.traffic.is_empty();
-    if holds_nothing && ramp.abort.is_some_and(|rule| !rule.rolls_back) {
-        let problem = "is a cut-over of one wave, in which a pause holds nothing; have its abort rule roll it back, or divide it";
-        return Err(bad(spec, problem));
+    let pause_has_no_effect = spec.mode == Mode::CutOver && spec.waves.len() == 1 && spec.traffic.is_empty();
+    if pause_has_no_effect && ramp.abort.is_some_and(|rule| !rule.rolls_back) {
+        let problem =
+            "pausing a cut-over of one wave has no effect; make the abort rule roll back, or use more waves";
+        return Err(invalid_spec(spec, problem));
     }
     let late = ramp.abort.and_then(|rule| rule.late);
     let shares =
         [Some(ramp.ready_parts), late.map(|(parts, _)| parts), ramp.abort.and_then(|r| r.failed_parts)];
     if shares.into_iter().flatten().any(|parts| parts > SHARE_PARTS) {
-        return Err(bad(spec, format!("a share in its ramp is above {SHARE_PARTS} hundredths of a percent")));
+        return Err(invalid_spec(
+            spec,
+            format!("a ramp share exceeds 100 % ({SHARE_PARTS} hundredths of a percent)"),
+        ));
     }
     if late.is_some_and(|(_, seconds)| !(1..=LATE_SECONDS_MAX).contains(&seconds)) {
-        return Err(bad(spec, format!("members are late after 1 to {LATE_SECONDS_MAX} s")));
+        return Err(invalid_spec(
+            spec,
+            format!("the abort rule's time limit must be 1 to {LATE_SECONDS_MAX} s"),
+        ));
     }
     if ramp.abort.is_some_and(|rule| rule.failed_parts.is_none() && rule.late.is_none()) {
-        return Err(bad(spec, "has an abort rule that nothing breaks; say after which share"));
+        return Err(invalid_spec(
+            spec,
+            "the abort rule has no threshold; set a share of failed or late devices",
+        ));
     }
     let is_name = |name: &str| {
         (1..=NUDGE_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
     };
     let problem = match &ramp.nudge {
-        Some(Nudge::Method(name)) if !is_name(name) => "method whose name is not",
-        // What a twin's keys may not have (IoT Hub, device twins).
+        Some(Nudge::Method(name)) if !is_name(name) => "method name must have",
+        // IoT Hub does not allow these characters in twin keys.
         Some(Nudge::Property(name)) if !is_name(name) || name.contains(['.', '$', '#']) => {
-            "desired property whose name is not, without `.`, `$` and `#`,"
+            "property name must not contain `.`, `$` or `#`, and must have"
         }
         _ => return Ok(()),
     };
-    Err(bad(spec, format!("nudges by a {problem} 1 to {NUDGE_BYTES_MAX} plain characters")))
+    Err(invalid_spec(
+        spec,
+        format!("the nudge {problem} 1 to {NUDGE_BYTES_MAX} printable ASCII characters without spaces"),
+    ))
 }
 
-/// Refuses a target that is not there, or takes no newcomers.
+/// Checks that the target exists and accepts new devices.
 pub(crate) fn check_target(view: &impl View, target: &Target) -> Result<(), Rejection> {
     let topology = view.topology();
     match target {
@@ -226,11 +247,11 @@ fn check_selector(view: &impl View, spec: &MigrationSpec, selector: &Selector) -
         return Err(Rejection::TargetIsSource { place });
     }
     if selector.parts.is_some_and(|parts| parts == 0 || parts > SHARE_PARTS) {
-        return Err(bad(spec, "a share of the devices is above 0 % and at most 100 %"));
+        return Err(invalid_spec(spec, "the share of devices must be above 0 % and at most 100 %"));
     }
     if selector.is_unbounded() && !selector.is_everything {
-        let problem = "selects every device there is; narrow it down, or say that all are meant";
-        return Err(bad(spec, problem));
+        let problem = "selects every device; narrow it down, or select all devices explicitly";
+        return Err(invalid_spec(spec, problem));
     }
     Ok(())
 }
@@ -239,16 +260,17 @@ fn check_routes(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection>
     if let Some(key) = spec.routes.iter().find(|key| view.topology().route(key).is_none()) {
         return Err(Rejection::Unknown { kind: ObjectKind::Route, name: key.to_string() });
     }
-    // Each would turn it back to what it has found, whatever the other has made of it.
-    let turns = |key: &&RouteKey| {
+    // Two open migrations cannot share a route, because a rollback of one could undo the other's change.
+    let find_owner = |key: &&RouteKey| {
         let other = view.migrations().open().find(|other| other.spec.routes.contains(key))?;
         Some((key.to_string(), other.head.no))
     };
-    match spec.routes.iter().find_map(|key| turns(&key)) {
-        Some((key, no)) => Err(bad(
+    match spec.routes.iter().find_map(|key| find_owner(&key)) {
+        Some((key, no)) => Err(invalid_spec(
             spec,
             format!(
-                "route `{key}` goes with migration {no}, which has not ended; wait for its end, or leave the route out"
+                "route `{key}` is used by migration {no}, which has not ended; wait for it to end, or \
+                 omit the route"
             ),
         )),
         None => Ok(()),
@@ -259,21 +281,23 @@ fn check_traffic(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection
     if spec.traffic.is_empty() {
         return Ok(());
     }
-    if let Some(problem) = problem_of(&spec.traffic) {
-        return Err(bad(spec, problem));
+    if let Some(problem) = validate_steps(&spec.traffic) {
+        return Err(invalid_spec(spec, problem));
     }
-    let taken = spec.traffic.iter().find_map(|step| Some((step, view.migrations().turning(step)?.head.no)));
-    match taken {
-        Some((step, no)) => Err(bad(
+    let conflict =
+        spec.traffic.iter().find_map(|step| Some((step, view.migrations().turning(step)?.head.no)));
+    match conflict {
+        Some((step, no)) => Err(invalid_spec(
             spec,
-            format!("{step} is turned by migration {no}, which has not ended; wait for its end"),
+            format!("{step} is used by migration {no}, which has not ended; wait for it to end"),
         )),
         None => Ok(()),
     }
 }
 
-/// The place that is to be emptied by this without a further word, where nobody is on it and nothing else is to turn.
-fn deserted(view: &impl View, spec: &MigrationSpec) -> Option<String> {
+/// Returns the source's name if an automatic migration only needs to cordon it: there are no devices, routes
+/// or Traffic Manager steps.
+fn empty_source(view: &impl View, spec: &MigrationSpec) -> Option<String> {
     let Population::Selected(selector) = &spec.population else { return None };
     if !spec.cordons_source || !spec.is_automatic || !spec.routes.is_empty() || !spec.traffic.is_empty() {
         return None;
@@ -287,7 +311,7 @@ fn deserted(view: &impl View, spec: &MigrationSpec) -> Option<String> {
     (seats.devices == 0).then_some(name)
 }
 
-/// Closes the source to newcomers, where that is asked for.
+/// Returns the changes that cordon the source, if the spec requests that.
 fn cordon(
     view: &impl View,
     spec: &MigrationSpec,
@@ -303,20 +327,20 @@ fn cordon(
     };
     if let Some(hub) = hub.as_ref().and_then(|name| topology.hub_named(name)) {
         let is_open = hub.state == PlaceState::Active;
-        let closed = crate::Hub { state: PlaceState::Cordoned, revision, ..hub.clone() };
-        return Ok(if is_open { vec![TopologyChange::PutHub(closed)] } else { Vec::new() });
+        let cordoned = crate::Hub { state: PlaceState::Cordoned, revision, ..hub.clone() };
+        return Ok(if is_open { vec![TopologyChange::PutHub(cordoned)] } else { Vec::new() });
     }
     if let Some(stamp) = stamp.as_ref().and_then(|name| topology.stamp_named(name)) {
-        let goes_within = match &spec.target {
+        let target_is_in_stamp = match &spec.target {
             Target::Hub(name) => topology.hub_named(name).is_some_and(|hub| hub.stamp == stamp.no),
             Target::Stamp(name) => stamp.name == *name,
         };
-        if goes_within {
+        if target_is_in_stamp {
             return Err(Rejection::TargetIsSource { place: stamp.name.to_string() });
         }
         let is_open = stamp.state == PlaceState::Active;
-        let closed = crate::Stamp { state: PlaceState::Cordoned, revision, ..stamp.clone() };
-        return Ok(if is_open { vec![TopologyChange::PutStamp(closed)] } else { Vec::new() });
+        let cordoned = crate::Stamp { state: PlaceState::Cordoned, revision, ..stamp.clone() };
+        return Ok(if is_open { vec![TopologyChange::PutStamp(cordoned)] } else { Vec::new() });
     }
-    Err(bad(spec, "cordons its source, but its population names neither a hub nor a stamp"))
+    Err(invalid_spec(spec, "cordons its source, but its population names neither a hub nor a stamp"))
 }

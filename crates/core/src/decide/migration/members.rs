@@ -1,11 +1,11 @@
-//! Members: taken in, noted, let go, forgotten.
+//! Stages, updates, finalizes and deletes migration members.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::Decided;
+use super::super::DecideResult;
 use super::super::assign::check_open;
-use super::Run;
+use super::StepContext;
 use crate::broken::is_broken;
 use crate::migration::{
     Chunk, Member, MemberOutcome, MigrationChange, Mode, Phase, Population, TRIPLES_MAX, digest_of,
@@ -17,16 +17,16 @@ use crate::{
     Status, Timestamp, View, WaveNo,
 };
 
-impl<V: View> Run<'_, V> {
-    /// Takes in members and keeps seats for them: all of the chunk, or none.
-    pub(super) fn stage(&self, asked: &StageChunk) -> Decided {
+impl<V: View> StepContext<'_, V> {
+    /// Adds a chunk of members and reserves capacity for them, atomically.
+    pub(super) fn stage(&self, request: &StageChunk) -> DecideResult {
         if !matches!(self.phase(), Phase::Planned | Phase::Staging) {
-            let advice = "members are taken in while it is PLANNED or STAGING";
+            let advice = "members can be added only while it is PLANNED or STAGING";
             return Err(self.wrong_phase("staged", advice));
         }
-        self.check_turn("chunk", asked.chunk.0, self.migration.head.chunks)?;
-        check_size(asked.members.len())?;
-        let (source, target) = (self.hub(&asked.source)?, self.hub(&asked.target)?);
+        self.check_turn("chunk", request.chunk.0, self.migration.head.chunks)?;
+        check_size(request.members.len())?;
+        let (source, target) = (self.hub(&request.source)?, self.hub(&request.target)?);
         if source.no == target.no {
             return Err(Rejection::TargetIsSource { place: source.name.to_string() });
         }
@@ -37,24 +37,25 @@ impl<V: View> Run<'_, V> {
 
         let mut draft = self.draft();
         let (mut items, mut without_lever) = (Vec::new(), 0u64);
-        let mut firsts: BTreeMap<&DeviceId, u32> = BTreeMap::new();
-        for (index, (device, wave)) in (0u32..).zip(&asked.members) {
-            let joined = match firsts.entry(device) {
+        let mut first_indexes: BTreeMap<&DeviceId, u32> = BTreeMap::new();
+        for (index, (device, wave)) in (0u32..).zip(&request.members) {
+            let result = match first_indexes.entry(device) {
                 Entry::Vacant(entry) => {
                     entry.insert(index);
-                    self.joined(device, *wave, source, target)
+                    self.new_member(device, *wave, source, target)
                 }
                 Entry::Occupied(entry) => {
                     Err(Rejection::DuplicateInBatch { device: device.to_string(), first: *entry.get() })
                 }
             };
-            match joined {
-                Ok(Joined { mapping, member, left }) => {
-                    if let Some(left) = left {
-                        draft.ledger.pass_on(device, &left, source.no);
+            match result {
+                Ok(NewMember { mapping, member, previous }) => {
+                    if let Some(previous) = previous {
+                        draft.ledger.pass_on(device, &previous, source.no);
                     }
-                    let (topology, going) = (self.view.topology(), (target.no, self.migration.spec.mode));
-                    without_lever += u64::from(is_without_lever(topology, device, &mapping, going));
+                    let (topology, destination) =
+                        (self.view.topology(), (target.no, self.migration.spec.mode));
+                    without_lever += u64::from(is_without_lever(topology, device, &mapping, destination));
                     draft.ledger.join(&member, source.no);
                     draft.delta.devices.push((device.clone(), Some(mapping)));
                 }
@@ -66,12 +67,13 @@ impl<V: View> Run<'_, V> {
         }
         if draft.ledger.triple_count(self.no()) > TRIPLES_MAX {
             let problem = format!(
-                "would have more than {TRIPLES_MAX} pairs of source and target over its waves; divide it"
+                "would have more than {TRIPLES_MAX} source-target pairs across its waves; split the \
+                 migration"
             );
             return Err(self.bad(problem));
         }
         let over_soft = draft.ledger.check_capacity(self.migration.spec.overcommits)?;
-        draft.members = u32::try_from(asked.members.len()).unwrap_or(u32::MAX);
+        draft.members = u32::try_from(request.members.len()).unwrap_or(u32::MAX);
         if self.phase() == Phase::Planned {
             self.enter(&mut draft, Phase::Staging);
         }
@@ -80,24 +82,24 @@ impl<V: View> Run<'_, V> {
             head.population = head.population.saturating_add(draft.members.into());
             head.without_lever = head.without_lever.saturating_add(without_lever);
             if self.migration.spec.planned.is_some() {
-                let members = asked.members.iter().map(|(device, _)| device);
+                let members = request.members.iter().map(|(device, _)| device);
                 head.digest =
                     members.fold(head.digest, |digest, device| digest.wrapping_add(digest_of(device)));
             }
         }
-        let chunk = Chunk { source: source.no, target: target.no, members: asked.members.clone() };
-        draft.delta.migrations.push(MigrationChange::Chunk(self.no(), asked.chunk, Some(chunk)));
+        let chunk = Chunk { source: source.no, target: target.no, members: request.members.clone() };
+        draft.delta.migrations.push(MigrationChange::Chunk(self.no(), request.chunk, Some(chunk)));
         self.end(draft, over_soft)
     }
 
-    /// The row of a device that becomes a member.
-    fn joined(
+    /// Checks that a device can join the migration, and builds its new mapping.
+    fn new_member(
         &self,
         device: &DeviceId,
         wave: WaveNo,
         source: &Hub,
         target: &Hub,
-    ) -> Result<Joined, Rejection> {
+    ) -> Result<NewMember, Rejection> {
         let migration = self.no();
         let Some(state) = self.migration.wave(wave).map(|wave| wave.state) else {
             let waves = u32::try_from(self.migration.waves.len()).unwrap_or(u32::MAX);
@@ -106,11 +108,11 @@ impl<V: View> Run<'_, V> {
         let Some(mut mapping) = self.view.device(device) else {
             return Err(Rejection::DeviceUnknown { device: device.to_string() });
         };
-        let left = mapping.member.filter(|_| !is_broken("two_moves"));
-        if let Some(member) = left.filter(|member| !self.view.migrations().gives_up(member, migration)) {
+        let previous = mapping.member.filter(|_| !is_broken("two_moves"));
+        if let Some(member) = previous.filter(|member| !self.view.migrations().gives_up(member, migration)) {
             return Err(Rejection::InMigration { device: device.to_string(), migration: member.migration });
         }
-        // Who has left it is counted as such.
+        // A former member cannot rejoin, because its outcome is already counted.
         if self.view.member_outcome(migration, device).is_some() {
             return Err(Rejection::InMigration { device: device.to_string(), migration });
         }
@@ -135,66 +137,67 @@ impl<V: View> Run<'_, V> {
             source: source.no,
             target: target.no,
             flips_seen: state.flips,
-            // What the other migration has had DPS told has to be taken back, where this one is.
-            is_told: left.is_some_and(|left| self.is_sent_elsewhere(device, &mapping, &left)),
+            // A rollback must also undo the previous migration's enrollment update.
+            is_told: previous.is_some_and(|previous| self.is_sent_elsewhere(device, &mapping, &previous)),
             is_agreed: false,
             came_online: false,
             home: mapping.origin,
         };
         mapping.member = Some(member);
-        Ok(Joined { mapping, member, left })
+        Ok(NewMember { mapping, member, previous })
     }
 
-    /// Whether DPS may send a device elsewhere than to the hub that it is on, by what the migration that it leaves has had it
-    /// told, or has not had it told yet.
-    fn is_sent_elsewhere(&self, device: &DeviceId, mapping: &Mapping, left: &Member) -> bool {
-        if mapping.hub != Some(left.target) {
-            return left.is_told;
+    /// Returns true if the previous migration may have left the enrollment pointing away from the current
+    /// hub.
+    fn is_sent_elsewhere(&self, device: &DeviceId, mapping: &Mapping, previous: &Member) -> bool {
+        if mapping.hub != Some(previous.target) {
+            return previous.is_told;
         }
-        let (topology, other) = (self.view.topology(), self.view.migrations().get(left.migration));
-        let returns = other.is_some_and(|other| other.head.phase == Phase::RollingBack);
-        // Who can be told nothing was told nothing, and would be waited for in vain.
-        (returns || !left.is_agreed)
-            && !is_without_lever(topology, device, mapping, (left.target, Mode::Handover))
+        let (topology, other) = (self.view.topology(), self.view.migrations().get(previous.migration));
+        let is_rolling_back = other.is_some_and(|other| other.head.phase == Phase::RollingBack);
+        // If Berth cannot update the enrollment, a rollback would wait for this member forever.
+        (is_rolling_back || !previous.is_agreed)
+            && !is_without_lever(topology, device, mapping, (previous.target, Mode::Handover))
     }
 
-    /// Notes how far members are.
-    pub(super) fn note(&self, notes: &MemberNotes) -> Decided {
-        check_size(notes.members.len())?;
+    // RENAME note=update_members
+    pub(super) fn note(&self, update: &MemberNotes) -> DecideResult {
+        check_size(update.members.len())?;
         let phase = self.migration.head.paused_in.unwrap_or(self.phase());
         if !matches!(phase, Phase::Moving | Phase::Settling | Phase::RollingBack) {
-            return Err(self.wrong_phase("noted", "members are noted while they are on their way"));
+            return Err(self.wrong_phase("updated", "member events are recorded only while members move"));
         }
         let mut draft = self.draft();
-        let (mut told, mut untold) = (0u64, 0u64);
+        let (mut instructed, mut uninstructed) = (0u64, 0u64);
         let mut seen = BTreeSet::new();
-        for (device, epoch) in &notes.members {
+        for (device, epoch) in &update.members {
             let before = self.view.device(device).filter(|_| seen.insert(device));
-            let noted = before.as_ref().and_then(|before| Some((before, self.noted(before, *epoch, notes)?)));
-            match noted {
+            let change =
+                before.as_ref().and_then(|before| Some((before, self.apply_event(before, *epoch, update)?)));
+            match change {
                 Some((before, after)) => {
                     draft.ledger.change(before, &after);
-                    told += u64::from(notes.event == MemberEvent::Told);
-                    untold += u64::from(notes.event == MemberEvent::Untold);
+                    instructed += u64::from(update.event == MemberEvent::Told);
+                    uninstructed += u64::from(update.event == MemberEvent::Untold);
                     draft.delta.devices.push((device.clone(), Some(after)));
                     draft.members = draft.members.saturating_add(1);
                 }
                 None => draft.passed_over = draft.passed_over.saturating_add(1),
             }
         }
-        if let Some(head) = draft.ledger.head(self.no()).filter(|_| told > 0) {
-            head.note_told(&self.migration.spec.ramp, told, self.now);
+        if let Some(head) = draft.ledger.head(self.no()).filter(|_| instructed > 0) {
+            head.note_told(&self.migration.spec.ramp, instructed, self.now);
         }
         if let Some(head) =
-            draft.ledger.head(self.no()).filter(|_| untold > 0 && self.view.feature_level() >= 2)
+            draft.ledger.head(self.no()).filter(|_| uninstructed > 0 && self.view.feature_level() >= 2)
         {
-            head.take_back_told(untold);
+            head.take_back_told(uninstructed);
         }
         self.end(draft, Vec::new())
     }
 
-    /// The row of a member of which this was noted; none where it is elsewhere, or was noted already.
-    fn noted(&self, before: &Mapping, epoch: Epoch, notes: &MemberNotes) -> Option<Mapping> {
+    /// Returns the mapping after the event, or `None` if the event is stale, repeated or not applicable.
+    fn apply_event(&self, before: &Mapping, epoch: Epoch, update: &MemberNotes) -> Option<Mapping> {
         let mut after = before.clone();
         let member = after.member.as_mut().filter(|member| member.migration == self.no())?;
         if before.epoch != epoch && !is_broken("note_epoch") {
@@ -202,9 +205,9 @@ impl<V: View> Run<'_, V> {
         }
         let is_at_target = before.hub == Some(member.target);
         let is_handover = self.migration.spec.mode == Mode::Handover;
-        let returns = self.phase() == Phase::RollingBack;
-        let is_back_at_once = returns && self.migration.head.returns_at_once;
-        let moves_to = match notes.event {
+        let is_rolling_back = self.phase() == Phase::RollingBack;
+        let is_immediate_rollback = is_rolling_back && self.migration.head.returns_at_once;
+        let moves_to = match update.event {
             MemberEvent::Told if !member.is_told && member.wave.0 < self.migration.head.released => {
                 member.is_told = true;
                 None
@@ -213,24 +216,24 @@ impl<V: View> Run<'_, V> {
                 member.is_told = false;
                 // The device may have registered at the target unobserved. The operator's rollback must outrank
                 // that DPS record, or the next report would move the mapping to the target.
-                if is_back_at_once && !is_at_target && self.view.feature_level() >= 2 {
-                    after.evidence = self.stamped(EvidenceSource::Operator);
+                if is_immediate_rollback && !is_at_target && self.view.feature_level() >= 2 {
+                    after.evidence = self.evidence_now(EvidenceSource::Operator);
                 }
                 None
             }
-            // Where a device is goes before where it should be: also one that comes while the others return. Only where all
-            // are back at once, wherever they are, it was asked for otherwise.
+            // The mapping follows the device, even during a rollback. Only an immediate rollback ignores
+            // arrivals.
             MemberEvent::Arrived
-                if is_handover && (!is_at_target || is_broken("arrive_twice")) && !is_back_at_once =>
+                if is_handover && (!is_at_target || is_broken("arrive_twice")) && !is_immediate_rollback =>
             {
                 Some(member.target)
             }
-            MemberEvent::Returned if is_handover && returns && is_at_target => Some(member.source),
-            MemberEvent::Agreed if !member.is_agreed && is_at_target != returns => {
+            MemberEvent::Returned if is_handover && is_rolling_back && is_at_target => Some(member.source),
+            MemberEvent::Agreed if !member.is_agreed && is_at_target != is_rolling_back => {
                 member.is_agreed = true;
                 None
             }
-            // That is the device's own doing, which no rollback takes back. Who vouches for its hub still does.
+            // A rollback does not undo this status change. The hub is unchanged, so the evidence stays.
             MemberEvent::Online if before.status != Status::Assigned => {
                 member.came_online = true;
                 after.status = Status::Assigned;
@@ -241,30 +244,31 @@ impl<V: View> Run<'_, V> {
             _ => return None,
         };
         if let Some(hub) = moves_to {
-            // A member is noted to have come because DPS has it there.
-            member.is_agreed = notes.event == MemberEvent::Arrived;
+            // An arrival is based on the DPS record, so it also settles the member.
+            member.is_agreed = update.event == MemberEvent::Arrived;
             after.origin = if hub == member.target { Origin::Migrated } else { member.home };
             after.hub = Some(hub);
-            if notes.evidence.observes() && after.status.awaits_registration() {
+            if update.evidence.observes() && after.status.awaits_registration() {
                 member.came_online = true;
                 after.status = Status::Assigned;
             }
             after.epoch = after.epoch.next();
             after.revision = self.revision;
-            after.evidence = self.stamped(notes.evidence);
+            after.evidence = self.evidence_now(update.evidence);
         }
         Some(after)
     }
 
-    fn stamped(&self, source: EvidenceSource) -> Evidence {
+    fn evidence_now(&self, source: EvidenceSource) -> Evidence {
         Evidence { source, at: Timestamp::from_seconds(self.now.seconds()) }
     }
 
-    /// Lets the members of the next chunk go: their rows tell what is in force, and point nowhere.
-    pub(super) fn fold(&self, chunk: ChunkNo, leaves_stragglers: bool) -> Decided {
+    /// Finalizes the next chunk: stores each member's effective mapping and clears its membership.
+    // RENAME fold=finalize
+    pub(super) fn fold(&self, chunk: ChunkNo, leaves_stragglers: bool) -> DecideResult {
         let phase = self.phase();
         if !matches!(phase, Phase::Completing | Phase::RollingBack | Phase::Cancelling) {
-            return Err(self.wrong_phase("let go of", "its members are let go once it ends"));
+            return Err(self.wrong_phase("finalized", "members are finalized only while it is ending"));
         }
         self.check_turn("chunk", chunk.0, self.migration.head.folded)?;
         let Some(members) = self.view.chunk(self.no(), chunk).map(|chunk| chunk.members) else {
@@ -273,7 +277,7 @@ impl<V: View> Run<'_, V> {
             return Err(Rejection::OutOfTurn { migration: self.no(), what, asked, next });
         };
         let mut draft = self.draft();
-        let mut behind = 0u64;
+        let mut stragglers = 0u64;
         let mut seen = BTreeSet::new();
         for (device, _) in &members {
             let Some(mut mapping) = self.view.device(device).filter(|_| seen.insert(device)) else {
@@ -283,11 +287,11 @@ impl<V: View> Run<'_, V> {
                 continue;
             };
             let Some(hub) = mapping.hub else { continue };
-            let outcome = outcome_of(phase, &member, hub == member.target);
-            behind += u64::from(outcome.is_straggler());
+            let outcome = final_outcome(phase, &member, hub == member.target);
+            stragglers += u64::from(outcome.is_straggler());
             draft.ledger.fold(device, &member, hub, outcome);
             if outcome == MemberOutcome::RolledBack && member.came_online {
-                // It is back, and yet not as it was: exceptions are listed.
+                // Store the outcome explicitly, because the device returned with a different status.
                 let listed = MigrationChange::Outcome(self.no(), device.clone(), Some(outcome));
                 draft.delta.migrations.push(listed);
             }
@@ -295,8 +299,8 @@ impl<V: View> Run<'_, V> {
             draft.delta.devices.push((device.clone(), Some(mapping)));
             draft.members = draft.members.saturating_add(1);
         }
-        if phase == Phase::RollingBack && behind > 0 && !leaves_stragglers {
-            return Err(Rejection::NotReturned { migration: self.no(), chunk, members: behind });
+        if phase == Phase::RollingBack && stragglers > 0 && !leaves_stragglers {
+            return Err(Rejection::NotReturned { migration: self.no(), chunk, members: stragglers });
         }
         if let Some(head) = draft.ledger.head(self.no()) {
             head.folded = head.folded.saturating_add(1);
@@ -304,10 +308,10 @@ impl<V: View> Run<'_, V> {
         self.end(draft, Vec::new())
     }
 
-    /// Forgets an ended migration: one chunk a step, and at last all of it.
-    pub(super) fn forget(&self) -> Decided {
+    /// Deletes an ended migration: one chunk per call, then the migration itself.
+    pub(super) fn forget(&self) -> DecideResult {
         if !self.phase().is_terminal() {
-            return Err(self.wrong_phase("forgotten", "only one that has ended can be forgotten"));
+            return Err(self.wrong_phase("forgotten", "only an ended migration can be forgotten"));
         }
         let mut draft = self.draft();
         let Some(last) = self.migration.head.chunks.checked_sub(1).map(ChunkNo) else {
@@ -326,9 +330,9 @@ impl<V: View> Run<'_, V> {
         };
         if let Some(chunk) = self.view.chunk(self.no(), last) {
             let devices = chunk.members.into_iter().map(|(device, _)| device);
-            let told = devices.filter(|device| self.view.member_outcome(self.no(), device).is_some());
-            let forgotten = told.map(|device| MigrationChange::Outcome(self.no(), device, None));
-            draft.delta.migrations.extend(forgotten);
+            let with_outcome = devices.filter(|device| self.view.member_outcome(self.no(), device).is_some());
+            let deletes = with_outcome.map(|device| MigrationChange::Outcome(self.no(), device, None));
+            draft.delta.migrations.extend(deletes);
         }
         draft.delta.migrations.push(MigrationChange::Chunk(self.no(), last, None));
         if let Some(head) = draft.ledger.head(self.no()) {
@@ -342,28 +346,29 @@ impl<V: View> Run<'_, V> {
         self.view.topology().hub_named(name).ok_or_else(unknown)
     }
 
+    // RENAME bad=invalid
     pub(super) fn bad(&self, problem: String) -> Rejection {
         Rejection::BadMigration { name: self.no().to_string(), problem }
     }
 
-    pub(super) fn check_turn(&self, what: &str, asked: u32, next: u32) -> Result<(), Rejection> {
-        if asked == next {
+    /// Checks that the requested chunk or wave is the next one.
+    // RENAME check_turn=check_order
+    pub(super) fn check_turn(&self, unit: &str, requested: u32, next: u32) -> Result<(), Rejection> {
+        if requested == next {
             return Ok(());
         }
-        Err(Rejection::OutOfTurn { migration: self.no(), what: what.to_owned(), asked, next })
+        Err(Rejection::OutOfTurn { migration: self.no(), what: unit.to_owned(), asked: requested, next })
     }
 }
 
-/// A device that becomes a member.
-struct Joined {
+struct NewMember {
     mapping: Mapping,
     member: Member,
-    /// What it was in another migration, which it leaves.
-    left: Option<Member>,
+    /// The membership in another migration, which the device leaves.
+    previous: Option<Member>,
 }
 
-/// What becomes of a member that is let go.
-fn outcome_of(phase: Phase, member: &Member, is_at_target: bool) -> MemberOutcome {
+fn final_outcome(phase: Phase, member: &Member, is_at_target: bool) -> MemberOutcome {
     match phase {
         Phase::Completing if is_at_target && member.is_agreed => MemberOutcome::Settled,
         Phase::RollingBack if !is_at_target && !member.is_told => MemberOutcome::RolledBack,

@@ -1,4 +1,4 @@
-//! Migrations: what may be asked of one, and when.
+//! Dispatches migration commands and maintains the migration history.
 
 mod create;
 mod members;
@@ -10,7 +10,7 @@ pub(super) use create::create;
 
 use std::collections::BTreeMap;
 
-use super::Decided;
+use super::DecideResult;
 use super::ledger::Ledger;
 use crate::migration::{HISTORY_MAX, Migration, MigrationChange, MigrationHead, Phase, PhaseChange};
 use crate::{
@@ -18,17 +18,16 @@ use crate::{
     Timestamp, Verb, View,
 };
 
-/// How many of the first entries of a history are kept for good.
-const HISTORY_FIRST: usize = 8;
+/// Number of initial history entries that are never evicted.
+const HISTORY_PINNED: usize = 8;
 
-/// Takes a migration a step further.
 pub(super) fn step(
     view: &impl View,
     step: &MigrationStep,
     proposal: &Proposal,
     revision: Revision,
     now: Timestamp,
-) -> Decided {
+) -> DecideResult {
     let Some(migration) = view.migrations().get(step.migration) else {
         return Err(Rejection::Unknown { kind: ObjectKind::Migration, name: step.migration.to_string() });
     };
@@ -37,30 +36,30 @@ pub(super) fn step(
         let (kind, name) = (ObjectKind::Migration, step.migration.to_string());
         return Err(Rejection::EtagMismatch { kind, name, expected, actual });
     }
-    let run = Run { view, migration, proposal, revision, now };
+    let context = StepContext { view, migration, proposal, revision, now };
     match &step.verb {
-        Verb::Stage(chunk) => run.stage(chunk),
-        Verb::Note(notes) => run.note(notes),
-        Verb::Fold { chunk, leaves_stragglers } => run.fold(*chunk, *leaves_stragglers),
-        Verb::Forget => run.forget(),
-        Verb::Open => run.open(),
-        Verb::Seal => run.seal(),
-        Verb::Start { accepts_no_lever } => run.start(*accepts_no_lever),
-        Verb::Release(wave) => run.release(*wave),
-        Verb::Pause => run.pause(),
-        Verb::Resume => run.resume(),
-        Verb::Cancel => run.cancel(),
-        Verb::RollBack { at_once } => run.roll_back(*at_once),
-        Verb::Settle => run.settle(),
-        Verb::Complete { stragglers_max } => run.complete(*stragglers_max),
-        Verb::Finish => run.finish(),
-        Verb::Traffic(note) => run.traffic(note),
-        Verb::Remark => run.remark(),
+        Verb::Stage(chunk) => context.stage(chunk),
+        Verb::Note(update) => context.note(update),
+        Verb::Fold { chunk, leaves_stragglers } => context.fold(*chunk, *leaves_stragglers),
+        Verb::Forget => context.forget(),
+        Verb::Open => context.open(),
+        Verb::Seal => context.seal(),
+        Verb::Start { accepts_no_lever } => context.start(*accepts_no_lever),
+        Verb::Release(wave) => context.release(*wave),
+        Verb::Pause => context.pause(),
+        Verb::Resume => context.resume(),
+        Verb::Cancel => context.cancel(),
+        Verb::RollBack { at_once } => context.roll_back(*at_once),
+        Verb::Settle => context.settle(),
+        Verb::Complete { stragglers_max } => context.complete(*stragglers_max),
+        Verb::Finish => context.finish(),
+        Verb::Traffic(update) => context.traffic(update),
+        Verb::Remark => context.remark(),
     }
 }
 
-/// One step of one migration.
-struct Run<'v, V> {
+/// The inputs for deciding one migration step.
+struct StepContext<'v, V> {
     view: &'v V,
     migration: &'v Migration,
     proposal: &'v Proposal,
@@ -68,15 +67,16 @@ struct Run<'v, V> {
     now: Timestamp,
 }
 
-/// What a step adds up to.
-struct Draft<'v, V> {
+/// The pending changes of one migration step.
+struct StepDraft<'v, V> {
     ledger: Ledger<'v, V>,
     delta: Delta,
     members: u32,
+    // RENAME passed_over=skipped
     passed_over: u32,
 }
 
-impl<'v, V: View> Run<'v, V> {
+impl<'v, V: View> StepContext<'v, V> {
     fn no(&self) -> MigrationNo {
         self.migration.head.no
     }
@@ -85,9 +85,9 @@ impl<'v, V: View> Run<'v, V> {
         self.migration.head.phase
     }
 
-    fn draft(&self) -> Draft<'v, V> {
+    fn draft(&self) -> StepDraft<'v, V> {
         let ledger = Ledger::new(self.view, self.revision);
-        Draft { ledger, delta: Delta::default(), members: 0, passed_over: 0 }
+        StepDraft { ledger, delta: Delta::default(), members: 0, passed_over: 0 }
     }
 
     fn wrong_phase(&self, verb: &str, advice: &str) -> Rejection {
@@ -99,25 +99,26 @@ impl<'v, V: View> Run<'v, V> {
         }
     }
 
-    /// Brings the migration into a phase, and keeps who asked for it and why.
-    fn enter(&self, draft: &mut Draft<'v, V>, phase: Phase) {
-        self.enter_because(draft, phase, &self.proposal.reason);
+    /// Sets the phase and adds a history entry with the proposal's actor and reason.
+    fn enter(&self, draft: &mut StepDraft<'v, V>, phase: Phase) {
+        self.enter_with_reason(draft, phase, &self.proposal.reason);
     }
 
-    fn enter_because(&self, draft: &mut Draft<'v, V>, phase: Phase, reason: &str) {
+    fn enter_with_reason(&self, draft: &mut StepDraft<'v, V>, phase: Phase, reason: &str) {
         let Some(head) = draft.ledger.head(self.no()) else { return };
         head.phase = phase;
         if phase != Phase::Paused {
             head.paused_in = None;
         }
-        let entry = note_change(head, (&self.proposal.actor, reason), self.revision, self.now);
+        let entry = history_entry(head, (&self.proposal.actor, reason), self.revision, self.now);
         draft.delta.migrations.push(entry);
         let evicted = entry_to_evict(&self.migration.history, self.view.feature_level());
         draft.delta.migrations.extend(evicted.map(|old| MigrationChange::History(self.no(), old, None)));
     }
 
-    fn end(&self, draft: Draft<'v, V>, over_soft: Vec<SoftLimit>) -> Decided {
-        let Draft { mut ledger, mut delta, members, passed_over } = draft;
+    // RENAME end=accept
+    fn end(&self, draft: StepDraft<'v, V>, over_soft: Vec<SoftLimit>) -> DecideResult {
+        let StepDraft { mut ledger, mut delta, members, passed_over } = draft;
         let phase = ledger.head(self.no()).map_or(self.phase(), |head| head.phase);
         ledger.close(&mut delta);
         let (revision, migration) = (self.revision, self.no());
@@ -126,7 +127,7 @@ impl<'v, V: View> Run<'v, V> {
 }
 
 /// Builds the history entry for the current phase of `head`.
-fn note_change(
+fn history_entry(
     head: &mut MigrationHead,
     (actor, reason): (&str, &str),
     revision: Revision,
@@ -149,7 +150,7 @@ fn entry_to_evict(history: &BTreeMap<u32, PhaseChange>, feature_level: u32) -> O
     if history.len() < HISTORY_MAX {
         return None;
     }
-    let mut pairs = history.values().zip(history.iter().skip(1)).skip(HISTORY_FIRST - 1);
+    let mut pairs = history.values().zip(history.iter().skip(1)).skip(HISTORY_PINNED - 1);
     let remark = pairs.find(|(previous, (_, entry))| feature_level >= 2 && previous.phase == entry.phase);
-    remark.map(|(_, (at, _))| *at).or_else(|| history.keys().nth(HISTORY_FIRST).copied())
+    remark.map(|(_, (at, _))| *at).or_else(|| history.keys().nth(HISTORY_PINNED).copied())
 }

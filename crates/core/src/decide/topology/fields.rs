@@ -1,10 +1,11 @@
-//! Text fields of topology objects: which values are legal, and what a diff shows of them.
+//! Validates the text fields of topology objects and formats fields for diffs.
 
 use super::invalid;
 use crate::{FieldChange, Hub, Labels, ObjectKind, Rejection, RepairRule, Route, Scope, Stamp, Topology};
 
-/// Longest URL, host or reference in a topology object, in bytes: an object fits one stored value.
+/// Maximum length of a URL, host or credential reference, so that an object fits in one stored value.
 const TEXT_BYTES_MAX: usize = 1_024;
+
 fn check_text(kind: ObjectKind, name: &str, field: &str, text: &str) -> Result<(), Rejection> {
     if text.len() > TEXT_BYTES_MAX || !text.bytes().all(|b| b.is_ascii_graphic()) {
         let problem = format!(
@@ -37,7 +38,7 @@ pub(super) fn check_host(kind: ObjectKind, name: &str, host: &str) -> Result<(),
     Ok(())
 }
 
-/// A reference names a secret and never is one. What looks like a key is refused without repeating it.
+/// Rejects a reference that looks like a secret. The error does not include the value.
 pub(super) fn check_credential_ref(kind: ObjectKind, name: &str, reference: &str) -> Result<(), Rejection> {
     check_text(kind, name, "credential_ref", reference)?;
     let lower = reference.to_ascii_lowercase();
@@ -48,28 +49,29 @@ pub(super) fn check_credential_ref(kind: ObjectKind, name: &str, reference: &str
     Ok(())
 }
 
-/// Fields by name, with their values as a diff shows them.
+/// Field names with their formatted values.
 pub(super) type Fields = Vec<(&'static str, String)>;
 
-fn shown(limit: Option<u64>) -> String {
+fn format_limit(limit: Option<u64>) -> String {
     limit.map_or_else(String::new, |limit| limit.to_string())
 }
 
-/// Labels so that others never read the same: what is not told as a difference is not written.
-fn shown_labels(labels: &Labels) -> String {
-    let shown = |(key, value): (&str, &str)| match value.contains([',', '=', '"']) {
+/// Formats labels unambiguously. An update is skipped if its diff is empty, so different labels must differ
+/// here.
+fn format_labels(labels: &Labels) -> String {
+    let format_label = |(key, value): (&str, &str)| match value.contains([',', '=', '"']) {
         true => format!("{key}={value:?}"),
         false => format!("{key}={value}"),
     };
-    labels.iter().map(shown).collect::<Vec<_>>().join(",")
+    labels.iter().map(format_label).collect::<Vec<_>>().join(",")
 }
 
 pub(super) fn stamp_fields(stamp: &Stamp) -> Fields {
     vec![
         ("state", stamp.state.to_string()),
-        ("labels", shown_labels(&stamp.labels)),
-        ("capacity.soft", shown(stamp.capacity.soft)),
-        ("capacity.hard", shown(stamp.capacity.hard)),
+        ("labels", format_labels(&stamp.labels)),
+        ("capacity.soft", format_limit(stamp.capacity.soft)),
+        ("capacity.hard", format_limit(stamp.capacity.hard)),
         ("app_endpoint", stamp.app_endpoint.clone()),
         ("cost.currency", stamp.cost.currency.clone()),
         ("cost.fixed_micros", stamp.cost.fixed_micros.to_string()),
@@ -81,8 +83,8 @@ pub(super) fn hub_fields(topology: &Topology, hub: &Hub) -> Fields {
     vec![
         ("stamp", topology.stamp(hub.stamp).map_or_else(String::new, |s| s.name.to_string())),
         ("state", hub.state.to_string()),
-        ("capacity.soft", shown(hub.capacity.soft)),
-        ("capacity.hard", shown(hub.capacity.hard)),
+        ("capacity.soft", format_limit(hub.capacity.soft)),
+        ("capacity.hard", format_limit(hub.capacity.hard)),
         ("tier", hub.tier.to_string()),
         ("units", hub.units.to_string()),
     ]

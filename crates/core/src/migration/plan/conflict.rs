@@ -1,32 +1,30 @@
-//! What keeps devices from being members, or members from arriving.
+//! Reasons why a device cannot join a migration, or may not reach its target.
 
 use super::PLAN_SAMPLES_MAX;
 use crate::DeviceId;
 
-/// What keeps a device from being a member, or may keep a member from arriving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Conflict {
-    /// The directory does not have it.
+    /// The device is not in the directory.
     Unknown,
-    /// It was listed before.
+    /// The device is listed more than once.
     Repeated,
-    /// It is in another migration.
+    /// The device is in another migration.
     InMigration,
-    /// It is at the target already.
+    /// The device is already at the target.
     AtTarget,
-    /// It is on no hub, and has none to leave.
     NoHub,
-    /// It would be a member, and finds no seat at the target.
+    /// The target has no capacity for the device.
     NoSeat,
-    /// It is disabled: it is moved, and does not come by itself.
+    /// The device is disabled. It becomes a member, but will not connect to the target.
     Disabled,
-    /// It is in no scope: there is no provisioning service to be told its target.
+    /// The device has no DPS instance.
     NoScope,
-    /// Its scope's provisioning service may not be asked by Berth.
+    /// The scope has no service host, so Berth cannot call its DPS instance.
     ScopeNotServed,
-    /// It has no registration ID that its provisioning service could know it by.
+    /// The device has no registration ID.
     NoRegistration,
-    /// Its target is not linked to its scope.
+    /// The target hub is not linked to the device's scope.
     TargetNotLinked,
     /// The device has the label `iot-edge=true`. Its modules and deployments do not move.
     IotEdge,
@@ -35,7 +33,6 @@ pub enum Conflict {
 }
 
 impl Conflict {
-    /// Every conflict, in order.
     pub const ALL: &'static [Self] = &[
         Self::Unknown,
         Self::Repeated,
@@ -52,56 +49,55 @@ impl Conflict {
         Self::IotEdgeChild,
     ];
 
-    /// Whether staging passes the device over or refuses it: it would be no member. Who finds no seat is counted among the
-    /// members, since all of them need one.
+    /// Returns true if the device would not become a member. `NoSeat` devices count as members, because the
+    /// migration needs capacity for all of them.
     pub fn excludes(self) -> bool {
         matches!(self, Self::Unknown | Self::Repeated | Self::InMigration | Self::AtTarget | Self::NoHub)
     }
 
-    /// Whether Berth has no way to have the provisioning service send the device to its target.
+    /// Returns true if Berth cannot make DPS assign the device to its target.
     pub fn is_without_lever(self) -> bool {
         matches!(self, Self::NoScope | Self::ScopeNotServed | Self::NoRegistration | Self::TargetNotLinked)
     }
 }
 
-/// A device of a conflict.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Sample=SampleDevice
 pub struct Sample {
-    /// Its position among the devices that were listed, or that the selector fits, from 0.
+    /// Zero-based position among the listed or selected devices.
     pub ordinal: u64,
-    /// The device.
     pub device: DeviceId,
 }
 
-/// Devices with one conflict.
+/// A device count with a few examples.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+// RENAME ConflictFound=DeviceGroup
 pub struct ConflictFound {
-    /// How many.
     pub devices: u64,
-    /// The first of them; at most [`PLAN_SAMPLES_MAX`].
+    /// The first [`PLAN_SAMPLES_MAX`] devices.
     pub samples: Vec<Sample>,
 }
 
 impl ConflictFound {
-    pub(super) fn note(&mut self, sample: Sample) {
+    pub(super) fn record(&mut self, sample: Sample) {
         self.devices += 1;
         if self.samples.len() < PLAN_SAMPLES_MAX {
             self.samples.push(sample);
         }
     }
 
-    pub(super) fn add(&mut self, more: Self) {
-        self.devices += more.devices;
-        let room = PLAN_SAMPLES_MAX.saturating_sub(self.samples.len());
-        self.samples.extend(more.samples.into_iter().take(room));
+    pub(super) fn add(&mut self, other: Self) {
+        self.devices += other.devices;
+        let remaining = PLAN_SAMPLES_MAX.saturating_sub(self.samples.len());
+        self.samples.extend(other.samples.into_iter().take(remaining));
     }
 
-    /// Up to so many of them.
+    /// Removes and returns the first `count` devices, or all if there are fewer.
     pub(super) fn split_off(&mut self, count: u64) -> Self {
         let devices = self.devices.min(count);
         self.devices -= devices;
-        let named = usize::try_from(devices).unwrap_or(usize::MAX).min(self.samples.len());
-        let rest = self.samples.split_off(named);
+        let sample_count = usize::try_from(devices).unwrap_or(usize::MAX).min(self.samples.len());
+        let rest = self.samples.split_off(sample_count);
         Self { devices, samples: std::mem::replace(&mut self.samples, rest) }
     }
 }

@@ -1,39 +1,39 @@
-//! What a plan says in sentences: what stands in the way, and what to know beforehand.
+//! Builds the obstacles and warnings of a plan.
 
 use std::collections::BTreeSet;
 
 use super::{Conflict, PlannedSeats, PlannedTraffic, Planner};
 use crate::limits::{HUB_DEVICES_MAX, QUEUED_MESSAGES_MAX};
-use crate::migration::next::full;
+use crate::migration::next::capacity_error;
 use crate::migration::{Mode, Population, TRIPLES_MAX};
 use crate::{HubNo, ObjectKind, Rejection, Topology};
 
-/// Sources whose lack of a cordon is told by name.
+/// Maximum uncordoned sources listed in a warning.
 const SOURCES_NAMED_MAX: usize = 5;
 
 impl Planner {
-    /// Why the migration could not be staged as a whole, and started.
+    /// Returns the reasons why staging would fail.
     pub(super) fn obstacles(&self, seats: &[PlannedSeats]) -> Vec<Rejection> {
-        let bad = |problem: String| Rejection::BadMigration { name: self.spec.name.clone(), problem };
+        let invalid = |problem: String| Rejection::BadMigration { name: self.spec.name.clone(), problem };
         let mut obstacles = Vec::new();
         if self.members == 0 {
-            obstacles.push(bad(match self.asked {
-                0 => "no device is in its population".to_owned(),
-                asked => format!("none of the {} devices of its population can be a member", figure(asked)),
+            obstacles.push(invalid(match self.asked {
+                0 => "no devices are listed or selected".to_owned(),
+                candidates => format!("none of its {} devices can be a member", format_count(candidates)),
             }));
         }
-        if !self.unseated.is_empty() {
-            obstacles.extend(narrow(seats, self.members));
+        if !self.unplaced.is_empty() {
+            obstacles.extend(capacity_obstacle(seats, self.members));
         }
-        if self.has_too_many_triples {
-            obstacles.push(bad(format!(
-                "would have more than {TRIPLES_MAX} pairs of source and target over its waves; divide it"
+        if self.has_too_many_pairs {
+            obstacles.push(invalid(format!(
+                "would have more than {TRIPLES_MAX} source-target pairs across its waves; split the \
+                 migration"
             )));
         }
         obstacles
     }
 
-    /// What else whoever starts it should know.
     pub(super) fn warnings(
         &self,
         topology: &Topology,
@@ -44,45 +44,48 @@ impl Planner {
         let members = self.members;
         if members > 0 {
             warnings.push(format!(
-                "messages to devices that wait on a hub stay behind there when a device changes hubs: up to \
-                 {QUEUED_MESSAGES_MAX} for each of {} {}",
-                figure(members),
-                singular("device", members)
+                "queued cloud-to-device messages stay on the old hub: up to {QUEUED_MESSAGES_MAX} for \
+                 each of {} {}",
+                format_count(members),
+                pluralize("device", members)
             ));
         }
         if members > 0 && self.spec.ramp.nudge.is_none() && !self.spec.is_evacuation() {
             warnings.push(
-                "devices that are connected stay on their old hub until they register again by themselves, which this plan takes \
-                 to be at once; where that may take long have them nudged, which can be asked for now only"
+                "connected devices stay on their old hub until they register again, and the estimate \
+                 assumes that they do so immediately; to prompt them, add a nudge now, because it cannot \
+                 be added later"
                     .to_owned(),
             );
         }
-        let found = |conflict: Conflict| self.conflicts.get(&conflict).map_or(0, |found| found.devices);
-        let without: u64 = Conflict::ALL.iter().filter(|c| c.is_without_lever()).map(|c| found(*c)).sum();
-        if without > 0 {
+        let conflict_count =
+            |conflict: Conflict| self.conflicts.get(&conflict).map_or(0, |group| group.devices);
+        let no_lever: u64 =
+            Conflict::ALL.iter().filter(|c| c.is_without_lever()).map(|c| conflict_count(*c)).sum();
+        if no_lever > 0 {
             warnings.push(format!(
-                "{} of {} members have no enrollment that Berth can write: they have to be brought to their target otherwise",
-                figure(without),
-                figure(members)
+                "{} of {} members have no enrollment that Berth can write; you must move them to the \
+                 target yourself",
+                format_count(no_lever),
+                format_count(members)
             ));
         }
-        let sent_elsewhere = without - found(Conflict::NoScope);
-        if self.spec.mode == Mode::Handover && without > 0 {
-            warnings.push("a handover that has such members is started with that accepted".to_owned());
+        let sent_elsewhere = no_lever - conflict_count(Conflict::NoScope);
+        if self.spec.mode == Mode::Handover && no_lever > 0 {
+            warnings.push("to start this handover, you must accept members with no lever".to_owned());
         }
         if self.spec.mode == Mode::CutOver && sent_elsewhere > 0 {
             warnings.push(format!(
-                "the provisioning service would go on sending {} of them elsewhere: a cut-over that has them is started with that \
-                 accepted",
-                figure(sent_elsewhere)
+                "DPS would keep assigning {} of them to another hub; to start this cut-over, you must \
+                 accept members with no lever",
+                format_count(sent_elsewhere)
             ));
         }
         if self.scopes.values().any(|devices| *devices > 0) {
             warnings.push(
-                "what only the provisioning service knows is in this plan as far as enrollments were read for it, and else is \
-                 seen when it is told of a device: re-provisioning policies that keep a device where it is, enrollments by \
-                 group, custom allocation; each device is taken to have a symmetric key, which is read before its enrollment \
-                 is written, and to be asked about once"
+                "the plan detects re-provisioning policies, group enrollments and custom allocation only \
+                 in the enrollments that it sampled; the estimate assumes one symmetric key read and one \
+                 arrival check per device"
                     .to_owned(),
             );
         }
@@ -107,29 +110,29 @@ impl Planner {
                  on the target hub",
             ),
         ] {
-            let count = found(conflict);
+            let count = conflict_count(conflict);
             if count > 0 {
-                warnings.push(format!("{} {}: {consequence}", figure(count), singular(noun, count)));
+                warnings.push(format!("{} {}: {consequence}", format_count(count), pluralize(noun, count)));
             }
         }
         for hub in seats.iter().filter(|place| place.kind == ObjectKind::Hub) {
             warnings.extend(hub_limit_warning(&hub.name, hub.seats.taken(), hub.needed));
         }
-        warnings.extend(self.uncordoned(topology));
+        warnings.extend(self.uncordoned_warning(topology));
         if traffic.iter().any(|planned| planned.ttl_seconds.is_none()) {
             warnings.push(
-                "for how long DNS remembers the answers of a Traffic Manager profile is not known before its first migration \
-                 has noted it: that is waited out too, and is not in the time of this plan"
+                "the DNS TTL of a Traffic Manager profile is not known before its first migration; the \
+                 migration waits for the TTL, but the estimate does not include it"
                     .to_owned(),
             );
         }
         for place in seats.iter().filter(|place| place.over_soft()) {
             warnings.push(format!(
-                "{} `{}` would pass its soft capacity: {} of {} seats",
+                "{} `{}` would exceed its soft capacity: {} of {} seats",
                 place.kind,
                 place.name,
-                figure(place.seats.taken().saturating_add(place.needed)),
-                figure(place.capacity.soft.unwrap_or_default())
+                format_count(place.seats.taken().saturating_add(place.needed)),
+                format_count(place.capacity.soft.unwrap_or_default())
             ));
         }
         for place in seats.iter().filter(|_| self.spec.overcommits) {
@@ -138,15 +141,15 @@ impl Planner {
                     "{} `{}` would be overcommitted by {} seats",
                     place.kind,
                     place.name,
-                    figure(place.needed - free)
+                    format_count(place.needed - free)
                 ));
             }
         }
         warnings
     }
 
-    /// Sources that take newcomers, who would be no members.
-    fn uncordoned(&self, topology: &Topology) -> Option<String> {
+    /// Warns about sources that still accept new devices, which the migration would leave behind.
+    fn uncordoned_warning(&self, topology: &Topology) -> Option<String> {
         let Population::Selected(selector) = &self.spec.population else { return None };
         if self.spec.cordons_source || (selector.hub.is_none() && selector.stamp.is_none()) {
             return None;
@@ -162,8 +165,8 @@ impl Planner {
         }
         (!names.is_empty()).then(|| {
             format!(
-                "{} still takes newcomers, who will be no members once it is staged; cordon the source first, or with the \
-                 migration",
+                "{} still accepts new devices, and those added after staging will not move; cordon the \
+                 source first, or with the migration",
                 names.join(", ")
             )
         })
@@ -177,60 +180,59 @@ pub fn hub_limit_warning(hub: &str, used: u64, added: u64) -> Option<String> {
         format!(
             "hub `{hub}` would hold {} devices, above Azure's limit of {} devices and modules per hub; use more \
              hubs or ask Azure support to raise the limit",
-            figure(total),
-            figure(HUB_DEVICES_MAX)
+            format_count(total),
+            format_count(HUB_DEVICES_MAX)
         )
     })
 }
 
-/// The hub or stamp that has fewer seats than are needed for so many members.
-fn narrow(seats: &[PlannedSeats], members: u64) -> Option<Rejection> {
+/// Returns a rejection that names the hub or stamp with too little capacity.
+fn capacity_obstacle(seats: &[PlannedSeats], members: u64) -> Option<Rejection> {
     let place = seats.iter().find(|place| place.free().is_some_and(|free| free < place.needed));
     if let Some(PlannedSeats { kind, name, needed, seats, capacity }) = place {
-        return Some(full(*kind, name, *needed, *seats, capacity.hard));
+        return Some(capacity_error(*kind, name, *needed, *seats, capacity.hard));
     }
-    // No place is too narrow by itself: the hubs of the stamp are together.
+    // No single limit is exceeded, so the combined capacity of the stamp's hubs is too low.
     let stamp = seats.iter().find(|place| place.kind == ObjectKind::Stamp)?;
     let hubs = seats.iter().filter(|place| place.kind == ObjectKind::Hub);
-    let room = hubs.fold(0u64, |sum, hub| sum.saturating_add(hub.free().unwrap_or(u64::MAX)));
-    let held = stamp.seats.taken().saturating_add(room);
-    // Within the stamp they need none there, and yet one at a hub.
-    Some(full(stamp.kind, &stamp.name, members, stamp.seats, Some(held)))
+    let free = hubs.fold(0u64, |sum, hub| sum.saturating_add(hub.free().unwrap_or(u64::MAX)));
+    let hard = stamp.seats.taken().saturating_add(free);
+    // Report all members: a move within the stamp needs no stamp capacity, but still needs hub capacity.
+    Some(capacity_error(stamp.kind, &stamp.name, members, stamp.seats, Some(hard)))
 }
 
-/// A number as people read it.
-pub(super) fn figure(number: u64) -> String {
+/// Formats a number with thousands separators.
+pub(super) fn format_count(number: u64) -> String {
     let digits = number.to_string();
-    let mut told = String::with_capacity(digits.len() + digits.len() / 3);
+    let mut text = String::with_capacity(digits.len() + digits.len() / 3);
     for (at, digit) in digits.chars().enumerate() {
         if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            told.push(',');
+            text.push(',');
         }
-        told.push(digit);
+        text.push(digit);
     }
-    told
+    text
 }
 
-/// The word for one, or for more.
-pub(super) fn singular(word: &str, count: u64) -> String {
+pub(super) fn pluralize(word: &str, count: u64) -> String {
     if count == 1 { word.to_owned() } else { format!("{word}s") }
 }
 
-/// A time as people read it: its two greatest parts, rounded up to whole seconds.
-pub(super) fn duration(ms: u64) -> String {
+/// Rounds up to seconds and formats the two largest nonzero units.
+pub(super) fn format_duration(ms: u64) -> String {
     let seconds = ms.div_ceil(1_000);
     let parts = [(86_400, "d"), (3_600, "h"), (60, "min"), (1, "s")];
-    let mut left = seconds;
-    let mut told = Vec::new();
+    let mut remaining = seconds;
+    let mut terms = Vec::new();
     for (length, unit) in parts {
-        let count = left / length;
-        left %= length;
+        let count = remaining / length;
+        remaining %= length;
         if count > 0 {
-            told.push(format!("{} {unit}", figure(count)));
+            terms.push(format!("{} {unit}", format_count(count)));
         }
     }
-    told.truncate(2);
-    if told.is_empty() { "0 s".to_owned() } else { told.join(" ") }
+    terms.truncate(2);
+    if terms.is_empty() { "0 s".to_owned() } else { terms.join(" ") }
 }
 
 #[cfg(test)]
@@ -238,11 +240,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_and_times_are_told_as_people_read_them() {
-        for (number, told) in [(0, "0"), (999, "999"), (1_000, "1,000"), (1_234_567, "1,234,567")] {
-            assert_eq!(figure(number), told);
+    fn counts_and_durations_are_formatted() {
+        for (number, expected) in [(0, "0"), (999, "999"), (1_000, "1,000"), (1_234_567, "1,234,567")] {
+            assert_eq!(format_count(number), expected);
         }
-        for (ms, told) in [
+        for (ms, expected) in [
             (0, "0 s"),
             (1, "1 s"),
             (60_000, "1 min"),
@@ -250,7 +252,7 @@ mod tests {
             (3_601_000, "1 h 1 s"),
             (100_000_000, "1 d 3 h"),
         ] {
-            assert_eq!(duration(ms), told);
+            assert_eq!(format_duration(ms), expected);
         }
     }
 }

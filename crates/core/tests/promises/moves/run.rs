@@ -1,4 +1,4 @@
-//! Histories of moves, of which every step is checked.
+//! Runs migration commands and checks each step against the shadow model.
 
 use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Selector, Target, WaveSize};
 use berth_core::{
@@ -6,51 +6,50 @@ use berth_core::{
     MigrationStep, StageChunk, Timestamp, Verb, View, WaveNo,
 };
 
-use super::Shadow;
+use super::ShadowModel;
 use crate::intentions::{Intention, inhabitants, intend};
 use crate::strategies::{HUBS, NOW_FIRST, anonymous, small_world};
-use crate::support::{Step, Walk};
+use crate::support::{CheckedModel, StepResult};
 
-/// A directory with a history, each step of which was checked.
-pub(super) struct Play {
-    pub(super) walk: Walk,
-    pub(super) shadow: Shadow,
+pub(super) struct MigrationRun {
+    pub(super) checked: CheckedModel,
+    pub(super) shadow: ShadowModel,
     now: Timestamp,
 }
 
-impl Play {
+impl MigrationRun {
     pub(super) fn new() -> Self {
-        let (mut walk, shadow, now) = (Walk::new(1_000), Shadow::default(), NOW_FIRST);
+        let (mut checked, shadow, now) = (CheckedModel::new(1_000), ShadowModel::default(), NOW_FIRST);
         for command in [Command::Topology(small_world()), inhabitants()] {
-            let step = walk.step(&anonymous(command), now);
-            assert!(matches!(step, Step::Accepted(_)), "the world is as it should be: {step:?}");
+            let step = checked.step(&anonymous(command), now);
+            assert!(matches!(step, StepResult::Accepted(_)), "setup failed: {step:?}");
         }
-        Self { walk, shadow, now }
+        Self { checked, shadow, now }
     }
 
-    fn take(&mut self, command: Command) -> Step {
+    fn propose(&mut self, command: Command) -> StepResult {
         self.now.0 += 1_000;
-        let before = self.walk.model.clone();
-        let step = self.walk.step(&anonymous(command.clone()), self.now);
-        if let Step::Accepted(outcome) = &step {
-            self.shadow.follow(&before, &self.walk.model, &command, outcome);
+        let before = self.checked.model.clone();
+        let step = self.checked.step(&anonymous(command.clone()), self.now);
+        if let StepResult::Accepted(outcome) = &step {
+            self.shadow.check_command(&before, &self.checked.model, &command, outcome);
         }
-        self.shadow.check(&self.walk.model);
+        self.shadow.check(&self.checked.model);
         step
     }
 
-    pub(super) fn go_on(mut self, intentions: &[Intention]) -> Self {
+    pub(super) fn execute(mut self, intentions: &[Intention]) -> Self {
         for intention in intentions {
-            self.take(intend(&self.walk.model, intention));
+            self.propose(intend(&self.checked.model, intention));
         }
         self
     }
 
-    /// A handover has had DPS told of two of three devices, when an evacuation takes them.
-    pub(super) fn told_and_taken() -> Self {
-        let mut play = Self::new();
-        let hub = |at: usize| HUBS[at].parse::<HubName>().expect("a legal name");
-        let devices = ["d0", "d3", "d#7"].map(|name| name.parse::<DeviceId>().expect("a legal ID"));
+    /// Starts a handover, instructs two of its three members, and lets an evacuation take all three.
+    pub(super) fn after_takeover() -> Self {
+        let mut run = Self::new();
+        let hub = |index: usize| HUBS[index].parse::<HubName>().unwrap();
+        let devices = ["d0", "d3", "d#7"].map(|name| name.parse::<DeviceId>().unwrap());
         let handover = MigrationSpec {
             mode: Mode::Handover,
             target: Target::Hub(hub(3)),
@@ -65,9 +64,10 @@ impl Play {
         };
         let members = devices.iter().map(|device| (device.clone(), WaveNo(0))).collect();
         let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(3), members };
-        let epoch = |device| play.walk.model.device(device).expect("it is there").epoch;
-        let told = devices[..2].iter().map(|device| (device.clone(), epoch(device))).collect();
-        let told = MemberNotes { event: MemberEvent::Told, evidence: EvidenceSource::Dps, members: told };
+        let epoch = |device| run.checked.model.device(device).unwrap().epoch;
+        let instructed = devices[..2].iter().map(|device| (device.clone(), epoch(device))).collect();
+        let instructed =
+            MemberNotes { event: MemberEvent::Told, evidence: EvidenceSource::Dps, members: instructed };
         let verb =
             |no, verb| Command::Migration(MigrationStep { migration: MigrationNo(no), expected: None, verb });
         for command in [
@@ -75,18 +75,18 @@ impl Play {
             verb(1, Verb::Stage(chunk.clone())),
             verb(1, Verb::Seal),
             verb(1, Verb::Start { accepts_no_lever: true }),
-            verb(1, Verb::Note(told)),
+            verb(1, Verb::Note(instructed)),
             Command::CreateMigration(Box::new(evacuation)),
             verb(2, Verb::Stage(chunk)),
         ] {
-            let step = play.take(command);
-            assert!(matches!(step, Step::Accepted(_)), "it goes its way: {step:?}");
+            let step = run.propose(command);
+            assert!(matches!(step, StepResult::Accepted(_)), "setup failed: {step:?}");
         }
-        play
+        run
     }
 }
 
-/// A move of listed devices at one revision.
+/// A single-wave cut-over of listed devices.
 pub(super) fn cut_over(target: Target) -> MigrationSpec {
     MigrationSpec {
         name: String::new(),

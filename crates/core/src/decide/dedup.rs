@@ -1,11 +1,12 @@
-//! Request IDs: a repeat gets the first outcome, and what can no longer be told apart is refused.
+//! Deduplicates proposals by request ID.
 
 use crate::{Decision, Delta, Outcome, Proposal, REQUEST_ID_AHEAD_MS_MAX, Rejection, Reply, Timestamp, View};
 
-/// Most lines of a list in a remembered outcome, so that a reply fits one stored value.
+/// Maximum list entries in a stored outcome, so that a reply fits in one stored value.
 const REPLY_LINES_MAX: usize = 4;
 
-/// The decision where the request ID alone settles it.
+/// Returns the first outcome for a retry, or a rejection for a reused, expired or future ID. Returns `None`
+/// for a new request.
 pub(super) fn check(view: &impl View, proposal: &Proposal, now: Timestamp) -> Option<Decision> {
     let id = proposal.request_id?;
     if let Some(reply) = view.reply(&id) {
@@ -26,8 +27,8 @@ pub(super) fn check(view: &impl View, proposal: &Proposal, now: Timestamp) -> Op
     None
 }
 
-/// Adds the reply to the delta, and the one to forget for it.
-pub(super) fn remember(view: &impl View, proposal: &Proposal, outcome: &Outcome, delta: &mut Delta) {
+/// Adds the reply to the delta. Evicts the oldest reply if the table is full.
+pub(super) fn store_reply(view: &impl View, proposal: &Proposal, outcome: &Outcome, delta: &mut Delta) {
     let Some(id) = proposal.request_id else { return };
     let reply = Reply { payload_hash: proposal.payload_hash, outcome: compact(outcome) };
     delta.reply = Some((id, reply));
@@ -36,10 +37,10 @@ pub(super) fn remember(view: &impl View, proposal: &Proposal, outcome: &Outcome,
     }
 }
 
-/// The outcome with its lists cut to what a stored reply can hold.
+/// Truncates the outcome's lists for storage.
 fn compact(outcome: &Outcome) -> Outcome {
-    let mut kept = outcome.clone();
-    match &mut kept {
+    let mut stored = outcome.clone();
+    match &mut stored {
         Outcome::Assigned { over_soft, .. }
         | Outcome::BatchAssigned { over_soft, .. }
         | Outcome::MigrationStepped { over_soft, .. } => {
@@ -52,5 +53,5 @@ fn compact(outcome: &Outcome) -> Outcome {
         }
         Outcome::Removed { .. } => {}
     }
-    kept
+    stored
 }

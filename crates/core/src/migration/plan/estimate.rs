@@ -1,49 +1,43 @@
-//! The arithmetic of a plan: how often Azure is asked, how often it may be, and how long that takes.
+//! Estimates a migration's duration from Azure's rate limits, and its effect on cost.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::told::{duration, figure, singular};
+use super::messages::{format_count, format_duration, pluralize};
 use super::{CostChange, Limit, LimitKind, LimitPlace, PLAN_LIMITS_MAX, PlannedWave};
 use crate::limits::{
     DPS_BULK_ENROLLMENTS_MAX, QuotaConfig, connections_of_hub, registry_of_unit, units_of_hub,
 };
 use crate::{Hub, HubNo, Scope, ScopeNo, Tier, Topology, WaveNo};
 
-/// Reads of DPS for each device: of its enrollment, of its keys, and of its arrival.
-const READS: u64 = 3;
+/// Berth reads each device's enrollment, keys and registration from DPS.
+const READS_PER_DEVICE: u64 = 3;
 
-/// Members that go from a hub to a hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Moving {
-    /// All of them.
+pub(super) struct MoveCounts {
     pub(super) devices: u64,
-    /// Of these, those that DPS is told of.
-    pub(super) told: u64,
+    pub(super) enrollment_updates: u64,
 }
 
-/// Members by wave, source and target.
-pub(super) type Moves = BTreeMap<(WaveNo, HubNo, HubNo), Moving>;
-/// Members that DPS is told of, by wave and scope.
-pub(super) type Scopes = BTreeMap<(WaveNo, ScopeNo), u64>;
+/// Keyed by wave, source and target.
+pub(super) type MovesByPair = BTreeMap<(WaveNo, HubNo, HubNo), MoveCounts>;
+/// Enrollment updates by wave and scope.
+pub(super) type UpdatesByScope = BTreeMap<(WaveNo, ScopeNo), u64>;
 
-/// What the arithmetic comes to.
-pub(super) struct Reckoned {
+pub(super) struct Estimate {
     pub(super) limits: Vec<Limit>,
     pub(super) waves: Vec<PlannedWave>,
 }
 
-/// What the times depend on beside the topology.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rates<'a> {
     pub(super) quotas: &'a QuotaConfig,
-    /// Devices a minute whose move may be begun, where the migration says.
+    /// The migration's own limit, in devices.
     pub(super) per_minute: Option<u32>,
 }
 
-/// A limit, by what it limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Limited {
+enum LimitKey {
     Share(ScopeNo),
     Quota(ScopeNo),
     Registrations(ScopeNo),
@@ -53,70 +47,69 @@ enum Limited {
     Rate,
 }
 
-/// What each limit has to do, and how long each wave takes.
-pub(super) fn reckon(
+/// Computes the load on each limit and the duration of each wave.
+pub(super) fn estimate(
     topology: &Topology,
     rates: Rates<'_>,
     by_wave: &[u64],
-    moves: &Moves,
-    scopes: &Scopes,
-) -> Reckoned {
-    // Devices by limit and wave.
-    let mut work: BTreeMap<Limited, BTreeMap<WaveNo, u64>> = BTreeMap::new();
-    let mut add = |limited, wave, devices| {
+    moves: &MovesByPair,
+    scopes: &UpdatesByScope,
+) -> Estimate {
+    // Device counts by limit and wave.
+    let mut work: BTreeMap<LimitKey, BTreeMap<WaveNo, u64>> = BTreeMap::new();
+    let mut add = |key, wave, devices| {
         if devices > 0 {
-            *work.entry(limited).or_default().entry(wave).or_default() += devices;
+            *work.entry(key).or_default().entry(wave).or_default() += devices;
         }
     };
     for (&(wave, scope), devices) in scopes {
-        add(Limited::Share(scope), wave, *devices);
-        add(Limited::Quota(scope), wave, *devices);
-        add(Limited::Registrations(scope), wave, *devices);
+        add(LimitKey::Share(scope), wave, *devices);
+        add(LimitKey::Quota(scope), wave, *devices);
+        add(LimitKey::Registrations(scope), wave, *devices);
         if rates.per_minute.is_some() {
-            add(Limited::Rate, wave, *devices);
+            add(LimitKey::Rate, wave, *devices);
         }
     }
-    for (&(wave, source, target), moving) in moves {
-        add(Limited::Departures(source), wave, moving.told);
-        add(Limited::Arrivals(target), wave, moving.told);
-        add(Limited::Connections(target), wave, moving.devices);
+    for (&(wave, source, target), counts) in moves {
+        add(LimitKey::Departures(source), wave, counts.enrollment_updates);
+        add(LimitKey::Arrivals(target), wave, counts.enrollment_updates);
+        add(LimitKey::Connections(target), wave, counts.devices);
     }
     let mut waves: Vec<PlannedWave> =
         by_wave.iter().map(|devices| PlannedWave { devices: *devices, takes_ms: 0 }).collect();
     let mut limits: Vec<Limit> = Vec::new();
-    for (limited, of_waves) in &work {
-        let Some(mut limit) = limited.limit(topology, rates) else { continue };
-        for (wave, devices) in of_waves {
-            let units = limited.units(*devices);
-            let takes_ms = time_ms(units, limit.per_minute);
+    for (key, devices_by_wave) in &work {
+        let Some(mut limit) = key.limit(topology, rates) else { continue };
+        for (wave, devices) in devices_by_wave {
+            let units = key.units(*devices);
+            let duration_ms = time_ms(units, limit.per_minute);
             limit.units = limit.units.saturating_add(units);
-            limit.takes_ms = limit.takes_ms.saturating_add(takes_ms);
+            limit.takes_ms = limit.takes_ms.saturating_add(duration_ms);
             if let Some(wave) = waves.get_mut(usize::from(wave.0)) {
-                wave.takes_ms = wave.takes_ms.max(takes_ms);
+                wave.takes_ms = wave.takes_ms.max(duration_ms);
             }
         }
-        let devices = of_waves.values().fold(0, |sum: u64, devices| sum.saturating_add(*devices));
-        limit.arithmetic = limited.arithmetic(topology, rates, devices, &limit);
+        let devices = devices_by_wave.values().fold(0, |sum: u64, devices| sum.saturating_add(*devices));
+        limit.arithmetic = key.arithmetic(topology, rates, devices, &limit);
         limits.push(limit);
     }
-    // Stable: of equals the one that stands first above.
+    // The sort is stable, so ties keep the order of `LimitKey`.
     limits.sort_by_key(|limit| Reverse(limit.takes_ms));
     limits.truncate(PLAN_LIMITS_MAX);
-    Reckoned { limits, waves }
+    Estimate { limits, waves }
 }
 
-/// How long so many units take, rounded up.
 fn time_ms(units: u64, per_minute: u64) -> u64 {
     let ms = (u128::from(units) * 60_000).div_ceil(u128::from(per_minute.max(1)));
     u64::try_from(ms).unwrap_or(u64::MAX)
 }
 
-/// Operations by which Berth has DPS follow over so many devices, and sees that they came.
-fn own_operations(devices: u64) -> u64 {
-    devices.saturating_mul(READS).saturating_add(devices.div_ceil(DPS_BULK_ENROLLMENTS_MAX))
+/// Returns the DPS operations needed to update the enrollments and confirm the arrivals.
+fn dps_operations_for(devices: u64) -> u64 {
+    devices.saturating_mul(READS_PER_DEVICE).saturating_add(devices.div_ceil(DPS_BULK_ENROLLMENTS_MAX))
 }
 
-impl Limited {
+impl LimitKey {
     fn limit(self, topology: &Topology, rates: Rates<'_>) -> Option<Limit> {
         let at_scope = |no, kind, per_minute: fn(&QuotaConfig, &Scope) -> u64| {
             let scope = topology.scope(no)?;
@@ -156,7 +149,7 @@ impl Limited {
 
     fn units(self, devices: u64) -> u64 {
         match self {
-            Self::Share(_) | Self::Quota(_) => own_operations(devices),
+            Self::Share(_) | Self::Quota(_) => dps_operations_for(devices),
             Self::Registrations(_)
             | Self::Arrivals(_)
             | Self::Departures(_)
@@ -165,85 +158,89 @@ impl Limited {
         }
     }
 
-    /// How a limit's figures come about.
+    /// Formats the calculation for display.
     fn arithmetic(self, topology: &Topology, rates: Rates<'_>, devices: u64, limit: &Limit) -> Vec<String> {
-        let (count, units, per_minute) = (figure(devices), figure(limit.units), figure(limit.per_minute));
-        let takes = duration(limit.takes_ms);
-        let own = format!(
-            "{count} devices × {READS} (enrollment read, keys read, arrival read) + 1 write for every \
+        let (count, units, per_minute) =
+            (format_count(devices), format_count(limit.units), format_count(limit.per_minute));
+        let duration = format_duration(limit.takes_ms);
+        let formula = format!(
+            "{count} devices × {READS_PER_DEVICE} (enrollment read, keys read, arrival read) + 1 write for every \
              {DPS_BULK_ENROLLMENTS_MAX} of them"
         );
         let raised = |hub: &Hub| match rates.quotas.hub_factor(hub) {
             1 => String::new(),
-            factor => format!(" × {} as raised", figure(factor)),
+            factor => format!(" × {} as raised", format_count(factor)),
         };
         let share = |no, quota: fn(&QuotaConfig, &Scope) -> u64| {
             let (percent, quota) =
                 topology.scope(no).map_or((0, 0), |scope| (scope.budget_percent, quota(rates.quotas, scope)));
             format!(
-                "{percent} % of {} a minute, Berth's share, = {per_minute} a minute: {takes}",
-                figure(quota)
+                "{percent} % of {} a minute, Berth's share, = {per_minute} a minute: {duration}",
+                format_count(quota)
             )
         };
         let hub = |no| topology.hub(no);
         match self {
             Self::Share(no) => {
-                vec![format!("{own} = {units} operations"), share(no, QuotaConfig::dps_operations)]
+                vec![format!("{formula} = {units} operations"), share(no, QuotaConfig::dps_operations)]
             }
             Self::Quota(_) => vec![
-                format!("{own} = {units} operations"),
-                format!("{per_minute} a minute for all callers: {takes}"),
+                format!("{formula} = {units} operations"),
+                format!("{per_minute} a minute for all callers: {duration}"),
             ],
             Self::Registrations(no) => vec![
                 format!("{count} devices register again = {units} registrations"),
                 share(no, QuotaConfig::dps_registrations),
             ],
             Self::Rate => {
-                vec![format!("{count} devices, of which {per_minute} are begun with a minute: {takes}")]
+                vec![format!("{count} devices at {per_minute} a minute: {duration}")]
             }
             Self::Arrivals(no) | Self::Departures(no) => {
-                let done = match self {
-                    Self::Arrivals(_) => "creates the identity of each here",
-                    _ => "deletes the identity of each here",
+                let action = match self {
+                    Self::Arrivals(_) => "creates",
+                    _ => "deletes",
                 };
                 let rate = hub(no).map(|hub| {
                     let (units, raised) = (units_of_hub(hub), raised(hub));
-                    let of_unit = figure(registry_of_unit(hub));
-                    format!("{}{units} {} × {of_unit}{raised} = ", tier(hub), singular("unit", units))
+                    let per_unit = format_count(registry_of_unit(hub));
+                    format!(
+                        "{}{units} {} × {per_unit}{raised} = ",
+                        describe_tier(hub),
+                        pluralize("unit", units)
+                    )
                 });
                 vec![
-                    format!("{count} devices, of which DPS {done} = {units} registry operations"),
-                    format!("{}{per_minute} a minute: {takes}", rate.unwrap_or_default()),
+                    format!("DPS {action} {count} identities on this hub = {units} registry operations"),
+                    format!("{}{per_minute} a minute: {duration}", rate.unwrap_or_default()),
                 ]
             }
             Self::Connections(no) => {
                 let rate = hub(no).map(|hub| {
                     let (units, raised) = (units_of_hub(hub), raised(hub));
-                    let unit = singular("unit", units);
+                    let unit = pluralize("unit", units);
                     format!(
                         "{}{units} {unit}: {}{raised} a second = ",
-                        tier(hub),
-                        figure(connections_of_hub(hub))
+                        describe_tier(hub),
+                        format_count(connections_of_hub(hub))
                     )
                 });
                 vec![
-                    format!("{count} devices connect here anew = {units} connections"),
-                    format!("{}{per_minute} a minute: {takes}", rate.unwrap_or_default()),
+                    format!("{count} devices connect to this hub = {units} connections"),
+                    format!("{}{per_minute} a minute: {duration}", rate.unwrap_or_default()),
                 ]
             }
         }
     }
 }
 
-/// The tier that a hub is reckoned by.
-fn tier(hub: &Hub) -> String {
+fn describe_tier(hub: &Hub) -> String {
     match hub.tier {
-        Tier::Unknown => "tier not told, the smallest is assumed, ".to_owned(),
+        Tier::Unknown => "tier not set, the smallest is assumed, ".to_owned(),
         tier => format!("tier {tier}, "),
     }
 }
 
-/// What moves between stamps change of their monthly cost, by currency.
+/// Returns the change in monthly cost, by currency.
 pub(super) fn costs(topology: &Topology, pairs: &BTreeMap<(HubNo, HubNo), u64>) -> Vec<CostChange> {
     let cost = |hub| topology.hub(hub).and_then(|hub| topology.stamp(hub.stamp)).map(|stamp| &stamp.cost);
     let mut changes: BTreeMap<&str, i128> = BTreeMap::new();
@@ -254,8 +251,11 @@ pub(super) fn costs(topology: &Topology, pairs: &BTreeMap<(HubNo, HubNo), u64>) 
             *changes.entry(&cost.currency).or_default() += sign * micros;
         }
     }
-    let most = |micros: i128| i64::try_from(micros).unwrap_or(if micros < 0 { i64::MIN } else { i64::MAX });
-    let change =
-        |(currency, micros): (&str, i128)| CostChange { currency: currency.to_owned(), micros: most(micros) };
+    let saturate =
+        |micros: i128| i64::try_from(micros).unwrap_or(if micros < 0 { i64::MIN } else { i64::MAX });
+    let change = |(currency, micros): (&str, i128)| CostChange {
+        currency: currency.to_owned(),
+        micros: saturate(micros),
+    };
     changes.into_iter().map(change).collect()
 }

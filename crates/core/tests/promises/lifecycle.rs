@@ -1,0 +1,701 @@
+//! Scenarios for starting, evacuating and rolling back migrations.
+
+use berth_core::migration::{
+    AbortRule, Breach, HISTORY_MAX, MemberOutcome, Members, Migration, MigrationSpec, Mode, Next, Phase,
+    Population, Ramp, SHARE_PARTS, Selector, THINKING_SECONDS, Target, WaveSize, digest_of, next,
+};
+use berth_core::reconcile::{Case, DriftClass, RegistrationSeen, Verdict, Why, judge};
+use berth_core::{
+    Assign, ChunkNo, Command, DeviceId, EvidenceSource, Expect, HubName, HubPatch, MemberEvent, MemberNotes,
+    MigrationNo, MigrationStep, ObjectPatch, Origin, PlaceState, Precondition, Rejection, ScopePatch,
+    StageChunk, StampPatch, Timestamp, TopologyEdit, Verb, View, WaveNo,
+};
+
+use crate::intentions::inhabitants;
+use crate::strategies::{HUBS, NOW_FIRST, SCOPES, STAMPS, anonymous, small_world};
+use crate::support::{CheckedModel, StepResult};
+
+const START: Verb = Verb::Start { accepts_no_lever: false };
+const START_ANYWAY: Verb = Verb::Start { accepts_no_lever: true };
+
+/// A small directory. Migration 1 normally moves devices from hub 0 to hub 2, which no scope links.
+struct TestBed {
+    checked: CheckedModel,
+    now: Timestamp,
+}
+
+fn hub(index: usize) -> HubName {
+    HUBS[index].parse().unwrap()
+}
+
+fn device(name: &str) -> DeviceId {
+    name.parse().unwrap()
+}
+
+impl TestBed {
+    fn new() -> Self {
+        let mut bed = Self { checked: CheckedModel::new(1_000), now: NOW_FIRST };
+        for command in [Command::Topology(small_world()), inhabitants()] {
+            bed.propose(command).unwrap();
+        }
+        bed
+    }
+
+    fn propose(&mut self, command: Command) -> Result<(), Rejection> {
+        self.now.0 += 1_000;
+        match self.checked.step(&anonymous(command), self.now) {
+            StepResult::Accepted(_) => Ok(()),
+            StepResult::Rejected(rejection) => Err(rejection),
+            StepResult::Repeated(_) => unreachable!("the proposal has no request ID"),
+        }
+    }
+
+    fn assign(&mut self, name: &str, index: usize, scope: Option<&str>) {
+        self.try_assign(name, index, scope).unwrap();
+    }
+
+    fn try_assign(&mut self, name: &str, index: usize, scope: Option<&str>) -> Result<(), Rejection> {
+        let assign = Assign {
+            device: device(name),
+            hub: Some(hub(index)),
+            status: None,
+            labels: None,
+            scope: scope.map(|scope| scope.parse().unwrap()),
+            registration: None,
+            precondition: Precondition::None,
+            origin: Origin::Imported,
+            evidence: EvidenceSource::Operator,
+        };
+        self.propose(Command::Assign(assign))
+    }
+
+    /// Applies an action to migration 1.
+    fn act(&mut self, verb: Verb) -> Result<(), Rejection> {
+        let step = MigrationStep { migration: MigrationNo(1), expected: None, verb };
+        self.propose(Command::Migration(step))
+    }
+
+    /// Creates and stages a single-wave migration of these devices.
+    fn stage(&mut self, mode: Mode, ramp: Ramp, devices: &[&str], scope: Option<&str>) {
+        let members: Vec<_> = devices.iter().map(|name| (*name, 0)).collect();
+        self.stage_with_spec(spec(mode, ramp), &members, scope);
+    }
+
+    /// Creates a migration, assigns each `(device, wave)` to hub 0, stages them and seals.
+    fn stage_with_spec(&mut self, spec: MigrationSpec, members: &[(&str, u16)], scope: Option<&str>) {
+        self.propose(Command::CreateMigration(Box::new(spec))).unwrap();
+        for (name, _) in members {
+            self.assign(name, 0, scope);
+        }
+        let members = members.iter().map(|(name, wave)| (device(name), WaveNo(*wave))).collect();
+        let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(2), members };
+        self.act(Verb::Stage(chunk)).unwrap();
+        self.act(Verb::Seal).unwrap();
+    }
+
+    /// Applies an action to migration 2.
+    fn act_on_second(&mut self, verb: Verb) -> Result<(), Rejection> {
+        let step = MigrationStep { migration: MigrationNo(2), expected: None, verb };
+        self.propose(Command::Migration(step))
+    }
+
+    fn set_state(&mut self, index: usize, state: PlaceState) {
+        let patch = HubPatch { state: Some(state), ..HubPatch::of(hub(index)) };
+        let patches = vec![(Expect::Any, ObjectPatch::Hub(patch))];
+        self.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
+    }
+
+    /// Records an event for members at their current epochs.
+    fn record(&mut self, event: MemberEvent, devices: &[&str]) {
+        let epoch = |name: &&str| self.checked.model.device(&device(name)).unwrap().epoch;
+        let members = devices.iter().map(|name| (device(name), epoch(name))).collect();
+        let update = MemberNotes { event, evidence: EvidenceSource::Dps, members };
+        self.act(Verb::Note(update)).unwrap();
+    }
+
+    fn migration(&self) -> &Migration {
+        self.checked.model.migrations.get(MigrationNo(1)).unwrap()
+    }
+
+    fn next(&self) -> Next {
+        next(self.migration(), self.now)
+    }
+}
+
+/// A migration of listed devices to hub 2.
+fn spec(mode: Mode, ramp: Ramp) -> MigrationSpec {
+    MigrationSpec {
+        name: "some".to_owned(),
+        mode,
+        population: Population::Listed,
+        target: Target::Hub(hub(2)),
+        waves: vec![WaveSize::Rest],
+        routes: Vec::new(),
+        traffic: Vec::new(),
+        cordons_source: false,
+        overcommits: true,
+        is_automatic: false,
+        ramp,
+        planned: None,
+    }
+}
+
+#[test]
+fn start_with_no_lever_requires_acceptance() {
+    let mut bed = TestBed::new();
+    bed.stage(Mode::CutOver, Ramp::default(), &["d1", "d2"], Some(SCOPES[0]));
+    let rejection = bed.act(START);
+    assert_eq!(rejection, Err(Rejection::NoLever { migration: MigrationNo(1), members: 2 }));
+    bed.act(Verb::Start { accepts_no_lever: true }).unwrap();
+
+    // A device without a scope needs no enrollment update in a cut-over, but does in a handover.
+    let mut bed = TestBed::new();
+    bed.stage(Mode::CutOver, Ramp::default(), &["d1", "d2"], None);
+    bed.act(START).unwrap();
+    for scope in [None, Some(SCOPES[0])] {
+        let mut bed = TestBed::new();
+        bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], scope);
+        let rejection = bed.act(START);
+        assert_eq!(rejection, Err(Rejection::NoLever { migration: MigrationNo(1), members: 2 }));
+        bed.act(START_ANYWAY).unwrap();
+    }
+}
+
+#[test]
+fn wave_to_vacated_target_is_rejected() {
+    for state in [PlaceState::Draining, PlaceState::Offline] {
+        let mut bed = TestBed::new();
+        bed.stage(Mode::CutOver, Ramp::default(), &["d1"], None);
+        bed.set_state(2, state);
+        let rejection = bed.act(START);
+        assert!(
+            matches!(rejection, Err(Rejection::Closed { state: actual, .. }) if actual == state),
+            "{rejection:?}"
+        );
+        // A blocked migration can be paused until an operator acts.
+        bed.act(Verb::Pause).unwrap();
+        bed.set_state(2, PlaceState::Cordoned);
+        bed.act(Verb::Resume).unwrap();
+        bed.act(START).expect("a cordon does not block reserved capacity");
+    }
+}
+
+#[test]
+fn resume_resets_failure_count() {
+    let quarter = SHARE_PARTS / 4;
+    let rule = AbortRule { failed_parts: Some(quarter), late: None, rolls_back: false };
+    let mut bed = TestBed::new();
+    let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
+    bed.stage(Mode::Handover, ramp, &["d1", "d2", "d3"], None);
+    bed.act(START_ANYWAY).unwrap();
+    assert!(!matches!(bed.next(), Next::Abort(..)));
+    bed.assign("d1", 1, None);
+    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "one of three is more than a quarter");
+    bed.act(Verb::Pause).unwrap();
+    bed.act(Verb::Resume).unwrap();
+    assert!(!matches!(bed.next(), Next::Abort(..)), "earlier failures must not count");
+    bed.assign("d2", 1, None);
+    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "a member failed after the resume");
+}
+
+#[test]
+fn only_failures_in_released_waves_count() {
+    let rule = AbortRule { failed_parts: Some(SHARE_PARTS / 2), late: None, rolls_back: false };
+    let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
+    let mut bed = TestBed::new();
+    let canary =
+        MigrationSpec { waves: vec![WaveSize::Devices(1), WaveSize::Rest], ..spec(Mode::Handover, ramp) };
+    bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1), ("d3", 1)], None);
+    // Change one member before the start, and one in an unreleased wave.
+    bed.assign("d2", 3, None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.assign("d3", 3, None);
+    assert!(!matches!(bed.next(), Next::Abort(..)), "wave 0 has no failures");
+    bed.assign("d1", 3, None);
+    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "all of wave 0 has failed");
+    assert!(!bed.migration().is_ready_for_next_wave(), "no member has arrived");
+    bed.act(Verb::Pause).unwrap();
+    bed.act(Verb::Resume).unwrap();
+    assert!(bed.migration().is_ready_for_next_wave(), "the resume accepts the failure");
+}
+
+#[test]
+fn cut_over_waits_for_settling_and_rollback_window() {
+    let mut bed = TestBed::new();
+    let canary = MigrationSpec {
+        waves: vec![WaveSize::Devices(1), WaveSize::Rest],
+        is_automatic: true,
+        ..spec(Mode::CutOver, Ramp::default())
+    };
+    bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1)], None);
+    bed.act(START).unwrap();
+    assert_eq!(bed.next(), Next::Settle, "wave 0 has not settled");
+    bed.record(MemberEvent::Agreed, &["d1"]);
+    assert_eq!(bed.next(), Next::Do(Verb::Release(WaveNo(1))));
+    bed.act(Verb::Release(WaveNo(1))).unwrap();
+    bed.act(Verb::Settle).unwrap();
+    bed.record(MemberEvent::Agreed, &["d2"]);
+    assert_eq!(bed.next(), Next::Wait, "the rollback window is open");
+    bed.now.0 += THINKING_SECONDS * 1_000;
+    assert_eq!(bed.next(), Next::Do(Verb::Complete { stragglers_max: 0 }));
+}
+
+#[test]
+fn immediate_rollback_ignores_late_arrivals() {
+    let mut bed = TestBed::new();
+    bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.record(MemberEvent::Arrived, &["d1"]);
+    bed.act(Verb::RollBack { at_once: true }).unwrap();
+    assert_eq!(bed.next(), Next::ReturnAtOnce);
+    bed.record(MemberEvent::Returned, &["d1"]);
+    // A DPS query that was in flight completes after the rollback.
+    bed.record(MemberEvent::Arrived, &["d1", "d2"]);
+    let finalize = Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false };
+    assert_eq!(bed.next(), Next::Do(finalize.clone()), "all members have returned");
+    bed.act(finalize).unwrap();
+}
+
+#[test]
+fn empty_source_is_cordoned_and_completes() {
+    let mut bed = TestBed::new();
+    bed.assign("d2", 0, None);
+    bed.assign("d6.", 2, None);
+    let selector = Selector { hub: Some(hub(3)), ..Selector::default() };
+    let evacuation = MigrationSpec {
+        population: Population::Selected(selector),
+        cordons_source: true,
+        is_automatic: true,
+        ..spec(Mode::CutOver, Ramp::default())
+    };
+    bed.propose(Command::CreateMigration(Box::new(evacuation))).unwrap();
+    let topology = &bed.checked.model.topology;
+    assert_eq!(topology.hub_named(&hub(3)).unwrap().state, PlaceState::Cordoned);
+    assert_eq!(bed.migration().head.phase, Phase::Completed);
+    let last = bed.migration().history.values().last().unwrap();
+    assert!(last.reason.contains("no device on `h3.example.net`"), "{}", last.reason);
+}
+
+fn evacuation(source: usize, target: usize) -> MigrationSpec {
+    let selector = Selector { hub: Some(hub(source)), ..Selector::default() };
+    MigrationSpec {
+        population: Population::Selected(selector),
+        target: Target::Hub(hub(target)),
+        cordons_source: true,
+        is_automatic: true,
+        overcommits: false,
+        ..spec(Mode::CutOver, Ramp::default())
+    }
+}
+
+/// Builds the action that stages chunk 0.
+fn stage((source, target): (usize, usize), names: &[&str]) -> Verb {
+    let members = names.iter().map(|name| (device(name), WaveNo(0))).collect();
+    Verb::Stage(StageChunk { chunk: ChunkNo(0), source: hub(source), target: hub(target), members })
+}
+
+#[test]
+fn evacuation_takes_over_members() {
+    let rule = AbortRule { failed_parts: Some(0), late: None, rolls_back: true };
+    let mut bed = TestBed::new();
+    let handover = MigrationSpec {
+        overcommits: false,
+        ..spec(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() })
+    };
+    bed.stage_with_spec(handover, &[("d1", 0), ("d2", 0), ("d3", 0)], None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.record(MemberEvent::Told, &["d1", "d2"]);
+    bed.record(MemberEvent::Arrived, &["d1"]);
+    let target = bed.checked.model.topology.hub_named(&hub(2)).unwrap().no;
+    let seats = bed.checked.model.hub_seats(target);
+
+    bed.propose(Command::CreateMigration(Box::new(evacuation(0, 2)))).unwrap();
+    // Leave no capacity except the existing reservations.
+    let patch = HubPatch { capacity_hard: Some(Some(seats.taken())), ..HubPatch::of(hub(2)) };
+    let patches = vec![(Expect::Any, ObjectPatch::Hub(patch))];
+    bed.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
+    bed.act_on_second(stage((0, 2), &["d2", "d3"])).unwrap();
+    assert_eq!(bed.checked.model.hub_seats(target), seats, "the reservations must be reused");
+    let first = bed.migration();
+    assert_eq!((first.tally().all(), first.head.outcomes.of(MemberOutcome::ChangedElsewhere)), (1, 2));
+    assert!(!matches!(bed.next(), Next::Abort(..)), "a takeover must not trigger the abort rule");
+    let member = bed.checked.model.device(&device("d2")).and_then(|row| row.member).unwrap();
+    assert!(member.migration == MigrationNo(2) && member.is_told, "the member must stay instructed");
+
+    // Only a newer evacuation can take the member.
+    let migrations = &bed.checked.model.migrations;
+    assert!(!migrations.gives_up(&member, MigrationNo(1)) && !migrations.gives_up(&member, MigrationNo(2)));
+}
+
+/// The evacuation must restore the enrollments that the first migration updated, even if it never starts.
+#[test]
+fn cancel_with_instructed_members_rolls_back() {
+    let mut bed = TestBed::new();
+    bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.record(MemberEvent::Told, &["d1"]);
+    bed.propose(Command::CreateMigration(Box::new(evacuation(0, 2)))).unwrap();
+    bed.act_on_second(stage((0, 2), &["d1", "d2"])).unwrap();
+    bed.act_on_second(Verb::Cancel).unwrap();
+    let phase =
+        |bed: &TestBed| bed.checked.model.migrations.get(MigrationNo(2)).map(|actual| actual.head.phase);
+    assert_eq!(phase(&bed), Some(Phase::RollingBack));
+    let finalize = || Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false };
+    let rejection = bed.act_on_second(finalize()).expect_err("one member is still instructed");
+    assert!(matches!(rejection, Rejection::NotReturned { members: 1, .. }), "{rejection:?}");
+    let epoch = bed.checked.model.device(&device("d1")).unwrap().epoch;
+    let members = vec![(device("d1"), epoch)];
+    let update = MemberNotes { event: MemberEvent::Untold, evidence: EvidenceSource::Dps, members };
+    for verb in [Verb::Note(update), finalize(), Verb::Finish] {
+        bed.act_on_second(verb).unwrap();
+    }
+    assert_eq!(phase(&bed), Some(Phase::RolledBack));
+    let outcomes = bed.checked.model.migrations.get(MigrationNo(2)).unwrap().head.outcomes;
+    assert_eq!(outcomes.of(MemberOutcome::RolledBack), 2);
+}
+
+#[test]
+fn ended_evacuation_does_not_block_later_migration() {
+    let mut bed = TestBed::new();
+    bed.assign("d2", 0, None);
+    bed.assign("d6.", 2, None);
+    bed.propose(Command::CreateMigration(Box::new(evacuation(3, 2)))).unwrap();
+    assert_eq!(bed.migration().head.phase, Phase::Completed, "the source is empty");
+    bed.set_state(3, PlaceState::Active);
+    let back = MigrationSpec { target: Target::Hub(hub(3)), ..spec(Mode::Handover, Ramp::default()) };
+    bed.propose(Command::CreateMigration(Box::new(back))).unwrap();
+    bed.assign("d1", 0, None);
+    bed.act_on_second(stage((0, 3), &["d1"])).unwrap();
+    bed.act_on_second(Verb::Seal).unwrap();
+    bed.set_state(3, PlaceState::Cordoned);
+    bed.act_on_second(START_ANYWAY).expect("a cordon does not block reserved capacity");
+    let model = &bed.checked.model;
+    let second = model.migrations.get(MigrationNo(2)).unwrap();
+    assert!(model.migrations.dead_end(&model.topology, second).is_none());
+}
+
+/// The enrollment of an unsettled cut-over member may still point at its original hub.
+#[test]
+fn takeover_marks_unsettled_member_as_instructed() {
+    let mut bed = TestBed::new();
+    let scope_patch = ScopePatch {
+        service_host: Some("dps.example".to_owned()),
+        linked_hubs: Some(vec![hub(0), hub(2)]),
+        ..ScopePatch::of(SCOPES[0].parse().unwrap())
+    };
+    let patches = vec![(Expect::Any, ObjectPatch::Scope(scope_patch))];
+    bed.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
+    bed.stage(Mode::CutOver, Ramp::default(), &["d1", "d2"], Some(SCOPES[0]));
+    bed.act(START).unwrap();
+    bed.record(MemberEvent::Agreed, &["d1"]);
+    bed.assign("d3", 2, None);
+    bed.propose(Command::CreateMigration(Box::new(evacuation(2, 3)))).unwrap();
+    bed.act_on_second(stage((2, 3), &["d1", "d2", "d3"])).unwrap();
+    let is_instructed =
+        |name| bed.checked.model.device(&device(name)).and_then(|row| row.member).unwrap().is_told;
+    assert_eq!(["d1", "d2", "d3"].map(is_instructed), [false, true, false]);
+}
+
+#[test]
+fn wave_release_records_actor_and_reason() {
+    let mut bed = TestBed::new();
+    let waves = vec![WaveSize::Devices(1), WaveSize::Rest];
+    let canary = MigrationSpec { waves, ..spec(Mode::Handover, Ramp::default()) };
+    bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1)], None);
+    bed.act(START_ANYWAY).unwrap();
+    let step = MigrationStep { migration: MigrationNo(1), expected: None, verb: Verb::Release(WaveNo(1)) };
+    let mut proposal = anonymous(Command::Migration(step));
+    (proposal.actor, proposal.reason) = ("operator".to_owned(), "canary is healthy".to_owned());
+    assert!(matches!(bed.checked.step(&proposal, bed.now), StepResult::Accepted(_)));
+    let last = bed.migration().history.values().last().unwrap();
+    assert_eq!((last.phase, last.actor.as_str()), (Phase::Moving, "operator"));
+    assert_eq!(last.reason, "wave 1 begins: canary is healthy");
+}
+
+#[test]
+fn seal_requires_planned_members() {
+    let members = |names: &[&str]| Members {
+        members: names.len() as u64,
+        digest: names.iter().fold(0, |sum, name| digest_of(&device(name)).wrapping_add(sum)),
+    };
+    for (planned, is_sealed) in [
+        (members(&["d2", "d1"]), true),
+        (members(&["d1", "d3"]), false),
+        (members(&["d1"]), false),
+        (Members { members: 1, ..members(&["d1", "d2"]) }, false),
+    ] {
+        let mut bed = TestBed::new();
+        let listed = MigrationSpec { planned: Some(planned), ..spec(Mode::CutOver, Ramp::default()) };
+        bed.propose(Command::CreateMigration(Box::new(listed))).unwrap();
+        for (chunk, name) in ["d1", "d2"].into_iter().enumerate() {
+            bed.assign(name, 0, None);
+            let chunk = ChunkNo(u32::try_from(chunk).unwrap());
+            let members = vec![(device(name), WaveNo(0))];
+            bed.act(Verb::Stage(StageChunk { chunk, source: hub(0), target: hub(2), members })).unwrap();
+        }
+        let sealed = bed.act(Verb::Seal);
+        assert_eq!(sealed.is_ok(), is_sealed, "{planned:?}: {sealed:?}");
+        assert!(is_sealed || sealed.unwrap_err().to_string().contains("was planned for"));
+    }
+}
+
+#[test]
+fn member_is_late_only_after_time_limit() {
+    let rule = AbortRule { failed_parts: None, late: Some((SHARE_PARTS / 2, 80)), rolls_back: false };
+    let mut bed = TestBed::new();
+    let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
+    bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2", "d3"], None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.now.0 += 200_000;
+    assert!(!matches!(bed.next(), Next::Abort(..)), "no member is instructed yet");
+    bed.record(MemberEvent::Told, &["d1"]);
+    bed.record(MemberEvent::Arrived, &["d1"]);
+    bed.now.0 += 60_000;
+    bed.record(MemberEvent::Told, &["d2", "d3"]);
+    bed.now.0 += 79_000;
+    assert!(!matches!(bed.next(), Next::Abort(..)), "instructed only 79 s ago");
+    bed.now.0 += 1_000;
+    let late = Breach::Late { members: 2, of: 3, seconds: 80 };
+    assert_eq!(bed.next(), Next::Abort(Verb::Pause, late), "d0 is not instructed");
+    bed.act(Verb::Pause).unwrap();
+    bed.act(Verb::Resume).unwrap();
+    assert!(!matches!(bed.next(), Next::Abort(..)), "a resume restarts the time limit");
+}
+
+#[test]
+fn settling_handover_can_be_paused() {
+    let rule = AbortRule { failed_parts: None, late: Some((0, 80)), rolls_back: false };
+    let ramp = Ramp { abort: Some(rule), ready_parts: SHARE_PARTS / 4, ..Ramp::default() };
+    let mut bed = TestBed::new();
+    bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2"], None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.record(MemberEvent::Told, &["d0", "d1"]);
+    bed.record(MemberEvent::Arrived, &["d0"]);
+    bed.act(Verb::Settle).unwrap();
+    bed.now.0 += 80_000;
+    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "d2 is not instructed yet");
+    bed.act(Verb::Pause).unwrap();
+    bed.act(Verb::Resume).unwrap();
+    assert_eq!(bed.next(), Next::Do(Verb::Settle));
+    bed.act(Verb::Settle).unwrap();
+    bed.record(MemberEvent::Told, &["d2"]);
+    bed.now.0 += 80_000;
+    assert_eq!(bed.next(), Next::Wait, "a pause would have no effect");
+    bed.set_state(2, PlaceState::Draining);
+    let model = &bed.checked.model;
+    assert!(model.migrations.dead_end(&model.topology, bed.migration()).is_some());
+    bed.act(Verb::Pause).unwrap();
+    bed.act(Verb::Complete { stragglers_max: 2 }).expect("a paused handover can be completed");
+}
+
+#[test]
+fn useless_or_unsafe_abort_rule_is_rejected() {
+    let rule = |rolls_back| AbortRule { failed_parts: Some(500), late: None, rolls_back };
+    let ramp = |rolls_back| Ramp { abort: Some(rule(rolls_back)), ..Ramp::default() };
+    let waves = vec![WaveSize::Devices(1), WaveSize::Rest];
+    for (spec, problem) in [
+        (MigrationSpec { ramp: ramp(true), ..evacuation(0, 2) }, Some("may be lost")),
+        (spec(Mode::CutOver, ramp(false)), Some("has no effect")),
+        (spec(Mode::CutOver, ramp(true)), None),
+        (MigrationSpec { waves, ..spec(Mode::CutOver, ramp(false)) }, None),
+    ] {
+        let rejection = TestBed::new().propose(Command::CreateMigration(Box::new(spec))).err();
+        let message = rejection.map(|rejection| rejection.to_string());
+        assert_eq!(message.is_some(), problem.is_some(), "{message:?}");
+        assert!(problem.is_none_or(|problem| message.unwrap_or_default().contains(problem)), "{problem:?}");
+    }
+}
+
+#[test]
+fn handover_does_not_switch_route_to_vacated_target() {
+    let mut bed = TestBed::new();
+    let key = bed.checked.model.topology.routes().next().unwrap().key.clone();
+    let with_route = MigrationSpec { routes: vec![key], ..spec(Mode::Handover, Ramp::default()) };
+    bed.stage_with_spec(with_route, &[("d1", 0)], None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.set_state(2, PlaceState::Draining);
+    let complete = || Verb::Complete { stragglers_max: 1 };
+    assert!(matches!(bed.act(complete()), Err(Rejection::Closed { .. })));
+    bed.set_state(2, PlaceState::Active);
+    bed.act(complete()).unwrap();
+}
+
+#[test]
+fn uninstructed_members_do_not_hide_late_member() {
+    let rule = AbortRule { failed_parts: None, late: Some((0, 80)), rolls_back: false };
+    let mut bed = TestBed::new();
+    bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.record(MemberEvent::Told, &["d1"]);
+    bed.now.0 += 80_000;
+    bed.record(MemberEvent::Told, &["d2", "d3"]);
+    bed.record(MemberEvent::Untold, &["d2", "d3"]);
+    assert_eq!(
+        bed.next(),
+        Next::Abort(Verb::Pause, Breach::Late { members: 1, of: 1, seconds: 80 }),
+        "d2 and d3 are no longer instructed"
+    );
+}
+
+#[test]
+fn cut_over_aborts_on_unconfirmed_members() {
+    let rule = AbortRule { failed_parts: None, late: Some((SHARE_PARTS / 2, 80)), rolls_back: true };
+    let mut bed = TestBed::new();
+    bed.stage(Mode::CutOver, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.record(MemberEvent::Told, &["d1", "d2", "d3"]);
+    bed.now.0 += 79_000;
+    assert!(!matches!(bed.next(), Next::Abort(..)), "instructed only 79 s ago");
+    bed.now.0 += 1_000;
+    let late = Breach::Late { members: 3, of: 3, seconds: 80 };
+    assert_eq!(bed.next(), Next::Abort(Verb::RollBack { at_once: false }, late));
+    bed.record(MemberEvent::Agreed, &["d1", "d2"]);
+    assert!(!matches!(bed.next(), Next::Abort(..)), "one of three is less than half");
+}
+
+#[test]
+fn remarks_do_not_evict_resume_time() {
+    let rule = AbortRule { failed_parts: None, late: Some((0, 3_600)), rolls_back: true };
+    let mut bed = TestBed::new();
+    bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.record(MemberEvent::Told, &["d1"]);
+    let instructed_at = bed.now;
+    let remark = |bed: &mut TestBed| bed.act(Verb::Remark).unwrap();
+    // Fill the pinned history entries, so that the resume could be evicted.
+    (0..10).for_each(|_| remark(&mut bed));
+    bed.now = Timestamp(instructed_at.0 + 3_000_000);
+    bed.act(Verb::Pause).unwrap();
+    bed.act(Verb::Resume).unwrap();
+    let resumed = bed.now;
+    (0..70).for_each(|_| remark(&mut bed));
+    let history = &bed.migration().history;
+    assert_eq!(history.len(), HISTORY_MAX);
+    assert!(history.values().any(|change| change.phase == Phase::Paused), "remarks must be evicted first");
+    bed.now = Timestamp(instructed_at.0 + 3_700_000);
+    assert!(!matches!(bed.next(), Next::Abort(..)), "resumed only 700 s ago");
+    bed.now = Timestamp(resumed.0 + 3_700_000);
+    assert!(matches!(bed.next(), Next::Abort(..)));
+}
+
+#[test]
+fn remark_does_not_restart_time_limit() {
+    let rule = AbortRule { failed_parts: None, late: Some((0, 10)), rolls_back: false };
+    let mut bed = TestBed::new();
+    bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
+    assert!(bed.act(Verb::Remark).is_err(), "the migration has not started");
+    bed.act(START_ANYWAY).unwrap();
+    bed.record(MemberEvent::Told, &["d1"]);
+    let instructed_at = bed.now;
+    bed.act(Verb::Remark).unwrap();
+    let history: Vec<Phase> = bed.migration().history.values().map(|change| change.phase).collect();
+    assert_eq!(history[history.len() - 2..], [Phase::Moving, Phase::Moving]);
+    bed.now = Timestamp(instructed_at.0 + 9_000);
+    assert!(!matches!(bed.next(), Next::Abort(..)));
+    bed.now = Timestamp(instructed_at.0 + 10_000);
+    assert!(matches!(bed.next(), Next::Abort(..)), "the remark must not delay the abort");
+}
+
+#[test]
+fn source_capacity_stays_reserved_for_rollback() {
+    let mut bed = TestBed::new();
+    let members = ["r-1", "r-2", "r-3"];
+    let spec = MigrationSpec { overcommits: false, ..spec(Mode::CutOver, Ramp::default()) };
+    // Allow the three members and two more devices.
+    let seats = |bed: &TestBed| {
+        let no = bed.checked.model.topology.hub_named(&hub(0)).unwrap().no;
+        bed.checked.model.hub_seats(no)
+    };
+    let hard = seats(&bed).taken() + 5;
+    let patch = |hard| HubPatch {
+        capacity_hard: Some(Some(hard)),
+        capacity_soft: Some(None),
+        ..HubPatch::of(hub(0))
+    };
+    let stamp = StampPatch { capacity_hard: Some(None), ..StampPatch::of(STAMPS[0].parse().unwrap()) };
+    let patches =
+        vec![(Expect::Any, ObjectPatch::Hub(patch(hard))), (Expect::Any, ObjectPatch::Stamp(stamp))];
+    bed.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
+    bed.stage_with_spec(spec, &members.map(|name| (name, 0)), None);
+    bed.act(START_ANYWAY).unwrap();
+    bed.try_assign("n-1", 0, None).unwrap();
+    bed.try_assign("n-2", 0, None).unwrap();
+    assert!(matches!(bed.try_assign("n-3", 0, None), Err(Rejection::Full { reserved: 3, .. })));
+    bed.act(Verb::RollBack { at_once: false }).unwrap();
+    let now = seats(&bed);
+    assert_eq!((now.devices, now.reserved), (hard, 0));
+    let source = bed.checked.model.topology.hub_named(&hub(0)).map(|hub| hub.no);
+    for name in members {
+        assert_eq!(bed.checked.model.device(&device(name)).unwrap().hub, source, "{name}");
+    }
+}
+
+#[test]
+fn member_event_with_stale_epoch_is_ignored() {
+    let mut bed = TestBed::new();
+    bed.stage(Mode::Handover, Ramp::default(), &["d0"], None);
+    let row = |bed: &TestBed| bed.checked.model.device(&device("d0")).unwrap();
+    let before = row(&bed).epoch;
+    bed.act(START_ANYWAY).unwrap();
+    bed.record(MemberEvent::Arrived, &["d0"]);
+    bed.act(Verb::RollBack { at_once: false }).unwrap();
+    let arrived = row(&bed);
+    let members = vec![(device("d0"), before)];
+    let update = MemberNotes { event: MemberEvent::Returned, evidence: EvidenceSource::Dps, members };
+    // Rejecting the command and skipping the member are both correct.
+    let _ = bed.act(Verb::Note(update));
+    assert_eq!(row(&bed).hub, arrived.hub, "a stale event moved the device");
+}
+
+/// The device registers at the target just before the rollback, and the leader never sees it arrive.
+#[test]
+fn report_does_not_undo_immediate_rollback() {
+    let mut bed = TestBed::new();
+    let spec = MigrationSpec { target: Target::Hub(hub(1)), ..spec(Mode::Handover, Ramp::default()) };
+    bed.propose(Command::CreateMigration(Box::new(spec))).unwrap();
+    let patch = ScopePatch {
+        linked_hubs: Some([hub(0), hub(1)].into()),
+        ..ScopePatch::of(SCOPES[0].parse().unwrap())
+    };
+    let patches = vec![(Expect::Any, ObjectPatch::Scope(patch))];
+    bed.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
+    let device = device("imported");
+    let import = Assign {
+        device: device.clone(),
+        hub: Some(hub(0)),
+        status: None,
+        labels: None,
+        scope: Some(SCOPES[0].parse().unwrap()),
+        registration: None,
+        precondition: Precondition::None,
+        origin: Origin::Imported,
+        evidence: EvidenceSource::Import,
+    };
+    bed.propose(Command::Assign(import)).unwrap();
+    let members = vec![(device.clone(), WaveNo(0))];
+    let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(1), members };
+    for verb in [Verb::Stage(chunk), Verb::Seal, START_ANYWAY] {
+        bed.act(verb).unwrap();
+    }
+    bed.record(MemberEvent::Told, &["imported"]);
+    let registration =
+        RegistrationSeen::Assigned { hub: hub(1), device: device.clone(), updated: Some(bed.now) };
+    bed.act(Verb::RollBack { at_once: true }).unwrap();
+    bed.record(MemberEvent::Untold, &["imported"]);
+    bed.act(Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false }).unwrap();
+    bed.act(Verb::Finish).unwrap();
+
+    let (topology, mapping) = (&bed.checked.model.topology, bed.checked.model.device(&device).unwrap());
+    let case = Case {
+        scope: topology.scope(mapping.scope.unwrap()).unwrap(),
+        device: &device,
+        mapping: Some(&mapping),
+        way: None,
+        registration: &registration,
+        identity: None,
+        why: Why::Report,
+        now: bed.now,
+    };
+    let verdict = judge(topology, &case);
+    assert!(matches!(&verdict, Verdict::Drift(drift) if drift.class == DriftClass::Pending), "{verdict:?}");
+}
