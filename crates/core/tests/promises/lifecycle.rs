@@ -1,8 +1,10 @@
 //! Scenarios for starting, evacuating and rolling back migrations.
 
+mod abort_rules;
+
 use berth_core::migration::{
-    AbortRule, Breach, HISTORY_MAX, MemberOutcome, Members, Migration, MigrationSpec, Mode, Next, Phase,
-    Population, Ramp, SHARE_PARTS, Selector, THINKING_SECONDS, Target, WaveSize, digest_of, next,
+    AbortRule, MemberOutcome, Members, Migration, MigrationSpec, Mode, Next, Phase, Population, Ramp,
+    Selector, THINKING_SECONDS, Target, WaveSize, digest_of, next,
 };
 use berth_core::reconcile::{Case, DriftClass, RegistrationSeen, Verdict, Why, judge};
 use berth_core::{
@@ -178,45 +180,6 @@ fn wave_to_vacated_target_is_rejected() {
         bed.act(Verb::Resume).unwrap();
         bed.act(START).expect("a cordon does not block reserved capacity");
     }
-}
-
-#[test]
-fn resume_resets_failure_count() {
-    let quarter = SHARE_PARTS / 4;
-    let rule = AbortRule { failed_parts: Some(quarter), late: None, rolls_back: false };
-    let mut bed = TestBed::new();
-    let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
-    bed.stage(Mode::Handover, ramp, &["d1", "d2", "d3"], None);
-    bed.act(START_ANYWAY).unwrap();
-    assert!(!matches!(bed.next(), Next::Abort(..)));
-    bed.assign("d1", 1, None);
-    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "one of three is more than a quarter");
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
-    assert!(!matches!(bed.next(), Next::Abort(..)), "earlier failures must not count");
-    bed.assign("d2", 1, None);
-    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "a member failed after the resume");
-}
-
-#[test]
-fn only_failures_in_released_waves_count() {
-    let rule = AbortRule { failed_parts: Some(SHARE_PARTS / 2), late: None, rolls_back: false };
-    let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
-    let mut bed = TestBed::new();
-    let canary =
-        MigrationSpec { waves: vec![WaveSize::Devices(1), WaveSize::Rest], ..spec(Mode::Handover, ramp) };
-    bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1), ("d3", 1)], None);
-    // Change one member before the start, and one in an unreleased wave.
-    bed.assign("d2", 3, None);
-    bed.act(START_ANYWAY).unwrap();
-    bed.assign("d3", 3, None);
-    assert!(!matches!(bed.next(), Next::Abort(..)), "wave 0 has no failures");
-    bed.assign("d1", 3, None);
-    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "all of wave 0 has failed");
-    assert!(!bed.migration().is_ready_for_next_wave(), "no member has arrived");
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
-    assert!(bed.migration().is_ready_for_next_wave(), "the resume accepts the failure");
 }
 
 #[test]
@@ -440,73 +403,6 @@ fn seal_requires_planned_members() {
 }
 
 #[test]
-fn member_is_late_only_after_time_limit() {
-    let rule = AbortRule { failed_parts: None, late: Some((SHARE_PARTS / 2, 80)), rolls_back: false };
-    let mut bed = TestBed::new();
-    let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
-    bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2", "d3"], None);
-    bed.act(START_ANYWAY).unwrap();
-    bed.now.0 += 200_000;
-    assert!(!matches!(bed.next(), Next::Abort(..)), "no member is instructed yet");
-    bed.record(MemberEvent::Told, &["d1"]);
-    bed.record(MemberEvent::Arrived, &["d1"]);
-    bed.now.0 += 60_000;
-    bed.record(MemberEvent::Told, &["d2", "d3"]);
-    bed.now.0 += 79_000;
-    assert!(!matches!(bed.next(), Next::Abort(..)), "instructed only 79 s ago");
-    bed.now.0 += 1_000;
-    let late = Breach::Late { members: 2, of: 3, seconds: 80 };
-    assert_eq!(bed.next(), Next::Abort(Verb::Pause, late), "d0 is not instructed");
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
-    assert!(!matches!(bed.next(), Next::Abort(..)), "a resume restarts the time limit");
-}
-
-#[test]
-fn settling_handover_can_be_paused() {
-    let rule = AbortRule { failed_parts: None, late: Some((0, 80)), rolls_back: false };
-    let ramp = Ramp { abort: Some(rule), ready_parts: SHARE_PARTS / 4, ..Ramp::default() };
-    let mut bed = TestBed::new();
-    bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2"], None);
-    bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d0", "d1"]);
-    bed.record(MemberEvent::Arrived, &["d0"]);
-    bed.act(Verb::Settle).unwrap();
-    bed.now.0 += 80_000;
-    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "d2 is not instructed yet");
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
-    assert_eq!(bed.next(), Next::Do(Verb::Settle));
-    bed.act(Verb::Settle).unwrap();
-    bed.record(MemberEvent::Told, &["d2"]);
-    bed.now.0 += 80_000;
-    assert_eq!(bed.next(), Next::Wait, "a pause would have no effect");
-    bed.set_state(2, PlaceState::Draining);
-    let model = &bed.checked.model;
-    assert!(model.migrations.dead_end(&model.topology, bed.migration()).is_some());
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Complete { stragglers_max: 2 }).expect("a paused handover can be completed");
-}
-
-#[test]
-fn useless_or_unsafe_abort_rule_is_rejected() {
-    let rule = |rolls_back| AbortRule { failed_parts: Some(500), late: None, rolls_back };
-    let ramp = |rolls_back| Ramp { abort: Some(rule(rolls_back)), ..Ramp::default() };
-    let waves = vec![WaveSize::Devices(1), WaveSize::Rest];
-    for (spec, problem) in [
-        (MigrationSpec { ramp: ramp(true), ..evacuation(0, 2) }, Some("may be lost")),
-        (spec(Mode::CutOver, ramp(false)), Some("has no effect")),
-        (spec(Mode::CutOver, ramp(true)), None),
-        (MigrationSpec { waves, ..spec(Mode::CutOver, ramp(false)) }, None),
-    ] {
-        let rejection = TestBed::new().propose(Command::CreateMigration(Box::new(spec))).err();
-        let message = rejection.map(|rejection| rejection.to_string());
-        assert_eq!(message.is_some(), problem.is_some(), "{message:?}");
-        assert!(problem.is_none_or(|problem| message.unwrap_or_default().contains(problem)), "{problem:?}");
-    }
-}
-
-#[test]
 fn handover_does_not_switch_route_to_vacated_target() {
     let mut bed = TestBed::new();
     let key = bed.checked.model.topology.routes().next().unwrap().key.clone();
@@ -518,82 +414,6 @@ fn handover_does_not_switch_route_to_vacated_target() {
     assert!(matches!(bed.act(complete()), Err(Rejection::Closed { .. })));
     bed.set_state(2, PlaceState::Active);
     bed.act(complete()).unwrap();
-}
-
-#[test]
-fn uninstructed_members_do_not_hide_late_member() {
-    let rule = AbortRule { failed_parts: None, late: Some((0, 80)), rolls_back: false };
-    let mut bed = TestBed::new();
-    bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
-    bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1"]);
-    bed.now.0 += 80_000;
-    bed.record(MemberEvent::Told, &["d2", "d3"]);
-    bed.record(MemberEvent::Untold, &["d2", "d3"]);
-    assert_eq!(
-        bed.next(),
-        Next::Abort(Verb::Pause, Breach::Late { members: 1, of: 1, seconds: 80 }),
-        "d2 and d3 are no longer instructed"
-    );
-}
-
-#[test]
-fn cut_over_aborts_on_unconfirmed_members() {
-    let rule = AbortRule { failed_parts: None, late: Some((SHARE_PARTS / 2, 80)), rolls_back: true };
-    let mut bed = TestBed::new();
-    bed.stage(Mode::CutOver, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
-    bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1", "d2", "d3"]);
-    bed.now.0 += 79_000;
-    assert!(!matches!(bed.next(), Next::Abort(..)), "instructed only 79 s ago");
-    bed.now.0 += 1_000;
-    let late = Breach::Late { members: 3, of: 3, seconds: 80 };
-    assert_eq!(bed.next(), Next::Abort(Verb::RollBack { at_once: false }, late));
-    bed.record(MemberEvent::Agreed, &["d1", "d2"]);
-    assert!(!matches!(bed.next(), Next::Abort(..)), "one of three is less than half");
-}
-
-#[test]
-fn remarks_do_not_evict_resume_time() {
-    let rule = AbortRule { failed_parts: None, late: Some((0, 3_600)), rolls_back: true };
-    let mut bed = TestBed::new();
-    bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
-    bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1"]);
-    let instructed_at = bed.now;
-    let remark = |bed: &mut TestBed| bed.act(Verb::Remark).unwrap();
-    // Fill the pinned history entries, so that the resume could be evicted.
-    (0..10).for_each(|_| remark(&mut bed));
-    bed.now = Timestamp(instructed_at.0 + 3_000_000);
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
-    let resumed = bed.now;
-    (0..70).for_each(|_| remark(&mut bed));
-    let history = &bed.migration().history;
-    assert_eq!(history.len(), HISTORY_MAX);
-    assert!(history.values().any(|change| change.phase == Phase::Paused), "remarks must be evicted first");
-    bed.now = Timestamp(instructed_at.0 + 3_700_000);
-    assert!(!matches!(bed.next(), Next::Abort(..)), "resumed only 700 s ago");
-    bed.now = Timestamp(resumed.0 + 3_700_000);
-    assert!(matches!(bed.next(), Next::Abort(..)));
-}
-
-#[test]
-fn remark_does_not_restart_time_limit() {
-    let rule = AbortRule { failed_parts: None, late: Some((0, 10)), rolls_back: false };
-    let mut bed = TestBed::new();
-    bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
-    assert!(bed.act(Verb::Remark).is_err(), "the migration has not started");
-    bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1"]);
-    let instructed_at = bed.now;
-    bed.act(Verb::Remark).unwrap();
-    let history: Vec<Phase> = bed.migration().history.values().map(|change| change.phase).collect();
-    assert_eq!(history[history.len() - 2..], [Phase::Moving, Phase::Moving]);
-    bed.now = Timestamp(instructed_at.0 + 9_000);
-    assert!(!matches!(bed.next(), Next::Abort(..)));
-    bed.now = Timestamp(instructed_at.0 + 10_000);
-    assert!(matches!(bed.next(), Next::Abort(..)), "the remark must not delay the abort");
 }
 
 #[test]
