@@ -21,6 +21,7 @@ pub mod model;
 mod number;
 mod outcome;
 pub mod placement;
+pub mod plan;
 pub mod reconcile;
 mod topology;
 mod view;

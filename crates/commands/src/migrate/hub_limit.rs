@@ -2,7 +2,7 @@
 
 use berth_client::{Client, Error, v1};
 use berth_core::limits::HUB_DEVICES_MAX;
-use berth_core::migration::hub_limit_warning;
+use berth_core::plan::hub_limit_warning;
 
 use super::ids::Ids;
 use super::plan;

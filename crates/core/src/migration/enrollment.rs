@@ -4,7 +4,7 @@ use super::{Conflict, Mode};
 use crate::{DeviceId, HubNo, Mapping, ScopeNo, Topology};
 
 /// Returns the scope in which Berth can update the device's enrollment.
-pub(super) fn controlling_scope(
+pub(crate) fn controlling_scope(
     topology: &Topology,
     device: &DeviceId,
     mapping: &Mapping,

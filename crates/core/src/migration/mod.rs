@@ -5,27 +5,26 @@
 //! Each member's mapping refers to its wave. A cut-over increments the wave's flip counter, which moves any
 //! number of devices at one revision. [`crate::Mapping::effective`] applies the flips on read.
 
+mod conflict;
 mod enrollment;
 mod member;
 mod next;
-mod plan;
 mod ramp;
 mod spec;
 mod state;
 mod traffic;
 mod waves;
 
+pub use conflict::Conflict;
+pub(crate) use enrollment::controlling_scope;
 pub use enrollment::is_without_lever;
 pub use member::{Member, MemberOutcome, MemberPhase, Tally, Way};
 pub use next::{
     Next, Source, THINKING_SECONDS, check_seats, next, next_unless_aborted, no_other_hub, target_for,
 };
-pub use plan::{
-    Conflict, ConflictFound, CostChange, Drawn, Limit, LimitKind, LimitPlace, PLAN_ENROLLMENTS_MAX,
-    PLAN_LIMITS_MAX, PLAN_LISTED_MAX, PLAN_PAIRS_MAX, PLAN_PLACES_MAX, PLAN_SAMPLES_MAX, Pair, Plan,
-    PlannedSeats, PlannedTraffic, PlannedWave, Planner, Sample, hub_limit_warning,
-};
+pub(crate) use next::{capacity_error, target_among};
 pub use ramp::{AbortRule, Breach, LATE_SECONDS_MAX, NUDGE_BYTES_MAX, Nudge, READY_PARTS, Ramp, TOLD_MAX};
+pub(crate) use spec::mixed;
 pub use spec::{
     MIGRATION_NAME_BYTES_MAX, Members, MigrationSpec, Mode, Population, ROUTES_BYTES_MAX, ROUTES_MAX,
     SHARE_PARTS, Selector, Target, WAVES_MAX, WaveSize, digest_of, share,

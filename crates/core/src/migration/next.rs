@@ -204,7 +204,7 @@ fn inherited_reservations(view: &impl View, spec: &MigrationSpec, sources: &[&Hu
     inherited
 }
 
-pub(super) fn capacity_error(
+pub(crate) fn capacity_error(
     kind: ObjectKind,
     name: &str,
     needed: u64,
@@ -248,7 +248,7 @@ pub fn target_for(view: &impl View, spec: &MigrationSpec, source: Source) -> Opt
 
 /// Like [`choose_target`], but the caller supplies the usage.
 // RENAME target_among=choose_target_with
-pub(super) fn target_among(
+pub(crate) fn target_among(
     topology: &Topology,
     spec: &MigrationSpec,
     source: Source,

@@ -216,7 +216,7 @@ pub fn share(device: &DeviceId, salt: u64) -> u16 {
 }
 
 // RENAME mixed=stable_hash
-pub(super) fn mixed(device: &DeviceId, salt: u64) -> u64 {
+pub(crate) fn mixed(device: &DeviceId, salt: u64) -> u64 {
     // FNV-1a mixes the high bits of short strings poorly, so the MurmurHash3 finalizer follows it.
     let mut hash = 0xcbf2_9ce4_8422_2325 ^ salt.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     for byte in device.as_str().bytes() {

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::limits::{DPS_OPERATIONS_PER_MINUTE, QuotaConfig};
 use berth_core::migration::{
-    Conflict, CostChange, LimitKind, MigrationSpec, Mode, Plan, Planner, Population, Ramp, Selector, Source,
-    Target, WaveCursor, WaveSize, target_for,
+    Conflict, MigrationSpec, Mode, Population, Ramp, Selector, Source, Target, WaveCursor, WaveSize,
+    target_for,
 };
 use berth_core::model::Model;
+use berth_core::plan::{CostChange, LimitKind, Plan, Planner};
 use berth_core::{
     Assign, ChunkNo, Command, Cost, DeviceId, Epoch, Evidence, EvidenceSource, Expect, HubNo, HubPatch,
     LabelSetNo, Labels, Mapping, MigrationNo, MigrationStep, ObjectKind, ObjectPatch, Origin, Precondition,

@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 
 use berth_core::migration::{
-    EndpointKind, EndpointSetting, Migration, MigrationSpec, Mode, Next, Phase, Planner, Population, Ramp,
+    EndpointKind, EndpointSetting, Migration, MigrationSpec, Mode, Next, Phase, Population, Ramp,
     TRAFFIC_STEPS_MAX, TTL_SECONDS_MAX, Target, TrafficBefore, TrafficDue, TrafficEvent, TrafficMove,
     TrafficNote, TrafficProfile, TrafficStage, TrafficStep, WaveSize, next,
 };
+use berth_core::plan::Planner;
 use berth_core::{
     ArmName, ChunkNo, Command, DeviceId, HubName, MigrationNo, MigrationStep, Rejection, StageChunk,
     Timestamp, Verb, WaveNo,

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use berth_core::migration::{
-    Conflict, ConflictFound, Limit, LimitKind, LimitPlace, Pair, Plan, PlannedSeats, PlannedTraffic,
-    PlannedWave,
+use berth_core::migration::Conflict;
+use berth_core::plan::{
+    ConflictFound, Limit, LimitKind, LimitPlace, Pair, Plan, PlannedSeats, PlannedTraffic, PlannedWave,
 };
 
 use super::super::{duration_message, kind_message};

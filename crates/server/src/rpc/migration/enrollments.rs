@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_core::migration::{Drawn, PLAN_ENROLLMENTS_MAX, PLAN_SAMPLES_MAX, Sample};
+use berth_core::plan::{Drawn, PLAN_ENROLLMENTS_MAX, PLAN_SAMPLES_MAX, Sample};
 use berth_proto::error::ApiError;
 use berth_proto::{internal as peer, v1};
 

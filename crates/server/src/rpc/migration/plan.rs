@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use berth_core::limits::QuotaConfig;
-use berth_core::migration::{
-    MigrationSpec, PLAN_ENROLLMENTS_MAX, PLAN_LISTED_MAX, Plan, Planner, Population,
-};
+use berth_core::migration::{MigrationSpec, Population};
+use berth_core::plan::{PLAN_ENROLLMENTS_MAX, PLAN_LISTED_MAX, Plan, Planner};
 use berth_core::{DeviceId, Mapping, MigrationNo, Rejection, View};
 use berth_proto::PlanToken;
 use berth_proto::convert::{Consistency, PackedIds, migration_no, migration_spec_from, plan_message};

@@ -1,7 +1,8 @@
 //! Checks a selected population before anything is written: no device may be in another migration, and the
 //! target must have capacity for all of them.
 
-use berth_core::migration::{Conflict, MigrationSpec, Plan, Planner, Population, no_other_hub};
+use berth_core::migration::{Conflict, MigrationSpec, Population, no_other_hub};
+use berth_core::plan::{Plan, Planner};
 use berth_core::{Rejection, View};
 use berth_proto::PlanToken;
 use berth_proto::error::ApiError;

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::migration::{Migration, Phase, Planner, Population, Source};
+use berth_core::migration::{Migration, Phase, Population, Source};
+use berth_core::plan::Planner;
 use berth_core::{
     Command, DeviceId, HubNo, Mapping, MigrationNo, MigrationStep, ObjectKind, Rejection, SoftLimit, Verb,
 };

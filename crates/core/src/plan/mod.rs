@@ -3,22 +3,20 @@
 //! The caller passes devices to a [`Planner`] one at a time. The planner applies the same rules as staging,
 //! but writes nothing and does not call Azure.
 
-mod conflict;
 mod estimate;
 mod messages;
 mod sample;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use self::conflict::{Conflict, ConflictFound, Sample};
 use self::estimate::{MovesByPair, Rates, UpdatesByScope};
 pub use self::messages::hub_limit_warning;
-pub use self::sample::{Drawn, PLAN_ENROLLMENTS_MAX};
-use super::enrollment::controlling_scope;
-use super::next::{Source, target_among};
-use super::spec::{digest_of, mixed};
-use super::{MigrationSpec, Population, TRIPLES_MAX, Target, TrafficStep, WaveCursor};
+pub use self::sample::{ConflictFound, Drawn, PLAN_ENROLLMENTS_MAX, Sample};
 use crate::limits::QuotaConfig;
+use crate::migration::{
+    Conflict, MigrationSpec, Population, Source, TRIPLES_MAX, Target, TrafficStep, WaveCursor,
+    controlling_scope, digest_of, mixed, target_among,
+};
 use crate::{
     BATCH_DEVICES_MAX, Capacity, Command, Decision, DeviceId, HubName, HubNo, Labels, Mapping, ObjectKind,
     Proposal, Rejection, Revision, ScopeName, ScopeNo, Seats, StampNo, Status, Timestamp, Topology, View,

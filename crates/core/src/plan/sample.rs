@@ -1,14 +1,56 @@
-//! Selects a uniform, deterministic sample of members whose enrollments a plan can inspect.
+//! Device samples in a plan: examples of each conflict, and the members whose enrollments are inspected.
 
 use std::collections::BTreeMap;
 
-use super::Sample;
+use super::PLAN_SAMPLES_MAX;
+use crate::DeviceId;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Sample=SampleDevice
+pub struct Sample {
+    /// Zero-based position among the listed or selected devices.
+    pub ordinal: u64,
+    pub device: DeviceId,
+}
+
+/// A device count with a few examples.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+// RENAME ConflictFound=DeviceGroup
+pub struct ConflictFound {
+    pub devices: u64,
+    /// The first [`PLAN_SAMPLES_MAX`] devices.
+    pub samples: Vec<Sample>,
+}
+
+impl ConflictFound {
+    pub(super) fn record(&mut self, sample: Sample) {
+        self.devices += 1;
+        if self.samples.len() < PLAN_SAMPLES_MAX {
+            self.samples.push(sample);
+        }
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        self.devices += other.devices;
+        let remaining = PLAN_SAMPLES_MAX.saturating_sub(self.samples.len());
+        self.samples.extend(other.samples.into_iter().take(remaining));
+    }
+
+    /// Removes and returns the first `count` devices, or all if there are fewer.
+    pub(super) fn split_off(&mut self, count: u64) -> Self {
+        let devices = self.devices.min(count);
+        self.devices -= devices;
+        let sample_count = usize::try_from(devices).unwrap_or(usize::MAX).min(self.samples.len());
+        let rest = self.samples.split_off(sample_count);
+        Self { devices, samples: std::mem::replace(&mut self.samples, rest) }
+    }
+}
 
 /// Sample size. If no sampled member has a problem, fewer than 6% of all members have it, with 95%
 /// confidence.
 pub const PLAN_ENROLLMENTS_MAX: usize = 50;
 
-/// A sample of the members whose enrollments Berth can read.
+/// A uniform, deterministic sample of the members whose enrollments Berth can read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 // RENAME Drawn=EnrollmentSample
 pub struct Drawn {
@@ -41,13 +83,13 @@ impl Drawn {
 
 #[cfg(test)]
 mod tests {
-    use super::super::digest_of;
     use super::*;
+    use crate::migration::digest_of;
 
     fn sample_from(ordinals: impl Iterator<Item = u64>) -> Drawn {
         let mut sample = Drawn::default();
         for ordinal in ordinals {
-            let device = crate::DeviceId::parse(&format!("unit-{ordinal:06}")).unwrap();
+            let device = DeviceId::parse(&format!("unit-{ordinal:06}")).unwrap();
             sample.offer(digest_of(&device), &Sample { ordinal, device });
         }
         sample

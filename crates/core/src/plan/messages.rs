@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{Conflict, PlannedSeats, PlannedTraffic, Planner};
+use super::{PlannedSeats, PlannedTraffic, Planner};
 use crate::limits::{HUB_DEVICES_MAX, QUEUED_MESSAGES_MAX};
-use crate::migration::next::capacity_error;
-use crate::migration::{Mode, Population, TRIPLES_MAX};
+use crate::migration::{Conflict, Mode, Population, TRIPLES_MAX, capacity_error};
 use crate::{HubNo, ObjectKind, Rejection, Topology};
 
 /// Maximum uncordoned sources listed in a warning.

@@ -1,8 +1,5 @@
 //! Reasons why a device cannot join a migration, or may not reach its target.
 
-use super::PLAN_SAMPLES_MAX;
-use crate::DeviceId;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Conflict {
     /// The device is not in the directory.
@@ -58,46 +55,5 @@ impl Conflict {
     /// Returns true if Berth cannot make DPS assign the device to its target.
     pub fn is_without_lever(self) -> bool {
         matches!(self, Self::NoScope | Self::ScopeNotServed | Self::NoRegistration | Self::TargetNotLinked)
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Sample=SampleDevice
-pub struct Sample {
-    /// Zero-based position among the listed or selected devices.
-    pub ordinal: u64,
-    pub device: DeviceId,
-}
-
-/// A device count with a few examples.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-// RENAME ConflictFound=DeviceGroup
-pub struct ConflictFound {
-    pub devices: u64,
-    /// The first [`PLAN_SAMPLES_MAX`] devices.
-    pub samples: Vec<Sample>,
-}
-
-impl ConflictFound {
-    pub(super) fn record(&mut self, sample: Sample) {
-        self.devices += 1;
-        if self.samples.len() < PLAN_SAMPLES_MAX {
-            self.samples.push(sample);
-        }
-    }
-
-    pub(super) fn add(&mut self, other: Self) {
-        self.devices += other.devices;
-        let remaining = PLAN_SAMPLES_MAX.saturating_sub(self.samples.len());
-        self.samples.extend(other.samples.into_iter().take(remaining));
-    }
-
-    /// Removes and returns the first `count` devices, or all if there are fewer.
-    pub(super) fn split_off(&mut self, count: u64) -> Self {
-        let devices = self.devices.min(count);
-        self.devices -= devices;
-        let sample_count = usize::try_from(devices).unwrap_or(usize::MAX).min(self.samples.len());
-        let rest = self.samples.split_off(sample_count);
-        Self { devices, samples: std::mem::replace(&mut self.samples, rest) }
     }
 }
