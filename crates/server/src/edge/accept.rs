@@ -1,4 +1,4 @@
-//! Takes connections in: so many at most, set up for small messages, and none left behind at the end.
+//! Binds listeners and runs the accept loop, with connection limits and graceful shutdown.
 
 use std::future::Future;
 use std::io;
@@ -14,124 +14,99 @@ use tokio::task::JoinSet;
 
 use super::budget::Account;
 use super::intake::Intake;
-use super::registry::{ListenerLimits, Registry};
+use super::registry::{ConnectionRegistry, ListenerLimits};
 
-/// Connections that the kernel holds ready while we are busy.
+/// Length of the kernel's accept queue.
 const BACKLOG: u32 = 1_024;
-/// First pause after a failed accept: out of file descriptors, the next attempt fails at once.
+/// Initial backoff after a failed accept. Without it, the loop would spin when file descriptors run out.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// Longest pause; by then a connection may have closed and left its descriptor.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// How long calls in flight may take to finish when the listener stops.
+/// Time that calls in flight get to finish at shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
-/// Silence on a connection after which the kernel asks whether the other side is there.
+/// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(30);
-/// Pauses between its questions.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
-/// Between two lines of the log that say that connections are refused.
-const TELL_EVERY: Duration = Duration::from_secs(60);
-/// Unanswered questions that end the connection.
+/// Minimum interval between warnings about refused connections.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+/// Unanswered probes after which the kernel closes the connection.
 const KEEPALIVE_TRIES: u32 = 3;
 /// Time between checks for stalled connections.
 const STALL_CHECK: Duration = Duration::from_secs(1);
 
-/// Why an address cannot be listened on.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Somebody else has it.
     #[error(
-        "cannot listen on {addr}: the port is in use, perhaps by another node of Berth; stop that program, or choose \
-         another address (port 0 takes a free one)"
+        "cannot listen on {addr}: the port is in use, possibly by another Berth node; stop that program \
+         or choose another address (port 0 selects a free port)"
     )]
-    InUse {
-        /// The address.
-        addr: SocketAddr,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// The system refuses.
+    InUse { addr: SocketAddr, source: io::Error },
     #[error("cannot listen on {addr}: {source}")]
-    Refused {
-        /// The address.
-        addr: SocketAddr,
-        /// What the system says.
-        source: io::Error,
-    },
+    Io { addr: SocketAddr, source: io::Error },
 }
 
-/// A connection's view of the listener's life.
+/// Notifies a connection that its listener is shutting down.
 #[derive(Debug, Clone)]
-pub struct Stopping(watch::Receiver<bool>);
+pub struct ListenerShutdown(watch::Receiver<bool>);
 
-/// A connection that was taken in, set up so that small messages are not delayed.
 #[derive(Debug)]
+// RENAME Accepted=AcceptedConnection
 pub struct Accepted {
-    /// The socket.
     pub stream: TcpStream,
-    /// Signals that the listener stops.
-    pub stopping: Stopping,
+    pub stopping: ListenerShutdown,
     /// The connection's address and resource usage.
     pub account: Arc<Account>,
     pub(super) intake: Arc<Intake>,
 }
 
-/// A port that is bound and not listened on yet: who comes is refused at once, and turns to another node. Whoever else is about to
-/// listen on it is met only by [`Port::listen`].
+/// A port that is bound but not yet listening. Clients are refused immediately and can try another node.
+///
+/// A conflict with another socket that is also only bound does not appear until [`Self::listen`].
 #[derive(Debug)]
+// RENAME Port=BoundPort
 pub struct Port {
     socket: TcpSocket,
     addr: SocketAddr,
 }
 
 impl Port {
-    /// Takes the port of `addr`.
-    ///
-    /// # Errors
-    /// [`ListenError`] with the address and what to do.
+    // RENAME take=bind
     pub fn take(addr: SocketAddr) -> Result<Self, ListenError> {
         let open = || {
             let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            // A node that restarts takes its port back from connections that linger in TIME_WAIT.
+            // Lets a restarted node bind while old connections are in TIME_WAIT.
             socket.set_reuseaddr(true)?;
             socket.bind(addr)?;
             let addr = socket.local_addr()?;
             Ok(Self { socket, addr })
         };
-        open().map_err(|source| refused(addr, source))
+        open().map_err(|source| listen_error(addr, source))
     }
 
-    /// Its address; where any free port was asked for, with the one that was taken.
+    /// Returns the bound address, including the assigned port if port 0 was requested.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Listens on it.
-    ///
-    /// # Errors
-    /// [`ListenError`] with the address and what to do.
     pub fn listen(self) -> Result<TcpListener, ListenError> {
         let Self { socket, addr } = self;
-        socket.listen(BACKLOG).map_err(|source| refused(addr, source))
+        socket.listen(BACKLOG).map_err(|source| listen_error(addr, source))
     }
 }
 
-/// Listens on `addr`.
-///
-/// # Errors
-/// [`ListenError`] with the address and what to do.
 pub fn listen(addr: SocketAddr) -> Result<TcpListener, ListenError> {
     Port::take(addr)?.listen()
 }
 
-fn refused(addr: SocketAddr, source: io::Error) -> ListenError {
+fn listen_error(addr: SocketAddr, source: io::Error) -> ListenError {
     match source.kind() {
         io::ErrorKind::AddrInUse => ListenError::InUse { addr, source },
-        _ => ListenError::Refused { addr, source },
+        _ => ListenError::Io { addr, source },
     }
 }
 
-/// Runs `serve` for every connection until `stop`; then no more are taken, those there are told, and what has not
-/// ended five seconds later is cut. At a connection limit, a new connection replaces an idle one or is closed.
+/// Runs `serve` for each connection until `stop` completes. Open connections then get five seconds to finish.
+///
+/// At a connection limit, a new connection replaces an idle one or is closed.
 pub async fn accept<S, F>(
     listener: TcpListener,
     limits: ListenerLimits,
@@ -141,23 +116,23 @@ pub async fn accept<S, F>(
     S: Fn(Accepted) -> F,
     F: Future<Output = ()> + Send + 'static,
 {
-    let (tell, stopping) = watch::channel(false);
+    let (shutdown, stopping) = watch::channel(false);
     let mut connections = JoinSet::<()>::new();
     let mut stop = pin!(stop);
-    let (mut backoff, mut told) = (BACKOFF_MIN, None);
+    let (mut backoff, mut last_warning) = (BACKOFF_MIN, None);
     let (limit, per_address, budget) =
         (limits.connections.limit(), limits.per_address, Arc::clone(&limits.budget));
     let intake = Arc::<Intake>::default();
-    let mut registry = Registry::new(limits);
+    let mut registry = ConnectionRegistry::new(limits);
     let mut stall_check = tokio::time::interval(STALL_CHECK);
     stall_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let accepted = tokio::select! {
             biased;
             () = &mut stop => break,
-            Some(ended) = connections.join_next_with_id() => {
-                registry.close(ended.as_ref().map_or_else(tokio::task::JoinError::id, |(id, ())| *id));
-                report(ended.map(drop));
+            Some(result) = connections.join_next_with_id() => {
+                registry.close(result.as_ref().map_or_else(tokio::task::JoinError::id, |(id, ())| *id));
+                log_panic(result.map(drop));
                 continue;
             }
             _ = stall_check.tick() => {
@@ -169,18 +144,20 @@ pub async fn accept<S, F>(
         match accepted {
             Ok((stream, peer)) => {
                 backoff = BACKOFF_MIN;
-                let Some(pass) = registry.admit(peer.ip()) else {
-                    if told.is_none_or(|told: Instant| told.elapsed() >= TELL_EVERY) {
-                        told = Some(Instant::now());
+                let Some(permit) = registry.admit(peer.ip()) else {
+                    if last_warning
+                        .is_none_or(|last_warning: Instant| last_warning.elapsed() >= WARN_INTERVAL)
+                    {
+                        last_warning = Some(Instant::now());
                         tracing::warn!(%peer, limit, per_address, "connections are refused: the limit is reached");
                     }
                     continue;
                 };
-                if let Err(error) = set_up(&stream) {
-                    tracing::debug!(%peer, %error, "a connection was gone before it was set up");
+                if let Err(error) = configure_socket(&stream) {
+                    tracing::debug!(%peer, %error, "cannot configure the accepted socket");
                     continue;
                 }
-                let stopping = Stopping(stopping.clone());
+                let stopping = ListenerShutdown(stopping.clone());
                 let account = budget.account(peer);
                 let task = connections.spawn(serve(Accepted {
                     stream,
@@ -188,11 +165,11 @@ pub async fn accept<S, F>(
                     account: Arc::clone(&account),
                     intake: Arc::clone(&intake),
                 }));
-                registry.insert(account, task, pass);
+                registry.insert(account, task, permit);
             }
-            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
-                tracing::warn!(%error, pause_ms = backoff.as_millis(), "cannot take a connection in; pausing");
+                tracing::warn!(%error, pause_ms = backoff.as_millis(), "cannot accept a connection; backing off");
                 tokio::select! {
                     () = &mut stop => break,
                     () = tokio::time::sleep(backoff) => {}
@@ -202,24 +179,24 @@ pub async fn accept<S, F>(
         }
     }
     drop(listener);
-    drain(connections, &tell).await;
+    drain(connections, &shutdown).await;
 }
 
-async fn drain(mut connections: JoinSet<()>, tell: &watch::Sender<bool>) {
-    tell.send_replace(true);
-    let ended = tokio::time::timeout(DRAIN_MAX, async {
-        while let Some(ended) = connections.join_next().await {
-            report(ended);
+async fn drain(mut connections: JoinSet<()>, shutdown: &watch::Sender<bool>) {
+    shutdown.send_replace(true);
+    let drained = tokio::time::timeout(DRAIN_MAX, async {
+        while let Some(result) = connections.join_next().await {
+            log_panic(result);
         }
     });
-    if ended.await.is_err() {
-        tracing::info!(connections = connections.len(), "closing connections that did not end by themselves");
+    if drained.await.is_err() {
+        tracing::info!(connections = connections.len(), "drain timed out; closing the remaining connections");
         connections.shutdown().await;
     }
 }
 
-fn set_up(stream: &TcpStream) -> io::Result<()> {
-    // Small answers must not wait for a full segment: with Nagle's algorithm they take 40 ms.
+fn configure_socket(stream: &TcpStream) -> io::Result<()> {
+    // Nagle's algorithm would delay small responses by 40 ms.
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_AFTER)
@@ -228,24 +205,24 @@ fn set_up(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-/// The other side gave up before we took it in; the listener is well.
-fn is_of_one_connection(error: &io::Error) -> bool {
+/// Returns whether an accept error affects only one connection, so that no backoff is needed.
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted)
 }
 
-fn report(ended: Result<(), tokio::task::JoinError>) {
-    if let Err(error) = ended
+fn log_panic(result: Result<(), tokio::task::JoinError>) {
+    if let Err(error) = result
         && error.is_panic()
     {
         tracing::error!(%error, "a connection's task panicked");
     }
 }
 
-impl Stopping {
+impl ListenerShutdown {
     /// Waits until the listener stops.
     pub async fn wait(&mut self) {
-        // A listener that is gone has stopped too.
+        // A dropped sender also means that the listener has stopped.
         let _ = self.0.wait_for(|stopping| *stopping).await;
     }
 }

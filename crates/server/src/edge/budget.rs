@@ -2,7 +2,7 @@
 //!
 //! Each listener has one [`Budget`] and each connection has one [`Account`]. A [`Charge`] reserves bytes until it is
 //! dropped. A connection may reserve more only while it holds less than the budget has left. Heavy users therefore
-//! reach their limit first, and room remains for other clients.
+//! reach their limit first, and capacity remains for other clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::refusal;
+use super::errors;
 
 /// Maximum size of a charge that may use the reserve, which is an extra third of the budget.
 const SMALL_BYTES_MAX: usize = 32 * 1024;
@@ -75,12 +75,10 @@ pub struct Charge {
 }
 
 impl Budget {
-    /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Arc<Self> {
         Arc::new(Self { limit, used: AtomicUsize::new(0) })
     }
 
-    /// Returns the size of the budget.
     pub fn limit(&self) -> usize {
         self.limit
     }
@@ -102,12 +100,11 @@ impl Budget {
         let used = self.used() + bytes;
         let fits = used + held <= self.limit
             || (bytes <= SMALL_BYTES_MAX && used + held * RESERVE_SHARES <= self.limit + self.limit / 3);
-        if fits { Ok(()) } else { Err(refusal::buffers_full(self.limit)) }
+        if fits { Ok(()) } else { Err(errors::buffers_full(self.limit)) }
     }
 }
 
 impl Account {
-    /// Returns the client's address.
     pub fn remote(&self) -> SocketAddr {
         self.remote
     }
@@ -180,7 +177,6 @@ impl Usage {
 }
 
 impl Charge {
-    /// Returns the number of reserved bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -220,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn heavy_connections_leave_room_for_small_calls() {
+    fn heavy_connections_leave_capacity_for_small_calls() {
         for (connections, size) in [(1, MIB), (50, 4 * MIB), (1_024, 8 * 1024), (1_024, MIB)] {
             let budget = Budget::new(96 * MIB);
             let mut charges = Vec::new();

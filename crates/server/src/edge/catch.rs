@@ -1,5 +1,4 @@
-//! Turns a panic of a handler into INTERNAL: without this its caller would see a broken stream, and the cause would
-//! be known to nobody.
+//! Logs a handler's panic and returns INTERNAL. The client would otherwise see only a broken stream.
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -17,28 +16,27 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::call::Call;
+use super::errors;
 use super::method::Method;
-use super::refusal;
 
 /// Catches panics of handlers and of the streams they return.
 #[derive(Debug, Clone, Copy)]
 pub struct CatchLayer;
 
-/// See [`CatchLayer`].
 #[derive(Debug, Clone)]
-pub struct Catch<S> {
+pub struct CatchService<S> {
     inner: S,
 }
 
 impl<S> Layer<S> for CatchLayer {
-    type Service = Catch<S>;
+    type Service = CatchService<S>;
 
     fn layer(&self, inner: S) -> Self::Service {
-        Catch { inner }
+        CatchService { inner }
     }
 }
 
-impl<S, B> Service<Call<B>> for Catch<S>
+impl<S, B> Service<Call<B>> for CatchService<S>
 where
     S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
 {
@@ -52,16 +50,15 @@ where
 
     fn call(&mut self, call: Call<B>) -> Self::Future {
         let method = call.method;
-        // Nothing of the service is used again after a panic: the layers are cloned per call.
+        // The layers are cloned for each call, so the service is not reused after a panic.
         match catch_unwind(AssertUnwindSafe(|| self.inner.call(call))) {
             Ok(inner) => CatchFuture::Running { inner, method },
-            Err(panic) => CatchFuture::Panicked { status: Some(told(method, &*panic)) },
+            Err(panic) => CatchFuture::Panicked { status: Some(report_panic(method, &*panic)) },
         }
     }
 }
 
 pin_project! {
-    /// The future of [`Catch`].
     #[project = CatchFutureProjection]
     #[doc(hidden)]
     pub enum CatchFuture<F> {
@@ -81,11 +78,11 @@ where
             CatchFutureProjection::Running { inner, method } => {
                 match catch_unwind(AssertUnwindSafe(|| inner.poll(cx))) {
                     Ok(polled) => polled.map_ok(|response| CatchBody::wrap(response, *method)),
-                    Err(panic) => Poll::Ready(Ok(refusal::answer(told(*method, &*panic)))),
+                    Err(panic) => Poll::Ready(Ok(errors::response(report_panic(*method, &*panic)))),
                 }
             }
             CatchFutureProjection::Panicked { status } => match status.take() {
-                Some(status) => Poll::Ready(Ok(refusal::answer(status))),
+                Some(status) => Poll::Ready(Ok(errors::response(status))),
                 None => Poll::Pending,
             },
         }
@@ -120,7 +117,7 @@ impl HttpBody for CatchBody {
             Ok(polled) => polled,
             Err(panic) => {
                 this.inner.set(None);
-                Poll::Ready(Some(Ok(trailers(&told(*this.method, &*panic)))))
+                Poll::Ready(Some(Ok(trailers(&report_panic(*this.method, &*panic)))))
             }
         }
     }
@@ -130,24 +127,24 @@ impl HttpBody for CatchBody {
     }
 }
 
-/// A status as the trailers that end a stream.
+/// Encodes a status as the trailers that end a stream.
 pub(super) fn trailers(status: &Status) -> Frame<Bytes> {
     let mut trailers = http::HeaderMap::new();
     if status.add_header(&mut trailers).is_err() {
-        // Details that are no legal header value are left out; the code always is one.
+        // The details are not a valid header value. Send only the code.
         trailers.insert(Status::GRPC_STATUS, http::HeaderValue::from(i32::from(status.code())));
     }
     Frame::trailers(trailers)
 }
 
-/// Logs a panic under a new correlation ID and returns what the caller is told.
-fn told(method: Method, panic: &(dyn Any + Send)) -> Status {
-    let said = panic
+/// Logs a panic under a new correlation ID and returns the status for the client.
+fn report_panic(method: Method, panic: &(dyn Any + Send)) -> Status {
+    let message = panic
         .downcast_ref::<&str>()
         .copied()
         .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("a panic without words");
+        .unwrap_or("non-string panic payload");
     let correlation = uuid::Uuid::now_v7().to_string();
-    tracing::error!(target: "berth::rpc", method = method.name(), %correlation, panic = said, "a handler panicked");
-    refusal::bug(correlation)
+    tracing::error!(target: "berth::rpc", method = method.name(), %correlation, panic = message, "a handler panicked");
+    errors::internal(correlation)
 }

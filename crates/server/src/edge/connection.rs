@@ -1,4 +1,4 @@
-//! The life of one gRPC connection: it shows that it speaks HTTP/2, is served, grows old, and ends.
+//! Serves one gRPC connection: checks the HTTP/2 preface and enforces the maximum age.
 
 use std::future::Future;
 use std::io;
@@ -16,46 +16,43 @@ use super::accept::Accepted;
 use super::intake::Intake;
 use super::protocol::Http2;
 
-/// What every HTTP/2 connection begins with.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// How long a caller may take to say it: a connection that says nothing holds a place of others.
-const PREFACE_MAX: Duration = Duration::from_secs(5);
-/// What callers are told who speak HTTP/1 here.
+/// Timeout for the preface, so that a silent client cannot hold a connection slot.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The response to HTTP/1 requests.
 const WRONG_PROTOCOL: &[u8] =
     b"HTTP/1.1 426 Upgrade Required\r\nconnection: close\r\ncontent-type: text/plain\r\n\r\n\
     This port speaks gRPC over HTTP/2 without TLS. Metrics and probes are on the node's HTTP listener.\n";
-/// After so long a client is asked to connect anew, so that load spreads over nodes that came later.
-const AGE: Duration = Duration::from_secs(3_600);
-/// How long a call may go on on a connection that is too old.
+/// Clients must reconnect after this long, so that load spreads to new nodes.
+const AGE_MAX: Duration = Duration::from_secs(3_600);
+/// Time that calls in flight get to finish after the maximum age.
 const AGE_GRACE: Duration = Duration::from_secs(600);
 
-/// Who is at the other end, which decides how long they may stay.
+/// Selects the HTTP/2 settings and the maximum age. Peer connections have no maximum age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// Clients connect anew every hour.
+pub enum ConnectionKind {
     Clients,
-    /// Peers stay.
     Peers,
 }
 
-/// Serves one connection to its end.
-pub(super) async fn serve(accepted: Accepted, handler: Handler, kind: Kind) {
+/// Serves a connection until it closes.
+pub(super) async fn serve(accepted: Accepted, handler: Handler, kind: ConnectionKind) {
     let Accepted { mut stream, mut stopping, account, intake } = accepted;
     let peer = account.remote();
     let preface = tokio::select! {
-        preface = tokio::time::timeout(PREFACE_MAX, expect_preface(&mut stream)) => preface,
+        preface = tokio::time::timeout(PREFACE_TIMEOUT, expect_preface(&mut stream)) => preface,
         () = stopping.wait() => return,
     };
     match preface {
         Ok(Ok(())) => {}
         Ok(Err(error)) => return tracing::debug!(%peer, %error, "a connection was not HTTP/2"),
-        Err(_) => return tracing::debug!(%peer, "a connection said nothing"),
+        Err(_) => return tracing::debug!(%peer, "timed out waiting for the HTTP/2 preface"),
     }
     let settings = match kind {
-        Kind::Clients => Http2::CLIENTS,
-        Kind::Peers => Http2::PEERS,
+        ConnectionKind::Clients => Http2::CLIENTS,
+        ConnectionKind::Peers => Http2::PEERS,
     };
-    let io = TokioIo::new(Prefaced { pending: PREFACE, stream, intake: Arc::clone(&intake) });
+    let io = TokioIo::new(PrefacedStream { pending: PREFACE, stream, intake: Arc::clone(&intake) });
     let service = hyper::service::service_fn(move |request| {
         let (queued, response) = (intake.enqueue(), handler(request, Arc::clone(&account)));
         async move {
@@ -64,98 +61,98 @@ pub(super) async fn serve(accepted: Accepted, handler: Handler, kind: Kind) {
         }
     });
     let mut connection = pin!(settings.hyper().serve_connection(io, service));
-    let mut old = pin!(grow_old(kind, peer.port()));
-    let mut told = false;
+    let mut timer = pin!(age_timer(kind, peer.port()));
+    let mut is_draining = false;
     loop {
         tokio::select! {
-            ended = &mut connection => {
-                if let Err(error) = ended {
-                    tracing::debug!(%peer, %error, "a connection broke");
+            result = &mut connection => {
+                if let Err(error) = result {
+                    tracing::debug!(%peer, %error, "connection failed");
                 }
                 return;
             }
-            () = stopping.wait(), if !told => {
-                told = true;
+            () = stopping.wait(), if !is_draining => {
+                is_draining = true;
                 connection.as_mut().graceful_shutdown();
             }
-            age = &mut old => match age {
-                Age::Old => connection.as_mut().graceful_shutdown(),
-                Age::Over => return tracing::debug!(%peer, "closed an old connection with calls in flight"),
+            age = &mut timer => match age {
+                AgeEvent::MaxAge => connection.as_mut().graceful_shutdown(),
+                AgeEvent::GraceExpired => return tracing::debug!(%peer, "closed an old connection with calls in flight"),
             },
         }
     }
 }
 
-/// Reads the preface, and tells callers of another protocol so.
+/// Reads the preface. A request that looks like HTTP/1 gets an explanatory response.
 async fn expect_preface(stream: &mut TcpStream) -> io::Result<()> {
-    let mut said = [0_u8; PREFACE.len()];
+    let mut buffer = [0_u8; PREFACE.len()];
     let mut read = 0;
-    while let Some(free) = said.get_mut(read..).filter(|free| !free.is_empty()) {
-        let more = stream.read(free).await?;
-        if more == 0 {
+    while let Some(free) = buffer.get_mut(read..).filter(|free| !free.is_empty()) {
+        let count = stream.read(free).await?;
+        if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        read += more;
-        if said.get(..read) != PREFACE.get(..read) {
-            if said.first().is_some_and(u8::is_ascii_uppercase) {
+        read += count;
+        if buffer.get(..read) != PREFACE.get(..read) {
+            if buffer.first().is_some_and(u8::is_ascii_uppercase) {
                 stream.write_all(WRONG_PROTOCOL).await?;
                 stream.shutdown().await?;
-                // What is left unread when a socket is closed resets it, and the caller may never see the answer.
-                while stream.read(&mut said).await? > 0 {}
+                // Closing a socket with unread data resets it, and the client could lose the response.
+                while stream.read(&mut buffer).await? > 0 {}
             }
-            return Err(io::Error::other("it began with something else"));
+            return Err(io::Error::other("invalid HTTP/2 preface"));
         }
     }
     Ok(())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Age {
-    Old,
-    Over,
+enum AgeEvent {
+    MaxAge,
+    GraceExpired,
 }
 
-/// Tells twice: when a connection is old, and when the grace after that is over.
-fn grow_old(kind: Kind, port: u16) -> GrowOld {
-    // A tenth more or less by the caller's port, so that connections made together do not end together.
-    let age = AGE.mul_f64(0.9 + 0.2 * f64::from(port % 1_000) / 1_000.0);
-    let sleep = (kind == Kind::Clients).then(|| Box::pin(tokio::time::sleep(age)));
-    GrowOld { sleep, old: false }
+/// Returns a timer that fires twice: at the maximum age, and at the end of the grace period.
+fn age_timer(kind: ConnectionKind, port: u16) -> AgeTimer {
+    // Add ±10% jitter, derived from the client's port, so that connections do not expire together.
+    let age = AGE_MAX.mul_f64(0.9 + 0.2 * f64::from(port % 1_000) / 1_000.0);
+    let sleep = (kind == ConnectionKind::Clients).then(|| Box::pin(tokio::time::sleep(age)));
+    AgeTimer { sleep, in_grace: false }
 }
 
-struct GrowOld {
+struct AgeTimer {
     sleep: Option<Pin<Box<tokio::time::Sleep>>>,
-    old: bool,
+    in_grace: bool,
 }
 
-impl Future for GrowOld {
-    type Output = Age;
+impl Future for AgeTimer {
+    type Output = AgeEvent;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Age> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AgeEvent> {
         let this = &mut *self;
         let Some(sleep) = &mut this.sleep else { return Poll::Pending };
         if sleep.as_mut().poll(cx).is_pending() {
             return Poll::Pending;
         }
-        if this.old {
+        if this.in_grace {
             this.sleep = None;
-            return Poll::Ready(Age::Over);
+            return Poll::Ready(AgeEvent::GraceExpired);
         }
         let grace_end = tokio::time::Instant::now() + AGE_GRACE;
         sleep.as_mut().reset(grace_end);
-        this.old = true;
-        Poll::Ready(Age::Old)
+        this.in_grace = true;
+        Poll::Ready(AgeEvent::MaxAge)
     }
 }
 
-/// A connection whose preface was read and is given back.
-struct Prefaced {
+/// A socket that replays the consumed preface and pauses reads while [`Intake`] is full.
+struct PrefacedStream {
     pending: &'static [u8],
     stream: TcpStream,
     intake: Arc<Intake>,
 }
 
-impl AsyncRead for Prefaced {
+impl AsyncRead for PrefacedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -172,7 +169,7 @@ impl AsyncRead for Prefaced {
     }
 }
 
-impl AsyncWrite for Prefaced {
+impl AsyncWrite for PrefacedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

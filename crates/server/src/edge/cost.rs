@@ -215,10 +215,10 @@ mod tests {
     use berth_proto::v1;
 
     use super::*;
-    use crate::edge::Methods;
+    use crate::edge::MethodTable;
 
     fn cost(method: &str, message: &[u8]) -> Result<usize, ApiError> {
-        let method = Methods::of_this_build().find(&format!("/berth.v1.{method}"));
+        let method = MethodTable::global().find(&format!("/berth.v1.{method}"));
         estimate(method, message).map_err(ApiError::from)
     }
 

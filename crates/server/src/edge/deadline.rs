@@ -1,4 +1,4 @@
-//! No call waits for ever: a unary one has a deadline, a stream an end to its silence.
+//! Enforces call deadlines. `body_timeout` takes over once the handler has returned a stream.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -13,23 +13,20 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
+use super::body_timeout::{Movement, TimeoutBody};
 use super::call::Call;
-use super::lease::{LeasedBody, Movement};
+use super::errors;
 use super::method::Method;
-use super::refusal;
 
-/// The header in which a gRPC caller says how long it waits.
-const TIMEOUT: &str = "grpc-timeout";
-/// Digits of a timeout, by the gRPC protocol.
+const TIMEOUT_HEADER: &str = "grpc-timeout";
+/// Limit from the gRPC specification.
 const TIMEOUT_DIGITS_MAX: usize = 8;
-/// How long the handler of a stream that may be silent for ever takes to answer its head.
-const HEAD_MAX: Duration = Duration::from_secs(60);
+/// Timeout for the response headers of a stream that has no idle timeout.
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Gives every call a deadline.
 #[derive(Debug, Clone, Copy)]
 pub struct DeadlineLayer;
 
-/// See [`DeadlineLayer`].
 #[derive(Debug, Clone)]
 pub struct DeadlineService<S> {
     inner: S,
@@ -57,37 +54,37 @@ where
 
     fn call(&mut self, mut call: Call<B>) -> Self::Future {
         let method = call.method;
-        let asked = match asked(call.request.headers()) {
-            Ok(asked) => asked,
-            Err(status) => return DeadlineFuture::Refused { status: Some(*status) },
+        let requested = match requested_timeout(call.request.headers()) {
+            Ok(requested) => requested,
+            Err(status) => return DeadlineFuture::Rejected { status: Some(*status) },
         };
-        let allowed = if method.answers_once {
-            // Millions of lines may have to come first; its handler sees to it that they do.
-            let most = method.class.deadline_max();
-            asked.map_or(most, |asked| asked.min(most))
+        let timeout = if method.is_upload {
+            // The response may follow millions of input rows. The handler enforces its own idle timeout.
+            let max = method.class.deadline_max();
+            requested.map_or(max, |requested| requested.min(max))
         } else if method.streams {
-            let head = method.idle_max.unwrap_or(HEAD_MAX);
-            asked.map_or(head, |asked| asked.min(head))
+            let max = method.idle_max.unwrap_or(HEADERS_TIMEOUT);
+            requested.map_or(max, |requested| requested.min(max))
         } else {
-            asked.unwrap_or(method.class.deadline_default()).min(method.class.deadline_max())
+            requested.unwrap_or(method.class.deadline_default()).min(method.class.deadline_max())
         };
-        let due = call.arrived + allowed;
-        let movement = (method.mutates && method.streams).then(Movement::default);
-        if let Some(movement) = &movement {
-            call.request.extensions_mut().insert(movement.clone());
+        let deadline = call.arrived + timeout;
+        let activity = (method.mutates && method.streams).then(Movement::default);
+        if let Some(activity) = &activity {
+            call.request.extensions_mut().insert(activity.clone());
         }
-        let total = asked.map(|asked| (call.arrived + asked, asked));
+        let client_deadline = requested.map(|requested| (call.arrived + requested, requested));
         let inner = self.inner.call(call);
-        DeadlineFuture::Running { inner, sleep: None, due, allowed, total, method, movement }
+        DeadlineFuture::Running { inner, sleep: None, deadline, timeout, client_deadline, method, activity }
     }
 }
 
-/// The timeout that the caller set.
-pub(super) fn asked(headers: &HeaderMap) -> Result<Option<Duration>, Box<Status>> {
-    let Some(value) = headers.get(TIMEOUT) else { return Ok(None) };
+/// Parses the client's `grpc-timeout` header.
+pub(super) fn requested_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Box<Status>> {
+    let Some(value) = headers.get(TIMEOUT_HEADER) else { return Ok(None) };
     match parse(value.as_bytes()) {
         Some(timeout) => Ok(Some(timeout)),
-        None => Err(Box::new(refusal::bad_timeout(value.as_bytes()))),
+        None => Err(Box::new(errors::bad_timeout(value.as_bytes()))),
     }
 }
 
@@ -98,7 +95,7 @@ pub(super) fn set(headers: &mut HeaderMap, deadline: Instant) {
     if millis.len() <= TIMEOUT_DIGITS_MAX
         && let Ok(value) = format!("{millis}m").parse()
     {
-        headers.insert(TIMEOUT, value);
+        headers.insert(TIMEOUT_HEADER, value);
     }
 }
 
@@ -120,7 +117,6 @@ fn parse(text: &[u8]) -> Option<Duration> {
 }
 
 pin_project! {
-    /// The future of [`DeadlineService`].
     #[project = DeadlineFutureProjection]
     #[doc(hidden)]
     #[allow(clippy::large_enum_variant)]
@@ -128,16 +124,16 @@ pin_project! {
         Running {
             #[pin]
             inner: F,
-            // Set up when the call first waits, which calls that are answered at once never do.
+            // Created on the first `Pending`, so calls that complete immediately need no timer.
             #[pin]
             sleep: Option<Sleep>,
-            due: Instant,
-            allowed: Duration,
-            total: Option<(Instant, Duration)>,
+            deadline: Instant,
+            timeout: Duration,
+            client_deadline: Option<(Instant, Duration)>,
             method: Method,
-            movement: Option<Movement>,
+            activity: Option<Movement>,
         },
-        Refused { status: Option<Status> },
+        Rejected { status: Option<Status> },
     }
 }
 
@@ -149,25 +145,34 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.project() {
-            DeadlineFutureProjection::Running { inner, mut sleep, due, allowed, total, method, movement } => {
-                if let Poll::Ready(answered) = inner.poll(cx) {
-                    let lease = |response| LeasedBody::wrap(response, *method, *total, movement.take());
-                    return Poll::Ready(answered.map(lease));
+            DeadlineFutureProjection::Running {
+                inner,
+                mut sleep,
+                deadline,
+                timeout,
+                client_deadline,
+                method,
+                activity,
+            } => {
+                if let Poll::Ready(result) = inner.poll(cx) {
+                    let wrap =
+                        |response| TimeoutBody::wrap(response, *method, *client_deadline, activity.take());
+                    return Poll::Ready(result.map(wrap));
                 }
                 if sleep.is_none() {
-                    sleep.set(Some(tokio::time::sleep_until(*due)));
+                    sleep.set(Some(tokio::time::sleep_until(*deadline)));
                 }
                 match sleep.as_pin_mut().map(|sleep| sleep.poll(cx)) {
-                    Some(Poll::Ready(())) => Poll::Ready(Ok(refusal::answer(refusal::overdue(
+                    Some(Poll::Ready(())) => Poll::Ready(Ok(errors::response(errors::deadline_exceeded(
                         *method,
-                        *allowed,
-                        movement.as_ref(),
+                        *timeout,
+                        activity.as_ref(),
                     )))),
                     _ => Poll::Pending,
                 }
             }
-            DeadlineFutureProjection::Refused { status } => match status.take() {
-                Some(status) => Poll::Ready(Ok(refusal::answer(status))),
+            DeadlineFutureProjection::Rejected { status } => match status.take() {
+                Some(status) => Poll::Ready(Ok(errors::response(status))),
                 None => Poll::Pending,
             },
         }
@@ -179,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_as_grpc_writes_them() {
+    fn grpc_timeout_parses_all_units() {
         assert_eq!(parse(b"1H"), Some(Duration::from_secs(3_600)));
         assert_eq!(parse(b"2M"), Some(Duration::from_secs(120)));
         assert_eq!(parse(b"3S"), Some(Duration::from_secs(3)));
@@ -187,8 +192,8 @@ mod tests {
         assert_eq!(parse(b"7u"), Some(Duration::from_micros(7)));
         assert_eq!(parse(b"99999999n"), Some(Duration::from_nanos(99_999_999)));
         assert_eq!(parse(b"0m"), Some(Duration::ZERO));
-        for wrong in [&b""[..], b"m", b"5", b"5x", b"-5m", b"+5m", b" 5m", b"5 m", b"999999999m", b"1.5S"] {
-            assert_eq!(parse(wrong), None, "{}", String::from_utf8_lossy(wrong));
+        for invalid in [&b""[..], b"m", b"5", b"5x", b"-5m", b"+5m", b" 5m", b"5 m", b"999999999m", b"1.5S"] {
+            assert_eq!(parse(invalid), None, "{}", String::from_utf8_lossy(invalid));
         }
     }
 }

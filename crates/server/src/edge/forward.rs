@@ -25,15 +25,15 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
+use super::body_timeout::Movement;
 use super::budget::Budget;
 use super::call::Call;
 use super::catch::trailers;
-use super::ending::head_code;
-use super::lease::Movement;
-use super::method::{Class, Method};
+use super::completion::header_code;
+use super::method::{CallClass, Method};
 use super::receive::{PREFIX_BYTES, full_body, message_size, stream_body};
-use super::{Handler, HandlerFn, deadline, refusal};
-use crate::raft::identity::is_refusal;
+use super::{Handler, HandlerFn, deadline, errors};
+use crate::raft::identity::is_peer_rejection;
 
 /// Carries the client's address. Only the peer port reads it, together with the sender's envelope.
 pub const FORWARDED_FOR: &str = "berth-forwarded-for";
@@ -52,12 +52,11 @@ pub trait Upstream: Send + Sync {
 }
 
 /// How to reach the leader.
+// RENAME Route=LeaderRoute
 pub struct Route {
-    /// The leader's node ID.
     pub leader_id: u64,
     /// The leader's advertised client address.
     pub client_addr: String,
-    /// The ID of the cluster.
     pub cluster_id: String,
     /// A connection to the leader's peer port.
     pub channel: Channel,
@@ -85,7 +84,6 @@ impl ProxyTarget {
 
     /// Runs a call from a verified peer on the client runtime, away from Raft's threads.
     ///
-    /// # Errors
     /// Fails if the node is stopping or the request names no client.
     pub async fn call(&self, mut request: Request<Incoming>) -> Result<Response<Body>, Status> {
         let handler = self.handler.upgrade().ok_or(ApiError::NotLeader { leader: None })?;
@@ -112,18 +110,21 @@ pub(super) async fn forward(upstream: &dyn Upstream, call: &mut Call<Body>) -> O
     }
     let method = call.method;
     let route = upstream.route(method.streams)?;
-    let deadline = deadline::asked(call.request.headers()).ok().flatten().map(|asked| call.arrived + asked);
+    let deadline = deadline::requested_timeout(call.request.headers())
+        .ok()
+        .flatten()
+        .map(|timeout| call.arrived + timeout);
     let result = tokio::select! {
         biased;
         result = exchange(&route, call, deadline) => result,
         // Membership calls replace the leader on purpose.
-        () = replaced(upstream, route.leader_id), if method.class != Class::Admin => {
+        () = wait_for_new_leader(upstream, route.leader_id), if method.class != CallClass::Admin => {
             Err(Status::unavailable("another node became leader"))
         }
     };
     let mut response = match result {
         Ok(response) => response?,
-        Err(error) => return Some(refusal::answer(lost(method, deadline, error.message()))),
+        Err(error) => return Some(errors::response(lost_response_status(method, deadline, error.message()))),
     };
     for (key, value) in [(LEADER_KEY, route.client_addr), (CLUSTER_KEY, route.cluster_id)] {
         if let Ok(value) = HeaderValue::try_from(value) {
@@ -133,7 +134,7 @@ pub(super) async fn forward(upstream: &dyn Upstream, call: &mut Call<Body>) -> O
     Some(response)
 }
 
-async fn replaced(upstream: &dyn Upstream, leader_id: u64) {
+async fn wait_for_new_leader(upstream: &dyn Upstream, leader_id: u64) {
     while upstream.leader_id().is_none_or(|id| id == leader_id) {
         tokio::time::sleep(LEADER_POLL).await;
     }
@@ -179,14 +180,14 @@ async fn exchange(
     // Dropping an unread response would reset its stream, and HTTP/2 limits resets.
     let _ = probed.into_body().collect().await;
     // No message is ever marked as answered, so a timeout on this node reports an unknown outcome.
-    let movement = call.request.extensions().get::<Movement>().cloned().unwrap_or_default();
+    let activity = call.request.extensions().get::<Movement>().cloned().unwrap_or_default();
     let body = std::mem::take(call.request.body_mut()).map_frame(move |frame| {
-        movement.received();
+        activity.received();
         frame
     });
     Ok(Some(match send(route, uri, headers, deadline, Body::new(body)).await? {
         Some(response) => response.map(|body| relay(body, method, deadline)),
-        None => refusal::answer(ApiError::NotLeader { leader: None }.into()),
+        None => errors::response(ApiError::NotLeader { leader: None }.into()),
     }))
 }
 
@@ -210,11 +211,11 @@ async fn send(
         Err(error) if is_connect_error(&error) => return Ok(None),
         Err(error) => return Err(Status::from_error(Box::new(error))),
     };
-    let not_run = match head_code(&response) {
+    let not_run = match header_code(&response) {
         Code::Ok => return Ok(Some(response)),
         // The leader runs a release without forwarding.
         Code::Unimplemented => true,
-        _ => Status::from_header_map(response.headers()).is_some_and(|status| is_refusal(&status)),
+        _ => Status::from_header_map(response.headers()).is_some_and(|status| is_peer_rejection(&status)),
     };
     Ok((!not_run).then(|| response.map(|_| Body::empty())))
 }
@@ -232,7 +233,7 @@ fn relay(mut body: Body, method: Method, deadline: Option<Instant>) -> Body {
         let mut buffer = BytesMut::new();
         let end = loop {
             let Some(Ok(frame)) = body.frame().await else {
-                break trailers(&lost(method, deadline, "the stream was interrupted"));
+                break trailers(&lost_response_status(method, deadline, "the stream was interrupted"));
             };
             match frame.into_data() {
                 Ok(data) => buffer.extend_from_slice(&data),
@@ -247,7 +248,7 @@ fn relay(mut body: Body, method: Method, deadline: Option<Instant>) -> Body {
 }
 
 /// Returns the status of a call that may have reached the leader.
-fn lost(method: Method, deadline: Option<Instant>, cause: &str) -> Status {
+fn lost_response_status(method: Method, deadline: Option<Instant>, cause: &str) -> Status {
     let cause = format!("the call was forwarded to the leader, but no response arrived: {cause}");
     let timed_out = deadline.is_some_and(|deadline| deadline <= Instant::now());
     match (method.mutates, timed_out) {

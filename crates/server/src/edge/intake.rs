@@ -20,12 +20,12 @@ pub struct Intake {
 }
 
 /// One queued call. Its task drops this value when it starts.
-pub(super) struct Queued(Arc<Intake>);
+pub(super) struct QueuedCall(Arc<Intake>);
 
 impl Intake {
-    pub(super) fn enqueue(self: &Arc<Self>) -> Queued {
+    pub(super) fn enqueue(self: &Arc<Self>) -> QueuedCall {
         self.queued.fetch_add(1, Ordering::SeqCst);
-        Queued(Arc::clone(self))
+        QueuedCall(Arc::clone(self))
     }
 
     /// Returns `Ready` if connections may read.
@@ -43,7 +43,7 @@ impl Intake {
     }
 }
 
-impl Drop for Queued {
+impl Drop for QueuedCall {
     fn drop(&mut self) {
         if self.0.queued.fetch_sub(1, Ordering::SeqCst) == QUEUED_MAX / 2 {
             let paused = std::mem::take(&mut *self.0.paused.lock());

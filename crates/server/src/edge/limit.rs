@@ -1,4 +1,5 @@
-//! Sheds what is too much, before anything of it is decoded: a queue would only move the wait to where nobody sees it.
+//! Limits concurrent calls per class. Excess calls are rejected before decoding, because a queue would only
+//! hide the overload.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -16,147 +17,141 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::call::Call;
-use super::ending::{Ended, Ending};
-use super::method::{Class, Method};
-use super::refusal;
+use super::completion::{CompletionObserver, ObservedBody};
+use super::errors;
+use super::method::{CallClass, Method};
 use crate::config::Limits;
 
-/// Health checks, reflection and unknown methods at once: far more than probes need, and a bound all the same.
+/// Limit for health checks, reflection and unknown methods. It is far more than probes need.
 const STANDARD_MAX: usize = 1_024;
 
-/// A count that never passes its limit.
+/// A weighted semaphore that rejects instead of waiting.
 #[derive(Debug)]
+// RENAME Gate=ConcurrencyLimit
 pub struct Gate {
     used: AtomicU64,
     limit: u64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
-/// A share of a [`Gate`], given back when dropped.
-pub struct Pass {
-    gate: Arc<Gate>,
+/// A share of a [`ConcurrencyLimit`], released on drop.
+pub struct ConcurrencyPermit {
+    limiter: Arc<Gate>,
     weight: u64,
 }
 
-/// The gate of the lookups, an extension of lookup streams: each lookup in a stream takes its own share of it, since
-/// the stream itself holds none.
+/// A request extension of lookup streams. The stream holds no lookup permit, so each lookup in it acquires
+/// one.
 #[derive(Debug, Clone)]
+// RENAME LookupGate=LookupLimit
 pub struct LookupGate(Arc<Gate>);
 
-/// One gate per class.
+/// One limit per class.
 #[derive(Debug, Clone)]
-pub struct Gates(Arc<[Arc<Gate>; Class::ALL.len()]>);
+pub struct ClassLimits(Arc<[Arc<Gate>; CallClass::ALL.len()]>);
 
-/// Lets a call through its class's gate, or refuses it at once.
 #[derive(Debug, Clone)]
-pub struct LimitLayer(pub Gates);
+pub struct LimitLayer(pub ClassLimits);
 
-/// See [`LimitLayer`].
 #[derive(Debug, Clone)]
-pub struct Limit<S> {
+pub struct LimitService<S> {
     inner: S,
-    gates: Gates,
+    class_limits: ClassLimits,
 }
 
 impl Gate {
-    /// A gate for so many at once.
     pub fn new(limit: usize) -> Arc<Self> {
         let limit = u64::try_from(limit).unwrap_or(u64::MAX);
-        Arc::new(Self { used: AtomicU64::new(0), limit, refused: AtomicU64::new(0) })
+        Arc::new(Self { used: AtomicU64::new(0), limit, rejected: AtomicU64::new(0) })
     }
 
-    /// Takes `weight` of the limit, or nothing. What weighs more than the whole limit passes an empty gate.
-    pub fn enter(self: &Arc<Self>, weight: u32) -> Option<Pass> {
+    /// Acquires `weight` permits or none. The weight is capped at the limit, so a heavy call can still run
+    /// alone.
+    // RENAME enter=try_acquire
+    pub fn enter(self: &Arc<Self>, weight: u32) -> Option<ConcurrencyPermit> {
         let weight = u64::from(weight).min(self.limit);
         let take = |used: u64| used.checked_add(weight).filter(|used| *used <= self.limit);
         if self.used.fetch_update(Ordering::AcqRel, Ordering::Relaxed, take).is_err() {
-            self.count_refusal();
+            self.count_rejection();
             return None;
         }
-        Some(Pass { gate: Arc::clone(self), weight })
+        Some(ConcurrencyPermit { limiter: Arc::clone(self), weight })
     }
 
-    /// Counts one refusal.
-    pub(super) fn count_refusal(&self) {
-        self.refused.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn count_rejection(&self) {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// What is taken now.
     pub fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// What may be taken.
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// How often it was full.
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    /// Returns the total number of rejections.
+    pub fn rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 }
 
 impl LookupGate {
-    /// Lets one lookup of a stream through.
-    ///
-    /// # Errors
-    /// The same refusal that a lookup on its own gets where the class is full.
-    pub fn enter(&self) -> Result<Pass, ApiError> {
-        self.0.enter(1).ok_or_else(|| refusal::overloaded(Class::Lookups, self.0.limit()))
+    /// Acquires a permit for one lookup. Fails with the same error as a unary lookup.
+    // RENAME enter=try_acquire
+    pub fn enter(&self) -> Result<ConcurrencyPermit, ApiError> {
+        self.0.enter(1).ok_or_else(|| errors::overloaded(CallClass::Lookups, self.0.limit()))
     }
 }
 
-impl Drop for Pass {
+impl Drop for ConcurrencyPermit {
     fn drop(&mut self) {
-        self.gate.used.fetch_sub(self.weight, Ordering::AcqRel);
+        self.limiter.used.fetch_sub(self.weight, Ordering::AcqRel);
     }
 }
 
-impl fmt::Debug for Pass {
+impl fmt::Debug for ConcurrencyPermit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pass").field("weight", &self.weight).finish_non_exhaustive()
+        f.debug_struct("Pass").field("ConcurrencyPermit", &self.weight).finish_non_exhaustive()
     }
 }
 
-impl Gates {
-    /// Gates with the configured limits.
+impl ClassLimits {
     pub fn new(limits: &Limits) -> Self {
-        Self(Arc::new(Class::ALL.map(|class| {
+        Self(Arc::new(CallClass::ALL.map(|class| {
             Gate::new(match class {
-                Class::Lookups => limits.lookups,
-                Class::Streams => limits.streams,
-                Class::Writes => limits.writes,
-                Class::Bulk => limits.bulk,
-                Class::Admin => limits.admin,
-                Class::Standard => STANDARD_MAX,
+                CallClass::Lookups => limits.lookups,
+                CallClass::Streams => limits.streams,
+                CallClass::Writes => limits.writes,
+                CallClass::Bulk => limits.bulk,
+                CallClass::Admin => limits.admin,
+                CallClass::Standard => STANDARD_MAX,
             })
         })))
     }
 
-    /// The gate of a class.
-    pub fn of(&self, class: Class) -> &Arc<Gate> {
+    pub fn get(&self, class: CallClass) -> &Arc<Gate> {
         let [lookups, streams, writes, bulk, admin, standard] = &*self.0;
         match class {
-            Class::Lookups => lookups,
-            Class::Streams => streams,
-            Class::Writes => writes,
-            Class::Bulk => bulk,
-            Class::Admin => admin,
-            Class::Standard => standard,
+            CallClass::Lookups => lookups,
+            CallClass::Streams => streams,
+            CallClass::Writes => writes,
+            CallClass::Bulk => bulk,
+            CallClass::Admin => admin,
+            CallClass::Standard => standard,
         }
     }
 }
 
 impl<S> Layer<S> for LimitLayer {
-    type Service = Limit<S>;
+    type Service = LimitService<S>;
 
     fn layer(&self, inner: S) -> Self::Service {
-        Limit { inner, gates: self.0.clone() }
+        LimitService { inner, class_limits: self.0.clone() }
     }
 }
 
-impl<S, B> Service<Call<B>> for Limit<S>
+impl<S, B> Service<Call<B>> for LimitService<S>
 where
     S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
 {
@@ -170,24 +165,27 @@ where
 
     fn call(&mut self, mut call: Call<B>) -> Self::Future {
         let method = call.method;
-        if method.class == Class::Streams {
-            call.request.extensions_mut().insert(LookupGate(Arc::clone(self.gates.of(Class::Lookups))));
+        if method.class == CallClass::Streams {
+            call.request
+                .extensions_mut()
+                .insert(LookupGate(Arc::clone(self.class_limits.get(CallClass::Lookups))));
         }
-        let gate = self.gates.of(method.class);
-        match gate.enter(method.weight) {
-            Some(pass) => LimitFuture::Passed { inner: self.inner.call(call), pass: Some(pass), method },
-            None => LimitFuture::Refused { class: method.class, limit: gate.limit() },
+        let limiter = self.class_limits.get(method.class);
+        match limiter.enter(method.weight) {
+            Some(permit) => {
+                LimitFuture::Admitted { inner: self.inner.call(call), permit: Some(permit), method }
+            }
+            None => LimitFuture::Rejected { class: method.class, limit: limiter.limit() },
         }
     }
 }
 
 pin_project! {
-    /// The future of [`Limit`].
     #[project = LimitFutureProjection]
     #[doc(hidden)]
     pub enum LimitFuture<F> {
-        Passed { #[pin] inner: F, pass: Option<Pass>, method: Method },
-        Refused { class: Class, limit: u64 },
+        Admitted { #[pin] inner: F, permit: Option<ConcurrencyPermit>, method: Method },
+        Rejected { class: CallClass, limit: u64 },
     }
 }
 
@@ -199,22 +197,22 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.project() {
-            LimitFutureProjection::Passed { inner, pass, method } => inner.poll(cx).map_ok(|response| {
+            LimitFutureProjection::Admitted { inner, permit, method } => inner.poll(cx).map_ok(|response| {
                 // A stream holds its permit until it ends. The buffer budget covers unsent unary responses.
-                match pass.take().filter(|_| method.streams) {
-                    Some(pass) => Ended::wrap(response, pass),
+                match permit.take().filter(|_| method.streams) {
+                    Some(permit) => ObservedBody::wrap(response, permit),
                     None => response,
                 }
             }),
-            LimitFutureProjection::Refused { class, limit } => {
-                Poll::Ready(Ok(refusal::answer(refusal::overloaded(*class, *limit).into())))
+            LimitFutureProjection::Rejected { class, limit } => {
+                Poll::Ready(Ok(errors::response(errors::overloaded(*class, *limit).into())))
             }
         }
     }
 }
 
-impl Ending for Pass {
-    fn ended(self, _code: Code, _message: Option<&str>) {}
+impl CompletionObserver for ConcurrencyPermit {
+    fn on_complete(self, _code: Code, _message: Option<&str>) {}
 }
 
 #[cfg(test)]
@@ -222,27 +220,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gate_never_passes_its_limit_and_gives_back() {
-        let gate = Gate::new(3);
-        let first = gate.enter(2);
+    fn limit_is_enforced_and_permits_are_released() {
+        let limiter = Gate::new(3);
+        let first = limiter.enter(2);
         assert!(first.is_some());
-        assert!(gate.enter(2).is_none());
-        let second = gate.enter(1);
+        assert!(limiter.enter(2).is_none());
+        let second = limiter.enter(1);
         assert!(second.is_some());
-        assert!(gate.enter(1).is_none());
+        assert!(limiter.enter(1).is_none());
         drop(first);
-        assert_eq!(gate.used(), 1);
-        assert!(gate.enter(2).is_some());
-        assert_eq!(gate.refused(), 2);
+        assert_eq!(limiter.used(), 1);
+        assert!(limiter.enter(2).is_some());
+        assert_eq!(limiter.rejected(), 2);
     }
 
     #[test]
-    fn a_heavy_call_passes_an_empty_gate_that_is_smaller() {
-        let gate = Gate::new(4);
-        let pass = gate.enter(16);
-        assert!(pass.is_some());
-        assert!(gate.enter(1).is_none());
-        drop(pass);
-        assert_eq!(gate.used(), 0);
+    fn call_heavier_than_limit_runs_alone() {
+        let limiter = Gate::new(4);
+        let permit = limiter.enter(16);
+        assert!(permit.is_some());
+        assert!(limiter.enter(1).is_none());
+        drop(permit);
+        assert_eq!(limiter.used(), 0);
     }
 }

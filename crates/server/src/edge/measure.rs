@@ -1,4 +1,4 @@
-//! Counts and times every call by method and status, those the layers below refuse among them.
+//! Records the duration of each call by method and status, including calls that inner layers reject.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -14,41 +14,39 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::call::Call;
-use super::ending::{Ended, Ending, head_code};
+use super::completion::{CompletionObserver, ObservedBody, header_code};
 use super::method::Method;
 use crate::metrics::RpcMetrics;
 
-/// Measures calls into [`RpcMetrics`].
 #[derive(Debug, Clone)]
 pub struct MeasureLayer(pub Arc<RpcMetrics>);
 
-/// See [`MeasureLayer`].
 #[derive(Debug, Clone)]
-pub struct Measure<S> {
+pub struct MeasureService<S> {
     inner: S,
     rpc: Arc<RpcMetrics>,
 }
 
-/// A call being timed; one that is dropped unfinished was cancelled by its caller.
+/// Records the call as CANCELLED if it is dropped before completion.
 #[derive(Debug)]
-struct Timed(Option<Running>);
+struct CancelGuard(Option<CallTimer>);
 
 #[derive(Debug)]
-struct Running {
+struct CallTimer {
     rpc: Arc<RpcMetrics>,
     method: Method,
     arrived: Instant,
 }
 
 impl<S> Layer<S> for MeasureLayer {
-    type Service = Measure<S>;
+    type Service = MeasureService<S>;
 
     fn layer(&self, inner: S) -> Self::Service {
-        Measure { inner, rpc: Arc::clone(&self.0) }
+        MeasureService { inner, rpc: Arc::clone(&self.0) }
     }
 }
 
-impl<S, B> Service<Call<B>> for Measure<S>
+impl<S, B> Service<Call<B>> for MeasureService<S>
 where
     S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
 {
@@ -62,18 +60,17 @@ where
 
     fn call(&mut self, call: Call<B>) -> Self::Future {
         let (method, arrived) = (call.method, call.arrived);
-        let timed = Timed(Some(Running { rpc: Arc::clone(&self.rpc), method, arrived }));
-        MeasureFuture { inner: self.inner.call(call), timed }
+        let guard = CancelGuard(Some(CallTimer { rpc: Arc::clone(&self.rpc), method, arrived }));
+        MeasureFuture { inner: self.inner.call(call), guard }
     }
 }
 
 pin_project! {
-    /// The future of [`Measure`].
     #[doc(hidden)]
     pub struct MeasureFuture<F> {
         #[pin]
         inner: F,
-        timed: Timed,
+        guard: CancelGuard,
     }
 }
 
@@ -86,27 +83,27 @@ where
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
         this.inner.poll(cx).map_ok(|response| {
-            let Some(running) = this.timed.0.take() else { return response };
-            if running.method.streams {
-                return Ended::wrap(response, running);
+            let Some(timer) = this.guard.0.take() else { return response };
+            if timer.method.streams {
+                return ObservedBody::wrap(response, timer);
             }
-            // A unary answer that has its message also has its status: OK.
-            running.ended(head_code(&response), None);
+            // A unary response with a message always ends with OK.
+            timer.on_complete(header_code(&response), None);
             response
         })
     }
 }
 
-impl Drop for Timed {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
-        if let Some(running) = self.0.take() {
-            running.ended(Code::Cancelled, None);
+        if let Some(timer) = self.0.take() {
+            timer.on_complete(Code::Cancelled, None);
         }
     }
 }
 
-impl Ending for Running {
-    fn ended(self, code: Code, _message: Option<&str>) {
+impl CompletionObserver for CallTimer {
+    fn on_complete(self, code: Code, _message: Option<&str>) {
         self.rpc.record(self.method, code, self.arrived.elapsed());
     }
 }

@@ -1,25 +1,25 @@
-//! The edge: where calls come in, are measured and bounded, before any of them is understood.
+//! The gRPC listeners and their middleware: tracing, metrics, deadlines, limits and forwarding.
 //!
 //! [`ClientEdge::serve`] and [`serve_peers`] run the listeners. [`ClientEdge::new`] lists the layers between a client's
-//! connection and a service. The edge knows methods only by their descriptors. `refusal` defines its errors.
+//! connection and a service. The edge knows methods only by their descriptors. `errors` defines its errors.
 
 pub mod accept;
+mod body_timeout;
 mod budget;
 mod call;
 mod catch;
+mod completion;
 mod connection;
 mod cost;
 mod deadline;
-mod ending;
+mod errors;
 mod forward;
 mod intake;
-mod lease;
 mod limit;
 mod measure;
 mod method;
 mod protocol;
 mod receive;
-mod refusal;
 mod registry;
 mod send;
 mod services;
@@ -42,11 +42,11 @@ use tonic::body::Body;
 use tower::{Service, ServiceBuilder, service_fn};
 
 pub use accept::{ListenError, Port, listen};
+pub use body_timeout::{DecodePermit, Movement};
 pub use budget::{Account, Budget, Charge, WaitsFor};
 pub use forward::{FORWARDED_FOR, ProxyTarget, Route, Upstream};
-pub use lease::{DecodePermit, Movement};
-pub use limit::{Gate, Gates, LookupGate, Pass};
-pub use method::{Class, Method, Methods};
+pub use limit::{ClassLimits, ConcurrencyPermit, Gate, LookupGate};
+pub use method::{CallClass, Method, MethodTable};
 pub use protocol::Http2;
 pub use receive::REQUEST_BYTES_MAX;
 pub use registry::ListenerLimits;
@@ -56,9 +56,9 @@ pub use trace::TraceContext;
 use crate::config::Limits;
 use crate::metrics::Metrics;
 use call::Call;
-use connection::Kind;
+use connection::ConnectionKind;
 use receive::DecodePools;
-use services::{Front, FrontFuture};
+use services::{DispatchFuture, Dispatcher};
 
 /// Maximum number of connections to the peer port. Each peer opens up to six.
 const PEER_CONNECTIONS_MAX: usize = 256;
@@ -97,19 +97,22 @@ impl ClientEdge {
             + 'static,
         H::Future: Send + 'static,
     {
-        let gates = Gates::new(limits);
+        let class_limits = ClassLimits::new(limits);
         let limits = ListenerLimits {
             connections: Gate::new(limits.connections),
             per_address: limits.connections_per_address,
             budget: Budget::new(limits.buffer_bytes),
         };
-        metrics.watch_edge(gates.clone(), Arc::clone(&limits.connections), Arc::clone(&limits.budget));
-        let router =
-            Arc::new(Router { services: Front::new(lookups, rest), pools: DecodePools::new(), upstream });
+        metrics.watch_edge(class_limits.clone(), Arc::clone(&limits.connections), Arc::clone(&limits.budget));
+        let router = Arc::new(CallRouter {
+            services: Dispatcher::new(lookups, rest),
+            pools: DecodePools::new(),
+            upstream,
+        });
         let pools = Arc::clone(&router.pools);
         // The inner layers see a unary request only after it has arrived completely.
         let inner = ServiceBuilder::new()
-            .layer(limit::LimitLayer(gates)) // refuses excess calls before decoding
+            .layer(limit::LimitLayer(class_limits)) // refuses excess calls before decoding
             .service_fn(move |call| router.route(call));
         let shared = Arc::new((pools, inner));
         let receive = service_fn(move |call: Call<Incoming>| {
@@ -118,7 +121,7 @@ impl ClientEdge {
                 let (pools, inner) = &*shared;
                 let (call, _reservation) = match pools.receive(call).await {
                     Ok(received) => received,
-                    Err(status) => return Ok(refusal::answer(status)),
+                    Err(status) => return Ok(errors::response(status)),
                 };
                 let response = inner.clone().call(call);
                 response.await
@@ -149,24 +152,24 @@ impl ClientEdge {
     /// Serves clients on `listener` until `stop`, then drains connections for at most five seconds.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
         let Self { handler, limits } = self;
-        let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), Kind::Clients);
+        let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);
         accept::accept(listener, limits, stop, serve).await;
     }
 }
 
 /// Sends a call to the leader or to a local service.
-struct Router<H> {
-    services: Front<H>,
+struct CallRouter<H> {
+    services: Dispatcher<H>,
     pools: Arc<DecodePools>,
     upstream: Option<Arc<dyn Upstream>>,
 }
 
-impl<H> Router<H>
+impl<H> CallRouter<H>
 where
     H: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     H::Future: Send + 'static,
 {
-    fn route(self: &Arc<Self>, mut call: Call<Body>) -> Either<FrontFuture<H::Future>, ResponseFuture> {
+    fn route(self: &Arc<Self>, mut call: Call<Body>) -> Either<DispatchFuture<H::Future>, ResponseFuture> {
         let Some(upstream) = self.upstream.as_ref().filter(|_| call.method.leader_only) else {
             return Either::Left(self.local(call));
         };
@@ -179,7 +182,7 @@ where
         }))
     }
 
-    fn local(&self, call: Call<Body>) -> FrontFuture<H::Future> {
+    fn local(&self, call: Call<Body>) -> DispatchFuture<H::Future> {
         self.services.clone().call(self.pools.admit_stream(call))
     }
 }
@@ -194,7 +197,7 @@ pub async fn serve_peers(listener: TcpListener, handler: Handler) {
         per_address: PEER_CONNECTIONS_PER_ADDRESS,
         budget: Budget::new(PEER_BUFFER_BYTES),
     };
-    let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), Kind::Peers);
+    let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), ConnectionKind::Peers);
     // The listener needs no drain, because a node hands over leadership before it stops.
     accept::accept(listener, limits, std::future::pending(), serve).await;
 }
@@ -216,7 +219,7 @@ pub(crate) async fn call_metered(
 /// Answers every gRPC call on an HTTP/2 connection with `status`.
 pub(crate) async fn refuse_grpc(accepted: accept::Accepted, status: Status) {
     let handler: Handler = Arc::new(move |request, _| {
-        let mut response = refusal::answer(status.clone());
+        let mut response = errors::response(status.clone());
         let content_type = request.headers().get(http::header::CONTENT_TYPE);
         // gRPC errors use status 200, which an HTTP probe would take for success.
         if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
@@ -224,5 +227,5 @@ pub(crate) async fn refuse_grpc(accepted: accept::Accepted, status: Status) {
         }
         std::future::ready(Ok(response)).boxed()
     });
-    connection::serve(accepted, handler, Kind::Clients).await;
+    connection::serve(accepted, handler, ConnectionKind::Clients).await;
 }

@@ -14,10 +14,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::body_timeout::Movement;
 use super::budget::{Account, Charge, WaitsFor};
 use super::call::Call;
 use super::cost::{self, DECODED_BYTES_MAX};
-use super::lease::Movement;
 use super::method::Method;
 use super::send::Backlog;
 
@@ -83,7 +83,7 @@ impl DecodePools {
             return call;
         }
         let pools = Arc::clone(self);
-        let movement = call.request.extensions().get::<Movement>().cloned();
+        let activity = call.request.extensions().get::<Movement>().cloned();
         let mut body = std::mem::take(call.request.body_mut());
         *call.request.body_mut() = stream_body(async_stream::try_stream! {
             while let Some(frame) = body.frame().await {
@@ -91,8 +91,8 @@ impl DecodePools {
                 let cost = frame.data_ref().map_or(Ok(0), |message| estimate(method, message))?;
                 let permit = if cost > UNQUEUED_BYTES_MAX { pools.acquire(method, cost).await } else { None };
                 let permit = Arc::new(permit);
-                if let Some(movement) = &movement {
-                    movement.share_permit(&permit);
+                if let Some(activity) = &activity {
+                    activity.share_permit(&permit);
                 }
                 yield frame;
             }
@@ -140,7 +140,7 @@ pub(super) async fn read_unary(
 ) -> Result<(Request<Bytes>, Charge), Status> {
     let base = CALL_BYTES + header_bytes;
     let (parts, body) = request.into_parts();
-    let mut reader = Reader::new(body, account, base)?;
+    let mut reader = MessageReader::new(body, account, base)?;
     let message = reader.next().await?.unwrap_or_default();
     reader.unread.clear();
     while !reader.oversized && !reader.body.is_end_stream() && reader.fill().await? {
@@ -157,7 +157,7 @@ fn read_stream(
 ) -> Result<Request<Body>, Status> {
     let base = header_bytes(&request);
     let (parts, body) = request.into_parts();
-    let mut reader = Reader::new(body, account, base)?;
+    let mut reader = MessageReader::new(body, account, base)?;
     let account = Arc::clone(account);
     // tonic treats CANCELLED as a normal end of the stream. A write must not mistake partial input for all input.
     let interrupted = move |status: Status| match status.code() {
@@ -177,7 +177,7 @@ fn read_stream(
                 reader.charge.resize(charged, WaitsFor::Client)?;
             }
             if let Some(backlog) = &backlog {
-                backlog.wait_for_room(&account).await?;
+                backlog.wait_for_capacity(&account).await?;
             }
         }
     });
@@ -185,7 +185,7 @@ fn read_stream(
 }
 
 /// Splits a request body into gRPC messages.
-struct Reader {
+struct MessageReader {
     body: Incoming,
     unread: Bytes,
     charge: Charge,
@@ -195,7 +195,7 @@ struct Reader {
     oversized: bool,
 }
 
-impl Reader {
+impl MessageReader {
     fn new(body: Incoming, account: &Arc<Account>, base: usize) -> Result<Self, Status> {
         Ok(Self { body, unread: Bytes::new(), charge: account.try_charge(base)?, base, oversized: false })
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::task::{AbortHandle, Id};
 
 use super::budget::{Account, Budget};
-use super::limit::{Gate, Pass};
+use super::limit::{ConcurrencyPermit, Gate};
 
 /// The limits of one listener.
 #[derive(Debug)]
@@ -22,40 +22,40 @@ pub struct ListenerLimits {
 }
 
 /// The open connections of a listener.
-pub(super) struct Registry {
+pub(super) struct ConnectionRegistry {
     limits: ListenerLimits,
-    open: HashMap<Id, Entry>,
+    open: HashMap<Id, OpenConnection>,
     per_address: HashMap<IpAddr, usize>,
 }
 
-struct Entry {
+struct OpenConnection {
     account: Arc<Account>,
     task: AbortHandle,
-    _pass: Pass,
+    _permit: ConcurrencyPermit,
 }
 
-impl Registry {
+impl ConnectionRegistry {
     pub(super) fn new(limits: ListenerLimits) -> Self {
         Self { limits, open: HashMap::new(), per_address: HashMap::new() }
     }
 
     /// Reserves a slot for a connection from `ip`. At a limit, the new connection replaces an idle one.
-    pub(super) fn admit(&mut self, ip: IpAddr) -> Option<Pass> {
-        let gate = Arc::clone(&self.limits.connections);
+    pub(super) fn admit(&mut self, ip: IpAddr) -> Option<ConcurrencyPermit> {
+        let limiter = Arc::clone(&self.limits.connections);
         if self.per_address.get(&ip).is_some_and(|count| *count >= self.limits.per_address) {
             if !self.evict_idle(Some(ip)) {
-                gate.count_refusal();
+                limiter.count_rejection();
                 return None;
             }
-        } else if gate.used() >= gate.limit() {
+        } else if limiter.used() >= limiter.limit() {
             self.evict_idle(None);
         }
-        gate.enter(1)
+        limiter.enter(1)
     }
 
-    pub(super) fn insert(&mut self, account: Arc<Account>, task: AbortHandle, pass: Pass) {
+    pub(super) fn insert(&mut self, account: Arc<Account>, task: AbortHandle, permit: ConcurrencyPermit) {
         *self.per_address.entry(account.remote().ip()).or_default() += 1;
-        self.open.insert(task.id(), Entry { account, task, _pass: pass });
+        self.open.insert(task.id(), OpenConnection { account, task, _permit: permit });
     }
 
     /// Closes a connection if it is still open, and frees its slot.

@@ -35,7 +35,7 @@ pub struct Backlog {
 
 impl Backlog {
     /// Waits until the stream may read another request.
-    pub(super) async fn wait_for_room(&self, account: &Arc<Account>) -> Result<(), Status> {
+    pub(super) async fn wait_for_capacity(&self, account: &Arc<Account>) -> Result<(), Status> {
         let bytes = self.bytes.load(Ordering::Acquire);
         if bytes == 0 || (bytes <= BACKLOG_BYTES_MAX && !account.is_full()) {
             return Ok(());
@@ -61,12 +61,12 @@ pub(super) fn meter(
     }
     let is_bidirectional = backlog.is_some();
     let active = method.streams.then(|| account.charge(FRAME_BYTES, WaitsFor::Server));
-    let body = Metered { inner, method, account, backlog, _active: active };
+    let body = MeteredBody { inner, method, account, backlog, _active: active };
     if is_bidirectional { drive(body) } else { Body::new(body) }
 }
 
 /// Polls `body` in its own task, so that accepted requests release their permits even if the client stops reading.
-fn drive(mut body: Metered) -> Body {
+fn drive(mut body: MeteredBody) -> Body {
     // The backlog bounds this queue by pausing the requests.
     let (sender, mut frames) = mpsc::unbounded_channel();
     let mut task = JoinSet::new();
@@ -84,7 +84,7 @@ fn drive(mut body: Metered) -> Body {
     }))
 }
 
-struct Metered {
+struct MeteredBody {
     inner: Body,
     method: Method,
     account: Arc<Account>,
@@ -93,7 +93,7 @@ struct Metered {
     _active: Option<Charge>,
 }
 
-impl Metered {
+impl MeteredBody {
     fn charge(&self, data: Bytes) -> Result<Bytes, Status> {
         // The encoder doubles its buffer as it grows.
         let bytes =
@@ -107,11 +107,11 @@ impl Metered {
         if let Some(backlog) = &self.backlog {
             backlog.bytes.fetch_add(bytes, Ordering::AcqRel);
         }
-        Ok(Bytes::from_owner(Unsent { data, charge, backlog: self.backlog.clone() }))
+        Ok(Bytes::from_owner(UnsentData { data, charge, backlog: self.backlog.clone() }))
     }
 }
 
-impl HttpBody for Metered {
+impl HttpBody for MeteredBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -135,19 +135,19 @@ impl HttpBody for Metered {
 }
 
 /// Response data that HTTP/2 drops once it is written or its stream is reset.
-struct Unsent {
+struct UnsentData {
     data: Bytes,
     charge: Charge,
     backlog: Option<Arc<Backlog>>,
 }
 
-impl AsRef<[u8]> for Unsent {
+impl AsRef<[u8]> for UnsentData {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-impl Drop for Unsent {
+impl Drop for UnsentData {
     fn drop(&mut self) {
         if let Some(backlog) = &self.backlog
             && backlog.bytes.fetch_sub(self.charge.bytes(), Ordering::AcqRel) == self.charge.bytes()

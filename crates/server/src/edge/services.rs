@@ -1,7 +1,7 @@
-//! The services of a listener, found by the first part of a request's path.
+//! Dispatches calls by the service name in the request path.
 //!
-//! A table of its own, not a route table for the web: services have plain names, and nearly every call is of the one
-//! that is called without being boxed.
+//! Exact names need no general HTTP router. The lookup service gets nearly all calls and is called without
+//! boxing.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -17,24 +17,24 @@ use tower::Service;
 use tower::util::BoxCloneSyncService;
 
 use super::call::Call;
-use super::refusal;
+use super::errors;
 
-type Boxed = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
-type Answer = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+type BoxedService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+type BoxedFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// Services by name.
 #[derive(Debug, Clone, Default)]
-pub struct Services(Arc<Vec<(&'static str, Boxed)>>);
+pub struct Services(Arc<Vec<(&'static str, BoxedService)>>);
 
-/// Services with one before all others.
+/// Calls the lookup service directly and all other services through the table.
 #[derive(Debug, Clone)]
-pub(super) struct Front<H> {
+pub(super) struct Dispatcher<H> {
     hot: H,
     rest: Services,
 }
 
 impl Services {
-    /// No service: every call is answered UNIMPLEMENTED.
+    /// Creates an empty table, which returns UNIMPLEMENTED for every call.
     pub fn new() -> Self {
         Self::default()
     }
@@ -55,18 +55,18 @@ impl Services {
         self
     }
 
-    fn find(&self, path: &str) -> Option<&Boxed> {
+    fn find(&self, path: &str) -> Option<&BoxedService> {
         let (name, _) = path.strip_prefix('/')?.split_once('/')?;
-        self.0.iter().find(|(served, _)| *served == name).map(|(_, service)| service)
+        self.0.iter().find(|(registered, _)| *registered == name).map(|(_, service)| service)
     }
 }
 
 impl Service<Request<Body>> for Services {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = BoxedFuture;
 
-    // Generated services are always ready; there is nothing here that fills up.
+    // Generated services are always ready.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
@@ -74,25 +74,25 @@ impl Service<Request<Body>> for Services {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         match self.find(request.uri().path()) {
             Some(service) => service.clone().call(request),
-            None => Box::pin(std::future::ready(Ok(refusal::answer(refusal::no_such_service())))),
+            None => Box::pin(std::future::ready(Ok(errors::response(errors::no_such_service())))),
         }
     }
 }
 
-impl<H> Front<H> {
+impl<H> Dispatcher<H> {
     /// `hot` is the lookup service; `rest` has every other one.
     pub(super) fn new(hot: H, rest: Services) -> Self {
         Self { hot, rest }
     }
 }
 
-impl<H> Service<Call<Body>> for Front<H>
+impl<H> Service<Call<Body>> for Dispatcher<H>
 where
     H: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = FrontFuture<H::Future>;
+    type Future = DispatchFuture<H::Future>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -100,24 +100,23 @@ where
 
     fn call(&mut self, call: Call<Body>) -> Self::Future {
         if call.method.hot {
-            FrontFuture::Hot { inner: self.hot.call(call.request) }
+            DispatchFuture::Hot { inner: self.hot.call(call.request) }
         } else {
-            FrontFuture::Rest { inner: self.rest.call(call.request) }
+            DispatchFuture::Rest { inner: self.rest.call(call.request) }
         }
     }
 }
 
 pin_project! {
-    /// The future of [`Front`].
-    #[project = FrontFutureProjection]
+    #[project = DispatchFutureProjection]
     #[doc(hidden)]
-    pub enum FrontFuture<H> {
+    pub enum DispatchFuture<H> {
         Hot { #[pin] inner: H },
-        Rest { inner: Answer },
+        Rest { inner: BoxedFuture },
     }
 }
 
-impl<H> Future for FrontFuture<H>
+impl<H> Future for DispatchFuture<H>
 where
     H: Future<Output = Result<Response<Body>, Infallible>>,
 {
@@ -125,8 +124,8 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.project() {
-            FrontFutureProjection::Hot { inner } => inner.poll(cx),
-            FrontFutureProjection::Rest { inner } => inner.as_mut().poll(cx),
+            DispatchFutureProjection::Hot { inner } => inner.poll(cx),
+            DispatchFutureProjection::Rest { inner } => inner.as_mut().poll(cx),
         }
     }
 }

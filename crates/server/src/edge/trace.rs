@@ -1,8 +1,8 @@
-//! One span per call, in the trace of its caller, and one line per error that is ours.
+//! Opens a span for each call, linked to the client's trace, and logs server errors.
 //!
-//! Span and request line are of level debug: while that level is off a call costs one comparison here. A change notes in its
-//! span at which index of the log it was committed, and each node notes what it applies by that index: so a trace is
-//! followed to where it took effect without a word of it in the log.
+//! The span and the request log use the debug level and cost one comparison when it is off. A write logs its
+//! commit index in its span, and each node logs the indexes that it applies. This links a trace to its
+//! effects without storing trace IDs in the Raft log.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -21,15 +21,14 @@ use tower::{Layer, Service};
 use tracing::{Level, Span};
 
 use super::call::Call;
-use super::ending::{Ended, Ending, head_code};
+use super::completion::{CompletionObserver, ObservedBody, header_code};
 use super::method::Method;
 
-/// The W3C header that carries a caller's trace.
 const TRACEPARENT: &str = "traceparent";
-/// Causes of an error that are told; longer chains are loops.
+/// Maximum error sources to log, in case the chain is cyclic.
 const CAUSES_MAX: usize = 16;
 
-/// A caller's trace as W3C writes it: the trace's ID, the caller's span, and whether the caller records it.
+/// The content of a W3C `traceparent` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceContext {
     /// ID of the whole trace; not zero.
@@ -40,18 +39,16 @@ pub struct TraceContext {
     pub sampled: bool,
 }
 
-/// Puts every call in a span.
 #[derive(Debug, Clone, Copy)]
 pub struct TraceLayer;
 
-/// See [`TraceLayer`].
 #[derive(Debug, Clone)]
-pub struct Trace<S> {
+pub struct TraceService<S> {
     inner: S,
 }
 
 impl TraceContext {
-    /// The caller's trace, if the headers carry a valid one.
+    /// Returns `None` if the header is missing or invalid.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         headers.get(TRACEPARENT)?.to_str().ok()?.parse().ok()
     }
@@ -90,14 +87,14 @@ impl fmt::Display for TraceContext {
 }
 
 impl<S> Layer<S> for TraceLayer {
-    type Service = Trace<S>;
+    type Service = TraceService<S>;
 
     fn layer(&self, inner: S) -> Self::Service {
-        Trace { inner }
+        TraceService { inner }
     }
 }
 
-impl<S, B> Service<Call<B>> for Trace<S>
+impl<S, B> Service<Call<B>> for TraceService<S>
 where
     S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
 {
@@ -137,7 +134,6 @@ fn span(method: Method, headers: &HeaderMap) -> Span {
 }
 
 pin_project! {
-    /// The future of [`Trace`].
     #[doc(hidden)]
     pub struct TraceFuture<F> {
         #[pin]
@@ -160,33 +156,37 @@ where
         let polled = this.inner.poll(cx);
         drop(entered);
         polled.map_ok(|response| {
-            if this.span.is_none() && !this.method.streams && head_code(&response) == Code::Ok {
+            if this.span.is_none() && !this.method.streams && header_code(&response) == Code::Ok {
                 return response;
             }
-            let line = Line { span: this.span.clone(), method: *this.method, arrived: *this.arrived };
+            let logger = CallLogger { span: this.span.clone(), method: *this.method, arrived: *this.arrived };
             if this.method.streams && !response.headers().contains_key(Status::GRPC_STATUS) {
-                return Ended::wrap(response, line);
+                return ObservedBody::wrap(response, logger);
             }
             let status = response.extensions().get::<Status>();
-            line.write(head_code(&response), status.map(Status::message), status.and_then(|s| s.source()));
+            logger.write(
+                header_code(&response),
+                status.map(Status::message),
+                status.and_then(|s| s.source()),
+            );
             response
         })
     }
 }
 
-/// What is written when a call is over.
-struct Line {
+/// Logs a call when it completes.
+struct CallLogger {
     span: Span,
     method: Method,
     arrived: Instant,
 }
 
-impl Line {
+impl CallLogger {
     fn write(&self, code: Code, message: Option<&str>, source: Option<&(dyn Error + 'static)>) {
         let method = self.method.name();
         let message = message.unwrap_or_default();
         if matches!(code, Code::Internal | Code::DataLoss | Code::Unknown) {
-            let causes = Causes(source);
+            let causes = ErrorChain(source);
             tracing::error!(target: "berth::rpc", parent: &self.span, method, ?code, message, %causes, "call failed");
         } else if !self.span.is_none() {
             let micros = u64::try_from(self.arrived.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -195,21 +195,21 @@ impl Line {
     }
 }
 
-impl Ending for Line {
-    fn ended(self, code: Code, message: Option<&str>) {
+impl CompletionObserver for CallLogger {
+    fn on_complete(self, code: Code, message: Option<&str>) {
         self.write(code, message, None);
     }
 }
 
 /// The causes of an error, outermost first.
-struct Causes<'a>(Option<&'a (dyn Error + 'static)>);
+struct ErrorChain<'a>(Option<&'a (dyn Error + 'static)>);
 
-impl<'a> fmt::Display for Causes<'a> {
+impl<'a> fmt::Display for ErrorChain<'a> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let chain = std::iter::successors(self.0, |error: &&'a (dyn Error + 'static)| (*error).source())
             .take(CAUSES_MAX);
-        for (at, error) in chain.enumerate() {
-            write!(f, "{}{error}", if at == 0 { "" } else { ": " })?;
+        for (index, error) in chain.enumerate() {
+            write!(f, "{}{error}", if index == 0 { "" } else { ": " })?;
         }
         Ok(())
     }
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_valid_traceparent_round_trips() {
+    fn valid_traceparent_round_trips() {
         let text = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let context: TraceContext = text.parse().unwrap();
         assert!(context.sampled);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_traceparent_is_no_trace() {
+    fn invalid_traceparent_is_rejected() {
         for text in [
             "",
             "00",

@@ -1,4 +1,4 @@
-//! What is in flight at the client listener, read from its gates at scrape time.
+//! Exports the client listener's limits and their usage at scrape time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,18 +9,17 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use crate::edge::{Budget, Class, Gate, Gates};
+use crate::edge::{Budget, CallClass, ClassLimits, Gate};
 
-/// Reads the gates of the client listener.
 #[derive(Debug)]
 pub(super) struct EdgeCollector {
-    pub(super) gates: Gates,
+    pub(super) class_limits: ClassLimits,
     pub(super) connections: Arc<Gate>,
     pub(super) budget: Arc<Budget>,
 }
 
 impl EdgeCollector {
-    fn family(
+    fn encode_by_class(
         &self,
         encoder: &mut DescriptorEncoder<'_>,
         (name, help): (&str, &str),
@@ -28,10 +27,10 @@ impl EdgeCollector {
         value: impl Fn(&Gate) -> u64,
     ) -> Result<(), fmt::Error> {
         let mut family = encoder.encode_descriptor(name, help, None, kind)?;
-        for class in Class::ALL {
+        for class in CallClass::ALL {
             let labels = [("class", class.name())];
             let encoder = family.encode_family(&labels)?;
-            let value = value(self.gates.of(class));
+            let value = value(self.class_limits.get(class));
             match kind {
                 MetricType::Counter => ConstCounter::new(value).encode(encoder)?,
                 _ => gauge(value).encode(encoder)?,
@@ -45,11 +44,11 @@ impl Collector for EdgeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let encoder = &mut encoder;
         let in_flight = ("berth_rpc_permits_in_use", "Concurrency permits in use; a batch uses several");
-        self.family(encoder, in_flight, MetricType::Gauge, Gate::used)?;
+        self.encode_by_class(encoder, in_flight, MetricType::Gauge, Gate::used)?;
         let limit = ("berth_rpc_permits_limit", "Maximum number of concurrency permits");
-        self.family(encoder, limit, MetricType::Gauge, Gate::limit)?;
+        self.encode_by_class(encoder, limit, MetricType::Gauge, Gate::limit)?;
         let shed = ("berth_rpc_shed", "Calls rejected at the concurrency limit of their class");
-        self.family(encoder, shed, MetricType::Counter, Gate::refused)?;
+        self.encode_by_class(encoder, shed, MetricType::Counter, Gate::rejected)?;
 
         let help = "Bytes reserved for buffered requests and unsent responses";
         let buffered =
@@ -61,7 +60,7 @@ impl Collector for EdgeCollector {
         let help = "Client connections rejected at the connection limit";
         let refused =
             encoder.encode_descriptor("berth_connections_refused", help, None, MetricType::Counter)?;
-        ConstCounter::new(self.connections.refused()).encode(refused)
+        ConstCounter::new(self.connections.rejected()).encode(refused)
     }
 }
 

@@ -1,5 +1,5 @@
-//! A histogram that is counted into without a lock: the library's own takes one per observation, which two workers at
-//! full speed would fight over.
+//! A lock-free histogram. The one in `prometheus_client` locks for each observation, which causes contention
+//! under load.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,34 +7,33 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric};
 
-/// Counts whole numbers into buckets.
+/// A histogram of integer values.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: &'static [u64],
-    /// What a whole number is worth in the unit that is shown.
+    /// Converts an observed value to the exported unit.
     scale: f64,
-    /// One more than there are bounds: the last takes what is above them all.
+    /// One count per bound, plus one for `+Inf`.
     counts: Box<[AtomicU64]>,
     sum: AtomicU64,
 }
 
 impl Histogram {
-    /// Buckets up to and with each of `bounds`, which rise; `scale` turns what is counted into the unit shown.
+    /// `bounds` are the inclusive upper bounds of the buckets, in ascending order.
     pub fn new(bounds: &'static [u64], scale: f64) -> Self {
         let counts = std::iter::repeat_with(AtomicU64::default).take(bounds.len() + 1).collect();
         Self { bounds, scale, counts, sum: AtomicU64::new(0) }
     }
 
-    /// Counts `value` once.
     pub fn observe(&self, value: u64) {
-        let at = self.bounds.partition_point(|bound| *bound < value);
-        if let Some(count) = self.counts.get(at) {
+        let bucket = self.bounds.partition_point(|bound| *bound < value);
+        if let Some(count) = self.counts.get(bucket) {
             count.fetch_add(1, Ordering::Relaxed);
         }
         self.sum.fetch_add(value, Ordering::Relaxed);
     }
 
-    /// How many were counted.
+    /// Returns the number of observations.
     pub fn count(&self) -> u64 {
         self.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
@@ -78,8 +77,8 @@ mod tests {
     #[test]
     fn buckets_are_cumulative_and_include_their_bound() {
         #[derive(Debug)]
-        struct Shared(Arc<Histogram>);
-        impl EncodeMetric for Shared {
+        struct SharedHistogram(Arc<Histogram>);
+        impl EncodeMetric for SharedHistogram {
             fn encode(&self, encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
                 self.0.encode(encoder)
             }
@@ -89,7 +88,7 @@ mod tests {
         }
         let histogram = Arc::new(Histogram::new(&[10, 100], 1.0));
         let mut registry = Registry::default();
-        registry.register("sizes", "Sizes", Shared(Arc::clone(&histogram)));
+        registry.register("sizes", "Sizes", SharedHistogram(Arc::clone(&histogram)));
         for value in [1, 10, 11, 100, 101] {
             histogram.observe(value);
         }

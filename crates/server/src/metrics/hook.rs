@@ -1,10 +1,9 @@
-//! What DPS asked of the allocation hook.
+//! Allocation hook metrics, recorded on the node that DPS called.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
-/// Counters of the allocation hook, on the node that was called.
 #[derive(Debug, Default)]
 pub struct HookMetrics {
     calls: Family<[(&'static str, &'static str); 1], Counter>,
@@ -18,7 +17,8 @@ impl HookMetrics {
         metrics
     }
 
-    /// Counts a call; the outcome is of a fixed list.
+    /// `outcome` must come from a fixed set.
+    // RENAME answered=record_call
     pub fn answered(&self, outcome: &'static str) {
         self.calls.get_or_create(&[("outcome", outcome)]).inc();
     }

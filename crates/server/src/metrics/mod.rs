@@ -1,8 +1,8 @@
-//! What the node tells of itself, in numbers: typed, registered once, shown as OpenMetrics text.
+//! The node's metrics, exported as OpenMetrics text.
 //!
-//! Names begin with `berth_` (those of a convention, `rpc_server_…` and `process_…`, keep theirs), units are base
-//! units, and no label ever carries a device ID. What is counted on the hot path is counted without a lock; what
-//! can be asked for is asked for when somebody looks, by the sampler.
+//! Names start with `berth_`, except for the conventional `rpc_server_*` and `process_*`. Values use base
+//! units, and no label contains a device ID. Counters on the hot path are lock-free. A [`Sampler`] reads
+//! current state at scrape time.
 
 mod edge;
 mod histogram;
@@ -31,9 +31,9 @@ pub use rpc::RpcMetrics;
 pub use work::{LookupOutcome, WorkMetrics};
 
 use crate::config::Limits;
-use crate::edge::{Budget, Gate, Gates, Methods};
+use crate::edge::{Budget, ClassLimits, Gate, MethodTable};
 
-/// Sets gauges from what they stand for, just before they are shown.
+/// Updates gauges just before a scrape.
 pub type Sampler = Box<dyn Fn(&Metrics) + Send + Sync>;
 
 /// All metrics of a node.
@@ -41,20 +41,14 @@ pub struct Metrics {
     registry: Mutex<Registry>,
     sampler: RwLock<Option<Sampler>>,
     rpc: Arc<RpcMetrics>,
-    /// Lookups, writes, groups, read rounds.
     pub work: Arc<WorkMetrics>,
-    /// What is asked of Azure, and what comes of it.
     pub reconcile: Arc<ReconcileMetrics>,
-    /// What DPS asks of us.
     pub hook: Arc<HookMetrics>,
-    /// Where Raft stands.
     pub raft: RaftMetrics,
-    /// Where the store stands.
     pub store: StoreMetrics,
 }
 
 impl Metrics {
-    /// Metrics of a process that started at `started`.
     pub fn new(started: SystemTime) -> Arc<Self> {
         let mut registry = Registry::default();
         let rpc = RpcMetrics::new();
@@ -78,11 +72,11 @@ impl Metrics {
     pub fn example(limits: &Limits) -> Arc<Self> {
         let metrics = Self::new(UNIX_EPOCH);
         metrics.watch_edge(
-            Gates::new(limits),
+            ClassLimits::new(limits),
             Gate::new(limits.connections),
             Budget::new(limits.buffer_bytes),
         );
-        metrics.rpc.record(Methods::of_this_build().find("/example"), tonic::Code::Ok, Duration::ZERO);
+        metrics.rpc.record(MethodTable::global().find("/example"), tonic::Code::Ok, Duration::ZERO);
         metrics.work.write_refused("example");
         metrics.reconcile.called("example", "example");
         metrics.reconcile.left("example", 0);
@@ -95,7 +89,7 @@ impl Metrics {
         metrics
     }
 
-    /// Sets what is run before each look; a second call replaces the first.
+    /// Replaces the sampler.
     pub fn set_sampler(&self, sampler: Sampler) {
         *self.sampler.write() = Some(sampler);
     }
@@ -106,14 +100,15 @@ impl Metrics {
     }
 
     /// Shows what is in flight at the client listener.
-    pub(crate) fn watch_edge(&self, gates: Gates, connections: Arc<Gate>, budget: Arc<Budget>) {
-        self.registry.lock().register_collector(Box::new(edge::EdgeCollector { gates, connections, budget }));
+    pub(crate) fn watch_edge(&self, class_limits: ClassLimits, connections: Arc<Gate>, budget: Arc<Budget>) {
+        self.registry.lock().register_collector(Box::new(edge::EdgeCollector {
+            class_limits,
+            connections,
+            budget,
+        }));
     }
 
-    /// Everything, as OpenMetrics text.
-    ///
-    /// # Errors
-    /// Only if a metric cannot be written, which is a bug.
+    /// Runs the sampler and encodes all metrics. An error indicates a bug.
     pub fn text(&self) -> Result<String, fmt::Error> {
         if let Some(sampler) = &*self.sampler.read() {
             sampler(self);
@@ -150,13 +145,13 @@ mod tests {
     }
 
     #[test]
-    fn the_text_has_every_family_and_ends_as_openmetrics() {
+    fn text_contains_samples_and_eof_marker() {
         let metrics = Metrics::new(UNIX_EPOCH);
         metrics.work.looked_up(LookupOutcome::Hit, 3);
         metrics.work.looked_up(LookupOutcome::Unknown, 1);
         metrics.work.write_accepted(10);
         metrics.work.write_refused("CAPACITY_EXHAUSTED");
-        metrics.work.read_round(40);
+        metrics.work.record_read_round(40);
         metrics.reconcile.called("get registration", "ok");
         metrics.reconcile.left("0ne00112233", 49);
         metrics.reconcile.joined();
@@ -189,13 +184,13 @@ mod tests {
             concat!("berth_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"} 1"),
             "process_start_time_seconds 0.0",
         ] {
-            assert!(text.lines().any(|seen| seen == line), "{line} is missing in:\n{text}");
+            assert!(text.lines().any(|actual| actual == line), "{line} is missing in:\n{text}");
         }
         assert!(text.ends_with("# EOF\n"));
     }
 
     #[test]
-    fn a_peer_that_left_is_no_longer_shown() {
+    fn removed_peer_has_no_lag_metric() {
         let metrics = Metrics::new(UNIX_EPOCH);
         metrics.raft.set_peer_lag([(2, 5), (3, 0)]);
         metrics.raft.set_peer_lag([(3, 1)]);

@@ -1,4 +1,5 @@
-//! Where Raft and the store stand. Set by the sampler of [`super::Metrics`] when somebody looks.
+//! Raft and storage metrics. The [`super::Sampler`] sets the gauges at scrape time. The help texts below
+//! describe each field.
 
 use std::sync::atomic::AtomicU64;
 
@@ -7,55 +8,44 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-type Whole = Gauge<i64>;
-type Real = Gauge<f64, AtomicU64>;
+type IntGauge = Gauge<i64>;
+type FloatGauge = Gauge<f64, AtomicU64>;
 
-/// Raft, as this node sees it. Indexes are those of the log.
 #[derive(Debug, Default)]
-#[allow(missing_docs)]
 pub struct RaftMetrics {
-    pub term: Whole,
-    /// 1 on the leader.
-    pub is_leader: Whole,
-    pub voters: Whole,
-    pub learners: Whole,
-    pub last_log_index: Whole,
-    pub committed_index: Whole,
-    pub applied_index: Whole,
-    pub snapshot_index: Whole,
-    pub purged_index: Whole,
-    /// Entries that each peer lacks, by its node ID; on the leader only.
-    peer_lag: Family<[(&'static str, u64); 1], Whole>,
+    pub term: IntGauge,
+    pub is_leader: IntGauge,
+    pub voters: IntGauge,
+    pub learners: IntGauge,
+    pub last_log_index: IntGauge,
+    pub committed_index: IntGauge,
+    pub applied_index: IntGauge,
+    pub snapshot_index: IntGauge,
+    pub purged_index: IntGauge,
+    peer_lag: Family<[(&'static str, u64); 1], IntGauge>,
 }
 
-/// The store of this node.
 #[derive(Debug, Default)]
-#[allow(missing_docs)]
 pub struct StoreMetrics {
-    pub revision: Whole,
-    pub devices: Whole,
-    pub hubs: Whole,
-    pub stamps: Whole,
-    /// Bytes of rows, without what pages add.
-    pub live_bytes: Whole,
-    pub pages: Whole,
-    pub pinned_roots: Whole,
-    pub disk_bytes: Whole,
-    pub log_bytes: Whole,
-    pub checkpoint_generation: Whole,
-    pub checkpoint_age_seconds: Real,
-    pub checkpoint_duration_seconds: Real,
-    /// Times that opening fell back to the generation before a damaged one.
+    pub revision: IntGauge,
+    pub devices: IntGauge,
+    pub hubs: IntGauge,
+    pub stamps: IntGauge,
+    pub live_bytes: IntGauge,
+    pub pages: IntGauge,
+    pub pinned_roots: IntGauge,
+    pub disk_bytes: IntGauge,
+    pub log_bytes: IntGauge,
+    pub checkpoint_generation: IntGauge,
+    pub checkpoint_age_seconds: FloatGauge,
+    pub checkpoint_duration_seconds: FloatGauge,
     pub fell_back: Counter,
-    /// Times that damaged or missing pages were rebuilt from peers.
     pub rebuilt: Counter,
-    /// Scrubs and what they found.
     pub scrubs: ScrubMetrics,
 }
 
-/// Counts of scrubs.
+/// Counts integrity checks (scrubs).
 #[derive(Debug, Clone, Default)]
-#[allow(missing_docs)]
 pub struct ScrubMetrics {
     pub completed: Counter,
     pub damaged: Counter,
@@ -90,7 +80,7 @@ impl RaftMetrics {
         raft
     }
 
-    /// Sets how many entries each peer lacks; peers that are not named are forgotten.
+    /// Replaces all lag samples with `(node ID, entries)` pairs.
     pub fn set_peer_lag(&self, lags: impl IntoIterator<Item = (u64, u64)>) {
         self.peer_lag.clear();
         for (node, lag) in lags {
@@ -149,7 +139,8 @@ impl StoreMetrics {
     }
 }
 
-/// A count as a gauge's value.
+/// Converts a count to a gauge value, saturating on overflow.
+// RENAME whole=gauge_value
 pub fn whole(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }

@@ -1,4 +1,4 @@
-//! What the operating system says of this process, under the names every Prometheus dashboard knows.
+//! The standard Prometheus `process_*` metrics.
 
 use std::fmt;
 use std::fs;
@@ -10,10 +10,10 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 
-/// Ticks a second in which Linux tells processor time to user space, on every architecture we build for.
+/// Linux's `USER_HZ` on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Reads `/proc/self`; where there is none its metrics are absent.
+/// Reads `/proc/self` and omits the metrics that are unavailable.
 #[derive(Debug)]
 pub(super) struct ProcessCollector {
     pub(super) started_unix_seconds: f64,
@@ -50,7 +50,7 @@ impl Collector for ProcessCollector {
     }
 }
 
-/// Resident memory of this process in bytes, where the system tells.
+/// Returns the resident memory of this process, if available.
 pub fn resident_bytes() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
@@ -60,14 +60,14 @@ pub fn resident_bytes() -> Option<u64> {
 
 fn open_fds() -> Option<i64> {
     let count = fs::read_dir("/proc/self/fd").ok()?.count();
-    // One of them is the directory being read.
+    // Exclude the descriptor that reads the directory.
     i64::try_from(count).ok().map(|count| count - 1)
 }
 
-/// Processor time that a process has used, in user and system mode, where the system tells; `process` is its ID, or `self`.
+/// Returns the user and system CPU time, if available. `process` is a PID or `self`.
 pub fn cpu_seconds(process: &str) -> Option<f64> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    // The second field is the program's name in brackets, which may hold anything.
+    // The second field is the program name in parentheses, which can contain any character.
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11).map(str::parse::<u32>);
     let (user, system) = (fields.next()?.ok()?, fields.next()?.ok()?);
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn linux_tells_of_this_process() {
+    fn proc_metrics_are_available() {
         assert!(resident_bytes().is_some_and(|bytes| bytes > 100_000));
         assert!(open_fds().is_some_and(|open| open >= 3));
         assert!(cpu_seconds("self").is_some_and(|seconds| seconds >= 0.0));

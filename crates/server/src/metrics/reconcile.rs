@@ -1,4 +1,4 @@
-//! What the reconciler asked of Azure, what it did not have to ask, and what it found.
+//! Metrics for Azure calls, reports, sweeps and drift.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 
 use super::whole;
 
-/// Counters of the reconciler; those of a node that does not lead stand still.
+/// Most of these change only on the leader.
 #[derive(Debug, Default)]
 pub struct ReconcileMetrics {
     calls: Family<[(&'static str, &'static str); 2], Counter>,
@@ -22,7 +22,7 @@ pub struct ReconcileMetrics {
     drift: Family<[(&'static str, &'static str); 1], Gauge<i64>>,
     odd_rows: Counter,
     distrusted: Family<[(&'static str, String); 1], Counter>,
-    /// When the last complete sweep of all, a scope or a hub ended, in milliseconds since 1970.
+    /// End of the last complete sweep of each target, in Unix milliseconds.
     swept_ms: Mutex<BTreeMap<String, u64>>,
     sweep_age: Family<[(&'static str, String); 1], Gauge<i64>>,
 }
@@ -51,55 +51,62 @@ impl ReconcileMetrics {
         metrics
     }
 
-    /// Counts a question; operation and outcome are of fixed lists.
+    /// `operation` and `outcome` must come from fixed sets.
+    // RENAME called=record_azure_call
     pub fn called(&self, operation: &'static str, outcome: &'static str) {
         self.calls.get_or_create(&[("operation", operation), ("outcome", outcome)]).inc();
     }
 
-    /// Sets what is left for a scope or hub.
-    pub fn left(&self, place: &str, operations: u64) {
-        self.budget.get_or_create(&[("place", place.to_owned())]).set(whole(operations));
+    /// Sets the remaining budget of a scope or hub.
+    // RENAME left=set_budget_left
+    pub fn left(&self, resource: &str, operations: u64) {
+        self.budget.get_or_create(&[("place", resource.to_owned())]).set(whole(operations));
     }
 
-    /// Counts a report that waited for another's answer.
+    /// Counts a report that joined a verification in progress.
+    // RENAME joined=record_joined_report
     pub fn joined(&self) {
         self.joined.inc();
     }
 
-    /// Counts a report that needed no question.
+    /// Counts a report that was served from the cache.
+    // RENAME remembered=record_cached_report
     pub fn remembered(&self) {
         self.remembered.inc();
     }
 
-    /// Counts a report that was not sent on to the leader.
+    /// Counts a report that a follower did not forward to the leader.
+    // RENAME answered_for_leader=record_unforwarded_report
     pub fn answered_for_leader(&self) {
         self.answered_for_leader.inc();
     }
 
-    /// Counts rows of a listing that could not be read.
+    // RENAME odd_rows=record_malformed_rows
     pub fn odd_rows(&self, count: u64) {
         self.odd_rows.inc_by(count);
     }
 
-    /// Counts a listing of a scope or hub that is not to be gone by.
-    pub fn distrusted(&self, place: &str) {
-        self.distrusted.get_or_create(&[("place", place.to_owned())]).inc();
+    /// Counts an incomplete listing of a scope or hub.
+    // RENAME distrusted=record_ignored_listing
+    pub fn distrusted(&self, resource: &str) {
+        self.distrusted.get_or_create(&[("place", resource.to_owned())]).inc();
     }
 
-    /// Notes that a sweep has compared everything: of `all`, of a scope, or of a hub.
-    pub fn swept(&self, of: &str, now_ms: u64) {
-        self.swept_ms.lock().insert(of.to_owned(), now_ms);
+    /// Records a complete sweep. `target` is `all`, a scope or a hub.
+    // RENAME swept=record_sweep
+    pub fn swept(&self, target: &str, now_ms: u64) {
+        self.swept_ms.lock().insert(target.to_owned(), now_ms);
     }
 
-    /// Sets the ages of what has one.
+    /// Updates the sweep ages.
     pub(crate) fn sample(&self, now_ms: u64) {
-        for (of, at_ms) in &*self.swept_ms.lock() {
+        for (target, at_ms) in &*self.swept_ms.lock() {
             let age = now_ms.saturating_sub(*at_ms) / 1_000;
-            self.sweep_age.get_or_create(&[("of", of.clone())]).set(whole(age));
+            self.sweep_age.get_or_create(&[("of", target.clone())]).set(whole(age));
         }
     }
 
-    /// Sets how many devices are in drift; a class that is not named has none.
+    /// Sets the number of drifted devices per class. Missing classes are set to zero.
     pub fn set_drift(&self, counts: &BTreeMap<DriftClass, usize>) {
         for class in DriftClass::ALL {
             let count = counts.get(class).copied().unwrap_or_default();

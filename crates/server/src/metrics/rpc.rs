@@ -1,4 +1,4 @@
-//! Durations of calls by method and status, as OpenTelemetry names them.
+//! Call duration histograms, named by OpenTelemetry's conventions.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -11,11 +11,11 @@ use prometheus_client::registry::Unit;
 use tonic::Code;
 
 use super::histogram::Histogram;
-use crate::edge::{Method, Methods};
+use crate::edge::{Method, MethodTable};
 
-/// Codes that gRPC has.
+/// Number of gRPC status codes.
 const CODES: usize = 17;
-/// Bounds of the buckets, nanoseconds: 100 µs to 10 s in steps of about 2.5.
+/// Bucket bounds from 100 µs to 10 s.
 const BOUNDS_NS: [u64; 16] = [
     100_000,
     250_000,
@@ -38,32 +38,30 @@ const BOUNDS_NS: [u64; 16] = [
 /// `rpc_server_call_duration_seconds` by `rpc_method` and `rpc_response_status_code`.
 #[derive(Debug)]
 pub struct RpcMetrics {
-    /// One row per method of the table; a cell comes to be with its first call.
+    /// Indexed by method, then by status code. Each histogram is allocated on first use.
     rows: Box<[[OnceLock<Histogram>; CODES]]>,
 }
 
-/// Collects from the shared [`RpcMetrics`].
 #[derive(Debug)]
 pub(super) struct RpcCollector(pub(super) Arc<RpcMetrics>);
 
 impl RpcMetrics {
     pub(super) fn new() -> Arc<Self> {
-        let rows = Methods::of_this_build().names().map(|_| [const { OnceLock::new() }; CODES]).collect();
+        let rows = MethodTable::global().names().map(|_| [const { OnceLock::new() }; CODES]).collect();
         Arc::new(Self { rows })
     }
 
-    /// Counts one call that is over.
-    pub fn record(&self, method: Method, code: Code, took: Duration) {
+    pub fn record(&self, method: Method, code: Code, duration: Duration) {
         let cell = usize::try_from(i32::from(code))
             .ok()
             .and_then(|code| self.rows.get(usize::from(method.index)).and_then(|row| row.get(code)));
         if let Some(cell) = cell {
-            let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+            let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
             cell.get_or_init(|| Histogram::new(&BOUNDS_NS, 1e-9)).observe(nanos);
         }
     }
 
-    /// How many calls of a method ended with a code.
+    /// Returns the number of calls to `method` that ended with `code`.
     pub fn count(&self, method: Method, code: Code) -> u64 {
         usize::try_from(i32::from(code))
             .ok()
@@ -80,7 +78,7 @@ impl Collector for RpcCollector {
             Some(&Unit::Seconds),
             MetricType::Histogram,
         )?;
-        for (row, method) in self.0.rows.iter().zip(Methods::of_this_build().names()) {
+        for (row, method) in self.0.rows.iter().zip(MethodTable::global().names()) {
             for (code, cell) in row.iter().enumerate() {
                 let Some(histogram) = cell.get() else { continue };
                 let labels = [("rpc_method", method), ("rpc_response_status_code", code_name(code))];
@@ -91,7 +89,7 @@ impl Collector for RpcCollector {
     }
 }
 
-/// The code's name as the gRPC protocol writes it.
+/// Returns the name from the gRPC specification.
 fn code_name(code: usize) -> &'static str {
     const NAMES: [&str; CODES] = [
         "OK",

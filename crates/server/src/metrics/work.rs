@@ -1,4 +1,4 @@
-//! What the node did for its callers: lookups by outcome, writes, grouping, freshness rounds.
+//! Metrics for lookups, writes, group commit and read index rounds.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,34 +12,31 @@ use prometheus_client::registry::Registry;
 
 use super::histogram::Histogram;
 
-/// Bounds of sizes: of an entry in commands, of a round in sharers.
+/// Bucket bounds for commands per entry and reads per round.
 const SIZES: [u64; 11] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_000];
 
-/// What a lookup of one device came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LookupOutcome {
-    /// Here is its hub.
     Hit,
-    /// There is no such device.
+    /// The device does not exist.
     Unknown,
-    /// It exists and must not be reached now: disabled, enrolling, unassigned or failed.
+    /// The device is disabled, enrolling, unassigned or failed.
     Unavailable,
-    /// The request names no one device: it is malformed, or ambiguous.
+    /// The request is malformed or ambiguous.
     Refused,
 }
 
-/// Counters of the client-facing work.
 #[derive(Debug)]
 pub struct WorkMetrics {
-    lookups: Arc<ByOutcome>,
+    lookups: Arc<LookupCounts>,
     routes: Counter,
     writes: Counter,
     devices: Counter,
     writes_refused: Family<[(&'static str, &'static str); 1], Counter>,
     group_commands: Arc<Histogram>,
     read_rounds: Counter,
-    read_asked: Counter,
-    read_sharers: Arc<Histogram>,
+    peer_reads: Counter,
+    reads_per_round: Arc<Histogram>,
 }
 
 impl LookupOutcome {
@@ -65,10 +62,14 @@ impl WorkMetrics {
             writes_refused: Family::default(),
             group_commands: Arc::new(Histogram::new(&SIZES, 1.0)),
             read_rounds: Counter::default(),
-            read_asked: Counter::default(),
-            read_sharers: Arc::new(Histogram::new(&SIZES, 1.0)),
+            peer_reads: Counter::default(),
+            reads_per_round: Arc::new(Histogram::new(&SIZES, 1.0)),
         };
-        registry.register("lookups", "Devices looked up, by outcome", Shared(Arc::clone(&work.lookups)));
+        registry.register(
+            "lookups",
+            "Devices looked up, by outcome",
+            SharedMetric(Arc::clone(&work.lookups)),
+        );
         registry.register("route_lookups", "Routes looked up", work.routes.clone());
         registry.register(
             "writes_accepted",
@@ -82,20 +83,20 @@ impl WorkMetrics {
             work.writes_refused.clone(),
         );
         let help = "Client commands per Raft log entry";
-        registry.register("write_group_commands", help, Shared(Arc::clone(&work.group_commands)));
+        registry.register("write_group_commands", help, SharedMetric(Arc::clone(&work.group_commands)));
         registry.register(
             "read_index_rounds",
             "Read index rounds for reads on this node",
             work.read_rounds.clone(),
         );
         let help = "Read index requests from other nodes that this node confirmed as leader";
-        registry.register("read_index_asked", help, work.read_asked.clone());
+        registry.register("read_index_asked", help, work.peer_reads.clone());
         let help = "Reads per read index round";
-        registry.register("read_index_sharers", help, Shared(Arc::clone(&work.read_sharers)));
+        registry.register("read_index_sharers", help, SharedMetric(Arc::clone(&work.reads_per_round)));
         work
     }
 
-    /// Counts `devices` looked up with one outcome.
+    // RENAME looked_up=record_lookups
     pub fn looked_up(&self, outcome: LookupOutcome, devices: u64) {
         let [hit, unknown, unavailable, refused] = &self.lookups.0;
         let counter = match outcome {
@@ -107,51 +108,53 @@ impl WorkMetrics {
         counter.fetch_add(devices, Ordering::Relaxed);
     }
 
-    /// Counts a route looked up.
+    // RENAME route_looked_up=record_route_lookup
     pub fn route_looked_up(&self) {
         self.routes.inc();
     }
 
-    /// Counts a command that was accepted and the devices it named.
+    /// Counts an accepted command and its devices.
+    // RENAME write_accepted=record_accepted_write
     pub fn write_accepted(&self, devices: u64) {
         self.writes.inc();
         self.devices.inc_by(devices);
     }
 
-    /// Counts a command that was refused or is in doubt; `reason` is that of the error sent, which is one of a fixed
-    /// list.
+    /// Counts a command that was rejected or has an unknown outcome. `reason` is the API error reason.
+    // RENAME write_refused=record_failed_write
     pub fn write_refused(&self, reason: &'static str) {
         self.writes_refused.get_or_create(&[("reason", reason)]).inc();
     }
 
-    /// Counts an entry that was sent with so many client commands.
-    pub fn grouped(&self, commands: u64) {
+    /// Records the number of client commands in a log entry.
+    pub fn record_group(&self, commands: u64) {
         self.group_commands.observe(commands);
     }
 
-    /// Counts a round of the read index that so many reads shared.
-    pub fn read_round(&self, sharers: u64) {
+    /// Counts a read index round and the reads that shared it.
+    pub fn record_read_round(&self, reads: u64) {
         self.read_rounds.inc();
-        self.read_sharers.observe(sharers);
+        self.reads_per_round.observe(reads);
     }
 
-    /// Counts a round of another node that this one confirmed.
-    pub fn read_asked(&self) {
-        self.read_asked.inc();
+    /// Counts a read index request that this leader confirmed for another node.
+    pub fn record_peer_read(&self) {
+        self.peer_reads.inc();
     }
 
-    /// Devices looked up here so far, and rounds of reads elsewhere: it grows by how much callers want to know.
+    /// Returns local lookups plus other nodes' read index requests. Its growth measures the read load.
+    // RENAME read_so_far=total_reads
     pub fn read_so_far(&self) -> u64 {
         let lookups: u64 = self.lookups.0.iter().map(|counter| counter.load(Ordering::Relaxed)).sum();
-        lookups.wrapping_add(self.read_asked.get())
+        lookups.wrapping_add(self.peer_reads.get())
     }
 }
 
-/// Lookups by outcome. Not a family: those take a lock per count.
+/// Lookup counts by outcome. A `Family` would take a lock for each update.
 #[derive(Debug, Default)]
-struct ByOutcome([AtomicU64; LookupOutcome::ALL.len()]);
+struct LookupCounts([AtomicU64; LookupOutcome::ALL.len()]);
 
-impl EncodeMetric for ByOutcome {
+impl EncodeMetric for LookupCounts {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
         for (outcome, count) in LookupOutcome::ALL.iter().zip(&self.0) {
             let labels = [("outcome", outcome.name())];
@@ -165,11 +168,11 @@ impl EncodeMetric for ByOutcome {
     }
 }
 
-/// One metric, held by its owner and by the registry.
+/// A metric that its owner shares with the registry.
 #[derive(Debug)]
-struct Shared<M>(Arc<M>);
+struct SharedMetric<M>(Arc<M>);
 
-impl<M: EncodeMetric> EncodeMetric for Shared<M> {
+impl<M: EncodeMetric> EncodeMetric for SharedMetric<M> {
     fn encode(&self, encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
         self.0.encode(encoder)
     }

@@ -1,4 +1,4 @@
-//! How bytes reach a peer. Injected, so that a test can cut and delay a link.
+//! Opens peer connections. Tests inject a dialer that can cut or delay links.
 
 use std::io;
 use std::time::Duration;
@@ -11,28 +11,24 @@ use tonic::transport::{Channel, Endpoint};
 
 /// Timeout for name resolution and the TCP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often an open connection is probed when nothing else travels.
+/// Interval between HTTP/2 pings on a quiet connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a probe may stay unanswered before the connection is given up.
+/// The connection closes if a ping gets no response within this time.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bytes of one stream in flight: four entries of the usual largest size are 8 MiB, but a peer that
-/// does not read them should not have them all.
+/// Flow-control window per stream. It is below the 8 MiB of four full entries, so a stalled reader does not
+/// buffer them all.
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Bytes of one connection in flight.
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
-/// A connection to a peer.
 pub trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerIo for T {}
 
-/// Opens connections to peers.
 pub trait Dial: Send + Sync + 'static {
     /// Connects to `addr`, a `host:port`.
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>>;
 }
 
-/// Plain TCP.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpDial;
 
@@ -40,17 +36,15 @@ impl Dial for TcpDial {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
         Box::pin(async move {
             let stream = TcpStream::connect(addr).await?;
-            // Without it small messages wait for acknowledgements, 40 ms at a time.
+            // Nagle's algorithm would delay small messages by 40 ms.
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Box<dyn PeerIo>)
         })
     }
 }
 
-/// A channel to `addr` that connects when it is first used, and again after the connection is lost.
-///
-/// # Errors
-/// When `addr` is not a `host:port`.
+/// Returns a channel that connects on first use and reconnects automatically. Fails unless `addr` is a
+/// `host:port`.
 pub fn lazy_channel(dial: &std::sync::Arc<dyn Dial>, addr: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|error| format!("{addr:?} is not an address of the form host:port: {error}"))?
@@ -64,7 +58,7 @@ pub fn lazy_channel(dial: &std::sync::Arc<dyn Dial>, addr: &str) -> Result<Chann
     let connector = tower::service_fn(move |_: http::Uri| {
         let connecting = dial.dial(addr.clone());
         async move {
-            // tonic's own connect timeout does not reach a connector that is not hyper's.
+            // tonic's connect timeout does not apply to a custom connector.
             match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
                 Ok(connected) => connected.map(TokioIo::new),
                 Err(_) => Err(io::ErrorKind::TimedOut.into()),

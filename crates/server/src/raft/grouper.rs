@@ -1,8 +1,7 @@
-//! Groups commands into entries: what arrives while an entry is on its way travels in the next.
+//! Group commit: commands that arrive while an entry is in flight share the next entry.
 //!
-//! A lone command goes out at once, alone. Under load entries fill up by themselves, and a second to
-//! fourth entry goes out beside the first once enough waits to be worth one. The time of the group is
-//! stamped here, by the leader, so that every replica decides with the same clock.
+//! A command is sent immediately if nothing is in flight. Under load, up to four entries are pipelined. The
+//! leader timestamps each entry here, so every replica applies it with the same time.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -21,143 +20,130 @@ use tokio::sync::{mpsc, oneshot};
 use super::machine::Clock;
 use crate::metrics::WorkMetrics;
 
-/// Commands accepted and not yet answered. More are refused at once.
+/// Maximum commands queued or replicating. Further commands are rejected.
 pub const IN_FLIGHT_COMMANDS_MAX: usize = 8_192;
-/// Bytes of commands accepted and not yet answered.
+/// Maximum total size of those commands.
 pub const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Entries on their way at once: four keep disk, network and apply busy; more only add latency.
+/// Four entries keep the disk, the network and the state machine busy. More only add latency.
 const IN_FLIGHT_ENTRIES_MAX: usize = 4;
-/// Bytes that are worth an entry beside one that is on its way.
-const WORTH_BYTES: usize = 32 * 1024;
-/// Commands that are worth an entry beside one that is on its way.
-const WORTH_COMMANDS: usize = 500;
-/// How long a command waits behind an entry that is on its way before it goes out beside it, however
-/// little it is worth: a slow entry must not hold up those behind it.
-const PATIENCE: Duration = Duration::from_millis(10);
-/// How long a command waits for its turn at all. When four entries are stuck the quorum is gone, and a
-/// command that was never sent is better refused than left in doubt.
-const TURN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an entry may take. openraft keeps an accepted write for ever; its callers do not wait so long.
+/// Queued bytes that start another entry while one is in flight.
+const PIPELINE_BYTES: usize = 32 * 1024;
+/// Queued commands that start another entry while one is in flight.
+const PIPELINE_COMMANDS: usize = 500;
+/// Queue time that starts another entry regardless of size, so a slow entry does not delay later commands.
+const PIPELINE_DELAY: Duration = Duration::from_millis(10);
+/// Maximum queue time. A stuck pipeline means that the quorum is lost. Rejecting an unsent command gives its
+/// caller a definite outcome.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replication timeout. openraft itself waits indefinitely for an accepted write.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What became of a command.
 #[derive(Clone, Debug)]
-pub struct Committed {
-    /// The position of its entry.
+pub struct CommittedCommand {
     pub log_id: LogId,
-    /// What it came to.
     pub result: CommandResult,
 }
 
-/// Why a command has no result. The first five mean that it was not and will not be done.
+/// A failed write. Every variant except `Unknown` guarantees that the command is never applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// Another node leads.
-    #[error("this node does not lead; {}", leader.as_ref().map_or("an election is under way, try again shortly".to_owned(), |(_, node)| format!("ask the leader at {}", node.client_addr)))]
-    NotLeader {
-        /// Who leads, if known.
-        leader: Option<(u64, BerthNode)>,
-    },
-    /// The leader has lost its quorum and takes no more writes.
-    #[error("the leader does not hear from a quorum and takes no writes; try again shortly")]
+    #[error("this node is not the leader; {}", leader.as_ref().map_or("an election is in progress, try again shortly".to_owned(), |(_, node)| format!("use the leader at {}", node.client_addr)))]
+    NotLeader { leader: Option<(u64, BerthNode)> },
+    #[error("the leader cannot reach a quorum and rejects writes; try again shortly")]
     NoQuorum,
-    /// Too much is on its way already.
     #[error(
-        "{IN_FLIGHT_COMMANDS_MAX} commands or {IN_FLIGHT_BYTES_MAX} bytes of them are on their way; try again later"
+        "too many writes in flight (maximum {IN_FLIGHT_COMMANDS_MAX} commands or {IN_FLIGHT_BYTES_MAX} \
+         bytes); try again later"
     )]
     Overloaded,
-    /// The command is larger than an entry may be.
-    #[error("the command has {0} bytes, more than the {COMMAND_BYTES_MAX} that one may have; split it")]
+    #[error("the command has {0} bytes (maximum {COMMAND_BYTES_MAX}); split it")]
     TooLarge(usize),
-    /// The node is stopping; the command was not taken.
-    #[error("this node is stopping; ask another one")]
+    #[error("this node is stopping; use another node")]
     Stopped,
-    /// It may have been done or may yet be: repeat it with the same request ID to learn.
-    #[error("the fate of the write is unknown ({0}); repeat it with the same request ID")]
+    /// The command may have been applied, or may be applied later.
+    #[error("write outcome unknown ({0}); retry with the same request ID")]
     Unknown(String),
 }
 
-/// Where grouped commands go.
+/// The destination of grouped commands.
 pub trait Replicate: Send + Sync + 'static {
-    /// Replicates one entry, and answers when it is applied.
+    /// Replicates one entry and returns once it is applied.
     fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, Applied), WriteError>>;
 }
 
-/// Tells the highest stamp that the state machine has seen, in Unix milliseconds.
-pub type AppliedStamp = Arc<dyn Fn() -> u64 + Send + Sync>;
+/// Returns the highest applied timestamp, in Unix milliseconds.
+pub type AppliedTimestamp = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 struct Submission {
     bytes: Bytes,
-    since: Instant,
-    reply: oneshot::Sender<Result<Committed, WriteError>>,
-    _permit: Permit,
+    queued_at: Instant,
+    reply: oneshot::Sender<Result<CommittedCommand, WriteError>>,
+    _permit: WritePermit,
 }
 
-/// Takes commands. Clones share the queue.
+/// A handle to the grouping task. Clones share its queue.
 #[derive(Clone)]
 pub struct Grouper {
     queue: mpsc::Sender<Submission>,
-    load: Arc<Load>,
+    load: Arc<WriteLoad>,
 }
 
 #[derive(Default)]
-struct Load {
+struct WriteLoad {
     commands: AtomicUsize,
     bytes: AtomicUsize,
 }
 
-struct Permit {
-    load: Arc<Load>,
+struct WritePermit {
+    load: Arc<WriteLoad>,
     bytes: usize,
 }
 
 impl Grouper {
-    /// Starts the task that groups, on the current runtime. It ends with the last clone.
-    /// `applied_stamp_ms` tells the highest stamp that the state machine has seen.
+    /// Spawns the grouping task on the current runtime. The task ends when the last handle is dropped.
     pub fn start<R: Replicate>(
         replicate: R,
         clock: Arc<dyn Clock>,
-        applied_stamp_ms: AppliedStamp,
+        applied_stamp_ms: AppliedTimestamp,
         work: Arc<WorkMetrics>,
     ) -> Self {
         let (queue, submissions) = mpsc::channel(IN_FLIGHT_COMMANDS_MAX);
         let pending = VecDeque::new();
-        let grouping =
-            Grouping { replicate, clock, applied_stamp_ms, work, stamp_ms: 0, pending, pending_bytes: 0 };
-        tokio::spawn(grouping.run(submissions));
+        let task =
+            GroupingTask { replicate, clock, applied_stamp_ms, work, stamp_ms: 0, pending, pending_bytes: 0 };
+        tokio::spawn(task.run(submissions));
         Self { queue, load: Arc::default() }
     }
 
     /// Replicates one encoded command and waits for its result.
     ///
-    /// Dropping the future gives up waiting, not the command.
-    ///
-    /// # Errors
-    /// [`WriteError`]; only [`WriteError::Unknown`] leaves the command's fate open.
-    pub async fn propose(&self, command: Bytes) -> Result<Committed, WriteError> {
+    /// Dropping the future does not cancel a command that was already sent.
+    pub async fn propose(&self, command: Bytes) -> Result<CommittedCommand, WriteError> {
         if command.len() > COMMAND_BYTES_MAX {
             return Err(WriteError::TooLarge(command.len()));
         }
-        let permit = Permit::take(&self.load, command.len()).ok_or(WriteError::Overloaded)?;
-        let (reply, answer) = oneshot::channel();
-        let submission = Submission { bytes: command, since: Instant::now(), reply, _permit: permit };
+        let permit = WritePermit::try_acquire(&self.load, command.len()).ok_or(WriteError::Overloaded)?;
+        let (reply, receiver) = oneshot::channel();
+        let submission = Submission { bytes: command, queued_at: Instant::now(), reply, _permit: permit };
         self.queue.try_send(submission).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => WriteError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => WriteError::Stopped,
         })?;
-        answer.await.unwrap_or_else(|_| Err(WriteError::Unknown("this node stopped meanwhile".to_owned())))
+        receiver
+            .await
+            .unwrap_or_else(|_| Err(WriteError::Unknown("this node stopped during the write".to_owned())))
     }
 
-    /// Commands accepted and not yet answered, and their bytes.
+    /// Returns the number and total bytes of commands that are queued or replicating.
     #[must_use]
     pub fn in_flight(&self) -> (usize, usize) {
         (self.load.commands.load(Ordering::Relaxed), self.load.bytes.load(Ordering::Relaxed))
     }
 }
 
-impl Permit {
-    fn take(load: &Arc<Load>, bytes: usize) -> Option<Self> {
-        // Counted first and looked at afterwards: two that race may both be refused, never both admitted.
+impl WritePermit {
+    fn try_acquire(load: &Arc<WriteLoad>, bytes: usize) -> Option<Self> {
+        // Add first, then check. A race can reject both callers but cannot exceed the limit.
         let commands = load.commands.fetch_add(1, Ordering::Relaxed) + 1;
         let total = load.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let permit = Self { load: Arc::clone(load), bytes };
@@ -165,25 +151,25 @@ impl Permit {
     }
 }
 
-impl Drop for Permit {
+impl Drop for WritePermit {
     fn drop(&mut self) {
         self.load.commands.fetch_sub(1, Ordering::Relaxed);
         self.load.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
-struct Grouping<R> {
+struct GroupingTask<R> {
     replicate: R,
     clock: Arc<dyn Clock>,
-    applied_stamp_ms: AppliedStamp,
+    applied_stamp_ms: AppliedTimestamp,
     work: Arc<WorkMetrics>,
-    /// The last stamp given; the next is not lower.
+    /// Timestamp of the previous entry. Timestamps never decrease.
     stamp_ms: u64,
     pending: VecDeque<Submission>,
     pending_bytes: usize,
 }
 
-impl<R: Replicate> Grouping<R> {
+impl<R: Replicate> GroupingTask<R> {
     async fn run(mut self, mut submissions: mpsc::Receiver<Submission>) {
         let mut entries = FuturesUnordered::new();
         loop {
@@ -192,24 +178,24 @@ impl<R: Replicate> Grouping<R> {
                 biased;
                 Some(()) = entries.next(), if !entries.is_empty() => {}
                 received = submissions.recv() => match received {
-                    Some(submission) => self.take(submission),
+                    Some(submission) => self.enqueue(submission),
                     None => break,
                 },
-                () = self.oldest_is_due(in_flight) => {}
+                () = self.wait_for_oldest(in_flight) => {}
             }
             while let Ok(submission) = submissions.try_recv() {
-                self.take(submission);
+                self.enqueue(submission);
             }
             while self.may_send(entries.len()) {
                 entries.push(self.next_entry());
             }
-            self.refuse_overdue();
+            self.reject_overdue();
         }
-        // The last clone is gone, but those who wait for an entry that is on its way still do.
+        // All handles are dropped. Finish the entries in flight.
         while entries.next().await.is_some() {}
     }
 
-    fn take(&mut self, submission: Submission) {
+    fn enqueue(&mut self, submission: Submission) {
         self.pending_bytes += submission.bytes.len();
         self.pending.push_back(submission);
     }
@@ -218,31 +204,33 @@ impl<R: Replicate> Grouping<R> {
         match in_flight {
             0 => !self.pending.is_empty(),
             n if n < IN_FLIGHT_ENTRIES_MAX => {
-                let worth = self.pending_bytes >= WORTH_BYTES || self.pending.len() >= WORTH_COMMANDS;
-                worth || self.pending.front().is_some_and(|oldest| oldest.since.elapsed() >= PATIENCE)
+                let is_large =
+                    self.pending_bytes >= PIPELINE_BYTES || self.pending.len() >= PIPELINE_COMMANDS;
+                is_large
+                    || self.pending.front().is_some_and(|oldest| oldest.queued_at.elapsed() >= PIPELINE_DELAY)
             }
             _ => false,
         }
     }
 
-    /// Waits until the oldest command has waited long enough to be looked at; for ever if there is none.
-    async fn oldest_is_due(&self, in_flight: usize) {
-        let wait = if in_flight < IN_FLIGHT_ENTRIES_MAX { PATIENCE } else { TURN_TIMEOUT };
+    /// Waits until the oldest queued command must be sent or rejected. Never completes if the queue is empty.
+    async fn wait_for_oldest(&self, in_flight: usize) {
+        let wait = if in_flight < IN_FLIGHT_ENTRIES_MAX { PIPELINE_DELAY } else { QUEUE_TIMEOUT };
         match self.pending.front() {
-            Some(oldest) => tokio::time::sleep_until((oldest.since + wait).into()).await,
+            Some(oldest) => tokio::time::sleep_until((oldest.queued_at + wait).into()).await,
             None => std::future::pending().await,
         }
     }
 
-    fn refuse_overdue(&mut self) {
-        while self.pending.front().is_some_and(|oldest| oldest.since.elapsed() >= TURN_TIMEOUT) {
+    fn reject_overdue(&mut self) {
+        while self.pending.front().is_some_and(|oldest| oldest.queued_at.elapsed() >= QUEUE_TIMEOUT) {
             let Some(overdue) = self.pending.pop_front() else { return };
             self.pending_bytes -= overdue.bytes.len();
             let _ = overdue.reply.send(Err(WriteError::NoQuorum));
         }
     }
 
-    /// Packs the next entry and sends it; the future answers its commands.
+    /// Packs the next entry. The returned future replicates it and delivers the results.
     fn next_entry(&mut self) -> impl Future<Output = ()> + Send + 'static + use<R> {
         let mut group = Vec::new();
         let mut bytes = 0;
@@ -253,41 +241,41 @@ impl<R: Replicate> Grouping<R> {
             }
             let Some(submission) = self.pending.pop_front() else { break };
             self.pending_bytes -= submission.bytes.len();
-            // Whoever gave up before the command left this node need not have it done.
+            // Skip commands whose callers have cancelled.
             if !submission.reply.is_closed() {
                 bytes += submission.bytes.len();
                 group.push(submission);
             }
         }
         if !group.is_empty() {
-            self.work.grouped(group.len() as u64);
+            self.work.record_group(group.len() as u64);
         }
-        let sending =
-            (!group.is_empty()).then(|| self.frame(&group).map(|payload| self.replicate.replicate(payload)));
+        let sending = (!group.is_empty())
+            .then(|| self.encode_group(&group).map(|payload| self.replicate.replicate(payload)));
         async move {
             let outcome = match sending {
                 None => return,
                 Some(Err(error)) => Err(error),
                 Some(Ok(sending)) => {
                     tokio::time::timeout(ENTRY_TIMEOUT, sending).await.unwrap_or_else(|_| {
-                        Err(WriteError::Unknown(format!("no answer within {} s", ENTRY_TIMEOUT.as_secs())))
+                        Err(WriteError::Unknown(format!("timed out after {} s", ENTRY_TIMEOUT.as_secs())))
                     })
                 }
             };
-            answer(group, outcome);
+            send_results(group, outcome);
         }
     }
 
-    fn frame(&mut self, group: &[Submission]) -> Result<Payload, WriteError> {
+    fn encode_group(&mut self, group: &[Submission]) -> Result<Payload, WriteError> {
         self.stamp_ms = self.stamp_ms.max(self.clock.now_ms()).max((self.applied_stamp_ms)());
         let commands: Vec<Bytes> = group.iter().map(|submission| submission.bytes.clone()).collect();
-        // The bounds were kept while packing; a frame that does not fit is ours to find, not to send.
+        // `next_entry` enforces the size limits, so a failure here is a bug.
         Payload::commands(self.stamp_ms, &commands)
             .map_err(|_| WriteError::TooLarge(commands.iter().map(Bytes::len).sum()))
     }
 }
 
-fn answer(group: Vec<Submission>, outcome: Result<(LogId, Applied), WriteError>) {
+fn send_results(group: Vec<Submission>, outcome: Result<(LogId, Applied), WriteError>) {
     match outcome {
         Err(error) => {
             for submission in group {
@@ -295,18 +283,18 @@ fn answer(group: Vec<Submission>, outcome: Result<(LogId, Applied), WriteError>)
             }
         }
         Ok((log_id, applied)) => {
-            let (asked, answered) = (group.len(), applied.results.len());
-            if asked != answered {
+            let (expected, actual) = (group.len(), applied.results.len());
+            if expected != actual {
                 tracing::error!(
-                    asked,
-                    answered,
+                    asked = expected,
+                    answered = actual,
                     index = log_id.index(),
-                    "an entry has another number of results"
+                    "the number of results does not match the entry's commands"
                 );
             }
             let mut results = applied.results.into_iter();
             for submission in group {
-                let result = results.next().map(|result| Committed { log_id, result });
+                let result = results.next().map(|result| CommittedCommand { log_id, result });
                 let result =
                     result.ok_or_else(|| WriteError::Unknown("the entry's results are incomplete".into()));
                 let _ = submission.reply.send(result);

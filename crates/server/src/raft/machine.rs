@@ -1,4 +1,4 @@
-//! What Raft needs to know of the state machine, and of the clock.
+//! The interfaces through which Raft uses the state machine and the clock.
 
 use std::io;
 use std::sync::OnceLock;
@@ -12,7 +12,7 @@ use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-/// Bytes of one part of a snapshot; peers refuse more.
+/// Peers reject larger snapshot parts.
 pub const SNAPSHOT_PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// The data of a snapshot, in parts of at most [`SNAPSHOT_PART_BYTES_MAX`].
@@ -20,70 +20,67 @@ pub type SnapshotSource = BoxStream<'static, io::Result<Bytes>>;
 
 /// The read side of the state machine.
 ///
-/// To keep Raft safe an implementation sees to these:
-/// - [`Self::applied`] moves after the state at that position can be read, never before;
-/// - the other answers are those of the state at that position or a later one;
-/// - a sink's `finish` answers only when the received state is complete, verified and synced.
+/// Raft's safety depends on these guarantees:
+/// - [`Self::applied`] advances only after the state at that position is readable.
+/// - The other methods reflect the state at that position or a later one.
+/// - [`SnapshotSink::finish`] returns only when the received state is complete, verified and synced.
 pub trait MachineView: Send + Sync + 'static {
-    /// The position of the state that readers see, followed as it moves.
+    /// Watches the log position of the state that readers see.
     fn applied(&self) -> watch::Receiver<Option<LogId>>;
 
-    /// The cluster, once its birth entry is applied.
+    /// Returns `None` until the genesis entry, which creates the cluster, is applied.
     fn cluster_id(&self) -> Option<Uuid>;
 
-    /// The data directory that the cluster knows a node by.
+    /// Returns the ID of the data directory that is bound to a node.
     fn incarnation_of(&self, node_id: u64) -> Option<Uuid>;
 
-    /// The node that a data directory was admitted as.
+    /// Returns the node that is bound to a data directory.
     fn node_of(&self, incarnation: Uuid) -> Option<u64>;
 
-    /// The highest stamp applied, in Unix milliseconds.
+    /// Returns the highest applied timestamp, in Unix milliseconds.
     fn stamp_ms(&self) -> u64;
 
-    /// By which rules the cluster decides, and which this build knows.
+    /// Returns the cluster's active feature level and the highest that this build supports.
     fn feature_levels(&self) -> FeatureLevels;
 
     /// Opens a snapshot for sending.
     fn open_snapshot(&self, handle: &SnapshotHandle) -> BoxFuture<'static, io::Result<SnapshotSource>>;
 
-    /// The last completed checkpoint, for a peer that lost its own; `None` before the first.
+    /// Returns the latest completed checkpoint, for a peer that lost its own.
     fn last_snapshot(&self) -> BoxFuture<'static, io::Result<Option<(SnapshotMeta, SnapshotHandle)>>>;
 
-    /// Prepares to receive a snapshot. Dropping the sink unfinished leaves nothing behind.
+    /// Starts receiving a snapshot. Dropping the sink before `finish` discards the data.
     fn receive_snapshot(&self, meta: &SnapshotMeta) -> BoxFuture<'static, io::Result<Box<dyn SnapshotSink>>>;
 
-    /// Lets go of a received snapshot, if it was not installed.
+    /// Discards a received snapshot unless it was installed.
     fn drop_received(&self, handle: SnapshotHandle) -> BoxFuture<'static, ()>;
 }
 
-/// Where a received snapshot goes.
 pub trait SnapshotSink: Send {
-    /// Takes the next part.
     fn write(&mut self, part: Bytes) -> BoxFuture<'_, io::Result<()>>;
 
     /// Verifies and syncs what was written.
     fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<SnapshotHandle>>;
 }
 
-/// The wall clock, injected so that a test or a simulation can set it.
+/// A clock that tests and simulations can replace.
 pub trait Clock: Send + Sync + 'static {
-    /// Unix milliseconds now.
+    /// Returns the wall-clock time in Unix milliseconds.
     fn now_ms(&self) -> u64;
 
-    /// Time that has passed since some moment in the life of this process. Unlike the wall clock it is never set: what one
-    /// node may do only after another has ended is measured by it.
+    /// Returns monotonic time since an arbitrary point in this process. Use it for waits that must outlast
+    /// another node's activity, because the wall clock can jump.
     fn monotonic(&self) -> Duration {
-        static BEGAN: OnceLock<Instant> = OnceLock::new();
-        BEGAN.get_or_init(Instant::now).elapsed()
+        static ORIGIN: OnceLock<Instant> = OnceLock::new();
+        ORIGIN.get_or_init(Instant::now).elapsed()
     }
 
-    /// Waits until so much time has passed by this clock.
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(tokio::time::sleep(time))
+    /// Sleeps for `duration` on this clock.
+    fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(duration))
     }
 }
 
-/// The machine's own clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 

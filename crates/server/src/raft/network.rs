@@ -1,7 +1,7 @@
-//! Calls to peers, as openraft asks for them.
+//! The peer client, and openraft's network on top of it.
 //!
-//! Each peer has four connections, so that a snapshot, a full pipeline of entries or clients' calls never stand in
-//! front of a heartbeat or a vote.
+//! Each peer has four connections, so snapshots, entries and forwarded calls never block a heartbeat or a
+//! vote.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -27,73 +27,71 @@ use tokio::sync::{oneshot, watch};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use super::answers::{Answers, QUORUM_WITHIN};
 use super::dial::{Dial, lazy_channel};
-use super::identity::{SharedKeeper, is_refusal};
+use super::heartbeats::{HeartbeatAcks, QUORUM_TIMEOUT};
+use super::identity::{SharedKeeper, is_peer_rejection};
 use super::machine::MachineView;
 use super::probe::LinkHealth;
 use super::{snapshot, wire};
 
-/// Bytes of a message between peers: one largest entry, or many small ones, with room to spare.
+/// Maximum peer message size. The largest entry fits with a margin.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Connections kept: four for each of the nodes a cluster may have, and some that have moved.
+/// Maximum cached channels: four per node of the largest cluster, plus outdated addresses.
 const CHANNELS_MAX: usize = 256;
-/// Peers that are asked for a checkpoint, one after the other.
-pub const NODES_ASKED_MAX: usize = 8;
-/// How long opening a stream of entries may take. A slow start delays one follower, nothing else.
+/// Maximum peers tried in one round of checkpoint or removal queries.
+pub const PEERS_QUERIED_MAX: usize = 8;
+/// Timeout for opening a stream. A slow start delays only that follower.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the leader may take to confirm a read: it gives up by itself after its lease.
+/// Timeout for a read index request. The leader gives up on its own when its lease expires.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(800);
-/// How long admitting a node may take: an entry and a change of membership.
+/// Admission takes one entry and one membership change.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the leader may take to answer a client's call that was sent on: longer than it waits for Azure.
+/// Timeout for a forwarded call. It exceeds the leader's timeout for Azure.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a peer may take to say who it is.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Client = PeerServiceClient<Channel>;
 
-/// The connections to all peers.
+/// Connections to all peers. Calls fail with `Unavailable` if the peer is unreachable.
+// RENAME Links=PeerLinks
 pub struct Links {
     dial: Arc<dyn Dial>,
-    keeper: SharedKeeper,
+    identity_store: SharedKeeper,
     view: Arc<dyn MachineView>,
     channels: Mutex<HashMap<(String, Lane), Channel>>,
     snapshot_bytes_per_second: Option<u64>,
-    answers: Answers,
+    acks: HeartbeatAcks,
     health: LinkHealth,
 }
 
+/// Selects one of a peer's connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Lane {
-    /// Votes, heartbeats, read positions, hand-over, admission.
+    /// Votes, heartbeats, read index requests, leadership transfers and joins.
     Control,
-    /// Entries.
     Entries,
-    /// Snapshots.
     Snapshots,
-    /// Clients' calls that are sent on.
+    /// Client calls forwarded to the leader.
     Forwards,
 }
 
 impl Links {
-    /// Links that dial with `dial` and sign with the node's identity. Snapshots are paced to
-    /// `snapshot_bytes_per_second`, if given.
+    /// `snapshot_bytes_per_second` limits the rate at which the leader sends snapshots.
     #[must_use]
     pub fn new(
         dial: Arc<dyn Dial>,
-        keeper: SharedKeeper,
+        identity_store: SharedKeeper,
         view: Arc<dyn MachineView>,
         snapshot_bytes_per_second: Option<u64>,
     ) -> Self {
-        let (channels, answers) = (Mutex::default(), Answers::default());
+        let (channels, acks) = (Mutex::default(), HeartbeatAcks::default());
         Self {
             dial,
-            keeper,
+            identity_store,
             view,
             channels,
             snapshot_bytes_per_second,
-            answers,
+            acks,
             health: LinkHealth::default(),
         }
     }
@@ -102,67 +100,50 @@ impl Links {
         &self.health
     }
 
-    /// Which heartbeats were answered.
     #[must_use]
-    pub fn answers(&self) -> &Answers {
-        &self.answers
+    pub fn acks(&self) -> &HeartbeatAcks {
+        &self.acks
     }
 
-    /// The node's own view of its state machine.
     #[must_use]
     pub fn view(&self) -> &Arc<dyn MachineView> {
         &self.view
     }
 
-    /// The node's own identity.
     #[must_use]
-    pub fn keeper(&self) -> &SharedKeeper {
-        &self.keeper
+    pub fn identity_store(&self) -> &SharedKeeper {
+        &self.identity_store
     }
 
-    /// Asks who is at `addr`.
-    ///
-    /// # Errors
-    /// The peer's status, or `Unavailable` when it cannot be reached.
+    /// Queries the identity of the node at `addr`.
     pub async fn hello(&self, addr: &str) -> Result<pb::HelloResponse, Status> {
-        let identity = self.keeper.identity();
+        let identity = self.identity_store.identity();
         let request = pb::HelloRequest {
             name: identity.name,
             incarnation: super::identity::uuid_bytes(Some(identity.incarnation)),
         };
         let mut client = self.client(addr, Lane::Control).map_err(Status::invalid_argument)?;
-        within(HELLO_TIMEOUT, client.hello(request)).await
+        with_timeout(HELLO_TIMEOUT, client.hello(request)).await
     }
 
-    /// Asks the node at `addr` to admit a node.
-    ///
-    /// # Errors
-    /// The peer's status, or `Unavailable` when it cannot be reached.
+    /// Requests admission to the cluster of the node at `addr`.
     pub async fn join(&self, addr: &str, request: pb::JoinRequest) -> Result<pb::JoinResponse, Status> {
         let mut client = self.client(addr, Lane::Control).map_err(Status::invalid_argument)?;
-        within(JOIN_TIMEOUT, client.join(request)).await
+        with_timeout(JOIN_TIMEOUT, client.join(request)).await
     }
 
-    /// Asks the leader for a read position.
-    ///
-    /// # Errors
-    /// The leader's status, or `Unavailable` when it cannot be reached.
     pub async fn read_index(&self, leader: u64, node: &BerthNode) -> Result<LogId, Status> {
         let mut client = self.client(&node.peer_addr, Lane::Control).map_err(Status::invalid_argument)?;
-        let request = self.signed(leader, pb::ReadIndexRequest {});
-        let response = within(READ_INDEX_TIMEOUT, client.read_index(request)).await;
-        let response = response.inspect_err(|status| self.keeper.heed(status))?;
+        let request = self.with_envelope(leader, pb::ReadIndexRequest {});
+        let response = with_timeout(READ_INDEX_TIMEOUT, client.read_index(request)).await;
+        let response = response.inspect_err(|status| self.identity_store.detect_removal(status))?;
         response
             .at
             .as_ref()
             .map(wire::from_position)
-            .ok_or_else(|| Status::internal("no position in the answer"))
+            .ok_or_else(|| Status::internal("the response has no log position"))
     }
 
-    /// Sends a client's call on to the leader.
-    ///
-    /// # Errors
-    /// The leader's status, or `Unavailable` when it cannot be reached.
     pub async fn forward(
         &self,
         leader: u64,
@@ -170,21 +151,18 @@ impl Links {
         call: pb::ForwardRequest,
     ) -> Result<pb::ForwardResponse, Status> {
         let mut client = self.client(&node.peer_addr, Lane::Forwards).map_err(Status::invalid_argument)?;
-        within(FORWARD_TIMEOUT, client.forward(self.signed(leader, call))).await
+        with_timeout(FORWARD_TIMEOUT, client.forward(self.with_envelope(leader, call))).await
     }
 
-    /// Opens the last checkpoint of the node `peer` at `addr`, for a node that lost its pages.
-    ///
-    /// # Errors
-    /// The peer's status, or `Unavailable` when it cannot be reached.
+    /// Streams a peer's latest checkpoint.
     pub async fn fetch_snapshot(
         &self,
         peer: u64,
         addr: &str,
     ) -> Result<tonic::Streaming<pb::SnapshotPart>, Status> {
         let mut client = self.client(addr, Lane::Snapshots).map_err(Status::invalid_argument)?;
-        let request = self.signed(peer, pb::FetchSnapshotRequest {});
-        within(STREAM_OPEN_TIMEOUT, client.fetch_snapshot(request)).await
+        let request = self.with_envelope(peer, pb::FetchSnapshotRequest {});
+        with_timeout(STREAM_OPEN_TIMEOUT, client.fetch_snapshot(request)).await
     }
 
     fn client(&self, addr: &str, lane: Lane) -> Result<Client, String> {
@@ -194,7 +172,7 @@ impl Links {
             Some(channel) => channel.clone(),
             None => {
                 if channels.len() >= CHANNELS_MAX {
-                    // Addresses of nodes long gone fill this in the end. Those in use come back by themselves.
+                    // Outdated addresses eventually fill the cache. Channels in use are recreated on demand.
                     channels.clear();
                 }
                 let channel = lazy_channel(&self.dial, addr)?;
@@ -207,25 +185,24 @@ impl Links {
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX))
     }
 
-    fn signed<T>(&self, to: u64, message: T) -> Request<T> {
+    fn with_envelope<T>(&self, to: u64, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        self.keeper.sign(to, self.view.as_ref(), request.metadata_mut());
+        self.identity_store.sign(to, self.view.as_ref(), request.metadata_mut());
         request
     }
 }
 
-/// Makes the callers that openraft uses.
 #[derive(Clone)]
 pub struct PeerNetwork(pub Arc<Links>);
 
-/// Calls one peer.
-pub struct Peer {
+pub struct PeerClient {
     links: Arc<Links>,
     target: u64,
-    /// Where the target was when Raft began to speak to it; it may have moved since.
+    /// The target's address when this client was created. A newer address in the identity store takes
+    /// precedence.
     addr: String,
-    /// Whether AppendEntries goes one by one beside the votes (heartbeats) or as a stream of its own.
-    one_by_one: bool,
+    /// Heartbeats are unary calls on the control lane. Entries use a stream.
+    is_heartbeat: bool,
     /// The latest heartbeat response that arrived after its caller had timed out.
     late: Arc<Mutex<Option<LateResponse>>>,
 }
@@ -249,33 +226,33 @@ impl LateResponse {
 }
 
 impl RaftNetworkFactory<BerthConfig> for PeerNetwork {
-    type Network = Peer;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &BerthNode) -> Peer {
-        Peer {
+    async fn new_client(&mut self, target: u64, node: &BerthNode) -> PeerClient {
+        PeerClient {
             links: Arc::clone(&self.0),
             target,
             addr: node.peer_addr.clone(),
-            one_by_one: false,
+            is_heartbeat: false,
             late: Arc::default(),
         }
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &BerthNode) -> Peer {
+    async fn new_heartbeat_client(&mut self, target: u64, node: &BerthNode) -> PeerClient {
         let mut peer = self.new_client(target, node).await;
-        peer.one_by_one = true;
+        peer.is_heartbeat = true;
         peer
     }
 }
 
-impl RaftNetworkV2<BerthConfig> for Peer {
+impl RaftNetworkV2<BerthConfig> for PeerClient {
     type SnapshotData = SnapshotHandle;
 
     /// Sends a heartbeat. Entries always use `stream_append`.
     ///
     /// openraft abandons a heartbeat after one interval, which is shorter than a slow round trip. The call continues in
     /// the background, and its response stands in for the next heartbeat that times out. This keeps the leader's lease
-    /// alive. `Answers` records the true send time, which is what confirms reads.
+    /// alive. `HeartbeatAcks` records the true send time, which is what confirms reads.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<BerthConfig>,
@@ -283,15 +260,15 @@ impl RaftNetworkV2<BerthConfig> for Peer {
     ) -> Result<AppendEntriesResponse<BerthConfig>, RPCError<BerthConfig>> {
         self.check_quorum()?;
         let (vote, prev_log_id) = (request.vote, request.prev_log_id);
-        let request = self.links.signed(self.target, wire::append_request(request));
+        let request = self.links.with_envelope(self.target, wire::append_request(request));
         let mut client = self.client(Lane::Control)?;
         let (links, target, sent_at) = (Arc::clone(&self.links), self.target, Instant::now());
         let call = async move {
-            let response = within(QUORUM_WITHIN, client.append(request)).await;
+            let response = with_timeout(QUORUM_TIMEOUT, client.append(request)).await;
             let response = response.map_err(|status| rpc_error(&status))?;
             let response = wire::from_append_response(response).map_err(network_error)?;
             if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                links.answers.note(target, vote, sent_at);
+                links.acks.record(target, vote, sent_at);
             }
             Ok::<_, RPCError<BerthConfig>>(response)
         };
@@ -325,26 +302,29 @@ impl RaftNetworkV2<BerthConfig> for Peer {
     where
         S: Stream<Item = AppendEntriesRequest<BerthConfig>> + OptionalSend + Unpin + 'static,
     {
-        if self.one_by_one {
+        if self.is_heartbeat {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            // openraft pauses between attempts inside the input stream. A call that cannot connect fails
-            // before it polls its input, and would be repeated without any pause; so poll it first.
+            // openraft applies its retry backoff inside the input stream. A call that cannot connect never
+            // polls its input and would be retried in a busy loop, so poll the input first.
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(stream::empty()) as BoxStream<'s, _>);
             };
             self.check_quorum()?;
             let requests = stream::iter([first]).chain(input).map(wire::append_request);
-            let request = self.links.signed(self.target, requests);
+            let request = self.links.with_envelope(self.target, requests);
             let mut client = self.client(Lane::Entries)?;
-            let open =
-                self.timed(RPCTypes::AppendEntries, STREAM_OPEN_TIMEOUT, client.append_stream(request));
-            let answers = open.await?.map(|answer| match answer {
-                Ok(answer) => wire::from_stream_response(answer).map_err(network_error),
+            let open = self.call_with_timeout(
+                RPCTypes::AppendEntries,
+                STREAM_OPEN_TIMEOUT,
+                client.append_stream(request),
+            );
+            let responses = open.await?.map(|response| match response {
+                Ok(response) => wire::from_stream_response(response).map_err(network_error),
                 Err(status) => Err(rpc_error(&status)),
             });
-            Ok(Box::pin(answers) as BoxStream<'s, _>)
+            Ok(Box::pin(responses) as BoxStream<'s, _>)
         })
     }
 
@@ -353,9 +333,9 @@ impl RaftNetworkV2<BerthConfig> for Peer {
         request: VoteRequest<BerthConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<BerthConfig>, RPCError<BerthConfig>> {
-        let request = self.links.signed(self.target, wire::vote_request(&request));
+        let request = self.links.with_envelope(self.target, wire::vote_request(&request));
         let mut client = self.client(Lane::Control)?;
-        self.voted(&option, client.vote(request)).await
+        self.await_vote(&option, client.vote(request)).await
     }
 
     async fn pre_vote(
@@ -363,9 +343,9 @@ impl RaftNetworkV2<BerthConfig> for Peer {
         request: VoteRequest<BerthConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<BerthConfig>, RPCError<BerthConfig>> {
-        let request = self.links.signed(self.target, wire::vote_request(&request));
+        let request = self.links.with_envelope(self.target, wire::vote_request(&request));
         let mut client = self.client(Lane::Control)?;
-        self.voted(&option, client.pre_vote(request)).await
+        self.await_vote(&option, client.pre_vote(request)).await
     }
 
     async fn full_snapshot(
@@ -379,20 +359,20 @@ impl RaftNetworkV2<BerthConfig> for Peer {
             tracing::error!(%error, target = self.target, "cannot open the snapshot for a peer");
             StreamingError::Unreachable(Unreachable::new(&error))
         })?;
-        let pace = self.links.snapshot_bytes_per_second;
-        let (taken, mut takes) = watch::channel(());
-        let parts = snapshot::parts(wire::snapshot_head(Some(&vote), &snapshot.meta), source, pace)
-            .inspect(move |_| taken.send_replace(()))
-            .filter_map(|part| async move { part.inspect_err(log_torn).ok() });
-        let request = self.links.signed(self.target, parts);
+        let rate = self.links.snapshot_bytes_per_second;
+        let (progress_sender, mut progress) = watch::channel(());
+        let parts = snapshot::parts(wire::snapshot_head(Some(&vote), &snapshot.meta), source, rate)
+            .inspect(move |_| progress_sender.send_replace(()))
+            .filter_map(|part| async move { part.inspect_err(log_read_error).ok() });
+        let request = self.links.with_envelope(self.target, parts);
         let mut client = self.client(Lane::Snapshots)?;
-        // How long it takes as a whole depends on its size and its pace: only standing still is limited.
-        let still_max = option.hard_ttl();
-        let stands_still = async move {
-            while let Ok(taken) = tokio::time::timeout(still_max, takes.changed()).await {
-                if taken.is_err() {
-                    // All parts have gone; the receiver verifies and installs them.
-                    tokio::time::sleep(still_max).await;
+        // The total time depends on size and rate, so only a lack of progress times out.
+        let stall_timeout = option.hard_ttl();
+        let stalled = async move {
+            while let Ok(changed) = tokio::time::timeout(stall_timeout, progress.changed()).await {
+                if changed.is_err() {
+                    // All parts are sent. Give the receiver time to verify and install them.
+                    tokio::time::sleep(stall_timeout).await;
                     break;
                 }
             }
@@ -401,7 +381,7 @@ impl RaftNetworkV2<BerthConfig> for Peer {
         let sending = async {
             tokio::select! {
                 response = installing => response.map(Response::into_inner).map_err(|status| rpc_error(&status)),
-                () = stands_still => Err(self.timeout(RPCTypes::InstallSnapshot, still_max)),
+                () = stalled => Err(self.timeout(RPCTypes::InstallSnapshot, stall_timeout)),
             }
         };
         let response = tokio::select! {
@@ -418,20 +398,21 @@ impl RaftNetworkV2<BerthConfig> for Peer {
         request: TransferLeaderRequest<BerthConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<BerthConfig>, RPCError<BerthConfig>> {
-        let message = self.links.signed(self.target, wire::transfer_request(&request));
+        let message = self.links.with_envelope(self.target, wire::transfer_request(&request));
         let mut client = self.client(Lane::Control)?;
-        let response =
-            self.timed(RPCTypes::TransferLeader, option.hard_ttl(), client.transfer_leader(message)).await?;
+        let response = self
+            .call_with_timeout(RPCTypes::TransferLeader, option.hard_ttl(), client.transfer_leader(message))
+            .await?;
         wire::from_transfer_response(&request, response).map_err(network_error)
     }
 
-    /// The configured pauses; see `timing`.
+    /// `None` selects the backoff configured in `timing`.
     fn backoff(&self) -> Option<Backoff> {
         None
     }
 }
 
-impl Peer {
+impl PeerClient {
     /// Withholds appends while this leader cannot reach a quorum. Followers that still received them would never elect
     /// another leader.
     fn check_quorum(&self) -> Result<(), RPCError<BerthConfig>> {
@@ -442,23 +423,23 @@ impl Peer {
     }
 
     fn client(&self, lane: Lane) -> Result<Client, RPCError<BerthConfig>> {
-        let known = self.links.keeper.peer_addr(self.target);
+        let known = self.links.identity_store.peer_addr(self.target);
         self.links
             .client(known.as_deref().unwrap_or(&self.addr), lane)
             .map_err(|error| RPCError::Unreachable(Unreachable::from_string(error)))
     }
 
-    /// The answer to a vote, or to the question that precedes one.
-    async fn voted(
+    /// Awaits and decodes the response to a vote or pre-vote.
+    async fn await_vote(
         &self,
         option: &RPCOption,
         call: impl Future<Output = Result<Response<pb::VoteResponse>, Status>>,
     ) -> Result<VoteResponse<BerthConfig>, RPCError<BerthConfig>> {
-        let response = self.timed(RPCTypes::Vote, option.hard_ttl(), call).await?;
+        let response = self.call_with_timeout(RPCTypes::Vote, option.hard_ttl(), call).await?;
         wire::from_vote_response(&response).map_err(network_error)
     }
 
-    async fn timed<T>(
+    async fn call_with_timeout<T>(
         &self,
         action: RPCTypes,
         timeout: Duration,
@@ -472,25 +453,27 @@ impl Peer {
     }
 
     fn timeout(&self, action: RPCTypes, timeout: Duration) -> RPCError<BerthConfig> {
-        let id = self.links.keeper.identity().node_id.unwrap_or_default();
+        let id = self.links.identity_store.identity().node_id.unwrap_or_default();
         RPCError::Timeout(Timeout { action, id, target: self.target, timeout })
     }
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
     match tokio::time::timeout(timeout, call).await {
         Ok(response) => response.map(Response::into_inner),
-        Err(_) => Err(Status::unavailable(format!("no answer within {} ms", timeout.as_millis()))),
+        Err(_) => Err(Status::unavailable(format!("no response within {} ms", timeout.as_millis()))),
     }
 }
 
-/// A peer that is away, starting, or refuses us is left alone for a pause; other errors are repeated.
+/// Maps a peer that is down, starting or rejecting this node to `Unreachable`, so that openraft backs off. It
+/// retries other errors without a backoff.
 fn rpc_error(status: &Status) -> RPCError<BerthConfig> {
-    let away = matches!(status.code(), Code::Unavailable | Code::Unimplemented) || is_refusal(status);
-    if away {
+    let is_unreachable =
+        matches!(status.code(), Code::Unavailable | Code::Unimplemented) || is_peer_rejection(status);
+    if is_unreachable {
         RPCError::Unreachable(Unreachable::new(status))
     } else {
         RPCError::Network(NetworkError::new(status))
@@ -501,6 +484,6 @@ fn network_error(error: wire::WireError) -> RPCError<BerthConfig> {
     RPCError::Network(errors::NetworkError::new(&error))
 }
 
-fn log_torn(error: &std::io::Error) {
+fn log_read_error(error: &std::io::Error) {
     tracing::error!(%error, "reading the snapshot for a peer failed; it will be sent again");
 }

@@ -1,5 +1,6 @@
-//! The life of Raft on a node: start, use, stop. Raft has threads of its own, so that requests, a slow
-//! disk or a long answer cannot starve heartbeats.
+//! Starts and stops Raft, and exposes it to the rest of the server.
+//!
+//! Raft has a dedicated runtime, so client load, large responses or a slow disk cannot starve heartbeats.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -15,144 +16,127 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use uuid::Uuid;
 
-use super::answers::leadership;
-use super::bootstrap::{Place, PlaceError, Start, place};
+use super::bootstrap::{BootstrapError, ResolvedNode, Start, resolve_node};
 use super::dial::Dial;
-use super::grouper::{Committed, Grouper, WriteError};
-use super::identity::{Refusal, SharedKeeper};
+use super::disk_space::{LocalDiskSpace, Rooms};
+use super::grouper::{CommittedCommand, Grouper, WriteError};
+use super::heartbeats::vote_and_voters;
+use super::identity::{PeerRejection, SharedKeeper};
 use super::machine::{Clock, MachineView};
-use super::membership::{Applicant, Membership, MembershipError};
+use super::maintenance::MaintenanceTask;
+use super::membership::{JoiningNode, MembershipError, MembershipManager};
 use super::network::{Links, PeerNetwork};
-use super::peer_service::{Forwarded, Machine, PeerPort, Running, leader_of};
-use super::quorum::{RaftBarrier, RaftReplicate, role_of};
+use super::peer_service::{Forwarded, PeerPort, RaftHandles, RaftMachine, current_leader};
+use super::quorum::{RaftBarrier, RaftReplicate, current_role};
 use super::read_index::{ReadError, ReadIndex, ReadPoint, Role};
 use super::rise;
-use super::room::{Room, Rooms};
 use super::status::{Leadership, MemberStatus, NodeStatus};
-use super::steward::Steward;
 use super::timing::Timing;
 use super::{election, probe, removal};
 use crate::edge;
 use crate::metrics::WorkMetrics;
 
-/// Threads of Raft: one for its own task, one for peers, grouping and applying.
+/// One thread for openraft's core task, and one for peer calls, grouping and applying.
 const THREADS: usize = 2;
-/// Election timeouts without a word from a quorum after which a leader takes no more writes: a busy peer answers late
-/// now and then, and one that is alone for so long has been replaced, or nobody can be.
+/// Election timeouts without a quorum after which a leader rejects writes. This tolerates a busy peer. After
+/// that long, either another leader exists or none can be elected.
 const SILENT_ELECTIONS_MAX: u32 = 3;
-/// How long stopping waits for Raft's tasks to end before it leaves them.
+/// Shutdown abandons tasks that run longer than this.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a node is started with.
 pub struct RaftNodeOptions {
-    /// How the node comes to its cluster if its data directory is empty.
     pub start: Start,
-    /// Its name, and where peers and clients reach it.
     pub node: BerthNode,
-    /// The bound listener for peers.
+    /// The peer listener.
     pub listener: std::net::TcpListener,
-    /// The timers of elections.
     pub timing: Timing,
-    /// How peers are dialled.
     pub dial: Arc<dyn Dial>,
-    /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Random, for a cluster that this node founds: its ID and its hash key.
+    /// Used only if this node initializes a cluster.
     pub seed: ClusterSeed,
-    /// Bytes of a snapshot sent to a peer in a second; unlimited if `None`.
+    /// Rate limit for snapshots sent to peers. `None` is unlimited.
     pub snapshot_bytes_per_second: Option<u64>,
-    /// Counts entries and rounds.
     pub work: Arc<WorkMetrics>,
 }
 
-/// The random facts of a new cluster.
+/// Random values for a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterSeed {
-    /// The cluster's ID.
     pub cluster_id: Uuid,
     /// The key of the hash that spreads devices over pages.
     pub hash_key: [u8; 16],
 }
 
-/// Why Raft did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftStartError {
-    /// The timers do not fit each other.
-    #[error("the election timers are unusable: {0}")]
+    #[error("invalid election timers: {0}")]
     Timing(#[from] openraft::ConfigError),
-    /// The threads or the listener could not be had.
     #[error("cannot start Raft's threads or use the peer listener: {0}")]
     Io(#[from] std::io::Error),
-    /// The node has no place in a cluster.
     #[error(transparent)]
-    Place(#[from] PlaceError),
-    /// The log is gone while the identity is there.
+    Bootstrap(#[from] BootstrapError),
+    /// The log is empty although the node has participated in Raft.
     #[error(
-        "this data directory belongs to node {0} of a cluster, but its Raft log is empty: what it acknowledged and \
-         voted is lost, so it must not vote again. Replace it: remove it from the cluster on a healthy node \
-         (`berth cluster remove {0}`), set its data directory aside, and start it with an empty one and `--join`"
+        "this data directory belongs to node {0} of a cluster, but its Raft log is empty. Its votes and \
+         acknowledged entries are lost, so it must not vote again. Remove it on a healthy node (`berth \
+         cluster remove {0}`), move its data directory aside, and start it with an empty one and `--join`"
     )]
     LogLost(u64),
-    /// openraft refused what it found.
-    #[error("Raft refuses to start from what is stored: {0}")]
+    #[error("cannot start Raft from the stored state: {0}")]
     Fatal(String),
 }
 
-/// Why a running node has to stop.
+/// The reason why a running node must stop.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME Ended=NodeStopReason
 pub enum Ended {
-    /// The cluster knows this node by another data directory.
+    /// The node ID is bound to another data directory.
     #[error("the cluster refuses this data directory: {0}")]
-    Disowned(Refusal),
-    /// The cluster goes on without this node.
+    IdentityRejected(PeerRejection),
     #[error(
-        "node {0} was removed from its cluster: it serves nothing any more. To take it in again, set its data directory aside \
-         and start it with an empty one and --join"
+        "node {0} was removed from its cluster and has stopped serving. To add it again, move its data \
+         directory aside and start it with an empty one and --join"
     )]
     Removed(u64),
     /// Raft failed: a disk error or a damaged entry.
     #[error("Raft stopped: {0}")]
     Failed(String),
-    /// A scrub found that the state in memory contradicts itself.
-    #[error("the state in memory is not what was applied: {0}; the next start reads it from disk again")]
+    /// An integrity check (scrub) found inconsistent state in memory.
+    #[error("the state in memory is corrupt: {0}; restart the node to reload it from disk")]
+    // RENAME Broken=Corrupt
     Broken(String),
 }
 
-/// A node's running Raft.
-pub struct RaftNode<SM: Machine> {
+pub struct RaftNode<SM: RaftMachine> {
     id: u64,
     raft: Raft<BerthConfig, SM>,
-    membership: Membership<SM>,
+    membership: MembershipManager<SM>,
     grouper: Grouper,
     reads: ReadIndex,
-    keeper: SharedKeeper,
+    identity_store: SharedKeeper,
     links: Arc<Links>,
     forwarded: Arc<OnceLock<Forwarded>>,
-    room: Arc<Room>,
-    /// How long a leader may go without an answer of a quorum.
+    disk_space: Arc<LocalDiskSpace>,
+    /// Time without a response after which the leader considers a peer, or the quorum, lost.
     silence_max: Duration,
     /// `None` once the node has stopped.
     runtime: Mutex<Option<Runtime>>,
 }
 
-impl<SM: Machine> RaftNode<SM> {
-    /// Starts Raft: finds the node's place in a cluster, which may take as long as its peers need to come
-    /// up, and then returns. Nobody need lead by then.
-    ///
-    /// # Errors
-    /// [`RaftStartError`].
+impl<SM: RaftMachine> RaftNode<SM> {
+    /// Starts Raft. Bootstrapping or joining waits for peers, but this does not wait for an election.
     pub async fn start(
         options: RaftNodeOptions,
-        keeper: SharedKeeper,
+        identity_store: SharedKeeper,
         log: LogStore,
         machine: SM,
         view: Arc<dyn MachineView>,
     ) -> Result<Self, RaftStartError> {
-        let identity = keeper.identity();
+        let identity = identity_store.identity();
         if let (Some(id), true, true) = (identity.node_id, identity.settled, log.is_blank()) {
             return Err(RaftStartError::LogLost(id));
         }
-        let runtime = Threads(Some(
+        let runtime = RuntimeGuard(Some(
             Builder::new_multi_thread()
                 .worker_threads(THREADS)
                 .thread_name("berth-raft")
@@ -163,120 +147,119 @@ impl<SM: Machine> RaftNode<SM> {
             return Err(RaftStartError::Fatal("no threads".into()));
         };
         let silence_max = silence_max(&options.timing);
-        let assembled = threads.spawn(assemble(options, Arc::clone(&keeper), log, machine, view)).await;
+        let assembled =
+            threads.spawn(assemble(options, Arc::clone(&identity_store), log, machine, view)).await;
         let parts = match assembled.unwrap_or_else(|error| Err(RaftStartError::Fatal(error.to_string()))) {
             Ok(parts) => parts,
             Err(error) => {
-                // The log is open until the last of its tasks has ended; whoever tries again needs it.
+                // The log stays open until the last task ends, and a retry must be able to open it.
                 runtime.stop().await;
                 return Err(error);
             }
         };
-        let Parts { id, raft, membership, grouper, reads, links, forwarded, room } = parts;
-        let runtime = Mutex::new(runtime.keep());
+        let RaftParts { id, raft, membership, grouper, reads, links, forwarded, disk_space } = parts;
+        let runtime = Mutex::new(runtime.into_inner());
         Ok(Self {
             id,
             raft,
             membership,
             grouper,
             reads,
-            keeper,
+            identity_store,
             links,
             forwarded,
-            room,
+            disk_space,
             silence_max,
             runtime,
         })
     }
 
-    /// The node's ID.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Replicates one encoded command, together with others that come at the same time.
-    ///
-    /// # Errors
-    /// [`WriteError`].
-    pub async fn propose(&self, command: Bytes) -> Result<Committed, WriteError> {
+    /// Replicates one encoded command, grouped with concurrent ones.
+    pub async fn propose(&self, command: Bytes) -> Result<CommittedCommand, WriteError> {
         self.grouper.propose(command).await
     }
 
-    /// Commands accepted and not yet answered, and their bytes.
+    /// Returns the number and total bytes of commands that are queued or replicating.
     #[must_use]
     pub fn in_flight(&self) -> (usize, usize) {
         self.grouper.in_flight()
     }
 
-    /// Waits until a linearizable read that starts now may be answered from this node's state.
-    ///
-    /// # Errors
-    /// [`ReadError`].
+    /// Waits until the local state can serve a linearizable read that starts now.
     pub async fn confirm_read(&self) -> Result<ReadPoint, ReadError> {
         self.reads.confirm().await
     }
 
-    /// The moment that this node's state is at least as new as; see [`ReadIndex::fresh_as_of`].
+    /// See [`ReadIndex::fresh_as_of`].
     #[must_use]
     pub fn fresh_as_of(&self) -> Option<Instant> {
         self.reads.fresh_as_of()
     }
 
-    /// Who leads, as far as this node knows.
+    /// Returns the leader's ID and addresses, if known.
     #[must_use]
     pub fn leader(&self) -> Option<(u64, BerthNode)> {
-        leader_of(&self.raft)
+        current_leader(&self.raft)
     }
 
-    /// Who leads in which term, as far as this node knows. This node leads where it is named itself.
+    /// Returns the leader and its term, if known. It names this node only while this node is in the leader
+    /// state.
     #[must_use]
     pub fn leadership(&self) -> Option<Leadership> {
-        Leadership::of(self.id, &self.raft)
+        Leadership::from_raft(self.id, &self.raft)
     }
 
-    /// The term in which this node leads, if it does.
+    /// Returns the current term if this node is the leader.
     #[must_use]
     pub fn leading_term(&self) -> Option<u64> {
-        self.leadership().filter(|led| led.leader == self.id).map(|led| led.term)
+        self.leadership().filter(|leadership| leadership.leader == self.id).map(|leadership| leadership.term)
     }
 
-    /// What this node believes that it is.
     #[must_use]
     pub fn role(&self) -> Role {
-        role_of(&self.raft)
+        current_role(&self.raft)
     }
 
-    /// Whether this node believes that it leads.
+    /// Returns whether this node considers itself the leader. It may already have been replaced.
     #[must_use]
+    // RENAME leads=is_leader
     pub fn leads(&self) -> bool {
         self.raft.metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// The term that this node leads, and how long ago a quorum accepted that: told by answers of which none is mistaken for
-    /// another, which [`NodeStatus::quorum_age`] cannot say.
+    /// On the leader, returns the term and the time since a quorum last confirmed it.
+    ///
+    /// The age comes from `heartbeats`, which never mistakes an old response for a new one.
+    /// [`NodeStatus::quorum_age`] does not guarantee that.
     #[must_use]
+    // RENAME led_term=term_and_quorum_age
     pub fn led_term(&self) -> Option<(u64, Option<Duration>)> {
-        let (vote, voters) = leadership(&self.raft);
+        let (vote, voters) = vote_and_voters(&self.raft);
         if !self.leads() || vote.leader_id.voted_for != self.id {
             return None;
         }
-        let quorum_at = self.links.answers().last_quorum((self.id, &vote), &voters);
+        let quorum_at = self.links.acks().last_quorum((self.id, &vote), &voters);
         Some((vote.leader_id.term, quorum_at.map(|at| at.elapsed())))
     }
 
-    /// Whether this node leads and has not heard from a quorum for so long that it can commit nothing.
+    /// Returns whether this node is a leader that has lost contact with its quorum.
     #[must_use]
     pub fn lacks_quorum(&self) -> bool {
         self.status().is_silent_for(self.silence_max)
     }
 
-    /// From now on clients' calls that other nodes send on are answered; a second call changes nothing.
+    /// Starts serving calls that followers forward. Only the first call has an effect.
+    // RENAME answer_forwarded=set_forward_handlers
     pub fn answer_forwarded(&self, forwarded: Forwarded) {
         let _ = self.forwarded.set(forwarded);
     }
 
-    /// Sends a client's call on to the leader, once; `None` where no other node leads as far as this one knows.
+    /// Forwards a call to the leader, without retries. Returns `None` if no other node is known to lead.
     pub async fn forward(
         &self,
         call: pb::ForwardRequest,
@@ -285,29 +268,25 @@ impl<SM: Machine> RaftNode<SM> {
         Some(self.links.forward(leader, &node, call).await)
     }
 
-    /// Changes who belongs to the cluster.
     #[must_use]
-    pub fn membership(&self) -> &Membership<SM> {
+    pub fn membership(&self) -> &MembershipManager<SM> {
         &self.membership
     }
 
-    /// Asks the state machine for a checkpoint; the log is purged behind it. Returns when it was asked.
-    ///
-    /// # Errors
-    /// [`MembershipError::Stopped`] when Raft has stopped.
+    /// Triggers a checkpoint, after which the log is purged. Does not wait for completion.
     pub async fn checkpoint(&self) -> Result<(), MembershipError> {
         self.raft.trigger().snapshot().await.map_err(|_| MembershipError::Stopped)
     }
 
-    /// Raft as this node sees it now.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
-        NodeStatus::of(self.id, &self.raft)
+        NodeStatus::from_raft(self.id, &self.raft)
     }
 
-    /// Waits until this node has to stop by itself, and tells why.
+    /// Waits until Raft fails or the cluster rejects this node.
+    // RENAME ended=wait_for_stop
     pub async fn ended(&self) -> Ended {
-        let mut disowned = self.keeper.disowned();
+        let mut expulsion = self.identity_store.expulsion();
         let mut metrics = self.raft.metrics();
         loop {
             if let Err(fatal) = &metrics.borrow_watched().running_state {
@@ -315,12 +294,12 @@ impl<SM: Machine> RaftNode<SM> {
             }
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() {
-                    return Ended::Failed("its task ended".to_owned());
+                    return Ended::Failed("its core task exited".to_owned());
                 },
-                refusal = disowned.wait_for(Option::is_some) => {
-                    match refusal.ok().and_then(|refusal| refusal.clone()) {
-                        Some(Refusal::Removed { from }) => return Ended::Removed(from),
-                        Some(refusal) => return Ended::Disowned(refusal),
+                rejection = expulsion.wait_for(Option::is_some) => {
+                    match rejection.ok().and_then(|rejection| rejection.clone()) {
+                        Some(PeerRejection::Removed { from }) => return Ended::Removed(from),
+                        Some(rejection) => return Ended::IdentityRejected(rejection),
                         None => {}
                     }
                 }
@@ -328,41 +307,38 @@ impl<SM: Machine> RaftNode<SM> {
         }
     }
 
-    /// Admits the node that waits at a peer address, started with `--join`, and answers its ID. Asking again
-    /// answers the same ID. Where name or client address are given, it must be a node that says the same.
+    /// Admits the node at `peer_addr`, which was started with `--join`, and returns its ID. Idempotent.
     ///
-    /// # Errors
-    /// [`MembershipError`]; [`MembershipError::Unreachable`] where nobody answers there, [`MembershipError::Unusable`]
-    /// where somebody of another cluster does;
-    /// [`MembershipError::OtherNode`] where it is not the node that was meant.
+    /// `name` and `client_addr` must be empty or match the values that the node reports.
+    // RENAME invite=add_learner
     pub async fn invite(
         &self,
         peer_addr: &str,
         name: &str,
         client_addr: &str,
     ) -> Result<u64, MembershipError> {
-        let unusable = |why: String| MembershipError::Unusable {
-            what: "peer address",
-            value: format!("{peer_addr} ({why})"),
+        let invalid = |cause: String| MembershipError::InvalidField {
+            field: "peer address",
+            value: format!("{peer_addr} ({cause})"),
         };
         let hello = self.links.hello(peer_addr).await.map_err(|status| MembershipError::Unreachable {
             peer_addr: peer_addr.to_owned(),
             cause: status.message().to_owned(),
         })?;
         let theirs = super::identity::read_uuid(&hello.cluster);
-        if theirs.is_some() && theirs != self.keeper.identity().cluster {
-            return Err(unusable("that node belongs to another cluster".to_owned()));
+        if theirs.is_some() && theirs != self.identity_store.identity().cluster {
+            return Err(invalid("that node belongs to another cluster".to_owned()));
         }
         let incarnation = super::identity::read_uuid(&hello.incarnation)
-            .ok_or_else(|| unusable("that node does not say who it is".to_owned()))?;
-        for (what, asked, actual) in
+            .ok_or_else(|| invalid("that node reports no data directory ID".to_owned()))?;
+        for (field, expected, actual) in
             [("name", name, &hello.name), ("client address", client_addr, &hello.client_addr)]
         {
-            if !asked.is_empty() && asked != actual {
-                return Err(MembershipError::OtherNode {
+            if !expected.is_empty() && expected != actual {
+                return Err(MembershipError::NodeMismatch {
                     peer_addr: peer_addr.to_owned(),
-                    what,
-                    asked: asked.to_owned(),
+                    field,
+                    expected: expected.to_owned(),
                     actual: actual.clone(),
                 });
             }
@@ -373,100 +349,103 @@ impl<SM: Machine> RaftNode<SM> {
             client_addr: hello.client_addr.clone(),
         };
         let feature_level = hello.feature_level.max(FIRST_LEVEL);
-        self.membership.admit(Applicant { incarnation, node, feature_level }).await.map(|(_, id)| id)
+        self.membership.admit(JoiningNode { incarnation, node, feature_level }).await.map(|(_, id)| id)
     }
 
-    /// Hands the leadership to the voter that is furthest, and answers which one leads then.
-    ///
-    /// # Errors
-    /// [`MembershipError`]; [`MembershipError::NotLeader`] where this node does not lead.
+    /// Transfers leadership to the best successor and returns its ID.
+    // RENAME hand_over_to_any=transfer_to_any
     pub async fn hand_over_to_any(&self) -> Result<u64, MembershipError> {
         if !self.leads() {
             return Err(MembershipError::NotLeader { leader: self.leader() });
         }
-        let heir = self.heir().ok_or(MembershipError::LastVoter(self.id))?;
-        self.membership.transfer(heir).await.map(|()| heir)
+        let successor = self.successor().ok_or(MembershipError::LastVoter(self.id))?;
+        self.membership.transfer(successor).await.map(|()| successor)
     }
 
-    /// Notes how much room this node's disk has, which peers are told.
+    /// Sets the disk space that this node reports to peers.
+    // RENAME tell_room=set_disk_space
     pub fn tell_room(&self, free_bytes: u64, needed_bytes: u64) {
-        self.room.set(free_bytes, needed_bytes);
+        self.disk_space.set(free_bytes, needed_bytes);
     }
 
-    /// Asks the other voters how much room they have.
+    /// Queries the disk space of the other voters.
+    // RENAME ask_rooms=query_disk_space
     pub async fn ask_rooms(&self) -> Rooms {
         let voters: Vec<_> = self.status().members.into_iter().filter(|member| member.voter).collect();
-        let asked = voters.iter().filter(|voter| voter.id != self.id).map(|voter| async move {
+        let queries = voters.iter().filter(|voter| voter.id != self.id).map(|voter| async move {
             let hello = self.links.hello(&voter.node.peer_addr).await.ok()?;
             (hello.node_id == Some(voter.id)).then_some((voter.id, (hello.free_bytes, hello.needed_bytes)))
         });
-        let told = futures_util::future::join_all(asked).await.into_iter().flatten().collect();
-        Rooms { voters: voters.len(), told }
+        let reports = futures_util::future::join_all(queries).await.into_iter().flatten();
+        Rooms { voters: voters.len(), told: reports.collect() }
     }
 
-    /// Hands the leadership to a voter that has room, if there is one; tells whether there was.
-    pub async fn hand_over_to_room(&self, rooms: &Rooms) -> bool {
-        // Who is away has told nothing, not even that it is short.
-        let is_there =
+    /// Tries to transfer leadership to a voter with enough disk space. Returns whether such a voter exists.
+    // RENAME hand_over_to_room=transfer_for_disk_space
+    pub async fn hand_over_to_room(&self, space: &Rooms) -> bool {
+        // An unreachable voter has no report, so `is_short` alone would not exclude it.
+        let is_responsive =
             |member: &MemberStatus| member.heard.is_some_and(|silence| silence <= self.silence_max);
-        let heir = self.heir_of(|member| is_there(member) && !rooms.is_short(member.id));
-        if let Some(heir) = heir
-            && let Err(error) = self.membership.transfer(heir).await
+        let successor = self.successor_where(|member| is_responsive(member) && !space.is_short(member.id));
+        if let Some(successor) = successor
+            && let Err(error) = self.membership.transfer(successor).await
         {
-            tracing::warn!(%error, heir, "the leadership could not be handed over");
+            tracing::warn!(%error, heir = successor, "leadership transfer failed");
         }
-        heir.is_some()
+        successor.is_some()
     }
 
-    /// Hands the leadership over, if this node leads and anybody can take it.
+    /// Tries to transfer leadership if this node is the leader and another voter exists.
+    // RENAME hand_over=resign
     pub async fn hand_over(&self) {
-        if let Some(heir) = self.heir()
-            && let Err(error) = self.membership.transfer(heir).await
+        if let Some(successor) = self.successor()
+            && let Err(error) = self.membership.transfer(successor).await
         {
-            tracing::warn!(%error, heir, "the leadership could not be handed over");
+            tracing::warn!(%error, heir = successor, "leadership transfer failed");
         }
     }
 
-    /// Stops: hands the leadership over first, if this node still leads.
+    /// Transfers leadership if necessary, then stops Raft.
     pub async fn shutdown(&self) {
         self.hand_over().await;
-        // Its own task may have ended already; then there is nothing to stop.
+        // An error means that Raft has already stopped.
         let _ = self.raft.shutdown().await;
         self.stop_threads().await;
     }
 
-    /// Stops at once, as a crash would: nobody is told.
+    /// Stops immediately without notifying peers, like a crash.
     pub async fn halt(&self) {
         self.stop_threads().await;
     }
 
-    /// The voter that is furthest, if this node leads and is not alone.
-    fn heir(&self) -> Option<u64> {
-        self.heir_of(|_| true)
+    /// On the leader, returns the other voter with the longest log, preferring responsive voters.
+    fn successor(&self) -> Option<u64> {
+        self.successor_where(|_| true)
     }
 
-    fn heir_of(&self, fits: impl Fn(&MemberStatus) -> bool) -> Option<u64> {
+    fn successor_where(&self, is_eligible: impl Fn(&MemberStatus) -> bool) -> Option<u64> {
         let status = self.status();
-        let others =
-            status.members.iter().filter(|member| member.voter && member.id != self.id && fits(member));
-        // One that has everything may be gone all the same, where nothing was written since.
-        let fitness = |member: &&MemberStatus| {
+        let others = status
+            .members
+            .iter()
+            .filter(|member| member.voter && member.id != self.id && is_eligible(member));
+        // In an idle cluster, a dead voter can still have the full log.
+        let rank = |member: &&MemberStatus| {
             (member.heard.is_some_and(|silence| silence <= self.silence_max), member.matched)
         };
-        status.leads.then(|| others.max_by_key(fitness).map(|member| member.id))?
+        status.leads.then(|| others.max_by_key(rank).map(|member| member.id))?
     }
 
     async fn stop_threads(&self) {
         let runtime = self.runtime.lock().take();
         if let Some(runtime) = runtime {
             let stopping = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(STOP_TIMEOUT));
-            // The threads are gone or left; either way there is nothing more to do about them.
             let _ = stopping.await;
         }
     }
 }
 
-impl<SM: Machine> Drop for RaftNode<SM> {
+impl<SM: RaftMachine> Drop for RaftNode<SM> {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.lock().take() {
             runtime.shutdown_background();
@@ -474,23 +453,22 @@ impl<SM: Machine> Drop for RaftNode<SM> {
     }
 }
 
-/// Threads that end with their owner, also when starting fails half-way.
-struct Threads(Option<Runtime>);
+/// Shuts the runtime down on drop, including when startup fails.
+struct RuntimeGuard(Option<Runtime>);
 
-impl Threads {
-    fn keep(mut self) -> Option<Runtime> {
+impl RuntimeGuard {
+    fn into_inner(mut self) -> Option<Runtime> {
         self.0.take()
     }
 
     async fn stop(mut self) {
         if let Some(runtime) = self.0.take() {
-            // The threads are gone or left; either way there is nothing more to do about them.
             let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(STOP_TIMEOUT)).await;
         }
     }
 }
 
-impl Drop for Threads {
+impl Drop for RuntimeGuard {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -498,81 +476,85 @@ impl Drop for Threads {
     }
 }
 
-struct Parts<SM: Machine> {
+struct RaftParts<SM: RaftMachine> {
     id: u64,
     raft: Raft<BerthConfig, SM>,
-    membership: Membership<SM>,
+    membership: MembershipManager<SM>,
     grouper: Grouper,
     reads: ReadIndex,
     links: Arc<Links>,
     forwarded: Arc<OnceLock<Forwarded>>,
-    room: Arc<Room>,
+    disk_space: Arc<LocalDiskSpace>,
 }
 
-/// How long a leader may go without an answer of a quorum.
 fn silence_max(timing: &Timing) -> Duration {
     timing.election_max * SILENT_ELECTIONS_MAX
 }
 
-/// Puts a node together on Raft's own threads.
-async fn assemble<SM: Machine>(
+/// Builds the node's components and spawns its tasks. Must run on Raft's runtime.
+async fn assemble<SM: RaftMachine>(
     options: RaftNodeOptions,
-    keeper: SharedKeeper,
+    identity_store: SharedKeeper,
     log: LogStore,
     machine: SM,
     view: Arc<dyn MachineView>,
-) -> Result<Parts<SM>, RaftStartError> {
+) -> Result<RaftParts<SM>, RaftStartError> {
     let RaftNodeOptions { start, node, listener, timing, dial, clock, seed, snapshot_bytes_per_second, work } =
         options;
     let config = timing.config()?;
-    let links = Arc::new(Links::new(dial, Arc::clone(&keeper), Arc::clone(&view), snapshot_bytes_per_second));
+    let links =
+        Arc::new(Links::new(dial, Arc::clone(&identity_store), Arc::clone(&view), snapshot_bytes_per_second));
 
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let forwarded = Arc::<OnceLock<Forwarded>>::default();
-    let room = Arc::<Room>::default();
+    let disk_space = Arc::<LocalDiskSpace>::default();
     let port = Arc::new(PeerPort::new(
         Arc::clone(&links),
         node.clone(),
         Arc::clone(&forwarded),
         Arc::clone(&work),
-        Arc::clone(&room),
+        Arc::clone(&disk_space),
     ));
     tokio::spawn(edge::serve_peers(listener, port.service()));
 
-    let Place { node_id, found } =
-        place(&links, &start, &node, seed.cluster_id, !log.is_blank(), || port.answer_hello()).await?;
+    let ResolvedNode { node_id, initial_members } =
+        resolve_node(&links, &start, &node, seed.cluster_id, !log.is_blank(), || port.enable_hello()).await?;
     let network = PeerNetwork(Arc::clone(&links));
     let raft = Raft::new(node_id, config, network, log, machine)
         .await
         .map_err(|fatal| RaftStartError::Fatal(fatal.to_string()))?;
-    let membership = Membership::new(raft.clone(), Arc::clone(&view), Arc::clone(&clock));
+    let membership = MembershipManager::new(raft.clone(), Arc::clone(&view), Arc::clone(&clock));
     let barrier = RaftBarrier { raft: raft.clone(), links: Arc::clone(&links), id: node_id };
     let reads = ReadIndex::start(barrier, view.applied(), Arc::clone(&work));
-    port.run(Running { raft: raft.clone(), membership: membership.clone(), reads: reads.clone() });
-    if let Some(founders) = found {
+    port.enable_raft(RaftHandles {
+        raft: raft.clone(),
+        membership: membership.clone(),
+        reads: reads.clone(),
+    });
+    if let Some(founders) = initial_members {
         raft.initialize(founders).await.map_err(|error| RaftStartError::Fatal(error.to_string()))?;
     }
-    let steward = Steward {
+    let maintenance = MaintenanceTask {
         raft: raft.clone(),
         links: Arc::clone(&links),
         membership: membership.clone(),
         clock: Arc::clone(&clock),
-        own: node,
+        local: node,
         hash_key: seed.hash_key,
     };
-    tokio::spawn(steward.run());
+    tokio::spawn(maintenance.run());
     tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing));
     tokio::spawn(election::run(raft.clone(), Arc::clone(&links), timing));
     tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port));
     tokio::spawn(rise::watch(raft.clone(), Arc::clone(&links), membership.clone(), Arc::clone(&clock)));
-    let stamps = Arc::clone(&view);
-    let applied_stamp_ms = Arc::new(move || stamps.stamp_ms());
+    let timestamp_view = Arc::clone(&view);
+    let applied_stamp_ms = Arc::new(move || timestamp_view.stamp_ms());
     let grouper = Grouper::start(
         RaftReplicate { id: node_id, raft: raft.clone(), silence_max: silence_max(&timing) },
         clock,
         applied_stamp_ms,
         work,
     );
-    Ok(Parts { id: node_id, raft, membership, grouper, reads, links, forwarded, room })
+    Ok(RaftParts { id: node_id, raft, membership, grouper, reads, links, forwarded, disk_space })
 }

@@ -1,4 +1,4 @@
-//! Answers to peers' calls.
+//! The gRPC service on the peer port.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -24,110 +24,106 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::Service;
 use uuid::Uuid;
 
-use super::identity::{Caller, Refusal, read_uuid, refuse, uuid_bytes};
-use super::membership::{Applicant, Membership, MembershipError};
+use super::disk_space::LocalDiskSpace;
+use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
+use super::membership::{JoiningNode, MembershipError, MembershipManager};
 use super::network::{Links, PEER_MESSAGE_BYTES_MAX};
-use super::quorum::role_of;
+use super::quorum::current_role;
 use super::read_index::{ReadError, ReadIndex, Role};
-use super::room::Room;
 use super::{snapshot, wire};
 use crate::edge::{self, Account, FORWARDED_FOR, Handler, ProxyTarget};
 use crate::metrics::WorkMetrics;
 
-/// Snapshots sent to nodes that lost their pages, at once: each reads the disk at full speed.
+/// Maximum concurrent checkpoint downloads. Each reads the disk at full speed.
 const FETCHES_MAX: usize = 2;
-/// Clients' calls that other nodes have sent on and that are not answered yet. Further ones are turned away at once.
+/// Maximum concurrent `Forward` calls. Further calls are rejected.
 const FORWARDED_MAX: usize = 1_024;
 
-/// The entry that founds a cluster: all that the first candidate has.
+/// Index of the initial membership entry, the only entry of a cluster's first candidate.
 const FOUNDING_INDEX: u64 = 0;
 
-/// When a call that was turned away is worth repeating.
+/// Retry delay suggested for a rejected `Forward` call.
 const FORWARDED_RETRY: Duration = Duration::from_millis(200);
 
-/// Answers clients' calls that another node has sent on. It shall not block: it runs on Raft's threads.
+/// Handles the `Forward` RPC. It runs on Raft's threads and must not block.
 pub type ForwardHandler =
     Box<dyn Fn(pb::ForwardRequest) -> BoxFuture<'static, Result<pb::ForwardResponse, Status>> + Send + Sync>;
 
 /// The handlers for work that followers send to the leader.
+// RENAME Forwarded=ForwardHandlers
 pub struct Forwarded {
-    /// Answers the `Forward` RPC.
     pub internal: ForwardHandler,
-    /// Runs proxied calls of the public API.
+    /// Runs forwarded calls of the public API.
     pub public: ProxyTarget,
 }
 
-/// What the service of a node needs. The Raft instance comes when the node has an ID.
-pub struct PeerPort<SM: Machine> {
+/// State of the peer service. It listens before Raft starts, because bootstrapping needs `Hello`.
+pub struct PeerPort<SM: RaftMachine> {
     links: Arc<Links>,
     node: BerthNode,
-    /// Hello is answered from when the node knows that it may form or join a cluster.
-    may_answer: OnceLock<()>,
-    running: OnceLock<Running<SM>>,
-    receiving: Arc<Semaphore>,
-    fetching: Arc<Semaphore>,
+    /// Set once the node knows that it may form or join a cluster.
+    hello_enabled: OnceLock<()>,
+    handles: OnceLock<RaftHandles<SM>>,
+    install_permit: Arc<Semaphore>,
+    fetch_permits: Arc<Semaphore>,
     forwarded: Arc<OnceLock<Forwarded>>,
-    forwarding: Semaphore,
+    forward_permits: Semaphore,
     work: Arc<WorkMetrics>,
-    /// When a leader was last heard.
-    heard: Mutex<Instant>,
-    room: Arc<Room>,
+    /// Time of the last heartbeat from a leader.
+    last_heartbeat: Mutex<Instant>,
+    disk_space: Arc<LocalDiskSpace>,
 }
 
-/// A state machine that this room can run.
-pub trait Machine: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle> {}
+/// A state machine that uses Berth's snapshot handles.
+pub trait RaftMachine: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle> {}
 
-impl<T: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle>> Machine for T {}
+impl<T: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle>> RaftMachine for T {}
 
-/// Raft and what changes its membership.
-pub struct Running<SM: Machine> {
-    /// Raft itself.
+/// The components that exist once the node has an ID.
+pub struct RaftHandles<SM: RaftMachine> {
     pub raft: Raft<BerthConfig, SM>,
-    /// Admits nodes.
-    pub membership: Membership<SM>,
-    /// Confirms reads.
+    pub membership: MembershipManager<SM>,
     pub reads: ReadIndex,
 }
 
-impl<SM: Machine> PeerPort<SM> {
-    /// A port that answers nothing yet. Calls that are sent on go to `forwarded`, once that is set.
+impl<SM: RaftMachine> PeerPort<SM> {
+    /// Creates a service that rejects all calls until they are enabled.
     #[must_use]
     pub fn new(
         links: Arc<Links>,
         node: BerthNode,
         forwarded: Arc<OnceLock<Forwarded>>,
         work: Arc<WorkMetrics>,
-        room: Arc<Room>,
+        disk_space: Arc<LocalDiskSpace>,
     ) -> Self {
         Self {
             links,
             node,
-            may_answer: OnceLock::new(),
-            running: OnceLock::new(),
-            receiving: Arc::new(Semaphore::new(1)),
-            fetching: Arc::new(Semaphore::new(FETCHES_MAX)),
+            hello_enabled: OnceLock::new(),
+            handles: OnceLock::new(),
+            install_permit: Arc::new(Semaphore::new(1)),
+            fetch_permits: Arc::new(Semaphore::new(FETCHES_MAX)),
             forwarded,
-            forwarding: Semaphore::new(FORWARDED_MAX),
+            forward_permits: Semaphore::new(FORWARDED_MAX),
             work,
-            heard: Mutex::new(Instant::now()),
-            room,
+            last_heartbeat: Mutex::new(Instant::now()),
+            disk_space,
         }
     }
 
-    /// For how long no leader has been heard, or the node has run.
+    /// Returns the time since the last heartbeat, or since startup.
     pub fn silence(&self) -> Duration {
-        self.heard.lock().elapsed()
+        self.last_heartbeat.lock().elapsed()
     }
 
-    /// From now on Hello is answered.
-    pub fn answer_hello(&self) {
-        let _ = self.may_answer.set(());
+    pub fn enable_hello(&self) {
+        let _ = self.hello_enabled.set(());
     }
 
-    /// From now on everything is answered.
-    pub fn run(&self, running: Running<SM>) {
-        self.answer_hello();
-        let _ = self.running.set(running);
+    /// Enables all Raft calls.
+    pub fn enable_raft(&self, handles: RaftHandles<SM>) {
+        self.enable_hello();
+        let _ = self.handles.set(handles);
     }
 
     /// Returns the handler of the peer listener.
@@ -171,58 +167,62 @@ impl<SM: Machine> PeerPort<SM> {
 
     /// Checks the envelope before the body is read, and protects a member's connection from eviction.
     fn verify(&self, headers: &http::HeaderMap, account: &Account) -> Result<(), Status> {
-        self.running()?;
-        self.links.keeper().check(&MetadataMap::from_headers(headers.clone()), self.links.view().as_ref())?;
+        self.handles()?;
+        self.links
+            .identity_store()
+            .check(&MetadataMap::from_headers(headers.clone()), self.links.view().as_ref())?;
         account.pin();
         Ok(())
     }
 
-    fn running(&self) -> Result<&Running<SM>, Status> {
-        self.running.get().ok_or_else(|| Status::unavailable("this node is starting; try again shortly"))
+    fn handles(&self) -> Result<&RaftHandles<SM>, Status> {
+        self.handles.get().ok_or_else(|| Status::unavailable("this node is starting; try again shortly"))
     }
 
-    /// Checks the envelope, and gives access to Raft.
-    fn checked<T>(&self, request: &Request<T>) -> Result<&Running<SM>, Status> {
-        self.called(request).map(|(running, _)| running)
+    /// Checks the envelope and returns the Raft handles.
+    fn check_peer<T>(&self, request: &Request<T>) -> Result<&RaftHandles<SM>, Status> {
+        self.identify_peer(request).map(|(handles, _)| handles)
     }
 
-    /// As [`PeerPort::checked`], with who calls.
-    fn called<T>(&self, request: &Request<T>) -> Result<(&Running<SM>, Caller), Status> {
-        let running = self.running()?;
-        let caller = self.links.keeper().check(request.metadata(), self.links.view().as_ref())?;
-        Ok((running, caller))
+    /// Like [`Self::check_peer`], but also returns the caller.
+    fn identify_peer<T>(&self, request: &Request<T>) -> Result<(&RaftHandles<SM>, PeerCaller), Status> {
+        let handles = self.handles()?;
+        let caller = self.links.identity_store().check(request.metadata(), self.links.view().as_ref())?;
+        Ok((handles, caller))
     }
 
-    /// As [`PeerPort::checked`], for a candidate.
+    /// Like [`Self::check_peer`], but also checks that this node may vote.
     ///
-    /// A founder whose disk was exchanged cannot tell, while nobody answers it, that its cluster has lived: what it
-    /// acknowledged is gone, and a vote of its might lose that for good. So an empty log votes only in the very first
-    /// election, or where the candidate knows this data directory.
-    fn candidate(&self, request: &Request<pb::VoteRequest>) -> Result<&Running<SM>, Status> {
-        let (running, caller) = self.called(request)?;
+    /// A founder whose disk was replaced cannot tell that its cluster already exists while no peer responds.
+    /// It has lost the entries that it acknowledged, so its vote could elect a leader that lacks committed
+    /// entries. A node with an empty log therefore votes only in the first election, or if the candidate
+    /// knows its incarnation.
+    fn check_candidate(&self, request: &Request<pb::VoteRequest>) -> Result<&RaftHandles<SM>, Status> {
+        let (handles, caller) = self.identify_peer(request)?;
         let last = request.get_ref().last.as_ref().map_or(0, |last| last.index);
-        let is_blank = running.raft.metrics().borrow_watched().last_log_index.is_none();
-        if is_blank && !caller.knows_us && last > FOUNDING_INDEX {
+        let is_blank = handles.raft.metrics().borrow_watched().last_log_index.is_none();
+        if is_blank && !caller.knows_our_incarnation && last > FOUNDING_INDEX {
             return Err(Status::unavailable(
-                "this node's log is empty, and the candidate does not know its data directory: it does not vote before a leader has found it",
+                "this node's log is empty and the candidate does not know its data directory; it does not \
+                 vote until a leader has contacted it",
             ));
         }
-        Ok(running)
+        Ok(handles)
     }
 }
 
 #[tonic::async_trait]
-impl<SM: Machine> PeerService for PeerPort<SM> {
+impl<SM: RaftMachine> PeerService for PeerPort<SM> {
     type AppendStreamStream = BoxStream<'static, Result<pb::AppendResponse, Status>>;
     type FetchSnapshotStream = BoxStream<'static, Result<pb::SnapshotPart, Status>>;
 
     async fn hello(&self, _: Request<pb::HelloRequest>) -> Result<Response<pb::HelloResponse>, Status> {
-        if self.may_answer.get().is_none() {
+        if self.hello_enabled.get().is_none() {
             return Err(Status::unavailable("this node is starting; try again shortly"));
         }
-        let identity = self.links.keeper().identity();
-        let leader = self.running.get().and_then(|running| leader_of(&running.raft)).map(|(id, _)| id);
-        let (free_bytes, needed_bytes) = self.room.get();
+        let identity = self.links.identity_store().identity();
+        let leader = self.handles.get().and_then(|handles| current_leader(&handles.raft)).map(|(id, _)| id);
+        let (free_bytes, needed_bytes) = self.disk_space.get();
         Ok(Response::new(pb::HelloResponse {
             name: self.node.name.clone(),
             node_id: identity.node_id,
@@ -237,25 +237,25 @@ impl<SM: Machine> PeerService for PeerPort<SM> {
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
-        let running = self.running()?;
+        let handles = self.handles()?;
         let request = request.into_inner();
-        let incarnation = applicant(&request)?;
-        match running.membership.admit(incarnation).await {
+        let applicant = parse_applicant(&request)?;
+        match handles.membership.admit(applicant).await {
             Ok((cluster, node_id)) => {
                 Ok(Response::new(pb::JoinResponse { cluster: uuid_bytes(Some(cluster)), node_id }))
             }
             Err(MembershipError::NotLeader { leader: Some((_, leader)) }) if !request.forwarded => {
-                let passed_on = pb::JoinRequest { forwarded: true, ..request };
-                self.links.join(&leader.peer_addr, passed_on).await.map(Response::new)
+                let relayed = pb::JoinRequest { forwarded: true, ..request };
+                self.links.join(&leader.peer_addr, relayed).await.map(Response::new)
             }
             Err(error) => Err(ApiError::from(error).into()),
         }
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
-        let running = self.candidate(&request)?;
+        let handles = self.check_candidate(&request)?;
         let request = wire::from_vote_request(request.get_ref()).map_err(invalid)?;
-        let response = running.raft.vote(request).await.map_err(fatal)?;
+        let response = handles.raft.vote(request).await.map_err(fatal)?;
         Ok(Response::new(wire::vote_response(&response)))
     }
 
@@ -263,9 +263,9 @@ impl<SM: Machine> PeerService for PeerPort<SM> {
         &self,
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteResponse>, Status> {
-        let running = self.candidate(&request)?;
+        let handles = self.check_candidate(&request)?;
         let request = wire::from_vote_request(request.get_ref()).map_err(invalid)?;
-        let response = running.raft.pre_vote(request).await.map_err(fatal)?;
+        let response = handles.raft.pre_vote(request).await.map_err(fatal)?;
         Ok(Response::new(wire::vote_response(&response)))
     }
 
@@ -273,10 +273,10 @@ impl<SM: Machine> PeerService for PeerPort<SM> {
         &self,
         request: Request<pb::AppendRequest>,
     ) -> Result<Response<pb::AppendResponse>, Status> {
-        let running = self.checked(&request)?;
+        let handles = self.check_peer(&request)?;
         let request = wire::from_append_request(request.into_inner()).map_err(invalid)?;
-        *self.heard.lock() = Instant::now();
-        let response = running.raft.append_entries(request).await.map_err(fatal)?;
+        *self.last_heartbeat.lock() = Instant::now();
+        let response = handles.raft.append_entries(request).await.map_err(fatal)?;
         Ok(Response::new(wire::append_response(response)))
     }
 
@@ -284,46 +284,46 @@ impl<SM: Machine> PeerService for PeerPort<SM> {
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
-        let running = self.checked(&request)?;
-        // A request that cannot be read ends the stream: what follows it depends on it.
+        let handles = self.check_peer(&request)?;
+        // A malformed request ends the stream, because later requests depend on it.
         let requests = request
             .into_inner()
-            .map(readable)
+            .map(decode_append)
             .take_while(|request| std::future::ready(request.is_some()))
             .filter_map(std::future::ready);
-        let answers = running.raft.stream_append(Box::pin(requests)).map(|answer| match answer {
-            Ok(answer) => Ok(wire::stream_response(&answer)),
+        let responses = handles.raft.stream_append(Box::pin(requests)).map(|result| match result {
+            Ok(result) => Ok(wire::stream_response(&result)),
             Err(error) => Err(Status::unavailable(error.to_string())),
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<Streaming<pb::SnapshotPart>>,
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
-        let running = self.checked(&request)?;
-        let turn = Arc::clone(&self.receiving)
+        let handles = self.check_peer(&request)?;
+        let permit = Arc::clone(&self.install_permit)
             .try_acquire_owned()
             .map_err(|_| Status::unavailable("this node is already receiving a snapshot"))?;
-        let (view, raft) = (Arc::clone(self.links.view()), running.raft.clone());
-        // A caller that gives up must not end the turn while its snapshot is still being stored or installed: the
-        // next one would take its place under the install.
+        let (view, raft) = (Arc::clone(self.links.view()), handles.raft.clone());
+        // The task holds the permit even if the caller disconnects. Otherwise the next snapshot could replace
+        // this one while it is being stored or installed.
         let installing = tokio::spawn(async move {
-            let _turn = turn;
+            let _permit = permit;
             let received = snapshot::receive(view.as_ref(), request.into_inner(), None).await?;
             let vote =
-                received.vote.ok_or_else(|| Status::invalid_argument("the snapshot names no leader"))?;
+                received.vote.ok_or_else(|| Status::invalid_argument("the snapshot has no leader vote"))?;
             let handle = received.handle.clone();
             let snapshot = Snapshot { meta: received.meta, snapshot: received.handle };
             let installed = raft.install_full_snapshot(vote, snapshot).await;
-            // One that Raft had no use for would stay on disk and in memory.
+            // A snapshot that Raft ignored would otherwise stay on disk and in memory.
             view.drop_received(handle).await;
             installed.map_err(|error| Status::unavailable(error.to_string()))
         });
-        let response = installing
-            .await
-            .map_err(|error| Status::unavailable(format!("receiving the snapshot broke off: {error}")))??;
+        let response = installing.await.map_err(|error| {
+            Status::unavailable(format!("receiving the snapshot was interrupted: {error}"))
+        })??;
         Ok(Response::new(pb::InstallSnapshotResponse { vote: Some(wire::vote(&response.vote)) }))
     }
 
@@ -331,9 +331,9 @@ impl<SM: Machine> PeerService for PeerPort<SM> {
         &self,
         request: Request<pb::TransferLeaderRequest>,
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
-        let running = self.checked(&request)?;
+        let handles = self.check_peer(&request)?;
         let request = wire::from_transfer_request(request.get_ref()).map_err(invalid)?;
-        let response = running
+        let response = handles
             .raft
             .handle_transfer_leader(request)
             .await
@@ -345,25 +345,25 @@ impl<SM: Machine> PeerService for PeerPort<SM> {
         &self,
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
-        let (running, caller) = self.called(&request)?;
-        let no_leader = || Status::failed_precondition("this node does not lead");
-        // A node that does not lead would ask another one, which might ask this one.
-        if role_of(&running.raft) != Role::Leader {
+        let (handles, caller) = self.identify_peer(&request)?;
+        let no_leader = || Status::failed_precondition("this node is not the leader");
+        // A follower must not relay the request, because that could form a loop.
+        if current_role(&handles.raft) != Role::Leader {
             return Err(no_leader());
         }
-        // One round of calls confirms the reads of all nodes that wait for one.
-        let point = running.reads.confirm().await.map_err(|error| match error {
+        // Requests from all nodes share one confirmation round.
+        let point = handles.reads.confirm().await.map_err(|error| match error {
             ReadError::NoLeader => no_leader(),
             error => Status::unavailable(error.to_string()),
         })?;
         if point.role != Role::Leader {
             return Err(no_leader());
         }
-        // A quorum has just confirmed that this node leads, so that its membership is the newest there is.
-        if has_removed(&running.raft, caller.id) {
-            return Err(refuse(&Refusal::Removed { from: caller.id }));
+        // A quorum has just confirmed this leader, so its membership is the latest.
+        if is_removed(&handles.raft, caller.id) {
+            return Err(rejection_status(&PeerRejection::Removed { from: caller.id }));
         }
-        self.work.read_asked();
+        self.work.record_peer_read();
         let at = wire::position(&point.log_id);
         Ok(Response::new(pb::ReadIndexResponse { at: Some(at) }))
     }
@@ -372,13 +372,13 @@ impl<SM: Machine> PeerService for PeerPort<SM> {
         &self,
         request: Request<pb::ForwardRequest>,
     ) -> Result<Response<pb::ForwardResponse>, Status> {
-        self.checked(&request)?;
+        self.check_peer(&request)?;
         let Some(forwarded) = self.forwarded.get() else {
             return Err(Status::unavailable("this node is starting; try again shortly"));
         };
-        let Ok(_turn) = self.forwarding.try_acquire() else {
+        let Ok(_permit) = self.forward_permits.try_acquire() else {
             return Err(ApiError::Overloaded {
-                what: "calls that other nodes sent on".to_owned(),
+                what: "forwarded calls".to_owned(),
                 limit: FORWARDED_MAX as u64,
                 retry_after: FORWARDED_RETRY,
             }
@@ -391,37 +391,37 @@ impl<SM: Machine> PeerService for PeerPort<SM> {
         &self,
         request: Request<pb::FetchSnapshotRequest>,
     ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
-        self.checked(&request)?;
-        let turn = Arc::clone(&self.fetching)
-            .try_acquire_owned()
-            .map_err(|_| Status::unavailable("this node already sends as many snapshots as it may"))?;
+        self.check_peer(&request)?;
+        let permit = Arc::clone(&self.fetch_permits).try_acquire_owned().map_err(|_| {
+            Status::unavailable("this node is already sending the maximum number of snapshots")
+        })?;
         let view = self.links.view();
         let (meta, handle) = view
             .last_snapshot()
             .await
-            .map_err(unreadable)?
-            .ok_or_else(|| Status::unavailable("this node has no checkpoint yet; ask another one"))?;
-        let source = view.open_snapshot(&handle).await.map_err(unreadable)?;
+            .map_err(snapshot_read_error)?
+            .ok_or_else(|| Status::unavailable("this node has no checkpoint yet; use another node"))?;
+        let source = view.open_snapshot(&handle).await.map_err(snapshot_read_error)?;
         let parts = snapshot::parts(wire::snapshot_head(None, &meta), source, None);
         let parts = parts.map(move |part| {
-            let _turn = &turn;
-            part.map_err(unreadable)
+            let _permit = &permit;
+            part.map_err(snapshot_read_error)
         });
         Ok(Response::new(Box::pin(parts)))
     }
 }
 
-/// Whether a leader's membership no longer has this node, and that is agreed on.
-fn has_removed<SM: Machine>(raft: &Raft<BerthConfig, SM>, id: u64) -> bool {
+/// Returns whether the latest membership is applied, and therefore committed, and excludes node `id`.
+fn is_removed<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>, id: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let membership = &metrics.membership_config;
     *membership.log_id() <= metrics.last_applied && membership.membership().get_node(&id).is_none()
 }
 
-/// Who leads, as far as this node knows, and how the membership describes it.
+/// Returns the leader's ID and addresses, if known.
 #[must_use]
-pub fn leader_of<SM: Machine>(raft: &Raft<BerthConfig, SM>) -> Option<(u64, BerthNode)> {
+pub fn current_leader<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>) -> Option<(u64, BerthNode)> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let leader = metrics.current_leader?;
@@ -429,20 +429,20 @@ pub fn leader_of<SM: Machine>(raft: &Raft<BerthConfig, SM>) -> Option<(u64, Bert
     Some((leader, node.clone()))
 }
 
-fn readable(
+fn decode_append(
     request: Result<pb::AppendRequest, Status>,
 ) -> Option<openraft::raft::AppendEntriesRequest<BerthConfig>> {
-    // The sender going away is an ordinary end.
+    // A disconnect is a normal end of the stream.
     let request = request.ok()?;
     wire::from_append_request(request)
-        .inspect_err(|error| tracing::error!(%error, "a leader's entries cannot be read"))
+        .inspect_err(|error| tracing::error!(%error, "cannot decode the leader's entries"))
         .ok()
 }
 
-fn applicant(request: &pb::JoinRequest) -> Result<Applicant, Status> {
+fn parse_applicant(request: &pb::JoinRequest) -> Result<JoiningNode, Status> {
     let incarnation: Uuid = read_uuid(&request.incarnation)
         .ok_or_else(|| Status::invalid_argument("the incarnation of the joining node is not a UUID"))?;
-    Ok(Applicant {
+    Ok(JoiningNode {
         incarnation,
         node: BerthNode {
             name: request.name.clone(),
@@ -461,7 +461,7 @@ fn fatal(error: RaftError<BerthConfig>) -> Status {
     Status::unavailable(format!("Raft has stopped on this node: {error}"))
 }
 
-fn unreadable(error: io::Error) -> Status {
+fn snapshot_read_error(error: io::Error) -> Status {
     tracing::error!(%error, "reading a snapshot for a peer failed");
     Status::internal("the snapshot could not be read; see the log of this node")
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
 use super::network::Links;
-use super::peer_service::Machine;
+use super::peer_service::RaftMachine;
 use super::timing::Timing;
 
 /// Interval between probes of one voter. The `Hello` timeout bounds the probes in flight.
@@ -93,7 +93,7 @@ impl Link {
 }
 
 /// Probes the other voters and updates [`LinkHealth`]. Runs until Raft's runtime shuts down.
-pub(super) async fn run<SM: Machine>(raft: Raft<BerthConfig, SM>, links: Arc<Links>, timing: Timing) {
+pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<Links>, timing: Timing) {
     let id = *raft.node_id();
     let mut peers = BTreeMap::<u64, Link>::new();
     let mut voter_sets = Vec::new();

@@ -1,4 +1,4 @@
-//! What grouped writes and reads ask of a quorum, by way of openraft, and its refusals in this module's words.
+//! Implements [`Replicate`] and [`ReadBarrier`] with openraft, and converts its errors.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,39 +10,39 @@ use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, R
 use openraft::raft::ReadPolicy;
 use openraft::{Raft, ServerState};
 
-use super::answers::leadership;
 use super::grouper::{Replicate, WriteError};
+use super::heartbeats::vote_and_voters;
 use super::network::Links;
-use super::peer_service::Machine;
-use super::read_index::{Barrier, ReadError, Role};
+use super::peer_service::RaftMachine;
+use super::read_index::{ReadBarrier, ReadError, Role};
 use super::status::NodeStatus;
 
-/// How long a write waits for a leader that has not heard from a quorum for longer than its lease.
+/// Maximum time that a write waits for the leader to renew an expired lease.
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Leaders that one read is sent to at most, one after the other.
+/// Maximum successive leaders that one read tries.
 const LEADERS_MAX: usize = 8;
-/// Between two looks at whether the leader has its lease again.
+/// Retry interval while the lease is expired.
 const LEASE_PAUSE: Duration = Duration::from_millis(5);
 
-pub(super) struct RaftReplicate<SM: Machine> {
+pub(super) struct RaftReplicate<SM: RaftMachine> {
     pub(super) id: u64,
     pub(super) silence_max: Duration,
     pub(super) raft: Raft<BerthConfig, SM>,
 }
 
-impl<SM: Machine> Replicate for RaftReplicate<SM> {
+impl<SM: RaftMachine> Replicate for RaftReplicate<SM> {
     fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, Applied), WriteError>> {
         let (id, raft, silence_max) = (self.id, self.raft.clone(), self.silence_max);
         Box::pin(async move {
-            let begun = Instant::now();
+            let started = Instant::now();
             loop {
                 match raft.client_write(payload.clone()).await.map_err(write_error) {
                     Ok(written) => return Ok((written.log_id, written.data)),
-                    // Nothing was taken: the leader's lease has run out. A disk that stalls for some tenths of a second
-                    // does that, and its cluster goes on as if nothing had been.
+                    // The lease expired and nothing was appended, so a retry is safe. A disk stall of a few
+                    // hundred milliseconds causes this in an otherwise healthy cluster.
                     Err(WriteError::NoQuorum)
-                        if begun.elapsed() < LEASE_WAIT_MAX
-                            && !NodeStatus::of(id, &raft).is_silent_for(silence_max) =>
+                        if started.elapsed() < LEASE_WAIT_MAX
+                            && !NodeStatus::from_raft(id, &raft).is_silent_for(silence_max) =>
                     {
                         tokio::time::sleep(LEASE_PAUSE).await;
                     }
@@ -53,42 +53,44 @@ impl<SM: Machine> Replicate for RaftReplicate<SM> {
     }
 }
 
-pub(super) struct RaftBarrier<SM: Machine> {
+pub(super) struct RaftBarrier<SM: RaftMachine> {
     pub(super) raft: Raft<BerthConfig, SM>,
     pub(super) links: Arc<Links>,
     pub(super) id: u64,
 }
 
-impl<SM: Machine> Barrier for RaftBarrier<SM> {
+impl<SM: RaftMachine> ReadBarrier for RaftBarrier<SM> {
     async fn confirm(&self) -> Result<(LogId, Role), ReadError> {
         for _ in 0..LEADERS_MAX {
             let (id, leader) = self.leader().ok_or(ReadError::NoLeader)?;
             if id == self.id {
-                let begun = Instant::now();
+                let started = Instant::now();
                 let linearizer =
                     self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.map_err(read_error)?;
                 let read_at = *linearizer.read_log_id().log_id();
                 tokio::select! {
-                    has_led = self.has_led_since(begun, read_at) => if has_led {
+                    is_confirmed = self.confirm_leadership(started, read_at) => if is_confirmed {
                         return Ok((read_at, Role::Leader));
                     },
-                    () = self.is_replaced(id) => continue,
+                    () = self.wait_for_new_leader(id) => continue,
                 }
-                let told = "none has answered a heartbeat since the read came";
-                return Err(ReadError::NoQuorum(told.to_owned()));
+                let cause = "no quorum has acknowledged a heartbeat since the read arrived";
+                return Err(ReadError::NoQuorum(cause.to_owned()));
             }
-            // A leader that is gone may never answer, and one that was replaced may be waiting for this node.
+            // Stop waiting if the leader changes. A dead leader never responds, and a replaced one may be
+            // waiting for this node.
             tokio::select! {
-                told = self.ask(id, leader) => return told,
-                () = self.is_replaced(id) => {}
+                result = self.query_leader(id, leader) => return result,
+                () = self.wait_for_new_leader(id) => {}
             }
         }
         Err(ReadError::NoLeader)
     }
 }
 
-impl<SM: Machine> RaftBarrier<SM> {
-    /// Who leads, read where [`Self::is_replaced`] looks: other metrics may be of another moment.
+impl<SM: RaftMachine> RaftBarrier<SM> {
+    /// Reads the leader from the same channel as [`Self::wait_for_new_leader`]. Other metrics channels may be
+    /// out of step with it.
     fn leader(&self) -> Option<(u64, BerthNode)> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -96,19 +98,20 @@ impl<SM: Machine> RaftBarrier<SM> {
         Some((leader, metrics.membership_config.membership().get_node(&leader)?.clone()))
     }
 
-    /// Whether a quorum has accepted this node's leadership after a moment, the one in which it was at this position; see
-    /// [`super::answers`].
-    async fn has_led_since(&self, moment: Instant, read_at: LogId) -> bool {
-        let (vote, voters) = leadership(&self.raft);
-        // It may have lost that leadership and won another one since the position was told.
+    /// Waits for a quorum to confirm this leader, in the term of `read_at`, with heartbeats sent at or after
+    /// `since`. See [`super::heartbeats`].
+    async fn confirm_leadership(&self, since: Instant, read_at: LogId) -> bool {
+        let (vote, voters) = vote_and_voters(&self.raft);
+        // This node may have lost leadership and won a later term since it obtained `read_at`.
         vote.leader_id.term == read_at.committed_leader_id().term
-            && self.links.answers().since(moment, (self.id, &vote), &voters).await
+            && self.links.acks().wait_for_quorum(since, (self.id, &vote), &voters).await
     }
 
-    async fn ask(&self, id: u64, leader: BerthNode) -> Result<(LogId, Role), ReadError> {
+    async fn query_leader(&self, id: u64, leader: BerthNode) -> Result<(LogId, Role), ReadError> {
         match self.links.read_index(id, &leader).await {
-            // Another node confirmed it, whatever this one has become since.
-            Ok(log_id) => match role_of(&self.raft) {
+            // Another node confirmed the read. Do not report `Leader`, even if this node has since been
+            // elected.
+            Ok(log_id) => match current_role(&self.raft) {
                 Role::Learner => Ok((log_id, Role::Learner)),
                 Role::Leader | Role::Follower => Ok((log_id, Role::Follower)),
             },
@@ -116,12 +119,12 @@ impl<SM: Machine> RaftBarrier<SM> {
         }
     }
 
-    /// Waits until another node leads than this one, as far as this node knows.
-    async fn is_replaced(&self, id: u64) {
+    /// Waits until a node other than `id` is known to lead.
+    async fn wait_for_new_leader(&self, id: u64) {
         let mut metrics = self.raft.server_metrics();
         while metrics.borrow_watched().current_leader.is_none_or(|leader| leader == id) {
             if metrics.changed().await.is_err() {
-                // Raft has stopped, and the call ends by itself.
+                // Raft has stopped. The other `select!` branch has its own timeout.
                 return std::future::pending().await;
             }
         }
@@ -136,7 +139,7 @@ fn read_error(error: RaftError<BerthConfig, LinearizableReadError<BerthConfig>>)
     }
 }
 
-pub(super) fn role_of<SM: Machine>(raft: &Raft<BerthConfig, SM>) -> Role {
+pub(super) fn current_role<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>) -> Role {
     match raft.metrics().borrow_watched().state {
         ServerState::Leader => Role::Leader,
         ServerState::Learner => Role::Learner,
@@ -144,7 +147,8 @@ pub(super) fn role_of<SM: Machine>(raft: &Raft<BerthConfig, SM>) -> Role {
     }
 }
 
-/// openraft takes nothing when it answers with a forward. Everything else may have reached the log.
+/// `ForwardToLeader` guarantees that nothing was appended. After any other error, the entry may be in the
+/// log.
 fn write_error(error: RaftError<BerthConfig, ClientWriteError<BerthConfig>>) -> WriteError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => match forward.reason {
@@ -154,7 +158,7 @@ fn write_error(error: RaftError<BerthConfig, ClientWriteError<BerthConfig>>) -> 
             }
         },
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-            WriteError::Unknown("the leadership changed after the write was taken".to_owned())
+            WriteError::Unknown("the leader changed after the write was accepted".to_owned())
         }
         error => WriteError::Unknown(error.to_string()),
     }

@@ -1,5 +1,8 @@
-//! How a node learns that it was removed. Nobody tells it: from that moment on it hears nothing, as if its link were cut. So a
-//! node that hears no leader asks its peers for a read position, which a leader gives to members only.
+//! Detects that this node was removed from the cluster.
+//!
+//! A removed node gets no notification. Its heartbeats stop, as in a partition. A node without heartbeats
+//! therefore requests a read index from its peers, and the leader rejects that request if the node is no
+//! longer a member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,24 +11,22 @@ use berth_store::raft::{BerthConfig, BerthNode};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Raft, ServerState};
 
-use super::network::{Links, NODES_ASKED_MAX};
-use super::peer_service::{Machine, PeerPort};
+use super::network::{Links, PEERS_QUERIED_MAX};
+use super::peer_service::{PeerPort, RaftMachine};
 
-/// For how long no leader may be heard before the node asks. An election is over by then.
+/// Time without a heartbeat before the node queries its peers. An election normally takes less.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Asks while no leader is heard, until a peer says that the node was removed or Raft ends. What it says is kept by
-/// [`super::identity::Keeper::heed`].
-pub(super) async fn watch<SM: Machine>(
+/// Runs until the cluster rejects this node or Raft stops.
+pub(super) async fn watch<SM: RaftMachine>(
     raft: Raft<BerthConfig, SM>,
     links: Arc<Links>,
     port: Arc<PeerPort<SM>>,
 ) {
-    let disowned = links.keeper().disowned();
-    while disowned.borrow().is_none() {
-        tokio::time::sleep(LOOK_EVERY).await;
+    let expulsion = links.identity_store().expulsion();
+    while expulsion.borrow().is_none() {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let state = raft.metrics().borrow_watched().state;
         match state {
             ServerState::Shutdown => return,
@@ -33,8 +34,8 @@ pub(super) async fn watch<SM: Machine>(
             _ if port.silence() < SILENCE_MAX => continue,
             _ => {}
         }
-        for (peer, peer_addr) in links.keeper().identity().peers.into_iter().take(NODES_ASKED_MAX) {
-            // Whatever else it answers changes nothing here.
+        for (peer, peer_addr) in links.identity_store().identity().peers.into_iter().take(PEERS_QUERIED_MAX) {
+            // `read_index` records a removal in the identity store. Other results are irrelevant.
             let _ = links.read_index(peer, &BerthNode { peer_addr, ..BerthNode::default() }).await;
         }
     }

@@ -1,5 +1,6 @@
-//! A cluster rises to a newer feature level when all its nodes know it, and have for a while: until then those that are not
-//! upgraded yet decide alike, and those that are can go back.
+//! Raises the feature level after all nodes have supported a newer one for [`UPGRADE_DELAY`].
+//!
+//! Until then, old and new builds apply the log identically, and upgraded nodes can be downgraded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,84 +12,85 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 
 use super::machine::Clock;
-use super::membership::{Membership, SILENCE_MAX};
+use super::membership::{MembershipManager, SILENCE_MAX};
 use super::network::Links;
-use super::peer_service::Machine;
+use super::peer_service::RaftMachine;
 use super::status::NodeStatus;
 
-/// Between two looks at what the other nodes know.
+// RENAME LOOK_EVERY=POLL_INTERVAL
 pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// For how long all nodes have to know a level, and to answer their leader, before the cluster rises to it: there is no way
-/// back then, and trouble with a new version shows soon.
+/// Time for which all nodes must continuously support a level and respond to the leader. Raising the level is
+/// irreversible, so this leaves time to notice problems with a new version.
+// RENAME WAIT=UPGRADE_DELAY
 pub(crate) const WAIT: Duration = Duration::from_secs(600);
 
-/// Has the cluster rise while this node leads. Ends once the level is the newest that this node knows, or with Raft.
-pub(super) async fn watch<SM: Machine>(
+/// Acts only on the leader. Runs until the cluster reaches this build's highest level or Raft stops.
+pub(super) async fn watch<SM: RaftMachine>(
     raft: Raft<BerthConfig, SM>,
     links: Arc<Links>,
-    membership: Membership<SM>,
+    membership: MembershipManager<SM>,
     clock: Arc<dyn Clock>,
 ) {
-    // The level that all nodes know, and since when; or what is in its way.
-    let mut known_since = Err(String::new());
+    // `Ok` holds the level that all nodes support, and since when. `Err` holds the last logged obstacle.
+    let mut supported_since = Err(String::new());
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let levels = links.view().feature_levels();
         if levels.in_force >= levels.known || raft.metrics().borrow_watched().running_state.is_err() {
             return;
         }
-        let status = NodeStatus::of(*raft.node_id(), &raft);
+        let status = NodeStatus::from_raft(*raft.node_id(), &raft);
         if !status.leads || levels.in_force == 0 {
-            known_since = Err(String::new());
+            supported_since = Err(String::new());
             continue;
         }
-        let common = match known_to_all(&links, &status, levels.known).await {
+        let common = match common_level(&links, &status, levels.known).await {
             Ok(common) if common > levels.in_force => common,
-            // Before any is upgraded but this one, and while one is: told once each.
-            told => {
-                let told =
-                    told.map_or_else(|why| why, |common| format!("not all nodes know more than {common}"));
-                if known_since.as_ref() != Err(&told) {
+            // Log each obstacle once.
+            result => {
+                let reason = result
+                    .map_or_else(|error| error, |common| format!("some nodes support only level {common}"));
+                if supported_since.as_ref() != Err(&reason) {
                     tracing::info!(
                         in_force = levels.in_force,
                         known = levels.known,
-                        told,
-                        "the feature level stays"
+                        told = reason,
+                        "cannot raise the feature level yet"
                     );
                 }
-                known_since = Err(told);
+                supported_since = Err(reason);
                 continue;
             }
         };
         let now = clock.monotonic();
-        let since = match &known_since {
+        let since = match &supported_since {
             Ok((level, since)) if *level == common => *since,
             _ => now,
         };
-        known_since = Ok((common, since));
+        supported_since = Ok((common, since));
         if now.saturating_sub(since) < WAIT {
             continue;
         }
         let nodes = status.members.iter().map(|member| member.id).collect();
-        match membership.rise(common, &nodes).await {
-            Ok(()) => tracing::info!(from = levels.in_force, to = common, "rose to a newer feature level"),
+        match membership.raise_feature_level(common, &nodes).await {
+            Ok(()) => tracing::info!(from = levels.in_force, to = common, "raised the feature level"),
             Err(error) => {
-                tracing::warn!(%error, to = common, "it is not known yet whether the feature level rose")
+                tracing::warn!(%error, to = common, "could not confirm that the feature level was raised")
             }
         }
     }
 }
 
-/// The newest feature level that all these nodes know; an error names the first that does not say, or does not answer its
-/// leader, and may come back with the version that it had.
-async fn known_to_all(links: &Links, leader: &NodeStatus, own: u32) -> Result<u32, String> {
+/// Returns the highest level that all members support. Fails if a member does not respond to both `Hello` and
+/// heartbeats, because it could return with an older version.
+async fn common_level(links: &Links, leader: &NodeStatus, own_level: u32) -> Result<u32, String> {
     let others = leader.members.iter().filter(|member| member.id != leader.id).map(|member| async move {
         let (id, node) = (member.id, &member.node);
         let hello = links.hello(&node.peer_addr).await.ok().filter(|hello| hello.node_id == Some(id));
         match hello.filter(|_| leader.answers_within(id, SILENCE_MAX)) {
             Some(hello) => Ok(hello.feature_level.max(FIRST_LEVEL)),
-            None => Err(format!("node {id} ({}) does not answer", node.name)),
+            None => Err(format!("node {id} ({}) does not respond", node.name)),
         }
     });
-    join_all(others).await.into_iter().try_fold(own, |common, level| Ok(common.min(level?)))
+    join_all(others).await.into_iter().try_fold(own_level, |common, level| Ok(common.min(level?)))
 }

@@ -1,4 +1,4 @@
-//! Snapshots as streams of parts: one head, data, one end.
+//! Streams snapshots as a head part, data parts and an end part.
 
 use std::io;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use tonic::Status;
 use super::machine::{MachineView, SNAPSHOT_PART_BYTES_MAX, SnapshotSource};
 use super::wire;
 
-/// How long the next part may take to arrive before the sender is given up.
+/// Timeout for the next part to arrive.
 const PART_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The parts of a snapshot, paced to `bytes_per_second` if given. An error of the source is passed on
-/// and ends the stream without an end part.
+/// Streams a snapshot at no more than `bytes_per_second`. If the source fails, the stream yields the error
+/// and omits the end part.
 pub fn parts(
     head: pb::SnapshotPart,
     mut source: SnapshotSource,
@@ -45,60 +45,61 @@ pub fn parts(
     }
 }
 
-/// A snapshot as received: the sender's vote (if it leads), what it stands for, where it is staged.
-pub struct Received {
+/// A staged snapshot. `vote` is absent if this node fetched the snapshot itself.
+pub struct ReceivedSnapshot {
     pub vote: Option<Vote>,
     pub meta: SnapshotMeta,
     pub handle: SnapshotHandle,
 }
 
-/// Receives a snapshot into the view's staging area, whole or not at all. One that ends before `reaches` is refused
-/// before its data are read.
+/// Stages a snapshot completely or not at all. A snapshot that ends before `min_position` is rejected before
+/// its data is read.
 pub async fn receive<S>(
     view: &dyn MachineView,
     mut parts: S,
-    reaches: Option<LogId>,
-) -> Result<Received, Status>
+    min_position: Option<LogId>,
+) -> Result<ReceivedSnapshot, Status>
 where
     S: Stream<Item = Result<pb::SnapshotPart, Status>> + Unpin,
 {
     use pb::snapshot_part::Part;
-    let Some(Part::Head(head)) = next(&mut parts).await? else {
-        return Err(Status::invalid_argument("a snapshot starts with its head"));
+    let Some(Part::Head(head)) = next_part(&mut parts).await? else {
+        return Err(Status::invalid_argument("a snapshot must start with a head part"));
     };
     let meta = wire::from_snapshot_head(&head).map_err(invalid)?;
-    if meta.last_log_id < reaches {
+    if meta.last_log_id < min_position {
         let index = |position: Option<LogId>| position.map_or(0, |id| id.index());
         return Err(Status::failed_precondition(format!(
-            "its checkpoint ends at log index {}, and the log here begins after {}; its next one may reach it",
+            "its checkpoint ends at log index {}, but the local log starts after {}; a later checkpoint \
+             may close the gap",
             index(meta.last_log_id),
-            index(reaches)
+            index(min_position)
         )));
     }
     let vote = match &head.vote {
         Some(vote) => Some(wire::from_vote(Some(vote)).map_err(invalid)?),
         None => None,
     };
-    let mut sink = view.receive_snapshot(&meta).await.map_err(local)?;
+    let mut sink = view.receive_snapshot(&meta).await.map_err(storage_error)?;
     loop {
-        match next(&mut parts).await? {
+        match next_part(&mut parts).await? {
             Some(Part::Data(data)) if data.len() <= SNAPSHOT_PART_BYTES_MAX => {
-                sink.write(data).await.map_err(local)?;
+                sink.write(data).await.map_err(storage_error)?;
             }
             Some(Part::Data(data)) => {
-                let said = format!("a part has {} bytes, more than {SNAPSHOT_PART_BYTES_MAX}", data.len());
-                return Err(Status::invalid_argument(said));
+                let message = format!("a part has {} bytes, more than {SNAPSHOT_PART_BYTES_MAX}", data.len());
+                return Err(Status::invalid_argument(message));
             }
-            Some(Part::Head(_)) => return Err(Status::invalid_argument("a snapshot has one head")),
+            Some(Part::Head(_)) => return Err(Status::invalid_argument("duplicate snapshot head")),
             Some(Part::End(_)) => break,
-            None => return Err(Status::aborted("the snapshot ended early; it will be asked for again")),
+            None => return Err(Status::aborted("the snapshot ended early; the transfer will be retried")),
         }
     }
-    let handle = sink.finish().await.map_err(local)?;
-    Ok(Received { vote, meta, handle })
+    let handle = sink.finish().await.map_err(storage_error)?;
+    Ok(ReceivedSnapshot { vote, meta, handle })
 }
 
-async fn next<S>(parts: &mut S) -> Result<Option<pb::snapshot_part::Part>, Status>
+async fn next_part<S>(parts: &mut S) -> Result<Option<pb::snapshot_part::Part>, Status>
 where
     S: Stream<Item = Result<pb::SnapshotPart, Status>> + Unpin,
 {
@@ -106,7 +107,7 @@ where
         Ok(Some(part)) => Ok(part?.part),
         Ok(None) => Ok(None),
         Err(_) => Err(Status::deadline_exceeded(format!(
-            "no part of the snapshot for {} s",
+            "no snapshot part received for {} s",
             PART_TIMEOUT.as_secs()
         ))),
     }
@@ -116,7 +117,7 @@ fn invalid(error: wire::WireError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn local(error: io::Error) -> Status {
-    tracing::error!(%error, "receiving a snapshot failed here");
+fn storage_error(error: io::Error) -> Status {
+    tracing::error!(%error, "cannot store the received snapshot");
     Status::internal("the receiver could not store the snapshot; see its log")
 }

@@ -1,4 +1,4 @@
-//! Raft as a node sees it, for people and for metrics.
+//! A node's local view of Raft, derived from openraft's metrics.
 
 use std::time::Duration;
 
@@ -7,48 +7,39 @@ use berth_store::raft::{BerthConfig, BerthNode, LogId};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, Raft, ServerState};
 
-use super::peer_service::Machine;
+use super::peer_service::RaftMachine;
 
-/// Raft as a node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// The node's ID.
     pub id: u64,
-    /// Whether it leads.
+    // RENAME leads=is_leader
     pub leads: bool,
-    /// Who leads, if known.
     pub leader: Option<u64>,
-    /// The term of its vote.
     pub term: u64,
-    /// The last entry in its log.
     pub last_index: Option<u64>,
-    /// The last entry that it knows to be committed.
+    /// Last entry that this node knows to be committed.
     pub committed: Option<LogId>,
-    /// The last entry that it has applied.
     pub applied: Option<LogId>,
-    /// The last entry in its snapshot.
+    /// Last entry covered by the snapshot.
     pub snapshot: Option<LogId>,
-    /// The last entry that is gone from its log.
+    /// Last entry purged from the log.
     pub purged: Option<LogId>,
-    /// How long ago a quorum answered it, while it leads; zero where it is the only voter.
+    /// Time since a quorum responded. Leader only; zero for a sole voter.
     pub quorum_age: Option<Duration>,
-    /// Everybody in the cluster.
     pub members: Vec<MemberStatus>,
 }
 
-/// Who leads, and in which term. It costs far less to tell than all the rest of Raft's state.
+/// The leader and its term. Much cheaper to read than [`NodeStatus`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// The term.
     pub term: u64,
-    /// The node that leads in it.
     pub leader: u64,
 }
 
 impl Leadership {
-    /// What the node `id` knows of it; it leads itself where it believes so, and not because others say that it did.
+    /// Returns the view of node `id`. It names `id` only while that node is in the leader state.
     #[must_use]
-    pub fn of<SM: Machine>(id: u64, raft: &Raft<BerthConfig, SM>) -> Option<Self> {
+    pub fn from_raft<SM: RaftMachine>(id: u64, raft: &Raft<BerthConfig, SM>) -> Option<Self> {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let leader = match metrics.state {
@@ -60,9 +51,10 @@ impl Leadership {
 }
 
 impl NodeStatus {
-    /// Whether it leads, and a member that answers is more than so many entries behind: purging them would have it begin
-    /// again with a snapshot.
+    /// Returns whether this node leads and a responsive member lags by more than `entries_behind`. Purging
+    /// the log would force that member to start over from a snapshot.
     #[must_use]
+    // RENAME is_followed_from=has_lagging_member
     pub fn is_followed_from(&self, entries_behind: u64, silence_max: Duration) -> bool {
         let last = self.last_index.unwrap_or(0);
         let is_behind = |member: &MemberStatus| {
@@ -72,22 +64,25 @@ impl NodeStatus {
         self.leads && self.members.iter().any(is_behind)
     }
 
-    /// Whether it leads, and this member has answered it within such a time, or is itself.
+    /// Returns whether this node leads and member `id` responded within `silence_max`. The leader itself
+    /// always counts.
     #[must_use]
+    // RENAME answers_within=responded_within
     pub fn answers_within(&self, id: u64, silence_max: Duration) -> bool {
         let member = self.members.iter().find(|member| member.id == id);
-        let is_heard = member.and_then(|member| member.heard).is_some_and(|silence| silence <= silence_max);
-        self.leads && (id == self.id || is_heard)
+        let has_responded =
+            member.and_then(|member| member.heard).is_some_and(|silence| silence <= silence_max);
+        self.leads && (id == self.id || has_responded)
     }
 
-    /// Whether it leads, and this member answers and is at most so many entries behind, or is itself: what needs its vote waits
-    /// for no snapshot.
+    /// Like [`Self::responded_within`], but also limits the lag. A commit that needs such a member does not
+    /// wait for a snapshot transfer.
     #[must_use]
     pub fn keeps_up(&self, id: u64, entries_behind: u64, silence_max: Duration) -> bool {
         self.answers_within(id, silence_max) && (id == self.id || self.lag(id) <= entries_behind)
     }
 
-    /// Entries that a member is behind, as the leader knows.
+    /// Returns a member's replication lag in entries. Meaningful only on the leader.
     #[must_use]
     pub fn lag(&self, id: u64) -> u64 {
         let matched = self.members.iter().find(|member| member.id == id).and_then(|member| member.matched);
@@ -95,47 +90,44 @@ impl NodeStatus {
         count(self.last_index).saturating_sub(count(matched.map(|matched| matched.index())))
     }
 
-    /// Whether it leads, and no quorum has answered it for longer than this.
+    /// Returns whether this node leads and no quorum has responded within `silence_max`.
     #[must_use]
+    // RENAME is_silent_for=lacks_quorum_for
     pub fn is_silent_for(&self, silence_max: Duration) -> bool {
         self.leads && self.quorum_age.is_none_or(|age| age > silence_max)
     }
 }
 
-/// A leader as callers are told it: clients reach it at its client address.
+/// Builds the hint that redirects clients to the leader.
 #[must_use]
 pub fn leader_hint(node_id: u64, node: &BerthNode) -> LeaderHint {
     LeaderHint { node_id, name: node.name.clone(), address: node.client_addr.clone() }
 }
 
-/// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its ID.
     pub id: u64,
-    /// Its name and addresses.
     pub node: BerthNode,
-    /// Whether it votes.
     pub voter: bool,
-    /// The last entry that the leader knows it to have; only the leader knows.
+    /// Last entry known to be replicated to this member. Leader only.
     pub matched: Option<LogId>,
-    /// How long ago it answered the leader; only the leader knows, and not of itself.
+    /// Time since this member last responded. Leader only, and `None` for the leader itself.
+    // RENAME heard=response_age
     pub heard: Option<Duration>,
 }
 
 impl NodeStatus {
-    /// What `raft` tells now, as the node `id`.
     #[must_use]
-    pub fn of<SM: Machine>(id: u64, raft: &Raft<BerthConfig, SM>) -> Self {
+    pub fn from_raft<SM: RaftMachine>(id: u64, raft: &Raft<BerthConfig, SM>) -> Self {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let voters: std::collections::BTreeSet<u64> = membership.voter_ids().collect();
         let leads = metrics.state == ServerState::Leader;
-        let is_quorum = voters.len() == 1 && voters.contains(&id);
+        let is_sole_voter = voters.len() == 1 && voters.contains(&id);
         let quorum_age = match &metrics.last_quorum_acked {
-            // Nobody is asked, so nobody answers.
-            _ if is_quorum => Some(Duration::ZERO),
+            // A sole voter sends no heartbeats.
+            _ if is_sole_voter => Some(Duration::ZERO),
             acked => acked.as_ref().map(|at| at.elapsed()),
         };
         Self {
@@ -175,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_catches_up_is_told_from_who_is_away_or_there() {
+    fn lag_checks_count_only_responsive_members() {
         let member =
             |id, matched, heard| MemberStatus { id, node: BerthNode::default(), voter: true, matched, heard };
         let status = |other: MemberStatus| NodeStatus {
@@ -191,18 +183,21 @@ mod tests {
             quorum_age: None,
             members: vec![member(1, None, None), other],
         };
-        let (lately, long_ago) = (Some(Duration::ZERO), Some(Duration::from_secs(60)));
-        let is_followed = |other| status(other).is_followed_from(100, Duration::from_secs(1));
-        assert!(is_followed(member(2, None, lately)), "a snapshot is on its way");
-        assert!(is_followed(member(2, Some(log_id(1, 800)), lately)));
-        assert!(!is_followed(member(2, Some(log_id(1, 950)), lately)));
-        assert!(!is_followed(member(2, Some(log_id(1, 800)), long_ago)), "it may never come back");
+        let (recent, long_ago) = (Some(Duration::ZERO), Some(Duration::from_secs(60)));
+        let is_lagging = |other| status(other).is_followed_from(100, Duration::from_secs(1));
+        assert!(is_lagging(member(2, None, recent)), "the member is receiving a snapshot");
+        assert!(is_lagging(member(2, Some(log_id(1, 800)), recent)));
+        assert!(!is_lagging(member(2, Some(log_id(1, 950)), recent)));
+        assert!(!is_lagging(member(2, Some(log_id(1, 800)), long_ago)), "the member is unresponsive");
 
         let keeps_up = |other| status(other).keeps_up(2, 64, Duration::from_secs(1));
-        assert!(keeps_up(member(2, Some(log_id(1, 940)), lately)));
-        assert!(!keeps_up(member(2, Some(log_id(1, 930)), lately)), "it answers, and has yet to catch up");
-        assert!(!keeps_up(member(2, None, lately)), "a snapshot is on its way");
+        assert!(keeps_up(member(2, Some(log_id(1, 940)), recent)));
+        assert!(!keeps_up(member(2, Some(log_id(1, 930)), recent)), "the member responds but lags");
+        assert!(!keeps_up(member(2, None, recent)), "the member is receiving a snapshot");
         assert!(!keeps_up(member(2, Some(log_id(1, 1_000)), long_ago)));
-        assert!(status(member(2, None, None)).keeps_up(1, 64, Duration::from_secs(1)), "that is the leader");
+        assert!(
+            status(member(2, None, None)).keeps_up(1, 64, Duration::from_secs(1)),
+            "the leader always counts"
+        );
     }
 }

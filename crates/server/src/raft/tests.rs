@@ -1,10 +1,9 @@
-//! Three nodes in one process, over real TCP on the loopback, with real logs on disk and the least state
-//! machine that can tell right from wrong.
+//! In-process cluster tests with loopback TCP, on-disk logs and a minimal state machine.
 
 mod cluster;
 mod links;
 mod machine;
-mod stories;
+mod scenarios;
 
 pub(crate) use cluster::{free_address, until};
 pub(crate) use links::Cuts;

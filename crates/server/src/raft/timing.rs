@@ -1,42 +1,42 @@
-//! How long Raft waits for what, and how much it lets wait.
+//! Raft's timers and queue limits.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-/// Entries of one AppendEntries request: with entries of 2 MiB the bytes decide, with small ones this.
+/// Maximum entries per AppendEntries request. Large entries reach the byte limit first.
 const REQUEST_ENTRIES_MAX: u64 = 300;
-/// Entries of one write to the log.
+/// Maximum entries per log write.
 const APPEND_ENTRIES_MAX: u64 = 512;
-/// Calls that may wait for Raft's own task. The grouper has at most four entries in flight; the rest are
-/// reads, votes, membership and metrics.
+/// Capacity of openraft's API queue. The grouper uses at most four slots. The rest are for reads, votes,
+/// membership changes and metrics.
 const API_QUEUE_MAX: u64 = 1_024;
-/// Notices that may wait for Raft's own task. It puts some there itself, and waits for room that only it could make: so there has
-/// to be room for all ticks, of which each heartbeat brings five, of the longest time that a disk may stand still. Of the
-/// shortest heartbeats it is half an hour, of the usual ones four.
-const NOTICE_QUEUE_MAX: u64 = 1 << 21;
-/// Commands that may wait for the state machine.
+/// Capacity of openraft's notification queue. The core task both sends to it and drains it, so a full queue
+/// deadlocks. It must hold all ticks, five per heartbeat, of the longest disk stall. This covers half an hour
+/// at the shortest heartbeat interval and four hours at the default.
+const NOTIFICATION_QUEUE_MAX: u64 = 1 << 21;
+/// Capacity of the state machine's command queue.
 const MACHINE_QUEUE_MAX: u64 = 256;
-/// Entries that a follower may lag before it gets a snapshot, if its log is still here. Far above what
-/// accumulates between two checkpoints, so that a snapshot is sent when entries are gone and not before.
+/// Lag at which a follower gets a snapshot although the entries still exist. It far exceeds the entries
+/// between two checkpoints, so in practice only purged entries cause a snapshot.
 const LAG_ENTRIES_MAX: u64 = 1_000_000;
-/// Entries kept behind a snapshot for followers that are a little late. They may be 2 MiB each.
+/// Entries retained before a snapshot for slightly lagging followers. Each can be 2 MiB.
 pub const KEPT_ENTRIES: u64 = 256;
-/// How long a snapshot may stand still on its way, and how long it may then take to be verified and installed.
+/// Timeout for a stalled snapshot transfer, and again for verification and installation.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(180);
-/// Pauses between attempts to reach a peer: a restarted peer is found within 200 ms.
+/// Reconnect backoff. The leader reaches a restarted peer within 200 ms.
 const BACKOFF: &str = "20ms 40ms ...200ms";
 
-/// The timers that decide how soon a dead leader is replaced. All nodes of a cluster should agree.
+/// The timers that determine failover time. All nodes should use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// How often the leader shows that it lives.
+    /// Heartbeat interval.
     pub heartbeat: Duration,
-    /// The shortest silence after which a follower may stand for election.
+    /// Minimum election timeout.
     pub election_min: Duration,
-    /// The longest. A follower first honours the leader's lease of this length, then waits its own
-    /// turn: failover takes `election_max + (election_min..election_max)` and one round of voting.
+    /// Maximum election timeout. Failover takes `election_max + (election_min..election_max)` plus the
+    /// election itself.
     pub election_max: Duration,
     /// Extends election timeouts by the measured round trip. False if the operator set an election timer.
     pub adaptive: bool,
@@ -85,10 +85,8 @@ impl Timing {
         self.election_max + self.election_min
     }
 
-    /// openraft's configuration with these timers.
-    ///
-    /// # Errors
-    /// What openraft finds wrong with them, such as heartbeats that are slower than elections.
+    /// Builds openraft's configuration. Fails if the timers are inconsistent, such as a heartbeat interval
+    /// above the election timeout.
     pub fn config(&self) -> Result<Arc<Config>, openraft::ConfigError> {
         let config = Config {
             cluster_name: "berth".to_owned(),
@@ -99,18 +97,18 @@ impl Timing {
             election_timeout_min: millis(self.lease()).saturating_sub(1),
             election_timeout_max: millis(self.lease()),
             enable_pre_vote: Some(true),
-            // A node that was restarted asks for votes like any other: what it had applied may be behind.
+            // A restarted leader must win a new election, because its applied state may be behind.
             enable_leader_restore: Some(false),
-            // A follower whose disk lost acknowledged entries comes back with a shorter log. Refusing that
-            // would stop the leader, which has done nothing wrong; so the leader starts over with it.
-            // What a quorum had accepted stays accepted.
+            // A follower whose disk lost acknowledged entries returns with a shorter log. By default that
+            // stops the healthy leader. Replicate the entries again instead. Committed entries stay
+            // committed.
             allow_log_reversion: Some(true),
             max_payload_entries: REQUEST_ENTRIES_MAX,
             max_append_entries: Some(APPEND_ENTRIES_MAX),
             api_channel_size: Some(API_QUEUE_MAX),
-            notification_channel_size: Some(NOTICE_QUEUE_MAX),
+            notification_channel_size: Some(NOTIFICATION_QUEUE_MAX),
             state_machine_channel_size: Some(MACHINE_QUEUE_MAX),
-            // Checkpoints follow bytes and time, which the state machine knows; openraft counts entries.
+            // Berth triggers checkpoints by bytes and time. openraft can only count entries.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: KEPT_ENTRIES,
             replication_lag_threshold: LAG_ENTRIES_MAX,

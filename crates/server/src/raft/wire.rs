@@ -1,4 +1,4 @@
-//! openraft's messages as protobuf messages, and back.
+//! Converts openraft messages to protobuf. The `from_*` functions convert back.
 
 use berth_proto::internal as pb;
 use berth_store::raft::codec::{
@@ -10,19 +10,16 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-/// The only format of entries and snapshots between peers so far.
+/// Format version of entries and snapshots on the wire.
 pub const FORMAT: u32 = 1;
 
-/// Why a peer's message is not understood.
+/// Failure to decode a peer's message.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// A field that must be there is not.
     #[error("the peer's message has no {0}")]
     Missing(&'static str),
-    /// A newer Berth sent it.
-    #[error("the peer's message has format {0}, this build knows {FORMAT}: upgrade this node")]
+    #[error("the peer's message has format {0}, but this build supports {FORMAT}; upgrade this node")]
     Format(u32),
-    /// An entry or a membership is not understood.
     #[error(transparent)]
     Codec(#[from] CodecError),
 }
@@ -58,7 +55,7 @@ pub fn append_request(request: AppendEntriesRequest<BerthConfig>) -> pb::AppendR
 pub fn from_append_request(
     request: pb::AppendRequest,
 ) -> Result<AppendEntriesRequest<BerthConfig>, WireError> {
-    known_format(request.format)?;
+    check_format(request.format)?;
     Ok(AppendEntriesRequest {
         vote: from_vote(request.vote.as_ref())?,
         prev_log_id: request.previous.as_ref().map(from_position),
@@ -68,53 +65,53 @@ pub fn from_append_request(
 }
 
 pub fn append_response(response: AppendEntriesResponse<BerthConfig>) -> pb::AppendResponse {
-    use pb::append_response::Result as Answer;
-    let answer = match response {
-        AppendEntriesResponse::Success => Answer::Stored(pb::Empty {}),
-        AppendEntriesResponse::PartialSuccess(upto) => Answer::Matched(matched(upto.as_ref())),
-        // Only the streamed answer tells where; the caller of the other knows what it asked.
-        AppendEntriesResponse::Conflict => Answer::Conflict(pb::Conflict { at: None }),
-        AppendEntriesResponse::HigherVote(higher) => Answer::HigherVote(vote(&higher)),
+    use pb::append_response::Result as WireResult;
+    let encoded = match response {
+        AppendEntriesResponse::Success => WireResult::Stored(pb::Empty {}),
+        AppendEntriesResponse::PartialSuccess(upto) => WireResult::Matched(matched(upto.as_ref())),
+        // Only streamed responses carry the position. A unary caller knows it from its request.
+        AppendEntriesResponse::Conflict => WireResult::Conflict(pb::Conflict { at: None }),
+        AppendEntriesResponse::HigherVote(higher) => WireResult::HigherVote(vote(&higher)),
     };
-    pb::AppendResponse { result: Some(answer) }
+    pb::AppendResponse { result: Some(encoded) }
 }
 
 pub fn from_append_response(
     response: pb::AppendResponse,
 ) -> Result<AppendEntriesResponse<BerthConfig>, WireError> {
-    use pb::append_response::Result as Answer;
+    use pb::append_response::Result as WireResult;
     Ok(match response.result.ok_or(WireError::Missing("result"))? {
-        Answer::Stored(_) => AppendEntriesResponse::Success,
-        Answer::Matched(matched) => {
+        WireResult::Stored(_) => AppendEntriesResponse::Success,
+        WireResult::Matched(matched) => {
             AppendEntriesResponse::PartialSuccess(matched.upto.as_ref().map(from_position))
         }
-        Answer::Conflict(_) => AppendEntriesResponse::Conflict,
-        Answer::HigherVote(higher) => AppendEntriesResponse::HigherVote(from_vote(Some(&higher))?),
+        WireResult::Conflict(_) => AppendEntriesResponse::Conflict,
+        WireResult::HigherVote(higher) => AppendEntriesResponse::HigherVote(from_vote(Some(&higher))?),
     })
 }
 
 pub fn stream_response(result: &StreamAppendResult<BerthConfig>) -> pb::AppendResponse {
-    use pb::append_response::Result as Answer;
-    let answer = match result {
-        Ok(upto) => Answer::Matched(matched(upto.as_ref())),
-        Err(StreamAppendError::Conflict(at)) => Answer::Conflict(pb::Conflict { at: Some(position(at)) }),
-        Err(StreamAppendError::HigherVote(higher)) => Answer::HigherVote(vote(higher)),
+    use pb::append_response::Result as WireResult;
+    let encoded = match result {
+        Ok(upto) => WireResult::Matched(matched(upto.as_ref())),
+        Err(StreamAppendError::Conflict(at)) => WireResult::Conflict(pb::Conflict { at: Some(position(at)) }),
+        Err(StreamAppendError::HigherVote(higher)) => WireResult::HigherVote(vote(higher)),
     };
-    pb::AppendResponse { result: Some(answer) }
+    pb::AppendResponse { result: Some(encoded) }
 }
 
 pub fn from_stream_response(
     response: pb::AppendResponse,
 ) -> Result<StreamAppendResult<BerthConfig>, WireError> {
-    use pb::append_response::Result as Answer;
+    use pb::append_response::Result as WireResult;
     Ok(match response.result.ok_or(WireError::Missing("result"))? {
-        Answer::Stored(_) => return Err(WireError::Missing("position")),
-        Answer::Matched(matched) => Ok(matched.upto.as_ref().map(from_position)),
-        Answer::Conflict(conflict) => {
+        WireResult::Stored(_) => return Err(WireError::Missing("position")),
+        WireResult::Matched(matched) => Ok(matched.upto.as_ref().map(from_position)),
+        WireResult::Conflict(conflict) => {
             let at = conflict.at.ok_or(WireError::Missing("position of the conflict"))?;
             Err(StreamAppendError::Conflict(from_position(&at)))
         }
-        Answer::HigherVote(higher) => Err(StreamAppendError::HigherVote(from_vote(Some(&higher))?)),
+        WireResult::HigherVote(higher) => Err(StreamAppendError::HigherVote(from_vote(Some(&higher))?)),
     })
 }
 
@@ -128,9 +125,9 @@ pub fn vote_request(request: &VoteRequest<BerthConfig>) -> pb::VoteRequest {
 
 pub fn from_vote_request(request: &pb::VoteRequest) -> Result<VoteRequest<BerthConfig>, WireError> {
     let last = request.last.as_ref().map(from_position);
-    let mut built = VoteRequest::new(from_vote(request.vote.as_ref())?, last);
-    built.leadership_transfer = request.leadership_transfer;
-    Ok(built)
+    let mut decoded = VoteRequest::new(from_vote(request.vote.as_ref())?, last);
+    decoded.leadership_transfer = request.leadership_transfer;
+    Ok(decoded)
 }
 
 pub fn vote_response(response: &VoteResponse<BerthConfig>) -> pb::VoteResponse {
@@ -162,29 +159,29 @@ pub fn from_transfer_request(
 }
 
 pub fn transfer_response(response: &TransferLeaderResponse<BerthConfig>) -> pb::TransferLeaderResponse {
-    use pb::transfer_leader_response::Result as Answer;
-    let answer = match response {
-        Ok(()) => Answer::Accepted(pb::Empty {}),
-        Err(TransferLeaderError::VoteChanged { actual, .. }) => Answer::VoteChanged(vote(actual)),
+    use pb::transfer_leader_response::Result as WireResult;
+    let encoded = match response {
+        Ok(()) => WireResult::Accepted(pb::Empty {}),
+        Err(TransferLeaderError::VoteChanged { actual, .. }) => WireResult::VoteChanged(vote(actual)),
         Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
-            Answer::LogNotFlushed(matched(actual.as_ref()))
+            WireResult::LogNotFlushed(matched(actual.as_ref()))
         }
     };
-    pb::TransferLeaderResponse { result: Some(answer) }
+    pb::TransferLeaderResponse { result: Some(encoded) }
 }
 
 pub fn from_transfer_response(
     request: &TransferLeaderRequest<BerthConfig>,
     response: pb::TransferLeaderResponse,
 ) -> Result<TransferLeaderResponse<BerthConfig>, WireError> {
-    use pb::transfer_leader_response::Result as Answer;
+    use pb::transfer_leader_response::Result as WireResult;
     Ok(match response.result.ok_or(WireError::Missing("result"))? {
-        Answer::Accepted(_) => Ok(()),
-        Answer::VoteChanged(actual) => Err(TransferLeaderError::VoteChanged {
+        WireResult::Accepted(_) => Ok(()),
+        WireResult::VoteChanged(actual) => Err(TransferLeaderError::VoteChanged {
             expected: *request.from_leader(),
             actual: from_vote(Some(&actual))?,
         }),
-        Answer::LogNotFlushed(actual) => Err(TransferLeaderError::LogNotFlushed {
+        WireResult::LogNotFlushed(actual) => Err(TransferLeaderError::LogNotFlushed {
             expected: request.last_log_id().copied(),
             actual: actual.upto.as_ref().map(from_position),
         }),
@@ -202,7 +199,7 @@ pub fn snapshot_head(leader: Option<&Vote>, meta: &SnapshotMeta) -> pb::Snapshot
 }
 
 pub fn from_snapshot_head(head: &pb::SnapshotHead) -> Result<SnapshotMeta, WireError> {
-    known_format(head.format)?;
+    check_format(head.format)?;
     Ok(SnapshotMeta {
         last_log_id: head.last.as_ref().map(from_position),
         last_membership: decode_stored_membership(&head.membership)?,
@@ -224,7 +221,7 @@ fn matched(upto: Option<&LogId>) -> pb::Matched {
     pb::Matched { upto: upto.map(position) }
 }
 
-fn known_format(format: u32) -> Result<(), WireError> {
+fn check_format(format: u32) -> Result<(), WireError> {
     if format == FORMAT { Ok(()) } else { Err(WireError::Format(format)) }
 }
 
@@ -237,7 +234,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rubbish_from_a_peer_is_refused_and_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             if let Ok(message) = pb::AppendRequest::decode(bytes.as_slice()) {
                 let _ = from_append_request(message);
             }
@@ -254,7 +251,7 @@ mod tests {
         }
 
         #[test]
-        fn appended_entries_come_back_as_they_went(terms in prop::collection::vec((1u64..9, any::<u64>(), prop::collection::vec(any::<u8>(), 0..40)), 0..6), higher: bool) {
+        fn append_messages_round_trip(terms in prop::collection::vec((1u64..9, any::<u64>(), prop::collection::vec(any::<u8>(), 0..40)), 0..6), higher: bool) {
             let leader = Vote { leader_id: LeaderId { term: 9, voted_for: 2 }, committed: true };
             let entries: Vec<Entry> = terms.iter().map(|(term, index, bytes)| Entry {
                 log_id: log_id(*term, *index),
@@ -262,16 +259,16 @@ mod tests {
             }).collect();
             let request = AppendEntriesRequest { vote: leader, prev_log_id: None, entries: entries.clone(), leader_commit: Some(log_id(3, 4)) };
             let bytes = append_request(request).encode_to_vec();
-            let back = from_append_request(pb::AppendRequest::decode(bytes.as_slice()).unwrap()).unwrap();
-            prop_assert_eq!(back.entries, entries);
-            prop_assert_eq!((back.vote, back.leader_commit), (leader, Some(log_id(3, 4))));
+            let decoded = from_append_request(pb::AppendRequest::decode(bytes.as_slice()).unwrap()).unwrap();
+            prop_assert_eq!(decoded.entries, entries);
+            prop_assert_eq!((decoded.vote, decoded.leader_commit), (leader, Some(log_id(3, 4))));
             let result = if higher { Err(StreamAppendError::HigherVote(leader)) } else { Ok(Some(log_id(1, 2))) };
             prop_assert_eq!(from_stream_response(stream_response(&result)).unwrap(), result);
         }
     }
 
     #[test]
-    fn an_unknown_format_is_refused_by_name() {
+    fn unknown_format_error_suggests_upgrade() {
         let request = pb::AppendRequest { format: 2, ..pb::AppendRequest::default() };
         assert!(from_append_request(request).unwrap_err().to_string().contains("upgrade"));
     }

@@ -1,4 +1,4 @@
-//! The edge over real sockets of the loopback.
+//! Tests the listeners over loopback sockets.
 
 mod abuse;
 mod bounds;

@@ -1,4 +1,4 @@
-//! A listener with a lookup service that does as the device's name says.
+//! A client listener with a mock lookup service.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -23,8 +23,7 @@ use crate::edge::{ClientEdge, Services, listen};
 use crate::health::Health;
 use crate::metrics::Metrics;
 
-/// How long a test waits for a state before it says that it never came.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub const LIMITS: Limits = Limits {
     lookups: 64,
@@ -37,36 +36,37 @@ pub const LIMITS: Limits = Limits {
     buffer_bytes: 16 << 20,
 };
 
-/// Answers at once, waits for a permit (`wait`), or panics (`panic`).
+/// The device ID selects the behaviour: `wait` blocks for a permit, `panic` panics, and any other ID
+/// succeeds.
 #[derive(Clone)]
-pub struct Desk(pub Arc<Semaphore>);
+pub struct MockLookups(pub Arc<Semaphore>);
 
-pub struct Node {
+pub struct TestListener {
     pub addr: SocketAddr,
     pub metrics: Arc<Metrics>,
-    /// Lets `wait` calls go, one a permit.
+    /// Each permit unblocks one waiting call.
     pub release: Arc<Semaphore>,
     stop: Option<oneshot::Sender<()>>,
-    pub served: JoinHandle<()>,
+    pub server: JoinHandle<()>,
 }
 
-impl Node {
+impl TestListener {
     pub fn start(limits: Limits) -> Self {
         let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let addr = listener.local_addr().unwrap();
         let metrics = Metrics::new(SystemTime::UNIX_EPOCH);
         let release = Arc::new(Semaphore::new(0));
-        let lookups = LookupServiceServer::new(Desk(Arc::clone(&release)));
+        let lookups = LookupServiceServer::new(MockLookups(Arc::clone(&release)));
         let rest = Services::new().with(Health::new().service());
         let (stop, stopped) = oneshot::channel();
         let counted = Arc::clone(&metrics);
-        let served = tokio::spawn(async move {
+        let server = tokio::spawn(async move {
             let stopped = async {
                 let _ = stopped.await;
             };
             ClientEdge::new(&limits, &counted, lookups, rest, None).serve(listener, stopped).await;
         });
-        Self { addr, metrics, release, stop: Some(stop), served }
+        Self { addr, metrics, release, stop: Some(stop), server }
     }
 
     pub fn stop(&mut self) {
@@ -86,15 +86,15 @@ impl Node {
         LookupServiceClient::new(self.channel().await)
     }
 
-    /// Waits until the metrics have this line.
+    /// Waits until the metrics contain `line`.
     pub async fn wait_for(&self, line: &str) {
-        let seen = async {
-            while !self.metrics.text().unwrap().lines().any(|seen| seen == line) {
+        let polling = async {
+            while !self.metrics.text().unwrap().lines().any(|actual| actual == line) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        if tokio::time::timeout(PATIENCE, seen).await.is_err() {
-            panic!("`{line}` never came; the metrics are:\n{}", self.metrics.text().unwrap());
+        if tokio::time::timeout(WAIT_TIMEOUT, polling).await.is_err() {
+            panic!("timed out waiting for `{line}`; metrics:\n{}", self.metrics.text().unwrap());
         }
     }
 }
@@ -104,11 +104,11 @@ pub fn device(id: &str) -> LookupRequest {
 }
 
 #[tonic::async_trait]
-impl LookupService for Desk {
+impl LookupService for MockLookups {
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
         match &request.get_ref().device {
             Some(Device::DeviceId(id)) if id == "wait" => self.0.acquire().await.unwrap().forget(),
-            Some(Device::DeviceId(id)) if id == "panic" => panic!("a lookup that must not be"),
+            Some(Device::DeviceId(id)) if id == "panic" => panic!("injected panic"),
             _ => {}
         }
         Ok(Response::new(LookupResponse::default()))
@@ -128,12 +128,12 @@ impl LookupService for Desk {
         &self,
         request: Request<Streaming<LookupStreamRequest>>,
     ) -> Result<Response<Self::LookupStreamStream>, Status> {
-        let answers = request.into_inner().map(|asked| {
-            let tag = asked?.tag;
-            assert_ne!(tag, 666, "a tag that must not be");
+        let responses = request.into_inner().map(|request| {
+            let tag = request?.tag;
+            assert_ne!(tag, 666, "injected panic");
             Ok(LookupStreamResponse { tag, result: None })
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn lookup_route(

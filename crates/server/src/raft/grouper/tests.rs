@@ -1,4 +1,4 @@
-//! The grouper against a replicator that answers when it is told to.
+//! Tests the grouper with a mock replicator.
 
 use std::time::UNIX_EPOCH;
 
@@ -11,20 +11,20 @@ use tokio::sync::Semaphore;
 use super::*;
 use crate::metrics::Metrics;
 
-/// Stamps and commands of entries.
-type Entries = Arc<Mutex<Vec<(u64, Vec<Vec<u8>>)>>>;
+/// The timestamp and commands of each entry.
+type RecordedEntries = Arc<Mutex<Vec<(u64, Vec<Vec<u8>>)>>>;
 
-/// Keeps what it was sent, and answers one entry per permit.
+/// Records entries and completes one per permit.
 #[derive(Clone)]
-struct Replicator {
-    entries: Entries,
+struct MockReplicator {
+    entries: RecordedEntries,
     permits: Arc<Semaphore>,
 }
 
-impl Replicate for Replicator {
+impl Replicate for MockReplicator {
     fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, Applied), WriteError>> {
         let Ok(Frame::Commands { stamp_ms, commands }) = payload.frame() else { panic!("not commands") };
-        let results = commands.iter().map(|command| refused(command)).collect();
+        let results = commands.iter().map(|command| result_for(command)).collect();
         let index = {
             let mut entries = self.entries.lock();
             entries.push((stamp_ms, commands.iter().map(|command| command.to_vec()).collect()));
@@ -38,64 +38,68 @@ impl Replicate for Replicator {
     }
 }
 
-struct Stopped(u64);
+struct FixedClock(u64);
 
-impl Clock for Stopped {
+impl Clock for FixedClock {
     fn now_ms(&self) -> u64 {
         self.0
     }
 }
 
-fn refused(command: &[u8]) -> CommandResult {
+/// Returns a result that identifies its command.
+fn result_for(command: &[u8]) -> CommandResult {
     Err(Rejection::DeviceUnknown { device: String::from_utf8_lossy(command).into_owned() })
 }
 
-fn start(permits: usize) -> (Grouper, Replicator) {
-    let replicator = Replicator { entries: Arc::default(), permits: Arc::new(Semaphore::new(permits)) };
+fn start(permits: usize) -> (Grouper, MockReplicator) {
+    let replicator = MockReplicator { entries: Arc::default(), permits: Arc::new(Semaphore::new(permits)) };
     let work = Arc::clone(&Metrics::new(UNIX_EPOCH).work);
-    let grouper = Grouper::start(replicator.clone(), Arc::new(Stopped(5)), Arc::new(|| 9), work);
+    let grouper = Grouper::start(replicator.clone(), Arc::new(FixedClock(5)), Arc::new(|| 9), work);
     (grouper, replicator)
 }
 
-fn propose(grouper: &Grouper, command: Vec<u8>) -> tokio::task::JoinHandle<Result<Committed, WriteError>> {
+fn propose(
+    grouper: &Grouper,
+    command: Vec<u8>,
+) -> tokio::task::JoinHandle<Result<CommittedCommand, WriteError>> {
     let grouper = grouper.clone();
     tokio::spawn(async move { grouper.propose(command.into()).await })
 }
 
-async fn until(mut holds: impl FnMut() -> bool) {
-    while !holds() {
+async fn wait_until(mut condition: impl FnMut() -> bool) {
+    while !condition() {
         tokio::task::yield_now().await;
     }
 }
 
 #[tokio::test]
-async fn what_arrives_meanwhile_travels_in_the_next_and_everybody_gets_their_own_answer() {
+async fn queued_commands_share_entry_and_get_own_results() {
     let (grouper, replicator) = start(0);
     let first = propose(&grouper, b"first".to_vec());
-    until(|| replicator.entries.lock().len() == 1).await;
+    wait_until(|| replicator.entries.lock().len() == 1).await;
     let rest: Vec<_> = (0..600).map(|n| propose(&grouper, format!("c{n}").into_bytes())).collect();
-    until(|| replicator.entries.lock().len() >= 2).await;
+    wait_until(|| replicator.entries.lock().len() >= 2).await;
     replicator.permits.add_permits(100);
-    assert_eq!(first.await.unwrap().unwrap().result, refused(b"first"));
-    for (n, answer) in rest.into_iter().enumerate() {
-        assert_eq!(answer.await.unwrap().unwrap().result, refused(format!("c{n}").as_bytes()));
+    assert_eq!(first.await.unwrap().unwrap().result, result_for(b"first"));
+    for (n, proposal) in rest.into_iter().enumerate() {
+        assert_eq!(proposal.await.unwrap().unwrap().result, result_for(format!("c{n}").as_bytes()));
     }
     let entries = replicator.entries.lock().clone();
     assert!(entries.len() <= 5, "601 commands took {} entries", entries.len());
-    assert!(entries.iter().all(|(stamp_ms, _)| *stamp_ms == 9), "the state machine's stamp is not undercut");
-    until(|| grouper.in_flight() == (0, 0)).await;
+    assert!(entries.iter().all(|(stamp_ms, _)| *stamp_ms == 9), "timestamps must not decrease");
+    wait_until(|| grouper.in_flight() == (0, 0)).await;
 }
 
 #[tokio::test]
-async fn entries_keep_their_bounds() {
+async fn entries_respect_size_limits() {
     let (grouper, replicator) = start(1_000);
     let large = vec![1; COMMAND_BYTES_MAX];
     let half = vec![2; FRAME_BYTES_MAX / 2 + 1];
     let all: Vec<_> =
         [large, half.clone(), half.clone(), half].map(|command| propose(&grouper, command)).into();
     let small: Vec<_> = (0..2_500).map(|_| propose(&grouper, b"s".to_vec())).collect();
-    for answer in all.into_iter().chain(small) {
-        answer.await.unwrap().unwrap();
+    for proposal in all.into_iter().chain(small) {
+        proposal.await.unwrap().unwrap();
     }
     for (_, commands) in replicator.entries.lock().iter() {
         let bytes: usize = commands.iter().map(Vec::len).sum();
@@ -106,55 +110,55 @@ async fn entries_keep_their_bounds() {
 }
 
 #[tokio::test]
-async fn too_much_is_refused_at_once() {
+async fn excess_commands_are_rejected_immediately() {
     let (grouper, replicator) = start(0);
     let waiting: Vec<_> = (0..IN_FLIGHT_COMMANDS_MAX).map(|_| propose(&grouper, b"w".to_vec())).collect();
-    until(|| grouper.in_flight().0 == IN_FLIGHT_COMMANDS_MAX).await;
+    wait_until(|| grouper.in_flight().0 == IN_FLIGHT_COMMANDS_MAX).await;
     assert_eq!(grouper.propose(Bytes::from_static(b"x")).await.unwrap_err(), WriteError::Overloaded);
     replicator.permits.add_permits(10_000);
-    for answer in waiting {
-        answer.await.unwrap().unwrap();
+    for proposal in waiting {
+        proposal.await.unwrap().unwrap();
     }
     let (grouper, _replicator) = start(0);
     let heavy = vec![0; COMMAND_BYTES_MAX];
     let waiting: Vec<_> =
         (0..IN_FLIGHT_BYTES_MAX / COMMAND_BYTES_MAX).map(|_| propose(&grouper, heavy.clone())).collect();
-    until(|| grouper.in_flight().0 == waiting.len()).await;
+    wait_until(|| grouper.in_flight().0 == waiting.len()).await;
     assert_eq!(grouper.propose(heavy.into()).await.unwrap_err(), WriteError::Overloaded);
 }
 
 #[tokio::test]
-async fn commands_behind_stuck_entries_are_refused_and_not_left_in_doubt() {
+async fn command_behind_stuck_entries_is_rejected_unsent() {
     let (grouper, replicator) = start(0);
     let mut stuck = Vec::new();
     for entries in 1..=IN_FLIGHT_ENTRIES_MAX {
-        stuck.push(propose(&grouper, vec![0; WORTH_BYTES]));
-        until(|| replicator.entries.lock().len() == entries).await;
+        stuck.push(propose(&grouper, vec![0; PIPELINE_BYTES]));
+        wait_until(|| replicator.entries.lock().len() == entries).await;
     }
     assert_eq!(grouper.propose(Bytes::from_static(b"late")).await.unwrap_err(), WriteError::NoQuorum);
-    assert_eq!(replicator.entries.lock().len(), IN_FLIGHT_ENTRIES_MAX, "it was never sent");
+    assert_eq!(replicator.entries.lock().len(), IN_FLIGHT_ENTRIES_MAX, "the command was not sent");
     replicator.permits.add_permits(10);
-    for answer in stuck {
-        answer.await.unwrap().unwrap();
+    for proposal in stuck {
+        proposal.await.unwrap().unwrap();
     }
 }
 
 #[tokio::test]
-async fn whoever_gave_up_before_sending_is_not_sent() {
+async fn cancelled_command_is_not_sent() {
     let (grouper, replicator) = start(0);
     let mut stuck = Vec::new();
     for entries in 1..=IN_FLIGHT_ENTRIES_MAX {
-        stuck.push(propose(&grouper, vec![0; WORTH_BYTES]));
-        until(|| replicator.entries.lock().len() == entries).await;
+        stuck.push(propose(&grouper, vec![0; PIPELINE_BYTES]));
+        wait_until(|| replicator.entries.lock().len() == entries).await;
     }
-    let given_up = propose(&grouper, b"given up".to_vec());
-    until(|| grouper.in_flight().0 == IN_FLIGHT_ENTRIES_MAX + 1).await;
-    given_up.abort();
-    let _ = given_up.await;
+    let cancelled = propose(&grouper, b"cancelled".to_vec());
+    wait_until(|| grouper.in_flight().0 == IN_FLIGHT_ENTRIES_MAX + 1).await;
+    cancelled.abort();
+    let _ = cancelled.await;
     replicator.permits.add_permits(10);
-    for answer in stuck {
-        answer.await.unwrap().unwrap();
+    for proposal in stuck {
+        proposal.await.unwrap().unwrap();
     }
-    until(|| grouper.in_flight().0 == 0).await;
+    wait_until(|| grouper.in_flight().0 == 0).await;
     assert_eq!(replicator.entries.lock().len(), IN_FLIGHT_ENTRIES_MAX);
 }

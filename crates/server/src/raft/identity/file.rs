@@ -1,4 +1,4 @@
-//! The file that keeps an identity: lines that people can read, and their checksum.
+//! The `IDENTITY` file: `key value` text lines, followed by a checksum.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,9 +11,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Identity, IdentityError};
 
-/// First line of the file; the number is its format.
+/// The number is the format version.
 const FIRST_LINE: &str = "berth identity 1";
-/// Bytes of the file that are read; 64 peers with the longest addresses stay below.
+/// Read limit, enough for 64 peers with addresses of maximum length.
 const FILE_BYTES_MAX: u64 = 128 * 1024;
 
 pub(super) fn read(path: &Path) -> Result<Option<Identity>, IdentityError> {
@@ -25,10 +25,10 @@ pub(super) fn read(path: &Path) -> Result<Option<Identity>, IdentityError> {
     };
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(|source| io_error("read", path, source))?;
-    parse(&bytes).map(Some).map_err(|what| IdentityError::Damaged { path: path.to_path_buf(), what })
+    parse(&bytes).map(Some).map_err(|problem| IdentityError::Damaged { path: path.to_path_buf(), problem })
 }
 
-/// Replaces the file as a whole: a crash leaves the old one or the new one.
+/// Replaces the file atomically. A crash leaves either the old or the new version.
 pub(super) fn write(path: &Path, identity: &Identity) -> Result<(), IdentityError> {
     let fail = |source| io_error("write", path, source);
     let next = path.with_extension("next");
@@ -52,55 +52,56 @@ pub(super) fn render(identity: &Identity) -> String {
     if identity.settled {
         text.push_str("settled yes\n");
     }
-    if let Some(made) = identity.made {
-        let _ = writeln!(text, "made {made}");
+    if let Some(created) = identity.created {
+        let _ = writeln!(text, "made {created}");
     }
     for (id, addr) in &identity.peers {
         let _ = writeln!(text, "peer {id} {addr}");
     }
-    let check = xxh3_64(text.as_bytes());
-    let _ = writeln!(text, "check {check:016x}");
+    let checksum = xxh3_64(text.as_bytes());
+    let _ = writeln!(text, "check {checksum:016x}");
     text
 }
 
 pub(super) fn parse(bytes: &[u8]) -> Result<Identity, String> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "it is not text".to_owned())?;
-    let at = text.rfind("check ").ok_or("it has no check line")?;
-    let (body, check) = text.split_at(at);
-    if check.trim_end() != format!("check {:016x}", xxh3_64(body.as_bytes())) {
-        return Err("its check does not match".to_owned());
+    let text = std::str::from_utf8(bytes).map_err(|_| "invalid UTF-8".to_owned())?;
+    let at = text.rfind("check ").ok_or("missing checksum line")?;
+    let (body, checksum) = text.split_at(at);
+    if checksum.trim_end() != format!("check {:016x}", xxh3_64(body.as_bytes())) {
+        return Err("checksum mismatch".to_owned());
     }
     let mut lines = body.lines();
     let first = lines.next().unwrap_or_default();
     if first != FIRST_LINE {
-        return Err(format!("its first line is {first:?}, not {FIRST_LINE:?}"));
+        return Err(format!("the first line is {first:?}, expected {FIRST_LINE:?}"));
     }
     let (mut incarnation, mut name, mut node_id, mut cluster) = (None, None, None, None);
-    let (mut settled, mut made, mut peers) = (false, None, BTreeMap::new());
+    let (mut settled, mut created, mut peers) = (false, None, BTreeMap::new());
     for line in lines {
         let (key, value) = line.split_once(' ').ok_or_else(|| format!("the line {line:?} has no value"))?;
-        let wrong = |_| format!("the line {line:?} cannot be read");
+        let malformed = |_| format!("malformed line {line:?}");
         match key {
-            "incarnation" => incarnation = Some(value.parse::<Uuid>().map_err(|_| wrong(()))?),
+            "incarnation" => incarnation = Some(value.parse::<Uuid>().map_err(|_| malformed(()))?),
             "name" => name = Some(value.to_owned()),
-            "node" => node_id = Some(value.parse().map_err(|_: std::num::ParseIntError| wrong(()))?),
-            "cluster" => cluster = Some(value.parse::<Uuid>().map_err(|_| wrong(()))?),
+            "node" => node_id = Some(value.parse().map_err(|_: std::num::ParseIntError| malformed(()))?),
+            "cluster" => cluster = Some(value.parse::<Uuid>().map_err(|_| malformed(()))?),
             "settled" if value == "yes" => settled = true,
-            "made" => made = Some(value.parse().map_err(|_: std::num::ParseIntError| wrong(()))?),
+            "made" => created = Some(value.parse().map_err(|_: std::num::ParseIntError| malformed(()))?),
             "peer" => {
-                let (id, addr) = value.split_once(' ').ok_or_else(|| wrong(()))?;
-                peers.insert(id.parse().map_err(|_: std::num::ParseIntError| wrong(()))?, addr.to_owned());
+                let (id, addr) = value.split_once(' ').ok_or_else(|| malformed(()))?;
+                peers
+                    .insert(id.parse().map_err(|_: std::num::ParseIntError| malformed(()))?, addr.to_owned());
             }
-            _ => return Err(format!("the line {line:?} is not known")),
+            _ => return Err(format!("unknown line {line:?}")),
         }
     }
     Ok(Identity {
-        incarnation: incarnation.ok_or("it has no incarnation")?,
-        name: name.ok_or("it has no name")?,
+        incarnation: incarnation.ok_or("missing incarnation")?,
+        name: name.ok_or("missing name")?,
         node_id,
         cluster,
         settled,
-        made,
+        created,
         peers,
     })
 }

@@ -1,4 +1,4 @@
-//! Why the membership stays as it is.
+//! Errors of membership changes, and their mapping to API errors.
 
 use std::time::Duration;
 
@@ -10,135 +10,81 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use super::{LAG_MAX, NODES_MAX, TRANSFER_TIMEOUT};
 use crate::raft::status::leader_hint;
 
-/// Why the membership was not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// Another node leads.
-    #[error("this node does not lead; {}", leader.as_ref().map_or("an election is under way, try again shortly".to_owned(), |(_, node)| format!("ask the leader at {}", node.client_addr)))]
-    NotLeader {
-        /// Who leads, if known.
-        leader: Option<(u64, BerthNode)>,
-    },
-    /// Another change is under way, or the cluster is still being formed.
-    #[error("another change of the membership is under way: {0}; try again shortly")]
+    #[error("this node is not the leader; {}", leader.as_ref().map_or("an election is in progress, try again shortly".to_owned(), |(_, node)| format!("use the leader at {}", node.client_addr)))]
+    NotLeader { leader: Option<(u64, BerthNode)> },
+    /// Another change is in progress, or the cluster is still bootstrapping.
+    #[error("another membership change is in progress: {0}; try again shortly")]
     Busy(String),
-    /// No such node.
     #[error("the cluster has no node {0}; `berth cluster status` lists its nodes")]
     UnknownNode(u64),
-    /// The node is another one than was meant.
+    /// The node at the address does not match the request.
     #[error(
-        "the node at {peer_addr} says that its {what} is {actual:?}, not {asked:?}: nothing was changed; give what it says, or leave it out"
+        "the node at {peer_addr} has {field} {actual:?}, not {expected:?}; nothing was changed. Correct \
+         or omit the {field}"
     )]
-    OtherNode {
-        /// Where it was asked.
-        peer_addr: String,
-        /// Which field.
-        what: &'static str,
-        /// What was meant.
-        asked: String,
-        /// What it says.
-        actual: String,
-    },
-    /// The name is taken.
+    NodeMismatch { peer_addr: String, field: &'static str, expected: String, actual: String },
     #[error(
         "node {id} already has the name {name:?} with another data directory: remove node {id} first, or choose another name"
     )]
-    NameTaken {
-        /// The name.
-        name: String,
-        /// Who has it.
-        id: u64,
-    },
-    /// The node's name or an address is unusable.
-    #[error("the joining node's {what} is {value:?}: give a non-empty one of at most 1,024 bytes")]
-    Unusable {
-        /// Which field.
-        what: &'static str,
-        /// Its value.
-        value: String,
-    },
-    /// Nobody answers at the peer address.
+    NameTaken { name: String, id: u64 },
+    #[error("invalid {field} of the joining node: {value:?}; expected 1 to 1,024 bytes")]
+    InvalidField { field: &'static str, value: String },
+    /// Released CLIs match on the first two words of this message.
     #[error(
-        "nobody answers at {peer_addr} ({cause}): start the node with `--join`, and see that this one can reach it"
+        "nobody answers at {peer_addr} ({cause}); start the node with `--join` and check that the leader \
+         can reach it"
     )]
-    Unreachable {
-        /// Where it was asked.
-        peer_addr: String,
-        /// What the attempt ended with.
-        cause: String,
-    },
-    /// The node runs an earlier version than the cluster decides by.
+    Unreachable { peer_addr: String, cause: String },
     #[error(
-        "node {name:?} knows feature levels up to {}, and the cluster is at {}: install the version that the other nodes run",
+        "node {name:?} supports feature levels up to {}, but the cluster is at {}: install the version \
+         that the other nodes run",
         levels.known, levels.in_force
     )]
-    TooOld {
-        /// Its name.
-        name: String,
-        /// What the cluster is at, and what the node knows.
-        levels: FeatureLevels,
-    },
-    /// There are as many nodes as there may be.
-    #[error("the cluster has {NODES_MAX} nodes, the most it may have; remove one first")]
+    TooOld { name: String, levels: FeatureLevels },
+    #[error("the cluster has the maximum of {NODES_MAX} nodes; remove one first")]
     Full,
-    /// The learner has not caught up.
-    #[error("node {id} is {lag} entries behind: ask again when it is at most {LAG_MAX} behind")]
-    NotCaughtUp {
-        /// The node.
-        id: u64,
-        /// How far behind it is.
-        lag: u64,
-    },
-    /// A node that has no vote cannot lead.
+    #[error("node {id} is {lag} entries behind; retry when it is at most {LAG_MAX} behind")]
+    NotCaughtUp { id: u64, lag: u64 },
     #[error("node {0} is a learner: promote it first")]
     NotVoter(u64),
-    /// The last voter cannot leave.
-    #[error("node {0} is the only voter; a cluster cannot do without")]
+    #[error("node {0} is the only voter; add and promote another node first")]
     LastVoter(u64),
-    /// After the change too few voters would be there to decide anything, the next change included.
+    /// After the change, the cluster could commit nothing, not even another change.
     #[error(
-        "{voters} nodes would vote then, of whom {} have to answer and to have caught up, and only {able} do: see first that the \
-         others run and catch up, or remove those that are gone",
+        "the change would leave {voters} voters and a quorum of {}, but only {ready} respond and are \
+         caught up; start the others and let them catch up, or remove the lost nodes first",
         voters / 2 + 1
     )]
     QuorumLost {
         /// Voters after the change.
         voters: usize,
-        /// Those of them that answer and have caught up.
-        able: usize,
+        /// Number of those voters that respond and have caught up.
+        ready: usize,
     },
     /// The leader cannot reach a majority of the current voters.
     #[error(
         "the cluster has no quorum: only {responding} of {voters} voters respond; start or reconnect the others first"
     )]
     NoQuorum {
-        /// Current voters.
         voters: usize,
         /// Voters that respond, including the leader.
         responding: usize,
     },
-    /// A node that is away cannot lead, and while it is asked to nobody does; nor does it vote.
-    #[error("node {id} has not answered for {} ms: see that it runs, or choose another", silence.as_millis())]
-    Silent {
-        /// The node.
-        id: u64,
-        /// For how long it has not answered.
-        silence: Duration,
-    },
-    /// The hand-over did not happen in time.
-    #[error("node {0} did not take over within {secs} s; the leadership may still change", secs = TRANSFER_TIMEOUT.as_secs())]
-    NotTakenOver(u64),
-    /// The change may have happened or may yet.
-    #[error(
-        "it is unknown whether the membership was changed ({0}): look at `berth cluster status` before repeating"
-    )]
+    /// The node can neither vote nor lead. A transfer to it would leave the cluster temporarily without a
+    /// leader.
+    #[error("node {id} has not answered for {} ms; check that it is running, or choose another node", silence.as_millis())]
+    Unresponsive { id: u64, silence: Duration },
+    #[error("node {0} did not become leader within {secs} s; the transfer may still complete", secs = TRANSFER_TIMEOUT.as_secs())]
+    TransferTimeout(u64),
+    /// The change may have committed, or may commit later.
+    #[error("outcome of the membership change unknown ({0}); check `berth cluster status` before retrying")]
     Unknown(String),
-    /// Raft has stopped.
-    #[error("this node is stopping; ask another one")]
+    #[error("this node is stopping; use another node")]
     Stopped,
 }
 
-/// What callers are told, be they clients or peers.
 impl From<MembershipError> for ApiError {
     fn from(error: MembershipError) -> Self {
         match &error {
@@ -146,16 +92,16 @@ impl From<MembershipError> for ApiError {
                 Self::NotLeader { leader: leader.as_ref().map(|(id, node)| leader_hint(*id, node)) }
             }
             MembershipError::Busy(cause) => {
-                Self::NotServing { state: format!("a change of the membership is under way ({cause})") }
+                Self::NotServing { state: format!("a membership change is in progress ({cause})") }
             }
             MembershipError::UnknownNode(id) => Self::NodeUnknown { node_id: *id },
             MembershipError::Stopped => Self::NotServing { state: "it is stopping".to_owned() },
-            MembershipError::Unknown(_) | MembershipError::NotTakenOver(_) => {
+            MembershipError::Unknown(_) | MembershipError::TransferTimeout(_) => {
                 Self::OutcomeUnknown { request_id: None, cause: error.to_string(), timed_out: true }
             }
             MembershipError::NameTaken { .. }
-            | MembershipError::OtherNode { .. }
-            | MembershipError::Unusable { .. }
+            | MembershipError::NodeMismatch { .. }
+            | MembershipError::InvalidField { .. }
             | MembershipError::Unreachable { .. }
             | MembershipError::TooOld { .. }
             | MembershipError::Full
@@ -163,17 +109,18 @@ impl From<MembershipError> for ApiError {
             | MembershipError::NotVoter(_)
             | MembershipError::QuorumLost { .. }
             | MembershipError::NoQuorum { .. }
-            | MembershipError::Silent { .. }
+            | MembershipError::Unresponsive { .. }
             | MembershipError::LastVoter(_) => Self::MembershipRefused { problem: error.to_string() },
         }
     }
 }
 
-/// That another node leads says that nothing was done only where the first of the two steps was not taken, either.
+/// Keeps `NotLeader` only if the change wrote nothing. Once the joint configuration is in the log, the
+/// outcome is unknown.
 pub(super) fn change_error(error: MembershipError, is_untouched: bool) -> MembershipError {
     match error {
         MembershipError::NotLeader { .. } if !is_untouched => {
-            MembershipError::Unknown("the leadership changed on the way".into())
+            MembershipError::Unknown("the leader changed during the operation".into())
         }
         error => error,
     }
@@ -181,13 +128,13 @@ pub(super) fn change_error(error: MembershipError, is_untouched: bool) -> Member
 
 pub(super) fn write_error(error: RaftError<BerthConfig, ClientWriteError<BerthConfig>>) -> MembershipError {
     match error {
-        // What Raft had taken by then may be with others.
+        // The entry may have been replicated before Raft stopped.
         RaftError::Fatal(fatal) => MembershipError::Unknown(fatal.to_string()),
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
             MembershipError::NotLeader { leader: forward.leader_id.zip(forward.leader_node) }
         }
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-            MembershipError::Unknown("the leadership changed meanwhile".into())
+            MembershipError::Unknown("the leader changed during the operation".into())
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => match error {
             ChangeMembershipError::LearnerNotFound(error) => MembershipError::UnknownNode(error.node_id),
@@ -206,17 +153,17 @@ mod tests {
 
     use super::*;
 
-    /// A node that joins asks again where it is told that it may, and gives up at any other word.
+    /// A joining node retries transient errors and gives up on all others.
     #[test]
-    fn what_passes_is_told_as_unavailable_and_what_stays_as_refused() {
+    fn membership_errors_map_to_status_codes() {
         let node = BerthNode { name: "n2".into(), peer_addr: "p:1".into(), client_addr: "c:1".into() };
         for (error, code) in [
             (MembershipError::NotLeader { leader: Some((2, node)) }, Code::Unavailable),
             (MembershipError::NotLeader { leader: None }, Code::Unavailable),
             (MembershipError::Busy("the cluster is being formed".into()), Code::Unavailable),
             (MembershipError::Stopped, Code::Unavailable),
-            (MembershipError::Unknown("no answer within 10 s".into()), Code::DeadlineExceeded),
-            (MembershipError::NotTakenOver(2), Code::DeadlineExceeded),
+            (MembershipError::Unknown("timed out after 10 s".into()), Code::DeadlineExceeded),
+            (MembershipError::TransferTimeout(2), Code::DeadlineExceeded),
             (MembershipError::UnknownNode(9), Code::NotFound),
             (MembershipError::NameTaken { name: "n2".into(), id: 2 }, Code::FailedPrecondition),
             (
@@ -228,20 +175,20 @@ mod tests {
             ),
             (MembershipError::Full, Code::FailedPrecondition),
             (MembershipError::LastVoter(1), Code::FailedPrecondition),
-            (MembershipError::QuorumLost { voters: 4, able: 2 }, Code::FailedPrecondition),
+            (MembershipError::QuorumLost { voters: 4, ready: 2 }, Code::FailedPrecondition),
         ] {
-            let told = ApiError::from(error);
-            let status = Status::from(told.clone());
+            let api_error = ApiError::from(error);
+            let status = Status::from(api_error.clone());
             assert_eq!(status.code(), code, "{status:?}");
-            assert_eq!(ApiError::from(&status), told);
+            assert_eq!(ApiError::from(&status), api_error);
         }
     }
 
     #[test]
-    fn a_change_of_unknown_fate_is_told_as_such() {
-        let elsewhere = || MembershipError::NotLeader { leader: None };
-        assert_eq!(change_error(elsewhere(), true), elsewhere());
-        assert!(matches!(change_error(elsewhere(), false), MembershipError::Unknown(_)));
+    fn interrupted_change_has_unknown_outcome() {
+        let not_leader = || MembershipError::NotLeader { leader: None };
+        assert_eq!(change_error(not_leader(), true), not_leader());
+        assert!(matches!(change_error(not_leader(), false), MembershipError::Unknown(_)));
         let stopped = write_error(RaftError::Fatal(Fatal::Stopped));
         assert!(matches!(stopped, MembershipError::Unknown(_)), "{stopped}");
     }

@@ -1,4 +1,4 @@
-//! Links that a test can cut, by who dials whom, and whose answers it can delay.
+//! A dialer that can cut individual links and delay responses.
 
 use std::collections::HashSet;
 use std::io;
@@ -16,11 +16,12 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::raft::dial::{Dial, PeerIo};
 
-/// Bytes on their way back to whoever has dialled.
+/// Buffer size for delayed responses.
 const BUFFER_BYTES: usize = 64 * 1_024;
 
-/// Which links are cut: pairs of the dialling node's name and the dialled address; and how late answers come.
+/// The cut links, as (caller name, target address), and the response delay.
 #[derive(Clone, Default)]
+// RENAME Cuts=LinkFaults
 pub struct Cuts(Arc<Mutex<HashSet<(String, String)>>>, Arc<Mutex<Duration>>);
 
 impl Cuts {
@@ -32,13 +33,13 @@ impl Cuts {
         self.0.lock().clear();
     }
 
-    /// From now on what is answered comes so much later, on every link.
-    pub fn delay_answers(&self, by: Duration) {
-        *self.1.lock() = by;
+    /// Delays responses on all links.
+    pub fn delay_responses(&self, delay: Duration) {
+        *self.1.lock() = delay;
     }
 
     pub fn dial(&self, from: &str) -> Arc<dyn Dial> {
-        Arc::new(CutDial { cuts: self.clone(), from: from.to_owned() })
+        Arc::new(FaultyDial { faults: self.clone(), from: from.to_owned() })
     }
 
     fn is_cut(&self, from: &str, to: &str) -> bool {
@@ -46,65 +47,65 @@ impl Cuts {
     }
 }
 
-struct CutDial {
-    cuts: Cuts,
+struct FaultyDial {
+    faults: Cuts,
     from: String,
 }
 
-impl Dial for CutDial {
+impl Dial for FaultyDial {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
-        let (cuts, from) = (self.cuts.clone(), self.from.clone());
+        let (faults, from) = (self.faults.clone(), self.from.clone());
         Box::pin(async move {
-            if cuts.is_cut(&from, &addr) {
+            if faults.is_cut(&from, &addr) {
                 return Err(io::ErrorKind::HostUnreachable.into());
             }
             let stream = TcpStream::connect(&addr).await?;
             stream.set_nodelay(true)?;
-            let (answers, asked) = stream.into_split();
-            let (delayed, passed_on) = tokio::io::simplex(BUFFER_BYTES);
-            tokio::spawn(pass_on(answers, passed_on, cuts.clone()));
-            let stream = Box::new(tokio::io::join(delayed, asked));
-            Ok(Box::new(CutIo { stream, cuts, from, addr }) as Box<dyn PeerIo>)
+            let (responses, requests) = stream.into_split();
+            let (delayed, delay_input) = tokio::io::simplex(BUFFER_BYTES);
+            tokio::spawn(relay_delayed(responses, delay_input, faults.clone()));
+            let stream = Box::new(tokio::io::join(delayed, requests));
+            Ok(Box::new(FaultyIo { stream, faults, from, addr }) as Box<dyn PeerIo>)
         })
     }
 }
 
-/// Passes on what is answered, each piece when it is due.
-async fn pass_on(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, cuts: Cuts) {
-    let (pieces, mut due) = mpsc::unbounded_channel();
+/// Copies response bytes after the configured delay.
+async fn relay_delayed(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, faults: Cuts) {
+    let (chunks, mut due) = mpsc::unbounded_channel();
     let reading = async move {
-        let mut piece = vec![0; BUFFER_BYTES];
-        while let Ok(count @ 1..) = from.read(&mut piece).await {
-            let _ = pieces.send((Instant::now() + *cuts.1.lock(), piece[..count].to_vec()));
+        let mut chunk = vec![0; BUFFER_BYTES];
+        while let Ok(count @ 1..) = from.read(&mut chunk).await {
+            let _ = chunks.send((Instant::now() + *faults.1.lock(), chunk[..count].to_vec()));
         }
     };
     let writing = async move {
-        while let Some((at, piece)) = due.recv().await {
+        while let Some((at, chunk)) = due.recv().await {
             sleep_until(at).await;
-            if to.write_all(&piece).await.is_err() {
+            if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
         let _ = to.shutdown().await;
     };
-    // Who hangs up ends both: nothing is read for nobody.
+    // Stop reading when the writer ends. At end of input, let the writer drain its queue.
     tokio::select! {
         () = writing => {}
         () = async { reading.await; std::future::pending().await } => {}
     }
 }
 
-/// A connection that breaks at its next use once its link is cut.
-struct CutIo {
+/// A connection that fails on its next use after its link is cut.
+struct FaultyIo {
     stream: Box<dyn PeerIo>,
-    cuts: Cuts,
+    faults: Cuts,
     from: String,
     addr: String,
 }
 
-impl CutIo {
+impl FaultyIo {
     fn check(&self) -> io::Result<()> {
-        if self.cuts.is_cut(&self.from, &self.addr) {
+        if self.faults.is_cut(&self.from, &self.addr) {
             Err(io::ErrorKind::ConnectionReset.into())
         } else {
             Ok(())
@@ -112,7 +113,7 @@ impl CutIo {
     }
 }
 
-impl AsyncRead for CutIo {
+impl AsyncRead for FaultyIo {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -123,7 +124,7 @@ impl AsyncRead for CutIo {
     }
 }
 
-impl AsyncWrite for CutIo {
+impl AsyncWrite for FaultyIo {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.check()?;
         Pin::new(&mut self.stream).poll_write(cx, buf)

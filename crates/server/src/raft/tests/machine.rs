@@ -1,5 +1,4 @@
-//! A state machine that keeps every command it was given, in order. Its snapshots stay when it is dropped,
-//! as checkpoints on a disk would; its state does not.
+//! A state machine that records its commands in order. Only its checkpoints survive a restart.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +22,6 @@ use uuid::Uuid;
 
 use crate::raft::machine::{MachineView, SnapshotSink, SnapshotSource};
 
-/// What a machine knows.
 #[derive(Clone, Default)]
 pub struct State {
     pub applied: Option<LogId>,
@@ -34,13 +32,13 @@ pub struct State {
     pub commands: Vec<Vec<u8>>,
 }
 
-/// The checkpoints of a node: what survives a restart.
+/// Checkpoint storage that survives a restart.
 #[derive(Clone, Default)]
-pub struct Disk(Arc<Mutex<Checkpoints>>);
+pub struct MemoryDisk(Arc<Mutex<Checkpoints>>);
 
 #[derive(Default)]
 struct Checkpoints {
-    /// The last one, by generation.
+    /// The latest checkpoint and its generation.
     last: Option<(u64, SnapshotMeta, State)>,
     /// States received and not yet installed, by staging name.
     staged: BTreeMap<String, State>,
@@ -50,20 +48,20 @@ struct Checkpoints {
 #[derive(Clone)]
 pub struct MemoryMachine {
     state: Arc<Mutex<State>>,
-    disk: Disk,
+    disk: MemoryDisk,
     applied: Arc<watch::Sender<Option<LogId>>>,
     log: LogStore,
 }
 
 impl MemoryMachine {
     /// Opens the last checkpoint, as a node does at start.
-    pub fn open(disk: Disk, log: LogStore) -> Self {
+    pub fn open(disk: MemoryDisk, log: LogStore) -> Self {
         let state = disk.0.lock().last.as_ref().map(|(_, _, state)| state.clone()).unwrap_or_default();
         let applied = Arc::new(watch::Sender::new(state.applied));
         Self { state: Arc::new(Mutex::new(state)), disk, applied, log }
     }
 
-    /// Snapshots that were received and not installed.
+    /// Returns the number of snapshots received but not installed.
     pub fn staged(&self) -> usize {
         self.disk.0.lock().staged.len()
     }
@@ -98,7 +96,7 @@ impl RaftStateMachine<BerthConfig> for MemoryMachine {
                     }
                     EntryPayload::Normal(payload) => match payload.frame().map_err(io::Error::other)? {
                         Frame::Commands { stamp_ms, commands } => {
-                            assert!(stamp_ms >= state.stamp_ms, "stamps do not fall");
+                            assert!(stamp_ms >= state.stamp_ms, "timestamps must not decrease");
                             state.stamp_ms = stamp_ms;
                             for command in commands {
                                 state.commands.push(command.to_vec());
@@ -126,7 +124,7 @@ impl RaftStateMachine<BerthConfig> for MemoryMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
-        // A view of this moment: later changes are not in it.
+        // Copy the state, so that later changes do not affect the snapshot.
         Self { state: Arc::new(Mutex::new(self.state())), ..self.clone() }
     }
 
@@ -220,7 +218,7 @@ impl MachineView for MemoryMachine {
     }
 
     fn receive_snapshot(&self, _: &SnapshotMeta) -> BoxFuture<'static, io::Result<Box<dyn SnapshotSink>>> {
-        let sink = Staging { disk: self.disk.clone(), parts: Vec::new() };
+        let sink = MemorySink { disk: self.disk.clone(), parts: Vec::new() };
         Box::pin(async move { Ok(Box::new(sink) as Box<dyn SnapshotSink>) })
     }
 
@@ -232,12 +230,12 @@ impl MachineView for MemoryMachine {
     }
 }
 
-struct Staging {
-    disk: Disk,
+struct MemorySink {
+    disk: MemoryDisk,
     parts: Vec<Bytes>,
 }
 
-impl SnapshotSink for Staging {
+impl SnapshotSink for MemorySink {
     fn write(&mut self, part: Bytes) -> BoxFuture<'_, io::Result<()>> {
         self.parts.push(part);
         Box::pin(async { Ok(()) })
@@ -254,7 +252,7 @@ impl SnapshotSink for Staging {
     }
 }
 
-/// One part with the facts, then one a command.
+/// Encodes one part with the metadata, then one part per command.
 fn pack(state: &State) -> Vec<Bytes> {
     let mut head = state.stamp_ms.to_le_bytes().to_vec();
     head.extend_from_slice(state.cluster.unwrap_or_default().as_bytes());

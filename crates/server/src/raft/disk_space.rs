@@ -1,0 +1,80 @@
+//! Disk space, which nodes report in `Hello` responses.
+//!
+//! The leader accepts writes only while a quorum has enough space. A leader that is low on space transfers
+//! leadership only to a node that has enough.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// This node's free disk space, and the minimum that it needs to accept writes.
+#[derive(Debug, Default)]
+pub struct LocalDiskSpace {
+    free_bytes: AtomicU64,
+    needed_bytes: AtomicU64,
+}
+
+impl LocalDiskSpace {
+    pub fn set(&self, free_bytes: u64, needed_bytes: u64) {
+        self.free_bytes.store(free_bytes, Ordering::Relaxed);
+        self.needed_bytes.store(needed_bytes, Ordering::Relaxed);
+    }
+
+    /// Returns `(free_bytes, needed_bytes)`. Both are zero before the first measurement.
+    pub fn get(&self) -> (u64, u64) {
+        (self.free_bytes.load(Ordering::Relaxed), self.needed_bytes.load(Ordering::Relaxed))
+    }
+}
+
+/// The disk space that the voters reported.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME Rooms=VoterDiskSpace
+pub struct Rooms {
+    /// Total number of voters.
+    pub voters: usize,
+    /// `(free_bytes, needed_bytes)` by node ID. Voters that did not respond are absent.
+    // RENAME told=reports
+    pub told: BTreeMap<u64, (u64, u64)>,
+}
+
+impl Rooms {
+    /// Returns whether node `id` reported too little space.
+    #[must_use]
+    pub fn is_short(&self, id: u64) -> bool {
+        self.told.get(&id).is_some_and(|(free, needed)| free < needed)
+    }
+
+    /// If no majority has enough space, returns the report of the voter that would complete one. A voter
+    /// without a report is assumed to have space.
+    #[must_use]
+    // RENAME lacking=quorum_shortage
+    pub fn lacking(&self) -> Option<(u64, u64)> {
+        let mut short: Vec<_> = self.told.values().filter(|(free, needed)| free < needed).copied().collect();
+        // Smallest shortfall first: freeing space on these voters restores a quorum soonest.
+        short.sort_by_key(|(free, needed)| needed - free);
+        let with_space = self.voters.saturating_sub(short.len());
+        let quorum = self.voters / 2 + 1;
+        quorum.checked_sub(with_space + 1).and_then(|missing| short.get(missing)).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortage_is_reported_only_without_majority() {
+        let space = |voters, reports: &[(u64, u64)]| Rooms {
+            voters,
+            told: (1..).zip(reports.iter().copied()).collect(),
+        };
+        let (full, fuller, free) = ((5, 10), (1, 10), (50, 10));
+        assert_eq!(space(3, &[free, free, full]).lacking(), None);
+        assert_eq!(space(3, &[free, fuller, full]).lacking(), Some(full));
+        assert_eq!(space(3, &[full, fuller, full]).lacking(), Some(full));
+        assert_eq!(space(3, &[free, full]).lacking(), None, "a voter without a report may have space");
+        assert_eq!(space(1, &[full]).lacking(), Some(full));
+        assert_eq!(space(2, &[free, full]).lacking(), Some(full));
+        assert_eq!(space(1, &[(0, 0)]).lacking(), None, "not measured yet");
+        assert!(space(3, &[free, full]).is_short(2) && !space(3, &[free, full]).is_short(3));
+    }
+}

@@ -1,0 +1,175 @@
+//! Background work that follows each change of leader or membership.
+//!
+//! Every node persists its peers' addresses. The leader also writes the genesis entry that creates the
+//! cluster, completes interrupted membership changes, and binds the founders (initial members) to their data
+//! directories.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_store::machine::FIRST_LEVEL;
+use berth_store::payload::{Genesis, Rise};
+use berth_store::raft::{BerthConfig, BerthNode, Payload};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::{Raft, ServerState};
+
+use super::identity::read_uuid;
+use super::machine::Clock;
+use super::membership::MembershipManager;
+use super::network::Links;
+use super::peer_service::RaftMachine;
+use super::read_index::wait_for_applied;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Timeout for one attempt to write an initial entry.
+const GENESIS_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct MaintenanceTask<SM: RaftMachine> {
+    pub raft: Raft<BerthConfig, SM>,
+    pub links: Arc<Links>,
+    pub membership: MembershipManager<SM>,
+    pub clock: Arc<dyn Clock>,
+    pub local: BerthNode,
+    pub hash_key: [u8; 16],
+}
+
+struct MembershipView {
+    is_leader: bool,
+    id: u64,
+    nodes: BTreeMap<u64, BerthNode>,
+    /// True while the membership is in a joint configuration.
+    joint: bool,
+}
+
+impl<SM: RaftMachine> MaintenanceTask<SM> {
+    /// Runs until Raft stops.
+    pub async fn run(self) {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            // Mark the value as seen now, so that a change during the work triggers another iteration.
+            let current = {
+                let latest = metrics.borrow_and_update();
+                let membership = latest.membership_config.membership();
+                MembershipView {
+                    is_leader: latest.state == ServerState::Leader,
+                    id: latest.id,
+                    nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
+                    joint: membership.get_joint_config().len() > 1,
+                }
+            };
+            let mut done = self.persist_peers(&current);
+            if current.is_leader {
+                done &= self.run_leader_steps(&current).await;
+            }
+            if !done {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                continue;
+            }
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Persists the peers' addresses and that this node has participated. Returns false if a retry is needed.
+    fn persist_peers(&self, current: &MembershipView) -> bool {
+        if current.nodes.is_empty() {
+            return true;
+        }
+        // Wait for an applied entry, which proves that the log is on disk. The membership is visible before
+        // it is synced.
+        if self.links.view().applied().borrow().is_none() {
+            return false;
+        }
+        if let Some(known) = current.nodes.get(&current.id).filter(|known| **known != self.local) {
+            // This is not necessarily an error, because a host can have several names.
+            let (known_peer, known_client) = (&known.peer_addr, &known.client_addr);
+            let (peer, client) = (&self.local.peer_addr, &self.local.client_addr);
+            tracing::info!(
+                known_peer,
+                known_client,
+                peer,
+                client,
+                "this node is registered under different addresses; if it has moved, run `berth cluster \
+                 add --peer-address` with the new one"
+            );
+        }
+        let others = current.nodes.iter().filter(|(id, _)| **id != current.id);
+        let peers = others.map(|(id, node)| (*id, node.peer_addr.clone())).collect();
+        let result = self.links.identity_store().change(|identity| {
+            identity.peers = peers;
+            identity.settled = true;
+        });
+        if let Err(error) = &result {
+            tracing::error!(%error, "cannot store the peer addresses");
+        }
+        result.is_ok()
+    }
+
+    /// Returns false if a retry is needed.
+    async fn run_leader_steps(&self, current: &MembershipView) -> bool {
+        let view = self.links.view();
+        if view.cluster_id().is_none() && !self.write_genesis().await {
+            return false;
+        }
+        let mut done = true;
+        if current.joint
+            && let Err(error) = self.membership.finish_change().await
+        {
+            tracing::warn!(%error, "cannot complete the membership change; will retry");
+            done = false;
+        }
+        for (&id, node) in &current.nodes {
+            if view.incarnation_of(id).is_none() {
+                done &= self.bind_founder(current.id, id, node).await;
+            }
+        }
+        done
+    }
+
+    async fn write_genesis(&self) -> bool {
+        let Some(cluster_id) = self.links.identity_store().identity().cluster else { return false };
+        let stamp_ms = self.clock.now_ms();
+        let genesis = Genesis { stamp_ms, cluster_id, hash_key: self.hash_key };
+        let known = self.links.view().feature_levels().known;
+        // Start at the highest level. All founders run the same build, and there is no older state to stay
+        // compatible with.
+        self.write(Payload::genesis(&genesis)).await
+            && (known == FIRST_LEVEL
+                || self.write(Payload::rise(&Rise { stamp_ms, feature_level: known })).await)
+    }
+
+    /// Returns whether the entry was committed and applied.
+    async fn write(&self, payload: Payload) -> bool {
+        match tokio::time::timeout(GENESIS_TIMEOUT, self.raft.client_write(payload)).await {
+            Ok(Ok(written)) => wait_for_applied(self.links.view().applied(), written.log_id).await,
+            // A new leader rejects writes until its first heartbeat is acknowledged.
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => false,
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot write the cluster's initial entries");
+                false
+            }
+            Err(_) => false,
+        }
+    }
+
+    async fn bind_founder(&self, own_id: u64, id: u64, node: &BerthNode) -> bool {
+        let (incarnation, node) = if id == own_id {
+            (Some(self.links.identity_store().identity().incarnation), self.local.clone())
+        } else {
+            let hello =
+                self.links.hello(&node.peer_addr).await.ok().filter(|hello| hello.node_id == Some(id));
+            (hello.and_then(|hello| read_uuid(&hello.incarnation)), node.clone())
+        };
+        let Some(incarnation) = incarnation else { return false };
+        match self.membership.bind_founder(id, incarnation, &node).await {
+            Ok(()) => true,
+            Err(error) => {
+                tracing::warn!(%error, id, "cannot bind an initial member to its data directory; will retry");
+                false
+            }
+        }
+    }
+}
