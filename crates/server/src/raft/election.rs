@@ -12,8 +12,8 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{Raft, ServerState};
 use tokio::time::Instant;
 
+use super::machine::RaftMachine;
 use super::network::Links;
-use super::peer_service::RaftMachine;
 use super::timing::Timing;
 
 /// Starts a pre-vote whenever the election timeout expires. Runs until Raft stops.

@@ -16,7 +16,7 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 
-use super::peer_service::RaftMachine;
+use super::machine::RaftMachine;
 
 /// Timeout for a quorum to acknowledge a heartbeat, allowing for lost ones. A peer responds only after it has
 /// synced its earlier entries, which can take many heartbeat intervals.

@@ -5,10 +5,11 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use berth_store::machine::FeatureLevels;
-use berth_store::raft::{LogId, SnapshotHandle, SnapshotMeta};
+use berth_store::raft::{BerthConfig, LogId, SnapshotHandle, SnapshotMeta};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -17,6 +18,11 @@ pub const SNAPSHOT_PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// The data of a snapshot, in parts of at most [`SNAPSHOT_PART_BYTES_MAX`].
 pub type SnapshotSource = BoxStream<'static, io::Result<Bytes>>;
+
+/// A state machine that uses Berth's snapshot handles.
+pub trait RaftMachine: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle> {}
+
+impl<T: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle>> RaftMachine for T {}
 
 /// The read side of the state machine.
 ///

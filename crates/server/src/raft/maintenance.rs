@@ -16,10 +16,9 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{Raft, ServerState};
 
 use super::identity::read_uuid;
-use super::machine::Clock;
+use super::machine::{Clock, RaftMachine};
 use super::membership::MembershipManager;
 use super::network::Links;
-use super::peer_service::RaftMachine;
 use super::read_index::wait_for_applied;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);

@@ -13,22 +13,20 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::machine::{Clock, MachineView};
-use super::peer_service::RaftMachine;
+use super::machine::{Clock, MachineView, RaftMachine};
 use super::read_index::wait_for_applied;
-use super::status::NodeStatus;
+use super::status::{NodeStatus, current_leader};
 
 mod error;
+mod limits;
 
 pub use error::MembershipError;
 use error::{change_error, write_error};
+pub use limits::NODES_MAX;
+use limits::{LAG_MAX, TRANSFER_TIMEOUT};
 
-/// Maximum lag, in entries, of a node that a new quorum depends on. Writes would stall while it catches up.
-const LAG_MAX: u64 = 64;
 /// Timeout for a membership change to commit.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a leadership transfer, which takes one round of votes and two syncs.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A leader stops its heartbeats if the transfer target has not started an election after this long.
 const TRANSFER_ABANDON_AFTER: Duration = Duration::from_secs(1);
 /// A node counts as responsive if it responded within this time, which allows for several lost heartbeats. A
@@ -37,8 +35,6 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum wait for the previous change to finish.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum cluster size, including learners.
-pub const NODES_MAX: usize = 32;
 
 /// A node that requests to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -289,7 +285,7 @@ impl<SM: RaftMachine> MembershipManager<SM> {
 
     fn check_leader(&self) -> Result<(), MembershipError> {
         let leads = self.raft.metrics().borrow_watched().state == ServerState::Leader;
-        let leader = super::peer_service::current_leader(&self.raft);
+        let leader = current_leader(&self.raft);
         if leads { Ok(()) } else { Err(MembershipError::NotLeader { leader }) }
     }
 

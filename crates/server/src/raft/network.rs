@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_proto::internal as pb;
@@ -31,7 +32,6 @@ use super::dial::{Dial, lazy_channel};
 use super::heartbeats::{HeartbeatAcks, QUORUM_TIMEOUT};
 use super::identity::{SharedKeeper, is_peer_rejection};
 use super::machine::MachineView;
-use super::probe::LinkHealth;
 use super::{snapshot, wire};
 
 /// Maximum peer message size. The largest entry fits with a margin.
@@ -62,6 +62,30 @@ pub struct Links {
     snapshot_bytes_per_second: Option<u64>,
     acks: HeartbeatAcks,
     health: LinkHealth,
+}
+
+/// The latest results of `probe`.
+#[derive(Debug, Default)]
+pub(super) struct LinkHealth {
+    round_trip: Mutex<Duration>,
+    isolated: AtomicBool,
+}
+
+impl LinkHealth {
+    pub(super) fn update(&self, round_trip: Duration, isolated: bool) {
+        *self.round_trip.lock() = round_trip;
+        self.isolated.store(isolated, Ordering::Relaxed);
+    }
+
+    /// Round trip to the slowest reachable voter. Zero before the first sample.
+    pub(super) fn round_trip(&self) -> Duration {
+        *self.round_trip.lock()
+    }
+
+    /// True if this node cannot reach a quorum.
+    pub(super) fn is_isolated(&self) -> bool {
+        self.isolated.load(Ordering::Relaxed)
+    }
 }
 
 /// Selects one of a peer's connections.

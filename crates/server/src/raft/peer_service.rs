@@ -8,14 +8,13 @@ use berth_proto::error::ApiError;
 use berth_proto::internal as pb;
 use berth_proto::internal::peer_service_server::{PeerService, PeerServiceServer, SERVICE_NAME};
 use berth_store::machine::FIRST_LEVEL;
-use berth_store::raft::{BerthConfig, BerthNode, Snapshot, SnapshotHandle};
+use berth_store::raft::{BerthConfig, BerthNode, Snapshot};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt};
 use hyper::body::Incoming;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
@@ -26,10 +25,12 @@ use uuid::Uuid;
 
 use super::disk_space::LocalDiskSpace;
 use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
+use super::machine::RaftMachine;
 use super::membership::{JoiningNode, MembershipError, MembershipManager};
 use super::network::{Links, PEER_MESSAGE_BYTES_MAX};
 use super::quorum::current_role;
 use super::read_index::{ReadError, ReadIndex, Role};
+use super::status::current_leader;
 use super::{snapshot, wire};
 use crate::edge::{self, Account, FORWARDED_FOR, Handler, ProxyTarget};
 use crate::metrics::WorkMetrics;
@@ -73,11 +74,6 @@ pub struct PeerPort<SM: RaftMachine> {
     last_heartbeat: Mutex<Instant>,
     disk_space: Arc<LocalDiskSpace>,
 }
-
-/// A state machine that uses Berth's snapshot handles.
-pub trait RaftMachine: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle> {}
-
-impl<T: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle>> RaftMachine for T {}
 
 /// The components that exist once the node has an ID.
 pub struct RaftHandles<SM: RaftMachine> {
@@ -417,16 +413,6 @@ fn is_removed<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>, id: u64) -> bool {
     let metrics = metrics.borrow_watched();
     let membership = &metrics.membership_config;
     *membership.log_id() <= metrics.last_applied && membership.membership().get_node(&id).is_none()
-}
-
-/// Returns the leader's ID and addresses, if known.
-#[must_use]
-pub fn current_leader<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>) -> Option<(u64, BerthNode)> {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let leader = metrics.current_leader?;
-    let node = metrics.membership_config.membership().get_node(&leader)?;
-    Some((leader, node.clone()))
 }
 
 fn decode_append(

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_store::raft::BerthConfig;
@@ -13,11 +12,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
-use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
+use super::machine::RaftMachine;
 use super::network::Links;
-use super::peer_service::RaftMachine;
 use super::timing::Timing;
 
 /// Interval between probes of one voter. The `Hello` timeout bounds the probes in flight.
@@ -28,25 +26,6 @@ const SAMPLES: usize = 6;
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1_500);
 /// Minimum interval between warnings about one link.
 const WARN_INTERVAL: Duration = Duration::from_secs(300);
-
-/// The latest probe results.
-#[derive(Debug, Default)]
-pub(super) struct LinkHealth {
-    round_trip: Mutex<Duration>,
-    isolated: AtomicBool,
-}
-
-impl LinkHealth {
-    /// Round trip to the slowest reachable voter. Zero before the first sample.
-    pub(super) fn round_trip(&self) -> Duration {
-        *self.round_trip.lock()
-    }
-
-    /// True if this node cannot reach a quorum.
-    pub(super) fn is_isolated(&self) -> bool {
-        self.isolated.load(Ordering::Relaxed)
-    }
-}
 
 struct Link {
     samples: VecDeque<Duration>,
@@ -92,7 +71,7 @@ impl Link {
     }
 }
 
-/// Probes the other voters and updates [`LinkHealth`]. Runs until Raft's runtime shuts down.
+/// Probes the other voters and updates [`super::network::LinkHealth`]. Runs until Raft's runtime shuts down.
 pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<Links>, timing: Timing) {
     let id = *raft.node_id();
     let mut peers = BTreeMap::<u64, Link>::new();
@@ -120,10 +99,9 @@ pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc
             }
         }
         let slowest = peers.values().filter(|link| link.is_reachable()).map(Link::round_trip).max();
-        *links.health().round_trip.lock() = slowest.unwrap_or_default();
         let is_reachable = |voter: &&u64| **voter == id || peers.get(*voter).is_some_and(Link::is_reachable);
         let isolated = voter_sets.iter().any(|set| 2 * set.iter().filter(is_reachable).count() <= set.len());
-        links.health().isolated.store(isolated, Ordering::Relaxed);
+        links.health().update(slowest.unwrap_or_default(), isolated);
     }
 }
 

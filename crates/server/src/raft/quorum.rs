@@ -12,8 +12,8 @@ use openraft::{Raft, ServerState};
 
 use super::grouper::{Replicate, WriteError};
 use super::heartbeats::vote_and_voters;
+use super::machine::RaftMachine;
 use super::network::Links;
-use super::peer_service::RaftMachine;
 use super::read_index::{ReadBarrier, ReadError, Role};
 use super::status::NodeStatus;
 

@@ -11,8 +11,9 @@ use berth_store::raft::{BerthConfig, BerthNode};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Raft, ServerState};
 
+use super::machine::RaftMachine;
 use super::network::{Links, PEERS_QUERIED_MAX};
-use super::peer_service::{PeerPort, RaftMachine};
+use super::peer_service::PeerPort;
 
 /// Time without a heartbeat before the node queries its peers. An election normally takes less.
 const SILENCE_MAX: Duration = Duration::from_secs(1);

@@ -11,10 +11,9 @@ use futures_util::future::join_all;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 
-use super::machine::Clock;
+use super::machine::{Clock, RaftMachine};
 use super::membership::{MembershipManager, SILENCE_MAX};
 use super::network::Links;
-use super::peer_service::RaftMachine;
 use super::status::NodeStatus;
 
 // RENAME LOOK_EVERY=POLL_INTERVAL

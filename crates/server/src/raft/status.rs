@@ -7,7 +7,7 @@ use berth_store::raft::{BerthConfig, BerthNode, LogId};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, Raft, ServerState};
 
-use super::peer_service::RaftMachine;
+use super::machine::RaftMachine;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
@@ -96,6 +96,16 @@ impl NodeStatus {
     pub fn is_silent_for(&self, silence_max: Duration) -> bool {
         self.leads && self.quorum_age.is_none_or(|age| age > silence_max)
     }
+}
+
+/// Returns the leader's ID and addresses, if known.
+#[must_use]
+pub fn current_leader<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>) -> Option<(u64, BerthNode)> {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let leader = metrics.current_leader?;
+    let node = metrics.membership_config.membership().get_node(&leader)?;
+    Some((leader, node.clone()))
 }
 
 /// Builds the hint that redirects clients to the leader.

@@ -7,7 +7,7 @@ use berth_store::machine::FeatureLevels;
 use berth_store::raft::{BerthConfig, BerthNode};
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 
-use super::{LAG_MAX, NODES_MAX, TRANSFER_TIMEOUT};
+use super::limits::{LAG_MAX, NODES_MAX, TRANSFER_TIMEOUT};
 use crate::raft::status::leader_hint;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
