@@ -16,7 +16,7 @@ use tower::{Layer, Service};
 use super::call::Call;
 use super::completion::{CompletionObserver, ObservedBody, header_code};
 use super::method::Method;
-use crate::metrics::RpcMetrics;
+use super::rpc_metrics::RpcMetrics;
 
 #[derive(Debug, Clone)]
 pub struct MeasureLayer(pub Arc<RpcMetrics>);

@@ -1,7 +1,7 @@
 //! The gRPC listeners and their middleware: tracing, metrics, deadlines, limits and forwarding.
 //!
 //! [`ClientEdge::serve`] and [`serve_peers`] run the listeners. [`ClientEdge::new`] lists the layers between a client's
-//! connection and a service. The edge knows methods only by their descriptors. `errors` defines its errors.
+//! connection and a service. The edge knows methods only by their descriptors.
 
 pub mod accept;
 mod body_timeout;
@@ -16,11 +16,13 @@ mod errors;
 mod forward;
 mod intake;
 mod limit;
+mod limit_metrics;
 mod measure;
 mod method;
 mod protocol;
 mod receive;
 mod registry;
+mod rpc_metrics;
 mod send;
 mod services;
 mod trace;
@@ -31,6 +33,7 @@ mod tests;
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::{BoxFuture, Either};
 use futures_util::{FutureExt, TryFutureExt};
@@ -57,7 +60,9 @@ use crate::config::Limits;
 use crate::metrics::Metrics;
 use call::Call;
 use connection::ConnectionKind;
+use limit_metrics::LimitCollector;
 use receive::DecodePools;
+use rpc_metrics::RpcMetrics;
 use services::{DispatchFuture, Dispatcher};
 
 /// Maximum number of connections to the peer port. Each peer opens up to six.
@@ -103,7 +108,12 @@ impl ClientEdge {
             per_address: limits.connections_per_address,
             budget: Budget::new(limits.buffer_bytes),
         };
-        metrics.watch_edge(class_limits.clone(), Arc::clone(&limits.connections), Arc::clone(&limits.budget));
+        metrics.register_collector(LimitCollector {
+            class_limits: class_limits.clone(),
+            connections: Arc::clone(&limits.connections),
+            budget: Arc::clone(&limits.budget),
+        });
+        let rpc = RpcMetrics::register(metrics);
         let router = Arc::new(CallRouter {
             services: Dispatcher::new(lookups, rest),
             pools: DecodePools::new(),
@@ -130,7 +140,7 @@ impl ClientEdge {
         });
         let stack = ServiceBuilder::new()
             .layer(trace::TraceLayer) // opens a span and logs failures
-            .layer(measure::MeasureLayer(metrics.rpc())) // also counts refusals of the layers below
+            .layer(measure::MeasureLayer(rpc)) // also counts refusals of the layers below
             .layer(catch::CatchLayer) // turns a panic into INTERNAL
             .layer(deadline::DeadlineLayer) // bounds every wait
             .service(receive);
@@ -154,6 +164,24 @@ impl ClientEdge {
         let Self { handler, limits } = self;
         let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);
         accept::accept(listener, limits, stop, serve).await;
+    }
+}
+
+impl Metrics {
+    /// Creates metrics with a sample in every family, including the edge's, for the reference page. The encoder
+    /// omits empty families.
+    #[doc(hidden)]
+    pub fn example(limits: &Limits) -> Arc<Self> {
+        let metrics = Self::new(UNIX_EPOCH);
+        metrics.add_example_samples();
+        metrics.register_collector(LimitCollector {
+            class_limits: ClassLimits::new(limits),
+            connections: Gate::new(limits.connections),
+            budget: Budget::new(limits.buffer_bytes),
+        });
+        let method = MethodTable::global().find("/example");
+        RpcMetrics::register(&metrics).record(method, tonic::Code::Ok, Duration::ZERO);
+        metrics
     }
 }
 

@@ -4,20 +4,19 @@
 //! units, and no label contains a device ID. Counters on the hot path are lock-free. A [`Sampler`] reads
 //! current state at scrape time.
 
-mod edge;
 mod histogram;
 mod hook;
 mod node;
 mod process;
 mod reconcile;
-mod rpc;
 mod work;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Mutex, RwLock};
+use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
@@ -27,11 +26,7 @@ pub use hook::HookMetrics;
 pub use node::{RaftMetrics, ScrubMetrics, StoreMetrics, whole};
 pub use process::{cpu_seconds, resident_bytes};
 pub use reconcile::ReconcileMetrics;
-pub use rpc::RpcMetrics;
 pub use work::{LookupOutcome, WorkMetrics};
-
-use crate::config::Limits;
-use crate::edge::{Budget, ClassLimits, Gate, MethodTable};
 
 /// Updates gauges just before a scrape.
 pub type Sampler = Box<dyn Fn(&Metrics) + Send + Sync>;
@@ -40,7 +35,6 @@ pub type Sampler = Box<dyn Fn(&Metrics) + Send + Sync>;
 pub struct Metrics {
     registry: Mutex<Registry>,
     sampler: RwLock<Option<Sampler>>,
-    rpc: Arc<RpcMetrics>,
     pub work: Arc<WorkMetrics>,
     pub reconcile: Arc<ReconcileMetrics>,
     pub hook: Arc<HookMetrics>,
@@ -51,8 +45,6 @@ pub struct Metrics {
 impl Metrics {
     pub fn new(started: SystemTime) -> Arc<Self> {
         let mut registry = Registry::default();
-        let rpc = RpcMetrics::new();
-        registry.register_collector(Box::new(rpc::RpcCollector(Arc::clone(&rpc))));
         let started_unix_seconds =
             started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
         registry.register_collector(Box::new(process::ProcessCollector { started_unix_seconds }));
@@ -64,29 +56,20 @@ impl Metrics {
         let raft = RaftMetrics::register(berth);
         let store = StoreMetrics::register(berth);
         let (registry, sampler) = (Mutex::new(registry), RwLock::new(None));
-        Arc::new(Self { registry, sampler, rpc, work, reconcile, hook, raft, store })
+        Arc::new(Self { registry, sampler, work, reconcile, hook, raft, store })
     }
 
-    /// Creates metrics with a sample in every family, for the reference page. The encoder omits empty families.
-    #[doc(hidden)]
-    pub fn example(limits: &Limits) -> Arc<Self> {
-        let metrics = Self::new(UNIX_EPOCH);
-        metrics.watch_edge(
-            ClassLimits::new(limits),
-            Gate::new(limits.connections),
-            Budget::new(limits.buffer_bytes),
-        );
-        metrics.rpc.record(MethodTable::global().find("/example"), tonic::Code::Ok, Duration::ZERO);
-        metrics.work.write_refused("example");
-        metrics.reconcile.called("example", "example");
-        metrics.reconcile.left("example", 0);
-        metrics.reconcile.distrusted("example");
-        metrics.reconcile.swept("example", 0);
-        metrics.reconcile.sample(0);
-        metrics.reconcile.set_drift(&std::collections::BTreeMap::new());
-        metrics.hook.answered("example");
-        metrics.raft.set_peer_lag([(1, 0)]);
-        metrics
+    /// Adds a sample to each labelled family of this module.
+    pub(crate) fn add_example_samples(&self) {
+        self.work.write_refused("example");
+        self.reconcile.called("example", "example");
+        self.reconcile.left("example", 0);
+        self.reconcile.distrusted("example");
+        self.reconcile.swept("example", 0);
+        self.reconcile.sample(0);
+        self.reconcile.set_drift(&std::collections::BTreeMap::new());
+        self.hook.answered("example");
+        self.raft.set_peer_lag([(1, 0)]);
     }
 
     /// Replaces the sampler.
@@ -94,18 +77,9 @@ impl Metrics {
         *self.sampler.write() = Some(sampler);
     }
 
-    /// Durations of calls.
-    pub fn rpc(&self) -> Arc<RpcMetrics> {
-        Arc::clone(&self.rpc)
-    }
-
-    /// Shows what is in flight at the client listener.
-    pub(crate) fn watch_edge(&self, class_limits: ClassLimits, connections: Arc<Gate>, budget: Arc<Budget>) {
-        self.registry.lock().register_collector(Box::new(edge::EdgeCollector {
-            class_limits,
-            connections,
-            budget,
-        }));
+    /// Adds metrics that another module owns.
+    pub(crate) fn register_collector(&self, collector: impl Collector) {
+        self.registry.lock().register_collector(Box::new(collector));
     }
 
     /// Runs the sampler and encodes all metrics. An error indicates a bug.
@@ -140,7 +114,7 @@ mod tests {
         assert!(!descriptors.is_empty());
         for descriptor in descriptors {
             let (help, _) = descriptor.split_once('"').unwrap();
-            assert!(text.contains(help), "add a sample to `Metrics::example` for: {help}");
+            assert!(text.contains(help), "add a sample to `add_example_samples` for: {help}");
         }
     }
 

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::node::{LIMITS, MockLookups, TestListener, WAIT_TIMEOUT, device};
 use crate::config::Limits;
-use crate::edge::{Handler, MethodTable, serve_peers};
+use crate::edge::{Handler, serve_peers};
 use crate::metrics::resident_bytes;
 
 const LOOKUP: &str = "/berth.v1.LookupService/Lookup";
@@ -147,8 +147,7 @@ async fn rapid_resets_leak_no_resources() {
             closed += 1;
         }
     }
-    let lookup = MethodTable::global().find(LOOKUP);
-    let calls: u64 = (0..17).map(|code| node.metrics.rpc().count(lookup, Code::from_i32(code))).sum();
+    let calls = node.call_count(LOOKUP, None);
     assert!(calls > 0 || closed > 0, "no request reached the server");
     let grown = resident_bytes().unwrap().saturating_sub(before);
     assert!(grown < 64 * 1_024 * 1_024, "{closed} connections were closed and memory grew by {grown} bytes");

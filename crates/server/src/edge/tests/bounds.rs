@@ -12,7 +12,6 @@ use tonic_types::StatusExt;
 
 use super::node::{LIMITS, TestListener, device};
 use crate::config::Limits;
-use crate::edge::MethodTable;
 
 fn api_error(status: &Status) -> ApiError {
     ApiError::from(status)
@@ -114,10 +113,8 @@ async fn calls_are_counted_by_method_and_status() {
     let mut responses = client.lookup_stream(stream).await.unwrap().into_inner();
     while responses.message().await.unwrap().is_some() {}
 
-    let rpc = node.metrics.rpc();
-    let count = |path: &str, code| rpc.count(MethodTable::global().find(path), code);
-    assert_eq!(count("/berth.v1.LookupService/Lookup", Code::Ok), 3);
-    assert_eq!(count("/berth.v1.LookupService/LookupRoute", Code::DataLoss), 1);
+    assert_eq!(node.call_count("/berth.v1.LookupService/Lookup", Some("OK")), 3);
+    assert_eq!(node.call_count("/berth.v1.LookupService/LookupRoute", Some("DATA_LOSS")), 1);
     let labels = "rpc_method=\"berth.v1.LookupService/LookupStream\",rpc_response_status_code=\"OK\"";
     node.wait_for(&format!("rpc_server_call_duration_seconds_count{{{labels}}} 1")).await;
 }

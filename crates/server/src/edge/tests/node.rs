@@ -86,6 +86,17 @@ impl TestListener {
         LookupServiceClient::new(self.channel().await)
     }
 
+    /// Counts the completed calls to `path`, optionally only those with one status code.
+    pub fn call_count(&self, path: &str, code: Option<&str>) -> u64 {
+        let prefix = format!("rpc_server_call_duration_seconds_count{{rpc_method=\"{}\"", &path[1..]);
+        let text = self.metrics.text().unwrap();
+        text.lines()
+            .filter_map(|line| line.strip_prefix(&prefix)?.rsplit_once(' '))
+            .filter(|(labels, _)| code.is_none_or(|code| labels.contains(code)))
+            .map(|(_, count)| count.parse::<u64>().unwrap())
+            .sum()
+    }
+
     /// Waits until the metrics contain `line`.
     pub async fn wait_for(&self, line: &str) {
         let polling = async {

@@ -9,16 +9,18 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-use crate::edge::{Budget, CallClass, ClassLimits, Gate};
+use super::budget::Budget;
+use super::limit::{ClassLimits, Gate};
+use super::method::CallClass;
 
 #[derive(Debug)]
-pub(super) struct EdgeCollector {
+pub(super) struct LimitCollector {
     pub(super) class_limits: ClassLimits,
     pub(super) connections: Arc<Gate>,
     pub(super) budget: Arc<Budget>,
 }
 
-impl EdgeCollector {
+impl LimitCollector {
     fn encode_by_class(
         &self,
         encoder: &mut DescriptorEncoder<'_>,
@@ -40,7 +42,7 @@ impl EdgeCollector {
     }
 }
 
-impl Collector for EdgeCollector {
+impl Collector for LimitCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let encoder = &mut encoder;
         let in_flight = ("berth_rpc_permits_in_use", "Concurrency permits in use; a batch uses several");

@@ -10,8 +10,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 use tonic::Code;
 
-use super::histogram::Histogram;
-use crate::edge::{Method, MethodTable};
+use super::method::{Method, MethodTable};
+use crate::metrics::{Histogram, Metrics};
 
 /// Number of gRPC status codes.
 const CODES: usize = 17;
@@ -43,12 +43,14 @@ pub struct RpcMetrics {
 }
 
 #[derive(Debug)]
-pub(super) struct RpcCollector(pub(super) Arc<RpcMetrics>);
+struct RpcCollector(Arc<RpcMetrics>);
 
 impl RpcMetrics {
-    pub(super) fn new() -> Arc<Self> {
+    pub(super) fn register(metrics: &Metrics) -> Arc<Self> {
         let rows = MethodTable::global().names().map(|_| [const { OnceLock::new() }; CODES]).collect();
-        Arc::new(Self { rows })
+        let rpc = Arc::new(Self { rows });
+        metrics.register_collector(RpcCollector(Arc::clone(&rpc)));
+        rpc
     }
 
     pub fn record(&self, method: Method, code: Code, duration: Duration) {
@@ -59,14 +61,6 @@ impl RpcMetrics {
             let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
             cell.get_or_init(|| Histogram::new(&BOUNDS_NS, 1e-9)).observe(nanos);
         }
-    }
-
-    /// Returns the number of calls to `method` that ended with `code`.
-    pub fn count(&self, method: Method, code: Code) -> u64 {
-        usize::try_from(i32::from(code))
-            .ok()
-            .and_then(|code| self.rows.get(usize::from(method.index))?.get(code)?.get())
-            .map_or(0, Histogram::count)
     }
 }
 
