@@ -1,15 +1,16 @@
-//! Compiles every .proto file below `proto/` without `protoc`, and writes the descriptor set that reflection serves.
+//! Compiles the protos without `protoc`, and writes the descriptor set for server reflection.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
 
-/// The packages, one folder each. A new file in one of them is compiled without being named here.
+/// Folders of the protobuf packages.
 const PACKAGES: [&str; 2] = ["berth/v1", "berth/internal"];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
+    // `proto` links to the workspace's folder. `cargo package` replaces the link with the files.
+    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR")?).join("proto");
     let mut files = Vec::new();
     for package in PACKAGES {
         let folder = root.join(package);
@@ -22,16 +23,16 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("berth_descriptors.bin"), descriptors.encode_to_vec())?;
 
     tonic_prost_build::configure()
-        // Packed IDs and peers' payloads are slices of the receive buffer, not copies.
+        // Packed IDs and peer payloads borrow from the receive buffer.
         .bytes(".berth")
-        // Labels keep an order, so that equal messages have equal bytes.
+        // Ordered maps make the encoding deterministic.
         .btree_map(".berth")
         .include_file("berth.rs")
         .compile_fds(descriptors)?;
     Ok(())
 }
 
-/// The .proto files of a folder and the folders below it, in an order that does not depend on the file system.
+/// Lists the .proto files under `folder`, sorted by path.
 fn proto_files(folder: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(folder)? {
