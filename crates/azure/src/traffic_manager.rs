@@ -7,8 +7,8 @@ mod model;
 mod service;
 
 pub use model::{
-    DnsConfig, Endpoint, EndpointChange, EndpointKind, EndpointProperties, EndpointStatus, MonitorStatus,
-    PRIORITY_MAX, Profile, ProfileProperties, RoutingMethod, WEIGHT_MAX,
+    DnsConfig, Endpoint, EndpointChange, EndpointKind, EndpointProperties, EndpointStatus, PRIORITY_MAX,
+    Profile, ProfileProperties, WEIGHT_MAX,
 };
 pub use service::{ProfileName, Service};
 

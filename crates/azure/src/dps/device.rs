@@ -69,11 +69,6 @@ impl Device {
         self.start(payload, self.door.client.due()).await.map(|heard| heard.operation)
     }
 
-    /// How a registration under way stands (DPS REST API, operation status lookup). DPS allows a device five in 10 s.
-    pub async fn poll(&self, id: &OperationId) -> Result<RegistrationOperation, AzureError> {
-        self.ask(id, self.door.client.due()).await.map(|heard| heard.operation)
-    }
-
     /// Registers, and polls as DPS asks until the registration is no longer under way. That it failed, or that the
     /// enrollment is disabled, is an answer: see [`RegistrationOperation::status`]. [`AzureError::Deadline`] where it
     /// is still under way when time is up; it goes on without this client.

@@ -1,14 +1,10 @@
 //! An IoT hub, through its service API: identities, twins, queries, direct methods and statistics.
 
-mod bulk;
 mod identity;
 mod method;
 mod service;
 mod twin;
 
-pub use bulk::{
-    BULK_DEVICES_MAX, BulkDevice, BulkDeviceError, BulkDeviceMode, BulkDeviceResult, BulkDeviceWarning,
-};
 pub use identity::{
     Authentication, AuthenticationKind, ConnectionState, DeviceCapabilities, DeviceStatus, Identity, Keys,
 };

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::API_VERSION;
-use super::bulk::{self, BulkDevice, BulkDeviceResult};
 use super::identity::Identity;
 use super::method::{MethodAnswer, MethodCall};
 use super::twin::{Twin, TwinChange};
@@ -112,22 +111,6 @@ impl Service {
         self.door.send(request).await.map(drop)
     }
 
-    /// Up to a hundred changes of identities (IoT Hub REST API, bulk registry). Checked before anything is sent: 1 to
-    /// 100 items, none twice, etags where the mode goes by them. That some failed is an answer: see
-    /// [`BulkDeviceResult::errors`].
-    pub async fn bulk(&self, items: &[BulkDevice]) -> Result<BulkDeviceResult, AzureError> {
-        const OPERATION: &str = "bulk identities";
-        bulk::check(OPERATION, items)?;
-        let guarded = items.iter().all(|item| item.import_mode.goes_by_etag());
-        let repeat = if guarded { Repeat::Safe } else { Repeat::IfNotServed };
-        let request = Request::new(OPERATION, Subject::Device, Method::POST, path(&["devices"], API_VERSION))
-            .repeat(repeat)
-            // Some items failed: the hub says 400, with the same body.
-            .yes(&[200, 400])
-            .json(&items)?;
-        self.door.send(request).await?.bulk(&self.door, Subject::Device)
-    }
-
     /// Twins, page by page, by a query such as `SELECT * FROM devices` (IoT Hub REST API, query). The index lags: a
     /// device may be missing for seconds after it was made, and be there long after it was removed.
     pub fn twins(&self, query: Query) -> impl Stream<Item = Result<Page<Twin>, AzureError>> + Send + use<> {
@@ -153,17 +136,15 @@ impl Service {
         change: &TwinChange,
         if_match: &IfMatch,
     ) -> Result<Twin, AzureError> {
-        self.change_twin("patch twin", Method::PATCH, id, change, if_match).await
-    }
-
-    /// Replaces tags and desired properties (IoT Hub REST API, replace twin).
-    pub async fn replace_twin(
-        &self,
-        id: &DeviceId,
-        change: &TwinChange,
-        if_match: &IfMatch,
-    ) -> Result<Twin, AzureError> {
-        self.change_twin("replace twin", Method::PUT, id, change, if_match).await
+        const OPERATION: &str = "patch twin";
+        if let Some(problem) = change.problem() {
+            return Err(AzureError::invalid(OPERATION, problem));
+        }
+        let segments = ["twins", id.as_str()];
+        let request = Request::new(OPERATION, Subject::Device, Method::PATCH, path(&segments, API_VERSION))
+            .if_match(if_match, Quoting::Quoted)?
+            .json(&change.body())?;
+        self.door.send(request).await?.json_about("a twin", |twin: &Twin| twin.check(id))
     }
 
     /// Calls a method on a device (IoT Hub REST API, invoke method). [`AzureError::NotOnline`] where it is not
@@ -214,24 +195,6 @@ impl Service {
     ) -> Result<T, AzureError> {
         let request = Request::get(operation, Subject::Device, path(segments, API_VERSION));
         self.door.send(request).await?.json(expected)
-    }
-
-    async fn change_twin(
-        &self,
-        operation: &'static str,
-        method: Method,
-        id: &DeviceId,
-        change: &TwinChange,
-        if_match: &IfMatch,
-    ) -> Result<Twin, AzureError> {
-        if let Some(problem) = change.problem() {
-            return Err(AzureError::invalid(operation, problem));
-        }
-        let segments = ["twins", id.as_str()];
-        let request = Request::new(operation, Subject::Device, method, path(&segments, API_VERSION))
-            .if_match(if_match, Quoting::Quoted)?
-            .json(&change.body())?;
-        self.door.send(request).await?.json_about("a twin", |told: &Twin| told.check(id))
     }
 
     fn query<T: DeserializeOwned + Send>(

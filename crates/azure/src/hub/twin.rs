@@ -97,9 +97,7 @@ impl Twin {
             Some(module) => Err(other(asked, &format_args!("{asked}/{module}"))),
         }
     }
-}
 
-impl Twin {
     /// True where the hub lets the device connect.
     pub fn is_enabled(&self) -> bool {
         self.status.as_ref().is_none_or(|status| *status == DeviceStatus::Enabled)

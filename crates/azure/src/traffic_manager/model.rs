@@ -1,7 +1,6 @@
 //! Profiles and endpoints (Traffic Manager REST API).
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::json::{Unknown, words};
 
@@ -32,53 +31,9 @@ words! {
     }
 }
 
-words! {
-    /// What the probes say of an endpoint.
-    MonitorStatus {
-        /// Not known yet.
-        Checking = "CheckingEndpoint",
-        /// Well.
-        Online = "Online",
-        /// Failing.
-        Degraded = "Degraded",
-        /// The endpoint is disabled.
-        Disabled = "Disabled",
-        /// The profile is disabled, or has no endpoint.
-        Inactive = "Inactive",
-        /// What it points at is stopped.
-        Stopped = "Stopped",
-        /// It always serves.
-        Unmonitored = "Unmonitored",
-    }
-}
-
-words! {
-    /// How a profile chooses among its endpoints.
-    RoutingMethod {
-        /// The nearest.
-        Performance = "Performance",
-        /// The first that is well.
-        Priority = "Priority",
-        /// By weights.
-        Weighted = "Weighted",
-        /// By where the asker is.
-        Geographic = "Geographic",
-        /// All that are well.
-        MultiValue = "MultiValue",
-        /// By the asker's network.
-        Subnet = "Subnet",
-    }
-}
-
 /// An endpoint of a profile. A write replaces the whole object, and unknown fields go back as they came.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// Its name in the profile.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub name: Option<String>,
-    /// Its type in full, such as `Microsoft.Network/trafficManagerProfiles/externalEndpoints`.
-    #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
-    pub kind: Option<String>,
     /// What it is.
     #[serde(default)]
     pub properties: EndpointProperties,
@@ -91,9 +46,6 @@ pub struct Endpoint {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EndpointProperties {
-    /// The host it stands for.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub target: Option<String>,
     /// Whether it takes part.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint_status: Option<EndpointStatus>,
@@ -103,15 +55,6 @@ pub struct EndpointProperties {
     /// Its turn, 1 to 1,000, unlike all others of the profile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<u32>,
-    /// Where an external one is.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub endpoint_location: Option<String>,
-    /// What the probes say; Azure's to write.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub endpoint_monitor_status: Option<MonitorStatus>,
-    /// Whether it serves whatever the probes say, in versions that know this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub always_serve: Option<EndpointStatus>,
     /// What else there is.
     #[serde(flatten)]
     pub unknown: Unknown,
@@ -120,12 +63,6 @@ pub struct EndpointProperties {
 /// A profile. Several weights that change together go in one write of the profile with all its endpoints.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Profile {
-    /// Its name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub name: Option<String>,
-    /// Its region: `global`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub location: Option<String>,
     /// What it is.
     #[serde(default)]
     pub properties: ProfileProperties,
@@ -138,21 +75,9 @@ pub struct Profile {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProfileProperties {
-    /// Whether it answers.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub profile_status: Option<EndpointStatus>,
-    /// How it chooses.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub traffic_routing_method: Option<RoutingMethod>,
     /// Its name and how long answers are remembered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns_config: Option<DnsConfig>,
-    /// How endpoints are probed, as Azure writes it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub monitor_config: Option<Value>,
-    /// Its endpoints.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub endpoints: Option<Vec<Endpoint>>,
     /// What else there is.
     #[serde(flatten)]
     pub unknown: Unknown,
@@ -162,12 +87,6 @@ pub struct ProfileProperties {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DnsConfig {
-    /// The first part of its name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub relative_name: Option<String>,
-    /// Its whole name; Azure's to write.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fqdn: Option<String>,
     /// How long an answer is remembered, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<u64>,
@@ -189,9 +108,6 @@ pub struct EndpointChange {
     /// Its turn, 1 to 1,000.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<u32>,
-    /// Whether it serves whatever the probes say.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub always_serve: Option<EndpointStatus>,
 }
 
 impl EndpointChange {
@@ -199,17 +115,12 @@ impl EndpointChange {
         if *self == Self::default() {
             return Some("it changes nothing".to_owned());
         }
-        out_of_range(self.weight, self.priority)
+        if let Some(weight) = weight.filter(|weight| !(1..=WEIGHT_MAX).contains(weight)) {
+            return Some(format!(
+                "a weight of {weight}; it is 1 to {WEIGHT_MAX}, and none is said by disabling the endpoint"
+            ));
+        }
+        let priority = priority.filter(|priority| !(1..=PRIORITY_MAX).contains(priority))?;
+        Some(format!("a priority of {priority}; it is 1 to {PRIORITY_MAX}"))
     }
-}
-
-/// What is wrong with a weight or a priority.
-pub(super) fn out_of_range(weight: Option<u32>, priority: Option<u32>) -> Option<String> {
-    if let Some(weight) = weight.filter(|weight| !(1..=WEIGHT_MAX).contains(weight)) {
-        return Some(format!(
-            "a weight of {weight}; it is 1 to {WEIGHT_MAX}, and none is said by disabling the endpoint"
-        ));
-    }
-    let priority = priority.filter(|priority| !(1..=PRIORITY_MAX).contains(priority))?;
-    Some(format!("a priority of {priority}; it is 1 to {PRIORITY_MAX}"))
 }

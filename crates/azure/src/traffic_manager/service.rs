@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use http::Method;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::API_VERSION;
-use super::model::{Endpoint, EndpointChange, EndpointKind, Profile, out_of_range};
+use super::model::{Endpoint, EndpointChange, EndpointKind, Profile};
 use crate::client::{Client, Door, Repeat, Request, Subject, knobs, path};
 use crate::credential::Credential;
 use crate::error::AzureError;
@@ -54,17 +53,6 @@ impl Service {
         self.door.send(request).await?.json("a profile")
     }
 
-    /// Makes or replaces the profile (Traffic Manager REST API, profiles, create or update).
-    pub async fn put_profile(&self, profile: &Profile) -> Result<Profile, AzureError> {
-        self.write_profile("put profile", Method::PUT, profile).await
-    }
-
-    /// Changes what `profile` names and leaves the rest (Traffic Manager REST API, profiles, update). Endpoints, where
-    /// they are named, are replaced as a whole: so several weights change at once.
-    pub async fn patch_profile(&self, profile: &Profile) -> Result<Profile, AzureError> {
-        self.write_profile("patch profile", Method::PATCH, profile).await
-    }
-
     /// An endpoint (Traffic Manager REST API, endpoints, get).
     pub async fn endpoint(&self, kind: &EndpointKind, name: &ArmName) -> Result<Endpoint, AzureError> {
         let request =
@@ -83,65 +71,12 @@ impl Service {
         if let Some(problem) = change.problem() {
             return Err(AzureError::invalid(OPERATION, problem));
         }
-        let body = Changed { properties: change };
-        self.write_endpoint(OPERATION, Method::PATCH, kind, name, &body).await
-    }
-
-    /// Makes or replaces an endpoint (Traffic Manager REST API, endpoints, create or update).
-    pub async fn put_endpoint(
-        &self,
-        kind: &EndpointKind,
-        name: &ArmName,
-        endpoint: &Endpoint,
-    ) -> Result<Endpoint, AzureError> {
-        const OPERATION: &str = "put endpoint";
-        if let Some(problem) = out_of_range(endpoint.properties.weight, endpoint.properties.priority) {
-            return Err(AzureError::invalid(OPERATION, problem));
-        }
-        self.write_endpoint(OPERATION, Method::PUT, kind, name, endpoint).await
-    }
-
-    async fn write_profile(
-        &self,
-        operation: &'static str,
-        method: Method,
-        profile: &Profile,
-    ) -> Result<Profile, AzureError> {
-        for endpoint in profile.properties.endpoints.iter().flatten() {
-            if let Some(problem) = out_of_range(endpoint.properties.weight, endpoint.properties.priority) {
-                let name = endpoint.name.as_deref().unwrap_or("without a name");
-                return Err(AzureError::invalid(operation, format!("endpoint `{name}` has {problem}")));
-            }
-        }
-        self.write(operation, Subject::Profile, method, self.at(&[]), profile, "a profile").await
-    }
-
-    async fn write_endpoint(
-        &self,
-        operation: &'static str,
-        method: Method,
-        kind: &EndpointKind,
-        name: &ArmName,
-        body: &impl Serialize,
-    ) -> Result<Endpoint, AzureError> {
-        let at = self.at(&[kind.as_str(), name.as_str()]);
-        self.write(operation, Subject::Endpoint, method, at, body, "an endpoint").await
-    }
-
-    async fn write<T: DeserializeOwned>(
-        &self,
-        operation: &'static str,
-        subject: Subject,
-        method: Method,
-        at: String,
-        body: &impl Serialize,
-        expected: &'static str,
-    ) -> Result<T, AzureError> {
-        let request = Request::new(operation, subject, method, at)
+        let path = self.at(&[kind.as_str(), name.as_str()]);
+        let request = Request::new(OPERATION, Subject::Endpoint, Method::PATCH, path)
             .repeat(Repeat::IfNotServed)
             .yes(&[200, 201])
-            .json(body)?;
-        self.door.send(request).await?.json(expected)
+            .json(&Changed { properties: change })?;
+        self.door.send(request).await?.json("an endpoint")
     }
 
     fn at(&self, below: &[&str]) -> String {

@@ -3,13 +3,36 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use berth_azure::{AzureError, Conflicting, IfMatch, Missing, Query, SharedKey, hub};
-use serde_json::json;
+use berth_azure::{AzureError, Conflicting, IfMatch, Missing, Query, Relay, SharedKey, hub};
+use http::header::{CONTENT_TYPE, IF_MATCH};
+use http::{HeaderMap, HeaderValue, Method};
+use http_body_util::BodyExt as _;
+use serde_json::{Value, json};
 
 use super::{
     Actors, Count, HUB_DEVICE, MANY, Outcome, Presence, device, done, etag, fails, is_stale, that, walk,
 };
+
+/// Sends a request for which the client has no method. A `PUT` is unconditional.
+async fn send_json(hub: &hub::Service, method: Method, path: &[&str], body: Value) -> Result<Value, String> {
+    let mut headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
+    if method == Method::PUT {
+        headers.insert(IF_MATCH, HeaderValue::from_static("*"));
+    }
+    let query = format!("api-version={}", hub::API_VERSION);
+    let call = Relay::new("scenario request", method, path, Some(&query), headers, body.to_string().into());
+    let bytes = match hub.relay(&call, Duration::from_secs(60)).await {
+        Ok(response) => response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes(),
+        Err(failure) => match failure.answer {
+            // A bulk operation returns its result with status 400 if an item failed.
+            Some(response) if response.status() == 400 => response.into_body(),
+            _ => return Err(failure.error.to_string()),
+        },
+    };
+    serde_json::from_slice(&bytes).map_err(|error| error.to_string())
+}
 
 pub async fn hub_keeps_identities(actors: &Actors) -> Outcome {
     let (hub, id) = (&actors.hub_a, device(HUB_DEVICE));
@@ -55,15 +78,14 @@ pub async fn hub_keeps_identities(actors: &Actors) -> Outcome {
 
 pub async fn hub_changes_identities_in_bulk_and_lists_them(actors: &Actors) -> Outcome {
     let hub = &actors.hub_a;
-    let item = |at: usize, mode| hub::BulkDevice::new(device(&format!("scn-bulk-{at}")), mode);
-    let mut create: Vec<_> = (0..MANY).map(|at| item(at, hub::BulkDeviceMode::Create)).collect();
-    let result = done("bulk create", hub.bulk(&create).await)?;
-    that(result.is_successful && result.errors.is_empty(), "no failure", &result)?;
-    create.truncate(1);
-    create.push(item(MANY, hub::BulkDeviceMode::Create));
-    let result = done("bulk create with a clash", hub.bulk(&create).await)?;
-    that(!result.is_successful && result.errors.len() == 1, "one failure among two", &result)?;
-    that(result.errors[0].device_id == Some(device("scn-bulk-0")), "the one that exists to fail", &result)?;
+    let item = |index: usize, mode: &str| json!({"id": format!("scn-bulk-{index}"), "importMode": mode});
+    let bulk = |items: Value| send_json(hub, Method::POST, &["devices"], items);
+    let failures = |result: &Value| result["errors"].as_array().map_or(0, Vec::len);
+    let result = bulk((0..MANY).map(|index| item(index, "create")).collect()).await?;
+    that(result["isSuccessful"] == true && failures(&result) == 0, "no failure", &result)?;
+    let result = bulk(json!([item(0, "create"), item(MANY, "create")])).await?;
+    that(result["isSuccessful"] == false && failures(&result) == 1, "one failure among two", &result)?;
+    that(result["errors"][0]["deviceId"] == "scn-bulk-0", "the existing device to fail", &result)?;
     actors.controls.settle(hub.host()).await?;
     let pages = walk(hub.twins(Query::new("SELECT * FROM devices").page_items(10))).await?;
     that(
@@ -83,9 +105,8 @@ pub async fn hub_changes_identities_in_bulk_and_lists_them(actors: &Actors) -> O
     let sum = statistics.enabled_device_count + statistics.disabled_device_count;
     that(statistics.total_device_count == sum, "figures that add up", &statistics)?;
     done("service statistics", hub.service_statistics().await)?;
-    let delete: Vec<_> = (0..=MANY).map(|at| item(at, hub::BulkDeviceMode::Delete)).collect();
-    let result = done("bulk delete", hub.bulk(&delete).await)?;
-    that(result.is_successful, "no failure", &result)
+    let result = bulk((0..=MANY).map(|index| item(index, "delete")).collect()).await?;
+    that(result["isSuccessful"] == true, "no failure", &result)
 }
 
 pub async fn hub_keeps_twins(actors: &Actors) -> Outcome {
@@ -105,9 +126,9 @@ pub async fn hub_keeps_twins(actors: &Actors) -> Outcome {
     that(twin.tags == Some(json!({"stamp": "a"})), "null to remove a tag", &twin.tags)?;
     let desired = twin.properties.and_then(|properties| properties.desired).unwrap_or_default();
     that(desired["interval"] == 0.1 && desired["deep"] == json!({"b": 2}), "merged properties", &desired)?;
-    let change = hub::TwinChange { tags: Some(json!({"new": true})), desired: Some(json!({})) };
-    let twin = done("replace the twin", hub.replace_twin(&id, &change, &IfMatch::Any).await)?;
-    that(twin.tags == Some(json!({"new": true})), "nothing but the new tags", &twin.tags)?;
+    let replacement = json!({"tags": {"new": true}, "properties": {"desired": {}}});
+    let twin = send_json(hub, Method::PUT, &["twins", HUB_DEVICE], replacement).await?;
+    that(twin["deviceId"] == HUB_DEVICE && twin["tags"] == json!({"new": true}), "only the new tags", &twin)?;
     fails("the twin of nobody", hub.twin(&device("scn-none")).await, |error| {
         error.is_missing(Missing::Device)
     })

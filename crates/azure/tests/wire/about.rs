@@ -123,7 +123,6 @@ async fn an_identity_or_a_twin_of_another_is_nonsense_and_case_tells_them_apart(
         twin("Dev-1"),
         of_module,
         twin("dev-2"),
-        twin("dev-2"),
     ]);
     hub.identity(&id).await.unwrap();
     refused(hub.identity(&id).await, "dev-2", "dev-1");
@@ -134,7 +133,6 @@ async fn an_identity_or_a_twin_of_another_is_nonsense_and_case_tells_them_apart(
     refused(hub.twin(&id).await, "dev-1/edge", "dev-1");
     let change = hub::TwinChange { tags: Some(value!({ "a": 1 })), desired: None };
     refused(hub.patch_twin(&id, &change, &IfMatch::Any).await, "dev-2", "dev-1");
-    refused(hub.replace_twin(&id, &change, &IfMatch::Any).await, "dev-2", "dev-1");
 }
 
 /// A service that puts what it was shown in the place of an ID is not repeated.

@@ -90,14 +90,10 @@ fn hubs_and_profiles_come_back_whole() {
     let (twin, written, original) = there_and_back::<hub::Twin>(body!("hub/twin.json"));
     assert_eq!(written, without(original, &["modelId"]));
     assert_eq!(twin.properties.unwrap().reported.unwrap()["battery"], 0.3);
-    equal::<Vec<hub::BulkDevice>>(body!("hub/bulk_request.json"));
-    let (failed, ..) = there_and_back::<hub::BulkDeviceResult>(body!("hub/bulk_reply_failed.json"));
-    assert_eq!(failed.errors[0].error_code, Some("DeviceAlreadyExists".into()));
     equal::<hub::MethodAnswer>(body!("hub/method_reply.json"));
     equal::<hub::DeviceStatistics>(body!("hub/statistics_devices.json"));
     equal::<hub::ServiceStatistics>(body!("hub/statistics_service.json"));
     equal::<traffic_manager::Endpoint>(body!("arm/endpoint.json"));
-    equal::<traffic_manager::Endpoint>(body!("arm/endpoint_put_request.json"));
     equal::<traffic_manager::Profile>(body!("arm/profile.json"));
 }
 
@@ -125,17 +121,15 @@ fn read_all(bytes: &[u8]) {
     let _ = serde_json::from_slice::<dps::BulkResult>(bytes);
     let _ = serde_json::from_slice::<hub::Identity>(bytes);
     let _ = serde_json::from_slice::<hub::Twin>(bytes);
-    let _ = serde_json::from_slice::<hub::BulkDeviceResult>(bytes);
     let _ = serde_json::from_slice::<hub::MethodAnswer>(bytes);
     let _ = serde_json::from_slice::<traffic_manager::Profile>(bytes);
 }
 
-const SAMPLES: [&str; 6] = [
+const SAMPLES: [&str; 5] = [
     body!("dps/enrollment_get.json"),
     body!("device/assigned.json"),
     body!("hub/identity.json"),
     body!("hub/twin.json"),
-    body!("hub/bulk_reply_failed.json"),
     body!("arm/profile.json"),
 ];
 

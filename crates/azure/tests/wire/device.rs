@@ -77,7 +77,6 @@ async fn that_it_failed_or_is_disabled_is_an_answer() {
         json(200, body!("device/failed.json")),
         json(200, body!("device/disabled.json")),
         json(202, body!("device/assigning.json")),
-        json(202, body!("device/assigning.json")),
     ]);
     let device = device(&stage);
     let failed = device.register(None).await.unwrap();
@@ -86,8 +85,7 @@ async fn that_it_failed_or_is_disabled_is_an_answer() {
     assert_eq!(device.register(None).await.unwrap().status, dps::RegistrationStatus::Disabled);
     let begun = device.begin(None).await.unwrap();
     assert_eq!(begun.status, dps::RegistrationStatus::Assigning);
-    let polled = device.poll(&begun.operation_id.unwrap()).await.unwrap();
-    assert_eq!(polled.operation_id, Some(OperationId::new(OPERATION).unwrap()));
+    assert_eq!(begun.operation_id, Some(OperationId::new(OPERATION).unwrap()));
 }
 
 #[tokio::test]

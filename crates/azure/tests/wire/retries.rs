@@ -275,14 +275,8 @@ async fn a_change_without_an_etag_is_not_repeated_where_it_may_have_been_served(
     let enrollments = [new_enrollment()];
     let mut guarded = new_enrollment();
     guarded.etag = Some(Etag::new("ImEi").unwrap());
-    let item = |mode: hub::BulkDeviceMode| hub::BulkDevice {
-        etag: Some(Etag::new("ImEi").unwrap()),
-        twin_etag: Some(Etag::new("ImEi").unwrap()),
-        ..hub::BulkDevice::new(DeviceId::new(mode.as_str()).unwrap(), mode)
-    };
-    use hub::BulkDeviceMode as Mode;
     for first in [unavailable(), Act::Close] {
-        stage.server.play(vec![first.clone(); 10]);
+        stage.server.play(vec![first.clone(); 8]);
         dps.put_enrollment(&new_enrollment(), &IfMatch::Any).await.unwrap_err();
         dps.delete_registration(&id(), &IfMatch::Any).await.unwrap_err();
         dps.bulk_enrollments(&dps::BulkMode::Delete, &enrollments).await.unwrap_err();
@@ -290,20 +284,16 @@ async fn a_change_without_an_etag_is_not_repeated_where_it_may_have_been_served(
         hub.put_identity(&hub::Identity::new(device.clone()), &IfMatch::Any).await.unwrap_err();
         hub.delete_identity(&device, &IfMatch::Any).await.unwrap_err();
         hub.patch_twin(&device, &change, &IfMatch::Any).await.unwrap_err();
-        hub.replace_twin(&device, &change, &IfMatch::Absent).await.unwrap_err();
-        hub.bulk(&[item(Mode::UpdateIfMatchEtag), item(Mode::Delete)]).await.unwrap_err();
-        let error = hub.bulk(&[item(Mode::UpdateTwin)]).await.unwrap_err();
+        let error = hub.patch_twin(&device, &change, &IfMatch::Absent).await.unwrap_err();
         assert!(error.outcome_unknown(), "{error:?}");
-        assert_eq!(stage.server.take_seen().len(), 10, "one request each");
+        assert_eq!(stage.server.take_seen().len(), 8, "one request each");
 
-        let all = [Mode::UpdateIfMatchEtag, Mode::DeleteIfMatchEtag, Mode::UpdateTwinIfMatchEtag].map(item);
         let good = json(200, body!("dps/bulk_reply.json"));
-        stage.server.play([first.clone(), good.clone(), first, good]);
-        hub.bulk(&all).await.unwrap();
+        stage.server.play([first, good]);
         dps.bulk_enrollments(&dps::BulkMode::UpdateIfMatchEtag, std::slice::from_ref(&guarded))
             .await
             .unwrap();
-        assert_eq!(stage.server.take_seen().len(), 4, "what goes by etags is repeated");
+        assert_eq!(stage.server.take_seen().len(), 2, "a write with etags is retried");
     }
 }
 
@@ -321,9 +311,7 @@ async fn a_write_to_traffic_manager_is_not_repeated_where_it_may_have_been_serve
     let change = EndpointChange { weight: Some(7), ..EndpointChange::default() };
     let error = service.patch_endpoint(&EndpointKind::External, &name("stamp-a"), &change).await.unwrap_err();
     assert!(error.outcome_unknown(), "{error:?}");
-    service.put_profile(&Default::default()).await.unwrap_err();
-    service.patch_profile(&Default::default()).await.unwrap_err();
-    assert_eq!(stage.server.take_seen().len(), 3);
+    assert_eq!(stage.server.take_seen().len(), 1);
 }
 
 /// Allows everything, but only when the call's time is up.
