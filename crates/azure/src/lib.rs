@@ -42,7 +42,7 @@ pub mod id;
 mod json;
 mod secret;
 mod surroundings;
-mod time;
+mod timestamp;
 pub mod traffic_manager;
 mod transport;
 
@@ -66,7 +66,7 @@ pub use secret::{
     CredentialError, KEY_BYTES_MAX, KEY_BYTES_MIN, KeyError, KeySource, SECRET_BYTES_MAX, Secret, SharedKey,
 };
 pub use surroundings::{Surroundings, System};
-pub use time::{Timestamp, TimestampError};
+pub use timestamp::{Timestamp, TimestampError};
 pub use transport::{
     BODY_BYTES_MAX, CONNECTIONS_PER_HOST, ERROR_BYTES_MAX, EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints,
     HOSTS_MAX, OBJECT_BYTES_MAX, OVERRIDES_MAX, PEM_BYTES_MAX, Transport,

@@ -9,7 +9,7 @@ use crate::client::same;
 use crate::id::{DeviceId, EnrollmentGroupId, Etag, HostName, RegistrationId};
 use crate::json::{Unknown, none_if_empty, words};
 use crate::secret::Secret;
-use crate::time::Timestamp;
+use crate::timestamp::Timestamp;
 
 words! {
     /// How DPS chooses a hub (DPS, "How to use allocation policies").

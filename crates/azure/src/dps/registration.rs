@@ -7,7 +7,7 @@ use crate::client::same;
 use crate::id::{DeviceId, EnrollmentGroupId, Etag, HostName, OperationId, RegistrationId};
 use crate::json::{Unknown, none_if_empty, words};
 use crate::secret::Secret;
-use crate::time::Timestamp;
+use crate::timestamp::Timestamp;
 
 words! {
     /// How a registration stands (DPS REST API, DeviceRegistrationState).

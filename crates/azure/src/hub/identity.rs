@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::id::{DeviceId, Etag};
 use crate::json::{Unknown, none_if_empty, words};
 use crate::secret::Secret;
-use crate::time::Timestamp;
+use crate::timestamp::Timestamp;
 
 words! {
     /// Whether a device may connect.

@@ -7,7 +7,7 @@ use super::identity::{AuthenticationKind, ConnectionState, DeviceCapabilities, D
 use crate::client::{other, same};
 use crate::id::{DeviceId, Etag, ModuleId};
 use crate::json::{Unknown, none_if_empty};
-use crate::time::Timestamp;
+use crate::timestamp::Timestamp;
 
 /// Properties of a twin, with `$metadata` and `$version` among them, as the hub writes them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
