@@ -26,11 +26,11 @@ pub use retry::{ATTEMPTS, ATTEMPTS_MAX, RETRY_AFTER_MAX, WAIT_FIRST, WAIT_MAX};
 
 pub(crate) use about::{other, same};
 pub(crate) use pages::pages;
-pub(crate) use request::{Quoting, Reply, Request, Subject, path};
+pub(crate) use request::{Quoting, Reply, Request, path};
 pub(crate) use retry::Repeat;
 
 use crate::credential::{Authorization, Credential};
-use crate::error::{AzureError, Place, Refusal};
+use crate::error::{AzureError, Place, Refusal, Subject};
 use crate::id::HostName;
 use crate::secret::CredentialError;
 use crate::surroundings::Surroundings;

@@ -12,8 +12,7 @@ use http::{HeaderMap, HeaderValue, Method, Response};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use super::{Door, Due, no_answer};
-use crate::client::Subject;
-use crate::error::{AzureError, Place};
+use crate::error::{AzureError, Place, Subject};
 use crate::id::encoded;
 use crate::transport::{Answer, BODY_BYTES_MAX, Bound, ERROR_BYTES_MAX, Failure, Room, read};
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::retry::Repeat;
 use super::{ATTEMPT_MAX, Door};
-use crate::error::{AzureError, Place, first_bytes};
+use crate::error::{AzureError, Place, Subject, first_bytes};
 use crate::id::{Etag, encoded};
 use crate::secret::Collected;
 use crate::transport::{Answer, OBJECT_BYTES_MAX};
@@ -22,19 +22,6 @@ pub const CONTINUATION_BYTES_MAX: usize = 32 * 1_024;
 pub(crate) const CONTINUATION: HeaderName = HeaderName::from_static("x-ms-continuation");
 pub(crate) const ITEM_COUNT: HeaderName = HeaderName::from_static("x-ms-max-item-count");
 pub(crate) const ITEM_TYPE: HeaderName = HeaderName::from_static("x-ms-item-type");
-
-/// What an operation is about: where a service gives a name but no number, its 404 means that this is missing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Subject {
-    Device,
-    Enrollment,
-    EnrollmentGroup,
-    Registration,
-    Operation,
-    Profile,
-    Endpoint,
-    Other,
-}
 
 /// Which version of a thing a change is meant for.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,9 +9,9 @@ use serde_json::Value;
 
 use super::DEVICE_API_VERSION;
 use super::registration::{RegistrationOperation, RegistrationResult, RegistrationStatus};
-use crate::client::{Client, Door, Due, RETRY_AFTER_MAX, Reply, Request, Subject, knobs, path};
+use crate::client::{Client, Door, Due, RETRY_AFTER_MAX, Reply, Request, knobs, path};
 use crate::credential::{Credential, DeviceKey};
-use crate::error::{AzureError, retry_after};
+use crate::error::{AzureError, Subject, retry_after};
 use crate::id::{HostName, IdScope, OperationId, RegistrationId};
 use crate::secret::CredentialError;
 

@@ -12,11 +12,9 @@ use super::bulk::{self, BulkMode, BulkResult};
 use super::enrollment::{EnrollmentGroup, IndividualEnrollment};
 use super::registration::RegistrationState;
 use super::{FALLBACK_API_VERSION, SERVICE_API_VERSION};
-use crate::client::{
-    Client, Door, IfMatch, Page, Query, Quoting, Repeat, Request, Subject, knobs, pages, path, same,
-};
+use crate::client::{Client, Door, IfMatch, Page, Query, Quoting, Repeat, Request, knobs, pages, path, same};
 use crate::credential::Credential;
-use crate::error::AzureError;
+use crate::error::{AzureError, Subject};
 use crate::id::{EnrollmentGroupId, HostName, RegistrationId};
 
 const ENROLLMENTS: &str = "enrollments";

@@ -3,7 +3,19 @@
 use std::fmt;
 
 use super::{AzureError, Told};
-use crate::client::Subject;
+
+/// The kind of resource that a request addresses. It classifies a 404 or 409 that has no numeric code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Subject {
+    Device,
+    Enrollment,
+    EnrollmentGroup,
+    Registration,
+    Operation,
+    Profile,
+    Endpoint,
+    Other,
+}
 
 /// What does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use http::{HeaderMap, StatusCode};
 
+pub(crate) use code::Subject;
 pub use code::{Conflicting, Missing};
 pub(crate) use redact::{first_bytes, masked};
 
-use crate::client::Subject;
 use crate::id::HostName;
 use crate::secret::CredentialError;
 

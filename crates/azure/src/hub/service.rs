@@ -14,11 +14,11 @@ use super::identity::Identity;
 use super::method::{MethodAnswer, MethodCall};
 use super::twin::{Twin, TwinChange};
 use crate::client::{
-    Client, Door, IfMatch, NotRelayed, Page, Query, Quoting, Relay, RelayedBody, Repeat, Request, Subject,
-    knobs, pages, path, same,
+    Client, Door, IfMatch, NotRelayed, Page, Query, Quoting, Relay, RelayedBody, Repeat, Request, knobs,
+    pages, path, same,
 };
 use crate::credential::Credential;
-use crate::error::AzureError;
+use crate::error::{AzureError, Subject};
 use crate::id::{DeviceId, HostName};
 use crate::json::Unknown;
 

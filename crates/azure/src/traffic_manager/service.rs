@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use super::API_VERSION;
 use super::model::{Endpoint, EndpointChange, EndpointKind, Profile};
-use crate::client::{Client, Door, Repeat, Request, Subject, knobs, path};
+use crate::client::{Client, Door, Repeat, Request, knobs, path};
 use crate::credential::Credential;
-use crate::error::AzureError;
+use crate::error::{AzureError, Subject};
 use crate::id::{ArmName, HostName};
 
 /// Where a profile is in Azure.
