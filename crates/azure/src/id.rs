@@ -1,7 +1,7 @@
-//! Names of things at Azure. A value of one of these types is legal by construction.
+//! Validated Azure identifiers.
 //!
-//! A registration ID and a device ID are different types: the one is DPS's key, without case, the other the hub's, with
-//! case, and their alphabets differ (DPS concepts, "Registration ID"; IoT Hub developer guide, "Identity registry").
+//! Registration IDs and device IDs are separate types. DPS ignores case, IoT Hub does not, and they allow
+//! different characters (DPS concepts, "Registration ID"; IoT Hub developer guide, "Identity registry").
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -11,53 +11,49 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Longest registration ID, enrollment group ID, device ID and module ID, in characters.
+/// Maximum length of a registration, enrollment group, device or module ID.
 pub const ID_CHARS_MAX: usize = 128;
-/// Longest host name, in characters (DNS), without a port.
+/// The DNS limit, excluding the port.
 pub const HOST_CHARS_MAX: usize = 253;
-/// Longest etag that is sent back, in bytes: Azure's are shorter than 100.
+/// Azure's etags are shorter than 100 bytes.
 pub const ETAG_BYTES_MAX: usize = 1_024;
-/// Longest ID scope, in characters: Azure's are `0ne` and eight hexadecimal digits.
 pub const ID_SCOPE_CHARS_MAX: usize = 32;
-/// Longest operation ID, in characters: DPS's are some 60.
+/// DPS's operation IDs have about 60 characters.
 pub const OPERATION_ID_CHARS_MAX: usize = 256;
-/// Longest name in an ARM path, in characters (ARM, naming rules).
 pub const ARM_NAME_CHARS_MAX: usize = 260;
-/// Longest piece of a refused value that an error repeats, in characters.
-const SHOWN_CHARS_MAX: usize = 64;
+/// Maximum length of the input that an error quotes.
+const QUOTED_CHARS_MAX: usize = 64;
 
-/// What stays as it is in a path: RFC 3986's unreserved characters. IDs may hold `#`, `?` and `%`.
-const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// Encodes all but RFC 3986's unreserved characters. IDs can contain `#`, `?` and `%`.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Why a text is not a legal name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} `{value}` {problem}")]
 pub struct IdError {
-    /// What it was meant to be, in words: `device ID`.
+    /// The type of identifier, such as `device ID`.
     pub kind: &'static str,
-    /// The refused text, shortened to 64 characters.
+    /// The input, truncated to 64 characters.
     pub value: String,
-    /// What is wrong, and what is allowed.
     pub problem: String,
 }
 
 impl IdError {
     fn new(kind: &'static str, value: &str, problem: impl Into<String>) -> Self {
-        let mut shown: String = value.chars().take(SHOWN_CHARS_MAX).collect();
-        if shown.len() < value.len() {
-            shown.push('…');
+        let mut quoted: String = value.chars().take(QUOTED_CHARS_MAX).collect();
+        if quoted.len() < value.len() {
+            quoted.push('…');
         }
-        Self { kind, value: shown, problem: problem.into() }
+        Self { kind, value: quoted, problem: problem.into() }
     }
 }
 
 /// Percent-encodes one segment of a path, or one value of a query.
 pub(crate) fn encoded(text: &str) -> String {
-    utf8_percent_encode(text, PATH).to_string()
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-/// True for a segment that URL parsers take out of a path, so that it could name another thing.
-fn is_dots(text: &str) -> bool {
+/// URL parsers resolve these segments, so the path would address a different resource.
+fn is_dot_segment(text: &str) -> bool {
     text == "." || text == ".."
 }
 
@@ -66,13 +62,15 @@ fn check(
     text: &str,
     chars_max: usize,
     allowed: impl Fn(u8) -> bool,
-    words: &str,
+    alphabet: &str,
 ) -> Result<(), IdError> {
     if text.is_empty() {
         return Err(IdError::new(kind, text, format!("is empty; it needs 1 to {chars_max} characters")));
     }
-    if let Some(found) = text.chars().find(|found| u8::try_from(*found).map_or(true, |byte| !allowed(byte))) {
-        return Err(IdError::new(kind, text, format!("contains {found:?}; allowed are {words}")));
+    if let Some(character) =
+        text.chars().find(|character| u8::try_from(*character).map_or(true, |byte| !allowed(byte)))
+    {
+        return Err(IdError::new(kind, text, format!("contains {character:?}; allowed are {alphabet}")));
     }
     if text.len() > chars_max {
         return Err(IdError::new(
@@ -81,17 +79,16 @@ fn check(
             format!("is {} characters long; at most {chars_max} are allowed", text.len()),
         ));
     }
-    if is_dots(text) {
-        return Err(IdError::new(kind, text, "means a folder in a path; it needs another character"));
+    if is_dot_segment(text) {
+        return Err(IdError::new(kind, text, "means a folder in a URL path; choose another name"));
     }
     Ok(())
 }
 
-/// What all names have in common: made from text by `new`, shown as text, text in JSON.
-macro_rules! texts {
+/// Implements the string conversions and serde traits of an identifier.
+macro_rules! impl_string_id {
     ($($name:ident),*) => {$(
         impl $name {
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -125,7 +122,17 @@ macro_rules! texts {
     )*};
 }
 
-texts!(RegistrationId, EnrollmentGroupId, DeviceId, ModuleId, HostName, IdScope, Etag, OperationId, ArmName);
+impl_string_id!(
+    RegistrationId,
+    EnrollmentGroupId,
+    DeviceId,
+    ModuleId,
+    HostName,
+    IdScope,
+    Etag,
+    OperationId,
+    ArmName
+);
 
 fn check_dps(kind: &'static str, text: &str) -> Result<(), IdError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte);
@@ -136,17 +143,17 @@ fn check_dps(kind: &'static str, text: &str) -> Result<(), IdError> {
     Ok(())
 }
 
-/// Names whose case is kept and shown, but does not count.
-macro_rules! without_case {
+/// Implements a DPS identifier, which preserves case but ignores it in comparisons.
+macro_rules! impl_case_insensitive_id {
     ($($name:ident, $kind:literal);*) => {$(
         impl $name {
-            /// Checks a text: 1 to 128 of ASCII letters, digits and `-._:`, the last a letter, a digit or `-`.
+            /// Accepts 1 to 128 ASCII letters, digits and `-._:`. The last must be a letter, a digit or `-`.
             pub fn new(text: &str) -> Result<Self, IdError> {
                 check_dps($kind, text)?;
                 Ok(Self(text.into()))
             }
 
-            /// The form that equal names share: what to index by.
+            /// Returns the canonical form, for use as a key.
             pub fn to_lower(&self) -> String {
                 self.0.to_ascii_lowercase()
             }
@@ -180,27 +187,27 @@ macro_rules! without_case {
     )*};
 }
 
-/// Names a device to DPS. Case does not count: `Pump-1` equals `pump-1`.
+/// A device's ID in DPS. Case-insensitive.
 #[derive(Debug, Clone)]
 pub struct RegistrationId(Box<str>);
 
-/// Names an enrollment group of DPS. Case does not count.
+/// Case-insensitive.
 #[derive(Debug, Clone)]
 pub struct EnrollmentGroupId(Box<str>);
 
-without_case!(RegistrationId, "registration ID"; EnrollmentGroupId, "enrollment group ID");
+impl_case_insensitive_id!(RegistrationId, "registration ID"; EnrollmentGroupId, "enrollment group ID");
 
 fn check_hub(kind: &'static str, text: &str) -> Result<(), IdError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-.+%_#*?!(),=@$':;".contains(&byte);
     check(kind, text, ID_CHARS_MAX, allowed, "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' : ;")
 }
 
-/// Names an identity in an IoT hub. Case counts.
+/// A device's ID in an IoT hub. Case-sensitive.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceId(Box<str>);
 
 impl DeviceId {
-    /// Checks a text: 1 to 128 of ASCII letters, digits and ``-.+%_#*?!(),=@$':;``.
+    /// Accepts 1 to 128 ASCII letters, digits and ``-.+%_#*?!(),=@$':;``.
     pub fn new(text: &str) -> Result<Self, IdError> {
         check_hub("device ID", text)?;
         Ok(Self(text.into()))
@@ -208,30 +215,29 @@ impl DeviceId {
 }
 
 impl From<&RegistrationId> for DeviceId {
-    /// The device ID that DPS gives where the enrollment names none. Every registration ID is a legal one.
+    /// Returns DPS's default device ID. Every registration ID is a valid device ID.
     fn from(id: &RegistrationId) -> Self {
         Self(id.0.clone())
     }
 }
 
-/// Names a module of a device. Case counts.
+/// Follows the same rules as [`DeviceId`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ModuleId(Box<str>);
 
 impl ModuleId {
-    /// Checks a text, by the rules of a device ID.
     pub fn new(text: &str) -> Result<Self, IdError> {
         check_hub("module ID", text)?;
         Ok(Self(text.into()))
     }
 }
 
-/// A host of Azure, in lower case, with a port where one was given.
+/// A lowercase host name with an optional port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostName(Box<str>);
 
 impl HostName {
-    /// Checks a text: a DNS name or an IPv4 address, with `:port` if need be; no scheme, no path.
+    /// Accepts a DNS name or IPv4 address with an optional `:port`, but no scheme or path.
     pub fn new(text: &str) -> Result<Self, IdError> {
         const KIND: &str = "host name";
         let (name, port) = match text.split_once(':') {
@@ -241,20 +247,20 @@ impl HostName {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
         check(KIND, name, HOST_CHARS_MAX, allowed, "letters, digits, - and .")
             .map_err(|error| IdError::new(KIND, text, error.problem))?;
-        let whole = name
+        let has_valid_labels = name
             .split('.')
             .all(|label| (1..=63).contains(&label.len()) && !label.starts_with('-') && !label.ends_with('-'));
-        if !whole {
+        if !has_valid_labels {
             return Err(IdError::new(
                 KIND,
                 text,
-                "has an empty, too long or dashed-off part between its dots",
+                "has a label that is empty, is too long, or starts or ends with a dash",
             ));
         }
         if port.is_some_and(|port| {
             !port.bytes().all(|byte| byte.is_ascii_digit()) || port.parse::<u16>().is_err()
         }) {
-            return Err(IdError::new(KIND, text, "has a port that is no number up to 65535"));
+            return Err(IdError::new(KIND, text, "has an invalid port; expected a number up to 65535"));
         }
         Ok(Self(text.to_ascii_lowercase().into()))
     }
@@ -287,23 +293,22 @@ impl HostName {
         Some((hub, domain.strip_prefix("azure-devices.")?))
     }
 
-    /// The name without its port.
+    /// Returns the name without the port.
     pub fn name(&self) -> &str {
         self.0.split(':').next().unwrap_or_default()
     }
 
-    /// The port, where one was given.
     pub fn port(&self) -> Option<u16> {
         self.0.split_once(':').and_then(|(_, port)| port.parse().ok())
     }
 }
 
-/// Names one DPS instance to devices: `0ne` and eight hexadecimal digits. Case is kept.
+/// Identifies a DPS instance to devices. Azure uses `0ne` and eight hexadecimal digits. Case is preserved.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IdScope(Box<str>);
 
 impl IdScope {
-    /// Checks a text: 1 to 32 ASCII letters and digits.
+    /// Accepts 1 to 32 ASCII letters and digits.
     pub fn new(text: &str) -> Result<Self, IdError> {
         check(
             "ID scope",
@@ -316,27 +321,27 @@ impl IdScope {
     }
 }
 
-/// A version of an object at Azure. Opaque: it is only ever sent back.
+/// An opaque resource version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Etag(Box<str>);
 
 impl Etag {
-    /// Checks a text: 1 to 1,024 visible ASCII characters, as it must fit a header; not `*`, which means any version.
+    /// Accepts 1 to 1,024 visible ASCII characters, except the wildcard `*`.
     pub fn new(text: &str) -> Result<Self, IdError> {
         check("etag", text, ETAG_BYTES_MAX, |byte| byte.is_ascii_graphic(), "visible ASCII characters")?;
         if text.trim_matches('"') == "*" {
-            return Err(IdError::new("etag", text, "stands for any version; say so with IfMatch::Any"));
+            return Err(IdError::new("etag", text, "is a wildcard; use IfMatch::Any"));
         }
         Ok(Self(text.into()))
     }
 }
 
-/// Names a registration under way at DPS. Opaque.
+/// The opaque ID of a pending DPS registration.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperationId(Box<str>);
 
 impl OperationId {
-    /// Checks a text: 1 to 256 visible ASCII characters.
+    /// Accepts 1 to 256 visible ASCII characters.
     pub fn new(text: &str) -> Result<Self, IdError> {
         check(
             "operation ID",
@@ -349,12 +354,12 @@ impl OperationId {
     }
 }
 
-/// A name in a path of Azure Resource Manager: a subscription, a resource group, a profile, an endpoint.
+/// The name of a subscription, resource group, profile or endpoint in Azure Resource Manager.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ArmName(Box<str>);
 
 impl ArmName {
-    /// Checks a text: 1 to 260 ASCII letters, digits and `-_.()`, not ending in a dot.
+    /// Accepts 1 to 260 ASCII letters, digits and `-_.()`, without a trailing dot.
     pub fn new(text: &str) -> Result<Self, IdError> {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.()".contains(&byte);
         check("ARM name", text, ARM_NAME_CHARS_MAX, allowed, "ASCII letters, digits and - _ . ( )")?;
@@ -372,25 +377,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registration_ids_do_not_count_case_and_device_ids_do() {
+    fn registration_ids_ignore_case_but_device_ids_do_not() {
         assert_eq!(RegistrationId::new("Pump-1").unwrap(), RegistrationId::new("pump-1").unwrap());
         assert_ne!(DeviceId::new("Pump-1").unwrap(), DeviceId::new("pump-1").unwrap());
         assert_eq!(RegistrationId::new("Pump-1").unwrap().as_str(), "Pump-1");
     }
 
     #[test]
-    fn each_alphabet_is_its_own() {
-        for legal in ["a", "dev:1", "a-", "A.b_c"] {
-            RegistrationId::new(legal).unwrap();
+    fn each_id_type_enforces_its_alphabet() {
+        for valid in ["a", "dev:1", "a-", "A.b_c"] {
+            RegistrationId::new(valid).unwrap();
         }
-        for illegal in ["", "a.", "a_", "a:", "a b", "dev#1", "dév", "."] {
-            assert!(RegistrationId::new(illegal).is_err(), "{illegal}");
+        for invalid in ["", "a.", "a_", "a:", "a b", "dev#1", "dév", "."] {
+            assert!(RegistrationId::new(invalid).is_err(), "{invalid}");
         }
-        for legal in ["dev#1?x%y", "a.", "it's(1),=@$!*+"] {
-            DeviceId::new(legal).unwrap();
+        for valid in ["dev#1?x%y", "a.", "it's(1),=@$!*+"] {
+            DeviceId::new(valid).unwrap();
         }
-        for illegal in ["", "a b", "a/b", "..", ".", "a\"b"] {
-            assert!(DeviceId::new(illegal).is_err(), "{illegal}");
+        for invalid in ["", "a b", "a/b", "..", ".", "a\"b"] {
+            assert!(DeviceId::new(invalid).is_err(), "{invalid}");
         }
         assert!(DeviceId::new(&"x".repeat(129)).unwrap_err().to_string().contains("at most 128"));
         assert_eq!(encoded("dev#1?x%y"), "dev%231%3Fx%25y");
@@ -398,40 +403,40 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_lower_case_and_hold_no_more_than_a_name_and_a_port() {
+    fn host_is_lowercase_name_with_optional_port() {
         let host = HostName::new("Hub-A.Azure-Devices.NET").unwrap();
         assert_eq!(host.as_str(), "hub-a.azure-devices.net");
         let local = HostName::new("localhost:8443").unwrap();
         assert_eq!((local.name(), local.port()), ("localhost", Some(8443)));
-        for illegal in
+        for invalid in
             ["", "https://x", "a/b", "a..b", "-a", "a:b", "a:99999", "a@b", "a:1:2", "a:+1", ".", "a:"]
         {
-            assert!(HostName::new(illegal).is_err(), "{illegal}");
+            assert!(HostName::new(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn an_etag_fits_a_header_and_is_never_a_star() {
+    fn etag_rejects_wildcard_and_invalid_characters() {
         assert!(Etag::new("IjBhMDBiNzQyLTAwMDAtMDgwMC0wMDAwLTY0NjgwMWY1MDAwMCI=").is_ok());
         assert!(Etag::new("AAAAAAAAAAE=").is_ok());
-        for illegal in ["", "*", "\"*\"", "a\r\nb", "a b", "é"] {
-            assert!(Etag::new(illegal).is_err(), "{illegal:?}");
+        for invalid in ["", "*", "\"*\"", "a\r\nb", "a b", "é"] {
+            assert!(Etag::new(invalid).is_err(), "{invalid:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn an_encoded_id_is_one_segment_and_decodes_to_itself(text in "[!-~]{1,128}") {
+        fn encoded_id_is_one_segment_and_round_trips(text in "[!-~]{1,128}") {
             if let Ok(id) = DeviceId::new(&text) {
                 let path = encoded(id.as_str());
                 prop_assert!(!path.contains(['/', '?', '#', '&', '=', ' ']));
-                let back = percent_encoding::percent_decode_str(&path).decode_utf8().unwrap().into_owned();
-                prop_assert_eq!(back, text);
+                let decoded = percent_encoding::percent_decode_str(&path).decode_utf8().unwrap().into_owned();
+                prop_assert_eq!(decoded, text);
             }
         }
 
         #[test]
-        fn no_text_makes_a_check_panic(text in "\\PC{0,140}") {
+        fn arbitrary_text_does_not_panic(text in "\\PC{0,140}") {
             let _ = (RegistrationId::new(&text), DeviceId::new(&text), HostName::new(&text), Etag::new(&text));
             let _ = (IdScope::new(&text), OperationId::new(&text), ArmName::new(&text));
         }

@@ -1,4 +1,4 @@
-//! JSON as Azure's services speak it: words that may grow, fields that may be added, and texts that mean nothing.
+//! Serde helpers that tolerate unknown fields, unknown enum values and empty placeholders.
 
 use std::fmt;
 
@@ -6,19 +6,19 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-/// Fields of an object that this client does not know. They are kept, and sent back when the object is written, so that
-/// a change of one field does not take away what a newer version of Azure added. `Debug` tells their names only.
+/// Fields that this client does not model.
+///
+/// They are written back unchanged, so an update preserves fields that a newer API added. `Debug` shows only
+/// their names.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Unknown(Map<String, Value>);
 
 impl Unknown {
-    /// The names, in order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }
 
-    /// One of the fields.
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.0.get(name)
     }
@@ -28,7 +28,6 @@ impl Unknown {
         self.0.extend(other.0);
     }
 
-    /// True where every field was known.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -40,7 +39,7 @@ impl fmt::Debug for Unknown {
     }
 }
 
-/// A value that is absent, null or an empty text: all mean that there is none.
+/// Deserializes `null` or an empty string as `None`.
 pub(crate) fn none_if_empty<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -53,7 +52,7 @@ where
     }
 }
 
-/// A list that may be null: there is nothing in it.
+/// Deserializes `null` as an empty list.
 pub(crate) fn empty_if_null<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -62,34 +61,31 @@ where
     Option::<Vec<T>>::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
-/// A word of Azure's: those known by name, and any other as it came, so that a new one breaks nothing. Words are read
-/// without regard to case and written as documented.
-macro_rules! words {
+/// Defines an enum that is a string in JSON. Parsing ignores case and preserves unknown values in `Other`.
+macro_rules! string_enum {
     ($(#[$meta:meta])* $name:ident { $($(#[$variant_meta:meta])* $variant:ident = $text:literal),* $(,)? }) => {
         $(#[$meta])*
         #[derive(Debug, Clone, PartialEq, Eq, Hash)]
         pub enum $name {
             $($(#[$variant_meta])* $variant,)*
-            /// A word that this client does not know.
             Other(String),
         }
 
         impl $name {
-            /// The word as Azure writes it.
             pub fn as_str(&self) -> &str {
                 match self {
                     $(Self::$variant => $text,)*
-                    Self::Other(word) => word,
+                    Self::Other(value) => value,
                 }
             }
         }
 
         impl From<&str> for $name {
-            fn from(word: &str) -> Self {
-                $(if word.eq_ignore_ascii_case($text) {
+            fn from(value: &str) -> Self {
+                $(if value.eq_ignore_ascii_case($text) {
                     return Self::$variant;
                 })*
-                Self::Other(word.to_owned())
+                Self::Other(value.to_owned())
             }
         }
 
@@ -107,10 +103,10 @@ macro_rules! words {
 
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                let word = String::deserialize(deserializer)?;
-                Ok(Self::from(word.as_str()))
+                let value = String::deserialize(deserializer)?;
+                Ok(Self::from(value.as_str()))
             }
         }
     };
 }
-pub(crate) use words;
+pub(crate) use string_enum;

@@ -1,13 +1,14 @@
-//! How one speaks to Azure's Device Provisioning Service (DPS), to an IoT hub, and to Traffic Manager.
+//! Clients for Azure's Device Provisioning Service (DPS), IoT Hub and Traffic Manager.
 //!
-//! - [`dps::Service`] administers enrollments, groups and records of registrations; [`dps::Device`] does what a device
-//!   does to learn its hub. [`hub::Service`] is one hub's registry, twins, queries and direct methods.
-//!   [`traffic_manager::Service`] changes what DNS answers.
-//! - A [`Client`] holds what they share: a [`Transport`] with its connections, and the [`Surroundings`] that give time
-//!   and chance.
-//! - A [`CredentialLoader`] loads a [`Credential`] from a file, an environment variable or a Microsoft Entra identity.
-//! - Every call ends within its time, is repeated a bounded number of times where that is safe, and asks a [`Budget`]
-//!   before each request. [`AzureError`] keeps what Azure said and says what it means.
+//! - [`dps::Service`] manages enrollments and registration states. [`dps::Device`] registers as a device.
+//! - [`hub::Service`] covers identities, twins, queries and direct methods.
+//! - [`traffic_manager::Service`] reads and updates Traffic Manager endpoints.
+//! - A [`Client`] holds the shared connection pool ([`Transport`]) and clock ([`Surroundings`]).
+//! - A [`CredentialLoader`] loads a [`Credential`] from a file, an environment variable or a Microsoft Entra
+//!   identity.
+//!
+//! Every call has a deadline and an attempt limit, and is retried only if that is safe. An optional
+//! [`Budget`] must permit each request. Failures are classified as [`AzureError`].
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -27,12 +28,15 @@
 //! # }
 //! ```
 //!
-//! A [`Relay`] is a call that somebody else has made, taken to a hub under our credential; [`Presented`] is a signature that a
-//! caller presents to whoever stands where a hub would.
+//! The gateway verifies a caller's [`SasToken`] and forwards the request as a [`Relay`].
 //!
-//! Not here: devices with certificates, modules, jobs, and messages to devices (those go by AMQP).
+//! `berth-client` exposes [`dps::Service`], [`AzureError`], [`KeySource`] and [`CredentialError`]. These
+//! types, and the types needed to construct and use them, are part of its stable API.
+//!
+//! The crate does not implement certificate-based registration, modules, jobs or cloud-to-device messages.
 
 mod client;
+mod clock;
 mod cloud;
 mod credential;
 pub mod dps;
@@ -41,7 +45,6 @@ pub mod hub;
 pub mod id;
 mod json;
 mod secret;
-mod surroundings;
 mod timestamp;
 pub mod traffic_manager;
 mod transport;
@@ -52,10 +55,11 @@ pub use client::{
     REQUEST_BYTES_MAX, RETRY_AFTER_MAX, Relay, RelayedBody, RelayedBodyError, Spent, WAIT_FIRST, WAIT_MAX,
     WITHIN, WITHIN_MAX,
 };
+pub use clock::{Surroundings, System};
 pub use cloud::Cloud;
 pub use credential::{
     ARM_SCOPE, Credential, CredentialLoader, CredentialRef, DPS_SCOPE, DeviceKey, EntraIdentity, HUB_SCOPE,
-    PRESENTED_BYTES_MAX, Presented, PresentedError, RENEW_BEFORE, SIGNATURE_LIFE, StoredToken, TOKEN_REREAD,
+    Presented, RENEW_BEFORE, SAS_TOKEN_BYTES_MAX, SIGNATURE_LIFE, SasTokenError, StoredToken, TOKEN_REREAD,
     Token, TokenSource,
 };
 pub use error::{
@@ -65,7 +69,6 @@ pub use json::Unknown;
 pub use secret::{
     CredentialError, KEY_BYTES_MAX, KEY_BYTES_MIN, KeyError, KeySource, SECRET_BYTES_MAX, Secret, SharedKey,
 };
-pub use surroundings::{Surroundings, System};
 pub use timestamp::{Timestamp, TimestampError};
 pub use transport::{
     BODY_BYTES_MAX, CONNECTIONS_PER_HOST, ERROR_BYTES_MAX, EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints,

@@ -1,4 +1,4 @@
-//! Keys: where they may come from, and how they are kept out of everything that is shown or left behind.
+//! Loads secrets, hides them from logs and errors, and zeroes them on drop.
 
 use std::fmt;
 use std::io::Read as _;
@@ -12,37 +12,33 @@ use zeroize::Zeroizing;
 
 use crate::id::RegistrationId;
 
-/// Largest file or variable that a key, a token or a connection string is read from, in bytes.
+/// Maximum size of a file or environment variable that holds a secret.
 pub const SECRET_BYTES_MAX: u64 = 64 * 1_024;
-/// Longest symmetric key, in bytes: Azure's are 16 to 64 (IoT Hub REST API, identities).
+/// Azure's symmetric keys have 16 to 64 bytes.
 pub const KEY_BYTES_MAX: usize = 64;
-/// Shortest symmetric key, in bytes.
 pub const KEY_BYTES_MIN: usize = 16;
 
-/// A text that nobody is to see: wiped when dropped, and not told by `Debug`. It has no `Display`.
+/// A string that is zeroed on drop and hidden from `Debug`.
 ///
-/// It does go into JSON, as enrollments and identities carry keys: never write such an object to a log.
+/// It serializes as plain text, because enrollments and identities contain keys. Never log their JSON.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// Keeps a text secret from here on.
     pub fn new(text: String) -> Self {
         Self(Zeroizing::new(text))
     }
 
-    /// The text itself, for the one place that needs it.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Whether `told` is this text. How long it takes says nothing of where the two differ: their digests are compared,
-    /// and those whole.
-    pub fn is(&self, told: &str) -> bool {
-        // The key need not be secret: it only makes a digest of a fixed length out of either text.
+    /// Compares with `candidate` in constant time.
+    pub fn is(&self, candidate: &str) -> bool {
+        // The HMAC key need not be secret. It only reduces both strings to digests of equal length.
         let key = hmac::Key::new(hmac::HMAC_SHA256, b"a text that nobody is to see");
-        let own = hmac::sign(&key, self.0.as_bytes());
-        hmac::verify(&key, told.as_bytes(), own.as_ref()).is_ok()
+        let digest = hmac::sign(&key, self.0.as_bytes());
+        hmac::verify(&key, candidate.as_bytes(), digest.as_ref()).is_ok()
     }
 }
 
@@ -64,13 +60,12 @@ impl<'de> Deserialize<'de> for Secret {
     }
 }
 
-/// Where a key, a token or a connection string is read from. There is no third place: keys do not stand in
-/// configuration or on command lines.
+/// The location of a key, token or connection string. Secrets never appear in settings or on command lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeySource {
-    /// A file that holds it and nothing else; white space around it is ignored.
+    /// A file that contains only the secret. Surrounding whitespace is ignored.
     File(PathBuf),
-    /// An environment variable of this name.
+    /// The name of an environment variable.
     Environment(String),
 }
 
@@ -83,45 +78,39 @@ impl fmt::Display for KeySource {
     }
 }
 
-/// Why a credential cannot be used. It never tells what the credential says.
+/// A credential is unavailable or invalid. The error never contains the secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{source_name}: {problem}")]
 pub struct CredentialError {
-    /// Where the credential comes from, in words.
     pub source_name: String,
-    /// What is wrong, and what to do.
     pub problem: String,
 }
 
 impl CredentialError {
-    /// An error of this source.
     pub fn new(source_name: impl fmt::Display, problem: impl Into<String>) -> Self {
         Self { source_name: source_name.to_string(), problem: problem.into() }
     }
 }
 
 impl KeySource {
-    /// The place that a reference names: `file:PATH` or `env:NAME`.
-    ///
-    /// # Errors
-    /// A sentence that says how to write one. It does not repeat the reference, which may be a secret put there by mistake.
+    /// Parses `file:PATH` or `env:NAME`. The error omits the input, which may be a misplaced secret.
     pub fn named(reference: &str) -> Result<Self, String> {
         match reference.split_once(':') {
             Some(("file", path)) if !path.is_empty() => Ok(Self::File(path.into())),
             Some(("env", name)) if !name.is_empty() => Ok(Self::Environment(name.to_owned())),
-            _ => Err("the reference to a credential is neither file:PATH nor env:NAME".to_owned()),
+            _ => Err("the credential reference is neither file:PATH nor env:NAME".to_owned()),
         }
     }
 
-    /// Reads what is there now, without white space around it.
+    /// Reads the current value and trims whitespace.
     pub fn read(&self) -> Result<Secret, CredentialError> {
         let text = match self {
             Self::File(path) => {
                 let file = std::fs::File::open(path)
                     .map_err(|error| CredentialError::new(self, format!("cannot be opened: {error}")))?;
-                // Room for all of it at once, as a text that grows leaves copies behind.
-                let room = usize::try_from(SECRET_BYTES_MAX).unwrap_or(0) + 1;
-                let mut text = Zeroizing::new(String::with_capacity(room));
+                // Allocate once, because reallocation would leave copies of the secret in memory.
+                let capacity = usize::try_from(SECRET_BYTES_MAX).unwrap_or(0) + 1;
+                let mut text = Zeroizing::new(String::with_capacity(capacity));
                 file.take(SECRET_BYTES_MAX + 1).read_to_string(&mut text).map_err(|error| {
                     CredentialError::new(self, format!("cannot be read as text: {error}"))
                 })?;
@@ -129,7 +118,7 @@ impl KeySource {
             }
             Self::Environment(name) => Zeroizing::new(std::env::var(name).map_err(|error| match error {
                 std::env::VarError::NotPresent => CredentialError::new(self, "is not set"),
-                // The error would tell the value.
+                // `VarError` would print the value.
                 std::env::VarError::NotUnicode(_) => CredentialError::new(self, "is not text"),
             })?),
         };
@@ -143,7 +132,7 @@ impl KeySource {
     }
 }
 
-/// A symmetric key, decoded; wiped when dropped, and not told by `Debug`.
+/// A decoded symmetric key that is zeroed on drop and hidden from `Debug`.
 #[derive(Clone)]
 pub struct SharedKey(Zeroizing<Vec<u8>>);
 
@@ -153,22 +142,16 @@ impl fmt::Debug for SharedKey {
     }
 }
 
-/// What is wrong with a key, without the key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// Not base64.
-    #[error("the key is not base64; copy it whole, with its `=` at the end")]
+    #[error("the key is not base64; copy all of it, including any trailing `=`")]
     NotBase64,
-    /// Too short or too long.
-    #[error("the key has {bytes} bytes; Azure's have {KEY_BYTES_MIN} to {KEY_BYTES_MAX}")]
-    Length {
-        /// Bytes of the decoded key.
-        bytes: usize,
-    },
+    #[error("the key has {bytes} bytes; expected {KEY_BYTES_MIN} to {KEY_BYTES_MAX}")]
+    Length { bytes: usize },
 }
 
 impl SharedKey {
-    /// Decodes a key as Azure shows it: base64 of 16 to 64 bytes.
+    /// Decodes a base64 key of 16 to 64 bytes.
     pub fn decode(secret: &Secret) -> Result<Self, KeyError> {
         let bytes = Zeroizing::new(STANDARD.decode(secret.expose().trim()).map_err(|_| KeyError::NotBase64)?);
         if !(KEY_BYTES_MIN..=KEY_BYTES_MAX).contains(&bytes.len()) {
@@ -177,23 +160,22 @@ impl SharedKey {
         Ok(Self(bytes))
     }
 
-    /// Base64 of HMAC-SHA256 of `text`.
+    /// Returns the HMAC-SHA256 of `text` in base64.
     pub(crate) fn sign(&self, text: &str) -> String {
         STANDARD.encode(self.hmac(text.as_bytes()))
     }
 
-    /// Whether `signature` is the HMAC-SHA256 of `text` under this key. How long it takes says nothing of where they differ.
+    /// Verifies the HMAC-SHA256 of `text` in constant time.
     pub fn has_signed(&self, text: &str, signature: &[u8]) -> bool {
         hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), text.as_bytes(), signature).is_ok()
     }
 
-    /// The key of one device of a group: HMAC-SHA256 of its registration ID under the group's key (DPS, "symmetric key
-    /// attestation", group enrollments). The ID goes in lower case, so that its spelling does not change the key.
+    /// Derives a device key from this group key: the HMAC-SHA256 of the lowercase registration ID.
     pub fn derive(&self, registration: &RegistrationId) -> Self {
         Self(Zeroizing::new(self.hmac(registration.to_lower().as_bytes()).as_ref().to_vec()))
     }
 
-    /// The key as Azure shows it, in base64.
+    /// Encodes the key in base64.
     pub fn encode(&self) -> Secret {
         Secret::new(STANDARD.encode(self.0.as_slice()))
     }
@@ -203,23 +185,23 @@ impl SharedKey {
     }
 }
 
-/// Makes room for more bytes without leaving a copy behind: a vector that grows does not wipe its old place.
-pub(crate) fn make_room(bytes: &mut Zeroizing<Vec<u8>>, more: usize) {
-    if bytes.capacity() - bytes.len() >= more {
+/// Like `Vec::reserve`, but zeroes the old allocation.
+pub(crate) fn reserve_zeroizing(bytes: &mut Zeroizing<Vec<u8>>, additional: usize) {
+    if bytes.capacity() - bytes.len() >= additional {
         return;
     }
-    let mut larger = Zeroizing::new(Vec::with_capacity((bytes.len() + more).max(bytes.capacity() * 2)));
+    let mut larger = Zeroizing::new(Vec::with_capacity((bytes.len() + additional).max(bytes.capacity() * 2)));
     larger.extend_from_slice(bytes);
     *bytes = larger;
 }
 
-/// Collects what is written, and leaves no copy behind.
+/// A write buffer that leaves no copy of its content in memory.
 #[derive(Default)]
-pub(crate) struct Collected(pub(crate) Zeroizing<Vec<u8>>);
+pub(crate) struct ZeroizingBuffer(pub(crate) Zeroizing<Vec<u8>>);
 
-impl std::io::Write for Collected {
+impl std::io::Write for ZeroizingBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        make_room(&mut self.0, bytes.len());
+        reserve_zeroizing(&mut self.0, bytes.len());
         self.0.extend_from_slice(bytes);
         Ok(bytes.len())
     }
@@ -236,7 +218,7 @@ mod tests {
     const VECTOR: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
     #[test]
-    fn a_device_key_is_derived_as_dps_does_whatever_the_spelling_of_the_id() {
+    fn derived_key_matches_vector_and_ignores_id_case() {
         let group = SharedKey::decode(&Secret::new(VECTOR.into())).unwrap();
         for id in ["dev-1", "DEV-1"] {
             let key = group.derive(&RegistrationId::new(id).unwrap());
@@ -245,16 +227,16 @@ mod tests {
     }
 
     #[test]
-    fn nothing_shows_a_secret() {
+    fn debug_hides_secrets() {
         let secret = Secret::new(VECTOR.into());
         let key = SharedKey::decode(&secret).unwrap();
-        let shown =
+        let output =
             format!("{secret:?} {key:?} {:?}", SharedKey::decode(&Secret::new("not base64 at all".into())));
-        assert!(!shown.contains("AAEC") && !shown.contains("not base64 at all"), "{shown}");
+        assert!(!output.contains("AAEC") && !output.contains("not base64 at all"), "{output}");
     }
 
     #[test]
-    fn a_secret_is_itself_and_nothing_else() {
+    fn secret_matches_only_identical_text() {
         let secret = Secret::new("abcd".into());
         assert!(secret.is("abcd"));
         for other in ["", "abc", "abcde", "abcD", "abcd\0", " abcd"] {
@@ -263,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_a_sane_length() {
+    fn key_length_is_validated() {
         assert_eq!(
             SharedKey::decode(&Secret::new("AAEC".into())).unwrap_err(),
             KeyError::Length { bytes: 3 }
@@ -273,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_say_what_is_wrong_and_never_what_they_hold() {
+    fn source_errors_describe_problem() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let source = KeySource::File(path.clone());

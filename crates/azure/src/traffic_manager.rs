@@ -1,7 +1,8 @@
-//! Azure Traffic Manager, over Azure Resource Manager: which of several hosts DNS answers with.
+//! A client for Azure Traffic Manager, through Azure Resource Manager (ARM).
 //!
-//! It only answers DNS: an answer is remembered for the profile's time to live, and connections that stand are not
-//! moved. It fits hosts of one's own; the names of hubs and DPS instances are in their certificates and signatures.
+//! Traffic Manager only controls DNS. Resolvers cache its responses for the profile's TTL, and open
+//! connections do not move. It can route to your own hosts, but not to hubs or DPS, whose names are bound to
+//! certificates and signatures.
 
 mod model;
 mod service;
@@ -12,7 +13,6 @@ pub use model::{
 };
 pub use service::{ProfileName, Service};
 
-/// Version of the API that is asked for (Traffic Manager REST API).
 pub const API_VERSION: &str = "2022-04-01";
 /// The host of Azure Resource Manager.
 pub const ARM_HOST: &str = "management.azure.com";

@@ -1,21 +1,11 @@
-//! The scenario that Azure's own SDKs are taken through too, as steps for this client: administering a DPS, being a
-//! device, and working with hubs.
+//! A conformance scenario for DPS and IoT Hub. The tests in `tests/sdk` run the same steps with Azure's SDKs.
 //!
-//! This file is a module and no test of its own: it is played wherever there is something that claims to be Azure. Take
-//! it in by its path, make a [`Stage`], and call [`play`]:
+//! Test binaries include this module with `#[path]`, build a [`ScenarioTarget`] and call [`run`]. The target
+//! needs one DPS instance with two linked hubs and a policy with all permissions on each. It must have no
+//! resources named `scn-*`.
 //!
-//! ```ignore
-//! #[path = "../../crates/azure/tests/scenarios.rs"]
-//! mod scenarios;
-//!
-//! let stage = scenarios::Stage { endpoints: Endpoints::public().all_at(address).trust_file(&ca)?, .. };
-//! scenarios::play(&stage).await?;
-//! ```
-//!
-//! What is asked of the other side: one DPS with two linked hubs, nothing in any of them whose name begins with
-//! `scn-`, a policy with all rights on each, and [`Controls`] for what no client can do. A step fails with what it
-//! expected and what it got; steps build on those before, so that the first failure ends the play. The steps assert
-//! only what is documented or recorded of Azure: where that is open, every reading is accepted.
+//! Steps depend on earlier steps, so the first failure ends the run. They assert only documented or recorded
+//! Azure behavior.
 
 #[path = "scenarios/device.rs"]
 mod device_api;
@@ -37,18 +27,17 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::Stream;
 
-/// How a simulated device behaves at its hub.
+/// The state of a simulated device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// It is connected, and answers every direct method with status 200 and the payload that it was sent.
+    /// Connected. Responds to every direct method with status 200 and the request's payload.
     Echoes,
-    /// It is not connected.
     Offline,
 }
 
-/// What a client cannot do: to the devices behind a hub, and to the services themselves. On failure they say why.
+/// Test controls that Azure's API does not offer.
 pub trait Controls: Send + Sync {
-    /// Makes a device that exists at `hub` behave so.
+    // RENAME presence=set_presence
     fn presence<'a>(
         &'a self,
         hub: &'a HostName,
@@ -56,63 +45,56 @@ pub trait Controls: Send + Sync {
         presence: Presence,
     ) -> BoxFuture<'a, Result<(), String>>;
 
-    /// From now on a registration says `assigning` to at least one poll, or to none.
+    /// If `slowly` is set, registrations report `assigning` for at least one poll.
     fn assign_slowly(&self, slowly: bool) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Answers the next request to `host` with 429, whatever it is, and only that one.
+    /// Rejects the next request to `host` with HTTP 429.
     fn throttle_once<'a>(&'a self, host: &'a HostName) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Lets queries of `hub` show what was done before.
+    /// Makes all earlier writes visible to queries on `hub`.
+    // RENAME settle=refresh_index
     fn settle<'a>(&'a self, hub: &'a HostName) -> BoxFuture<'a, Result<(), String>>;
 }
 
-/// Where the scenario is played.
+/// The Azure implementation under test.
+// RENAME Stage=ScenarioTarget
 pub struct Stage {
-    /// Where the hosts are, and whom to trust.
     pub endpoints: Endpoints,
-    /// Clock and waits: the machine's own, or one that drives the other side's clock too.
+    // RENAME surroundings=clock
     pub surroundings: Arc<dyn Surroundings>,
     /// Connection string of the DPS instance.
     pub dps: KeySource,
-    /// The same with another key.
     pub dps_wrong_key: KeySource,
-    /// Host of the device API.
     pub device_host: HostName,
-    /// ID scope of the instance.
     pub id_scope: IdScope,
     /// Connection strings of the two linked hubs.
     pub hubs: [KeySource; 2],
-    /// What a client cannot do.
     pub controls: Arc<dyn Controls>,
 }
 
-/// Why the play ended early.
 #[derive(Debug)]
-pub struct Failed {
-    /// The step.
+pub struct StepError {
     pub step: &'static str,
-    /// What it expected, and what it got.
     pub problem: String,
 }
 
-impl std::fmt::Display for Failed {
+impl std::fmt::Display for StepError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "step `{}`: {}", self.step, self.problem)
     }
 }
 
-impl std::error::Error for Failed {}
+impl std::error::Error for StepError {}
 
-type Outcome = Result<(), String>;
+type StepResult = Result<(), String>;
 
-/// A step: its name, and what it does.
-pub type Step = (&'static str, for<'a> fn(&'a Actors) -> BoxFuture<'a, Outcome>);
+/// A step's name and function.
+pub type Step = (&'static str, for<'a> fn(&'a ScenarioClients) -> BoxFuture<'a, StepResult>);
 
-/// The services, as the steps use them.
-pub struct Actors {
+pub struct ScenarioClients {
     client: Client,
     dps: dps::Service,
-    stranger: dps::Service,
+    dps_wrong_key: dps::Service,
     hub_a: hub::Service,
     hub_b: hub::Service,
     device_host: HostName,
@@ -120,53 +102,52 @@ pub struct Actors {
     controls: Arc<dyn Controls>,
 }
 
-/// The steps in their order.
 pub fn steps() -> Vec<Step> {
     macro_rules! named {
-        ($($room:ident $step:ident),* $(,)?) => {
+        ($($module:ident $step:ident),* $(,)?) => {
             vec![$((
                 stringify!($step),
-                (|actors| Box::pin($room::$step(actors))) as for<'a> fn(&'a Actors) -> BoxFuture<'a, Outcome>,
+                (|clients| Box::pin($module::$step(clients))) as for<'a> fn(&'a ScenarioClients) -> BoxFuture<'a, StepResult>,
             )),*]
         };
     }
     named![
-        dps_service dps_makes_keys_for_a_new_enrollment,
-        dps_service dps_guards_an_enrollment_by_its_etag,
+        dps_service dps_generates_enrollment_keys,
+        dps_service dps_enforces_etags,
         dps_service dps_lists_enrollments_page_by_page,
         dps_service dps_changes_enrollments_in_bulk,
-        dps_service dps_keeps_groups,
-        dps_service dps_refuses_a_wrong_key,
+        dps_service dps_stores_groups,
+        dps_service dps_rejects_wrong_key,
         hub_service hub_keeps_identities,
         hub_service hub_changes_identities_in_bulk_and_lists_them,
         hub_service hub_keeps_twins,
         hub_service hub_calls_methods,
-        hub_service hub_throttles_in_passing,
+        hub_service hub_throttling_is_retried,
         device_api device_registers_and_is_found,
         device_api device_moves_when_it_registers_again,
         device_api device_moves_by_policy,
         device_api device_polls_while_assigning,
-        device_api device_of_a_group_has_a_key_of_its_own,
+        device_api group_device_uses_derived_key,
         device_api device_is_refused,
-        self all_is_taken_away,
+        self resources_are_deleted,
     ]
 }
 
-/// Plays every step; the names of those played, or the first that failed.
-pub async fn play(stage: &Stage) -> Result<Vec<&'static str>, Failed> {
-    let actors = actors(stage).map_err(|problem| Failed { step: "set up", problem })?;
-    let mut played = Vec::new();
-    for (step, act) in steps() {
-        act(&actors).await.map_err(|problem| Failed { step, problem })?;
-        played.push(step);
+/// Runs all steps in order. Returns their names, or the first failure.
+// RENAME play=run
+pub async fn play(target: &Stage) -> Result<Vec<&'static str>, StepError> {
+    let clients = connect(target).map_err(|problem| StepError { step: "set up", problem })?;
+    let mut completed = Vec::new();
+    for (step, run_step) in steps() {
+        run_step(&clients).await.map_err(|problem| StepError { step, problem })?;
+        completed.push(step);
     }
-    Ok(played)
+    Ok(completed)
 }
 
-/// The services of a stage.
-pub fn actors(stage: &Stage) -> Result<Actors, String> {
-    let transport = Transport::new(stage.endpoints.clone()).map_err(|error| error.to_string())?;
-    let client = Client::new(transport, Arc::clone(&stage.surroundings));
+pub fn connect(target: &Stage) -> Result<ScenarioClients, String> {
+    let transport = Transport::new(target.endpoints.clone()).map_err(|error| error.to_string())?;
+    let client = Client::new(transport, Arc::clone(&target.surroundings));
     let service = |source: &KeySource| {
         let credential = Credential::connection_string(source.clone()).map_err(|error| error.to_string())?;
         let host = credential.host().cloned().ok_or("a connection string without a host")?;
@@ -178,25 +159,23 @@ pub fn actors(stage: &Stage) -> Result<Actors, String> {
     let hub = |source| {
         service(source).map(|(client, host, credential)| hub::Service::new(client, host, credential))
     };
-    Ok(Actors {
-        dps: dps(&stage.dps)?,
-        stranger: dps(&stage.dps_wrong_key)?,
-        hub_a: hub(&stage.hubs[0])?,
-        hub_b: hub(&stage.hubs[1])?,
-        device_host: stage.device_host.clone(),
-        id_scope: stage.id_scope.clone(),
-        controls: Arc::clone(&stage.controls),
+    Ok(ScenarioClients {
+        dps: dps(&target.dps)?,
+        dps_wrong_key: dps(&target.dps_wrong_key)?,
+        hub_a: hub(&target.hubs[0])?,
+        hub_b: hub(&target.hubs[1])?,
+        device_host: target.device_host.clone(),
+        id_scope: target.id_scope.clone(),
+        controls: Arc::clone(&target.controls),
         client,
     })
 }
 
-// --- what steps are made of ---
-
 const ENROLLMENT: &str = "scn-Dev-1";
 const GROUP: &str = "scn-group-1";
 const HUB_DEVICE: &str = "scn-Hub#1";
-/// More than two pages of ten.
-const MANY: usize = 25;
+/// Enough items for three pages of ten.
+const ITEM_COUNT: usize = 25;
 
 fn registration(text: &str) -> RegistrationId {
     RegistrationId::new(text).unwrap_or_else(|error| panic!("{error}"))
@@ -210,126 +189,135 @@ fn group() -> EnrollmentGroupId {
     EnrollmentGroupId::new(GROUP).unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn many(at: usize) -> RegistrationId {
-    registration(&format!("scn-many-{at}"))
+fn numbered_id(index: usize) -> RegistrationId {
+    registration(&format!("scn-many-{index}"))
 }
 
 fn new_enrollment(id: &RegistrationId) -> dps::IndividualEnrollment {
     dps::IndividualEnrollment::new(id.clone(), dps::Attestation::symmetric_made_by_dps())
 }
 
-fn that(holds: bool, expected: &str, got: &impl Debug) -> Outcome {
-    if holds { Ok(()) } else { Err(format!("expected {expected}, got {got:?}")) }
+fn ensure(condition: bool, expected: &str, actual: &impl Debug) -> StepResult {
+    if condition { Ok(()) } else { Err(format!("expected {expected}, got {actual:?}")) }
 }
 
-/// The value of a call that must go well.
-fn done<T>(what: &str, result: Result<T, AzureError>) -> Result<T, String> {
-    result.map_err(|error| format!("{what}: {error}"))
+fn expect_ok<T>(action: &str, result: Result<T, AzureError>) -> Result<T, String> {
+    result.map_err(|error| format!("{action}: {error}"))
 }
 
-/// A call that must fail, and how.
-fn fails<T: Debug>(what: &str, result: Result<T, AzureError>, how: impl Fn(&AzureError) -> bool) -> Outcome {
+fn expect_error<T: Debug>(
+    action: &str,
+    result: Result<T, AzureError>,
+    is_expected: impl Fn(&AzureError) -> bool,
+) -> StepResult {
     match result {
-        Err(error) if how(&error) => Ok(()),
-        other => Err(format!("{what}: it should have failed, and otherwise than {other:?}")),
+        Err(error) if is_expected(&error) => Ok(()),
+        other => Err(format!("{action}: expected a specific error, got {other:?}")),
     }
 }
 
-/// A removal of what may not be there.
-fn gone(result: Result<(), AzureError>) -> Outcome {
+fn ignore_not_found(result: Result<(), AzureError>) -> StepResult {
     match result {
         Err(AzureError::NotFound { .. }) => Ok(()),
-        other => done("take away what may be there", other),
+        other => expect_ok("delete if present", other),
     }
 }
 
-fn etag(found: Option<&Etag>) -> Result<IfMatch, String> {
-    found.cloned().map(IfMatch::Etag).ok_or_else(|| "expected an etag, got none".to_owned())
+fn etag(etag: Option<&Etag>) -> Result<IfMatch, String> {
+    etag.cloned().map(IfMatch::Etag).ok_or_else(|| "expected an etag, got none".to_owned())
 }
 
 fn is_stale(error: &AzureError) -> bool {
     matches!(error, AzureError::PreconditionFailed { .. })
 }
 
-async fn walk<T>(stream: impl Stream<Item = Result<Page<T>, AzureError>>) -> Result<Vec<Page<T>>, String> {
-    done("walk the pages", stream.try_collect().await)
+async fn collect_pages<T>(
+    stream: impl Stream<Item = Result<Page<T>, AzureError>>,
+) -> Result<Vec<Page<T>>, String> {
+    expect_ok("read all pages", stream.try_collect().await)
 }
 
-/// Lets everything through, and counts it.
+/// A budget that permits and counts all requests.
 #[derive(Default)]
-struct Count(AtomicU32);
+struct RequestCounter(AtomicU32);
 
-impl Budget for Count {
+impl Budget for RequestCounter {
     fn ask<'a>(&'a self, _request: Outgoing<'a>) -> BoxFuture<'a, Result<Permit, Spent>> {
         self.0.fetch_add(1, Ordering::Relaxed);
         Box::pin(async { Ok(Permit::free()) })
     }
 }
 
-impl Actors {
-    /// A device by the keys of its enrollment.
+impl ScenarioClients {
+    /// Creates a device client with the primary key of its enrollment.
     async fn device(&self, id: &RegistrationId) -> Result<dps::Device, String> {
-        let attestation = done("read the keys", self.dps.attestation(id).await)?;
+        let attestation = expect_ok("read the keys", self.dps.attestation(id).await)?;
         let keys = attestation.symmetric_key.ok_or("expected keys in the attestation, got none")?;
         let key = keys
             .primary_key()
             .ok_or("expected a primary key, got none")?
             .map_err(|error| error.to_string())?;
-        self.device_with(id, key)
+        self.device_with_key(id, key)
     }
 
-    fn device_with(&self, id: &RegistrationId, key: SharedKey) -> Result<dps::Device, String> {
+    fn device_with_key(&self, id: &RegistrationId, key: SharedKey) -> Result<dps::Device, String> {
         let (client, host, scope) = (self.client.clone(), self.device_host.clone(), self.id_scope.clone());
         dps::Device::new(client, host, scope, id.clone(), DeviceKey::Held(key))
             .map_err(|error| error.to_string())
     }
 
-    /// Changes an enrollment as a careful administrator does: keys in, etag on.
-    async fn change(
+    /// Reads, modifies and writes an enrollment, with its keys and etag.
+    async fn update_enrollment(
         &self,
         id: &RegistrationId,
         change: impl FnOnce(&mut dps::IndividualEnrollment),
-    ) -> Outcome {
-        let mut enrollment = done("read before a change", self.dps.enrollment(id).await)?;
-        enrollment.attestation = done("read the keys", self.dps.attestation(id).await)?;
+    ) -> StepResult {
+        let mut enrollment = expect_ok("read before a change", self.dps.enrollment(id).await)?;
+        enrollment.attestation = expect_ok("read the keys", self.dps.attestation(id).await)?;
         let if_match = etag(enrollment.etag.as_ref())?;
         change(&mut enrollment);
-        done("write the change", self.dps.put_enrollment(&enrollment, &if_match).await).map(drop)
+        expect_ok("write the change", self.dps.put_enrollment(&enrollment, &if_match).await).map(drop)
     }
 
-    /// Registers a device, and says where it came to and how.
+    /// Registers a device and returns its hub and substatus.
     async fn register(&self, id: &RegistrationId) -> Result<(HostName, Option<dps::Substatus>), String> {
-        let operation = done("register", self.device(id).await?.register(None).await)?;
-        that(operation.status == dps::RegistrationStatus::Assigned, "assigned", &operation)?;
+        let operation = expect_ok("register", self.device(id).await?.register(None).await)?;
+        ensure(operation.status == dps::RegistrationStatus::Assigned, "assigned", &operation)?;
         let state = operation.registration_state.ok_or("expected a registration state, got none")?.state;
         Ok((state.assigned_hub.ok_or("expected an assigned hub, got none")?, state.substatus))
     }
 }
 
-async fn all_is_taken_away(actors: &Actors) -> Outcome {
+async fn resources_are_deleted(clients: &ScenarioClients) -> StepResult {
     let id = registration(ENROLLMENT);
-    done("delete the enrollment", actors.dps.delete_enrollment(&id, &IfMatch::Any).await)?;
-    fails("get it", actors.dps.enrollment(&id).await, |error| error.is_missing(Missing::Enrollment))?;
-    for at in 0..MANY {
-        done("delete one of many", actors.dps.delete_enrollment(&many(at), &IfMatch::Any).await)?;
+    expect_ok("delete the enrollment", clients.dps.delete_enrollment(&id, &IfMatch::Any).await)?;
+    expect_error("get it", clients.dps.enrollment(&id).await, |error| error.is_missing(Missing::Enrollment))?;
+    for index in 0..ITEM_COUNT {
+        expect_ok(
+            "delete a numbered enrollment",
+            clients.dps.delete_enrollment(&numbered_id(index), &IfMatch::Any).await,
+        )?;
     }
-    done("delete the group", actors.dps.delete_group(&group(), &IfMatch::Any).await)?;
-    fails("get the group", actors.dps.group(&group()).await, |error| {
+    expect_ok("delete the group", clients.dps.delete_group(&group(), &IfMatch::Any).await)?;
+    expect_error("get the group", clients.dps.group(&group()).await, |error| {
         error.is_missing(Missing::EnrollmentGroup)
     })?;
-    // What registering left behind.
+    // Delete the registration states and identities that registering created.
     for (id, name) in [
         (ENROLLMENT, "scn-Pump+1"),
         ("scn-member-1", "scn-member-1"),
         ("scn-many-1", "scn-many-1"),
         ("scn-many-2", "scn-many-2"),
     ] {
-        gone(actors.dps.delete_registration(&registration(id), &IfMatch::Any).await)?;
-        gone(actors.hub_a.delete_identity(&device(name), &IfMatch::Any).await)?;
-        gone(actors.hub_b.delete_identity(&device(name), &IfMatch::Any).await)?;
+        ignore_not_found(clients.dps.delete_registration(&registration(id), &IfMatch::Any).await)?;
+        ignore_not_found(clients.hub_a.delete_identity(&device(name), &IfMatch::Any).await)?;
+        ignore_not_found(clients.hub_b.delete_identity(&device(name), &IfMatch::Any).await)?;
     }
     let name = device(HUB_DEVICE);
-    let read = done("get the hub's device", actors.hub_a.identity(&name).await)?;
-    done("delete it by its etag", actors.hub_a.delete_identity(&name, &etag(read.etag.as_ref())?).await)?;
-    fails("get it", actors.hub_a.identity(&name).await, |error| error.is_missing(Missing::Device))
+    let identity = expect_ok("get the hub's device", clients.hub_a.identity(&name).await)?;
+    expect_ok(
+        "delete it by its etag",
+        clients.hub_a.delete_identity(&name, &etag(identity.etag.as_ref())?).await,
+    )?;
+    expect_error("get it", clients.hub_a.identity(&name).await, |error| error.is_missing(Missing::Device))
 }

@@ -1,4 +1,4 @@
-//! A caller's say over every request: asked before each is sent, repeats included, and told how each ended.
+//! A hook that lets the caller limit and observe every request, including retries.
 
 use std::any::Any;
 use std::time::Duration;
@@ -10,34 +10,31 @@ use crate::id::HostName;
 /// A request about to be sent.
 #[derive(Debug, Clone, Copy)]
 pub struct Outgoing<'a> {
-    /// The operation, in words: `get enrollment`.
+    /// Operation name, such as `get enrollment`.
     pub operation: &'static str,
-    /// The host it goes to.
     pub host: &'a HostName,
-    /// 1 for the first request of a call, 2 for its first repeat.
+    /// Attempt number, starting at 1.
     pub attempt: u32,
 }
 
-/// How a request ended.
+/// The outcome of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
-    /// With an answer.
+    /// A response arrived.
     Answered {
-        /// Its HTTP status.
         status: u16,
-        /// How long Azure asked to be left alone; at most [`crate::RETRY_AFTER_TOLD_MAX`].
+        /// The delay that Azure requested, capped at [`crate::RETRY_AFTER_TOLD_MAX`].
         retry_after: Option<Duration>,
     },
-    /// Without a connection: nothing was sent.
     NotSent,
-    /// Without a whole answer: it may have been served.
+    /// No complete response arrived. Azure may have executed the request.
     Unanswered,
 }
 
-/// Leave to send one request. Whatever it holds is dropped when the request has ended.
+/// Permission to send one request. The client drops it when the request ends.
 #[derive(Default)]
 pub struct Permit {
-    _held: Option<Box<dyn Any + Send>>,
+    _guard: Option<Box<dyn Any + Send>>,
 }
 
 impl std::fmt::Debug for Permit {
@@ -47,37 +44,33 @@ impl std::fmt::Debug for Permit {
 }
 
 impl Permit {
-    /// Leave that holds nothing.
+    /// Creates a permit without a guard.
     pub fn free() -> Self {
         Self::default()
     }
 
-    /// Leave that gives something back when the request has ended, such as a semaphore's permit.
-    pub fn holding(held: impl Any + Send) -> Self {
-        Self { _held: Some(Box::new(held)) }
+    /// Creates a permit that owns `guard`, such as a semaphore permit.
+    pub fn holding(guard: impl Any + Send) -> Self {
+        Self { _guard: Some(Box::new(guard)) }
     }
 }
 
-/// Why a request may not be sent.
+/// The error of an exhausted [`Budget`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Spent {
-    /// What is spent, in words.
     pub problem: String,
-    /// When there is more.
+    /// Time until the budget allows another request.
     pub retry_after: Option<Duration>,
 }
 
-/// Decides about requests before they are sent.
-///
-/// Obligations: `ask` is called exactly once before each request and may wait, but not for ever, as only the call's
-/// deadline ends it; a request refused is not sent and ends its call; `ended` is called exactly once for each request
-/// allowed, unless the caller drops the call meanwhile: then only the permit is dropped. Neither may panic.
+/// Admission control for requests. Implementations must not panic.
 pub trait Budget: Send + Sync + 'static {
-    /// Allows a request, or refuses it.
+    /// Called once before each request. It may wait until the call's deadline. An error ends the call without
+    /// sending the request.
     fn ask<'a>(&'a self, request: Outgoing<'a>) -> BoxFuture<'a, Result<Permit, Spent>>;
 
-    /// Learns how a request ended.
-    fn ended(&self, request: Outgoing<'_>, ended: Ended) {
-        let _ = (request, ended);
+    /// Called once for each permitted request, unless the call is dropped first.
+    fn ended(&self, request: Outgoing<'_>, outcome: Ended) {
+        let _ = (request, outcome);
     }
 }

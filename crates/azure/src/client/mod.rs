@@ -1,7 +1,9 @@
-//! The life of a call: leave from the budget, a credential, a request, its answer, and what to do where that says no.
+//! Executes calls: authentication, budget, deadline and retries.
+//!
+//! A *call* is one operation with one deadline. It sends one request per *attempt*.
 
-mod about;
 mod budget;
+mod id_check;
 mod pages;
 mod relay;
 mod request;
@@ -24,33 +26,32 @@ pub use relay::{NotRelayed, RELAYED_BYTES_MAX, Relay, RelayedBody, RelayedBodyEr
 pub use request::{CONTINUATION_BYTES_MAX, IfMatch, REQUEST_BYTES_MAX};
 pub use retry::{ATTEMPTS, ATTEMPTS_MAX, RETRY_AFTER_MAX, WAIT_FIRST, WAIT_MAX};
 
-pub(crate) use about::{other, same};
+pub(crate) use id_check::{check_id, id_mismatch};
 pub(crate) use pages::pages;
-pub(crate) use request::{Quoting, Reply, Request, path};
-pub(crate) use retry::Repeat;
+pub(crate) use request::{EtagFormat, Request, ServiceReply, path};
+pub(crate) use retry::RetryPolicy;
 
+use crate::clock::Surroundings;
 use crate::credential::{Authorization, Credential};
-use crate::error::{AzureError, Place, Refusal, Subject};
+use crate::error::{AzureError, ErrorResponse, Place, ResourceKind};
 use crate::id::HostName;
 use crate::secret::CredentialError;
-use crate::surroundings::Surroundings;
-use crate::transport::{Answer, Bound, ERROR_BYTES_MAX, Failure, Transport};
+use crate::transport::{BodyLimit, BufferedResponse, ERROR_BYTES_MAX, Transport, TransportError};
 
-/// Time of a call, all attempts and waits together, unless told otherwise.
+/// Default timeout of a call, including all attempts and delays.
 pub const WITHIN: Duration = Duration::from_secs(60);
-/// Longest time of a call that may be asked for: a direct method may wait 300 s for its device.
+/// Maximum timeout of a call. A direct method can wait 300 s for its device.
 pub const WITHIN_MAX: Duration = Duration::from_secs(600);
-/// Time of one attempt where nothing shorter is left: IoT Hub delays calls for many seconds before it refuses any
-/// (IoT Hub, quotas and throttling, "traffic shaping").
+/// Default timeout of one attempt. IoT Hub queues requests for many seconds before it rejects any (IoT Hub,
+/// quotas and throttling, "traffic shaping").
 pub const ATTEMPT_MAX: Duration = Duration::from_secs(30);
-/// What the client calls itself.
-const AGENT: &str = concat!("berth/", env!("CARGO_PKG_VERSION"));
+const USER_AGENT_VALUE: &str = concat!("berth/", env!("CARGO_PKG_VERSION"));
 
-/// What all services of a process share: connections, clock, and how long and how often to try.
+/// The connection pool, clock and call options that the service clients share.
 #[derive(Clone)]
 pub struct Client {
     transport: Arc<Transport>,
-    surroundings: Arc<dyn Surroundings>,
+    clock: Arc<dyn Surroundings>,
     budget: Option<Arc<dyn Budget>>,
     within: Duration,
     attempts_max: u32,
@@ -68,24 +69,24 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Calls over `transport`, by the clock of `surroundings`; 60 s and four attempts each, without a budget.
-    pub fn new(transport: Arc<Transport>, surroundings: Arc<dyn Surroundings>) -> Self {
-        Self { transport, surroundings, budget: None, within: WITHIN, attempts_max: ATTEMPTS, fallback: None }
+    /// Creates a client with a timeout of 60 s, four attempts per call and no budget.
+    pub fn new(transport: Arc<Transport>, clock: Arc<dyn Surroundings>) -> Self {
+        Self { transport, clock, budget: None, within: WITHIN, attempts_max: ATTEMPTS, fallback: None }
     }
 
-    /// Gives each call this long, at most [`WITHIN_MAX`].
+    /// Sets the timeout of each call, up to [`WITHIN_MAX`].
     pub fn within(mut self, within: Duration) -> Self {
         self.within = within.min(WITHIN_MAX);
         self
     }
 
-    /// Lets each call send this many requests: 1, which means no repeats, to [`ATTEMPTS_MAX`].
+    /// Sets the maximum number of attempts per call, from 1 to [`ATTEMPTS_MAX`].
     pub fn attempts(mut self, attempts_max: u32) -> Self {
         self.attempts_max = attempts_max.clamp(1, ATTEMPTS_MAX);
         self
     }
 
-    /// Asks this budget before each request.
+    /// Sets the budget that must permit each request.
     pub fn budget(mut self, budget: Arc<dyn Budget>) -> Self {
         self.budget = Some(budget);
         self
@@ -97,121 +98,136 @@ impl Client {
         self
     }
 
-    pub(crate) fn surroundings(&self) -> &Arc<dyn Surroundings> {
-        &self.surroundings
+    pub(crate) fn clock(&self) -> &Arc<dyn Surroundings> {
+        &self.clock
     }
 
-    /// The end of a call's time that begins now.
-    pub(crate) fn due(&self) -> Due {
-        Due { at: self.surroundings.elapsed() + self.within, within: self.within }
+    /// Returns the deadline of a call that starts now.
+    pub(crate) fn deadline(&self) -> CallDeadline {
+        CallDeadline { at: self.clock.elapsed() + self.within, within: self.within }
     }
 }
 
-/// When a call must be over.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Due {
+pub(crate) struct CallDeadline {
+    /// Expiry on the monotonic clock.
     at: Duration,
+    /// The original timeout, for error messages.
     within: Duration,
 }
 
-/// One host, and who the client is there.
+/// A [`Client`] bound to one host and its credential.
 #[derive(Debug, Clone)]
-pub(crate) struct Door {
+pub(crate) struct HostClient {
     pub(crate) client: Client,
     pub(crate) host: HostName,
     pub(crate) credential: Arc<Credential>,
 }
 
-/// A request that may be sent now.
-struct Ready {
+struct PreparedRequest {
     permit: Permit,
-    wire: http::Request<Full<Bytes>>,
-    /// Its credential, where that was not made for it.
-    was_kept: Option<HeaderValue>,
+    http_request: http::Request<Full<Bytes>>,
+    /// The `Authorization` header, if it came from the cache.
+    cached_header: Option<HeaderValue>,
 }
 
-/// How one attempt failed.
-struct Failed {
+struct AttemptError {
     error: AzureError,
-    /// The credential that Azure refused, where it may have been an old one.
-    refused: Option<HeaderValue>,
+    /// The cached `Authorization` header, if Azure rejected it.
+    rejected_header: Option<HeaderValue>,
 }
 
-impl Door {
-    /// Sends a request until it is answered with yes, is not to be repeated, or time is up.
-    pub(crate) async fn send(&self, request: Request) -> Result<Reply, AzureError> {
+impl HostClient {
+    /// Sends a request and retries it until it succeeds, fails permanently or times out.
+    pub(crate) async fn send(&self, request: Request) -> Result<ServiceReply, AzureError> {
         match &self.client.fallback {
             Some(fallback) => fallback.send(self, request).await,
-            None => self.send_due(&request, self.client.due()).await,
+            None => self.send_with_deadline(&request, self.client.deadline()).await,
         }
     }
 
-    /// Understands as a refusal what was at first taken for an answer; none where it is not the service's own.
-    pub(crate) fn refusal(&self, reply: &Reply, subject: Subject) -> Option<AzureError> {
-        let Answer { status, headers, body } = &reply.answer;
-        crate::error::is_of_service(*status, headers, body)
-            .then(|| self.understood(subject, &[], &reply.place, &reply.answer, reply.attempts))
+    /// Reinterprets a reply as an error. Returns `None` unless it carries an Azure error code.
+    pub(crate) fn as_service_error(
+        &self,
+        reply: &ServiceReply,
+        resource_kind: ResourceKind,
+    ) -> Option<AzureError> {
+        let BufferedResponse { status, headers, body } = &reply.response;
+        crate::error::is_from_azure(*status, headers, body).then(|| {
+            self.classify_response(resource_kind, &[], &reply.place, &reply.response, reply.attempts)
+        })
     }
 
-    /// The same, within what is left of a longer call.
-    pub(crate) async fn send_due(&self, request: &Request, due: Due) -> Result<Reply, AzureError> {
+    /// Sends a request with retries under an existing deadline.
+    pub(crate) async fn send_with_deadline(
+        &self,
+        request: &Request,
+        deadline: CallDeadline,
+    ) -> Result<ServiceReply, AzureError> {
         let place = Place { operation: request.operation, host: self.host.clone() };
-        let surroundings = &self.client.surroundings;
+        let clock = &self.client.clock;
         let mut sent = 0;
-        let mut last = "nothing was tried before".to_owned();
+        let mut last_error = "no earlier attempt".to_owned();
         let mut renewed = false;
-        // A later answer may be about what an earlier request did.
+        // If an earlier attempt of a write took effect, it may be the cause of a later error.
         let mut perhaps_served = false;
-        let told = |error: AzureError, perhaps_served: bool| {
-            if perhaps_served { error.after_perhaps_served() } else { error }
+        let finish = |error: AzureError, perhaps_served: bool| {
+            if perhaps_served { error.with_unknown_outcome() } else { error }
         };
         loop {
-            let failed = match self.attempt(request, &place, due, &mut sent, &last).await {
-                Ok(answer) => return Ok(Reply { place, answer, attempts: sent }),
+            let failed = match self.attempt(request, &place, deadline, &mut sent, &last_error).await {
+                Ok(response) => return Ok(ServiceReply { place, response, attempts: sent }),
                 Err(failed) => failed,
             };
             let error = failed.error;
-            let left = due.at.saturating_sub(surroundings.elapsed());
-            // A kept credential may have been withdrawn since: it is not used again, and once a new one is tried.
-            if let Some(header) = &failed.refused {
-                self.credential.refused(header);
+            let remaining = deadline.at.saturating_sub(clock.elapsed());
+            // The key may have been rotated. Discard the cached header and retry once with a new one.
+            if let Some(header) = &failed.rejected_header {
+                self.credential.invalidate(header);
             }
-            if failed.refused.is_some() && !renewed && sent < self.client.attempts_max {
+            if failed.rejected_header.is_some() && !renewed && sent < self.client.attempts_max {
                 renewed = true;
                 perhaps_served |= !request.is_read && error.outcome_unknown();
-                last = error.to_string();
+                last_error = error.to_string();
                 continue;
             }
-            if !retry::may_repeat(&error, request.repeat) {
-                return Err(told(error, perhaps_served));
+            if !retry::may_retry(&error, request.retry_policy) {
+                return Err(finish(error, perhaps_served));
             }
-            let (draw, asked) = (surroundings.draw(), error.retry_after());
-            let Some(wait) = retry::wait(sent, self.client.attempts_max, draw, asked, left) else {
-                return Err(told(error, perhaps_served));
+            let (jitter, retry_after) = (clock.draw(), error.retry_after());
+            let Some(wait) = retry::backoff(sent, self.client.attempts_max, jitter, retry_after, remaining)
+            else {
+                return Err(finish(error, perhaps_served));
             };
             perhaps_served |= !request.is_read && error.outcome_unknown();
-            tracing::debug!(operation = place.operation, host = %place.host, sent, ?wait, %error, "trying again");
-            last = error.to_string();
-            surroundings.pause(wait).await;
+            tracing::debug!(operation = place.operation, host = %place.host, sent, ?wait, %error, "retrying request");
+            last_error = error.to_string();
+            clock.pause(wait).await;
         }
     }
 
-    /// Waits, within a longer call; false where that would last beyond it.
-    pub(crate) async fn pause(&self, wait: Duration, due: Due) -> bool {
-        let left = due.at.saturating_sub(self.client.surroundings.elapsed());
-        if wait >= left {
+    /// Sleeps for `wait`. Returns `false` immediately if that would reach the deadline.
+    pub(crate) async fn pause(&self, wait: Duration, deadline: CallDeadline) -> bool {
+        let remaining = deadline.at.saturating_sub(self.client.clock.elapsed());
+        if wait >= remaining {
             return false;
         }
-        self.client.surroundings.pause(wait).await;
+        self.client.clock.pause(wait).await;
         true
     }
 
-    /// The error of a longer call whose time is up while nothing is on its way.
-    pub(crate) fn late(&self, operation: &'static str, due: Due, attempts: u32, last: String) -> AzureError {
+    /// Builds the error for a call that times out between requests.
+    pub(crate) fn deadline_error(
+        &self,
+        operation: &'static str,
+        deadline: CallDeadline,
+        attempts: u32,
+        last: String,
+    ) -> AzureError {
         let place = Place { operation, host: self.host.clone() };
         AzureError::Deadline {
             place,
-            within: due.within,
+            within: deadline.within,
             attempts,
             in_flight: false,
             perhaps_served: false,
@@ -223,108 +239,123 @@ impl Door {
         &self,
         request: &Request,
         place: &Place,
-        due: Due,
+        deadline: CallDeadline,
         sent: &mut u32,
         last: &str,
-    ) -> Result<Answer, Failed> {
-        let surroundings = &self.client.surroundings;
-        let late = |sent: u32, in_flight: bool| AzureError::Deadline {
+    ) -> Result<BufferedResponse, AttemptError> {
+        let clock = &self.client.clock;
+        let timed_out = |sent: u32, in_flight: bool| AzureError::Deadline {
             place: place.clone(),
-            within: due.within,
+            within: deadline.within,
             attempts: sent,
             in_flight,
             perhaps_served: false,
             last: last.to_owned(),
         };
-        // Time comes first: work that is done by its end, but not looked at before, begins nothing any more.
-        let ready = Box::pin(self.made_ready(request, place, *sent + 1));
-        let ready = match select(surroundings.until(due.at), ready).await {
-            Either::Left(_) => Err(late(*sent, false)),
-            Either::Right((ready, _)) => ready,
+        // Poll the deadline first, so that it wins if both futures are ready.
+        let prepared = Box::pin(self.prepare(request, place, *sent + 1));
+        let prepared = match select(clock.until(deadline.at), prepared).await {
+            Either::Left(_) => Err(timed_out(*sent, false)),
+            Either::Right((prepared, _)) => prepared,
         };
-        let Ready { permit, wire, was_kept } = ready.map_err(Failed::from)?;
+        let PreparedRequest { permit, http_request, cached_header } = prepared.map_err(AttemptError::from)?;
         let outgoing = Outgoing { operation: request.operation, host: &self.host, attempt: *sent + 1 };
-        let until = due.at.min(surroundings.elapsed() + request.attempt_max);
-        let unsent = |error: AzureError| {
-            self.ended(outgoing, Ended::NotSent);
-            Failed::from(error)
+        let attempt_deadline = deadline.at.min(clock.elapsed() + request.attempt_timeout);
+        let not_sent = |error: AzureError| {
+            self.report_outcome(outgoing, Ended::NotSent);
+            AttemptError::from(error)
         };
         let transport = &self.client.transport;
-        let room = match select(surroundings.until(until), Box::pin(transport.room(&self.host))).await {
-            Either::Right((room, _)) => room,
-            Either::Left(_) => {
-                Err(Failure::Connect(format!("no connection was free within {:?}", request.attempt_max)))
-            }
-        };
-        // Once more, as the last thing before it goes: leave and room may have come in the very moment.
-        if surroundings.elapsed() >= due.at {
-            return Err(unsent(late(*sent, false)));
+        let request_permit =
+            match select(clock.until(attempt_deadline), Box::pin(transport.acquire_permit(&self.host))).await
+            {
+                Either::Right((request_permit, _)) => request_permit,
+                Either::Left(_) => Err(TransportError::Connect(format!(
+                    "no connection was free within {:?}",
+                    request.attempt_timeout
+                ))),
+            };
+        // The deadline may have passed just as the permits were granted.
+        if clock.elapsed() >= deadline.at {
+            return Err(not_sent(timed_out(*sent, false)));
         }
         *sent += 1;
-        let room = room.map_err(|failure| unsent(no_answer(place.clone(), failure)))?;
-        let bound = |status: StatusCode| match request.yes.contains(&status.as_u16()) {
-            true => Bound::Whole(request.answer_max),
-            false => Bound::Begin(ERROR_BYTES_MAX),
+        let request_permit =
+            request_permit.map_err(|failure| not_sent(transport_error(place.clone(), failure)))?;
+        let body_limit = |status: StatusCode| match request.success_statuses.contains(&status.as_u16()) {
+            true => BodyLimit::Reject(request.response_bytes_max),
+            false => BodyLimit::Truncate(ERROR_BYTES_MAX),
         };
-        let exchange = Box::pin(transport.exchange(room, wire, bound));
-        let answer = match select(surroundings.until(until), exchange).await {
-            Either::Right((answer, _)) => answer,
-            Either::Left(_) if surroundings.elapsed() < due.at => {
-                Err(Failure::Broken(format!("no answer within {} s", request.attempt_max.as_secs())))
-            }
+        let exchange = Box::pin(transport.exchange(request_permit, http_request, body_limit));
+        let response = match select(clock.until(attempt_deadline), exchange).await {
+            Either::Right((response, _)) => response,
+            Either::Left(_) if clock.elapsed() < deadline.at => Err(TransportError::Broken(format!(
+                "no response within {} s",
+                request.attempt_timeout.as_secs()
+            ))),
             Either::Left(_) => {
-                self.ended(outgoing, Ended::Unanswered);
-                return Err(Failed::from(late(*sent, true)));
+                self.report_outcome(outgoing, Ended::Unanswered);
+                return Err(AttemptError::from(timed_out(*sent, true)));
             }
         };
         drop(permit);
-        let answer = match answer {
-            Ok(answer) => answer,
+        let response = match response {
+            Ok(response) => response,
             Err(failure) => {
-                self.ended(
+                self.report_outcome(
                     outgoing,
-                    if matches!(failure, Failure::Connect(_)) { Ended::NotSent } else { Ended::Unanswered },
+                    if matches!(failure, TransportError::Connect(_)) {
+                        Ended::NotSent
+                    } else {
+                        Ended::Unanswered
+                    },
                 );
-                return Err(Failed::from(no_answer(place.clone(), failure)));
+                return Err(AttemptError::from(transport_error(place.clone(), failure)));
             }
         };
-        let status = answer.status.as_u16();
-        tracing::debug!(operation = place.operation, host = %place.host, status, attempt = *sent, "answered");
-        if request.yes.contains(&status) {
-            let retry_after = crate::error::retry_after(&answer.headers, surroundings.since_epoch());
-            self.ended(outgoing, Ended::Answered { status, retry_after });
-            return Ok(answer);
+        let status = response.status.as_u16();
+        tracing::debug!(operation = place.operation, host = %place.host, status, attempt = *sent, "received response");
+        if request.success_statuses.contains(&status) {
+            let retry_after = crate::error::retry_after(&response.headers, clock.since_epoch());
+            self.report_outcome(outgoing, Ended::Answered { status, retry_after });
+            return Ok(response);
         }
-        let error = self.understood(request.subject, request.yes, place, &answer, *sent);
-        let heard = crate::error::retry_after(&answer.headers, surroundings.since_epoch());
-        // A throttle may say it in words only.
-        let retry_after = heard.or_else(|| error.retry_after());
-        self.ended(outgoing, Ended::Answered { status, retry_after });
-        Err(Failed { error, refused: was_kept.filter(|_| status == 401) })
+        let error =
+            self.classify_response(request.resource_kind, request.success_statuses, place, &response, *sent);
+        let header_delay = crate::error::retry_after(&response.headers, clock.since_epoch());
+        // IoT Hub may state the delay only in the error message.
+        let retry_after = header_delay.or_else(|| error.retry_after());
+        self.report_outcome(outgoing, Ended::Answered { status, retry_after });
+        Err(AttemptError { error, rejected_header: cached_header.filter(|_| status == 401) })
     }
 
     /// Returns the `Authorization` header. Bearer tokens require TLS.
     async fn authorization(&self, place: &Place) -> Result<Authorization, AzureError> {
-        let unusable =
+        let credential_error =
             |source| AzureError::Credential { place: place.clone(), source, perhaps_served: false };
         if self.credential.is_bearer() && self.client.transport.is_plain(&self.host) {
             let problem = "a bearer token is not sent over plain http; use TLS or a shared access key";
-            return Err(unusable(CredentialError::new("bearer token", problem)));
+            return Err(credential_error(CredentialError::new("bearer token", problem)));
         }
-        self.credential.authorization(&self.client.surroundings).await.map_err(unusable)
+        self.credential.authorization(&self.client.clock).await.map_err(credential_error)
     }
 
-    /// Leave and a credential for one request.
-    async fn made_ready(&self, request: &Request, place: &Place, attempt: u32) -> Result<Ready, AzureError> {
-        // Before leave is asked: what cannot be sent shall not be counted.
+    /// Signs the request and acquires a budget permit.
+    async fn prepare(
+        &self,
+        request: &Request,
+        place: &Place,
+        attempt: u32,
+    ) -> Result<PreparedRequest, AzureError> {
+        // Sign first, so that a request that cannot be sent uses no budget.
         let authorization = self.authorization(place).await?;
-        let was_kept = (!authorization.is_fresh).then(|| authorization.header.clone());
-        let wire = self.wire(request, authorization.header)?;
+        let cached_header = (!authorization.is_fresh).then(|| authorization.header.clone());
+        let http_request = self.build_json_request(request, authorization.header)?;
         let permit = match &self.client.budget {
             None => Permit::free(),
             Some(budget) => {
-                let asked = Outgoing { operation: request.operation, host: &self.host, attempt };
-                budget.ask(asked).await.map_err(|spent| AzureError::OverBudget {
+                let outgoing = Outgoing { operation: request.operation, host: &self.host, attempt };
+                budget.ask(outgoing).await.map_err(|spent| AzureError::OverBudget {
                     place: place.clone(),
                     problem: spent.problem,
                     retry_after: spent.retry_after,
@@ -332,23 +363,24 @@ impl Door {
                 })?
             }
         };
-        Ok(Ready { permit, wire, was_kept })
+        Ok(PreparedRequest { permit, http_request, cached_header })
     }
 
-    fn wire(
+    fn build_json_request(
         &self,
         request: &Request,
         authorization: HeaderValue,
     ) -> Result<http::Request<Full<Bytes>>, AzureError> {
         let Request { method, path, headers, body, .. } = request;
-        let mut wire = self.signed(request.operation, method, path, headers, body, authorization)?;
-        wire.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
-        wire.headers_mut().insert(USER_AGENT, HeaderValue::from_static(AGENT));
-        Ok(wire)
+        let mut http_request =
+            self.build_request(request.operation, method, path, headers, body, authorization)?;
+        http_request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
+        http_request.headers_mut().insert(USER_AGENT, HeaderValue::from_static(USER_AGENT_VALUE));
+        Ok(http_request)
     }
 
-    /// A request to this host; `path` is encoded.
-    fn signed(
+    /// Builds an authenticated request. `path` must be percent-encoded.
+    fn build_request(
         &self,
         operation: &'static str,
         method: &Method,
@@ -362,92 +394,96 @@ impl Door {
             .method(method.clone())
             .uri(format!("{scheme}://{}{path}", self.host))
             .body(Full::new(body.clone()));
-        let mut signed = built
-            .map_err(|error| AzureError::invalid(operation, format!("it makes no legal request: {error}")))?;
-        let to = signed.headers_mut();
-        to.extend(headers.clone());
-        to.insert(AUTHORIZATION, authorization);
+        let mut request = built
+            .map_err(|error| AzureError::invalid(operation, format!("invalid HTTP request: {error}")))?;
+        let header_map = request.headers_mut();
+        header_map.extend(headers.clone());
+        header_map.insert(AUTHORIZATION, authorization);
         if body.is_empty() && matches!(*method, Method::POST | Method::PUT | Method::PATCH) {
-            to.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
+            header_map.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
-        Ok(signed)
+        Ok(request)
     }
 
-    fn ended(&self, request: Outgoing<'_>, ended: Ended) {
+    fn report_outcome(&self, request: Outgoing<'_>, outcome: Ended) {
         if let Some(budget) = &self.client.budget {
-            budget.ended(request, ended);
+            budget.ended(request, outcome);
         }
     }
 
-    fn understood(
+    fn classify_response(
         &self,
-        subject: Subject,
-        yes: &[u16],
+        resource_kind: ResourceKind,
+        success_statuses: &[u16],
         place: &Place,
-        answer: &Answer,
+        response: &BufferedResponse,
         attempts: u32,
     ) -> AzureError {
-        let status = answer.status.as_u16();
+        let status = response.status.as_u16();
         if status < 400 {
             return AzureError::Nonsense {
                 place: place.clone(),
                 status,
-                expected: "a status of this operation",
-                problem: format!("HTTP {status} is none of {yes:?}"),
-                begins: crate::error::first_bytes(&answer.body),
+                expected: "a success status",
+                problem: format!("HTTP {status} is not one of {success_statuses:?}"),
+                begins: crate::error::masked_prefix(&response.body),
             };
         }
-        let now = self.client.surroundings.since_epoch();
-        let refusal =
-            Refusal { status: answer.status, headers: &answer.headers, body: &answer.body, now, attempts };
-        AzureError::told(place.clone(), subject, refusal)
+        let now = self.client.clock.since_epoch();
+        let error_response = ErrorResponse {
+            status: response.status,
+            headers: &response.headers,
+            body: &response.body,
+            now,
+            attempts,
+        };
+        AzureError::from_response(place.clone(), resource_kind, error_response)
     }
 }
 
-impl From<AzureError> for Failed {
+impl From<AzureError> for AttemptError {
     fn from(error: AzureError) -> Self {
-        Self { error, refused: None }
+        Self { error, rejected_header: None }
     }
 }
 
-fn no_answer(place: Place, failure: Failure) -> AzureError {
+fn transport_error(place: Place, failure: TransportError) -> AzureError {
     match failure {
-        Failure::Connect(problem) => AzureError::Connect { place, problem, perhaps_served: false },
-        Failure::Broken(problem) => AzureError::Broken { place, problem },
-        Failure::TooLong(bytes_max) => AzureError::TooLong { place, bytes_max },
+        TransportError::Connect(problem) => AzureError::Connect { place, problem, perhaps_served: false },
+        TransportError::Broken(problem) => AzureError::Broken { place, problem },
+        TransportError::TooLong(bytes_max) => AzureError::TooLong { place, bytes_max },
     }
 }
 
-/// The knobs of a call, on every service: each gives a copy, so that one call can be made otherwise than the rest.
-macro_rules! knobs {
+/// Adds option setters to a service client. Each returns a copy, so options can differ between calls.
+macro_rules! impl_call_options {
     ($name:ident) => {
         impl $name {
-            /// The same with this much time for each call, at most [`crate::WITHIN_MAX`].
+            /// Returns a copy with this call timeout, up to [`crate::WITHIN_MAX`].
             pub fn within(&self, within: std::time::Duration) -> Self {
-                let mut other = self.clone();
-                other.door.client = other.door.client.within(within);
-                other
+                let mut copy = self.clone();
+                copy.host_client.client = copy.host_client.client.within(within);
+                copy
             }
 
-            /// The same with this many requests for each call: 1, which means no repeats, to [`crate::ATTEMPTS_MAX`].
+            /// Returns a copy with this attempt limit, from 1 to [`crate::ATTEMPTS_MAX`].
             pub fn attempts(&self, attempts_max: u32) -> Self {
-                let mut other = self.clone();
-                other.door.client = other.door.client.attempts(attempts_max);
-                other
+                let mut copy = self.clone();
+                copy.host_client.client = copy.host_client.client.attempts(attempts_max);
+                copy
             }
 
-            /// The same with this budget, asked before each request.
+            /// Returns a copy that uses this budget.
             pub fn budget(&self, budget: std::sync::Arc<dyn crate::Budget>) -> Self {
-                let mut other = self.clone();
-                other.door.client = other.door.client.budget(budget);
-                other
+                let mut copy = self.clone();
+                copy.host_client.client = copy.host_client.client.budget(budget);
+                copy
             }
 
-            /// The host spoken to.
             pub fn host(&self) -> &crate::id::HostName {
-                &self.door.host
+                &self.host_client.host
             }
         }
     };
 }
-pub(crate) use knobs;
+pub(crate) use impl_call_options;

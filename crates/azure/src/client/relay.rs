@@ -1,5 +1,4 @@
-//! Calls that somebody else has made, taken to a host under our credential: one request each, whose answer is passed on
-//! as it comes.
+//! Forwards a caller's request to a hub with Berth's credential and streams the response.
 
 use std::fmt;
 use std::pin::Pin;
@@ -11,58 +10,54 @@ use futures_util::future::{BoxFuture, Either, select};
 use http::{HeaderMap, HeaderValue, Method, Response};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
-use super::{Door, Due, no_answer};
-use crate::error::{AzureError, Place, Subject};
+use super::{CallDeadline, HostClient, transport_error};
+use crate::error::{AzureError, Place, ResourceKind};
 use crate::id::encoded;
-use crate::transport::{Answer, BODY_BYTES_MAX, Bound, ERROR_BYTES_MAX, Failure, Room, read};
+use crate::transport::{
+    BODY_BYTES_MAX, BodyLimit, BufferedResponse, ERROR_BYTES_MAX, RequestPermit, TransportError, read_body,
+};
 
-/// Largest answer that is passed on, in bytes: a page of a hundred twins, each near its limits.
+/// Maximum size of a relayed response: a page of 100 twins near their size limit.
 pub const RELAYED_BYTES_MAX: usize = BODY_BYTES_MAX;
 
-/// A call to take to a host. Cheap to clone but for its headers.
+/// A request to forward. Clones share the body.
 #[derive(Clone)]
 pub struct Relay {
     operation: &'static str,
     method: Method,
-    /// Path and query, encoded.
+    /// Percent-encoded path and query.
     path: String,
     headers: HeaderMap,
     body: Bytes,
 }
 
-/// Why a call has no answer that says yes.
 #[derive(Debug)]
+// RENAME NotRelayed=RelayError
 pub struct NotRelayed {
-    /// What went wrong, understood.
     pub error: AzureError,
-    /// What the host said, as it said it, if it said anything; of a body, the first 64 KiB.
+    /// The hub's error response, if any, with the body truncated to 64 KiB.
+    // RENAME answer=response
     pub answer: Option<Response<Bytes>>,
-    /// The credential that was refused, where it may have been an old one.
-    was_kept: Option<HeaderValue>,
+    /// The cached `Authorization` header, if the hub rejected it.
+    cached_header: Option<HeaderValue>,
 }
 
-/// The body of an answer on its way. It ends with an error where it is longer than [`RELAYED_BYTES_MAX`], or takes longer
-/// than its call may.
+/// A streaming response body. It fails if it exceeds [`RELAYED_BYTES_MAX`] or the call's deadline.
 pub struct RelayedBody {
     incoming: Incoming,
-    left: usize,
-    /// The end of the call's time.
-    late: BoxFuture<'static, ()>,
-    /// The place among the host's connections, which this one has until it is read.
-    _room: Room,
+    bytes_left: usize,
+    timeout: BoxFuture<'static, ()>,
+    /// The body occupies a connection until it is dropped.
+    _permit: RequestPermit,
 }
 
-/// Why a body ended before its end.
 #[derive(Debug, thiserror::Error)]
 pub enum RelayedBodyError {
-    /// The connection broke.
-    #[error("the answer broke off: {0}")]
+    #[error("the response was interrupted: {0}")]
     Broken(#[from] hyper::Error),
-    /// The call's time is up.
-    #[error("the answer was not whole within the time of its call")]
-    Late,
-    /// It is longer than is passed on.
-    #[error("the answer is longer than {RELAYED_BYTES_MAX} bytes")]
+    #[error("the response was incomplete at the deadline")]
+    Timeout,
+    #[error("the response is longer than {RELAYED_BYTES_MAX} bytes")]
     TooLong,
 }
 
@@ -74,13 +69,15 @@ impl fmt::Debug for Relay {
 
 impl fmt::Debug for RelayedBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RelayedBody").field("left", &self.left).finish_non_exhaustive()
+        f.debug_struct("RelayedBody").field("bytes_left", &self.bytes_left).finish_non_exhaustive()
     }
 }
 
 impl Relay {
-    /// A call whose path has these segments, which are encoded here. The query goes as it is, and so do the headers, but for
-    /// `Authorization`; the caller leaves out those that are about its own connection.
+    /// Creates a request and percent-encodes its path segments.
+    ///
+    /// The query and all headers except `Authorization` are sent unchanged. The caller must remove hop-by-hop
+    /// headers.
     pub fn new(
         operation: &'static str,
         method: Method,
@@ -102,81 +99,93 @@ impl Relay {
     }
 }
 
-impl Door {
-    /// Takes a call to the host: one request, and a second one only where the host refused a credential that had been
-    /// kept. The answer, its body included, has this much time.
+impl HostClient {
+    /// Forwards a request. Retries once if the host rejects a cached credential. The timeout includes the
+    /// body.
     pub(crate) async fn relay(
         &self,
         call: &Relay,
         within: Duration,
     ) -> Result<Response<RelayedBody>, Box<NotRelayed>> {
-        let due = Due { at: self.client.surroundings.elapsed() + within, within };
-        let failed = match self.relay_once(call, due, 1).await {
-            Ok(answer) => return Ok(answer),
+        let deadline = CallDeadline { at: self.client.clock.elapsed() + within, within };
+        let failed = match self.relay_once(call, deadline, 1).await {
+            Ok(response) => return Ok(response),
             Err(failed) => failed,
         };
-        let Some(header) = &failed.was_kept else { return Err(failed) };
-        self.credential.refused(header);
-        self.relay_once(call, due, 2).await
+        let Some(header) = &failed.cached_header else { return Err(failed) };
+        self.credential.invalidate(header);
+        self.relay_once(call, deadline, 2).await
     }
 
     async fn relay_once(
         &self,
         call: &Relay,
-        due: Due,
+        deadline: CallDeadline,
         attempt: u32,
     ) -> Result<Response<RelayedBody>, Box<NotRelayed>> {
         let place = Place { operation: call.operation, host: self.host.clone() };
-        let failed = |error: AzureError| Box::new(NotRelayed { error, answer: None, was_kept: None });
-        let late = |in_flight: bool| AzureError::Deadline {
+        let failed = |error: AzureError| Box::new(NotRelayed { error, answer: None, cached_header: None });
+        let timed_out = |in_flight: bool| AzureError::Deadline {
             place: place.clone(),
-            within: due.within,
+            within: deadline.within,
             attempts: attempt - u32::from(!in_flight),
             in_flight,
             perhaps_served: false,
-            last: "nothing was tried before".to_owned(),
+            last: "no earlier attempt".to_owned(),
         };
-        let surroundings = &self.client.surroundings;
+        let clock = &self.client.clock;
         let transport = &self.client.transport;
         let ready = Box::pin(async {
             let authorization = self.authorization(&place).await?;
-            let room = transport.room(&self.host).await;
-            Ok((authorization, room.map_err(|failure| no_answer(place.clone(), failure))?))
+            let request_permit = transport.acquire_permit(&self.host).await;
+            Ok((authorization, request_permit.map_err(|failure| transport_error(place.clone(), failure))?))
         });
-        let (authorization, room) = match select(surroundings.until(due.at), ready).await {
-            Either::Left(_) => return Err(failed(late(false))),
+        let (authorization, request_permit) = match select(clock.until(deadline.at), ready).await {
+            Either::Left(_) => return Err(failed(timed_out(false))),
             Either::Right((ready, _)) => ready.map_err(failed)?,
         };
-        let was_kept = (!authorization.is_fresh).then(|| authorization.header.clone());
+        let cached_header = (!authorization.is_fresh).then(|| authorization.header.clone());
         let Relay { method, path, headers, body, .. } = call;
-        let request = self.signed(call.operation, method, path, headers, body, authorization.header);
+        let request = self.build_request(call.operation, method, path, headers, body, authorization.header);
         let request = request.map_err(failed)?;
-        let begun = Box::pin(transport.begin(request));
-        let answer = match select(surroundings.until(due.at), begun).await {
-            Either::Left(_) => return Err(failed(late(true))),
-            Either::Right((answer, _)) => answer.map_err(|f| failed(no_answer(place.clone(), f)))?,
+        let sending = Box::pin(transport.send_streaming(request));
+        let response = match select(clock.until(deadline.at), sending).await {
+            Either::Left(_) => return Err(failed(timed_out(true))),
+            Either::Right((response, _)) => {
+                response.map_err(|f| failed(transport_error(place.clone(), f)))?
+            }
         };
-        let (head, body) = answer.into_parts();
+        let (head, body) = response.into_parts();
         if !head.status.is_client_error() && !head.status.is_server_error() {
             if body.size_hint().lower() > u64::try_from(RELAYED_BYTES_MAX).unwrap_or(u64::MAX) {
-                return Err(failed(no_answer(place, Failure::TooLong(RELAYED_BYTES_MAX))));
+                return Err(failed(transport_error(place, TransportError::TooLong(RELAYED_BYTES_MAX))));
             }
-            let late = surroundings.until(due.at);
-            let body = RelayedBody { incoming: body, left: RELAYED_BYTES_MAX, late, _room: room };
+            let timeout = clock.until(deadline.at);
+            let body = RelayedBody {
+                incoming: body,
+                bytes_left: RELAYED_BYTES_MAX,
+                timeout,
+                _permit: request_permit,
+            };
             return Ok(Response::from_parts(head, body));
         }
-        let told =
-            match select(surroundings.until(due.at), Box::pin(read(body, Bound::Begin(ERROR_BYTES_MAX))))
-                .await
-            {
-                Either::Left(_) => return Err(failed(late(true))),
-                Either::Right((told, _)) => told.map_err(|f| failed(no_answer(place.clone(), f)))?,
-            };
-        let answer = Answer { status: head.status, headers: head.headers.clone(), body: told };
-        let error = self.understood(Subject::Device, &[], &place, &answer, attempt);
-        let was_kept = was_kept.filter(|_| head.status == 401);
-        let answer = Response::from_parts(head, Bytes::copy_from_slice(&answer.body));
-        Err(Box::new(NotRelayed { error, answer: Some(answer), was_kept }))
+        let error_body = match select(
+            clock.until(deadline.at),
+            Box::pin(read_body(body, BodyLimit::Truncate(ERROR_BYTES_MAX))),
+        )
+        .await
+        {
+            Either::Left(_) => return Err(failed(timed_out(true))),
+            Either::Right((error_body, _)) => {
+                error_body.map_err(|f| failed(transport_error(place.clone(), f)))?
+            }
+        };
+        let response =
+            BufferedResponse { status: head.status, headers: head.headers.clone(), body: error_body };
+        let error = self.classify_response(ResourceKind::Device, &[], &place, &response, attempt);
+        let cached_header = cached_header.filter(|_| head.status == 401);
+        let response = Response::from_parts(head, Bytes::copy_from_slice(&response.body));
+        Err(Box::new(NotRelayed { error, answer: Some(response), cached_header }))
     }
 }
 
@@ -189,23 +198,23 @@ impl Body for RelayedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, RelayedBodyError>>> {
         let this = self.get_mut();
-        // Most bodies come whole with their head, and never need the clock.
-        let is_first = this.left == RELAYED_BYTES_MAX;
+        // Most bodies arrive in one frame, so a ready first frame skips the timer.
+        let is_first = this.bytes_left == RELAYED_BYTES_MAX;
         let frame = match Pin::new(&mut this.incoming).poll_frame(cx) {
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Ready(Some(frame)) if is_first => frame?,
-            Poll::Ready(Some(frame)) => match this.late.as_mut().poll(cx) {
-                // Whoever takes it slowly finds something there each time.
-                Poll::Ready(()) => return Poll::Ready(Some(Err(RelayedBodyError::Late))),
+            Poll::Ready(Some(frame)) => match this.timeout.as_mut().poll(cx) {
+                // A slow reader always finds a frame ready, so check the deadline here too.
+                Poll::Ready(()) => return Poll::Ready(Some(Err(RelayedBodyError::Timeout))),
                 Poll::Pending => frame?,
             },
             Poll::Pending => {
-                return this.late.as_mut().poll(cx).map(|()| Some(Err(RelayedBodyError::Late)));
+                return this.timeout.as_mut().poll(cx).map(|()| Some(Err(RelayedBodyError::Timeout)));
             }
         };
         let bytes = frame.data_ref().map_or(0, Bytes::len);
-        match this.left.checked_sub(bytes) {
-            Some(left) => this.left = left,
+        match this.bytes_left.checked_sub(bytes) {
+            Some(bytes_left) => this.bytes_left = bytes_left,
             None => return Poll::Ready(Some(Err(RelayedBodyError::TooLong))),
         }
         Poll::Ready(Some(Ok(frame)))

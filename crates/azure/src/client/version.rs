@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::{Door, Reply, Request};
+use super::{HostClient, Request, ServiceReply};
 use crate::error::AzureError;
 
 /// Time after a refusal until the client tries the current version again.
@@ -18,12 +18,12 @@ const INVALID_VERSION: u32 = 400_001;
 /// Version negotiation state of one service.
 pub(super) struct VersionFallback {
     older: &'static str,
-    support: Mutex<Support>,
+    support: Mutex<VersionSupport>,
 }
 
 /// Whether the service supports the current version.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Support {
+enum VersionSupport {
     Unknown,
     Accepted,
     RefusedUntil(Duration),
@@ -31,43 +31,54 @@ enum Support {
 
 impl VersionFallback {
     pub(super) fn new(older: &'static str) -> Self {
-        Self { older, support: Mutex::new(Support::Unknown) }
+        Self { older, support: Mutex::new(VersionSupport::Unknown) }
     }
 
     /// Sends `request`, and repeats it under the older version if necessary. Both requests share one deadline.
-    pub(super) async fn send(&self, door: &Door, mut request: Request) -> Result<Reply, AzureError> {
-        let (due, now) = (door.client.due(), door.client.surroundings.elapsed());
-        let is_refused = matches!(*self.support.lock(), Support::RefusedUntil(until) if now < until);
+    pub(super) async fn send(
+        &self,
+        host_client: &HostClient,
+        mut request: Request,
+    ) -> Result<ServiceReply, AzureError> {
+        let (deadline, now) = (host_client.client.deadline(), host_client.client.clock.elapsed());
+        let is_refused = matches!(*self.support.lock(), VersionSupport::RefusedUntil(until) if now < until);
         if !is_refused {
-            let result = door.send_due(&request, due).await;
+            let result = host_client.send_with_deadline(&request, deadline).await;
             let mut support = self.support.lock();
             if result.as_ref().is_ok_and(|reply| reply.status() < 400) {
-                *support = Support::Accepted;
+                *support = VersionSupport::Accepted;
             }
-            if *support == Support::Accepted || !refuses_version(door, &request, &result) {
+            if *support == VersionSupport::Accepted || !refuses_version(host_client, &request, &result) {
                 return result;
             }
         }
         if let Some((path, _)) = request.path.rsplit_once("api-version=") {
             request.path = format!("{path}api-version={}", self.older);
         }
-        let result = door.send_due(&request, due).await;
+        let result = host_client.send_with_deadline(&request, deadline).await;
         let mut support = self.support.lock();
-        if !is_refused && *support != Support::Accepted && !refuses_version(door, &request, &result) {
-            if *support == Support::Unknown {
-                tracing::warn!(host = %door.host, fallback = self.older, "the service refuses the current API version");
+        if !is_refused
+            && *support != VersionSupport::Accepted
+            && !refuses_version(host_client, &request, &result)
+        {
+            if *support == VersionSupport::Unknown {
+                tracing::warn!(host = %host_client.host, fallback = self.older, "the service refuses the current API version");
             }
-            *support = Support::RefusedUntil(now + PROBE_INTERVAL);
+            *support = VersionSupport::RefusedUntil(now + PROBE_INTERVAL);
         }
         result
     }
 }
 
-fn refuses_version(door: &Door, request: &Request, result: &Result<Reply, AzureError>) -> bool {
+fn refuses_version(
+    host_client: &HostClient,
+    request: &Request,
+    result: &Result<ServiceReply, AzureError>,
+) -> bool {
     let is_version_error = |error: &AzureError| {
-        error.told_by_azure().filter(|told| told.status == 400).is_some_and(|told| {
-            let mut texts = told.name.iter().chain([&told.message]);
-            told.code == Some(INVALID_VERSION)
+        error.told_by_azure().filter(|details| details.status == 400).is_some_and(|details| {
+            let mut texts = details.name.iter().chain([&details.message]);
+            details.code == Some(INVALID_VERSION)
                 || texts.any(|text| text.to_ascii_lowercase().contains("version"))
         })
     };
@@ -75,7 +86,9 @@ fn refuses_version(door: &Door, request: &Request, result: &Result<Reply, AzureE
         // Bulk operations treat status 400 as a reply.
         Ok(reply) => {
             reply.status() == 400
-                && door.refusal(reply, request.subject).is_some_and(|error| is_version_error(&error))
+                && host_client
+                    .as_service_error(reply, request.resource_kind)
+                    .is_some_and(|error| is_version_error(&error))
         }
         Err(error) => is_version_error(error),
     }

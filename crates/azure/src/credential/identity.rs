@@ -22,7 +22,7 @@ use super::{EntraIdentity, Token, TokenSource};
 use crate::cloud::Cloud;
 use crate::id::HostName;
 use crate::secret::{CredentialError, Secret};
-use crate::transport::{Answer, Bound, Endpoints, Transport};
+use crate::transport::{BodyLimit, BufferedResponse, Endpoints, Transport};
 
 /// Timeout for one token, retries included. It is shorter than the callers' timeouts, so they see the cause.
 const TIMEOUT: Duration = Duration::from_secs(8);
@@ -119,7 +119,7 @@ struct TokenClient {
 }
 
 impl TokenClient {
-    async fn send(&self, request: &Request) -> Result<Answer, String> {
+    async fn send(&self, request: &Request) -> Result<BufferedResponse, String> {
         let url = request.url();
         let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
         let host = HostName::new(&format!("{}{port}", url.host_str().unwrap_or_default()))
@@ -132,7 +132,7 @@ impl TokenClient {
         }
         let request = builder.body(Full::new(Bytes::from(request.body())));
         let request = request.map_err(|error| format!("invalid token request: {error}"))?;
-        transport.send(&host, request, |_| Bound::Whole(RESPONSE_BYTES_MAX)).await
+        transport.send(&host, request, |_| BodyLimit::Reject(RESPONSE_BYTES_MAX)).await
     }
 }
 

@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 use super::identity::IdentitySource;
 use super::renewal::Renewal;
 use super::{Credential, CredentialRef, DPS_SCOPE, EntraIdentity, HUB_SCOPE, StoredToken, TokenSource};
+use crate::clock::Surroundings;
 use crate::cloud::Cloud;
 use crate::id::HostName;
 use crate::secret::CredentialError;
-use crate::surroundings::Surroundings;
 use crate::transport::Endpoints;
 
 /// Loads credentials. Loading reads files and the environment, but sends no request.

@@ -1,9 +1,9 @@
-//! Who the client says it is: a shared access signature made from a key, or a bearer token from elsewhere.
+//! Authentication with a shared access signature or a Microsoft Entra bearer token.
 
 mod connection_string;
 mod identity;
+mod incoming;
 mod loader;
-mod presented;
 mod reference;
 mod renewal;
 mod sas;
@@ -16,24 +16,24 @@ use futures_util::future::{BoxFuture, Either, FutureExt as _, Shared, select};
 use http::HeaderValue;
 use parking_lot::Mutex;
 
+pub use incoming::{Presented, SAS_TOKEN_BYTES_MAX, SasTokenError};
 pub use loader::CredentialLoader;
-pub use presented::{PRESENTED_BYTES_MAX, Presented, PresentedError};
 pub use reference::{CredentialRef, EntraIdentity};
 pub use token::{StoredToken, TOKEN_REREAD, Token, TokenSource};
 
 pub(crate) use connection_string::ConnectionString;
 
+use crate::clock::Surroundings;
 use crate::id::{HostName, IdScope, RegistrationId, encoded};
 use crate::secret::{CredentialError, KeySource, SharedKey};
-use crate::surroundings::Surroundings;
 
-/// Life of a shared access signature: what the SDKs of Azure use.
+/// Lifetime of a shared access signature, as in Azure's SDKs.
 pub const SIGNATURE_LIFE: Duration = Duration::from_secs(3_600);
-/// How long before its end a signature or a token is no longer used: clocks differ, and calls take time.
+/// A signature or token is renewed this long before it expires, to allow for clock skew and slow calls.
 pub const RENEW_BEFORE: Duration = Duration::from_secs(300);
-/// How long a source of tokens may take: longer than any call waits for it, and not for ever.
-const FETCH_MAX: Duration = Duration::from_secs(120);
-/// The policy that a device signs under at DPS (DPS, "symmetric key attestation").
+/// Timeout of a token fetch, which can outlive the calls that wait for it.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
+/// Policy name in a device's signature (DPS, "symmetric key attestation").
 const DEVICE_POLICY: &str = "registration";
 
 /// Scope of a bearer token for the DPS service API.
@@ -43,78 +43,85 @@ pub const HUB_SCOPE: &str = "https://iothubs.azure.net/.default";
 /// Scope of a bearer token for Azure Resource Manager.
 pub const ARM_SCOPE: &str = "https://management.azure.com/.default";
 
-/// Makes the `Authorization` of one host's calls, and keeps it until shortly before its end. Shared by clones of a
-/// service; never told by `Debug`.
+/// Creates the `Authorization` header and caches it until shortly before it expires. `Debug` shows no secret.
 pub struct Credential {
-    kind: Kind,
-    /// Never held over a wait.
-    state: Mutex<State>,
+    scheme: AuthScheme,
+    /// Never locked across an await.
+    cache: Mutex<HeaderCache>,
 }
 
 #[derive(Default)]
-struct State {
-    kept: Option<Kept>,
-    /// A token on its way: of many calls one begins to fetch, and the others wait for the same.
-    fetching: Option<Fetching>,
+struct HeaderCache {
+    cached: Option<CachedHeader>,
+    /// The fetch in progress, shared by all concurrent calls.
+    pending_fetch: Option<TokenFetch>,
 }
 
-/// Goes on though the calls that wait for it have no more time: else a source slower than its callers would be asked
-/// for ever and never heard.
-type Fetching = Shared<BoxFuture<'static, Result<Kept, CredentialError>>>;
+/// A fetch continues after its callers time out. Otherwise a slow source would never deliver a token.
+type TokenFetch = Shared<BoxFuture<'static, Result<CachedHeader, CredentialError>>>;
 
-enum Kind {
-    /// A connection string with the key of a policy. It is read again for each signature, so that a key changed in
-    /// its file is taken up, and no key stays in memory.
-    Policy { source: KeySource, host: HostName },
-    /// A device's own key at DPS.
-    Device { key: DeviceKey, resource: String, registration: RegistrationId },
-    /// A token of Microsoft Entra ID.
-    Bearer { source: Arc<dyn TokenSource>, scope: String },
+enum AuthScheme {
+    /// A connection string. It is read again for each signature, so a rotated key takes effect and no key
+    /// stays in memory.
+    Policy {
+        source: KeySource,
+        host: HostName,
+    },
+    Device {
+        key: DeviceKey,
+        resource: String,
+        registration: RegistrationId,
+    },
+    Bearer {
+        source: Arc<dyn TokenSource>,
+        scope: String,
+    },
 }
 
 #[derive(Clone)]
-struct Kept {
+struct CachedHeader {
     header: HeaderValue,
     /// Time since the Unix epoch.
-    ends: Duration,
+    expiry: Duration,
 }
 
-/// Where a device's key for DPS comes from.
+/// The key with which a device authenticates to DPS.
 #[derive(Debug, Clone)]
 pub enum DeviceKey {
-    /// The key of its own enrollment.
+    /// The key of an individual enrollment.
     Own(KeySource),
-    /// The key of its enrollment group, from which its own is derived.
+    /// The key of an enrollment group, from which the device key is derived.
     OfGroup(KeySource),
-    /// A key already at hand, such as one that DPS has just made.
+    /// A device key in memory.
     Held(SharedKey),
 }
 
-/// An `Authorization` header, and whether it was made for this call.
 pub(crate) struct Authorization {
     pub(crate) header: HeaderValue,
+    /// `false` if the header came from the cache.
     pub(crate) is_fresh: bool,
 }
 
 impl std::fmt::Debug for Credential {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.kind {
-            Kind::Policy { source, host } => write!(f, "Credential({host} by connection string in {source})"),
-            Kind::Device { resource, .. } => write!(f, "Credential({resource} by device key)"),
-            Kind::Bearer { scope, .. } => write!(f, "Credential({scope} by bearer token)"),
+        match &self.scheme {
+            AuthScheme::Policy { source, host } => {
+                write!(f, "Credential({host} by connection string in {source})")
+            }
+            AuthScheme::Device { resource, .. } => write!(f, "Credential({resource} by device key)"),
+            AuthScheme::Bearer { scope, .. } => write!(f, "Credential({scope} by bearer token)"),
         }
     }
 }
 
 impl Credential {
-    /// A policy's key, by the connection string that Azure shows:
-    /// `HostName=…;SharedAccessKeyName=…;SharedAccessKey=…`. The string is read and checked now.
+    /// Reads and validates a connection string: `HostName=…;SharedAccessKeyName=…;SharedAccessKey=…`.
     pub fn connection_string(source: KeySource) -> Result<Arc<Self>, CredentialError> {
         let host = ConnectionString::read(&source)?.host;
-        Ok(Self::of(Kind::Policy { source, host }))
+        Ok(Self::new(AuthScheme::Policy { source, host }))
     }
 
-    /// A device's key at the DPS device API. A key in a file or variable is read and checked now.
+    /// Reads and validates a key for the DPS device API.
     pub fn device(
         key: DeviceKey,
         scope: &IdScope,
@@ -122,130 +129,133 @@ impl Credential {
     ) -> Result<Arc<Self>, CredentialError> {
         key.read(registration)?;
         let resource = format!("{scope}/registrations/{registration}");
-        Ok(Self::of(Kind::Device { key, resource, registration: registration.clone() }))
+        Ok(Self::new(AuthScheme::Device { key, resource, registration: registration.clone() }))
     }
 
-    /// Tokens from `source` for `scope`, such as [`DPS_SCOPE`]. They are sent over TLS only.
+    /// Uses tokens from `source` for `scope`, such as [`DPS_SCOPE`]. They are sent only over TLS.
     pub fn bearer(source: Arc<dyn TokenSource>, scope: &str) -> Arc<Self> {
-        Self::of(Kind::Bearer { source, scope: scope.to_owned() })
+        Self::new(AuthScheme::Bearer { source, scope: scope.to_owned() })
     }
 
-    fn of(kind: Kind) -> Arc<Self> {
-        Arc::new(Self { kind, state: Mutex::default() })
+    fn new(scheme: AuthScheme) -> Arc<Self> {
+        Arc::new(Self { scheme, cache: Mutex::default() })
     }
 
-    /// The host that a connection string names; none for other credentials.
+    /// Returns the host of a connection string, or `None` for other credentials.
     pub fn host(&self) -> Option<&HostName> {
-        match &self.kind {
-            Kind::Policy { host, .. } => Some(host),
-            Kind::Device { .. } | Kind::Bearer { .. } => None,
+        match &self.scheme {
+            AuthScheme::Policy { host, .. } => Some(host),
+            AuthScheme::Device { .. } | AuthScheme::Bearer { .. } => None,
         }
     }
 
-    /// True where the header itself is the right to act, so that whoever sees it may use it for anything.
     pub(crate) fn is_bearer(&self) -> bool {
-        matches!(self.kind, Kind::Bearer { .. })
+        matches!(self.scheme, AuthScheme::Bearer { .. })
     }
 
-    /// The header to send now: the one kept, or a new one where that nears its end.
+    /// Returns the cached header, or a new one if it is about to expire.
     pub(crate) async fn authorization(
         self: &Arc<Self>,
-        surroundings: &Arc<dyn Surroundings>,
+        clock: &Arc<dyn Surroundings>,
     ) -> Result<Authorization, CredentialError> {
-        let now = surroundings.since_epoch();
-        let fetching = {
-            let mut state = self.state.lock();
-            if let Some(kept) = state.kept.as_ref().filter(|kept| now + RENEW_BEFORE < kept.ends) {
-                return Ok(Authorization { header: kept.header.clone(), is_fresh: false });
+        let now = clock.since_epoch();
+        let pending_fetch = {
+            let mut cache = self.cache.lock();
+            if let Some(cached) = cache.cached.as_ref().filter(|cached| now + RENEW_BEFORE < cached.expiry) {
+                return Ok(Authorization { header: cached.header.clone(), is_fresh: false });
             }
-            match &self.kind {
-                Kind::Bearer { source, scope } => {
-                    let begin = || self.fetch(source, scope, surroundings);
-                    Some(state.fetching.get_or_insert_with(begin).clone())
+            match &self.scheme {
+                AuthScheme::Bearer { source, scope } => {
+                    let start = || self.spawn_fetch(source, scope, clock);
+                    Some(cache.pending_fetch.get_or_insert_with(start).clone())
                 }
-                Kind::Policy { .. } | Kind::Device { .. } => None,
+                AuthScheme::Policy { .. } | AuthScheme::Device { .. } => None,
             }
         };
-        let made = match fetching {
-            Some(fetching) => fetching.await?,
+        let fresh = match pending_fetch {
+            Some(pending_fetch) => pending_fetch.await?,
             None => {
-                let made = self.sign(now)?;
-                self.state.lock().kept = Some(made.clone());
-                made
+                let fresh = self.sign(now)?;
+                self.cache.lock().cached = Some(fresh.clone());
+                fresh
             }
         };
-        Ok(Authorization { header: made.header, is_fresh: true })
+        Ok(Authorization { header: fresh.header, is_fresh: true })
     }
 
-    /// Drops what is kept, if it is still this header: a service has just refused it.
-    pub(crate) fn refused(&self, header: &HeaderValue) {
-        let mut state = self.state.lock();
-        if state.kept.as_ref().is_some_and(|kept| kept.header == *header) {
-            state.kept = None;
+    /// Removes a rejected header from the cache, unless it has already been replaced.
+    pub(crate) fn invalidate(&self, header: &HeaderValue) {
+        let mut cache = self.cache.lock();
+        if cache.cached.as_ref().is_some_and(|cached| cached.header == *header) {
+            cache.cached = None;
         }
     }
 
-    /// Begins to fetch a token, in a task of its own.
-    fn fetch(
+    fn spawn_fetch(
         self: &Arc<Self>,
         source: &Arc<dyn TokenSource>,
         scope: &str,
-        surroundings: &Arc<dyn Surroundings>,
-    ) -> Fetching {
+        clock: &Arc<dyn Surroundings>,
+    ) -> TokenFetch {
         let (source, scope) = (Arc::clone(source), scope.to_owned());
-        let too_late = surroundings.until(surroundings.elapsed() + FETCH_MAX);
-        let this = Arc::downgrade(self);
-        let ours = Weak::clone(&this);
+        let timeout = clock.until(clock.elapsed() + FETCH_TIMEOUT);
+        let credential = Arc::downgrade(self);
+        let task_credential = Weak::clone(&credential);
         let task = tokio::spawn(async move {
-            let made = match select(too_late, source.token(&scope)).await {
+            let fresh = match select(timeout, source.token(&scope)).await {
                 Either::Left(_) => {
-                    let problem = format!("gave no token within {} s", FETCH_MAX.as_secs());
+                    let problem =
+                        format!("the token source did not respond within {} s", FETCH_TIMEOUT.as_secs());
                     Err(CredentialError::new("bearer token", problem))
                 }
                 Either::Right((token, _)) => token.and_then(|token| {
                     let text = zeroize::Zeroizing::new(format!("Bearer {}", token.text.expose()));
-                    Ok(Kept { header: header(&text)?, ends: token.ends })
+                    Ok(CachedHeader { header: sensitive_header(&text)?, expiry: token.ends })
                 }),
             };
-            settle(&ours, made.as_ref().ok());
-            made
+            finish_fetch(&task_credential, fresh.as_ref().ok());
+            fresh
         });
-        let heard = async move {
+        let joined = async move {
             task.await.unwrap_or_else(|_| {
-                settle(&this, None);
-                Err(CredentialError::new("bearer token", "its source came to a sudden end; see its log"))
+                finish_fetch(&credential, None);
+                Err(CredentialError::new(
+                    "bearer token",
+                    "the token task panicked or was cancelled; see the log",
+                ))
             })
         };
-        heard.boxed().shared()
+        joined.boxed().shared()
     }
 
-    fn sign(&self, now: Duration) -> Result<Kept, CredentialError> {
-        match &self.kind {
-            Kind::Policy { source, host } => {
-                let read = ConnectionString::read(source)?;
-                if read.host != *host {
-                    // What it names now may be no host but a key in the wrong place.
-                    let problem =
-                        format!("names another host now than {host}, as when first read; restart to follow");
+    fn sign(&self, now: Duration) -> Result<CachedHeader, CredentialError> {
+        match &self.scheme {
+            AuthScheme::Policy { source, host } => {
+                let parsed = ConnectionString::read(source)?;
+                if parsed.host != *host {
+                    // Do not quote the new value: it could be a misplaced key.
+                    let problem = format!("no longer names host {host}; restart to use the new host");
                     return Err(CredentialError::new(source, problem));
                 }
-                signed(&read.key, &encoded(host.for_service_calls().as_str()), &read.policy, now)
+                sas_header(&parsed.key, &encoded(host.for_service_calls().as_str()), &parsed.policy, now)
             }
-            Kind::Device { key, resource, registration } => {
-                signed(&key.read(registration)?, &encoded(resource), DEVICE_POLICY, now)
+            AuthScheme::Device { key, resource, registration } => {
+                sas_header(&key.read(registration)?, &encoded(resource), DEVICE_POLICY, now)
             }
-            Kind::Bearer { .. } => Err(CredentialError::new("bearer token", "is not signed but fetched")),
+            AuthScheme::Bearer { .. } => {
+                Err(CredentialError::new("bearer token", "cannot be used to sign a request"))
+            }
         }
     }
 }
 
-/// The end of a fetch: what it gave is kept, and the next one may begin.
-fn settle(credential: &Weak<Credential>, made: Option<&Kept>) {
+/// Caches the fetched token, if any, and allows the next fetch.
+fn finish_fetch(credential: &Weak<Credential>, fresh: Option<&CachedHeader>) {
     let Some(credential) = credential.upgrade() else { return };
-    let mut state = credential.state.lock();
-    state.fetching = None;
-    if let Some(made) = made {
-        state.kept = Some(made.clone());
+    let mut cache = credential.cache.lock();
+    cache.pending_fetch = None;
+    if let Some(fresh) = fresh {
+        cache.cached = Some(fresh.clone());
     }
 }
 
@@ -263,16 +273,22 @@ impl DeviceKey {
     }
 }
 
-fn signed(key: &SharedKey, resource: &str, policy: &str, now: Duration) -> Result<Kept, CredentialError> {
-    let ends = now + SIGNATURE_LIFE;
-    let text = zeroize::Zeroizing::new(sas::signature(key, resource, policy, ends.as_secs()));
-    Ok(Kept { header: header(&text)?, ends })
+fn sas_header(
+    key: &SharedKey,
+    resource: &str,
+    policy: &str,
+    now: Duration,
+) -> Result<CachedHeader, CredentialError> {
+    let expiry = now + SIGNATURE_LIFE;
+    let text = zeroize::Zeroizing::new(sas::signature(key, resource, policy, expiry.as_secs()));
+    Ok(CachedHeader { header: sensitive_header(&text)?, expiry })
 }
 
-fn header(text: &str) -> Result<HeaderValue, CredentialError> {
-    let mut value = HeaderValue::from_str(text)
-        .map_err(|_| CredentialError::new("token", "holds characters that no header may carry"))?;
-    // Keeps it out of `Debug` output of requests.
+fn sensitive_header(text: &str) -> Result<HeaderValue, CredentialError> {
+    let mut value = HeaderValue::from_str(text).map_err(|_| {
+        CredentialError::new("token", "contains characters that are invalid in an HTTP header")
+    })?;
+    // Hides the value from `Debug` output.
     value.set_sensitive(true);
     Ok(value)
 }

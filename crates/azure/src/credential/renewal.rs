@@ -7,8 +7,8 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::{Token, TokenSource};
+use crate::clock::Surroundings;
 use crate::secret::CredentialError;
-use crate::surroundings::Surroundings;
 
 /// Minimum time between requests. Without it, every HTTP 401 from a hub would cause a token request.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -73,12 +73,12 @@ mod tests {
 
     /// A clock, and a token endpoint that is down from second 10 to second 199. Tokens last 100 seconds.
     #[derive(Default)]
-    struct Fake {
+    struct FakeEndpoint {
         seconds: AtomicU64,
         requests: AtomicU64,
     }
 
-    impl Surroundings for Fake {
+    impl Surroundings for FakeEndpoint {
         fn since_epoch(&self) -> Duration {
             self.elapsed()
         }
@@ -100,7 +100,7 @@ mod tests {
         }
     }
 
-    impl TokenSource for Arc<Fake> {
+    impl TokenSource for Arc<FakeEndpoint> {
         fn token<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Token, CredentialError>> {
             self.requests.fetch_add(1, Ordering::Relaxed);
             Box::pin(std::future::ready(match self.elapsed().as_secs() {
@@ -112,7 +112,7 @@ mod tests {
 
     #[tokio::test]
     async fn valid_token_survives_outage_and_requests_are_limited() {
-        let fake = Arc::new(Fake::default());
+        let fake = Arc::new(FakeEndpoint::default());
         let renewal = Renewal::new(Arc::clone(&fake), fake.clone());
         for (now, expiry, requests) in [
             (0, Some(100), 1),
@@ -126,8 +126,8 @@ mod tests {
             (200, Some(300), 6),
         ] {
             fake.seconds.store(now, Ordering::Relaxed);
-            let found = renewal.token("scope").await.ok().map(|token| token.ends.as_secs());
-            assert_eq!((found, fake.requests.load(Ordering::Relaxed)), (expiry, requests), "at {now} s");
+            let actual = renewal.token("scope").await.ok().map(|token| token.ends.as_secs());
+            assert_eq!((actual, fake.requests.load(Ordering::Relaxed)), (expiry, requests), "at {now} s");
         }
     }
 }

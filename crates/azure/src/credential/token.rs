@@ -1,4 +1,4 @@
-//! Bearer tokens of Microsoft Entra ID: fetched by somebody else, handed in by a trait.
+//! Sources of Microsoft Entra bearer tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,41 +6,38 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use super::RENEW_BEFORE;
+use crate::clock::Surroundings;
 use crate::secret::{CredentialError, KeySource, Secret};
-use crate::surroundings::Surroundings;
 
-/// How long a token read from a file or variable is used before it is read again. Its own end is not known.
+/// Interval at which a stored token is read again. Its real expiry is unknown.
 pub const TOKEN_REREAD: Duration = Duration::from_secs(60);
 
-/// A token and its end.
 #[derive(Debug, Clone)]
 pub struct Token {
-    /// What follows `Bearer `.
+    /// The token without the `Bearer ` prefix.
     pub text: Secret,
-    /// When it ends, as time since 1970-01-01T00:00:00Z. It is used until five minutes before.
+    /// Expiry as time since the Unix epoch. Renewal starts five minutes earlier.
     pub ends: Duration,
 }
 
-/// Hands out tokens.
+/// Provides access tokens.
 ///
-/// Obligations: a token is valid for the scope asked for; one that a service refused is not handed out again if the
-/// source can know; no error repeats a token.
+/// An implementation should not return a token that it knows was rejected. Its errors must not contain a
+/// token.
 pub trait TokenSource: Send + Sync + 'static {
-    /// A token for this scope, such as `https://iothubs.azure.net/.default`.
+    /// Returns a token that is valid for `scope`, such as `https://iothubs.azure.net/.default`.
     fn token<'a>(&'a self, scope: &'a str) -> BoxFuture<'a, Result<Token, CredentialError>>;
 }
 
-/// A token that another program keeps fresh in a file, or that stands in a variable. The scope asked for is not
-/// checked: one such source serves one service.
+/// Reads a token from a file or an environment variable. It ignores the scope, so each service needs its own.
 pub struct StoredToken {
     source: KeySource,
-    surroundings: Arc<dyn Surroundings>,
+    clock: Arc<dyn Surroundings>,
 }
 
 impl StoredToken {
-    /// Reads from `source` each time a token is wanted, at most once a minute.
-    pub fn new(source: KeySource, surroundings: Arc<dyn Surroundings>) -> Self {
-        Self { source, surroundings }
+    pub fn new(source: KeySource, clock: Arc<dyn Surroundings>) -> Self {
+        Self { source, clock }
     }
 }
 
@@ -59,8 +56,8 @@ impl TokenSource for StoredToken {
                 let problem = "must contain only the token; use `az account get-access-token --query accessToken -o tsv`";
                 return Err(CredentialError::new(&self.source, problem));
             }
-            // The caller stops using it the margin before its end.
-            Ok(Token { text, ends: self.surroundings.since_epoch() + RENEW_BEFORE + TOKEN_REREAD })
+            // The credential renews `RENEW_BEFORE` early, so it uses this token for `TOKEN_REREAD`.
+            Ok(Token { text, ends: self.clock.since_epoch() + RENEW_BEFORE + TOKEN_REREAD })
         })
     }
 }

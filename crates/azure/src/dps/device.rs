@@ -1,5 +1,4 @@
-//! The DPS device API: what a device does to learn its hub. Devices with certificates are left out: their private keys
-//! belong to them, and their connections are their own.
+//! A client for the DPS device API. Tests use it to register devices. It supports only symmetric keys.
 
 use std::time::Duration;
 
@@ -9,44 +8,44 @@ use serde_json::Value;
 
 use super::DEVICE_API_VERSION;
 use super::registration::{RegistrationOperation, RegistrationResult, RegistrationStatus};
-use crate::client::{Client, Door, Due, RETRY_AFTER_MAX, Reply, Request, knobs, path};
+use crate::client::{
+    CallDeadline, Client, HostClient, RETRY_AFTER_MAX, Request, ServiceReply, impl_call_options, path,
+};
 use crate::credential::{Credential, DeviceKey};
-use crate::error::{AzureError, Subject, retry_after};
+use crate::error::{AzureError, ResourceKind, retry_after};
 use crate::id::{HostName, IdScope, OperationId, RegistrationId};
 use crate::secret::CredentialError;
 
-/// Wait between polls where DPS names none, and the shortest where it does: what its SDKs wait.
+/// Default and minimum poll interval, as in Azure's SDKs.
 pub const POLL_WAIT: Duration = Duration::from_secs(2);
-/// Most polls of one registration; at DPS's usual 3 s, half an hour.
+/// Poll limit of one registration: half an hour at DPS's usual interval of 3 s.
 pub const POLLS_MAX: u32 = 600;
 
-/// One device with a shared key, as DPS sees it. Cheap to clone.
+/// A device that registers with DPS. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Device {
-    door: Door,
+    host_client: HostClient,
     scope: IdScope,
     registration: RegistrationId,
 }
 
-knobs!(Device);
+impl_call_options!(Device);
 
 #[derive(Serialize)]
-struct Body<'a> {
+struct RegistrationRequest<'a> {
     #[serde(rename = "registrationId")]
     registration: &'a RegistrationId,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<&'a Value>,
 }
 
-/// What one answer says, and when to ask again.
-struct Heard {
+struct RegistrationProgress {
     operation: RegistrationOperation,
-    ask_after: Option<Duration>,
+    poll_after: Option<Duration>,
 }
 
 impl Device {
-    /// A device of the instance that `scope` names, at `host`: [`super::GLOBAL_HOST`], or the instance's own. The key is
-    /// read and checked now.
+    /// Reads and validates `key`. `host` is [`super::GLOBAL_HOST`] or the host of the DPS instance.
     pub fn new(
         client: Client,
         host: HostName,
@@ -55,98 +54,107 @@ impl Device {
         key: DeviceKey,
     ) -> Result<Self, CredentialError> {
         let credential = Credential::device(key, &scope, &registration)?;
-        Ok(Self { door: Door { client, host, credential }, scope, registration })
+        Ok(Self { host_client: HostClient { client, host, credential }, scope, registration })
     }
 
-    /// The name it registers by.
     pub fn registration_id(&self) -> &RegistrationId {
         &self.registration
     }
 
-    /// Asks to be registered, and gives the first answer, which seldom is the last (DPS REST API, register device).
-    /// `payload` goes to the custom allocation webhook. [`AzureError::NotFound`] where no enrollment fits.
+    /// Starts a registration without polling. DPS passes `payload` to the allocation hook.
+    ///
+    /// Returns [`AzureError::NotFound`] if no enrollment matches.
     pub async fn begin(&self, payload: Option<&Value>) -> Result<RegistrationOperation, AzureError> {
-        self.start(payload, self.door.client.due()).await.map(|heard| heard.operation)
+        self.start(payload, self.host_client.client.deadline()).await.map(|progress| progress.operation)
     }
 
-    /// Registers, and polls as DPS asks until the registration is no longer under way. That it failed, or that the
-    /// enrollment is disabled, is an answer: see [`RegistrationOperation::status`]. [`AzureError::Deadline`] where it
-    /// is still under way when time is up; it goes on without this client.
+    /// Registers and polls until DPS reports a final status. A `failed` or `disabled` status is returned as
+    /// `Ok`.
+    ///
+    /// After [`AzureError::Deadline`], the registration may still complete in DPS.
     pub async fn register(&self, payload: Option<&Value>) -> Result<RegistrationOperation, AzureError> {
-        let due = self.door.client.due();
-        let mut heard = self.start(payload, due).await?;
+        let deadline = self.host_client.client.deadline();
+        let mut progress = self.start(payload, deadline).await?;
         for polls in 0..POLLS_MAX {
-            let under_way = matches!(
-                heard.operation.status,
+            let is_pending = matches!(
+                progress.operation.status,
                 RegistrationStatus::Assigning | RegistrationStatus::Unassigned
             );
-            if !under_way {
-                return Ok(heard.operation);
+            if !is_pending {
+                return Ok(progress.operation);
             }
-            let wait = heard.ask_after.unwrap_or(POLL_WAIT).max(POLL_WAIT).min(RETRY_AFTER_MAX);
-            if !self.door.pause(wait, due).await {
-                let last = format!("still {} after {polls} polls", heard.operation.status);
-                return Err(self.door.late("register device", due, polls + 1, last));
+            let wait = progress.poll_after.unwrap_or(POLL_WAIT).max(POLL_WAIT).min(RETRY_AFTER_MAX);
+            if !self.host_client.pause(wait, deadline).await {
+                let last = format!("still {} after {polls} polls", progress.operation.status);
+                return Err(self.host_client.deadline_error("register device", deadline, polls + 1, last));
             }
-            heard = match &heard.operation.operation_id {
-                Some(id) => self.ask(id, due).await?,
-                // Nothing to ask by: DPS's SDKs begin again.
-                None => self.start(payload, due).await?,
+            progress = match &progress.operation.operation_id {
+                Some(id) => self.poll(id, deadline).await?,
+                // Without an operation ID, start again as Azure's SDKs do.
+                None => self.start(payload, deadline).await?,
             };
         }
-        let last = format!("still {} after {POLLS_MAX} polls", heard.operation.status);
-        Err(self.door.late("register device", due, POLLS_MAX + 1, last))
+        let last = format!("still {} after {POLLS_MAX} polls", progress.operation.status);
+        Err(self.host_client.deadline_error("register device", deadline, POLLS_MAX + 1, last))
     }
 
-    /// What DPS knows of this device's registration, without beginning one (DPS REST API, device registration status
-    /// lookup).
+    /// Returns the registration status without starting a registration.
     pub async fn status(&self, payload: Option<&Value>) -> Result<RegistrationResult, AzureError> {
         let segments = [self.scope.as_str(), "registrations", self.registration.as_str()];
-        let at = path(&segments, DEVICE_API_VERSION);
-        let request = Request::new("look up registration", Subject::Registration, Method::POST, at)
-            .reads()
-            .json(&Body { registration: &self.registration, payload })?;
-        let reply = self.door.send(request).await?;
-        reply.json_about("a registration result", |told: &RegistrationResult| {
-            told.state.check(&self.registration)
+        let url_path = path(&segments, DEVICE_API_VERSION);
+        let request =
+            Request::new("look up registration", ResourceKind::Registration, Method::POST, url_path)
+                .read_only()
+                .json(&RegistrationRequest { registration: &self.registration, payload })?;
+        let reply = self.host_client.send(request).await?;
+        reply.json_checked("a registration result", |body: &RegistrationResult| {
+            body.state.check(&self.registration)
         })
     }
 
-    async fn start(&self, payload: Option<&Value>, due: Due) -> Result<Heard, AzureError> {
+    async fn start(
+        &self,
+        payload: Option<&Value>,
+        deadline: CallDeadline,
+    ) -> Result<RegistrationProgress, AzureError> {
         let segments = [self.scope.as_str(), "registrations", self.registration.as_str(), "register"];
-        // Asked twice, DPS answers for the registration already under way.
+        // Safe to retry: DPS returns the registration that is already in progress.
         let request = Request::new(
             "register device",
-            Subject::EnrollmentGroup,
+            ResourceKind::EnrollmentGroup,
             Method::PUT,
             path(&segments, DEVICE_API_VERSION),
         )
-        .yes(&[200, 202])
-        .json(&Body { registration: &self.registration, payload })?;
-        self.heard(&self.door.send_due(&request, due).await?)
+        .success_statuses(&[200, 202])
+        .json(&RegistrationRequest { registration: &self.registration, payload })?;
+        self.parse_progress(&self.host_client.send_with_deadline(&request, deadline).await?)
     }
 
-    async fn ask(&self, id: &OperationId, due: Due) -> Result<Heard, AzureError> {
+    async fn poll(
+        &self,
+        id: &OperationId,
+        deadline: CallDeadline,
+    ) -> Result<RegistrationProgress, AzureError> {
         let segments =
             [self.scope.as_str(), "registrations", self.registration.as_str(), "operations", id.as_str()];
         let request =
-            Request::get("poll registration", Subject::Operation, path(&segments, DEVICE_API_VERSION))
-                .yes(&[200, 202]);
-        self.heard(&self.door.send_due(&request, due).await?)
+            Request::get("poll registration", ResourceKind::Operation, path(&segments, DEVICE_API_VERSION))
+                .success_statuses(&[200, 202]);
+        self.parse_progress(&self.host_client.send_with_deadline(&request, deadline).await?)
     }
 
-    fn heard(&self, reply: &Reply) -> Result<Heard, AzureError> {
+    fn parse_progress(&self, reply: &ServiceReply) -> Result<RegistrationProgress, AzureError> {
         let operation: RegistrationOperation =
-            reply.json_about("a registration operation", |told: &RegistrationOperation| {
-                match &told.registration_state {
-                    Some(result) => result.state.check_as(&told.status, &self.registration),
-                    None if told.status == RegistrationStatus::Assigned => {
+            reply.json_checked("a registration operation", |body: &RegistrationOperation| {
+                match &body.registration_state {
+                    Some(result) => result.state.check_with_status(&body.status, &self.registration),
+                    None if body.status == RegistrationStatus::Assigned => {
                         Err(format!("registration `{}` is assigned to no hub", self.registration))
                     }
                     None => Ok(()),
                 }
             })?;
-        let now = self.door.client.surroundings().since_epoch();
-        Ok(Heard { operation, ask_after: retry_after(&reply.answer.headers, now) })
+        let now = self.host_client.client.clock().since_epoch();
+        Ok(RegistrationProgress { operation, poll_after: retry_after(&reply.response.headers, now) })
     }
 }

@@ -1,5 +1,4 @@
-//! The Device Provisioning Service: its service API, for who administers enrollments, and its device API, for what
-//! devices do themselves.
+//! Clients for the service API and the device API of the Device Provisioning Service (DPS).
 
 mod attestation;
 mod bulk;
@@ -16,16 +15,16 @@ pub use enrollment::{
     InitialProperties, InitialTwin, ProvisioningStatus, ReprovisionPolicy,
 };
 pub use registration::{
-    OfSymmetricKey, OfTpm, RegistrationOperation, RegistrationResult, RegistrationState, RegistrationStatus,
-    Substatus,
+    RegistrationOperation, RegistrationResult, RegistrationState, RegistrationStatus, Substatus,
+    SymmetricKeyResult, TpmResult,
 };
 pub use service::Service;
 
-/// Version of the service API that is asked for (DPS REST API).
+/// Preferred version of the service API.
 pub const SERVICE_API_VERSION: &str = "2026-11-01";
 /// Version of the service API for instances that refuse [`SERVICE_API_VERSION`].
 pub const FALLBACK_API_VERSION: &str = "2021-10-01";
-/// Version of the device API that is asked for: the one that Azure's SDKs for HTTP use.
+/// The version that Azure's HTTP device SDKs use.
 pub const DEVICE_API_VERSION: &str = "2019-03-31";
-/// The device API's host for all instances: the ID scope in the path picks one (DPS, "Device registration").
+/// Device API host shared by all instances. The ID scope in the path selects the instance.
 pub const GLOBAL_HOST: &str = "global.azure-devices-provisioning.net";

@@ -1,4 +1,4 @@
-//! The DPS service API: enrollments, groups, and the records of registrations.
+//! The DPS service API: enrollments, enrollment groups and registration states.
 
 use std::sync::Arc;
 
@@ -12,25 +12,27 @@ use super::bulk::{self, BulkMode, BulkResult};
 use super::enrollment::{EnrollmentGroup, IndividualEnrollment};
 use super::registration::RegistrationState;
 use super::{FALLBACK_API_VERSION, SERVICE_API_VERSION};
-use crate::client::{Client, Door, IfMatch, Page, Query, Quoting, Repeat, Request, knobs, pages, path, same};
+use crate::client::{
+    Client, EtagFormat, HostClient, IfMatch, Page, Query, Request, RetryPolicy, check_id, impl_call_options,
+    pages, path,
+};
 use crate::credential::Credential;
-use crate::error::{AzureError, Subject};
+use crate::error::{AzureError, ResourceKind};
 use crate::id::{EnrollmentGroupId, HostName, RegistrationId};
 
 const ENROLLMENTS: &str = "enrollments";
 const GROUPS: &str = "enrollmentGroups";
 const REGISTRATIONS: &str = "registrations";
 
-/// One DPS instance, as its administrator sees it. Cheap to clone.
+/// A client for one DPS instance. Cheap to clone.
 ///
-/// Every call may fail with any [`AzureError`]; each method says which of them mean something of its own. Which
-/// rights a call needs stands in DPS's documentation, "Control access".
+/// The DPS documentation lists the permissions for each operation under "Control access".
 #[derive(Debug, Clone)]
 pub struct Service {
-    door: Door,
+    host_client: HostClient,
 }
 
-knobs!(Service);
+impl_call_options!(Service);
 
 #[derive(Serialize)]
 struct QueryBody<'a> {
@@ -38,7 +40,7 @@ struct QueryBody<'a> {
 }
 
 #[derive(Serialize)]
-struct Bulk<'a> {
+struct BulkRequest<'a> {
     mode: &'a BulkMode,
     #[serde(skip_serializing_if = "Option::is_none")]
     enrollments: Option<&'a [IndividualEnrollment]>,
@@ -47,46 +49,48 @@ struct Bulk<'a> {
 }
 
 impl Service {
-    /// The instance at `host`, such as `contoso.azure-devices-provisioning.net`.
+    /// Creates a client for `host`, such as `contoso.azure-devices-provisioning.net`.
     pub fn new(client: Client, host: HostName, credential: Arc<Credential>) -> Self {
         let client = client.with_fallback_version(FALLBACK_API_VERSION);
-        Self { door: Door { client, host, credential } }
+        Self { host_client: HostClient { client, host, credential } }
     }
 
-    /// An enrollment, with what DPS knows of its registration, and without keys (DPS REST API, get).
-    /// [`AzureError::NotFound`] where there is none.
+    /// Returns an enrollment with its registration state and without keys.
     pub async fn enrollment(&self, id: &RegistrationId) -> Result<IndividualEnrollment, AzureError> {
         let segments = [ENROLLMENTS, id.as_str()];
-        let check = |told: &IndividualEnrollment| told.check(id);
-        self.read("get enrollment", Subject::Enrollment, &segments, "an enrollment", check).await
+        let check = |returned: &IndividualEnrollment| returned.check(id);
+        self.read("get enrollment", ResourceKind::Enrollment, &segments, "an enrollment", check).await
     }
 
-    /// Makes or replaces an enrollment, and gives it as stored, keys included (DPS REST API, create or update).
-    /// [`AzureError::Conflict`] where it exists and `if_match` says that it must not;
-    /// [`AzureError::PreconditionFailed`] where it has another etag.
+    /// Creates or replaces an enrollment. Returns the stored enrollment with its keys.
+    ///
+    /// Fails with [`AzureError::Conflict`] if [`IfMatch::Absent`] does not hold, or with
+    /// [`AzureError::PreconditionFailed`] if the etag is stale.
     pub async fn put_enrollment(
         &self,
         enrollment: &IndividualEnrollment,
         if_match: &IfMatch,
     ) -> Result<IndividualEnrollment, AzureError> {
         let segments = [ENROLLMENTS, enrollment.registration_id.as_str()];
-        let request = self.put("put enrollment", Subject::Enrollment, &segments, enrollment, if_match)?;
-        let check = |told: &IndividualEnrollment| told.check(&enrollment.registration_id);
-        self.door.send(request).await?.json_about("an enrollment", check)
+        let request =
+            self.put_request("put enrollment", ResourceKind::Enrollment, &segments, enrollment, if_match)?;
+        let check = |returned: &IndividualEnrollment| returned.check(&enrollment.registration_id);
+        self.host_client.send(request).await?.json_checked("an enrollment", check)
     }
 
-    /// Removes an enrollment; the hub's identity stays (DPS REST API, delete). [`IfMatch::Absent`] makes no sense here.
+    /// Deletes an enrollment, but not the device's hub identity. [`IfMatch::Absent`] is invalid.
     pub async fn delete_enrollment(&self, id: &RegistrationId, if_match: &IfMatch) -> Result<(), AzureError> {
-        self.remove("delete enrollment", Subject::Enrollment, &[ENROLLMENTS, id.as_str()], if_match).await
+        self.delete("delete enrollment", ResourceKind::Enrollment, &[ENROLLMENTS, id.as_str()], if_match)
+            .await
     }
 
-    /// How an enrollment's device proves who it is, keys included (DPS REST API, get attestation mechanism).
+    /// Returns an enrollment's attestation, including keys.
     pub async fn attestation(&self, id: &RegistrationId) -> Result<Attestation, AzureError> {
         let segments = [ENROLLMENTS, id.as_str(), "attestationmechanism"];
-        self.mechanism("get attestation", Subject::Enrollment, &segments).await
+        self.get_attestation("get attestation", ResourceKind::Enrollment, &segments).await
     }
 
-    /// Enrollments, page by page, without keys and without registrations (DPS REST API, query).
+    /// Lists enrollments without keys or registration states.
     pub fn enrollments(
         &self,
         query: Query,
@@ -100,51 +104,52 @@ impl Service {
         )
     }
 
-    /// Up to ten changes of enrollments (DPS REST API, bulk). Checked before anything is sent: 1 to 10 items, none
-    /// twice, an etag on each where the mode goes by it.
+    /// Changes 1 to 10 distinct enrollments. With [`BulkMode::UpdateIfMatchEtag`], each needs an etag.
     pub async fn bulk_enrollments(
         &self,
         mode: &BulkMode,
         enrollments: &[IndividualEnrollment],
     ) -> Result<BulkResult, AzureError> {
         const OPERATION: &str = "bulk enrollments";
-        let items = enrollments.iter().map(|one| (one.registration_id.to_lower(), one.etag.as_ref()));
+        let items = enrollments.iter().map(|item| (item.registration_id.to_lower(), item.etag.as_ref()));
         bulk::check(OPERATION, mode, items)?;
-        let body = Bulk { mode, enrollments: Some(enrollments), groups: None };
-        self.bulk(OPERATION, Subject::Enrollment, ENROLLMENTS, mode, &body).await
+        let body = BulkRequest { mode, enrollments: Some(enrollments), groups: None };
+        self.bulk(OPERATION, ResourceKind::Enrollment, ENROLLMENTS, mode, &body).await
     }
 
-    /// A group, without keys (DPS REST API, get).
+    /// Returns a group without keys.
     pub async fn group(&self, id: &EnrollmentGroupId) -> Result<EnrollmentGroup, AzureError> {
-        let check = |told: &EnrollmentGroup| same(id, &told.enrollment_group_id);
+        let check = |returned: &EnrollmentGroup| check_id(id, &returned.enrollment_group_id);
         let segments = [GROUPS, id.as_str()];
-        self.read("get group", Subject::EnrollmentGroup, &segments, "an enrollment group", check).await
+        self.read("get group", ResourceKind::EnrollmentGroup, &segments, "an enrollment group", check).await
     }
 
-    /// Makes or replaces a group, and gives it as stored, keys included; see [`Service::put_enrollment`].
+    /// Creates or replaces a group. See [`Service::put_enrollment`].
     pub async fn put_group(
         &self,
         group: &EnrollmentGroup,
         if_match: &IfMatch,
     ) -> Result<EnrollmentGroup, AzureError> {
         let segments = [GROUPS, group.enrollment_group_id.as_str()];
-        let request = self.put("put group", Subject::EnrollmentGroup, &segments, group, if_match)?;
-        let check = |told: &EnrollmentGroup| same(&group.enrollment_group_id, &told.enrollment_group_id);
-        self.door.send(request).await?.json_about("an enrollment group", check)
+        let request =
+            self.put_request("put group", ResourceKind::EnrollmentGroup, &segments, group, if_match)?;
+        let check =
+            |returned: &EnrollmentGroup| check_id(&group.enrollment_group_id, &returned.enrollment_group_id);
+        self.host_client.send(request).await?.json_checked("an enrollment group", check)
     }
 
-    /// Removes a group; its devices stay in their hubs.
+    /// Deletes a group. Its devices stay in their hubs.
     pub async fn delete_group(&self, id: &EnrollmentGroupId, if_match: &IfMatch) -> Result<(), AzureError> {
-        self.remove("delete group", Subject::EnrollmentGroup, &[GROUPS, id.as_str()], if_match).await
+        self.delete("delete group", ResourceKind::EnrollmentGroup, &[GROUPS, id.as_str()], if_match).await
     }
 
-    /// How a group's devices prove who they are, keys included.
+    /// Returns a group's attestation, including keys.
     pub async fn group_attestation(&self, id: &EnrollmentGroupId) -> Result<Attestation, AzureError> {
         let segments = [GROUPS, id.as_str(), "attestationmechanism"];
-        self.mechanism("get group attestation", Subject::EnrollmentGroup, &segments).await
+        self.get_attestation("get group attestation", ResourceKind::EnrollmentGroup, &segments).await
     }
 
-    /// Groups, page by page, without keys.
+    /// Lists groups without keys.
     pub fn groups(
         &self,
         query: Query,
@@ -158,38 +163,44 @@ impl Service {
         )
     }
 
-    /// Up to ten changes of groups; see [`Service::bulk_enrollments`].
+    /// Changes 1 to 10 distinct groups. See [`Service::bulk_enrollments`].
     pub async fn bulk_groups(
         &self,
         mode: &BulkMode,
         groups: &[EnrollmentGroup],
     ) -> Result<BulkResult, AzureError> {
         const OPERATION: &str = "bulk groups";
-        let items = groups.iter().map(|one| (one.enrollment_group_id.to_lower(), one.etag.as_ref()));
+        let items = groups.iter().map(|item| (item.enrollment_group_id.to_lower(), item.etag.as_ref()));
         bulk::check(OPERATION, mode, items)?;
-        let body = Bulk { mode, enrollments: None, groups: Some(groups) };
-        self.bulk(OPERATION, Subject::EnrollmentGroup, GROUPS, mode, &body).await
+        let body = BulkRequest { mode, enrollments: None, groups: Some(groups) };
+        self.bulk(OPERATION, ResourceKind::EnrollmentGroup, GROUPS, mode, &body).await
     }
 
-    /// The record of a registration (DPS REST API, registration state, get). [`AzureError::NotFound`] of
-    /// [`crate::Missing::Registration`] where the device never registered.
+    /// Returns a registration state. Fails with [`crate::Missing::Registration`] if the device never
+    /// registered.
     pub async fn registration(&self, id: &RegistrationId) -> Result<RegistrationState, AzureError> {
         let segments = [REGISTRATIONS, id.as_str()];
-        let check = |told: &RegistrationState| told.check_record(id);
-        self.read("get registration", Subject::Registration, &segments, "a registration state", check).await
+        let check = |returned: &RegistrationState| returned.check_record(id);
+        self.read("get registration", ResourceKind::Registration, &segments, "a registration state", check)
+            .await
     }
 
-    /// Forgets a registration; the hub's identity stays, and the device may register again.
+    /// Deletes a registration state. The hub identity remains, and the device can register again.
     pub async fn delete_registration(
         &self,
         id: &RegistrationId,
         if_match: &IfMatch,
     ) -> Result<(), AzureError> {
-        self.remove("delete registration", Subject::Registration, &[REGISTRATIONS, id.as_str()], if_match)
-            .await
+        self.delete(
+            "delete registration",
+            ResourceKind::Registration,
+            &[REGISTRATIONS, id.as_str()],
+            if_match,
+        )
+        .await
     }
 
-    /// Registrations of a group's devices, page by page (DPS REST API, registration state, query).
+    /// Lists the registration states of a group's devices.
     pub fn registrations(
         &self,
         group: &EnrollmentGroupId,
@@ -202,74 +213,80 @@ impl Service {
     async fn read<T: DeserializeOwned>(
         &self,
         operation: &'static str,
-        subject: Subject,
+        resource_kind: ResourceKind,
         segments: &[&str],
         expected: &'static str,
         check: impl FnOnce(&T) -> Result<(), String>,
     ) -> Result<T, AzureError> {
-        let request = Request::get(operation, subject, path(segments, SERVICE_API_VERSION));
-        self.door.send(request).await?.json_about(expected, check)
+        let request = Request::get(operation, resource_kind, path(segments, SERVICE_API_VERSION));
+        self.host_client.send(request).await?.json_checked(expected, check)
     }
 
-    fn put(
+    fn put_request(
         &self,
         operation: &'static str,
-        subject: Subject,
+        resource_kind: ResourceKind,
         segments: &[&str],
         body: &impl Serialize,
         if_match: &IfMatch,
     ) -> Result<Request, AzureError> {
-        Request::new(operation, subject, Method::PUT, path(segments, SERVICE_API_VERSION))
-            .if_match(if_match, Quoting::Bare)?
+        Request::new(operation, resource_kind, Method::PUT, path(segments, SERVICE_API_VERSION))
+            .if_match(if_match, EtagFormat::Bare)?
             .json(body)
     }
 
-    async fn remove(
+    async fn delete(
         &self,
         operation: &'static str,
-        subject: Subject,
+        resource_kind: ResourceKind,
         segments: &[&str],
         if_match: &IfMatch,
     ) -> Result<(), AzureError> {
         if *if_match == IfMatch::Absent {
             return Err(AzureError::invalid(
                 operation,
-                "what must be absent cannot be deleted; use IfMatch::Any",
+                "IfMatch::Absent is invalid for a delete; use IfMatch::Any",
             ));
         }
-        let request = Request::new(operation, subject, Method::DELETE, path(segments, SERVICE_API_VERSION))
-            .if_match(if_match, Quoting::Bare)?
-            .yes(&[204]);
-        self.door.send(request).await.map(drop)
+        let request =
+            Request::new(operation, resource_kind, Method::DELETE, path(segments, SERVICE_API_VERSION))
+                .if_match(if_match, EtagFormat::Bare)?
+                .success_statuses(&[204]);
+        self.host_client.send(request).await.map(drop)
     }
 
-    async fn mechanism(
+    async fn get_attestation(
         &self,
         operation: &'static str,
-        subject: Subject,
+        resource_kind: ResourceKind,
         segments: &[&str],
     ) -> Result<Attestation, AzureError> {
         let request =
-            Request::new(operation, subject, Method::POST, path(segments, SERVICE_API_VERSION)).reads();
-        self.door.send(request).await?.json("an attestation mechanism")
+            Request::new(operation, resource_kind, Method::POST, path(segments, SERVICE_API_VERSION))
+                .read_only();
+        self.host_client.send(request).await?.json("an attestation mechanism")
     }
 
     async fn bulk(
         &self,
         operation: &'static str,
-        subject: Subject,
+        resource_kind: ResourceKind,
         collection: &str,
         mode: &BulkMode,
-        body: &Bulk<'_>,
+        body: &BulkRequest<'_>,
     ) -> Result<BulkResult, AzureError> {
-        // Only what goes by etags cannot undo what somebody else did since an unheard first try.
-        let repeat = if *mode == BulkMode::UpdateIfMatchEtag { Repeat::Safe } else { Repeat::IfNotServed };
+        // Without etags, a retry could overwrite another writer's change.
+        let retry_policy = if *mode == BulkMode::UpdateIfMatchEtag {
+            RetryPolicy::Idempotent
+        } else {
+            RetryPolicy::IfNotExecuted
+        };
         let request =
-            Request::new(operation, subject, Method::POST, path(&[collection], SERVICE_API_VERSION))
-                .repeat(repeat)
-                .yes(&[200, 400])
+            Request::new(operation, resource_kind, Method::POST, path(&[collection], SERVICE_API_VERSION))
+                .retry_policy(retry_policy)
+                .success_statuses(&[200, 400])
                 .json(body)?;
-        self.door.send(request).await?.bulk(&self.door, subject)
+        self.host_client.send(request).await?.bulk_result(&self.host_client, resource_kind)
     }
 
     fn query<T: DeserializeOwned + Send, const N: usize>(
@@ -281,16 +298,15 @@ impl Service {
         expected: &'static str,
     ) -> impl Stream<Item = Result<Page<T>, AzureError>> + Send + use<T, N> {
         let text = query.text.clone();
-        pages(self.door.clone(), query, item_types, expected, move || {
+        pages(self.host_client.clone(), query, item_types, expected, move || {
             let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-            // A query changes nothing, though it is a POST.
             Request::new(
                 operation,
-                Subject::EnrollmentGroup,
+                ResourceKind::EnrollmentGroup,
                 Method::POST,
                 path(&segments, SERVICE_API_VERSION),
             )
-            .reads()
+            .read_only()
             .json(&QueryBody { query: &text })
         })
     }

@@ -1,4 +1,4 @@
-//! Azure's names and numbers of errors, and what they mean.
+//! Maps HTTP statuses and Azure error codes to [`AzureError`] variants.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use super::{AzureError, Told};
 
 /// The kind of resource that a request addresses. It classifies a 404 or 409 that has no numeric code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Subject {
+pub(crate) enum ResourceKind {
     Device,
     Enrollment,
     EnrollmentGroup,
@@ -17,34 +17,25 @@ pub(crate) enum Subject {
     Other,
 }
 
-/// What does not exist.
+/// The resource that was not found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Missing {
-    /// An identity in a hub: absent, or disabled (404001).
+    /// The hub identity is absent or disabled.
     Device,
-    /// A module of a device (404010).
     Module,
-    /// A job of a hub (404002).
     Job,
-    /// The hub itself (401001).
     Hub,
-    /// An individual enrollment (404201).
     Enrollment,
-    /// An enrollment group; for a registering device, any enrollment that fits it (404204).
+    /// For a registering device, this means that no enrollment matches.
     EnrollmentGroup,
-    /// The record of a device's registration (404202).
     Registration,
-    /// A registration under way (404203).
+    /// A pending registration operation.
     Operation,
-    /// A hub linked to a DPS (404210).
     LinkedHub,
-    /// A Traffic Manager profile.
     Profile,
-    /// An endpoint of a Traffic Manager profile.
     Endpoint,
-    /// A subscription or resource group of ARM.
+    /// A resource group or subscription.
     ResourceGroup,
-    /// Something else: see the message.
     Other,
 }
 
@@ -63,25 +54,20 @@ impl fmt::Display for Missing {
             Self::Profile => "Traffic Manager profile",
             Self::Endpoint => "Traffic Manager endpoint",
             Self::ResourceGroup => "resource group",
-            Self::Other => "what was asked for",
+            Self::Other => "resource",
         })
     }
 }
 
-/// What exists already, or is being changed by another.
+/// The resource that already exists or is being changed concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Conflicting {
-    /// An identity of this ID exists (409001).
     Device,
-    /// A module of this ID exists (409301).
     Module,
-    /// An enrollment of this ID exists (409201).
     Enrollment,
-    /// A group of this ID exists (409202).
     EnrollmentGroup,
-    /// The device registers twice at the same moment (409203).
+    /// The device has two concurrent registrations.
     Registration,
-    /// Something else: see the message.
     Other,
 }
 
@@ -98,7 +84,7 @@ impl fmt::Display for Conflicting {
     }
 }
 
-/// IoT Hub's names and numbers (IoT Hub REST API, common error codes).
+/// Error names and codes from the IoT Hub REST API.
 const HUB_CODES: [(&str, u32); 35] = [
     ("InvalidProtocolVersion", 400_001),
     ("InvalidOperation", 400_003),
@@ -137,24 +123,24 @@ const HUB_CODES: [(&str, u32); 35] = [
     ("GatewayTimeout", 504_101),
 ];
 
-/// The number that goes with a name; none for names that are not known.
-pub(super) fn number_of(name: &str) -> Option<u32> {
+pub(super) fn code_for_name(name: &str) -> Option<u32> {
     HUB_CODES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, number)| *number)
 }
 
-/// Decides what a refusal means: by Azure's number where it agrees with the HTTP status, else by the status.
-pub(super) fn classified(subject: Subject, told: Box<Told>) -> AzureError {
-    // A number that contradicts the status may come from a proxy's page, or from a call behind the call.
+/// Classifies an error by its code, or by its HTTP status alone if the two disagree.
+/// `told` holds the parsed error response.
+pub(super) fn classify(resource_kind: ResourceKind, told: Box<Told>) -> AzureError {
+    // A code that contradicts the status may come from a proxy or an upstream call.
     let code = told.code.filter(|code| code / 1_000 == u32::from(told.status));
     match (told.status, code) {
         (401, Some(401_001)) => AzureError::NotFound { missing: Missing::Hub, told },
         (404, Some(404_103)) => AzureError::NotOnline { told },
-        // The connection went while the method was with the device: it may have run.
+        // The device disconnected during the method call, which may have executed.
         (404, Some(404_104)) => AzureError::Unavailable { told },
-        (404, code) => AzureError::NotFound { missing: missing(subject, code, &told), told },
+        (404, code) => AzureError::NotFound { missing: missing_resource(resource_kind, code, &told), told },
         (401, _) => AzureError::Unauthorized { told },
         (403, _) => AzureError::Forbidden { told },
-        (409, code) => AzureError::Conflict { conflicting: conflicting(subject, code), told },
+        (409, code) => AzureError::Conflict { conflicting: conflicting_resource(resource_kind, code), told },
         (412, _) => AzureError::PreconditionFailed { told },
         (429, _) => AzureError::Throttled { told },
         (408 | 500..=599, _) => AzureError::Unavailable { told },
@@ -162,19 +148,19 @@ pub(super) fn classified(subject: Subject, told: Box<Told>) -> AzureError {
     }
 }
 
-fn missing(subject: Subject, code: Option<u32>, told: &Told) -> Missing {
+fn missing_resource(resource_kind: ResourceKind, code: Option<u32>, told: &Told) -> Missing {
     let Some(code) = code else {
-        return match (told.name.as_deref(), subject) {
+        return match (told.name.as_deref(), resource_kind) {
             (Some("ResourceGroupNotFound" | "SubscriptionNotFound"), _) => Missing::ResourceGroup,
-            (Some("ParentResourceNotFound"), Subject::Endpoint) => Missing::Profile,
-            (_, Subject::Device) => Missing::Device,
-            (_, Subject::Enrollment) => Missing::Enrollment,
-            (_, Subject::EnrollmentGroup) => Missing::EnrollmentGroup,
-            (_, Subject::Registration) => Missing::Registration,
-            (_, Subject::Operation) => Missing::Operation,
-            (_, Subject::Profile) => Missing::Profile,
-            (_, Subject::Endpoint) => Missing::Endpoint,
-            (_, Subject::Other) => Missing::Other,
+            (Some("ParentResourceNotFound"), ResourceKind::Endpoint) => Missing::Profile,
+            (_, ResourceKind::Device) => Missing::Device,
+            (_, ResourceKind::Enrollment) => Missing::Enrollment,
+            (_, ResourceKind::EnrollmentGroup) => Missing::EnrollmentGroup,
+            (_, ResourceKind::Registration) => Missing::Registration,
+            (_, ResourceKind::Operation) => Missing::Operation,
+            (_, ResourceKind::Profile) => Missing::Profile,
+            (_, ResourceKind::Endpoint) => Missing::Endpoint,
+            (_, ResourceKind::Other) => Missing::Other,
         };
     };
     match code {
@@ -186,14 +172,13 @@ fn missing(subject: Subject, code: Option<u32>, told: &Told) -> Missing {
         404_203 => Missing::Operation,
         404_204 => Missing::EnrollmentGroup,
         404_210 => Missing::LinkedHub,
-        // Records, settings and authorities of DPS itself (404205 to 404209, 404211): nothing that a caller named.
+        // These codes refer to DPS's internal records, settings and certificate authorities.
         404_205..=404_209 | 404_211 => Missing::Other,
-        // A number that is not known is about something that is not known either.
         _ => Missing::Other,
     }
 }
 
-fn conflicting(subject: Subject, code: Option<u32>) -> Conflicting {
+fn conflicting_resource(resource_kind: ResourceKind, code: Option<u32>) -> Conflicting {
     match code {
         Some(409_001) => Conflicting::Device,
         Some(409_301) => Conflicting::Module,
@@ -201,12 +186,12 @@ fn conflicting(subject: Subject, code: Option<u32>) -> Conflicting {
         Some(409_202) => Conflicting::EnrollmentGroup,
         Some(409_203) => Conflicting::Registration,
         Some(_) => Conflicting::Other,
-        None => match subject {
-            Subject::Device => Conflicting::Device,
-            Subject::Enrollment => Conflicting::Enrollment,
-            Subject::EnrollmentGroup => Conflicting::EnrollmentGroup,
-            Subject::Registration | Subject::Operation => Conflicting::Registration,
-            Subject::Profile | Subject::Endpoint | Subject::Other => Conflicting::Other,
+        None => match resource_kind {
+            ResourceKind::Device => Conflicting::Device,
+            ResourceKind::Enrollment => Conflicting::Enrollment,
+            ResourceKind::EnrollmentGroup => Conflicting::EnrollmentGroup,
+            ResourceKind::Registration | ResourceKind::Operation => Conflicting::Registration,
+            ResourceKind::Profile | ResourceKind::Endpoint | ResourceKind::Other => Conflicting::Other,
         },
     }
 }

@@ -1,4 +1,5 @@
-//! What can go wrong with a call to Azure, and what that means for the next step.
+//! Errors of Azure calls. Each error states whether the call can be retried and whether it may have taken
+//! effect.
 
 mod code;
 mod envelope;
@@ -9,28 +10,27 @@ use std::time::Duration;
 
 use http::{HeaderMap, StatusCode};
 
-pub(crate) use code::Subject;
+pub(crate) use code::ResourceKind;
 pub use code::{Conflicting, Missing};
-pub(crate) use redact::{first_bytes, masked};
+pub(crate) use redact::{masked_prefix, redact};
 
 use crate::id::HostName;
 use crate::secret::CredentialError;
 
-/// Longest message of Azure's that an error keeps, in characters.
+/// Maximum length of Azure's message in an error.
 pub const MESSAGE_CHARS_MAX: usize = 512;
-/// Longest name, tracking ID or request ID that an error keeps, in characters.
+/// Maximum length of an error name, tracking ID or request ID.
 pub const NAME_CHARS_MAX: usize = 128;
 
-/// Longest `Retry-After` that is told on: no throttle of Azure's lasts as long, and a caller that obeys a longer one has
-/// in effect stopped.
+/// Cap on a reported `Retry-After`. No Azure throttle lasts this long, and a larger value would stall the
+/// caller.
 pub const RETRY_AFTER_TOLD_MAX: Duration = Duration::from_secs(3_600);
 
-/// Which call failed, and where.
+/// The operation and host of a failed call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
-    /// The operation, in words: `get enrollment`.
+    /// Operation name, such as `get enrollment`.
     pub operation: &'static str,
-    /// The host spoken to.
     pub host: HostName,
 }
 
@@ -40,29 +40,28 @@ impl fmt::Display for Place {
     }
 }
 
-/// What Azure said when it said no.
+/// The details of an error response from Azure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Told {
-    /// Which call, and where.
     pub place: Place,
-    /// HTTP status of the answer.
+    /// HTTP status.
     pub status: u16,
-    /// Azure's number, such as 404201 (DPS) or 404001 (IoT Hub, common error codes), where it gave one.
+    /// Azure's error code, such as 404001.
     pub code: Option<u32>,
-    /// Azure's name, such as `DeviceNotFound`, where it gave one.
+    /// Azure's error name, such as `DeviceNotFound`.
     pub name: Option<String>,
-    /// Azure's message, at most 512 characters, without control characters, and without what looks like a key.
+    /// Azure's message, redacted and truncated to 512 characters.
     pub message: String,
-    /// Azure's tracking ID from the body: what its support asks for.
+    /// Identifies the request to Azure support.
     pub tracking_id: Option<String>,
-    /// The `x-ms-request-id` of the answer.
+    /// The `x-ms-request-id` header.
     pub request_id: Option<String>,
-    /// How long Azure asked to be left alone; at most [`RETRY_AFTER_TOLD_MAX`].
+    /// The delay that Azure requested, capped at [`RETRY_AFTER_TOLD_MAX`].
     pub retry_after: Option<Duration>,
-    /// Requests sent for this call, this one among them.
+    /// Number of requests that the call sent.
     pub attempts: u32,
-    /// True where an earlier request of this change may have been served, so that this answer may be about the change's
-    /// own effect: an etag that fits no more, a thing already gone. Never of a read.
+    /// An earlier attempt of this write may have taken effect and caused this error. Always `false` for
+    /// reads.
     pub perhaps_served: bool,
 }
 
@@ -89,165 +88,83 @@ impl fmt::Display for Told {
     }
 }
 
-/// Why a call to Azure failed.
+/// The error of a call to Azure.
+///
+/// In all variants, `told` is Azure's error response and `place` identifies the call. `perhaps_served` means
+/// that an earlier attempt of the same write may have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AzureError {
-    /// The thing does not exist. For a device this may also mean that it is disabled (IoT Hub, 404001).
+    /// The resource does not exist. IoT Hub also returns this for a disabled device (404001).
     #[error("{missing} not found: {told}")]
-    NotFound {
-        /// What is missing.
-        missing: Missing,
-        /// What Azure said.
-        told: Box<Told>,
-    },
-    /// The device exists, but is not connected, or takes no direct methods (IoT Hub, 404103). This request did not run.
+    NotFound { missing: Missing, told: Box<Told> },
+    /// The device is disconnected or does not accept direct methods (404103). The request was not executed.
     #[error("device not online: {told}")]
-    NotOnline {
-        /// What Azure said.
-        told: Box<Told>,
-    },
-    /// The thing exists already, or somebody else is changing it.
+    NotOnline { told: Box<Told> },
+    /// The resource already exists or is being changed concurrently.
     #[error("{conflicting} in conflict: {told}")]
-    Conflict {
-        /// What is in conflict.
-        conflicting: Conflicting,
-        /// What Azure said.
-        told: Box<Told>,
-    },
-    /// The thing has another etag by now: read it again.
-    #[error("changed meanwhile; read it again: {told}")]
-    PreconditionFailed {
-        /// What Azure said.
-        told: Box<Told>,
-    },
-    /// Azure does not know who is calling: a wrong key, a token past its end.
+    Conflict { conflicting: Conflicting, told: Box<Told> },
+    /// The etag is stale.
+    #[error("the resource has changed; read it again: {told}")]
+    PreconditionFailed { told: Box<Told> },
+    /// The key is wrong or the token has expired.
     #[error("not authenticated; check the key, its policy and this machine's clock: {told}")]
-    Unauthorized {
-        /// What Azure said.
-        told: Box<Told>,
-    },
-    /// Azure knows who is calling, and does not allow this.
+    Unauthorized { told: Box<Told> },
     #[error("not allowed: {told}")]
-    Forbidden {
-        /// What Azure said.
-        told: Box<Told>,
-    },
-    /// Too many calls. This request did not run.
+    Forbidden { told: Box<Told> },
+    /// The request was not executed.
     #[error("throttled: {told}")]
-    Throttled {
-        /// What Azure said.
-        told: Box<Told>,
-    },
-    /// The service, or something before it, failed. The request may have been served.
+    Throttled { told: Box<Told> },
+    /// The service or a proxy failed. The request may have been executed.
     #[error("service unavailable: {told}")]
-    Unavailable {
-        /// What Azure said.
-        told: Box<Told>,
-    },
-    /// Azure found the request wrong. This request did not run.
+    Unavailable { told: Box<Told> },
+    /// Azure rejected the request as invalid and did not execute it.
     #[error("refused: {told}")]
-    Refused {
-        /// What Azure said.
-        told: Box<Told>,
-    },
-    /// The answer is not what such an answer must be; also a 404 that is not the service's own.
+    Refused { told: Box<Told> },
+    /// The response is invalid. This includes a 404 that did not come from Azure.
     #[error(
-        "{place} answered nonsense (HTTP {status}): expected {expected}, but {problem}; it begins {begins}"
+        "{place} returned an invalid response (HTTP {status}): expected {expected}, but {problem}; body: \
+         {begins}"
     )]
     Nonsense {
-        /// Which call, and where.
         place: Place,
-        /// HTTP status of the answer.
         status: u16,
-        /// What the answer must be.
         expected: &'static str,
-        /// What is wrong with it.
         problem: String,
-        /// Its first bytes with letters and digits masked, as they may be keys.
+        /// The start of the body. Letters and digits are masked, because they could be part of a key.
         begins: String,
     },
-    /// The answer is larger than this client reads.
-    #[error("{place} answered more than {bytes_max} bytes; of a query, ask for smaller pages")]
-    TooLong {
-        /// Which call, and where.
-        place: Place,
-        /// The bound, in bytes.
-        bytes_max: usize,
-    },
-    /// The caller's time ran out.
-    #[error("{place} had no answer within {within:?} ({attempts} requests sent): {last}")]
+    #[error("{place} returned more than {bytes_max} bytes; for a query, use smaller pages")]
+    TooLong { place: Place, bytes_max: usize },
+    #[error("{place} timed out after {within:?} ({attempts} requests sent): {last}")]
     Deadline {
-        /// Which call, and where.
         place: Place,
-        /// The time that the caller gave.
+        /// The call's timeout.
         within: Duration,
-        /// Requests sent.
         attempts: u32,
-        /// True where the last request was on its way when time ran out, so that it may have been served.
+        /// The last request was in flight at the deadline and may have been executed.
         in_flight: bool,
-        /// True where an earlier request of this change may have been served.
         perhaps_served: bool,
-        /// How the last attempt before stood.
+        /// The result of the previous attempt.
         last: String,
     },
-    /// No connection. This request was not sent.
+    /// Connecting failed, so the request was not sent.
     #[error("{place} cannot be reached: {problem}")]
-    Connect {
-        /// Which call, and where.
-        place: Place,
-        /// What is wrong.
-        problem: String,
-        /// True where an earlier request of this change may have been served.
-        perhaps_served: bool,
-    },
-    /// The connection broke before the answer was whole. The request may have been served.
-    #[error("{place} broke off: {problem}")]
-    Broken {
-        /// Which call, and where.
-        place: Place,
-        /// What is wrong.
-        problem: String,
-    },
-    /// The caller's own budget has nothing left. This request was not sent.
-    #[error("{place} was not sent, as the budget is spent: {problem}")]
-    OverBudget {
-        /// Which call, and where.
-        place: Place,
-        /// What the budget said.
-        problem: String,
-        /// When the budget has more.
-        retry_after: Option<Duration>,
-        /// True where an earlier request of this change may have been served.
-        perhaps_served: bool,
-    },
-    /// The request itself is wrong. Nothing was sent.
+    Connect { place: Place, problem: String, perhaps_served: bool },
+    /// No complete response arrived. The request may have been executed.
+    #[error("{place} was interrupted: {problem}")]
+    Broken { place: Place, problem: String },
+    /// The caller's [`crate::Budget`] rejected the request.
+    #[error("{place} was not sent because the budget is spent: {problem}")]
+    OverBudget { place: Place, problem: String, retry_after: Option<Duration>, perhaps_served: bool },
+    /// The request failed local validation.
     #[error("{operation} was not sent: {problem}")]
-    Invalid {
-        /// The operation, in words.
-        operation: &'static str,
-        /// What is wrong with the value, and what to do.
-        problem: String,
-    },
-    /// The credential cannot be used. This request was not sent.
-    #[error("{place} was not sent, as there is no credential: {source}")]
-    Credential {
-        /// Which call, and where.
-        place: Place,
-        /// What is wrong.
-        source: CredentialError,
-        /// True where an earlier request of this change may have been served.
-        perhaps_served: bool,
-    },
-    /// A query has more pages than the caller allowed.
+    Invalid { operation: &'static str, problem: String },
+    #[error("{place} was not sent because no credential is available: {source}")]
+    Credential { place: Place, source: CredentialError, perhaps_served: bool },
     #[error(
-        "{place} has more than {pages_max} pages; allow more, or go on from the last page's continuation"
+        "{place} has more than {pages_max} pages; raise the limit or resume from the last continuation token"
     )]
-    TooManyPages {
-        /// Which call, and where.
-        place: Place,
-        /// The bound.
-        pages_max: u32,
-    },
+    TooManyPages { place: Place, pages_max: u32 },
 }
 
 impl AzureError {
@@ -255,44 +172,47 @@ impl AzureError {
         Self::Invalid { operation, problem: problem.into() }
     }
 
-    /// Understands an answer that says no. A 404 says that something is missing only where it comes from the service.
-    pub(crate) fn told(place: Place, subject: Subject, answer: Refusal<'_>) -> Self {
-        let found = envelope::read(answer.headers, answer.body);
-        let status = answer.status.as_u16();
-        let is_of_service = found.is_of_service(status);
-        // Whatever stands in between says 404 too, and a device is not to be given up for that.
-        if status == 404 && !is_of_service {
+    pub(crate) fn from_response(
+        place: Place,
+        resource_kind: ResourceKind,
+        response: ErrorResponse<'_>,
+    ) -> Self {
+        let parsed = envelope::parse(response.headers, response.body);
+        let status = response.status.as_u16();
+        let is_from_azure = parsed.is_from_azure(status);
+        // A proxy can also return 404. That must not be taken as proof that a device is gone.
+        if status == 404 && !is_from_azure {
             return Self::Nonsense {
                 place,
                 status,
-                expected: "an error of the service",
-                problem: "HTTP 404 has no code of the service's".to_owned(),
-                begins: first_bytes(answer.body),
+                expected: "an Azure error",
+                problem: "the response has no matching Azure error code".to_owned(),
+                begins: masked_prefix(response.body),
             };
         }
-        // What is in conflict follows from what was asked for only if the service itself said so.
-        let subject = if is_of_service { subject } else { Subject::Other };
-        let header = |name: &str| answer.headers.get(name).and_then(|value| value.to_str().ok());
-        let retry_after = retry_after(answer.headers, answer.now).or_else(|| {
-            // IoT Hub's throttle says it in words only.
-            (status == 429).then(|| envelope::wait_in_words(&found.message)).flatten()
+        // Infer the resource from the request only if Azure produced the error.
+        let resource_kind = if is_from_azure { resource_kind } else { ResourceKind::Other };
+        let header = |name: &str| response.headers.get(name).and_then(|value| value.to_str().ok());
+        let retry_after = retry_after(response.headers, response.now).or_else(|| {
+            // IoT Hub states the delay only in the message.
+            (status == 429).then(|| envelope::delay_in_message(&parsed.message)).flatten()
         });
         let told = Box::new(Told {
             place,
             status,
-            code: found.code,
-            name: found.name,
-            message: masked(&found.message, MESSAGE_CHARS_MAX),
-            tracking_id: found.tracking_id,
-            request_id: header("x-ms-request-id").map(|id| masked(id, NAME_CHARS_MAX)),
+            code: parsed.code,
+            name: parsed.name,
+            message: redact(&parsed.message, MESSAGE_CHARS_MAX),
+            tracking_id: parsed.tracking_id,
+            request_id: header("x-ms-request-id").map(|id| redact(id, NAME_CHARS_MAX)),
             retry_after,
-            attempts: answer.attempts,
+            attempts: response.attempts,
             perhaps_served: false,
         });
-        code::classified(subject, told)
+        code::classify(resource_kind, told)
     }
 
-    /// What Azure said, where it said anything.
+    /// Returns Azure's error response, if there was one.
     pub fn told_by_azure(&self) -> Option<&Told> {
         match self {
             Self::NotFound { told, .. }
@@ -308,17 +228,16 @@ impl AzureError {
         }
     }
 
-    /// Azure's number, such as 404001.
+    /// Returns Azure's error code, such as 404001.
     pub fn code(&self) -> Option<u32> {
-        self.told_by_azure().and_then(|told| told.code)
+        self.told_by_azure().and_then(|details| details.code)
     }
 
-    /// True where this thing is missing.
-    pub fn is_missing(&self, what: Missing) -> bool {
-        matches!(self, Self::NotFound { missing, .. } if *missing == what)
+    pub fn is_missing(&self, resource: Missing) -> bool {
+        matches!(self, Self::NotFound { missing, .. } if *missing == resource)
     }
 
-    /// True where the same call may go well later, though nobody changes anything.
+    /// Returns `true` if the error is transient.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NotOnline { .. }
@@ -328,7 +247,7 @@ impl AzureError {
             | Self::Connect { .. }
             | Self::Broken { .. }
             | Self::OverBudget { .. } => true,
-            // DPS says so where one device registers twice at a time.
+            // The device's other registration will finish.
             Self::Conflict { conflicting, .. } => *conflicting == Conflicting::Registration,
             Self::NotFound { .. }
             | Self::PreconditionFailed { .. }
@@ -343,18 +262,19 @@ impl AzureError {
         }
     }
 
-    /// How long to wait before asking again, where Azure or the budget said. Of Azure's word no more than
-    /// [`RETRY_AFTER_TOLD_MAX`] is told; the budget's own comes as it is.
+    /// Returns the delay requested by Azure or the budget. Only Azure's is capped at
+    /// [`RETRY_AFTER_TOLD_MAX`].
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::OverBudget { retry_after, .. } => *retry_after,
-            _ => self.told_by_azure().and_then(|told| told.retry_after),
+            _ => self.told_by_azure().and_then(|details| details.retry_after),
         }
     }
 
-    /// True where the call may have had its effect all the same, by its last request or by one before: a change must be
-    /// read back before it is repeated. So [`AzureError::PreconditionFailed`] may tell of the change's own first try, and
-    /// [`AzureError::NotFound`] of a removal's.
+    /// Returns `true` if any attempt may have taken effect. Read the resource before repeating such a write.
+    ///
+    /// For example, a retry fails with [`AzureError::PreconditionFailed`] or [`AzureError::NotFound`] if the
+    /// first attempt succeeded and its response was lost.
     pub fn outcome_unknown(&self) -> bool {
         match self {
             Self::Unavailable { .. } | Self::Broken { .. } | Self::Nonsense { .. } | Self::TooLong { .. } => {
@@ -365,12 +285,12 @@ impl AzureError {
             | Self::OverBudget { perhaps_served, .. }
             | Self::Credential { perhaps_served, .. } => *perhaps_served,
             Self::Invalid { .. } | Self::TooManyPages { .. } => false,
-            _ => self.told_by_azure().is_some_and(|told| told.perhaps_served),
+            _ => self.told_by_azure().is_some_and(|details| details.perhaps_served),
         }
     }
 
-    /// The same, after an earlier request of the same change that may have been served.
-    pub(crate) fn after_perhaps_served(mut self) -> Self {
+    /// Records that an earlier attempt of the write may have taken effect.
+    pub(crate) fn with_unknown_outcome(mut self) -> Self {
         match &mut self {
             Self::NotFound { told, .. }
             | Self::NotOnline { told }
@@ -395,13 +315,12 @@ impl AzureError {
     }
 }
 
-/// True where an answer that says no is an error of the service itself, and not a page of something in between.
-pub(crate) fn is_of_service(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> bool {
-    envelope::read(headers, body).is_of_service(status.as_u16())
+/// Returns `true` if an error response came from Azure and not from a proxy.
+pub(crate) fn is_from_azure(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> bool {
+    envelope::parse(headers, body).is_from_azure(status.as_u16())
 }
 
-/// An answer that says no, and what is needed to understand it.
-pub(crate) struct Refusal<'a> {
+pub(crate) struct ErrorResponse<'a> {
     pub(crate) status: StatusCode,
     pub(crate) headers: &'a HeaderMap,
     pub(crate) body: &'a [u8],
@@ -410,15 +329,15 @@ pub(crate) struct Refusal<'a> {
     pub(crate) attempts: u32,
 }
 
-/// `Retry-After`, in seconds or as a date (RFC 9110, 10.2.3); at most [`RETRY_AFTER_TOLD_MAX`].
+/// Parses `Retry-After` as seconds or a date (RFC 9110, 10.2.3) and caps it at [`RETRY_AFTER_TOLD_MAX`].
 pub(crate) fn retry_after(headers: &HeaderMap, now: Duration) -> Option<Duration> {
     let text = headers.get(http::header::RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = text.parse::<u64>() {
         return Some(Duration::from_secs(seconds).min(RETRY_AFTER_TOLD_MAX));
     }
     let date = httpdate::parse_http_date(text).ok()?;
-    let at = date.duration_since(std::time::UNIX_EPOCH).ok()?;
-    Some(at.saturating_sub(now).min(RETRY_AFTER_TOLD_MAX))
+    let retry_at = date.duration_since(std::time::UNIX_EPOCH).ok()?;
+    Some(retry_at.saturating_sub(now).min(RETRY_AFTER_TOLD_MAX))
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! Takes out of texts what must not be shown or kept.
+//! Removes secrets from text that goes into errors and logs.
 
-/// Shortest run of base64 letters that is taken for a key: tracking IDs have 32, device keys 44 and more.
+/// Minimum length of a base64 run that is treated as a key. Tracking IDs have 32 characters, and device keys
+/// 44 or more.
 const KEY_CHARS_MIN: usize = 40;
-/// Bytes of a nonsensical answer that an error shows.
-const FIRST_BYTES: usize = 48;
-/// Names whose value is a secret, however long, where `=` or `:` stands between; in lower case.
-const NAMES: [&str; 8] = [
+/// Number of body bytes shown for an invalid response.
+const PREFIX_BYTES: usize = 48;
+/// Lowercase names whose value after `=` or `:` is always masked.
+const SECRET_NAMES: [&str; 8] = [
     "sharedaccesskey",
     "authenticationkey",
     "primarykey",
@@ -15,93 +16,93 @@ const NAMES: [&str; 8] = [
     "access_token",
     "client_secret",
 ];
-/// Shortest run that is taken for a key after the word `key`, whatever stands between: 16 bytes in base64.
+/// Minimum length of a masked value after the word `key`: 16 bytes in base64.
 const NAMED_KEY_CHARS_MIN: usize = 24;
-/// Most quotes, escapes, blanks and signs between a name and its value.
+/// Maximum number of separator characters between a name and its value.
 const GAP_MAX: usize = 12;
-/// What stands in the place of a secret.
 const MASK: &str = "(masked)";
 
-/// A text of Azure's as an error may keep it: one line, at most `chars_max` long, nothing in it that looks like a key.
-pub(crate) fn masked(text: &str, chars_max: usize) -> String {
+/// Masks anything that resembles a key, replaces control characters, and truncates the text to `chars_max`.
+pub(crate) fn redact(text: &str, chars_max: usize) -> String {
     let bytes = text.as_bytes();
     let lower = text.to_ascii_lowercase();
     let mut out = String::new();
-    let mut at = 0;
-    while at < bytes.len() && out.len() <= chars_max * 4 {
-        if let Some((from, length)) = secret(lower.as_bytes(), at) {
-            push(&mut out, text.get(at..from));
+    let mut offset = 0;
+    while offset < bytes.len() && out.len() <= chars_max * 4 {
+        if let Some((from, length)) = find_named_secret(lower.as_bytes(), offset) {
+            push(&mut out, text.get(offset..from));
             out.push_str(MASK);
-            at = from + length;
+            offset = from + length;
             continue;
         }
-        let (length, chars) = key_run(bytes, at);
+        let (length, chars) = key_run(bytes, offset);
         if chars >= KEY_CHARS_MIN {
             out.push_str(MASK);
-            at += length;
+            offset += length;
         } else {
-            let found = text.get(at..).and_then(|rest| rest.chars().next()).unwrap_or(' ');
-            out.push(if found.is_control() { ' ' } else { found });
-            at += found.len_utf8();
+            let character = text.get(offset..).and_then(|rest| rest.chars().next()).unwrap_or(' ');
+            out.push(if character.is_control() { ' ' } else { character });
+            offset += character.len_utf8();
         }
     }
-    let mut kept: String = out.chars().take(chars_max).collect();
-    if kept.len() < out.len() {
-        kept.push('…');
+    let mut truncated: String = out.chars().take(chars_max).collect();
+    if truncated.len() < out.len() {
+        truncated.push('…');
     }
-    kept.trim().to_owned()
+    truncated.trim().to_owned()
 }
 
-/// How many bytes of a run of base64 letters stand here, percent-encoded or not, and how many letters those are.
+/// Measures the base64 run at `from`, in bytes and in characters. A percent escape counts as one character.
 fn key_run(bytes: &[u8], from: usize) -> (usize, usize) {
-    let (mut at, mut chars) = (from, 0);
-    while let Some(byte) = bytes.get(at) {
-        let encoded = bytes.get(at + 1..at + 3).filter(|hex| hex.iter().all(u8::is_ascii_hexdigit));
-        at += match encoded {
+    let (mut offset, mut chars) = (from, 0);
+    while let Some(byte) = bytes.get(offset) {
+        let encoded = bytes.get(offset + 1..offset + 3).filter(|hex| hex.iter().all(u8::is_ascii_hexdigit));
+        offset += match encoded {
             _ if is_key_char(*byte) => 1,
             Some(_) if *byte == b'%' => 3,
             _ => break,
         };
         chars += 1;
     }
-    (at - from, chars)
+    (offset - from, chars)
 }
 
 fn push(out: &mut String, piece: Option<&str>) {
     out.push_str(piece.unwrap_or_default());
 }
 
-/// Where the secret after a name that begins at `at` stands, and how long it is.
-fn secret(lower: &[u8], at: usize) -> Option<(usize, usize)> {
-    let begins = |word: &str| lower.get(at..).is_some_and(|rest| rest.starts_with(word.as_bytes()));
-    let after = |word: &str, least: usize, is_sign: fn(u8) -> bool| {
-        if !begins(word) {
+/// If the name of a secret starts at `offset`, returns the position and length of its value.
+fn find_named_secret(lower: &[u8], offset: usize) -> Option<(usize, usize)> {
+    let starts_with = |word: &str| lower.get(offset..).is_some_and(|rest| rest.starts_with(word.as_bytes()));
+    let value_after = |word: &str, min_length: usize, is_delimiter: fn(u8) -> bool| {
+        if !starts_with(word) {
             return None;
         }
-        let end = at + word.len();
-        let gap = run(lower, end, is_gap).min(GAP_MAX);
-        let has_sign = lower.get(end..end + gap).is_some_and(|gap| gap.iter().any(|byte| is_sign(*byte)));
-        let length = run(lower, end + gap, is_value_char);
-        (has_sign && length >= least).then_some((end + gap, length))
+        let end = offset + word.len();
+        let gap = run_length(lower, end, is_separator).min(GAP_MAX);
+        let has_delimiter =
+            lower.get(end..end + gap).is_some_and(|gap| gap.iter().any(|byte| is_delimiter(*byte)));
+        let length = run_length(lower, end + gap, is_value_char);
+        (has_delimiter && length >= min_length).then_some((end + gap, length))
     };
-    let is_word =
-        at.checked_sub(1).and_then(|before| lower.get(before)).is_none_or(|b| !b.is_ascii_alphanumeric());
-    NAMES
+    let is_word_start =
+        offset.checked_sub(1).and_then(|before| lower.get(before)).is_none_or(|b| !b.is_ascii_alphanumeric());
+    SECRET_NAMES
         .iter()
-        .find_map(|name| after(name, 1, |byte| b"=:".contains(&byte)))
-        .or_else(|| after("bearer", 1, |byte| byte == b' '))
-        // A webhook's key; but not the number of an `errorcode=`.
-        .or_else(|| if is_word { after("code", 1, |byte| byte == b'=') } else { None })
-        .or_else(|| after("keys", NAMED_KEY_CHARS_MIN, is_gap))
-        .or_else(|| after("key", NAMED_KEY_CHARS_MIN, is_gap))
+        .find_map(|name| value_after(name, 1, |byte| b"=:".contains(&byte)))
+        .or_else(|| value_after("bearer", 1, |byte| byte == b' '))
+        // Match a webhook's `code=`, but not `errorcode=`.
+        .or_else(|| if is_word_start { value_after("code", 1, |byte| byte == b'=') } else { None })
+        .or_else(|| value_after("keys", NAMED_KEY_CHARS_MIN, is_separator))
+        .or_else(|| value_after("key", NAMED_KEY_CHARS_MIN, is_separator))
 }
 
-/// What stands between a name and its value: signs, blanks, and quotes, escaped or not. No letter of base64 but `=`.
-fn is_gap(byte: u8) -> bool {
+/// Matches the characters between a name and its value. Of these, only `=` occurs in base64.
+fn is_separator(byte: u8) -> bool {
     b"=: \"'\\([<`".contains(&byte)
 }
 
-/// What a secret after a name is made of: base64 of both alphabets, tokens, and either of them percent-encoded.
+/// Matches both base64 alphabets, token characters and percent escapes.
 fn is_value_char(byte: u8) -> bool {
     is_key_char(byte) || b"-._~%".contains(&byte)
 }
@@ -110,18 +111,18 @@ fn is_key_char(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"+/=".contains(&byte)
 }
 
-fn run(bytes: &[u8], from: usize, belongs: impl Fn(u8) -> bool) -> usize {
-    bytes.get(from..).unwrap_or_default().iter().take_while(|byte| belongs(**byte)).count()
+fn run_length(bytes: &[u8], from: usize, predicate: impl Fn(u8) -> bool) -> usize {
+    bytes.get(from..).unwrap_or_default().iter().take_while(|byte| predicate(**byte)).count()
 }
 
-/// The first bytes of an answer, for a person to see its kind: letters become `x`, digits `0`, and what is not ASCII `?`.
-pub(crate) fn first_bytes(body: &[u8]) -> String {
+/// Shows the shape of a body without its content: letters become `x`, digits `0`, and non-ASCII bytes `?`.
+pub(crate) fn masked_prefix(body: &[u8]) -> String {
     if body.is_empty() {
-        return "with nothing".to_owned();
+        return "empty".to_owned();
     }
-    let shown: String = body
+    let output: String = body
         .iter()
-        .take(FIRST_BYTES)
+        .take(PREFIX_BYTES)
         .map(|byte| match byte {
             b'a'..=b'z' | b'A'..=b'Z' => 'x',
             b'0'..=b'9' => '0',
@@ -130,7 +131,7 @@ pub(crate) fn first_bytes(body: &[u8]) -> String {
             _ => '?',
         })
         .collect();
-    format!("`{shown}`, {} bytes in all", body.len())
+    format!("`{output}`, {} bytes in total", body.len())
 }
 
 #[cfg(test)]
@@ -142,7 +143,7 @@ mod tests {
     const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
     #[test]
-    fn keys_are_masked_and_the_rest_stays() {
+    fn only_keys_are_masked() {
         for text in [
             format!("bad SharedAccessKey={KEY};next"),
             format!("xsig=2E4gSZOA%2B{KEY}&se=1"),
@@ -159,45 +160,51 @@ mod tests {
             "the key 'AAECAwQFBgcICQoLDA0ODw==' is wrong".to_owned(),
             "key: AAECAwQFBgcICQoLDA0ODw==".to_owned(),
             "symmetricKey=AAECAwQFBgcICQoLDA0ODw%3D%3D".to_owned(),
-            // A signature as it is sent, with nothing around it that says so.
+            // A percent-encoded signature without a name before it.
             "tracking ID AAEC7dabc%2BabcFN%2fabcvVwabcabcabcabcabcabcAAEC%3D".to_owned(),
         ] {
-            let shown = masked(&text, 512);
-            assert!(!shown.contains("AAEC") && !shown.contains("2E4g") && !shown.contains("abc"), "{shown}");
-            assert!(shown.contains(MASK), "{shown}");
+            let output = redact(&text, 512);
+            assert!(
+                !output.contains("AAEC") && !output.contains("2E4g") && !output.contains("abc"),
+                "{output}"
+            );
+            assert!(output.contains(MASK), "{output}");
         }
         let plain = "Tracking ID:8ad0463c0d1b4b7f8ad0463c0d1b4b7f-G:0, device 'pump-1' is not registered.";
-        assert_eq!(masked(plain, 512), plain);
+        assert_eq!(redact(plain, 512), plain);
         for plain in ["SharedAccessKeyName=service", "errorcode=404001", "the key is wrong", "bearer", "sig"]
         {
-            assert_eq!(masked(plain, 512), plain);
+            assert_eq!(redact(plain, 512), plain);
         }
     }
 
     #[test]
-    fn a_message_is_one_line_of_bounded_length() {
-        assert_eq!(masked("a\r\nb\u{7}c", 512), "a  b c");
+    fn message_becomes_one_bounded_line() {
+        assert_eq!(redact("a\r\nb\u{7}c", 512), "a  b c");
         let long = "é ".repeat(1_000);
-        assert_eq!(masked(&long, 10).chars().count(), 11);
+        assert_eq!(redact(&long, 10).chars().count(), 11);
     }
 
     #[test]
-    fn the_first_bytes_tell_html_from_json_and_nothing_more() {
-        assert_eq!(first_bytes(b"<html>503"), "`<xxxx>000`, 9 bytes in all");
-        assert_eq!(first_bytes(b"{\"primaryKey\":\"AAEC\"}"), "`{\"xxxxxxxxxx\":\"xxxx\"}`, 21 bytes in all");
-        assert_eq!(first_bytes(b""), "with nothing");
+    fn body_prefix_shows_only_structure() {
+        assert_eq!(masked_prefix(b"<html>503"), "`<xxxx>000`, 9 bytes in total");
+        assert_eq!(
+            masked_prefix(b"{\"primaryKey\":\"AAEC\"}"),
+            "`{\"xxxxxxxxxx\":\"xxxx\"}`, 21 bytes in total"
+        );
+        assert_eq!(masked_prefix(b""), "empty");
     }
 
     proptest! {
         #[test]
-        fn no_text_makes_it_panic_or_grow(text in "\\PC{0,300}", max in 1_usize..64) {
-            prop_assert!(masked(&text, max).chars().count() <= max + 1);
+        fn output_length_is_bounded(text in "\\PC{0,300}", max in 1_usize..64) {
+            prop_assert!(redact(&text, max).chars().count() <= max + 1);
         }
 
         #[test]
-        fn a_key_never_gets_through(before in "[ a-z.,:;-]{0,40}", after in "[ .,;:]{0,10}") {
-            let shown = masked(&format!("{before} {KEY}{after}"), 512);
-            prop_assert!(!shown.contains("AAECAwQF"), "{}", shown);
+        fn key_is_masked_in_any_context(before in "[ a-z.,:;-]{0,40}", after in "[ .,;:]{0,10}") {
+            let output = redact(&format!("{before} {KEY}{after}"), 512);
+            prop_assert!(!output.contains("AAECAwQF"), "{}", output);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Direct methods: a question to a connected device, answered while the caller waits.
+//! Direct methods: synchronous calls to a connected device. The limits are those of IoT Hub.
 
 use std::time::Duration;
 
@@ -7,40 +7,33 @@ use serde_json::Value;
 
 use crate::json::Unknown;
 
-/// Shortest time for a device's answer, in seconds (IoT Hub developer guide, "Direct methods").
 pub const RESPONSE_TIMEOUT_MIN_S: u32 = 5;
-/// Longest time for a device's answer, in seconds.
 pub const RESPONSE_TIMEOUT_MAX_S: u32 = 300;
-/// Longest time for a device to connect, in seconds.
 pub const CONNECT_TIMEOUT_MAX_S: u32 = 300;
-/// Largest payload, in bytes (IoT Hub, quotas).
 pub const PAYLOAD_BYTES_MAX: usize = 128 * 1_024;
-/// What the hub takes for the response where nothing is said, in seconds.
+/// The hub's default response timeout.
 const RESPONSE_DEFAULT_S: u32 = 30;
-/// What an answer may take beyond the device's own time.
-const ON_THE_WAY: Duration = Duration::from_secs(10);
-/// Longest method name, in characters.
+/// Time allowed for the hub and the network, in addition to the device's timeouts.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 const NAME_CHARS_MAX: usize = 100;
 
-/// A method to call (IoT Hub REST API, CloudToDeviceMethod).
+/// IoT Hub's `CloudToDeviceMethod`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MethodCall {
-    /// Its name.
     pub method_name: String,
-    /// What to tell the device: any JSON.
     pub payload: Value,
-    /// How long the device has for its answer, in seconds: 5 to 300; the hub's default of 30 where none is given. Give
-    /// the call itself more time, or its end is not known.
+    /// Time for the device to respond: 5 to 300 s, 30 s by default. The client's timeout must be longer, or
+    /// the outcome may be unknown.
     #[serde(rename = "responseTimeoutInSeconds", skip_serializing_if = "Option::is_none")]
     pub response_timeout_s: Option<u32>,
-    /// How long the hub waits for a device that is not connected, in seconds: 0 to 300. Defaults to 0.
+    /// Time for a disconnected device to connect: 0 to 300 s, 0 by default.
     #[serde(rename = "connectTimeoutInSeconds", skip_serializing_if = "Option::is_none")]
     pub connect_timeout_s: Option<u32>,
 }
 
 impl MethodCall {
-    /// A method without a payload, by the hub's own times.
+    /// Creates a call with no payload and the hub's default timeouts.
     pub fn new(name: &str) -> Self {
         Self {
             method_name: name.to_owned(),
@@ -50,44 +43,43 @@ impl MethodCall {
         }
     }
 
-    /// How long the hub may take, with some seconds for the way: no shorter wait can tell how it ended.
-    pub(super) fn attempt_max(&self) -> Duration {
+    /// Returns a timeout that is long enough for the hub to report the outcome.
+    pub(super) fn attempt_timeout(&self) -> Duration {
         let device_s =
             self.response_timeout_s.unwrap_or(RESPONSE_DEFAULT_S) + self.connect_timeout_s.unwrap_or(0);
-        Duration::from_secs(u64::from(device_s)) + ON_THE_WAY
+        Duration::from_secs(u64::from(device_s)) + TIMEOUT_MARGIN
     }
 
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(super) fn validation_error(&self) -> Option<String> {
         if self.method_name.is_empty() || self.method_name.chars().count() > NAME_CHARS_MAX {
-            return Some(format!("a method's name has 1 to {NAME_CHARS_MAX} characters"));
+            return Some(format!("the method name must have 1 to {NAME_CHARS_MAX} characters"));
         }
         let response = self.response_timeout_s.unwrap_or(RESPONSE_DEFAULT_S);
         if !(RESPONSE_TIMEOUT_MIN_S..=RESPONSE_TIMEOUT_MAX_S).contains(&response) {
             return Some(format!(
-                "a response timeout of {response} s; it is {RESPONSE_TIMEOUT_MIN_S} to {RESPONSE_TIMEOUT_MAX_S} s"
+                "invalid response timeout of {response} s; expected {RESPONSE_TIMEOUT_MIN_S} to \
+                 {RESPONSE_TIMEOUT_MAX_S} s"
             ));
         }
         let connect = self.connect_timeout_s.unwrap_or(0);
         if connect > CONNECT_TIMEOUT_MAX_S {
             return Some(format!(
-                "a connect timeout of {connect} s; it is at most {CONNECT_TIMEOUT_MAX_S} s"
+                "invalid connect timeout of {connect} s; expected at most {CONNECT_TIMEOUT_MAX_S} s"
             ));
         }
         let bytes = serde_json::to_vec(&self.payload).map(|bytes| bytes.len()).unwrap_or(usize::MAX);
         (bytes > PAYLOAD_BYTES_MAX)
-            .then(|| format!("a payload of {bytes} bytes; at most {PAYLOAD_BYTES_MAX} are taken"))
+            .then(|| format!("the payload has {bytes} bytes (maximum {PAYLOAD_BYTES_MAX})"))
     }
 }
 
-/// What the device answered. A status of 400 and more in here is the device's own business.
+/// The device's response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct MethodAnswer {
-    /// The device's status.
+pub struct MethodResponse {
+    /// Defined by the device. The client does not treat any value as an error.
     pub status: i64,
-    /// The device's words.
     #[serde(default)]
     pub payload: Value,
-    /// What else there is.
     #[serde(flatten)]
     pub unknown: Unknown,
 }

@@ -1,4 +1,4 @@
-//! Reads and changes of one profile.
+//! Reads a Traffic Manager profile and updates its endpoints.
 
 use std::sync::Arc;
 
@@ -7,60 +7,56 @@ use serde::Serialize;
 
 use super::API_VERSION;
 use super::model::{Endpoint, EndpointChange, EndpointKind, Profile};
-use crate::client::{Client, Door, Repeat, Request, knobs, path};
+use crate::client::{Client, HostClient, Request, RetryPolicy, impl_call_options, path};
 use crate::credential::Credential;
-use crate::error::{AzureError, Subject};
+use crate::error::{AzureError, ResourceKind};
 use crate::id::{ArmName, HostName};
 
-/// Where a profile is in Azure.
+/// The components of a profile's resource ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProfileName {
-    /// The subscription's ID.
     pub subscription: ArmName,
-    /// The resource group.
     pub resource_group: ArmName,
-    /// The profile.
     pub profile: ArmName,
 }
 
-/// One Traffic Manager profile, over Azure Resource Manager. Cheap to clone. ARM takes bearer tokens only: see
-/// [`crate::ARM_SCOPE`].
+/// A client for one profile. Cheap to clone. ARM accepts only bearer tokens; see [`crate::ARM_SCOPE`].
 ///
-/// Writes carry no etag, so a repeat could undo what somebody else changed since: a write is made again only where it
-/// cannot have been served. [`AzureError::outcome_unknown`] says when to read it back.
+/// Writes have no etag, so a retry could overwrite another writer's change. The client retries only writes
+/// that cannot have taken effect. Read the endpoint back if [`AzureError::outcome_unknown`] is `true`.
 #[derive(Debug, Clone)]
 pub struct Service {
-    door: Door,
+    host_client: HostClient,
     name: ProfileName,
 }
 
-knobs!(Service);
+impl_call_options!(Service);
 
 #[derive(Serialize)]
-struct Changed<'a> {
+struct EndpointPatchBody<'a> {
     properties: &'a EndpointChange,
 }
 
 impl Service {
-    /// The profile of this name, at `host`: [`super::ARM_HOST`].
+    /// Creates a client. `host` is the cloud's Resource Manager, such as [`super::ARM_HOST`].
     pub fn new(client: Client, host: HostName, credential: Arc<Credential>, name: ProfileName) -> Self {
-        Self { door: Door { client, host, credential }, name }
+        Self { host_client: HostClient { client, host, credential }, name }
     }
 
-    /// The profile with its endpoints (Traffic Manager REST API, profiles, get).
     pub async fn profile(&self) -> Result<Profile, AzureError> {
-        let request = Request::get("get profile", Subject::Profile, self.at(&[]));
-        self.door.send(request).await?.json("a profile")
+        let request = Request::get("get profile", ResourceKind::Profile, self.resource_path(&[]));
+        self.host_client.send(request).await?.json("a profile")
     }
 
-    /// An endpoint (Traffic Manager REST API, endpoints, get).
     pub async fn endpoint(&self, kind: &EndpointKind, name: &ArmName) -> Result<Endpoint, AzureError> {
-        let request =
-            Request::get("get endpoint", Subject::Endpoint, self.at(&[kind.as_str(), name.as_str()]));
-        self.door.send(request).await?.json("an endpoint")
+        let request = Request::get(
+            "get endpoint",
+            ResourceKind::Endpoint,
+            self.resource_path(&[kind.as_str(), name.as_str()]),
+        );
+        self.host_client.send(request).await?.json("an endpoint")
     }
 
-    /// Changes what `change` names and leaves the rest (Traffic Manager REST API, endpoints, update).
     pub async fn patch_endpoint(
         &self,
         kind: &EndpointKind,
@@ -68,18 +64,18 @@ impl Service {
         change: &EndpointChange,
     ) -> Result<Endpoint, AzureError> {
         const OPERATION: &str = "patch endpoint";
-        if let Some(problem) = change.problem() {
+        if let Some(problem) = change.validation_error() {
             return Err(AzureError::invalid(OPERATION, problem));
         }
-        let path = self.at(&[kind.as_str(), name.as_str()]);
-        let request = Request::new(OPERATION, Subject::Endpoint, Method::PATCH, path)
-            .repeat(Repeat::IfNotServed)
-            .yes(&[200, 201])
-            .json(&Changed { properties: change })?;
-        self.door.send(request).await?.json("an endpoint")
+        let path = self.resource_path(&[kind.as_str(), name.as_str()]);
+        let request = Request::new(OPERATION, ResourceKind::Endpoint, Method::PATCH, path)
+            .retry_policy(RetryPolicy::IfNotExecuted)
+            .success_statuses(&[200, 201])
+            .json(&EndpointPatchBody { properties: change })?;
+        self.host_client.send(request).await?.json("an endpoint")
     }
 
-    fn at(&self, below: &[&str]) -> String {
+    fn resource_path(&self, suffix: &[&str]) -> String {
         let ProfileName { subscription, resource_group, profile } = &self.name;
         let mut segments = vec![
             "subscriptions",
@@ -91,7 +87,7 @@ impl Service {
             "trafficmanagerprofiles",
             profile.as_str(),
         ];
-        segments.extend_from_slice(below);
+        segments.extend_from_slice(suffix);
         path(&segments, API_VERSION)
     }
 }

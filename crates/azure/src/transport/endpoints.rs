@@ -1,4 +1,4 @@
-//! Where a host really is, and whom to trust there: for emulators, proxies and private links.
+//! Address overrides and extra certificate authorities, for emulators, reverse proxies and private links.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -10,112 +10,94 @@ use rustls::pki_types::pem::PemObject as _;
 
 use crate::id::HostName;
 
-/// Most authorities that may be added.
 pub const EXTRA_AUTHORITIES_MAX: usize = 64;
-/// Most hosts that may have an address of their own.
+/// Maximum number of per-host address overrides.
 pub const OVERRIDES_MAX: usize = 1_024;
-/// Largest PEM file read, in bytes.
 pub const PEM_BYTES_MAX: u64 = 1_024 * 1_024;
 
-/// Why the endpoints cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
-    /// A PEM holds no certificate, or a broken one.
+    /// The PEM data has no certificate or an invalid one.
     #[error("authority {place}: {problem}; give a PEM file with at least one CERTIFICATE")]
     Authority {
-        /// The file, or `given PEM`.
+        /// The file path, or `given PEM`.
         place: String,
-        /// What is wrong.
         problem: String,
     },
-    /// More than may be held.
-    #[error("{count} {what} are too many; at most {max} are kept")]
-    TooMany {
-        /// What there is too much of.
-        what: &'static str,
-        /// How many.
-        count: usize,
-        /// How many may be.
-        max: usize,
-    },
-    /// Plain http to whatever address the name resolves to.
+    #[error("too many {what}: {count} (maximum {max})")]
+    TooMany { what: &'static str, count: usize, max: usize },
     #[error("plain http to {host} needs an address: name the emulator or proxy that is meant")]
-    PlainWithoutAddress {
-        /// The host.
-        host: String,
-    },
-    /// TLS could not be set up.
+    PlainWithoutAddress { host: String },
     #[error("TLS cannot be set up: {problem}")]
-    Tls {
-        /// What is wrong.
-        problem: String,
-    },
+    Tls { problem: String },
 }
 
-/// How to reach one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wire {
+pub(crate) enum HttpScheme {
     Tls,
-    /// Asked for expressly, together with an address.
+    /// Allowed only with an explicit address override.
     Plain,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Place {
+struct AddressOverride {
     address: HostName,
-    wire: Wire,
+    scheme: HttpScheme,
 }
 
-/// Where each host is: by name or IPv4 address; there is no speaking through a CONNECT proxy. URL, TLS name, `Host` header and signatures always name the real host; only the address dialled
-/// changes.
+/// Maps hosts to the addresses to connect to.
+///
+/// The URL, TLS server name, `Host` header and signature always use the original host. CONNECT proxies are
+/// not supported.
 #[derive(Clone, Default)]
 pub struct Endpoints {
-    of_host: BTreeMap<HostName, Place>,
-    of_all: Option<Place>,
+    by_host: BTreeMap<HostName, AddressOverride>,
+    fallback: Option<AddressOverride>,
     authorities: Vec<CertificateDer<'static>>,
 }
 
 impl std::fmt::Debug for Endpoints {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Endpoints")
-            .field("of_host", &self.of_host)
-            .field("of_all", &self.of_all)
+            .field("by_host", &self.by_host)
+            .field("fallback", &self.fallback)
             .field("authorities", &self.authorities.len())
             .finish()
     }
 }
 
 impl Endpoints {
-    /// Azure itself: hosts are where DNS says, port 443, and the public authorities are trusted.
+    /// Uses DNS, port 443 and the public certificate authorities.
     pub fn public() -> Self {
         Self::default()
     }
 
-    /// Dials `host` at `address` (`127.0.0.1:8443`; port 443 where none is given), over TLS.
+    /// Connects to `address` for `host`, over TLS. The default port is 443.
     pub fn at(mut self, host: HostName, address: HostName) -> Self {
-        self.of_host.insert(host, Place { address, wire: Wire::Tls });
+        self.by_host.insert(host, AddressOverride { address, scheme: HttpScheme::Tls });
         self
     }
 
-    /// Dials every host without an address of its own at `address`, over TLS: an emulator that goes by `Host`.
+    /// Connects to `address`, over TLS, for every host without its own override.
     pub fn all_at(mut self, address: HostName) -> Self {
-        self.of_all = Some(Place { address, wire: Wire::Tls });
+        self.fallback = Some(AddressOverride { address, scheme: HttpScheme::Tls });
         self
     }
 
-    /// Speaks plain http to `host`, at `address` (port 80 where none is given). No bearer token is ever sent there.
+    /// Connects to `address` for `host`, over plain HTTP. The default port is 80. Bearer tokens are never
+    /// sent to it.
     pub fn plain_at(mut self, host: HostName, address: HostName) -> Self {
-        self.of_host.insert(host, Place { address, wire: Wire::Plain });
+        self.by_host.insert(host, AddressOverride { address, scheme: HttpScheme::Plain });
         self
     }
 
-    /// Trusts the authorities in this PEM as well as the public ones.
+    /// Trusts the certificate authorities in `pem` in addition to the public ones.
     pub fn trust_pem(mut self, pem: &[u8]) -> Result<Self, EndpointError> {
         self.add_authorities("given PEM", pem)?;
         Ok(self)
     }
 
-    /// Trusts the authorities in this PEM file as well as the public ones.
+    /// Like [`Self::trust_pem`], but reads a file.
     pub fn trust_file(mut self, path: &Path) -> Result<Self, EndpointError> {
         use std::io::Read as _;
         let place = path.display().to_string();
@@ -129,8 +111,7 @@ impl Endpoints {
         Ok(self)
     }
 
-    /// What a configuration says: a PEM file with authorities to trust besides the public ones, where to dial every host, and
-    /// where single ones, to which `plain` speaks http.
+    /// Builds endpoints from settings. `plain` applies only to the hosts in `addresses`.
     pub fn configured(
         authority: Option<&Path>,
         all_at: Option<&HostName>,
@@ -153,9 +134,9 @@ impl Endpoints {
     fn add_authorities(&mut self, place: &str, pem: &[u8]) -> Result<(), EndpointError> {
         let failed = |problem: String| EndpointError::Authority { place: place.to_owned(), problem };
         let before = self.authorities.len();
-        for found in CertificateDer::pem_slice_iter(pem) {
-            let found = found.map_err(|error| failed(format!("is no PEM: {error}")))?;
-            self.authorities.push(found);
+        for certificate in CertificateDer::pem_slice_iter(pem) {
+            let certificate = certificate.map_err(|error| failed(format!("is not valid PEM: {error}")))?;
+            self.authorities.push(certificate);
             if self.authorities.len() > EXTRA_AUTHORITIES_MAX {
                 return Err(EndpointError::TooMany {
                     what: "authorities",
@@ -171,14 +152,13 @@ impl Endpoints {
     }
 
     pub(crate) fn check(&self) -> Result<(), EndpointError> {
-        if self.of_host.len() > OVERRIDES_MAX {
-            let count = self.of_host.len();
-            return Err(EndpointError::TooMany { what: "addresses of hosts", count, max: OVERRIDES_MAX });
+        if self.by_host.len() > OVERRIDES_MAX {
+            let count = self.by_host.len();
+            return Err(EndpointError::TooMany { what: "address overrides", count, max: OVERRIDES_MAX });
         }
         Ok(())
     }
 
-    /// The roots to verify servers by.
     pub(crate) fn roots(&self) -> Result<RootCertStore, EndpointError> {
         let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
         for authority in &self.authorities {
@@ -192,7 +172,7 @@ impl Endpoints {
 
     /// Returns true if the settings list an address for this host.
     pub(crate) fn has_address(&self, host: &HostName) -> bool {
-        self.of_host.contains_key(host)
+        self.by_host.contains_key(host)
     }
 
     /// Returns endpoints that reach a token endpoint with the scheme of its URL.
@@ -202,38 +182,41 @@ impl Endpoints {
     pub(crate) fn for_token_endpoint(&self, host: &HostName, is_plain: bool) -> Result<Self, String> {
         let is_loopback =
             host.name() == "localhost" || host.name().parse::<Ipv4Addr>().is_ok_and(|ip| ip.is_loopback());
-        let address = match (self.of_host.get(host), self.of_all.as_ref().filter(|_| !is_loopback)) {
+        let address = match (self.by_host.get(host), self.fallback.as_ref().filter(|_| !is_loopback)) {
             (None, Some(_)) if is_plain => {
                 return Err(format!(
                     "azure.all_at blocks the token endpoint {host}; list it in azure.addresses, or set \
                      IDENTITY_ENDPOINT to a loopback URL and set IDENTITY_HEADER"
                 ));
             }
-            (Some(place), _) | (None, Some(place)) => place.address.clone(),
+            (Some(entry), _) | (None, Some(entry)) => entry.address.clone(),
             (None, None) => host.clone(),
         };
-        let of_all = Some(Place { address, wire: if is_plain { Wire::Plain } else { Wire::Tls } });
-        Ok(Self { of_host: BTreeMap::new(), of_all, authorities: self.authorities.clone() })
+        let fallback = Some(AddressOverride {
+            address,
+            scheme: if is_plain { HttpScheme::Plain } else { HttpScheme::Tls },
+        });
+        Ok(Self { by_host: BTreeMap::new(), fallback, authorities: self.authorities.clone() })
     }
 
-    fn place(&self, host: &HostName) -> Option<&Place> {
-        let alias = || self.of_host.iter().find(|(key, _)| key.same_resource(host)).map(|(_, place)| place);
-        self.of_host.get(host).or_else(alias).or(self.of_all.as_ref())
+    fn find_override(&self, host: &HostName) -> Option<&AddressOverride> {
+        let alias = || self.by_host.iter().find(|(key, _)| key.same_resource(host)).map(|(_, entry)| entry);
+        self.by_host.get(host).or_else(alias).or(self.fallback.as_ref())
     }
 
-    pub(crate) fn wire(&self, host: &HostName) -> Wire {
-        self.place(host).map_or(Wire::Tls, |place| place.wire)
+    pub(crate) fn scheme(&self, host: &HostName) -> HttpScheme {
+        self.find_override(host).map_or(HttpScheme::Tls, |entry| entry.scheme)
     }
 
-    /// Name and port to dial for a host.
+    /// Returns the name and port to connect to for `host`.
     pub(crate) fn address(&self, host: &HostName) -> (String, u16) {
-        let (target, wire) = match self.place(host) {
-            Some(place) => (&place.address, place.wire),
-            None => (host, Wire::Tls),
+        let (target, scheme) = match self.find_override(host) {
+            Some(entry) => (&entry.address, entry.scheme),
+            None => (host, HttpScheme::Tls),
         };
-        let port = match wire {
-            Wire::Tls => 443,
-            Wire::Plain => 80,
+        let port = match scheme {
+            HttpScheme::Tls => 443,
+            HttpScheme::Plain => 80,
         };
         (target.name().to_owned(), target.port().unwrap_or(port))
     }
@@ -248,16 +231,16 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_word_counts() {
+    fn host_override_takes_precedence_over_fallback() {
         let endpoints = Endpoints::public()
             .at(host("a.azure-devices.net"), host("127.0.0.1:8443"))
             .plain_at(host("b.azure-devices.net"), host("localhost"))
             .all_at(host("proxy"));
         assert_eq!(endpoints.address(&host("a.azure-devices.net")), ("127.0.0.1".into(), 8443));
         assert_eq!(endpoints.address(&host("b.azure-devices.net")), ("localhost".into(), 80));
-        assert_eq!(endpoints.wire(&host("b.azure-devices.net")), Wire::Plain);
+        assert_eq!(endpoints.scheme(&host("b.azure-devices.net")), HttpScheme::Plain);
         assert_eq!(endpoints.address(&host("c.azure-devices.net")), ("proxy".into(), 443));
-        assert_eq!(endpoints.wire(&host("c.azure-devices.net")), Wire::Tls);
+        assert_eq!(endpoints.scheme(&host("c.azure-devices.net")), HttpScheme::Tls);
         let public = Endpoints::public();
         assert_eq!(public.address(&host("a.azure-devices.net")), ("a.azure-devices.net".into(), 443));
         assert_eq!(public.address(&host("localhost:8443")), ("localhost".into(), 8443));
@@ -267,27 +250,31 @@ mod tests {
     fn token_endpoint_keeps_its_scheme_and_obeys_overrides() {
         let direct = Endpoints::public();
         let emulated = Endpoints::public().all_at(host("emulator")).plain_at(host("listed"), host("mock:1"));
-        for (endpoints, name, wire, expected) in [
-            (&direct, "metadata.example", Wire::Plain, Some(("metadata.example", 80))),
-            (&direct, "login.example", Wire::Tls, Some(("login.example", 443))),
-            (&emulated, "metadata.example", Wire::Plain, None),
-            (&emulated, "login.example", Wire::Tls, Some(("emulator", 443))),
-            (&emulated, "127.0.0.1:9", Wire::Plain, Some(("127.0.0.1", 9))),
-            (&emulated, "listed", Wire::Plain, Some(("mock", 1))),
-            (&emulated, "listed", Wire::Tls, Some(("mock", 1))),
+        for (endpoints, name, scheme, expected) in [
+            (&direct, "metadata.example", HttpScheme::Plain, Some(("metadata.example", 80))),
+            (&direct, "login.example", HttpScheme::Tls, Some(("login.example", 443))),
+            (&emulated, "metadata.example", HttpScheme::Plain, None),
+            (&emulated, "login.example", HttpScheme::Tls, Some(("emulator", 443))),
+            (&emulated, "127.0.0.1:9", HttpScheme::Plain, Some(("127.0.0.1", 9))),
+            (&emulated, "listed", HttpScheme::Plain, Some(("mock", 1))),
+            (&emulated, "listed", HttpScheme::Tls, Some(("mock", 1))),
         ] {
             let name = host(name);
-            let found = endpoints.for_token_endpoint(&name, wire == Wire::Plain).ok();
-            let found = found.map(|found| (found.address(&name), found.wire(&name)));
-            assert_eq!(found, expected.map(|(at, port)| ((at.to_owned(), port), wire)), "{name}");
+            let actual = endpoints.for_token_endpoint(&name, scheme == HttpScheme::Plain).ok();
+            let actual = actual.map(|actual| (actual.address(&name), actual.scheme(&name)));
+            assert_eq!(
+                actual,
+                expected.map(|(address, port)| ((address.to_owned(), port), scheme)),
+                "{name}"
+            );
         }
     }
 
     #[test]
-    fn a_pem_without_a_certificate_is_refused() {
-        let refused = Endpoints::public().trust_pem(b"not a pem").unwrap_err();
-        assert!(refused.to_string().contains("holds no certificate"));
-        let refused = Endpoints::public().trust_file(Path::new("/no/such/ca.pem")).unwrap_err();
-        assert!(refused.to_string().contains("/no/such/ca.pem"));
+    fn pem_without_certificate_is_rejected() {
+        let error = Endpoints::public().trust_pem(b"not a pem").unwrap_err();
+        assert!(error.to_string().contains("holds no certificate"));
+        let error = Endpoints::public().trust_file(Path::new("/no/such/ca.pem")).unwrap_err();
+        assert!(error.to_string().contains("/no/such/ca.pem"));
     }
 }

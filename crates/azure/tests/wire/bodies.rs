@@ -1,4 +1,4 @@
-//! Bodies as Azure writes them: each is read and comes out again with nothing lost.
+//! Sample Azure bodies survive deserialization and serialization without loss.
 
 use berth_azure::{Timestamp, dps, hub, traffic_manager};
 use proptest::prelude::*;
@@ -13,20 +13,19 @@ macro_rules! body {
 }
 pub(crate) use body;
 
-/// Reads a body as `T` and writes it again.
-fn there_and_back<T: Serialize + DeserializeOwned + std::fmt::Debug>(text: &str) -> (T, Value, Value) {
-    let read: T = serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"));
-    let shown = format!("{read:?}");
-    assert!(!shown.contains("AAECAwQF"), "Debug tells a key: {shown}");
-    let written = serde_json::to_value(&read).unwrap();
-    (read, written, serde_json::from_str(text).unwrap())
+/// Returns the parsed value, its serialized JSON and the original JSON.
+fn round_trip<T: Serialize + DeserializeOwned + std::fmt::Debug>(text: &str) -> (T, Value, Value) {
+    let parsed: T = serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"));
+    let debug = format!("{parsed:?}");
+    assert!(!debug.contains("AAECAwQF"), "Debug leaks a key: {debug}");
+    let written = serde_json::to_value(&parsed).unwrap();
+    (parsed, written, serde_json::from_str(text).unwrap())
 }
 
-/// The same, where all of it is to come back.
-fn equal<T: Serialize + DeserializeOwned + std::fmt::Debug>(text: &str) -> T {
-    let (read, written, original) = there_and_back(text);
+fn assert_round_trip<T: Serialize + DeserializeOwned + std::fmt::Debug>(text: &str) -> T {
+    let (parsed, written, original) = round_trip(text);
     assert_eq!(written, original);
-    read
+    parsed
 }
 
 fn without(mut value: Value, names: &[&str]) -> Value {
@@ -37,33 +36,33 @@ fn without(mut value: Value, names: &[&str]) -> Value {
 }
 
 #[test]
-fn enrollments_come_back_whole_but_for_what_is_not_theirs_to_write() {
-    let (read, written, original) =
-        there_and_back::<dps::IndividualEnrollment>(body!("dps/enrollment_get.json"));
+fn enrollments_round_trip_except_read_only_fields() {
+    let (parsed, written, original) =
+        round_trip::<dps::IndividualEnrollment>(body!("dps/enrollment_get.json"));
     assert_eq!(written, without(original, &["registrationState"]));
-    assert_eq!(read.device_id.unwrap().as_str(), "pump#1");
-    assert_eq!(read.unknown.names().collect::<Vec<_>>(), ["credentialPolicyName"]);
-    assert_eq!(read.registration_state.unwrap().status, dps::RegistrationStatus::Unassigned);
-    assert_eq!(read.created_date_time_utc.unwrap().to_string(), "2023-05-19T23:10:45.1256254Z");
+    assert_eq!(parsed.device_id.unwrap().as_str(), "pump#1");
+    assert_eq!(parsed.unknown.names().collect::<Vec<_>>(), ["credentialPolicyName"]);
+    assert_eq!(parsed.registration_state.unwrap().status, dps::RegistrationStatus::Unassigned);
+    assert_eq!(parsed.created_date_time_utc.unwrap().to_string(), "2023-05-19T23:10:45.1256254Z");
 
-    let (read, written, original) =
-        there_and_back::<dps::IndividualEnrollment>(body!("dps/enrollment_put_reply.json"));
+    let (parsed, written, original) =
+        round_trip::<dps::IndividualEnrollment>(body!("dps/enrollment_put_reply.json"));
     assert_eq!(written, without(original, &["provisioningStatus"]));
-    assert!(read.attestation.symmetric_key.unwrap().primary_key().unwrap().is_ok());
+    assert!(parsed.attestation.symmetric_key.unwrap().primary_key().unwrap().is_ok());
 
-    let page: Vec<dps::IndividualEnrollment> = equal(body!("dps/enrollments_page.json"));
+    let page: Vec<dps::IndividualEnrollment> = assert_round_trip(body!("dps/enrollments_page.json"));
     assert_eq!(page[2].allocation_policy, Some(dps::AllocationPolicy::Custom));
-    equal::<dps::EnrollmentGroup>(body!("dps/group_get.json"));
-    equal::<dps::Attestation>(body!("dps/attestation.json"));
-    equal::<dps::IndividualEnrollment>(body!("dps/enrollment_put_request.json"));
-    equal::<dps::BulkResult>(body!("dps/bulk_reply.json"));
-    let failed: dps::BulkResult = equal(body!("dps/bulk_reply_failed.json"));
+    assert_round_trip::<dps::EnrollmentGroup>(body!("dps/group_get.json"));
+    assert_round_trip::<dps::Attestation>(body!("dps/attestation.json"));
+    assert_round_trip::<dps::IndividualEnrollment>(body!("dps/enrollment_put_request.json"));
+    assert_round_trip::<dps::BulkResult>(body!("dps/bulk_reply.json"));
+    let failed: dps::BulkResult = assert_round_trip(body!("dps/bulk_reply_failed.json"));
     assert_eq!(failed.errors[0].error_code, Some(409_201));
 }
 
 #[test]
-fn registrations_come_back_whole() {
-    let state: dps::RegistrationState = equal(body!("dps/registration_state.json"));
+fn registrations_round_trip() {
+    let state: dps::RegistrationState = assert_round_trip(body!("dps/registration_state.json"));
     assert_eq!(state.substatus, Some(dps::Substatus::Initial));
     assert_eq!(state.assigned_hub.unwrap().as_str(), "rk-cli-test-hub.azure-devices.net");
     for text in [
@@ -74,46 +73,46 @@ fn registrations_come_back_whole() {
         body!("device/assigned_tpm.json"),
         body!("device/failed.json"),
     ] {
-        equal::<dps::RegistrationOperation>(text);
+        assert_round_trip::<dps::RegistrationOperation>(text);
     }
     let (disabled, written, original) =
-        there_and_back::<dps::RegistrationOperation>(body!("device/disabled.json"));
+        round_trip::<dps::RegistrationOperation>(body!("device/disabled.json"));
     assert_eq!(written, without(original, &["operationId"]));
     assert_eq!(disabled.status, dps::RegistrationStatus::Disabled);
     assert_eq!(disabled.operation_id, None);
 }
 
 #[test]
-fn hubs_and_profiles_come_back_whole() {
-    let identity: hub::Identity = equal(body!("hub/identity.json"));
+fn hub_and_traffic_manager_bodies_round_trip() {
+    let identity: hub::Identity = assert_round_trip(body!("hub/identity.json"));
     assert!(!identity.is_enabled() && identity.last_activity_time == Some(Timestamp::NEVER));
-    let (twin, written, original) = there_and_back::<hub::Twin>(body!("hub/twin.json"));
+    let (twin, written, original) = round_trip::<hub::Twin>(body!("hub/twin.json"));
     assert_eq!(written, without(original, &["modelId"]));
     assert_eq!(twin.properties.unwrap().reported.unwrap()["battery"], 0.3);
-    equal::<hub::MethodAnswer>(body!("hub/method_reply.json"));
-    equal::<hub::DeviceStatistics>(body!("hub/statistics_devices.json"));
-    equal::<hub::ServiceStatistics>(body!("hub/statistics_service.json"));
-    equal::<traffic_manager::Endpoint>(body!("arm/endpoint.json"));
-    equal::<traffic_manager::Profile>(body!("arm/profile.json"));
+    assert_round_trip::<hub::MethodResponse>(body!("hub/method_reply.json"));
+    assert_round_trip::<hub::DeviceStatistics>(body!("hub/statistics_devices.json"));
+    assert_round_trip::<hub::ServiceStatistics>(body!("hub/statistics_service.json"));
+    assert_round_trip::<traffic_manager::Endpoint>(body!("arm/endpoint.json"));
+    assert_round_trip::<traffic_manager::Profile>(body!("arm/profile.json"));
 }
 
 #[test]
-fn words_are_read_in_any_case_and_new_ones_are_kept() {
-    let read: dps::AllocationPolicy = serde_json::from_str("\"GEOLATENCY\"").unwrap();
-    assert_eq!(read, dps::AllocationPolicy::GeoLatency);
-    let read: dps::AllocationPolicy = serde_json::from_str("\"byMoonPhase\"").unwrap();
-    assert_eq!(serde_json::to_string(&read).unwrap(), "\"byMoonPhase\"");
+fn string_enums_ignore_case_and_keep_unknown_values() {
+    let parsed: dps::AllocationPolicy = serde_json::from_str("\"GEOLATENCY\"").unwrap();
+    assert_eq!(parsed, dps::AllocationPolicy::GeoLatency);
+    let parsed: dps::AllocationPolicy = serde_json::from_str("\"byMoonPhase\"").unwrap();
+    assert_eq!(serde_json::to_string(&parsed).unwrap(), "\"byMoonPhase\"");
 }
 
 #[test]
-fn the_debug_of_a_webhook_hides_its_key() {
+fn webhook_debug_hides_key() {
     let text =
         r#"{"webhookUrl":"https://example.org/?code=planted","apiVersion":"2019-03-31","more":"planted"}"#;
-    let shown = format!("{:?}", equal::<dps::CustomAllocation>(text));
-    assert!(!shown.contains("planted"), "{shown}");
+    let debug = format!("{:?}", assert_round_trip::<dps::CustomAllocation>(text));
+    assert!(!debug.contains("planted"), "{debug}");
 }
 
-fn read_all(bytes: &[u8]) {
+fn parse_as_all_types(bytes: &[u8]) {
     let _ = serde_json::from_slice::<dps::IndividualEnrollment>(bytes);
     let _ = serde_json::from_slice::<dps::EnrollmentGroup>(bytes);
     let _ = serde_json::from_slice::<dps::RegistrationOperation>(bytes);
@@ -121,7 +120,7 @@ fn read_all(bytes: &[u8]) {
     let _ = serde_json::from_slice::<dps::BulkResult>(bytes);
     let _ = serde_json::from_slice::<hub::Identity>(bytes);
     let _ = serde_json::from_slice::<hub::Twin>(bytes);
-    let _ = serde_json::from_slice::<hub::MethodAnswer>(bytes);
+    let _ = serde_json::from_slice::<hub::MethodResponse>(bytes);
     let _ = serde_json::from_slice::<traffic_manager::Profile>(bytes);
 }
 
@@ -135,32 +134,32 @@ const SAMPLES: [&str; 5] = [
 
 proptest! {
     #[test]
-    fn no_bytes_make_a_decoder_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-        read_all(&bytes);
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        parse_as_all_types(&bytes);
     }
 
     #[test]
-    fn no_damaged_body_makes_a_decoder_panic(
+    fn corrupted_body_does_not_panic(
         sample in 0..SAMPLES.len(),
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         cut in any::<prop::sample::Index>(),
     ) {
         let mut bytes = SAMPLES[sample].as_bytes().to_vec();
-        for (at, byte) in changes {
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
+        for (position, byte) in changes {
+            let position = position.index(bytes.len());
+            bytes[position] = byte;
         }
-        read_all(&bytes);
+        parse_as_all_types(&bytes);
         bytes.truncate(cut.index(bytes.len()));
-        read_all(&bytes);
+        parse_as_all_types(&bytes);
     }
 
     #[test]
-    fn numbers_of_a_twin_come_back_as_they_went(number in any::<f64>().prop_filter("JSON has no others", |n| n.is_finite())) {
+    fn twin_numbers_round_trip(number in any::<f64>().prop_filter("JSON numbers are finite", |n| n.is_finite())) {
         let twin: InitialTwin = serde_json::from_value(serde_json::json!({"tags": {"n": number}})).unwrap();
         let text = serde_json::to_string(&twin).unwrap();
-        let back: InitialTwin = serde_json::from_str(&text).unwrap();
-        prop_assert_eq!(back, twin);
+        let parsed: InitialTwin = serde_json::from_str(&text).unwrap();
+        prop_assert_eq!(parsed, twin);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Answers that are slow, short, wrong or broken off.
+//! Slow, truncated, oversized and malformed responses.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 
 use crate::bodies::body;
-use crate::stage::{Act, Stage, json};
+use crate::test_bed::{Action, TestBed, json};
 
-/// What DPS and the hub answer to a removal.
-pub fn no_content() -> Act {
-    Act::Answer { status: 204, headers: vec![], body: vec![] }
+/// The response to a successful delete.
+pub fn no_content() -> Action {
+    Action::Respond { status: 204, headers: vec![], body: vec![] }
 }
 
 fn id() -> RegistrationId {
@@ -20,63 +20,65 @@ fn id() -> RegistrationId {
 }
 
 #[tokio::test]
-async fn nonsense_is_said_to_be_nonsense_and_not_asked_for_again() {
-    let stage = Stage::new().await;
-    let kind = |kind: &str, body: &str| Act::Answer {
+async fn invalid_response_is_reported_and_not_retried() {
+    let bed = TestBed::new().await;
+    let with_type = |content_type: &str, body: &str| Action::Respond {
         status: 200,
-        headers: vec![("content-type".into(), kind.into())],
+        headers: vec![("content-type".into(), content_type.into())],
         body: body.as_bytes().to_vec(),
     };
     let good = body!("dps/registration_state.json");
-    for (act, said) in [
-        (json(200, "<html>sorry</html>"), "is no JSON"),
-        (json(200, ""), "ends too soon"),
-        (json(200, good.get(..60).unwrap()), "ends too soon"),
+    for (action, expected) in [
+        (json(200, "<html>sorry</html>"), "invalid JSON"),
+        (json(200, ""), "unexpected end of input"),
+        (json(200, good.get(..60).unwrap()), "unexpected end of input"),
         (json(200, "[]"), "a registration state"),
         (json(200, "null"), "a registration state"),
         (json(200, r#"{"status":7}"#), "line 1 column"),
         (json(200, r#"{"registrationId":"a b","status":"assigned"}"#), "registration ID"),
-        (json(200, r#"{"status":"assigned","lastUpdatedDateTimeUtc":"yesterday"}"#), "is not a time"),
+        (json(200, r#"{"status":"assigned","lastUpdatedDateTimeUtc":"yesterday"}"#), "is not a timestamp"),
         (json(200, r#"{"status":"assigned","assignedHub":"a/b"}"#), "host name"),
-        (kind("text/html", good), "content type is `text/html`"),
-        (kind("application/jsonp", good), "content type is `application/jsonp`"),
-        (Act::Answer { status: 200, headers: vec![], body: good.into() }, "content type is `none`"),
-        (json(201, good), "HTTP 201 is none of [200]"),
-        (json(302, "").with("location", "https://elsewhere/"), "HTTP 302"),
+        (with_type("text/html", good), "content type is `text/html`"),
+        (with_type("application/jsonp", good), "content type is `application/jsonp`"),
+        (Action::Respond { status: 200, headers: vec![], body: good.into() }, "content type is `none`"),
+        (json(201, good), "HTTP 201 is not one of [200]"),
+        (json(302, "").with_header("location", "https://elsewhere/"), "HTTP 302"),
         (no_content(), "HTTP 204"),
     ] {
-        stage.server.play([act.clone()]);
-        let error = stage.dps().registration(&id()).await.unwrap_err();
-        assert!(matches!(error, AzureError::Nonsense { .. }), "{act:?}: {error:?}");
-        assert!(error.to_string().contains(said), "{act:?}: {error}");
+        bed.server.enqueue([action.clone()]);
+        let error = bed.dps().registration(&id()).await.unwrap_err();
+        assert!(matches!(error, AzureError::Nonsense { .. }), "{action:?}: {error:?}");
+        assert!(error.to_string().contains(expected), "{action:?}: {error}");
         assert!(!error.is_retryable());
-        assert_eq!(stage.server.take_seen().len(), 1, "{act:?}");
+        assert_eq!(bed.server.take_requests().len(), 1, "{action:?}");
     }
-    let kind = kind("Application/JSON ; charset=utf-8", good);
-    stage.server.play([kind]);
-    stage.dps().registration(&id()).await.unwrap();
+    bed.server.enqueue([with_type("Application/JSON ; charset=utf-8", good)]);
+    bed.dps().registration(&id()).await.unwrap();
 }
 
 #[tokio::test]
-async fn an_error_page_of_something_in_between_is_an_error_like_any_other() {
-    let stage = Stage::new().await;
+async fn proxy_error_page_is_sanitized_and_retried() {
+    let bed = TestBed::new().await;
     let html = b"<html><body>\r\n502 Bad Gateway\x07</body></html>".to_vec();
-    let page =
-        Act::Answer { status: 502, headers: vec![("content-type".into(), "text/html".into())], body: html };
-    stage.server.play(vec![page; 4]);
-    let error = stage.dps().registration(&id()).await.unwrap_err();
+    let page = Action::Respond {
+        status: 502,
+        headers: vec![("content-type".into(), "text/html".into())],
+        body: html,
+    };
+    bed.server.enqueue(vec![page; 4]);
+    let error = bed.dps().registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Unavailable { .. }), "{error:?}");
-    let shown = error.to_string();
-    assert!(shown.contains("502 Bad Gateway") && !shown.contains(['\r', '\n', '\x07']), "{shown:?}");
-    assert_eq!(stage.server.seen().len(), 4);
+    let message = error.to_string();
+    assert!(message.contains("502 Bad Gateway") && !message.contains(['\r', '\n', '\x07']), "{message:?}");
+    assert_eq!(bed.server.requests().len(), 4);
 }
 
 #[tokio::test]
-async fn half_an_answer_is_none() {
-    let stage = Stage::new().await;
+async fn truncated_response_has_unknown_outcome() {
+    let bed = TestBed::new().await;
     let good = body!("dps/registration_state.json");
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n";
-    let halves = [
+    let fragments = [
         format!("{head}content-length: {}\r\n\r\n{}", good.len(), good.get(..80).unwrap()),
         format!("{head}transfer-encoding: chunked\r\n\r\n5\r\n{{\"sta"),
         format!("{head}content-len"),
@@ -84,78 +86,81 @@ async fn half_an_answer_is_none() {
         "SSH-2.0-OpenSSH\r\n\r\n".to_owned(),
         format!("{head}transfer-encoding: chunked\r\n\r\nzz\r\n"),
     ];
-    for half in halves {
-        stage.server.play(vec![Act::Bytes(half.clone().into_bytes()); 2]);
-        let error = stage.dps().attempts(2).registration(&id()).await.unwrap_err();
-        assert!(matches!(error, AzureError::Broken { .. }) && error.outcome_unknown(), "{half}: {error:?}");
-        assert_eq!(stage.server.take_seen().len(), 2, "a read is asked again: {half}");
+    for fragment in fragments {
+        bed.server.enqueue(vec![Action::Bytes(fragment.clone().into_bytes()); 2]);
+        let error = bed.dps().attempts(2).registration(&id()).await.unwrap_err();
+        assert!(
+            matches!(error, AzureError::Broken { .. }) && error.outcome_unknown(),
+            "{fragment}: {error:?}"
+        );
+        assert_eq!(bed.server.take_requests().len(), 2, "a read is retried: {fragment}");
     }
 }
 
 #[tokio::test]
-async fn a_body_without_end_is_cut_off() {
-    let stage = Stage::new().await;
+async fn oversized_body_is_rejected() {
+    let bed = TestBed::new().await;
     let announced =
         b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: 1000000000000\r\n\r\n{"
             .to_vec();
-    stage.server.play([Act::BytesAndSilence(announced), Act::Endless]);
+    bed.server.enqueue([Action::BytesAndStall(announced), Action::Endless]);
     for _ in 0..2 {
-        let error = stage.dps().registration(&id()).await.unwrap_err();
+        let error = bed.dps().registration(&id()).await.unwrap_err();
         assert!(
             matches!(error, AzureError::TooLong { bytes_max: berth_azure::OBJECT_BYTES_MAX, .. }),
             "{error:?}"
         );
     }
-    assert_eq!(stage.server.seen().len(), 2, "and not asked for again");
+    assert_eq!(bed.server.requests().len(), 2, "neither call is retried");
 }
 
 #[tokio::test]
-async fn a_head_without_end_is_cut_off() {
-    let stage = Stage::new().await;
+async fn oversized_headers_are_rejected() {
+    let bed = TestBed::new().await;
     let mut head = b"HTTP/1.1 200 OK\r\nx-long: ".to_vec();
     head.extend(vec![b'x'; 2 * 1_024 * 1_024]);
-    stage.server.play([Act::Bytes(head)]);
-    let error = stage.dps().attempts(1).registration(&id()).await.unwrap_err();
+    bed.server.enqueue([Action::Bytes(head)]);
+    let error = bed.dps().attempts(1).registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Broken { .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn silence_ends_with_the_attempt_and_at_last_with_the_deadline() {
-    let stage = Stage::new().await;
+async fn stalled_server_hits_attempt_timeout_then_deadline() {
+    let bed = TestBed::new().await;
     let head = b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{".to_vec();
-    stage.server.play([Act::Wait, Act::BytesAndSilence(head)]);
-    let dps = stage.dps();
+    bed.server.enqueue([Action::Wait, Action::BytesAndStall(head)]);
+    let dps = bed.dps();
     let call = tokio::spawn(async move { dps.registration(&id()).await });
-    stage.server.has_seen(1).await;
-    stage.clock.turn(ATTEMPT_MAX);
-    // The first attempt has had its time, the call has not: asked again, and half answered.
-    stage.server.has_seen(2).await;
-    stage.clock.turn(ATTEMPT_MAX);
+    bed.server.wait_for_requests(1).await;
+    bed.clock.advance(ATTEMPT_MAX);
+    // The first attempt has timed out. The retry receives a partial response.
+    bed.server.wait_for_requests(2).await;
+    bed.clock.advance(ATTEMPT_MAX);
     let error = call.await.unwrap().unwrap_err();
     match &error {
         AzureError::Deadline { attempts: 2, in_flight: true, last, .. } => {
-            assert!(last.contains("no answer within 30 s"), "{last}");
+            assert!(last.contains("no response within 30 s"), "{last}");
         }
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_short_deadline_cuts_an_answer_short() {
-    let stage = Stage::new().await;
-    stage.server.play([Act::Wait]);
-    let dps = stage.dps().within(Duration::from_secs(2));
+async fn short_deadline_cancels_request_in_flight() {
+    let bed = TestBed::new().await;
+    bed.server.enqueue([Action::Wait]);
+    let dps = bed.dps().within(Duration::from_secs(2));
     let call = tokio::spawn(async move { dps.registration(&id()).await });
-    stage.server.has_seen(1).await;
-    stage.clock.turn(Duration::from_secs(2));
+    bed.server.wait_for_requests(1).await;
+    bed.clock.advance(Duration::from_secs(2));
     let error = call.await.unwrap().unwrap_err();
     assert!(matches!(error, AzureError::Deadline { attempts: 1, in_flight: true, .. }), "{error:?}");
     assert!(error.is_retryable() && error.outcome_unknown());
 }
 
 #[tokio::test]
-async fn no_bytes_that_a_server_sends_do_more_than_fail() {
-    // Printed, so that a run that fails can be repeated.
+async fn arbitrary_response_bytes_return_error() {
+    // Print the seed so that a failure can be reproduced.
     let seed: [u8; 32] = rand_seed();
     println!("seed {seed:?}");
     let rng = proptest::test_runner::TestRng::from_seed(proptest::test_runner::RngAlgorithm::ChaCha, &seed);
@@ -167,14 +172,14 @@ async fn no_bytes_that_a_server_sends_do_more_than_fail() {
         "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n\r\n[{}\\[\\]\":,a-z0-9]{0,80}"
             .prop_map(String::into_bytes),
     ];
-    let stage = Stage::new().await;
-    let dps = stage.dps().attempts(1);
+    let bed = TestBed::new().await;
+    let dps = bed.dps().attempts(1);
     for _ in 0..300 {
         let sent = bytes.new_tree(&mut runner).unwrap().current();
-        stage.server.play([Act::Bytes(sent.clone())]);
+        bed.server.enqueue([Action::Bytes(sent.clone())]);
         let error = dps.registration(&id()).await.unwrap_err();
         assert!(!error.to_string().is_empty(), "{sent:?}");
-        assert_eq!(stage.server.take_seen().len(), 1, "{sent:?}: {error}");
+        assert_eq!(bed.server.take_requests().len(), 1, "{sent:?}: {error}");
     }
 }
 
@@ -183,11 +188,11 @@ fn rand_seed() -> [u8; 32] {
 }
 
 #[tokio::test]
-async fn of_an_error_without_end_the_beginning_is_read_and_its_status_counts() {
-    let stage = Stage::new().await;
+async fn oversized_error_body_is_truncated_and_retried() {
+    let bed = TestBed::new().await;
     let mut endless = b"HTTP/1.1 503 Busy\r\ncontent-length: 1000000000000\r\n\r\n".to_vec();
     endless.extend(vec![b'x'; 70_000]);
-    stage.server.play([Act::BytesAndSilence(endless), json(200, body!("dps/registration_state.json"))]);
-    stage.dps().registration(&id()).await.unwrap();
-    assert_eq!(stage.server.seen().len(), 2, "a 503 is tried again, however long");
+    bed.server.enqueue([Action::BytesAndStall(endless), json(200, body!("dps/registration_state.json"))]);
+    bed.dps().registration(&id()).await.unwrap();
+    assert_eq!(bed.server.requests().len(), 2, "a 503 is retried regardless of its size");
 }

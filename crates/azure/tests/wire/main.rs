@@ -1,19 +1,19 @@
-//! The client over real connections, against a server that answers as scripted, on a clock that tests turn.
+//! Tests the client over loopback connections, with a scripted server and a manual clock.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
-mod about;
 mod bodies;
 mod calls;
 mod credentials;
 mod device;
+mod fake_azure;
 mod faults;
+mod id_checks;
 mod limits;
 mod paging;
 mod retries;
 #[path = "../scenarios.rs"]
 mod scenarios;
-mod stage;
-mod stand_in;
+mod test_bed;
 mod tls;
 mod versions;

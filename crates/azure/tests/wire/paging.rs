@@ -1,19 +1,19 @@
-//! Long answers: every page once, and an end to all of them.
+//! Pagination: continuation tokens, limits and malformed pages.
 
 use berth_azure::{AzureError, Continuation, Query, dps};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use crate::stage::{Act, Stage, json};
+use crate::test_bed::{Action, TestBed, json};
 
-fn page(ids: &[&str], next: Option<&str>) -> Act {
+fn page(ids: &[&str], next: Option<&str>) -> Action {
     let rows: Vec<String> = ids
         .iter()
         .map(|id| format!(r#"{{"registrationId":"{id}","attestation":{{"type":"symmetricKey"}}}}"#))
         .collect();
-    let act = json(200, format!("[{}]", rows.join(","))).with("x-ms-item-type", "Enrollment");
+    let action = json(200, format!("[{}]", rows.join(","))).with_header("x-ms-item-type", "Enrollment");
     match next {
-        Some(next) => act.with("x-ms-continuation", next),
-        None => act,
+        Some(next) => action.with_header("x-ms-continuation", next),
+        None => action,
     }
 }
 
@@ -25,39 +25,39 @@ async fn ids(
 }
 
 #[tokio::test]
-async fn pages_follow_each_other_to_the_last() {
-    let stage = Stage::new().await;
+async fn query_follows_continuation_tokens() {
+    let bed = TestBed::new().await;
     let token = r#"W3sidG9rZW4iOiIrUklEOn4i"/+=[{}]"#;
-    stage.server.play([page(&["a", "b"], Some(token)), page(&[], Some("2")), page(&["c"], None)]);
-    let read = ids(stage.dps().enrollments(Query::all().page_items(2))).await.unwrap();
-    assert_eq!(read, ["a", "b", "c"]);
-    let seen = stage.server.seen();
+    bed.server.enqueue([page(&["a", "b"], Some(token)), page(&[], Some("2")), page(&["c"], None)]);
+    let listed = ids(bed.dps().enrollments(Query::all().page_items(2))).await.unwrap();
+    assert_eq!(listed, ["a", "b", "c"]);
+    let requests = bed.server.requests();
     let sent: Vec<_> =
-        seen.iter().map(|s| (s.header("x-ms-max-item-count"), s.header("x-ms-continuation"))).collect();
+        requests.iter().map(|s| (s.header("x-ms-max-item-count"), s.header("x-ms-continuation"))).collect();
     assert_eq!(sent, [(Some("2"), None), (Some("2"), Some(token)), (Some("2"), Some("2"))]);
 }
 
 #[tokio::test]
-async fn an_empty_token_is_the_end() {
-    let stage = Stage::new().await;
-    stage.server.play([page(&["a"], Some(""))]);
-    assert_eq!(ids(stage.dps().enrollments(Query::all())).await.unwrap(), ["a"]);
-    assert_eq!(stage.server.seen().len(), 1);
+async fn empty_token_ends_query() {
+    let bed = TestBed::new().await;
+    bed.server.enqueue([page(&["a"], Some(""))]);
+    assert_eq!(ids(bed.dps().enrollments(Query::all())).await.unwrap(), ["a"]);
+    assert_eq!(bed.server.requests().len(), 1);
 }
 
 #[tokio::test]
-async fn what_goes_round_in_circles_is_nonsense() {
-    let stage = Stage::new().await;
-    stage.server.play([page(&["a"], Some("1")), page(&["b"], Some("1"))]);
-    let error = ids(stage.dps().enrollments(Query::all())).await.unwrap_err();
-    assert!(error.to_string().contains("where it has just been"), "{error}");
+async fn repeated_token_is_rejected() {
+    let bed = TestBed::new().await;
+    bed.server.enqueue([page(&["a"], Some("1")), page(&["b"], Some("1"))]);
+    let error = ids(bed.dps().enrollments(Query::all())).await.unwrap_err();
+    assert!(error.to_string().contains("did not advance"), "{error}");
 }
 
 #[tokio::test]
-async fn more_pages_than_allowed_are_an_error_and_not_a_short_answer() {
-    let stage = Stage::new().await;
-    stage.server.play((1..10).map(|n| page(&["a"], Some(&n.to_string()))));
-    let mut stream = Box::pin(stage.dps().enrollments(Query::all().pages_max(3)));
+async fn exceeding_page_limit_is_resumable_error() {
+    let bed = TestBed::new().await;
+    bed.server.enqueue((1..10).map(|n| page(&["a"], Some(&n.to_string()))));
+    let mut stream = Box::pin(bed.dps().enrollments(Query::all().pages_max(3)));
     let mut last = None;
     for _ in 0..3 {
         last = stream.next().await.unwrap().unwrap().next;
@@ -65,71 +65,79 @@ async fn more_pages_than_allowed_are_an_error_and_not_a_short_answer() {
     let error = stream.next().await.unwrap().unwrap_err();
     assert!(matches!(error, AzureError::TooManyPages { pages_max: 3, .. }), "{error}");
     assert!(stream.next().await.is_none());
-    assert_eq!(stage.server.take_seen().len(), 3);
+    assert_eq!(bed.server.take_requests().len(), 3);
 
-    // And it can go on from there.
-    let kept = last.unwrap().as_str().to_owned();
-    let from = Continuation::new(&kept).unwrap();
-    let mut stream = Box::pin(stage.dps().enrollments(Query::all().from(from)));
+    // The last token resumes the query.
+    let token = last.unwrap().as_str().to_owned();
+    let from = Continuation::new(&token).unwrap();
+    let mut stream = Box::pin(bed.dps().enrollments(Query::all().from(from)));
     stream.next().await.unwrap().unwrap();
-    assert_eq!(stage.server.seen()[0].header("x-ms-continuation"), Some("3"));
+    assert_eq!(bed.server.requests()[0].header("x-ms-continuation"), Some("3"));
 }
 
 #[tokio::test]
-async fn items_of_another_kind_are_nonsense() {
-    let stage = Stage::new().await;
-    stage.server.play([
-        json(200, "[]").with("x-ms-item-type", "EnrollmentGroup"),
+async fn wrong_item_type_is_rejected() {
+    let bed = TestBed::new().await;
+    bed.server.enqueue([
+        json(200, "[]").with_header("x-ms-item-type", "EnrollmentGroup"),
         json(200, r#"{"registrationId":"a"}"#),
     ]);
-    for said in ["of type `EnrollmentGroup`", "line 1"] {
-        let error = ids(stage.dps().enrollments(Query::all())).await.unwrap_err();
-        assert!(matches!(error, AzureError::Nonsense { .. }) && error.to_string().contains(said), "{error}");
+    for expected in ["of type `EnrollmentGroup`", "line 1"] {
+        let error = ids(bed.dps().enrollments(Query::all())).await.unwrap_err();
+        assert!(
+            matches!(error, AzureError::Nonsense { .. }) && error.to_string().contains(expected),
+            "{error}"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_page_that_fails_in_passing_is_asked_for_again_alone() {
-    let stage = Stage::new().await;
-    stage.server.play([page(&["a"], Some("1")), Act::Close, json(503, ""), page(&["b"], None)]);
-    assert_eq!(ids(stage.dps().enrollments(Query::all())).await.unwrap(), ["a", "b"]);
-    let sent: Vec<_> =
-        stage.server.seen().iter().map(|seen| seen.header("x-ms-continuation").map(str::to_owned)).collect();
+async fn transient_failure_retries_only_current_page() {
+    let bed = TestBed::new().await;
+    bed.server.enqueue([page(&["a"], Some("1")), Action::Close, json(503, ""), page(&["b"], None)]);
+    assert_eq!(ids(bed.dps().enrollments(Query::all())).await.unwrap(), ["a", "b"]);
+    let sent: Vec<_> = bed
+        .server
+        .requests()
+        .iter()
+        .map(|request| request.header("x-ms-continuation").map(str::to_owned))
+        .collect();
     assert_eq!(sent, [None, Some("1".into()), Some("1".into()), Some("1".into())]);
 }
 
 #[tokio::test]
-async fn a_token_that_cannot_be_sent_back_is_no_end() {
-    let stage = Stage::new().await;
-    stage.server.play([page(&["a"], Some("tök")), page(&["a"], Some(&"x".repeat(40_000)))]);
+async fn invalid_token_is_an_error() {
+    let bed = TestBed::new().await;
+    bed.server.enqueue([page(&["a"], Some("tök")), page(&["a"], Some(&"x".repeat(40_000)))]);
     for _ in 0..2 {
-        let error = ids(stage.dps().enrollments(Query::all())).await.unwrap_err();
+        let error = ids(bed.dps().enrollments(Query::all())).await.unwrap_err();
         assert!(error.to_string().contains("cannot be sent back"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn an_odd_row_does_not_stop_the_sweep() {
-    let stage = Stage::new().await;
+async fn malformed_row_does_not_stop_query() {
+    let bed = TestBed::new().await;
     let good = r#"{"registrationId":"a","attestation":{"type":"none"}}"#;
-    let odd = r#"{"registrationId":"a b","attestation":{"type":"none"}}"#;
-    stage
-        .server
-        .play([json(200, format!("[{odd},{good},null]")).with("x-ms-continuation", "1"), page(&["b"], None)]);
-    let pages: Vec<_> = stage.dps().enrollments(Query::all()).try_collect().await.unwrap();
+    let malformed = r#"{"registrationId":"a b","attestation":{"type":"none"}}"#;
+    bed.server.enqueue([
+        json(200, format!("[{malformed},{good},null]")).with_header("x-ms-continuation", "1"),
+        page(&["b"], None),
+    ]);
+    let pages: Vec<_> = bed.dps().enrollments(Query::all()).try_collect().await.unwrap();
     assert_eq!((pages.len(), pages[0].items.len(), pages[1].items.len()), (2, 1, 1));
-    let at: Vec<usize> = pages[0].odd.iter().map(|odd| odd.at).collect();
-    assert_eq!(at, [0, 2]);
+    let indexes: Vec<usize> = pages[0].odd.iter().map(|malformed| malformed.at).collect();
+    assert_eq!(indexes, [0, 2]);
     assert!(pages[0].odd[0].problem.contains("registration ID"), "{:?}", pages[0].odd);
     assert!(pages[1].odd.is_empty());
 }
 
 #[tokio::test]
-async fn a_page_has_no_more_rows_than_a_page_may_have() {
-    let stage = Stage::new().await;
+async fn page_with_too_many_rows_is_rejected() {
+    let bed = TestBed::new().await;
     let rows = |count: usize| format!("[{}]", vec!["1"; count].join(","));
-    stage.server.play([json(200, rows(1_000)), json(200, rows(1_001)), json(200, rows(2_000_000))]);
-    let hub = stage.hub();
+    bed.server.enqueue([json(200, rows(1_000)), json(200, rows(1_001)), json(200, rows(2_000_000))]);
+    let hub = bed.hub();
     let pages: Vec<_> = hub.rows(Query::all()).try_collect().await.unwrap();
     assert_eq!(pages[0].items.len(), 1_000);
     for _ in 0..2 {

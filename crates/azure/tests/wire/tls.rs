@@ -1,4 +1,4 @@
-//! TLS: the name that is meant is the name that is checked, wherever the connection goes.
+//! TLS verifies the original host name, even if its address is overridden.
 
 use std::sync::Arc;
 
@@ -9,15 +9,15 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio_rustls::TlsAcceptor;
 
 use crate::bodies::body;
-use crate::stage::{DPS, Server, Stage, host, json};
+use crate::test_bed::{DPS, ScriptedServer, TestBed, host, json};
 
-/// An authority made for one test, and a server's certificate by it.
-pub struct Made {
+/// A temporary certificate authority and a server certificate that it signed.
+pub struct TestCertificates {
     pub authority_pem: String,
     pub acceptor: TlsAcceptor,
 }
 
-pub fn made_for(names: &[&str]) -> Made {
+pub fn issue_certificates(names: &[&str]) -> TestCertificates {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
@@ -33,16 +33,17 @@ pub fn made_for(names: &[&str]) -> Made {
             .with_no_client_auth()
             .with_single_cert(chain, key)
             .unwrap();
-    Made { authority_pem: authority.pem(), acceptor: TlsAcceptor::from(Arc::new(config)) }
+    TestCertificates { authority_pem: authority.pem(), acceptor: TlsAcceptor::from(Arc::new(config)) }
 }
 
-/// A stage whose server has a certificate for `names`, by an authority that the client trusts.
-pub async fn stage(names: &[&str], place: impl FnOnce(Endpoints, HostName) -> Endpoints) -> Stage {
-    let made = made_for(names);
-    let server = Server::tls(made.acceptor).await;
+/// Creates a test bed whose server has a trusted certificate for `names`.
+pub async fn test_bed(names: &[&str], route: impl FnOnce(Endpoints, HostName) -> Endpoints) -> TestBed {
+    let certificates = issue_certificates(names);
+    let server = ScriptedServer::tls(certificates.acceptor).await;
     let address = host(&server.address().to_string());
-    let endpoints = place(Endpoints::public(), address).trust_pem(made.authority_pem.as_bytes()).unwrap();
-    Stage::over(server, endpoints, 4)
+    let endpoints =
+        route(Endpoints::public(), address).trust_pem(certificates.authority_pem.as_bytes()).unwrap();
+    TestBed::with_endpoints(server, endpoints, 4)
 }
 
 fn id() -> RegistrationId {
@@ -50,70 +51,71 @@ fn id() -> RegistrationId {
 }
 
 #[tokio::test]
-async fn the_real_name_is_asked_for_wherever_the_connection_goes() {
-    let stage = stage(&[DPS], Endpoints::all_at).await;
-    stage.server.play(vec![json(200, body!("dps/registration_state.json")); 3]);
+async fn address_override_keeps_original_host_name() {
+    let bed = test_bed(&[DPS], Endpoints::all_at).await;
+    bed.server.enqueue(vec![json(200, body!("dps/registration_state.json")); 3]);
     for _ in 0..3 {
-        stage.dps().registration(&id()).await.unwrap();
+        bed.dps().registration(&id()).await.unwrap();
     }
-    let seen = stage.server.seen();
-    assert_eq!(seen[0].header("host"), Some(DPS));
-    assert!(seen[0].header("authorization").unwrap().contains(&format!("sr={DPS}&")));
-    assert_eq!(stage.server.connections().opened, 1);
+    let requests = bed.server.requests();
+    assert_eq!(requests[0].header("host"), Some(DPS));
+    assert!(requests[0].header("authorization").unwrap().contains(&format!("sr={DPS}&")));
+    assert_eq!(bed.server.connections().opened, 1);
 }
 
 #[tokio::test]
-async fn a_certificate_for_another_name_is_refused_and_nothing_is_sent() {
-    let stage =
-        stage(&["localhost", "127.0.0.1", "dps-b.azure-devices-provisioning.net"], Endpoints::all_at).await;
-    let error = stage.dps().attempts(1).registration(&id()).await.unwrap_err();
+async fn certificate_for_other_name_is_rejected() {
+    let bed =
+        test_bed(&["localhost", "127.0.0.1", "dps-b.azure-devices-provisioning.net"], Endpoints::all_at)
+            .await;
+    let error = bed.dps().attempts(1).registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Connect { .. }) && error.to_string().contains("TLS with"), "{error}");
-    assert!(stage.server.seen().is_empty());
+    assert!(bed.server.requests().is_empty());
 }
 
 #[tokio::test]
-async fn an_authority_that_nobody_named_is_not_trusted() {
-    let made = made_for(&[DPS]);
-    let another = made_for(&[DPS]);
-    let server = Server::tls(made.acceptor).await;
+async fn unknown_authority_is_rejected() {
+    let certificates = issue_certificates(&[DPS]);
+    let unrelated = issue_certificates(&[DPS]);
+    let server = ScriptedServer::tls(certificates.acceptor).await;
     let endpoints = Endpoints::public()
         .all_at(host(&server.address().to_string()))
-        .trust_pem(another.authority_pem.as_bytes())
+        .trust_pem(unrelated.authority_pem.as_bytes())
         .unwrap();
-    let stage = Stage::over(server, endpoints, 4);
-    let error = stage.dps().attempts(1).registration(&id()).await.unwrap_err();
+    let bed = TestBed::with_endpoints(server, endpoints, 4);
+    let error = bed.dps().attempts(1).registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Connect { .. }) && error.is_retryable(), "{error}");
-    assert!(stage.server.seen().is_empty());
+    assert!(bed.server.requests().is_empty());
 }
 
 #[tokio::test]
-async fn tls_is_spoken_unless_plain_http_was_asked_for() {
+async fn tls_is_used_by_default() {
     // A server without TLS, at an address that was not marked as plain.
-    let server = Server::plain().await;
+    let server = ScriptedServer::plain().await;
     let endpoints = Endpoints::public().all_at(host(&server.address().to_string()));
-    let stage = Stage::over(server, endpoints, 4);
-    stage.server.play([json(200, body!("dps/registration_state.json"))]);
-    // What comes there is a greeting of TLS and no HTTP, so that the server waits for the end of a head.
-    let dps = stage.dps().attempts(1);
+    let bed = TestBed::with_endpoints(server, endpoints, 4);
+    bed.server.enqueue([json(200, body!("dps/registration_state.json"))]);
+    // The server cannot parse the TLS handshake as HTTP and keeps waiting, so the call times out.
+    let dps = bed.dps().attempts(1);
     let call = tokio::spawn(async move { dps.registration(&id()).await });
     while !call.is_finished() {
         tokio::task::yield_now().await;
-        stage.clock.turn(std::time::Duration::from_secs(1));
+        bed.clock.advance(std::time::Duration::from_secs(1));
     }
     call.await.unwrap().unwrap_err();
-    assert!(stage.server.seen().is_empty());
+    assert!(bed.server.requests().is_empty());
 }
 
 #[tokio::test]
-async fn an_authority_comes_from_a_file_too() {
-    let made = made_for(&[DPS]);
+async fn authority_is_loaded_from_file() {
+    let certificates = issue_certificates(&[DPS]);
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("ca.pem");
-    std::fs::write(&path, &made.authority_pem).unwrap();
-    let server = Server::tls(made.acceptor).await;
+    std::fs::write(&path, &certificates.authority_pem).unwrap();
+    let server = ScriptedServer::tls(certificates.acceptor).await;
     let endpoints =
         Endpoints::public().at(host(DPS), host(&server.address().to_string())).trust_file(&path).unwrap();
-    let stage = Stage::over(server, endpoints, 4);
-    stage.server.play([json(200, body!("dps/registration_state.json"))]);
-    stage.dps().registration(&id()).await.unwrap();
+    let bed = TestBed::with_endpoints(server, endpoints, 4);
+    bed.server.enqueue([json(200, body!("dps/registration_state.json"))]);
+    bed.dps().registration(&id()).await.unwrap();
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use berth_azure::dps::{self, FALLBACK_API_VERSION as OLD, SERVICE_API_VERSION as NEW};
 
-use crate::stage::{Stage, json};
+use crate::test_bed::{TestBed, json};
 
 #[tokio::test]
 async fn fallback_expires_and_ends_once_the_new_version_is_accepted() {
-    let stage = Stage::new().await;
-    let service = stage.dps().attempts(1);
+    let bed = TestBed::new().await;
+    let service = bed.dps().attempts(1);
     let batch =
         [dps::IndividualEnrollment::new("d".parse().unwrap(), dps::Attestation::symmetric_made_by_dps())];
     let ok = || json(200, r#"{"isSuccessful":true}"#);
@@ -22,12 +22,12 @@ async fn fallback_expires_and_ends_once_the_new_version_is_accepted() {
         (61, vec![ok()], vec![NEW], true),
         (0, vec![refused()], vec![NEW], false),
     ] {
-        stage.clock.turn(Duration::from_secs(wait_s));
-        stage.server.play(responses);
+        bed.clock.advance(Duration::from_secs(wait_s));
+        bed.server.enqueue(responses);
         assert_eq!(service.bulk_enrollments(&dps::BulkMode::Create, &batch).await.is_ok(), succeeds);
-        let seen = stage.server.take_seen();
+        let requests = bed.server.take_requests();
         assert_eq!(
-            seen.iter().map(|seen| seen.path.rsplit('=').next().unwrap()).collect::<Vec<_>>(),
+            requests.iter().map(|request| request.path.rsplit('=').next().unwrap()).collect::<Vec<_>>(),
             versions
         );
     }

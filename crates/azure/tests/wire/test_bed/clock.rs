@@ -6,30 +6,29 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// A clock that jumps over pauses, and otherwise stands until a test turns it.
+/// A manual clock. A pause advances it immediately; otherwise only the test does.
 #[derive(Clone)]
 pub struct TestClock {
     now: Arc<watch::Sender<Duration>>,
     pauses: Arc<Mutex<Vec<Duration>>>,
-    draw: Arc<Mutex<f64>>,
+    jitter: Arc<Mutex<f64>>,
 }
 
 impl TestClock {
     pub fn new() -> Self {
         let now = watch::Sender::new(Duration::ZERO);
-        Self { now: Arc::new(now), pauses: Arc::default(), draw: Arc::new(Mutex::new(0.5)) }
+        Self { now: Arc::new(now), pauses: Arc::default(), jitter: Arc::new(Mutex::new(0.5)) }
     }
 
-    pub fn turn(&self, by: Duration) {
-        self.now.send_modify(|now| *now += by);
+    pub fn advance(&self, duration: Duration) {
+        self.now.send_modify(|now| *now += duration);
     }
 
-    /// The share that every jitter draws.
-    pub fn set_draw(&self, draw: f64) {
-        *self.draw.lock() = draw;
+    pub fn set_jitter(&self, jitter: f64) {
+        *self.jitter.lock() = jitter;
     }
 
-    /// Pauses made so far.
+    /// Returns the pauses that the client has requested.
     pub fn pauses(&self) -> Vec<Duration> {
         self.pauses.lock().clone()
     }
@@ -45,20 +44,20 @@ impl Surroundings for TestClock {
     }
 
     fn draw(&self) -> f64 {
-        *self.draw.lock()
+        *self.jitter.lock()
     }
 
-    fn pause(&self, length: Duration) -> BoxFuture<'static, ()> {
-        self.pauses.lock().push(length);
-        self.turn(length);
+    fn pause(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        self.pauses.lock().push(duration);
+        self.advance(duration);
         Box::pin(std::future::ready(()))
     }
 
-    fn until(&self, at: Duration) -> BoxFuture<'static, ()> {
+    fn until(&self, deadline: Duration) -> BoxFuture<'static, ()> {
         let mut now = self.now.subscribe();
         Box::pin(async move {
             // The sender lives as long as the clock, which the client holds.
-            let _ = now.wait_for(|now| *now >= at).await;
+            let _ = now.wait_for(|now| *now >= deadline).await;
         })
     }
 }

@@ -1,4 +1,4 @@
-//! An HTTP/1.1 server that does what its script says, byte for byte.
+//! A scripted HTTP/1.1 server that controls every byte of its responses.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -11,82 +11,79 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 
-/// Largest head that a test's request has, in bytes.
-const HEAD_MAX: usize = 128 * 1_024;
+const HEADER_BYTES_MAX: usize = 128 * 1_024;
 
-/// What to do about one request.
+/// The server's reaction to one request.
 #[derive(Debug, Clone)]
-pub enum Act {
-    /// A whole answer; the connection stays.
-    Answer { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
-    /// A whole answer, after which the connection is closed without a word.
-    AnswerAndClose { status: u16, body: Vec<u8> },
-    /// A whole answer; when the server is told to go on, the connection is reset.
-    AnswerAndReset { status: u16, body: Vec<u8> },
-    /// These bytes as they are, and then the end of the connection.
+pub enum Action {
+    /// Responds and keeps the connection open.
+    Respond { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
+    /// Responds, then closes the connection without a `Connection: close` header.
+    RespondAndClose { status: u16, body: Vec<u8> },
+    /// Responds, then resets the connection after [`ScriptedServer::release`].
+    RespondAndReset { status: u16, body: Vec<u8> },
+    /// Writes raw bytes and closes the connection.
     Bytes(Vec<u8>),
-    /// These bytes as they are, and then nothing more.
-    BytesAndSilence(Vec<u8>),
-    /// The head of a chunked answer, then chunks without end.
+    /// Writes raw bytes and leaves the connection open.
+    BytesAndStall(Vec<u8>),
+    /// Streams a chunked body that never ends.
     Endless,
-    /// The end of the connection.
+    /// Closes the connection without responding.
     Close,
-    /// Nothing, until the server is told to go on: then a 200 with `{}`.
+    /// Waits for [`ScriptedServer::release`], then responds with status 200 and `{}`.
     Wait,
 }
 
-/// A JSON answer.
-pub fn json(status: u16, body: impl AsRef<[u8]>) -> Act {
+pub fn json(status: u16, body: impl AsRef<[u8]>) -> Action {
     let headers = vec![("content-type".into(), "application/json; charset=utf-8".into())];
-    Act::Answer { status, headers, body: body.as_ref().to_vec() }
+    Action::Respond { status, headers, body: body.as_ref().to_vec() }
 }
 
-impl Act {
-    pub fn with(mut self, name: &str, value: &str) -> Self {
+impl Action {
+    pub fn with_header(mut self, name: &str, value: &str) -> Self {
         match &mut self {
-            Self::Answer { headers, .. } => headers.push((name.into(), value.into())),
+            Self::Respond { headers, .. } => headers.push((name.into(), value.into())),
             other => panic!("{other:?} has no headers"),
         }
         self
     }
 }
 
-/// A request that came.
 #[derive(Debug, Clone, Default)]
-pub struct Seen {
+pub struct RecordedRequest {
     pub method: String,
     pub path: String,
     pub headers: BTreeMap<String, String>,
     pub body: Vec<u8>,
 }
 
-impl Seen {
+impl RecordedRequest {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(String::as_str)
     }
 }
 
-/// Makes up an act for each request, instead of a script.
-type Answering = Box<dyn Fn(&Seen) -> Act + Send + Sync>;
+/// Computes the action for each request, instead of a script.
+type RequestHandler = Box<dyn Fn(&RecordedRequest) -> Action + Send + Sync>;
 
 struct Script {
-    acts: Mutex<VecDeque<Act>>,
-    answering: Option<Answering>,
-    seen: Mutex<Vec<Seen>>,
+    actions: Mutex<VecDeque<Action>>,
+    handler: Option<RequestHandler>,
+    requests: Mutex<Vec<RecordedRequest>>,
     count: watch::Sender<usize>,
-    go_on: Semaphore,
+    release: Semaphore,
     resets: bool,
-    connections: Mutex<Connections>,
+    connections: Mutex<ConnectionCounts>,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Connections {
+pub struct ConnectionCounts {
     pub opened: usize,
     pub open: usize,
-    pub most: usize,
+    pub peak: usize,
 }
 
-pub struct Server {
+pub struct ScriptedServer {
     address: SocketAddr,
     script: Arc<Script>,
 }
@@ -98,7 +95,7 @@ impl OpenConnection {
         let mut connections = script.connections.lock();
         connections.opened += 1;
         connections.open += 1;
-        connections.most = connections.most.max(connections.open);
+        connections.peak = connections.peak.max(connections.open);
         Self(Arc::clone(script))
     }
 }
@@ -109,12 +106,12 @@ impl Drop for OpenConnection {
     }
 }
 
-impl Server {
+impl ScriptedServer {
     pub async fn plain() -> Self {
         Self::start(None, None, false).await
     }
 
-    /// A server whose connections end with a reset wherever it ends them.
+    /// Starts a server that closes connections with a TCP reset.
     pub async fn resetting() -> Self {
         Self::start(None, None, true).await
     }
@@ -123,32 +120,31 @@ impl Server {
         Self::start(Some(acceptor), None, false).await
     }
 
-    /// A server that makes up its answers.
-    pub async fn answering(
+    pub async fn with_handler(
         acceptor: TlsAcceptor,
-        answer: impl Fn(&Seen) -> Act + Send + Sync + 'static,
+        handler: impl Fn(&RecordedRequest) -> Action + Send + Sync + 'static,
     ) -> Self {
-        Self::start(Some(acceptor), Some(Box::new(answer)), false).await
+        Self::start(Some(acceptor), Some(Box::new(handler)), false).await
     }
 
-    async fn start(acceptor: Option<TlsAcceptor>, answering: Option<Answering>, resets: bool) -> Self {
+    async fn start(acceptor: Option<TlsAcceptor>, handler: Option<RequestHandler>, resets: bool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let script = Arc::new(Script {
-            acts: Mutex::default(),
-            answering,
-            seen: Mutex::default(),
+            actions: Mutex::default(),
+            handler,
+            requests: Mutex::default(),
             count: watch::Sender::new(0),
-            go_on: Semaphore::new(0),
+            release: Semaphore::new(0),
             resets,
             connections: Mutex::default(),
         });
-        let ours = Arc::clone(&script);
+        let task_script = Arc::clone(&script);
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                let (script, acceptor) = (Arc::clone(&ours), acceptor.clone());
+                let (script, acceptor) = (Arc::clone(&task_script), acceptor.clone());
                 if resets {
-                    // What is closed with no time to linger is reset.
+                    // A zero linger time turns a close into a reset.
                     socket2::SockRef::from(&socket).set_linger(Some(Duration::ZERO)).unwrap();
                 }
                 tokio::spawn(async move {
@@ -171,44 +167,44 @@ impl Server {
         self.address
     }
 
-    /// Adds to the script. A request beyond its end is answered 599.
-    pub fn play(&self, acts: impl IntoIterator<Item = Act>) {
-        self.script.acts.lock().extend(acts);
+    /// Appends to the script. Requests beyond its end receive status 599.
+    pub fn enqueue(&self, actions: impl IntoIterator<Item = Action>) {
+        self.script.actions.lock().extend(actions);
     }
 
-    pub fn seen(&self) -> Vec<Seen> {
-        self.script.seen.lock().clone()
+    pub fn requests(&self) -> Vec<RecordedRequest> {
+        self.script.requests.lock().clone()
     }
 
-    /// The requests since this was last asked.
-    pub fn take_seen(&self) -> Vec<Seen> {
-        std::mem::take(&mut self.script.seen.lock())
+    /// Returns and clears the recorded requests.
+    pub fn take_requests(&self) -> Vec<RecordedRequest> {
+        std::mem::take(&mut self.script.requests.lock())
     }
 
-    pub fn connections(&self) -> Connections {
+    pub fn connections(&self) -> ConnectionCounts {
         *self.script.connections.lock()
     }
 
-    /// Waits until so many requests have come in all.
-    pub async fn has_seen(&self, count: usize) {
-        self.script.count.subscribe().wait_for(|seen| *seen >= count).await.unwrap();
+    /// Waits until the server has received `count` requests in total.
+    pub async fn wait_for_requests(&self, count: usize) {
+        self.script.count.subscribe().wait_for(|received| *received >= count).await.unwrap();
     }
 
-    /// Lets so many of those that wait go on.
-    pub fn go_on(&self, count: usize) {
-        self.script.go_on.add_permits(count);
+    /// Unblocks `count` waiting actions.
+    pub fn release(&self, count: usize) {
+        self.script.release.add_permits(count);
     }
 }
 
 async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, script: &Script) {
     let mut buffer = Vec::new();
-    while let Some(seen) = request(&mut stream, &mut buffer).await {
-        let made_up = script.answering.as_ref().map(|answer| answer(&seen));
-        script.seen.lock().push(seen);
-        let act = made_up.or_else(|| script.acts.lock().pop_front());
+    while let Some(request) = read_request(&mut stream, &mut buffer).await {
+        let computed = script.handler.as_ref().map(|handler| handler(&request));
+        script.requests.lock().push(request);
+        let action = computed.or_else(|| script.actions.lock().pop_front());
         script.count.send_modify(|count| *count += 1);
-        let act = act.unwrap_or_else(|| json(599, "{\"message\":\"the script is at its end\"}"));
-        if !perform(&mut stream, act, script).await {
+        let action = action.unwrap_or_else(|| json(599, "{\"message\":\"the script is exhausted\"}"));
+        if !perform(&mut stream, action, script).await {
             if !script.resets {
                 let _ = stream.shutdown().await;
             }
@@ -217,36 +213,36 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, script: &Script
     }
 }
 
-/// Plays one act; false where the connection ends with it.
-async fn perform<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, act: Act, script: &Script) -> bool {
-    match act {
-        Act::Answer { status, headers, body } => {
-            stream.write_all(&whole(status, &headers, &body)).await.is_ok()
+/// Performs an action. Returns `false` if the connection must close.
+async fn perform<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, action: Action, script: &Script) -> bool {
+    match action {
+        Action::Respond { status, headers, body } => {
+            stream.write_all(&encode_response(status, &headers, &body)).await.is_ok()
         }
-        Act::AnswerAndClose { status, body } => {
+        Action::RespondAndClose { status, body } => {
             let headers = [("content-type".to_owned(), "application/json".to_owned())];
-            let _ = stream.write_all(&whole(status, &headers, &body)).await;
+            let _ = stream.write_all(&encode_response(status, &headers, &body)).await;
             false
         }
-        Act::AnswerAndReset { status, body } => {
+        Action::RespondAndReset { status, body } => {
             let headers = [("content-type".to_owned(), "application/json".to_owned())];
-            let _ = stream.write_all(&whole(status, &headers, &body)).await;
-            script.go_on.acquire().await.unwrap().forget();
+            let _ = stream.write_all(&encode_response(status, &headers, &body)).await;
+            script.release.acquire().await.unwrap().forget();
             false
         }
-        Act::Bytes(bytes) => {
+        Action::Bytes(bytes) => {
             let _ = stream.write_all(&bytes).await;
             false
         }
-        Act::BytesAndSilence(bytes) => {
+        Action::BytesAndStall(bytes) => {
             let _ = stream.write_all(&bytes).await;
             let _ = stream.flush().await;
             let mut rest = [0; 64];
-            // Until the client has had enough.
+            // Wait for the client to disconnect.
             while stream.read(&mut rest).await.is_ok_and(|read| read > 0) {}
             false
         }
-        Act::Endless => {
+        Action::Endless => {
             let head =
                 b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
             let mut chunk = b"10000\r\n".to_vec();
@@ -257,16 +253,16 @@ async fn perform<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, act: Act, sc
             }
             false
         }
-        Act::Close => false,
-        Act::Wait => {
-            script.go_on.acquire().await.unwrap().forget();
+        Action::Close => false,
+        Action::Wait => {
+            script.release.acquire().await.unwrap().forget();
             let headers = [("content-type".to_owned(), "application/json".to_owned())];
-            stream.write_all(&whole(200, &headers, b"{}")).await.is_ok()
+            stream.write_all(&encode_response(200, &headers, b"{}")).await.is_ok()
         }
     }
 }
 
-fn whole(status: u16, headers: &[(String, String)], body: &[u8]) -> Vec<u8> {
+fn encode_response(status: u16, headers: &[(String, String)], body: &[u8]) -> Vec<u8> {
     let mut bytes = format!("HTTP/1.1 {status} Scripted\r\n").into_bytes();
     for (name, value) in headers {
         bytes.extend(format!("{name}: {value}\r\n").into_bytes());
@@ -279,12 +275,12 @@ fn whole(status: u16, headers: &[(String, String)], body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-async fn request<S: AsyncRead + Unpin>(stream: &mut S, buffer: &mut Vec<u8>) -> Option<Seen> {
+async fn read_request<S: AsyncRead + Unpin>(stream: &mut S, buffer: &mut Vec<u8>) -> Option<RecordedRequest> {
     let end = loop {
-        if let Some(at) = buffer.windows(4).position(|four| four == b"\r\n\r\n") {
-            break at;
+        if let Some(position) = buffer.windows(4).position(|window| window == b"\r\n\r\n") {
+            break position;
         }
-        assert!(buffer.len() < HEAD_MAX, "a request without an end");
+        assert!(buffer.len() < HEADER_BYTES_MAX, "request headers are too long");
         if stream.read_buf(buffer).await.ok()? == 0 {
             return None;
         }
@@ -304,5 +300,5 @@ async fn request<S: AsyncRead + Unpin>(stream: &mut S, buffer: &mut Vec<u8>) -> 
         }
     }
     let body = buffer.drain(..length).collect();
-    Some(Seen { method, path, headers, body })
+    Some(RecordedRequest { method, path, headers, body })
 }

@@ -1,0 +1,263 @@
+//! The pool's connector. It applies address overrides, performs the TLS handshake and limits connections per
+//! host.
+
+use std::collections::HashMap;
+use std::future::Future;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+
+use http::Uri;
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use super::endpoints::{Endpoints, HttpScheme};
+use super::{CONNECT_TIMEOUT, HOSTS_MAX};
+use crate::id::HostName;
+
+#[derive(Clone)]
+pub(super) struct Connector {
+    state: Arc<ConnectorState>,
+}
+
+struct ConnectorState {
+    endpoints: Endpoints,
+    tls: TlsConnector,
+    per_host_max: usize,
+    hosts: Mutex<HashMap<HostName, Arc<HostLimits>>>,
+    opened: AtomicU64,
+    /// Number of connection attempts that are waiting for a permit.
+    waiting: AtomicU64,
+    waiting_peak: AtomicU64,
+}
+
+pub(super) struct HostLimits {
+    /// Each request in flight holds one permit.
+    pub(super) requests: Arc<Semaphore>,
+    /// Each open connection holds one permit.
+    connections: Arc<Semaphore>,
+}
+
+tokio::task_local! {
+    /// Closes when the request completes or is dropped.
+    ///
+    /// If another connection becomes idle first, the pool continues the request's connection attempt in the
+    /// background. This signal keeps such attempts from accumulating.
+    static REQUEST_ALIVE: watch::Receiver<()>;
+}
+
+/// Runs a pool request. When it ends, its connection attempts stop waiting for permits.
+pub(super) async fn with_request_scope<F: Future>(request: F) -> F::Output {
+    let (sender, receiver) = watch::channel(());
+    let output = REQUEST_ALIVE.scope(receiver, request).await;
+    drop(sender);
+    output
+}
+
+/// Counts a connection attempt as waiting until dropped.
+struct WaitGuard<'a>(&'a ConnectorState);
+
+impl<'a> WaitGuard<'a> {
+    fn new(state: &'a ConnectorState) -> Self {
+        let count = state.waiting.fetch_add(1, Ordering::Relaxed) + 1;
+        state.waiting_peak.fetch_max(count, Ordering::Relaxed);
+        Self(state)
+    }
+}
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Connector {
+    pub(super) fn new(endpoints: Endpoints, tls: TlsConnector, per_host_max: usize) -> Self {
+        let (hosts, opened) = (Mutex::default(), AtomicU64::new(0));
+        let (waiting, waiting_peak) = (AtomicU64::new(0), AtomicU64::new(0));
+        let state = ConnectorState { endpoints, tls, per_host_max, hosts, opened, waiting, waiting_peak };
+        Self { state: Arc::new(state) }
+    }
+
+    pub(super) fn endpoints(&self) -> &Endpoints {
+        &self.state.endpoints
+    }
+
+    pub(super) fn opened(&self) -> u64 {
+        self.state.opened.load(Ordering::Relaxed)
+    }
+
+    /// Returns the limits of `host`. Fails if it would exceed [`HOSTS_MAX`].
+    pub(super) fn host_limits(&self, host: &HostName) -> io::Result<Arc<HostLimits>> {
+        self.state.host_limits(host)
+    }
+
+    #[cfg(test)]
+    pub(super) fn waiting(&self) -> u64 {
+        self.state.waiting.load(Ordering::Relaxed)
+    }
+
+    #[cfg(test)]
+    pub(super) fn waiting_peak(&self) -> u64 {
+        self.state.waiting_peak.load(Ordering::Relaxed)
+    }
+}
+
+impl ConnectorState {
+    fn host_limits(&self, host: &HostName) -> io::Result<Arc<HostLimits>> {
+        let mut hosts = self.hosts.lock();
+        if let Some(host_limits) = hosts.get(host) {
+            return Ok(Arc::clone(host_limits));
+        }
+        if hosts.len() >= HOSTS_MAX {
+            return Err(io::Error::other(format!(
+                "cannot connect to {host}: the limit of {HOSTS_MAX} hosts is reached"
+            )));
+        }
+        let permits = || Arc::new(Semaphore::new(self.per_host_max));
+        let host_limits = Arc::new(HostLimits { requests: permits(), connections: permits() });
+        hosts.insert(host.clone(), Arc::clone(&host_limits));
+        Ok(host_limits)
+    }
+
+    /// Waits for a connection permit until the request ends.
+    async fn acquire_connection(
+        &self,
+        host: &HostName,
+        request_alive: Option<watch::Receiver<()>>,
+    ) -> io::Result<OwnedSemaphorePermit> {
+        let connections = &self.host_limits(host)?.connections;
+        if let Ok(permit) = Arc::clone(connections).try_acquire_owned() {
+            return Ok(permit);
+        }
+        let abandoned =
+            || io::Error::other(format!("connection limit for {host} reached, and the request has ended"));
+        let mut request_alive = request_alive.ok_or_else(abandoned)?;
+        let _waiting = WaitGuard::new(self);
+        tokio::select! {
+            permit = Arc::clone(connections).acquire_owned() => permit.map_err(io::Error::other),
+            // No value is ever sent, so this completes when the sender is dropped.
+            _ = request_alive.changed() => Err(abandoned()),
+        }
+    }
+
+    async fn open(
+        &self,
+        uri: Uri,
+        request_alive: Option<watch::Receiver<()>>,
+    ) -> io::Result<TokioIo<PooledConnection>> {
+        let authority = uri.authority().map(http::uri::Authority::as_str).unwrap_or_default();
+        let host = HostName::new(authority).map_err(io::Error::other)?;
+        let permit = self.acquire_connection(&host, request_alive).await?;
+        let opened = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(&host)).await;
+        let stream = opened.map_err(|_| {
+            let (name, port) = self.endpoints.address(&host);
+            io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("connecting to {name}:{port} timed out after {CONNECT_TIMEOUT:?}"),
+            )
+        })??;
+        self.opened.fetch_add(1, Ordering::Relaxed);
+        Ok(TokioIo::new(PooledConnection { stream, _permit: permit }))
+    }
+
+    async fn connect(&self, host: &HostName) -> io::Result<MaybeTlsStream> {
+        let (name, port) = self.endpoints.address(host);
+        let socket = TcpStream::connect((name.as_str(), port))
+            .await
+            .map_err(|error| io::Error::new(error.kind(), format!("{name}:{port}: {error}")))?;
+        socket.set_nodelay(true)?;
+        Ok(match self.endpoints.scheme(host) {
+            HttpScheme::Plain => MaybeTlsStream::Plain { socket },
+            HttpScheme::Tls => {
+                let expected = ServerName::try_from(host.name().to_owned()).map_err(io::Error::other)?;
+                let tls = self.tls.connect(expected, socket).await;
+                let tls = tls.map_err(|error| {
+                    io::Error::new(
+                        error.kind(),
+                        format!("TLS with {} at {name}:{port}: {error}", host.name()),
+                    )
+                })?;
+                MaybeTlsStream::Tls { tls: Box::new(tls) }
+            }
+        })
+    }
+}
+
+impl tower::Service<Uri> for Connector {
+    type Response = TokioIo<PooledConnection>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<PooledConnection>>> + Send>>;
+
+    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let state = Arc::clone(&self.state);
+        // Read the task-local now. The pool may poll the future in another task.
+        let request_alive = REQUEST_ALIVE.try_with(watch::Receiver::clone).ok();
+        Box::pin(async move { state.open(uri, request_alive).await })
+    }
+}
+
+pub(super) struct PooledConnection {
+    stream: MaybeTlsStream,
+    _permit: OwnedSemaphorePermit,
+}
+
+enum MaybeTlsStream {
+    Plain { socket: TcpStream },
+    Tls { tls: Box<TlsStream<TcpStream>> },
+}
+
+impl Connection for PooledConnection {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
+impl AsyncRead for PooledConnection {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match &mut self.get_mut().stream {
+            MaybeTlsStream::Plain { socket } => Pin::new(socket).poll_read(cx, buffer),
+            MaybeTlsStream::Tls { tls } => Pin::new(tls).poll_read(cx, buffer),
+        }
+    }
+}
+
+impl AsyncWrite for PooledConnection {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match &mut self.get_mut().stream {
+            MaybeTlsStream::Plain { socket } => Pin::new(socket).poll_write(cx, bytes),
+            MaybeTlsStream::Tls { tls } => Pin::new(tls).poll_write(cx, bytes),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.get_mut().stream {
+            MaybeTlsStream::Plain { socket } => Pin::new(socket).poll_flush(cx),
+            MaybeTlsStream::Tls { tls } => Pin::new(tls).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.get_mut().stream {
+            MaybeTlsStream::Plain { socket } => Pin::new(socket).poll_shutdown(cx),
+            MaybeTlsStream::Tls { tls } => Pin::new(tls).poll_shutdown(cx),
+        }
+    }
+}
