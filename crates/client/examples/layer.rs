@@ -1,20 +1,20 @@
-//! Wraps a client that speaks to hubs, so that its callers name devices instead.
-#![allow(clippy::print_stdout, reason = "an example shows what it got")]
+//! Wraps a hub client in a tower layer, so that callers address devices instead of hubs.
+#![allow(clippy::print_stdout, reason = "the example prints its result")]
 
 use berth_client::{
     AtHub, Call, Client, ForDevice, HubFailure, Options, Resolver, ResolverOptions, Seen, WithDeviceLayer,
 };
 use tower::{ServiceBuilder, ServiceExt, service_fn};
 
-/// A refusal of an HTTP answer, as a client would make it.
+/// An HTTP error response from a hub.
 #[derive(Debug, thiserror::Error)]
 #[error("HTTP {status}, code {code}")]
-struct Refused {
+struct HttpError {
     status: u16,
     code: u32,
 }
 
-impl HubFailure for Refused {
+impl HubFailure for HttpError {
     fn seen(&self) -> Seen {
         match (self.status, self.code) {
             (_, 404_001) => Seen::NotFound,
@@ -30,16 +30,16 @@ impl HubFailure for Refused {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::connect(&["127.0.0.1:7400"], Options::default())?;
     let resolver = Resolver::new(client, ResolverOptions::default())?;
-    // Here an HTTP or gRPC client would send the request to the host that it is told.
-    let hubs = service_fn(async |asked: AtHub<&'static str>| {
-        Ok::<_, Refused>(format!("{} at https://{}", asked.request, asked.at.hub))
+    // A real client would send the request to the hub here.
+    let hubs = service_fn(async |routed: AtHub<&'static str>| {
+        Ok::<_, HttpError>(format!("{} at https://{}", routed.request, routed.at.hub))
     });
     let devices = ServiceBuilder::new().layer(WithDeviceLayer::new(resolver)).service(hubs);
-    let asked = ForDevice {
+    let request = ForDevice {
         device_id: "meter-000001".to_owned(),
         call: Call::default(),
         request: "GET /twins/meter-000001",
     };
-    println!("{}", devices.oneshot(asked).await?);
+    println!("{}", devices.oneshot(request).await?);
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Where are these devices now? `cargo run -p berth-client --example resolve -- ID…`
-#![allow(clippy::print_stdout, reason = "an example shows what it got")]
+//! Prints the hub of each device: `cargo run -p berth-client --example resolve -- ID…`
+#![allow(clippy::print_stdout, reason = "the example prints its result")]
 
 use berth_client::{
     Client, KeySource, LastKnownFile, LastKnownOptions, Options, ResolveError, Resolver, ResolverOptions,
@@ -9,7 +9,7 @@ use berth_client::{
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoints = std::env::var("BERTH_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
     let endpoints: Vec<&str> = endpoints.split(',').collect();
-    // What the cluster last said is kept for the day on which it says nothing.
+    // Persist results, for use while the cluster is unavailable.
     let file = LastKnownFile {
         path: std::env::temp_dir().join("berth-last-known"),
         key: std::env::var_os("BERTH_KNOWN_KEY")
@@ -19,16 +19,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let options = ResolverOptions { last_known, ..ResolverOptions::default() };
     let resolver = Resolver::new(Client::connect(&endpoints, Options::default())?, options)?;
 
-    // One resolver serves a whole service: callers that ask at the same time share calls.
-    let asked: Vec<_> = std::env::args()
+    // Share one resolver across a service, so that concurrent lookups are batched.
+    let tasks: Vec<_> = std::env::args()
         .skip(1)
         .map(|id| {
             let resolver = resolver.clone();
             tokio::spawn(async move { (resolver.resolve(&id).await, id) })
         })
         .collect();
-    for answer in asked {
-        match answer.await? {
+    for task in tasks {
+        match task.await? {
             (Ok(at), id) => println!("{id}: {} ({:?}, at most {:?} old)", at.hub, at.source, at.age),
             (Err(ResolveError::NoHub(no_hub)), _) => println!("{no_hub}"),
             (Err(ResolveError::Failed(error)), id) => println!("{id}: {error}"),

@@ -1,4 +1,4 @@
-//! Keeps calls away from what was just seen not to work, and finds out whether it works again.
+//! A circuit breaker. A failure opens it for a cooldown, after which one caller probes the target.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -6,160 +6,154 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long something is left alone that failed: about so long the first time, twice as long each further time.
-const REST: Duration = Duration::from_millis(400);
-/// Doublings after which that no longer grows: what is back shall soon be noticed.
+/// The first cooldown, before jitter. It doubles with each consecutive failure.
+const COOLDOWN: Duration = Duration::from_millis(400);
+/// Caps the cooldown so that recovery is noticed quickly.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// Whether something works, as far as its callers have seen.
 #[derive(Debug)]
 pub(crate) struct Breaker {
-    /// How often its rest doubles at most.
     doublings_max: u32,
-    rest: Mutex<Rest>,
-    /// Whether callers waited in vain since it last worked, so that what works needs no lock.
-    is_in_doubt: AtomicBool,
-    /// How often it worked, so that who waits in vain can tell whether others do, too.
-    answers: AtomicU64,
+    state: Mutex<BreakerState>,
+    /// Set if a call failed or timed out since the last success. While clear, callers skip the lock.
+    is_suspect: AtomicBool,
+    /// Lets a call that timed out check whether others succeeded in the meantime.
+    successes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct Rest {
-    /// Failures in a row. Those of callers that tried at the same time are one.
+struct BreakerState {
+    /// Consecutive failures. Concurrent failures count as one.
     failures: u32,
-    until: Option<Instant>,
-    /// A caller finds out whether it works again.
-    is_probed: bool,
-    /// How long callers who had little time waited in vain since it last worked, each moment counted once.
-    silence: Duration,
-    /// The end of what is counted in `silence`.
-    silent_until: Option<Instant>,
+    open_until: Option<Instant>,
+    /// A probe is in flight.
+    is_probing: bool,
+    /// Time covered by short calls that timed out since the last success. Overlaps count once.
+    unresponsive_for: Duration,
+    /// End of the last interval included in `unresponsive_for`.
+    counted_until: Option<Instant>,
 }
 
-/// What a breaker says to a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Leave {
-    /// It works.
-    Go,
-    /// It failed a while ago, and this caller is the one to find out whether it works again.
+pub(crate) enum Admission {
+    /// The breaker is closed.
+    Allow,
+    /// The cooldown has ended. This caller tests the target.
     Probe,
-    /// It failed just now.
-    Rest,
+    /// The breaker is open.
+    Reject,
 }
 
-/// A caller's wait, from its beginning.
+/// Captured at the start of a call, for [`Breaker::record_timeout`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wait {
-    began: Instant,
-    length: Duration,
-    answers: u64,
+pub(crate) struct PendingCall {
+    started: Instant,
+    timeout: Duration,
+    successes: u64,
 }
 
-impl Wait {
-    pub(crate) fn began(self) -> Instant {
-        self.began
+impl PendingCall {
+    pub(crate) fn started(self) -> Instant {
+        self.started
     }
 
-    /// How long the caller waits at most.
-    pub(crate) fn length(self) -> Duration {
-        self.length
+    pub(crate) fn timeout(self) -> Duration {
+        self.timeout
     }
 }
 
 impl Default for Breaker {
     fn default() -> Self {
-        Self::doubling(DOUBLINGS_MAX)
+        Self::new(DOUBLINGS_MAX)
     }
 }
 
 impl Breaker {
-    /// One whose rest doubles so often at most.
-    pub(crate) fn doubling(doublings_max: u32) -> Self {
+    pub(crate) fn new(doublings_max: u32) -> Self {
         Self {
             doublings_max,
-            rest: Mutex::default(),
-            is_in_doubt: AtomicBool::default(),
-            answers: AtomicU64::default(),
+            state: Mutex::default(),
+            is_suspect: AtomicBool::default(),
+            successes: AtomicU64::default(),
         }
     }
 
-    /// It did not work.
-    pub(crate) fn failed(&self, now: Instant) {
-        let mut rest = self.rest.lock();
-        // Whoever had begun before is no news.
-        if !rest.is_probed && rest.until.is_some_and(|until| now < until) {
+    pub(crate) fn record_failure(&self, now: Instant) {
+        let mut state = self.state.lock();
+        // Calls that started before the breaker opened do not extend the cooldown.
+        if !state.is_probing && state.open_until.is_some_and(|open_until| now < open_until) {
             return;
         }
-        let length = REST * (1 << rest.failures.min(self.doublings_max));
-        rest.failures = rest.failures.saturating_add(1);
-        rest.is_probed = false;
-        // Clients that lost something together shall not come back to it together.
-        rest.until = Some(now + length.mul_f64(rand::random_range(0.5..1.5)));
-        self.is_in_doubt.store(true, Ordering::Release);
+        let cooldown = COOLDOWN * (1 << state.failures.min(self.doublings_max));
+        state.failures = state.failures.saturating_add(1);
+        state.is_probing = false;
+        // Jitter keeps clients from returning at the same moment.
+        state.open_until = Some(now + cooldown.mul_f64(rand::random_range(0.5..1.5)));
+        self.is_suspect.store(true, Ordering::Release);
     }
 
-    /// It worked.
-    pub(crate) fn worked(&self) {
-        self.answers.fetch_add(1, Ordering::Relaxed);
-        if self.is_in_doubt.load(Ordering::Acquire) {
-            *self.rest.lock() = Rest::default();
-            self.is_in_doubt.store(false, Ordering::Release);
+    pub(crate) fn record_success(&self) {
+        self.successes.fetch_add(1, Ordering::Relaxed);
+        if self.is_suspect.load(Ordering::Acquire) {
+            *self.state.lock() = BreakerState::default();
+            self.is_suspect.store(false, Ordering::Release);
         }
     }
 
-    /// A caller begins to wait, for so long at most.
-    pub(crate) fn wait(&self, now: Instant, length: Duration) -> Wait {
-        Wait { began: now, length, answers: self.answers.load(Ordering::Relaxed) }
+    pub(crate) fn begin_call(&self, now: Instant, timeout: Duration) -> PendingCall {
+        PendingCall { started: now, timeout, successes: self.successes.load(Ordering::Relaxed) }
     }
 
-    /// A caller has waited in vain. It did not work where nobody else was answered meanwhile, and the caller had `enough` time;
-    /// where callers have less, once all of them together have waited for so long. True where that is so.
-    pub(crate) fn waited_in_vain(&self, wait: Wait, enough: Duration, now: Instant) -> bool {
-        if self.answers.load(Ordering::Relaxed) != wait.answers {
+    /// Records a timeout, and returns true if it counts as a failure.
+    ///
+    /// It does not count if another call succeeded in the meantime. Timeouts shorter than `threshold` count
+    /// only once they add up to `threshold`.
+    pub(crate) fn record_timeout(&self, pending: PendingCall, threshold: Duration, now: Instant) -> bool {
+        if self.successes.load(Ordering::Relaxed) != pending.successes {
             return false;
         }
-        if wait.length < enough {
-            let mut rest = self.rest.lock();
-            let from = rest.silent_until.map_or(wait.began, |until| until.max(wait.began));
-            rest.silence += now.saturating_duration_since(from);
-            rest.silent_until = Some(now);
-            self.is_in_doubt.store(true, Ordering::Release);
-            if rest.silence < enough {
+        if pending.timeout < threshold {
+            let mut state = self.state.lock();
+            let from = state.counted_until.map_or(pending.started, |until| until.max(pending.started));
+            state.unresponsive_for += now.saturating_duration_since(from);
+            state.counted_until = Some(now);
+            self.is_suspect.store(true, Ordering::Release);
+            if state.unresponsive_for < threshold {
                 return false;
             }
         }
-        self.failed(now);
+        self.record_failure(now);
         true
     }
 
-    /// Whether it is left alone. Asks for nothing.
-    pub(crate) fn is_resting(&self, now: Instant) -> bool {
-        self.is_in_doubt.load(Ordering::Acquire) && self.rest.lock().until.is_some_and(|until| now < until)
+    /// Unlike [`Breaker::admit`], never starts a probe.
+    pub(crate) fn is_open(&self, now: Instant) -> bool {
+        self.is_suspect.load(Ordering::Acquire)
+            && self.state.lock().open_until.is_some_and(|open_until| now < open_until)
     }
 
-    /// Whether a caller may try. Of those who come after its rest one is told to probe, and the next one only where no
-    /// answer has come by the end of another rest.
-    pub(crate) fn ask(&self, now: Instant) -> Leave {
-        if !self.is_in_doubt.load(Ordering::Acquire) {
-            return Leave::Go;
+    /// Decides whether a call may proceed. After the cooldown, admits one probe per `COOLDOWN` until a probe
+    /// reports its result.
+    pub(crate) fn admit(&self, now: Instant) -> Admission {
+        if !self.is_suspect.load(Ordering::Acquire) {
+            return Admission::Allow;
         }
-        let mut rest = self.rest.lock();
-        match rest.until {
-            Some(until) if now < until => Leave::Rest,
+        let mut state = self.state.lock();
+        match state.open_until {
+            Some(open_until) if now < open_until => Admission::Reject,
             Some(_) => {
-                (rest.until, rest.is_probed) = (Some(now + REST), true);
-                Leave::Probe
+                (state.open_until, state.is_probing) = (Some(now + COOLDOWN), true);
+                Admission::Probe
             }
-            None => Leave::Go,
+            None => Admission::Allow,
         }
     }
 }
 
 #[cfg(test)]
 impl Breaker {
-    /// Ends its rest now.
-    pub(crate) fn end_rest(&self) {
-        self.rest.lock().until = Some(Instant::now());
+    pub(crate) fn end_cooldown(&self) {
+        self.state.lock().open_until = Some(Instant::now());
     }
 }
 
@@ -168,59 +162,62 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_rest_one_caller_finds_out() {
+    fn one_caller_probes_after_cooldown() {
         let breaker = Breaker::default();
-        assert_eq!(breaker.ask(Instant::now()), Leave::Go);
-        breaker.failed(Instant::now());
-        assert_eq!(breaker.ask(Instant::now()), Leave::Rest);
-        let later = Instant::now() + REST * 2;
-        assert_eq!([0; 3].map(|_| breaker.ask(later)), [Leave::Probe, Leave::Rest, Leave::Rest]);
-        assert_eq!(breaker.ask(later + REST), Leave::Probe, "the first one may never come back");
-        breaker.worked();
-        assert_eq!(breaker.ask(Instant::now()), Leave::Go);
+        assert_eq!(breaker.admit(Instant::now()), Admission::Allow);
+        breaker.record_failure(Instant::now());
+        assert_eq!(breaker.admit(Instant::now()), Admission::Reject);
+        let later = Instant::now() + COOLDOWN * 2;
+        assert_eq!(
+            [0; 3].map(|_| breaker.admit(later)),
+            [Admission::Probe, Admission::Reject, Admission::Reject]
+        );
+        assert_eq!(breaker.admit(later + COOLDOWN), Admission::Probe, "the first probe may never finish");
+        breaker.record_success();
+        assert_eq!(breaker.admit(Instant::now()), Admission::Allow);
     }
 
     #[test]
-    fn rests_grow_up_to_a_bound_with_each_probe_that_fails() {
+    fn failed_probes_grow_cooldown_up_to_limit() {
         let breaker = Breaker::default();
-        breaker.failed(Instant::now());
+        breaker.record_failure(Instant::now());
         for _ in 0..40 {
-            breaker.end_rest();
-            assert_eq!(breaker.ask(Instant::now()), Leave::Probe);
-            breaker.failed(Instant::now());
+            breaker.end_cooldown();
+            assert_eq!(breaker.admit(Instant::now()), Admission::Probe);
+            breaker.record_failure(Instant::now());
         }
         let now = Instant::now();
-        assert!(breaker.is_resting(now + REST * 3) && !breaker.is_resting(now + REST * 13));
+        assert!(breaker.is_open(now + COOLDOWN * 3) && !breaker.is_open(now + COOLDOWN * 13));
     }
 
     #[test]
-    fn callers_that_fail_together_are_one_failure() {
+    fn concurrent_failures_count_once() {
         let breaker = Breaker::default();
-        (0..40).for_each(|_| breaker.failed(Instant::now()));
-        assert!(!breaker.is_resting(Instant::now() + REST * 2));
+        (0..40).for_each(|_| breaker.record_failure(Instant::now()));
+        assert!(!breaker.is_open(Instant::now() + COOLDOWN * 2));
     }
 
     #[test]
-    fn who_has_little_time_says_little() {
-        let (breaker, enough) = (Breaker::default(), Duration::from_secs(1));
-        let (begin, little) = (Instant::now(), Duration::from_millis(400));
-        let in_vain = |from: u32| {
-            let waits = [0; 50].map(|_| breaker.wait(begin + little * from, little));
-            waits
-                .map(|wait| breaker.waited_in_vain(wait, enough, begin + little * (from + 1)))
+    fn short_deadline_does_not_trip_breaker() {
+        let (breaker, threshold) = (Breaker::default(), Duration::from_secs(1));
+        let (begin, short) = (Instant::now(), Duration::from_millis(400));
+        let trips = |from: u32| {
+            let calls = [0; 50].map(|_| breaker.begin_call(begin + short * from, short));
+            calls
+                .map(|pending| breaker.record_timeout(pending, threshold, begin + short * (from + 1)))
                 .contains(&true)
         };
-        assert!(!in_vain(0), "fifty callers at once wait no longer than one");
-        breaker.worked();
-        assert!(!in_vain(1) && !in_vain(2));
-        assert!(in_vain(3), "nobody was answered for more than a second");
-        breaker.worked();
-        let wait = breaker.wait(begin, enough);
-        breaker.worked();
+        assert!(!trips(0), "concurrent timeouts count once");
+        breaker.record_success();
+        assert!(!trips(1) && !trips(2));
+        assert!(trips(3), "no response for more than a second");
+        breaker.record_success();
+        let pending = breaker.begin_call(begin, threshold);
+        breaker.record_success();
         assert!(
-            !breaker.waited_in_vain(wait, enough, begin + enough),
-            "somebody else was answered meanwhile"
+            !breaker.record_timeout(pending, threshold, begin + threshold),
+            "another call succeeded in the meantime"
         );
-        assert!(breaker.waited_in_vain(breaker.wait(begin, enough), enough, begin + enough));
+        assert!(breaker.record_timeout(breaker.begin_call(begin, threshold), threshold, begin + threshold));
     }
 }

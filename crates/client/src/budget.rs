@@ -1,24 +1,24 @@
-//! How often calls may be repeated, so that a common outage is not met with a multiple of the usual load.
+//! The retry budget. It keeps retries from multiplying the load during an outage.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Repeats a second that a client has leave for, however little it asks: enough to outlast an election.
-const PER_SECOND: f64 = 10.0;
-/// Further repeats, as a share of the calls of the second before: a node that stops takes its calls in flight with it.
-const SHARE: f64 = 0.2;
-/// Repeats that may come at once, however little was asked. A thousand clients that lose their cluster together make this many
-/// thousand.
-const AT_ONCE: f64 = 10.0;
-/// Seconds whose leave is kept for later, where that is more.
-const KEPT_SECONDS: f64 = 1.0;
-/// Share of what may be kept that is left to repeats when a second node is asked, which is a comfort and no need.
-const LEFT_TO_REPEATS: f64 = 0.5;
+/// Base rate of retries per second. It is enough to outlast an election.
+const BASE_RATE: f64 = 10.0;
+/// Extra retries, as a fraction of the previous second's calls. A node failure aborts all its calls in
+/// flight, so a busy client needs more.
+const RETRY_RATIO: f64 = 0.2;
+/// Minimum bucket capacity. It is small because all clients may spend it at the same moment.
+const BURST_MIN: f64 = 10.0;
+/// The bucket holds this many seconds of tokens, if that exceeds `BURST_MIN`.
+const BURST_SECONDS: f64 = 1.0;
+/// Fraction of the capacity that hedged requests must leave for retries.
+const RETRY_RESERVE: f64 = 0.5;
 
-/// A token bucket over all calls of a client and its clones. Who finds it empty waits for its turn; who could not get one
-/// within its deadline gives up.
+/// A token bucket shared by a client and its clones. If it is empty, a retry waits for a token, or gives up
+/// if the wait would exceed its deadline.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     bucket: Mutex<Bucket>,
@@ -26,89 +26,91 @@ pub(crate) struct RetryBudget {
 
 #[derive(Debug)]
 struct Bucket {
-    /// Leave there is; below zero where repeats wait for theirs.
-    content: f64,
-    filled: Instant,
-    /// Begin of the second in which `calls` are counted.
-    second: Instant,
+    /// Negative while retries are waiting for tokens.
+    tokens: f64,
+    refilled_at: Instant,
+    /// Start of the one-second window in which `calls` is counted.
+    window_start: Instant,
     calls: u32,
-    /// Repeats a second, by the calls of the second before.
+    /// Tokens per second, based on the previous window.
     rate: f64,
 }
 
 impl Default for RetryBudget {
     fn default() -> Self {
-        Self::starting(Instant::now())
+        Self::new(Instant::now())
     }
 }
 
 impl RetryBudget {
-    fn starting(now: Instant) -> Self {
-        let bucket = Bucket { content: AT_ONCE, filled: now, second: now, calls: 0, rate: PER_SECOND };
+    fn new(now: Instant) -> Self {
+        let bucket =
+            Bucket { tokens: BURST_MIN, refilled_at: now, window_start: now, calls: 0, rate: BASE_RATE };
         Self { bucket: Mutex::new(bucket) }
     }
 
-    /// A call begins. It needs no leave, and earns some for others.
-    pub(crate) fn began(&self, now: Instant) {
+    /// Counts a new call. It needs no token, and raises the next window's rate.
+    pub(crate) fn record_call(&self, now: Instant) {
         let mut bucket = self.bucket.lock();
-        bucket.turn(now);
+        bucket.update_rate(now);
         bucket.calls = bucket.calls.saturating_add(1);
     }
 
-    /// Takes leave for a repeat, and tells how long to wait for it; none is taken where that is longer than `within`.
-    pub(crate) fn take(&self, now: Instant, within: Duration) -> Option<Duration> {
+    /// Reserves a token and returns the time until it is available. Reserves nothing if that exceeds
+    /// `max_wait`.
+    pub(crate) fn take(&self, now: Instant, max_wait: Duration) -> Option<Duration> {
         let mut bucket = self.bucket.lock();
-        bucket.turn(now);
-        bucket.fill(now);
-        let after = bucket.content - 1.0;
-        // A rate is never below `PER_SECOND`.
+        bucket.update_rate(now);
+        bucket.refill(now);
+        let after = bucket.tokens - 1.0;
+        // A rate is never below `BASE_RATE`.
         let wait = Duration::from_secs_f64((-after / bucket.rate).max(0.0));
-        if wait > within {
+        if wait > max_wait {
             return None;
         }
-        bucket.content = after;
+        bucket.tokens = after;
         Some(wait)
     }
 
-    /// Takes leave for asking a second node, where repeats do not need it.
-    pub(crate) fn spare(&self, now: Instant) -> bool {
+    /// Takes a token for a hedged request, if enough remain for retries.
+    pub(crate) fn try_take_for_hedge(&self, now: Instant) -> bool {
         let mut bucket = self.bucket.lock();
-        bucket.turn(now);
-        bucket.fill(now);
-        let has_enough = bucket.content >= bucket.most() * LEFT_TO_REPEATS;
+        bucket.update_rate(now);
+        bucket.refill(now);
+        let has_enough = bucket.tokens >= bucket.capacity() * RETRY_RESERVE;
         if has_enough {
-            bucket.content -= 1.0;
+            bucket.tokens -= 1.0;
         }
         has_enough
     }
 }
 
 impl Bucket {
-    fn most(&self) -> f64 {
-        (self.rate * KEPT_SECONDS).max(AT_ONCE)
+    fn capacity(&self) -> f64 {
+        (self.rate * BURST_SECONDS).max(BURST_MIN)
     }
 
-    fn fill(&mut self, now: Instant) {
-        let passed = now.saturating_duration_since(self.filled).as_secs_f64();
-        self.filled = self.filled.max(now);
-        self.content = (self.content + passed * self.rate).min(self.most());
+    fn refill(&mut self, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.refilled_at).as_secs_f64();
+        self.refilled_at = self.refilled_at.max(now);
+        self.tokens = (self.tokens + elapsed * self.rate).min(self.capacity());
     }
 
-    /// Reckons the rate anew once a second.
-    fn turn(&mut self, now: Instant) {
-        let passed = now.saturating_duration_since(self.second);
-        if passed < Duration::from_secs(1) {
+    /// Recomputes the rate once a second.
+    fn update_rate(&mut self, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.window_start);
+        if elapsed < Duration::from_secs(1) {
             return;
         }
-        // What was gained until here was gained at the rate before.
-        self.fill(now);
-        let rate = PER_SECOND + SHARE * f64::from(self.calls) / passed.as_secs_f64();
-        // Who waits was promised a time. That is when what is owed is paid, however little is asked from now on.
-        if self.content < 0.0 {
-            self.content *= rate / self.rate;
+        // Credit the elapsed time at the old rate.
+        self.refill(now);
+        let rate = BASE_RATE + RETRY_RATIO * f64::from(self.calls) / elapsed.as_secs_f64();
+        // Waiting retries already have their start times. Rescale the debt so that it is still paid off then.
+        if self.tokens < 0.0 {
+            self.tokens *= rate / self.rate;
         }
         self.rate = rate;
-        (self.second, self.calls) = (now, 0);
+        (self.window_start, self.calls) = (now, 0);
     }
 }
 
@@ -120,72 +122,75 @@ mod tests {
 
     proptest! {
         #[test]
-        fn repeats_stay_within_their_share_of_the_calls(
+        fn retries_stay_within_budget(
             steps in prop::collection::vec((0..40u64, 0..30u32, 0..60u32), 1..400),
         ) {
             let begin = Instant::now();
-            let budget = RetryBudget::starting(begin);
-            let (mut now, mut calls, mut repeats) = (begin, 0u32, Vec::new());
-            for (passed, began, failed) in steps {
-                now += Duration::from_millis(passed);
-                (0..began).for_each(|_| budget.began(now));
-                calls += began;
+            let budget = RetryBudget::new(begin);
+            let (mut now, mut calls, mut retries) = (begin, 0u32, Vec::new());
+            for (elapsed, started, failed) in steps {
+                now += Duration::from_millis(elapsed);
+                (0..started).for_each(|_| budget.record_call(now));
+                calls += started;
                 for _ in 0..failed {
                     if let Some(wait) = budget.take(now, Duration::from_secs(10)) {
-                        repeats.push(now + wait);
+                        retries.push(now + wait);
                     }
-                    let _ = budget.spare(now).then(|| repeats.push(now));
+                    let _ = budget.try_take_for_hedge(now).then(|| retries.push(now));
                 }
             }
-            let last = repeats.iter().copied().max().unwrap_or(begin);
+            let last = retries.iter().copied().max().unwrap_or(begin);
             let seconds = last.duration_since(begin).as_secs_f64();
-            let most = AT_ONCE + PER_SECOND * seconds + SHARE * f64::from(calls) * (seconds + 1.0) + 1.0;
-            prop_assert!((repeats.len() as f64) <= most, "{} of {most}", repeats.len());
+            let limit = BURST_MIN + BASE_RATE * seconds + RETRY_RATIO * f64::from(calls) * (seconds + 1.0) + 1.0;
+            prop_assert!((retries.len() as f64) <= limit, "{} of {limit}", retries.len());
         }
     }
 
-    /// An outage under load, after which little is asked.
+    /// Simulates an outage under load, followed by little traffic.
     #[test]
-    fn nobody_pays_longer_for_repeats_than_these_have_waited() {
+    fn debt_clears_on_time_when_traffic_drops() {
         let begin = Instant::now();
-        let budget = RetryBudget::starting(begin);
-        let within = Duration::from_secs(10);
+        let budget = RetryBudget::new(begin);
+        let max_wait = Duration::from_secs(10);
         for ms in 0..5_000 {
             let now = begin + Duration::from_millis(ms);
-            (0..5).for_each(|_| budget.began(now));
+            (0..5).for_each(|_| budget.record_call(now));
             for _ in 0..5 {
-                let _ = budget.take(now, within);
+                let _ = budget.take(now, max_wait);
             }
         }
         for second in 5..20 {
-            budget.began(begin + Duration::from_secs(second));
+            budget.record_call(begin + Duration::from_secs(second));
         }
-        let wait = budget.take(begin + Duration::from_secs(20), within);
+        let wait = budget.take(begin + Duration::from_secs(20), max_wait);
         assert!(wait.is_some_and(|wait| wait < Duration::from_secs(1)), "{wait:?}");
     }
 
     #[test]
-    fn who_finds_nothing_waits_for_its_turn_or_gives_up() {
+    fn empty_budget_delays_or_rejects_retry() {
         let now = Instant::now();
-        let budget = RetryBudget::starting(now);
+        let budget = RetryBudget::new(now);
         assert!((0..10).all(|_| budget.take(now, Duration::ZERO) == Some(Duration::ZERO)));
         assert_eq!(budget.take(now, Duration::from_millis(99)), None);
         let waits: Vec<_> = (0..3).filter_map(|_| budget.take(now, Duration::from_secs(1))).collect();
         assert_eq!(waits, [100, 200, 300].map(Duration::from_millis));
-        assert!(!budget.spare(now + Duration::from_millis(500)), "repeats come first");
+        assert!(
+            !budget.try_take_for_hedge(now + Duration::from_millis(500)),
+            "retries have priority over hedges"
+        );
     }
 
     #[test]
-    fn a_busy_client_has_leave_for_the_calls_that_a_node_takes_with_it() {
+    fn busy_client_gets_larger_budget() {
         let begin = Instant::now();
-        let budget = RetryBudget::starting(begin);
+        let budget = RetryBudget::new(begin);
         for second in 0..3 {
-            (0..10_000).for_each(|_| budget.began(begin + Duration::from_secs(second)));
+            (0..10_000).for_each(|_| budget.record_call(begin + Duration::from_secs(second)));
         }
         let now = begin + Duration::from_secs(3);
-        budget.began(now);
+        budget.record_call(now);
         let later = now + Duration::from_millis(500);
-        let at_once = (0..5_000).take_while(|_| budget.take(later, Duration::ZERO).is_some()).count();
-        assert!((1_000..3_000).contains(&at_once), "{at_once}");
+        let immediate = (0..5_000).take_while(|_| budget.take(later, Duration::ZERO).is_some()).count();
+        assert!((1_000..3_000).contains(&immediate), "{immediate}");
     }
 }

@@ -1,4 +1,4 @@
-//! One call: which node to ask, when to ask again, and when to stop.
+//! The client and its retry loop: node selection, leader hints, backoff and unknown outcomes.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -14,87 +14,86 @@ use tracing::Instrument as _;
 
 use crate::backoff::Backoff;
 use crate::budget::RetryBudget;
-use crate::counts::Counts;
-use crate::error::{Attempt, Error, Next};
-use crate::message::{Headed, Mutation};
-use crate::mint::Mint;
-use crate::node::{Node, Nodes};
+use crate::counters::ClientCounters;
+use crate::error::{AttemptError, Error, RetryClass};
+use crate::message::{HasHeader, Mutation};
+use crate::node::{Node, NodePool};
 use crate::options::Options;
-use crate::session::{Mark, Session};
+use crate::request_id::RequestIdGenerator;
+use crate::session::{ReadPosition, Session};
 
-/// Leader hints followed without a wait in between. Two nodes that name each other must not keep a client busy.
+/// Maximum leader hints followed without a delay. Two nodes that name each other must not cause a busy loop.
 const HINTS_MAX: u32 = 4;
-/// Attempts after which a call ends that has reached no node at all: the addresses are wrong, or nothing runs there.
-const UNREACHED_MAX: u32 = 24;
-/// New request IDs made for one write after the cluster refused the first for its time.
-const REMINTS_MAX: u32 = 2;
-/// The longest deadline: who writes `Duration::MAX` means none.
+/// Maximum attempts while no node is reachable, which suggests wrong addresses or a stopped cluster.
+const UNREACHABLE_ATTEMPTS_MAX: u32 = 24;
+/// How often a write replaces a request ID whose timestamp the cluster rejected.
+const ID_REPLACEMENTS_MAX: u32 = 2;
+/// Caps deadlines, so that callers can pass `Duration::MAX` for "no deadline".
 pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// How far above the newest forgotten time a new request ID is put: half of what the cluster tolerates, in ms.
-const REMINT_MARGIN_MS: u64 = berth_core::REQUEST_ID_AHEAD_MS_MAX / 2;
+/// How far past the cluster's expiry cutoff a replacement ID is dated: half the tolerated clock lead.
+const ID_MARGIN_MS: u64 = berth_core::REQUEST_ID_AHEAD_MS_MAX / 2;
 
-/// Speaks to the nodes of one cluster. Cheap to clone; clones share connections and session.
+/// A client for one cluster. Clones are cheap and share connections and the session.
 #[derive(Debug, Clone)]
 pub struct Client {
-    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) nodes: Arc<NodePool>,
     pub(crate) session: Arc<Session>,
-    mint: Arc<Mint>,
+    request_ids: Arc<RequestIdGenerator>,
     pub(crate) budget: Arc<RetryBudget>,
-    pub(crate) counts: Arc<Counts>,
+    pub(crate) counters: Arc<ClientCounters>,
     deadline: Duration,
 }
 
-/// What a call is, as far as its repeats are concerned.
+/// Determines how a call is routed and retried.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Kind<'a> {
-    /// May be asked of any node, any number of times.
+pub(crate) enum CallKind<'a> {
+    /// Retried on any node.
     Read,
-    /// As `Read`, and of a second node too where the first one takes long.
+    /// Like `Read`, and hedged if the first node is slow.
     Lookup,
-    /// Goes to this node only, any number of times.
+    /// Retried on this node only.
     ReadAt(&'a Arc<Node>),
-    /// Goes to the leader, any number of times, under this request ID.
+    /// Sent to the leader and retried with this request ID. The ID is empty if a retry is always safe.
     Write(&'a str),
-    /// Goes to the leader, and is repeated only where nothing was done.
-    Order,
-    /// Is asked once, of this node.
+    /// Sent to the leader without a request ID. Retried only if the attempt had no effect.
+    Admin,
+    /// Sent once to this node.
     OnceAt(&'a Arc<Node>),
 }
 
 impl Client {
-    /// Knows the nodes at `endpoints` (`host:port` each); connections are made when they are first needed.
+    /// Creates a client for the nodes at `endpoints`, each written as `host:port`. Connects lazily.
     ///
-    /// # Errors
-    /// [`EndpointError`](crate::EndpointError) where an endpoint is not an address, or there is none.
+    /// Fails with [`Error::Endpoint`] if the list is empty or an endpoint is invalid.
     pub fn connect<A: AsRef<str>>(endpoints: &[A], options: Options) -> Result<Self, Error> {
         let deadline = options.deadline.min(DEADLINE_MAX);
         Ok(Self {
-            nodes: Arc::new(Nodes::new(endpoints, options)?),
+            nodes: Arc::new(NodePool::new(endpoints, options)?),
             session: Arc::default(),
-            mint: Arc::default(),
+            request_ids: Arc::default(),
             budget: Arc::default(),
-            counts: Arc::default(),
+            counters: Arc::default(),
             deadline,
         })
     }
 
-    /// The same client with another deadline for its calls.
+    /// Returns a clone with a different deadline per call.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { deadline: deadline.min(DEADLINE_MAX), ..self.clone() }
     }
 
-    /// The newest read token that any answer carried: pass it to [`at_least`](crate::at_least) to never read below it.
+    /// Returns the newest read token seen. Pass it to [`at_least`](crate::at_least) for monotonic reads.
     pub fn token(&self) -> Option<Vec<u8>> {
         self.session.token()
     }
 
-    /// A new request ID, for a caller that wants to keep it beyond one call.
+    /// Generates a request ID, for a caller that needs the same ID across calls.
     pub fn new_request_id(&self) -> String {
-        self.mint.next()
+        self.request_ids.next()
     }
 
-    /// The addresses known, those learnt from leader hints included, separated by commas.
+    /// Returns all known node addresses, including discovered ones, separated by commas.
     pub fn addresses(&self) -> String {
         self.nodes.addresses()
     }
@@ -107,115 +106,124 @@ impl Client {
         self.deadline
     }
 
-    pub(crate) fn observe(&self, answer: &impl Headed) {
-        self.session.observe(answer.header());
+    pub(crate) fn observe(&self, response: &impl HasHeader) {
+        self.session.observe(response.header());
     }
 
-    /// The same of a refusal, which may tell what it was read at.
-    pub(crate) fn observe_refusal(&self, details: &[u8]) {
-        self.session.observe(header_of(details).as_ref());
+    /// Advances the session if the error details carry a read token.
+    pub(crate) fn observe_error(&self, details: &[u8]) {
+        self.session.observe(header_from_details(details).as_ref());
     }
 
-    /// Takes note of what a node has answered. False where that is of another cluster than most nodes belong to, and so says nothing
-    /// of theirs.
-    pub(crate) fn accepts(&self, header: Option<&v1::ResponseHeader>, node: &Arc<Node>) -> bool {
+    /// Records a response in the session. Returns false if it came from a foreign cluster and must be
+    /// ignored.
+    pub(crate) fn accept_response(&self, header: Option<&v1::ResponseHeader>, node: &Arc<Node>) -> bool {
         let Some(header) = header.filter(|header| !header.token.is_empty()) else { return true };
-        let mark = Mark::of(header);
-        node.answered_for(mark.cluster);
-        if self.session.observe_mark(mark, &header.token) {
+        let position = ReadPosition::from_header(header);
+        node.set_cluster(position.cluster);
+        if self.session.observe_position(position, &header.token) {
             return true;
         }
-        // One that was set up anew has all nodes, or nobody else answers any more.
-        let is_meant = self.nodes.are_mostly_of(mark.cluster) || self.session.is_silent(Instant::now());
-        if is_meant {
-            self.session.turn_to(mark, &header.token);
+        // The cluster may have been recreated. Switch if most nodes belong to the new one, or if the old one
+        // has stopped responding.
+        let should_switch = self.nodes.has_majority_in(position.cluster)
+            || self.session.own_cluster_timed_out(Instant::now());
+        if should_switch {
+            self.session.switch_cluster(position, &header.token);
         } else {
-            node.rest();
+            node.back_off();
             self.nodes.forget_leader(node);
         }
-        is_meant
+        should_switch
     }
 
-    /// A read, from any node.
     pub(crate) async fn read<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
     where
         Q: Clone,
-        R: Headed,
+        R: HasHeader,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.ask_own_cluster(Kind::Read, &request, call).await
+        self.read_from_own_cluster(CallKind::Read, &request, call).await
     }
 
-    /// A lookup: a read that many callers wait for.
-    pub(crate) async fn look_up<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
+    pub(crate) async fn hedged_read<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
     where
         Q: Clone,
-        R: Headed,
+        R: HasHeader,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.ask_own_cluster(Kind::Lookup, &request, call).await
+        self.read_from_own_cluster(CallKind::Lookup, &request, call).await
     }
 
-    /// Asks nodes until one answers that is of the same cluster as most: an address may have been given to a node of another one, which
-    /// knows other hubs of the same devices.
-    async fn ask_own_cluster<Q, R, F, Fut>(&self, kind: Kind<'_>, request: &Q, call: F) -> Result<R, Error>
+    /// Repeats a read until a node of the session's cluster responds. An address may have been reassigned to
+    /// another cluster that maps the same devices differently.
+    async fn read_from_own_cluster<Q, R, F, Fut>(
+        &self,
+        kind: CallKind<'_>,
+        request: &Q,
+        call: F,
+    ) -> Result<R, Error>
     where
         Q: Clone,
-        R: Headed,
+        R: HasHeader,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let (end, options) = (Instant::now() + self.deadline, self.options());
+        let (deadline, options) = (Instant::now() + self.deadline, self.options());
         let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
-        let mut again = None;
+        let mut retry_client = None;
         loop {
-            let client = again.as_ref().unwrap_or(self);
-            let (answer, node) = client.run(kind, request, &call).await.map_err(Stop::into_failure)?;
-            if self.accepts(answer.header(), &node) {
-                return Ok(answer);
+            let client = retry_client.as_ref().unwrap_or(self);
+            let (response, node) = client.run(kind, request, &call).await.map_err(CallError::into_error)?;
+            if self.accept_response(response.header(), &node) {
+                return Ok(response);
             }
-            // The others may be without a leader for a moment.
-            let left = end.saturating_duration_since(Instant::now());
-            tokio::time::sleep(backoff.next(rand::random(), None).min(left)).await;
-            let left = end.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(Error::Refused { code: Code::Unavailable, reason: Box::new(stranger()) });
+            // The other nodes may be in an election, so back off.
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            tokio::time::sleep(backoff.next(rand::random(), None).min(remaining)).await;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Err(Error::Refused {
+                    code: Code::Unavailable,
+                    reason: Box::new(foreign_cluster_error()),
+                });
             }
-            again = Some(self.with_deadline(left));
+            retry_client = Some(self.with_deadline(remaining));
         }
     }
 
-    /// A read that only the leader answers.
-    pub(crate) async fn of_leader<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
+    /// Sends a call that only the leader serves and that is safe to retry.
+    pub(crate) async fn call_leader<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
     where
         Q: Clone,
-        R: Headed,
+        R: HasHeader,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        // Nothing is written under an ID, so that there is no fate to be unknown.
-        let (answer, node) = self.run(Kind::Write(""), &request, call).await.map_err(Stop::into_failure)?;
-        self.accepts(answer.header(), &node);
-        Ok(answer)
+        // Without a request ID, the call never fails with an unknown outcome.
+        let (response, node) =
+            self.run(CallKind::Write(""), &request, call).await.map_err(CallError::into_error)?;
+        self.accept_response(response.header(), &node);
+        Ok(response)
     }
 
-    /// A write, under one request ID. Where the caller chose none, one is made; and another one only where the
-    /// cluster refused it for its time before any attempt could have written.
+    /// Sends a write, generating a request ID if it has none. A generated ID is replaced only if the cluster
+    /// rejects its timestamp and no earlier attempt can have written.
     pub(crate) async fn write<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
     where
         Q: Mutation,
-        R: Headed,
+        R: HasHeader,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let (answer, node) = self.write_at(request, call).await?;
-        self.accepts(answer.header(), &node);
-        Ok(answer)
+        let (response, node) = self.write_at(request, call).await?;
+        self.accept_response(response.header(), &node);
+        Ok(response)
     }
 
-    /// As [`Client::write`], with the node that answered.
+    /// Like [`Client::write`], but also returns the node that responded.
     pub(crate) async fn write_at<Q, R, F, Fut>(
         &self,
         mut request: Q,
@@ -226,171 +234,180 @@ impl Client {
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let is_ours = request.request_id().is_empty();
-        if is_ours {
-            request.set_request_id(self.mint.next());
+        let is_generated = request.request_id().is_empty();
+        if is_generated {
+            request.set_request_id(self.request_ids.next());
         }
-        let mut remints = 0;
+        let mut replacements = 0;
         loop {
-            // Where nothing is written there is no fate to be unknown.
+            // A dry run cannot have an unknown outcome.
             let id = request.request_id().to_owned();
-            let kind = if request.validate_only() { Kind::Write("") } else { Kind::Write(&id) };
+            let kind = if request.validate_only() { CallKind::Write("") } else { CallKind::Write(&id) };
             match self.run(kind, &request, &call).await {
-                Ok(answer) => return Ok(answer),
-                Err(Stop::RequestId(attempt)) if is_ours && remints < REMINTS_MAX => {
-                    remints += 1;
-                    self.learn_time(&attempt);
-                    request.set_request_id(self.mint.next());
+                Ok(response) => return Ok(response),
+                Err(CallError::RequestId(attempt)) if is_generated && replacements < ID_REPLACEMENTS_MAX => {
+                    replacements += 1;
+                    self.sync_clock(&attempt);
+                    request.set_request_id(self.request_ids.next());
                 }
-                Err(stop) => return Err(stop.into_failure()),
+                Err(error) => return Err(error.into_error()),
             }
         }
     }
 
-    /// An order to the leader that has no request ID.
-    pub(crate) async fn order<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
+    /// Sends a membership or leadership change. See [`CallKind::Admin`].
+    pub(crate) async fn admin_call<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
     where
         Q: Clone,
-        R: Headed,
+        R: HasHeader,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let (answer, node) = self.run(Kind::Order, &request, call).await.map_err(Stop::into_failure)?;
-        self.accepts(answer.header(), &node);
-        Ok(answer)
+        let (response, node) =
+            self.run(CallKind::Admin, &request, call).await.map_err(CallError::into_error)?;
+        self.accept_response(response.header(), &node);
+        Ok(response)
     }
 
-    pub(crate) fn learn_time(&self, attempt: &Attempt) {
+    pub(crate) fn sync_clock(&self, attempt: &AttemptError) {
         match &attempt.reason {
             ApiError::Rejected(berth_core::Rejection::RequestIdExpired { kept_since, .. }) => {
-                self.mint.set_cluster_time(kept_since.0.saturating_add(REMINT_MARGIN_MS));
+                self.request_ids.set_cluster_time(kept_since.0.saturating_add(ID_MARGIN_MS));
             }
             ApiError::Rejected(berth_core::Rejection::RequestIdAhead { now, .. }) => {
-                self.mint.set_cluster_time(now.0);
+                self.request_ids.set_cluster_time(now.0);
             }
             _ => {}
         }
     }
 
-    /// Asks until there is an answer, a final no, or no time left.
+    /// Retries a call until it succeeds, fails permanently or runs out of time.
     pub(crate) fn run<Q, R, F, Fut>(
         &self,
-        kind: Kind<'_>,
+        kind: CallKind<'_>,
         request: &Q,
         call: F,
-    ) -> impl Future<Output = Result<(R, Arc<Node>), Stop>>
+    ) -> impl Future<Output = Result<(R, Arc<Node>), CallError>>
     where
         Q: Clone,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        // Messages are named after their calls: `berth_proto::v1::LookupRequest`.
+        // The request type identifies the RPC, for example `LookupRequest`.
         let request_type = std::any::type_name::<Q>().rsplit("::").next();
         let span = tracing::debug_span!("call", request = request_type);
-        self.ask_until_answered(kind, request, call).instrument(span)
+        self.retry_loop(kind, request, call).instrument(span)
     }
 
-    async fn ask_until_answered<Q, R, F, Fut>(
+    async fn retry_loop<Q, R, F, Fut>(
         &self,
-        kind: Kind<'_>,
+        kind: CallKind<'_>,
         request: &Q,
         call: F,
-    ) -> Result<(R, Arc<Node>), Stop>
+    ) -> Result<(R, Arc<Node>), CallError>
     where
         Q: Clone,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let options = self.options();
-        let began = Instant::now();
-        let end = began + self.deadline;
-        self.budget.began(began);
+        let started = Instant::now();
+        let deadline = started + self.deadline;
+        self.budget.record_call(started);
         let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
         let mut node = match kind {
-            Kind::Read | Kind::Lookup => self.nodes.any(),
-            Kind::ReadAt(node) | Kind::OnceAt(node) => Arc::clone(node),
-            Kind::Write(_) | Kind::Order => self.nodes.leader(),
+            CallKind::Read | CallKind::Lookup => self.nodes.any(),
+            CallKind::ReadAt(node) | CallKind::OnceAt(node) => Arc::clone(node),
+            CallKind::Write(_) | CallKind::Admin => self.nodes.leader(),
         };
-        let reached_max = if matches!(kind, Kind::OnceAt(_)) { 1 } else { options.attempts_max.max(1) };
-        let mut attempts_max = reached_max.min(UNREACHED_MAX);
+        let reachable_max = if matches!(kind, CallKind::OnceAt(_)) { 1 } else { options.attempts_max.max(1) };
+        let mut attempts_max = reachable_max.min(UNREACHABLE_ATTEMPTS_MAX);
         let (mut tried_in_round, mut hints, mut is_unknown) = (0, 0, false);
         let mut last = None;
-        // A write may have to look at millions of devices first: it gets more time each time that it has had too little.
-        let mut patience = options.attempt_timeout;
+        // A write may scan millions of devices, so its attempt timeout doubles after each timeout.
+        let mut attempt_timeout = options.attempt_timeout;
         let mut attempts = 0;
         while attempts < attempts_max {
-            let left = end.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 break;
             }
             attempts += 1;
-            // A node that hangs shall not use up the time that another could answer in.
-            let time = match kind {
-                Kind::Read | Kind::Lookup | Kind::Write(_) if self.nodes.count() > 1 => left.min(patience),
-                _ => left,
-            };
-            // On the heap, as messages may be large, and this future is a part of each of its callers'.
-            let answer = match kind {
-                Kind::Lookup => {
-                    let (answer, by) = Box::pin(self.hedged(&node, request, &call, time)).await;
-                    node = by;
-                    answer
+            // A hung node must not consume time in which another node could respond.
+            let timeout = match kind {
+                CallKind::Read | CallKind::Lookup | CallKind::Write(_) if self.nodes.count() > 1 => {
+                    remaining.min(attempt_timeout)
                 }
-                _ => Box::pin(self.attempt(&node, request, &call, time)).await,
+                _ => remaining,
             };
-            let attempt = match answer {
-                Ok(answer) => {
-                    node.wake();
-                    if matches!(kind, Kind::Write(_) | Kind::Order)
-                        && !self.observe_forwarding(&node, answer.metadata())
+            // Boxed because messages can be large, and this future is embedded in every caller's future.
+            let response = match kind {
+                CallKind::Lookup => {
+                    let (response, responder) = Box::pin(self.hedged(&node, request, &call, timeout)).await;
+                    node = responder;
+                    response
+                }
+                _ => Box::pin(self.attempt(&node, request, &call, timeout)).await,
+            };
+            let attempt = match response {
+                Ok(response) => {
+                    node.record_success();
+                    if matches!(kind, CallKind::Write(_) | CallKind::Admin)
+                        && !self.observe_forwarding(&node, response.metadata())
                     {
                         self.nodes.set_leader(&node);
                     }
-                    return Ok((answer.into_inner(), node));
+                    return Ok((response.into_inner(), node));
                 }
                 Err(attempt) => attempt,
             };
-            if !attempt.unreachable || attempt.next == Next::Unknown {
-                attempts_max = reached_max;
+            if !attempt.unreachable || attempt.retry == RetryClass::Unknown {
+                attempts_max = reachable_max;
             }
-            let asked = attempt.reason.retry_after();
+            let retry_after = attempt.reason.retry_after();
             let hint = match &attempt.reason {
-                // A follower goes on naming a dead leader until it hears of another.
-                ApiError::NotLeader { leader: Some(leader) } => {
-                    self.nodes.at(&leader.address).filter(|leader| !leader.is_resting(Instant::now()))
-                }
+                // A follower keeps naming a dead leader until it learns of a new one.
+                ApiError::NotLeader { leader: Some(leader) } => self
+                    .nodes
+                    .get_or_add(&leader.address)
+                    .filter(|leader| !leader.is_backed_off(Instant::now())),
                 _ => None,
             };
-            if (attempt.timed_out || attempt.code == Code::DeadlineExceeded) && matches!(kind, Kind::Write(_))
+            if (attempt.timed_out || attempt.code == Code::DeadlineExceeded)
+                && matches!(kind, CallKind::Write(_))
             {
-                patience = patience.saturating_mul(2);
+                attempt_timeout = attempt_timeout.saturating_mul(2);
             }
-            let next = attempt.next;
-            let lacks_quorum = matches!(kind, Kind::Read | Kind::Lookup)
+            let retry = attempt.retry;
+            let lacks_quorum = matches!(kind, CallKind::Read | CallKind::Lookup)
                 && matches!(attempt.reason, ApiError::NoQuorum { .. });
-            match (next, kind) {
-                // That this attempt was refused says nothing of the one before, but where it was looked for first.
-                (Next::Final, Kind::Write(id)) if is_unknown && !is_decided(&attempt.reason) => {
-                    return Err(Stop::unknown(id, attempt.reason.to_string()));
+            match (retry, kind) {
+                // This rejection does not show whether an earlier attempt was applied.
+                (RetryClass::Final, CallKind::Write(id)) if is_unknown && !is_conclusive(&attempt.reason) => {
+                    return Err(CallError::outcome_unknown(id, attempt.reason.to_string()));
                 }
-                (Next::Final, _) => return Err(Stop::Final(attempt)),
-                (Next::RequestId, Kind::Write(id)) if is_unknown => {
-                    return Err(Stop::unknown(id, attempt.reason.to_string()));
+                (RetryClass::Final, _) => return Err(CallError::Final(attempt)),
+                (RetryClass::RequestId, CallKind::Write(id)) if is_unknown => {
+                    return Err(CallError::outcome_unknown(id, attempt.reason.to_string()));
                 }
-                (Next::RequestId, _) => return Err(Stop::RequestId(attempt)),
-                (Next::Unknown, Kind::Order) => return Err(Stop::Final(unknown_order(attempt))),
-                (Next::Unknown, Kind::Write(id)) => is_unknown |= !id.is_empty(),
+                (RetryClass::RequestId, _) => return Err(CallError::RequestId(attempt)),
+                (RetryClass::Unknown, CallKind::Admin) => {
+                    return Err(CallError::Final(to_outcome_unknown(attempt)));
+                }
+                (RetryClass::Unknown, CallKind::Write(id)) => is_unknown |= !id.is_empty(),
                 _ => {}
             }
             last = Some(attempt);
 
-            let is_pinned = matches!(kind, Kind::ReadAt(_) | Kind::OnceAt(_));
+            let is_pinned = matches!(kind, CallKind::ReadAt(_) | CallKind::OnceAt(_));
             tried_in_round += 1;
             let is_hinted = hint.is_some() && hints < HINTS_MAX;
             let next_node = || match (&hint, kind) {
-                (_, Kind::ReadAt(node) | Kind::OnceAt(node)) => Arc::clone(node),
-                (Some(leader), Kind::Write(_) | Kind::Order) => Arc::clone(leader),
-                (None, Kind::Write(_) | Kind::Order) if next == Next::Later => self.nodes.leader(),
+                (_, CallKind::ReadAt(node) | CallKind::OnceAt(node)) => Arc::clone(node),
+                (Some(leader), CallKind::Write(_) | CallKind::Admin) => Arc::clone(leader),
+                (None, CallKind::Write(_) | CallKind::Admin) if retry == RetryClass::Later => {
+                    self.nodes.leader()
+                }
                 _ => self.nodes.any(),
             };
             if is_hinted {
@@ -398,68 +415,81 @@ impl Client {
                 node = next_node();
                 continue;
             }
-            let is_of_no_node = matches!(&last, Some(Attempt { reason: ApiError::WrongCluster { .. }, .. }))
-                && (is_pinned || tried_in_round >= self.nodes.count());
-            if attempts >= attempts_max || is_of_no_node {
+            let all_wrong_cluster =
+                matches!(&last, Some(AttemptError { reason: ApiError::WrongCluster { .. }, .. }))
+                    && (is_pinned || tried_in_round >= self.nodes.count());
+            if attempts >= attempts_max || all_wrong_cluster {
                 break;
             }
-            // While no node has a quorum, one of them is asked after each wait.
-            let goes_on = next != Next::Later
+            // Try the next node without a delay, unless no node has a quorum.
+            let skip_backoff = retry != RetryClass::Later
                 && !is_pinned
                 && tried_in_round < self.nodes.count()
                 && !self.nodes.all_lack_quorum(Instant::now());
-            let wait = if goes_on {
+            let wait = if skip_backoff {
                 Duration::ZERO
             } else {
                 (tried_in_round, hints) = (0, 0);
-                backoff.next(rand::random(), asked)
+                backoff.next(rand::random(), retry_after)
             };
-            // Many callers that all have to repeat take turns.
+            // The retry budget spaces out the retries of concurrent callers.
             let now = Instant::now();
-            let Some(turn) = self.budget.take(now, end.saturating_duration_since(now)) else { break };
-            self.counts.repeats.fetch_add(1, Ordering::Relaxed);
-            let wait = wait.max(turn);
+            let Some(budget_wait) = self.budget.take(now, deadline.saturating_duration_since(now)) else {
+                break;
+            };
+            self.counters.retries.fetch_add(1, Ordering::Relaxed);
+            let wait = wait.max(budget_wait);
             if !wait.is_zero() {
-                tokio::time::sleep(wait.min(end.saturating_duration_since(now))).await;
+                tokio::time::sleep(wait.min(deadline.saturating_duration_since(now))).await;
             }
-            // While there is no quorum one caller finds out for all who wait for it.
-            while lacks_quorum && self.nodes.all_lack_quorum(Instant::now()) && Instant::now() < end {
+            // Without a quorum, one caller probes while the others wait.
+            while lacks_quorum && self.nodes.all_lack_quorum(Instant::now()) && Instant::now() < deadline {
                 let wait = backoff.next(rand::random(), None);
-                tokio::time::sleep(wait.min(end.saturating_duration_since(Instant::now()))).await;
+                tokio::time::sleep(wait.min(deadline.saturating_duration_since(Instant::now()))).await;
             }
             node = next_node();
         }
-        Err(self.given_up(kind, attempts, is_unknown, last))
+        Err(self.final_error(kind, attempts, is_unknown, last))
     }
 
-    fn given_up(&self, kind: Kind<'_>, attempts: u32, is_unknown: bool, last: Option<Attempt>) -> Stop {
-        let told =
+    fn final_error(
+        &self,
+        kind: CallKind<'_>,
+        attempts: u32,
+        is_unknown: bool,
+        last: Option<AttemptError>,
+    ) -> CallError {
+        let cause =
             last.as_ref().map_or_else(|| "no time left".to_owned(), |attempt| attempt.reason.to_string());
         match (kind, last) {
-            (Kind::Write(id), _) if is_unknown => Stop::unknown(id, told),
-            (_, Some(attempt)) if !matches!(attempt.reason, ApiError::Foreign { .. }) => Stop::Final(attempt),
-            _ => Stop::Failed(Error::Unavailable { attempts, tried: self.nodes.addresses(), last: told }),
+            (CallKind::Write(id), _) if is_unknown => CallError::outcome_unknown(id, cause),
+            (_, Some(attempt)) if !matches!(attempt.reason, ApiError::Foreign { .. }) => {
+                CallError::Final(attempt)
+            }
+            _ => {
+                CallError::Failed(Error::Unavailable { attempts, tried: self.nodes.addresses(), last: cause })
+            }
         }
     }
 }
 
-/// Why a call was given up.
+/// The reason that the retry loop ended without success.
 #[derive(Debug)]
-pub(crate) enum Stop {
-    /// A node said no.
-    Final(Attempt),
-    /// The request ID does not fit the cluster's time, and nothing was written.
-    RequestId(Attempt),
-    /// Nobody answered, or the fate is unknown.
+pub(crate) enum CallError {
+    /// A node rejected the call.
+    Final(AttemptError),
+    /// The cluster rejected the request ID's timestamp. Nothing was written.
+    RequestId(AttemptError),
+    /// No node responded, or the outcome is unknown.
     Failed(Error),
 }
 
-impl Stop {
-    fn unknown(request_id: &str, last: String) -> Self {
+impl CallError {
+    fn outcome_unknown(request_id: &str, last: String) -> Self {
         Self::Failed(Error::OutcomeUnknown { request_id: request_id.to_owned(), last })
     }
 
-    pub(crate) fn into_failure(self) -> Error {
+    pub(crate) fn into_error(self) -> Error {
         match self {
             Self::Final(attempt) | Self::RequestId(attempt) => attempt.into_error(),
             Self::Failed(error) => error,
@@ -467,19 +497,19 @@ impl Stop {
     }
 }
 
-/// What a refusal was read at, where it tells that.
-pub(crate) fn header_of(details: &[u8]) -> Option<v1::ResponseHeader> {
+/// Builds a header from the read token in error details, if there is one.
+pub(crate) fn header_from_details(details: &[u8]) -> Option<v1::ResponseHeader> {
     let token = token_of(details)?.encode();
     Some(v1::ResponseHeader { token, ..Default::default() })
 }
 
-/// What a node's answer comes to that is of another cluster.
-pub(crate) fn stranger() -> ApiError {
+/// The error that replaces a response from a foreign cluster.
+pub(crate) fn foreign_cluster_error() -> ApiError {
     ApiError::NotServing { state: "it belongs to another cluster than most of the nodes".to_owned() }
 }
 
-/// An order without a request ID whose connection broke: the caller has to look before repeating it.
-fn unknown_order(attempt: Attempt) -> Attempt {
+/// Reports a broken admin call as an unknown outcome. The caller must check the state before retrying.
+fn to_outcome_unknown(attempt: AttemptError) -> AttemptError {
     let timed_out = attempt.code == Code::DeadlineExceeded;
     let reason = match attempt.reason {
         ApiError::Foreign { message, .. } => {
@@ -487,11 +517,11 @@ fn unknown_order(attempt: Attempt) -> Attempt {
         }
         other => other,
     };
-    Attempt { reason, ..attempt }
+    AttemptError { reason, ..attempt }
 }
 
-/// Whether a refusal was decided by the directory, which would have answered a request that it had done already as it did then; or
-/// by the request itself.
-fn is_decided(refusal: &ApiError) -> bool {
-    matches!(refusal, ApiError::Rejected(_) | ApiError::BatchRefused { .. } | ApiError::Invalid(_))
+/// Returns true if the rejection proves that no earlier attempt was applied. Either the request is invalid,
+/// or the directory rejected it. The directory would have replayed the outcome of an applied request.
+fn is_conclusive(rejection: &ApiError) -> bool {
+    matches!(rejection, ApiError::Rejected(_) | ApiError::BatchRefused { .. } | ApiError::Invalid(_))
 }

@@ -1,9 +1,9 @@
-//! The cluster: what it looks like, and who is in it.
+//! Cluster status and membership calls.
 
 use berth_proto::v1;
 use berth_proto::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::call::{Client, Kind, Stop};
+use crate::call::{CallError, CallKind, Client};
 use crate::error::{EndpointError, Error};
 
 macro_rules! calls {
@@ -11,9 +11,6 @@ macro_rules! calls {
         impl Client {
             $(
                 $(#[$doc])*
-                ///
-                /// # Errors
-                /// [`Error::Refused`] with what the cluster has against it; see [`Error`] for the rest.
                 pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
                     let call = |channel, request| async move {
                         ClusterServiceClient::new(channel).$name(request).await
@@ -26,48 +23,40 @@ macro_rules! calls {
 }
 
 calls! {
-    read /// Says what one of the nodes knows of the cluster.
+    read /// Returns the cluster status as seen by any one node.
     status(StatusRequest) -> StatusResponse;
-    order /// Adds a node that follows without a vote.
+    admin_call /// Adds a non-voting node.
     add_learner(AddLearnerRequest) -> AddLearnerResponse;
-    order /// Gives a caught-up learner a vote.
+    admin_call /// Promotes a caught-up learner to voter.
     promote(PromoteRequest) -> PromoteResponse;
-    order /// Removes a node for good.
+    admin_call /// Removes a node permanently.
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
-    order /// Hands leadership over to another voter.
+    admin_call /// Transfers leadership to another voter.
     transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
-    read /// Says what one of the replicas holds.
+    read /// Returns the digest of any one replica.
     digest(DigestRequest) -> DigestResponse;
 }
 
 impl Client {
-    /// Asks a node who is in the cluster, so that calls go to all of them and go on when the given ones have left. A
-    /// [`Resolver`](crate::Resolver) does this by itself.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Fetches the cluster's node list, so that calls use all nodes and survive the removal of the configured
+    /// ones. A [`Resolver`](crate::Resolver) does this automatically.
     pub async fn discover(&self) -> Result<(), Error> {
         let status = self.status(v1::StatusRequest {}).await?;
-        self.nodes.learn(status.nodes.iter().map(|node| node.client_address.as_str()));
+        self.nodes.update_members(status.nodes.iter().map(|node| node.client_address.as_str()));
         Ok(())
     }
 
-    /// What the node at `endpoint` knows of the cluster; no other node is asked.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Returns the cluster status as seen by the node at `endpoint`.
     pub async fn status_of(&self, endpoint: &str) -> Result<v1::StatusResponse, Error> {
         let node = self.node_at(endpoint)?;
         let call = |channel, request| async move { ClusterServiceClient::new(channel).status(request).await };
         let request = v1::StatusRequest {};
-        let (answer, _) = self.run(Kind::OnceAt(&node), &request, call).await.map_err(Stop::into_failure)?;
-        Ok(answer)
+        let (response, _) =
+            self.run(CallKind::OnceAt(&node), &request, call).await.map_err(CallError::into_error)?;
+        Ok(response)
     }
 
-    /// What the replica at `endpoint` holds; no other node is asked.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Returns the digest of the replica at `endpoint`.
     pub async fn digest_of(
         &self,
         endpoint: &str,
@@ -75,12 +64,13 @@ impl Client {
     ) -> Result<v1::DigestResponse, Error> {
         let node = self.node_at(endpoint)?;
         let call = |channel, request| async move { ClusterServiceClient::new(channel).digest(request).await };
-        let (answer, _) = self.run(Kind::ReadAt(&node), &request, call).await.map_err(Stop::into_failure)?;
-        Ok(answer)
+        let (response, _) =
+            self.run(CallKind::ReadAt(&node), &request, call).await.map_err(CallError::into_error)?;
+        Ok(response)
     }
 
     fn node_at(&self, endpoint: &str) -> Result<std::sync::Arc<crate::node::Node>, Error> {
-        self.nodes.at(endpoint).ok_or_else(|| {
+        self.nodes.get_or_add(endpoint).ok_or_else(|| {
             let problem = "is not an address, or too many addresses are known".to_owned();
             Error::Endpoint(EndpointError { value: endpoint.to_owned(), problem })
         })

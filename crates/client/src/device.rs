@@ -6,19 +6,18 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use tonic::Streaming;
 
-use crate::call::{Client, Kind, Stop};
-use crate::error::{Attempt, Error};
+use crate::call::{CallError, CallKind, Client};
+use crate::error::{AttemptError, Error};
 use crate::node::Node;
 use crate::pages::{DevicePages, PAGE_BYTES_MAX};
 
-/// Longest batch that is sent: the server refuses more than 3 MiB of it.
+/// Maximum encoded batch size. The server's own limit is 3 MiB.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 impl Client {
-    /// Creates or moves one device. A request without an ID gets one, which all its repeats carry.
+    /// Creates or moves one device. Generates a request ID if the request has none.
     ///
-    /// # Errors
-    /// See [`Error`]; after [`Error::OutcomeUnknown`] repeat only with the ID that it names.
+    /// After [`Error::OutcomeUnknown`], retry only with the ID in the error.
     pub async fn assign(&self, request: v1::AssignRequest) -> Result<v1::AssignResponse, Error> {
         self.write(request, |channel, request| async move {
             DeviceServiceClient::new(channel).assign(request).await
@@ -26,10 +25,7 @@ impl Client {
         .await
     }
 
-    /// Creates or moves up to 10,000 devices: all or nothing, at one revision.
-    ///
-    /// # Errors
-    /// As [`Client::assign`].
+    /// Creates or moves up to 10,000 devices atomically. Retries work as for [`Client::assign`].
     pub async fn batch_assign(
         &self,
         request: v1::BatchAssignRequest,
@@ -41,10 +37,7 @@ impl Client {
         self.write(request, call).await
     }
 
-    /// Reads one device with everything known of it, whatever its status.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] with NOT_FOUND where there is no such device; see [`Error`] for the rest.
+    /// Returns a device's full mapping, regardless of its status. Fails with NOT_FOUND for an unknown device.
     pub async fn get(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
         self.read(
             request,
@@ -53,10 +46,7 @@ impl Client {
         .await
     }
 
-    /// Removes one device.
-    ///
-    /// # Errors
-    /// As [`Client::assign`].
+    /// Removes one device. Retries work as for [`Client::assign`].
     pub async fn remove(&self, request: v1::RemoveRequest) -> Result<v1::RemoveResponse, Error> {
         self.write(request, |channel, request| async move {
             DeviceServiceClient::new(channel).remove(request).await
@@ -66,54 +56,50 @@ impl Client {
 
     /// Lists devices page by page, all pages at one revision, on one node.
     pub fn list(&self, request: v1::ListRequest) -> DevicePages {
-        DevicePages::of(self, request)
+        DevicePages::new(self, request)
     }
 
-    /// Streams all devices that the request asks for, at one revision. A request with a `snapshot_token` has to go
-    /// to the node that made the token: see [`ExportStream::sibling`].
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Streams all matching devices at one revision. A request with a `snapshot_token` must go to the node
+    /// that issued the token: see [`ExportStream::sibling`].
     pub async fn export(&self, request: v1::ExportRequest) -> Result<ExportStream, Error> {
-        ExportStream::open(self, Kind::Read, request).await
+        ExportStream::open(self, CallKind::Read, request).await
     }
 }
 
-/// Devices as a node exports them.
+/// A stream of exported devices from one node.
 #[derive(Debug)]
 pub struct ExportStream {
     client: Client,
     node: Arc<Node>,
     request: v1::ExportRequest,
-    answers: Streaming<v1::ExportResponse>,
+    responses: Streaming<v1::ExportResponse>,
     snapshot_token: String,
     is_complete: bool,
 }
 
 impl ExportStream {
-    async fn open(client: &Client, kind: Kind<'_>, request: v1::ExportRequest) -> Result<Self, Error> {
+    async fn open(client: &Client, kind: CallKind<'_>, request: v1::ExportRequest) -> Result<Self, Error> {
         let call = |channel, mut message: tonic::Request<v1::ExportRequest>| async move {
-            // The stream outlives the time that it takes to open it.
+            // The timeout applies only to opening the stream.
             message.metadata_mut().remove("grpc-timeout");
             DeviceServiceClient::new(channel).max_decoding_message_size(PAGE_BYTES_MAX).export(message).await
         };
-        let (answers, node) = client.run(kind, &request, call).await.map_err(Stop::into_failure)?;
+        let (responses, node) = client.run(kind, &request, call).await.map_err(CallError::into_error)?;
         Ok(Self {
             client: client.clone(),
             node,
             snapshot_token: request.snapshot_token.clone(),
             request,
-            answers,
+            responses,
             is_complete: false,
         })
     }
 
-    /// The next devices; `None` after the last ones.
+    /// Returns the next devices, or `None` at the end.
     ///
-    /// # Errors
-    /// [`Error::Refused`] where the stream broke, [`Error::Protocol`] where it ended before it was complete.
+    /// Fails with [`Error::Refused`] if the stream breaks, and with [`Error::Protocol`] if it ends early.
     pub async fn next(&mut self) -> Result<Option<v1::ExportResponse>, Error> {
-        match self.answers.message().await {
+        match self.responses.message().await {
             Ok(Some(part)) => {
                 self.client.observe(&part);
                 if !part.snapshot_token.is_empty() {
@@ -127,20 +113,17 @@ impl ExportStream {
                 let problem = format!("the export from {} ended before it was complete", self.node.address);
                 Err(Error::Protocol { problem })
             }
-            Err(status) => Err(Attempt::failed(&status, &self.node).into_error()),
+            Err(status) => Err(AttemptError::from_status(&status, &self.node).into_error()),
         }
     }
 
-    /// Another partition, at the same revision on the same node; for once the first message has come.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Opens another partition of the same snapshot on the same node. Call this only after the first message.
     pub async fn sibling(&self, partition: u32) -> Result<Self, Error> {
         let request = v1::ExportRequest {
             partition,
             snapshot_token: self.snapshot_token.clone(),
             ..self.request.clone()
         };
-        Self::open(&self.client, Kind::ReadAt(&self.node), request).await
+        Self::open(&self.client, CallKind::ReadAt(&self.node), request).await
     }
 }

@@ -1,34 +1,35 @@
-//! What can go wrong with a call, and what that means for the next step.
+//! Client errors, and the classification of failed attempts for retries.
 
 use berth_proto::error::ApiError;
 use tonic::{Code, Status};
 
 use crate::node::Node;
 
-/// Why a call failed.
+/// An error from a client call.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// An endpoint is not an address.
+    /// An endpoint is invalid.
     #[error(transparent)]
     Endpoint(#[from] EndpointError),
-    /// A node answered, and said no.
+    /// A node returned an error.
     #[error("{reason}")]
     Refused {
-        /// gRPC code of the answer.
+        /// The gRPC status code.
         code: Code,
-        /// What the node said, typed.
+        /// The decoded error.
         reason: Box<ApiError>,
     },
-    /// No node gave an answer in time. Nothing was written.
+    /// No node responded in time. Nothing was written.
     #[error(
-        "no node answered in {attempts} attempts at {tried} ({last}); check the addresses and that the nodes run"
+        "no node answered in {attempts} attempts at {tried} ({last}); check the addresses and that the \
+         nodes are running"
     )]
     Unavailable {
         /// Attempts made.
         attempts: u32,
-        /// The addresses known, separated by commas.
+        /// The known addresses, separated by commas.
         tried: String,
-        /// What the last attempt ended with.
+        /// The last attempt's error.
         last: String,
     },
     /// A write may or may not have happened.
@@ -36,44 +37,44 @@ pub enum Error {
         "it is not known whether the write happened ({last}); repeat it only with the same request ID {request_id}"
     )]
     OutcomeUnknown {
-        /// The request ID to repeat the write with.
+        /// The request ID to retry with.
         request_id: String,
-        /// What the last attempt ended with.
+        /// The last attempt's error.
         last: String,
     },
-    /// An answer breaks the protocol.
-    #[error("the answer breaks the protocol: {problem}; are client and server of the same version?")]
+    /// A response violates the protocol.
+    #[error("invalid response: {problem}; check that the client and server versions match")]
     Protocol {
-        /// What is wrong.
+        /// The violation.
         problem: String,
     },
 }
 
-/// Why a text is not an endpoint.
+/// An invalid endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("endpoint `{value}` {problem}; write host:port, such as 127.0.0.1:7400")]
 pub struct EndpointError {
-    /// The text.
+    /// The endpoint as given.
     pub value: String,
-    /// What is wrong with it.
+    /// The reason that it is invalid.
     pub problem: String,
 }
 
 impl Error {
-    /// True where the thing asked for does not exist.
+    /// Returns true if the requested object does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { code: Code::NotFound, .. })
     }
 
-    /// True where the cluster could not serve the call now; the same call may go well later.
+    /// Returns true if the cluster is temporarily unable to serve the call.
     pub fn is_unavailable(&self) -> bool {
         match self {
             Self::Unavailable { .. } | Self::OutcomeUnknown { .. } => true,
             Self::Refused { code, reason } => match &**reason {
-                // A node said all there is to say: it is the device that cannot be reached.
+                // The cluster responded. Only the device is unavailable.
                 ApiError::NoHub { .. } => false,
                 ApiError::Overloaded { .. } | ApiError::BudgetSpent { .. } => true,
-                // Whoever cancelled a call that this client did not cancel stands between it and the node.
+                // This client did not cancel the call, so the transport or a proxy did.
                 ApiError::Foreign { .. } if *code == Code::Cancelled => true,
                 _ => matches!(code, Code::Unavailable | Code::DeadlineExceeded),
             },
@@ -81,8 +82,8 @@ impl Error {
         }
     }
 
-    /// True where no node could say anything about what was asked, so that whoever has another source may turn to it.
-    pub(crate) fn is_no_answer(&self) -> bool {
+    /// Returns true if no node could serve the call, so that a fallback source may be used.
+    pub(crate) fn is_outage(&self) -> bool {
         match self {
             Self::Unavailable { .. } | Self::OutcomeUnknown { .. } => true,
             Self::Refused { reason, .. } => match &**reason {
@@ -109,8 +110,8 @@ impl Error {
         }
     }
 
-    /// True where nobody said anything at all in time.
-    pub(crate) fn is_silence(&self) -> bool {
+    /// Returns true if the call timed out or reached no node.
+    pub(crate) fn is_timeout(&self) -> bool {
         match self {
             Self::Unavailable { .. } => true,
             Self::Refused { reason, .. } => matches!(**reason, ApiError::DeadlineExceeded { .. }),
@@ -118,7 +119,7 @@ impl Error {
         }
     }
 
-    /// What a node said, where one did.
+    /// Returns the error that a node sent, if any.
     pub fn api_error(&self) -> Option<&ApiError> {
         match self {
             Self::Refused { reason, .. } => Some(reason),
@@ -127,75 +128,77 @@ impl Error {
     }
 }
 
-/// What an attempt's failure means for the next one.
+/// How a failed attempt may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// The answer is final.
+pub(crate) enum RetryClass {
+    /// Do not retry.
     Final,
-    /// Another node may do better at once; nothing was written.
-    Elsewhere,
-    /// The same may go well a little later; nothing was written.
+    /// Retry on another node immediately. Nothing was written.
+    OtherNode,
+    /// Retry after a delay. Nothing was written.
     Later,
-    /// As `Elsewhere`, but a write may have happened.
+    /// Like `OtherNode`, but a write may have been applied.
     Unknown,
-    /// The request ID does not fit the cluster's time: nothing was written by this attempt.
+    /// The cluster rejected the request ID's timestamp. This attempt wrote nothing.
     RequestId,
 }
 
-/// A failed attempt, understood.
+/// A failed attempt and its classification.
 #[derive(Debug)]
-pub(crate) struct Attempt {
+pub(crate) struct AttemptError {
     pub(crate) code: Code,
     pub(crate) reason: ApiError,
-    pub(crate) next: Next,
-    /// True where the node could not be reached at all.
+    pub(crate) retry: RetryClass,
+    /// The failure was in the transport.
     pub(crate) unreachable: bool,
-    /// True where nobody said anything before the attempt's time was over.
+    /// The attempt timed out without a response.
     pub(crate) timed_out: bool,
 }
 
-impl Attempt {
-    pub(crate) fn failed(status: &Status, node: &Node) -> Self {
+impl AttemptError {
+    pub(crate) fn from_status(status: &Status, node: &Node) -> Self {
         let reason = match ApiError::from(status) {
-            ApiError::Foreign { code, .. } => ApiError::Foreign { code, message: told(status, node) },
-            ours => ours,
+            ApiError::Foreign { code, .. } => {
+                ApiError::Foreign { code, message: describe_transport_error(status, node) }
+            }
+            decoded => decoded,
         };
         let not_connected = was_not_connected(status);
-        let (next, unreachable) = match &reason {
-            // Who has no quorum may be cut off from the others, who have one; and who is of another cluster knows nothing of this one.
+        let (retry, unreachable) = match &reason {
+            // These errors are specific to one node. For example, a node without a quorum may be partitioned
+            // from a healthy majority.
             ApiError::WrongCluster { .. }
             | ApiError::NotLeader { .. }
             | ApiError::NoQuorum { .. }
             | ApiError::NotServing { .. }
-            | ApiError::ReplicaBehind { .. } => (Next::Elsewhere, false),
-            ApiError::Overloaded { .. } | ApiError::DeadlineExceeded { .. } => (Next::Later, false),
-            // Where a node finds its data damaged, others have them whole.
-            ApiError::OutcomeUnknown { .. } | ApiError::DataLoss { .. } => (Next::Unknown, false),
+            | ApiError::ReplicaBehind { .. } => (RetryClass::OtherNode, false),
+            ApiError::Overloaded { .. } | ApiError::DeadlineExceeded { .. } => (RetryClass::Later, false),
+            // If one replica is corrupt, the others may be intact.
+            ApiError::OutcomeUnknown { .. } | ApiError::DataLoss { .. } => (RetryClass::Unknown, false),
             ApiError::Rejected(
                 berth_core::Rejection::RequestIdExpired { .. } | berth_core::Rejection::RequestIdAhead { .. },
-            ) => (Next::RequestId, false),
-            ApiError::Foreign { .. } if not_connected => (Next::Elsewhere, true),
-            // The transport speaks: a connection broke, or an attempt's time was over.
+            ) => (RetryClass::RequestId, false),
+            ApiError::Foreign { .. } if not_connected => (RetryClass::OtherNode, true),
+            // A transport error: the connection broke or the attempt timed out.
             ApiError::Foreign {
                 code:
                     Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled | Code::DeadlineExceeded,
                 ..
-            } => (Next::Unknown, true),
-            _ => (Next::Final, false),
+            } => (RetryClass::Unknown, true),
+            _ => (RetryClass::Final, false),
         };
-        // The transport has a timer, too, and calls its end a cancelled call.
+        // tonic reports its own timeout as CANCELLED.
         let timed_out = !not_connected
             && matches!(reason, ApiError::Foreign { code: Code::DeadlineExceeded | Code::Cancelled, .. });
-        Self { code: status.code(), reason, next, unreachable, timed_out }
+        Self { code: status.code(), reason, retry, unreachable, timed_out }
     }
 
-    /// The failure as the caller's error.
     pub(crate) fn into_error(self) -> Error {
         Error::Refused { code: self.code, reason: Box::new(self.reason) }
     }
 }
 
-/// True where the connection was never made, so that nothing of the call has left this machine.
+/// Returns true if no connection was established, so the request was never sent.
 fn was_not_connected(status: &Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
@@ -207,15 +210,15 @@ fn was_not_connected(status: &Status) -> bool {
     false
 }
 
-/// The transport's message with its deepest cause, which is the one that helps: "connection refused".
-fn told(status: &Status, node: &Node) -> String {
-    let mut deepest = None;
+/// Formats a transport error with its root cause, such as "connection refused".
+fn describe_transport_error(status: &Status, node: &Node) -> String {
+    let mut root_cause = None;
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
-        deepest = Some(error.to_string());
+        root_cause = Some(error.to_string());
         source = error.source();
     }
-    match deepest {
+    match root_cause {
         Some(cause) if cause != status.message() => {
             format!("{} at {}: {cause}", status.message(), node.address)
         }

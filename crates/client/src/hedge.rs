@@ -1,4 +1,4 @@
-//! One attempt of a call, and where it is a lookup that takes long, a second one beside it.
+//! Sends one attempt of a call. A slow lookup is hedged: it is also sent to a second node.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,15 +11,15 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use crate::breaker::Wait;
-use crate::call::{Client, header_of, stranger};
-use crate::error::{Attempt, Next};
+use crate::breaker::PendingCall;
+use crate::call::{Client, foreign_cluster_error, header_from_details};
+use crate::error::{AttemptError, RetryClass};
 use crate::node::Node;
 use crate::trace;
 
 impl Client {
-    /// A message that says who sends it, where that is known.
-    pub(crate) fn signed<Q>(&self, message: Q) -> tonic::Request<Q> {
+    /// Wraps a message in a request with the configured actor, if any.
+    pub(crate) fn request_with_actor<Q>(&self, message: Q) -> tonic::Request<Q> {
         let mut request = tonic::Request::new(message);
         let actor: String = self.options().actor.chars().filter(|c| matches!(c, ' '..='~')).collect();
         if let (false, Ok(actor)) = (actor.is_empty(), actor.parse()) {
@@ -28,144 +28,171 @@ impl Client {
         request
     }
 
-    /// Asks one node, for so long.
     pub(crate) async fn attempt<Q, R, F, Fut>(
         &self,
         node: &Arc<Node>,
         request: &Q,
         call: &F,
-        time: Duration,
-    ) -> Result<Response<R>, Attempt>
+        time_limit: Duration,
+    ) -> Result<Response<R>, AttemptError>
     where
         Q: Clone,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let wait = node.wait(time);
-        let answer = timeout(time, ask(node, self.signed(request.clone()), call, time)).await;
-        answer.unwrap_or_else(|_| Err(late(time))).map_err(|status| self.failed(&status, node, wait))
+        let pending = node.begin_call(time_limit);
+        let response = timeout(
+            time_limit,
+            send_request(node, self.request_with_actor(request.clone()), call, time_limit),
+        )
+        .await;
+        response
+            .unwrap_or_else(|_| Err(timeout_status(time_limit)))
+            .map_err(|status| self.record_failure(&status, node, pending))
     }
 
-    /// As [`Client::attempt`], and asks a second node too where the first one takes long. Tells who answered.
+    /// Like [`Client::attempt`], but hedges if the node is slow. Also returns the node that responded.
     pub(crate) async fn hedged<Q, R, F, Fut>(
         &self,
         node: &Arc<Node>,
         request: &Q,
         call: &F,
-        time: Duration,
-    ) -> (Result<Response<R>, Attempt>, Arc<Node>)
+        time_limit: Duration,
+    ) -> (Result<Response<R>, AttemptError>, Arc<Node>)
     where
         Q: Clone,
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let wait = node.wait(time);
-        let (hedge_at, end) = (wait.began() + self.options().hedge_after, wait.began() + time);
-        let first = std::pin::pin!(ask(node, tonic::Request::new(request.clone()), call, time));
-        // One timer for both, as each one that is set may wake another thread.
-        let mut timer = std::pin::pin!(sleep_until(hedge_at.min(end)));
+        let pending = node.begin_call(time_limit);
+        let (hedge_at, deadline) =
+            (pending.started() + self.options().hedge_after, pending.started() + time_limit);
+        let first =
+            std::pin::pin!(send_request(node, tonic::Request::new(request.clone()), call, time_limit));
+        // Reuse one timer for the hedge and the deadline. Each new timer may wake another thread.
+        let mut timer = std::pin::pin!(sleep_until(hedge_at.min(deadline)));
         let first = match select(first, timer.as_mut()).await {
-            Either::Left((answer, _)) => {
-                return (answer.map_err(|status| self.failed(&status, node, wait)), Arc::clone(node));
+            Either::Left((response, _)) => {
+                return (
+                    response.map_err(|status| self.record_failure(&status, node, pending)),
+                    Arc::clone(node),
+                );
             }
             Either::Right(((), first)) => first,
         };
-        timer.as_mut().reset(end);
-        let other =
-            self.nodes.other_than(node).filter(|_| hedge_at < end && self.budget.spare(Instant::now()));
+        timer.as_mut().reset(deadline);
+        let other = self
+            .nodes
+            .other_than(node)
+            .filter(|_| hedge_at < deadline && self.budget.try_take_for_hedge(Instant::now()));
         let Some(other) = other else {
-            let answer = before(first, timer, time).await;
-            return (answer.map_err(|status| self.failed(&status, node, wait)), Arc::clone(node));
+            let response = race_timer(first, timer, time_limit).await;
+            return (
+                response.map_err(|status| self.record_failure(&status, node, pending)),
+                Arc::clone(node),
+            );
         };
-        self.counts.hedges.fetch_add(1, Ordering::Relaxed);
-        let left = end.saturating_duration_since(Instant::now());
-        let second_wait = other.wait(left);
-        let second = std::pin::pin!(ask(&other, tonic::Request::new(request.clone()), call, left));
+        self.counters.hedges.fetch_add(1, Ordering::Relaxed);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let second_pending = other.begin_call(remaining);
+        let second =
+            std::pin::pin!(send_request(&other, tonic::Request::new(request.clone()), call, remaining));
         match select(select(first, second), timer.as_mut()).await {
-            Either::Left((Either::Left((answer, second)), _)) => match self.settled(answer, node, wait) {
-                Some(answer) => (answer, Arc::clone(node)),
-                None => {
-                    let answer = before(second, timer, left).await;
-                    (answer.map_err(|status| self.failed(&status, &other, second_wait)), Arc::clone(&other))
+            Either::Left((Either::Left((response, second)), _)) => {
+                match self.final_result(response, node, pending) {
+                    Some(response) => (response, Arc::clone(node)),
+                    None => {
+                        let response = race_timer(second, timer, remaining).await;
+                        (
+                            response.map_err(|status| self.record_failure(&status, &other, second_pending)),
+                            Arc::clone(&other),
+                        )
+                    }
                 }
-            },
-            Either::Left((Either::Right((answer, first)), _)) => {
-                match self.settled(answer, &other, second_wait) {
-                    Some(answer) => {
-                        node.outrun();
-                        (answer, Arc::clone(&other))
+            }
+            Either::Left((Either::Right((response, first)), _)) => {
+                match self.final_result(response, &other, second_pending) {
+                    Some(response) => {
+                        node.record_lost_hedge();
+                        (response, Arc::clone(&other))
                     }
                     None => {
-                        let answer = before(first, timer, time).await;
-                        (answer.map_err(|status| self.failed(&status, node, wait)), Arc::clone(node))
+                        let response = race_timer(first, timer, time_limit).await;
+                        (
+                            response.map_err(|status| self.record_failure(&status, node, pending)),
+                            Arc::clone(node),
+                        )
                     }
                 }
             }
             Either::Right(_) => {
-                self.failed(&late(left), &other, second_wait);
-                (Err(self.failed(&late(time), node, wait)), Arc::clone(node))
+                self.record_failure(&timeout_status(remaining), &other, second_pending);
+                (Err(self.record_failure(&timeout_status(time_limit), node, pending)), Arc::clone(node))
             }
         }
     }
 
-    /// What one of two nodes said, where there is no use in waiting for the other one.
-    fn settled<R>(
+    /// Returns `None` for a retryable error, in which case the caller waits for the other node.
+    fn final_result<R>(
         &self,
-        answer: Result<Response<R>, Status>,
+        response: Result<Response<R>, Status>,
         node: &Arc<Node>,
-        wait: Wait,
-    ) -> Option<Result<Response<R>, Attempt>> {
-        match answer.map_err(|status| self.failed(&status, node, wait)) {
-            Err(attempt) if attempt.next != Next::Final => None,
-            settled => Some(settled),
+        pending: PendingCall,
+    ) -> Option<Result<Response<R>, AttemptError>> {
+        match response.map_err(|status| self.record_failure(&status, node, pending)) {
+            Err(attempt) if attempt.retry != RetryClass::Final => None,
+            result => Some(result),
         }
     }
 
-    /// Understands a failure, and takes note of what it says of the node.
-    fn failed(&self, status: &Status, node: &Arc<Node>, wait: Wait) -> Attempt {
-        let mut attempt = Attempt::failed(status, node);
-        if !self.accepts(header_of(status.details()).as_ref(), node) {
-            attempt =
-                Attempt { code: Code::Unavailable, reason: stranger(), next: Next::Elsewhere, ..attempt };
+    /// Classifies a failure and updates the node's health.
+    fn record_failure(&self, status: &Status, node: &Arc<Node>, pending: PendingCall) -> AttemptError {
+        let mut attempt = AttemptError::from_status(status, node);
+        if !self.accept_response(header_from_details(status.details()).as_ref(), node) {
+            attempt = AttemptError {
+                code: Code::Unavailable,
+                reason: foreign_cluster_error(),
+                retry: RetryClass::OtherNode,
+                ..attempt
+            };
         }
         tracing::debug!(address = %node.address, error = %attempt.reason, "attempt failed");
-        let is_the_nodes = node.failed(&attempt, wait, self.options().attempt_timeout);
-        if is_the_nodes && matches!(attempt.next, Next::Elsewhere | Next::Unknown) {
+        let is_node_fault = node.record_failure(&attempt, pending, self.options().attempt_timeout);
+        if is_node_fault && matches!(attempt.retry, RetryClass::OtherNode | RetryClass::Unknown) {
             self.nodes.forget_leader(node);
         }
         attempt
     }
 }
 
-/// Asks one node. It is told how long its caller waits.
-async fn ask<Q, R, F, Fut>(
+/// Sends a request with its timeout and trace context.
+async fn send_request<Q, R, F, Fut>(
     node: &Node,
     mut message: tonic::Request<Q>,
     call: &F,
-    time: Duration,
+    time_limit: Duration,
 ) -> Result<Response<R>, Status>
 where
     F: Fn(Channel, tonic::Request<Q>) -> Fut,
     Fut: Future<Output = Result<Response<R>, Status>>,
 {
-    message.set_timeout(time);
-    trace::write(message.metadata_mut());
-    let lane = node.lane();
-    call(lane.channel.clone(), message).await
+    message.set_timeout(time_limit);
+    trace::inject(message.metadata_mut());
+    let connection = node.connection();
+    call(connection.channel.clone(), message).await
 }
 
-/// The answer, where it comes before the timer ends.
-async fn before<R>(
-    answer: impl Future<Output = Result<R, Status>> + Unpin,
+async fn race_timer<R>(
+    response: impl Future<Output = Result<R, Status>> + Unpin,
     timer: impl Future<Output = ()> + Unpin,
-    time: Duration,
+    time_limit: Duration,
 ) -> Result<R, Status> {
-    match select(answer, timer).await {
-        Either::Left((answer, _)) => answer,
-        Either::Right(_) => Err(late(time)),
+    match select(response, timer).await {
+        Either::Left((response, _)) => response,
+        Either::Right(_) => Err(timeout_status(time_limit)),
     }
 }
 
-fn late(time: Duration) -> Status {
-    Status::deadline_exceeded(format!("no answer within {} ms", time.as_millis()))
+fn timeout_status(time_limit: Duration) -> Status {
+    Status::deadline_exceeded(format!("no response within {} ms", time_limit.as_millis()))
 }

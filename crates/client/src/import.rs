@@ -1,5 +1,5 @@
-//! Imports: numbered chunks, a few in flight, each acknowledged when it is durable; a broken stream is taken up again
-//! after the last acknowledged chunk.
+//! Bulk import. The client pipelines numbered chunks, and the server acknowledges each once it is durable. A
+//! broken stream resumes after the last acknowledged chunk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,17 +15,16 @@ use tonic::Streaming;
 
 use crate::backoff::Backoff;
 use crate::call::Client;
-use crate::error::{Attempt, Error, Next};
+use crate::error::{AttemptError, Error, RetryClass};
 use crate::node::Node;
 
-/// Rows that a chunk should have at most: large enough to amortise a disk sync, small enough to be one log entry.
+/// Recommended maximum rows per chunk: enough to amortize a disk sync, and few enough for one log entry.
 pub const CHUNK_ROWS_MAX: usize = 2_000;
-/// Chunks that wait for their acknowledgement at most: the server reads no further.
+/// Maximum unacknowledged chunks. The server does not read further ahead.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 4;
-/// Longest chunk that is sent.
 const CHUNK_BYTES_MAX: usize = 4 << 20;
 
-/// What an import did.
+/// Totals of an import.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ImportTotals {
     /// Chunks acknowledged.
@@ -34,15 +33,15 @@ pub struct ImportTotals {
     pub created: u64,
     /// Devices whose hub or status changed.
     pub moved: u64,
-    /// Devices of which only labels, scope or registration ID changed.
+    /// Devices with changes only to their labels, scope or registration ID.
     pub touched: u64,
-    /// Devices that were as asked already.
+    /// Devices that already matched their rows.
     pub unchanged: u64,
-    /// Devices left as they are because they exist.
+    /// Devices skipped because they exist.
     pub skipped: u64,
-    /// Rows refused.
+    /// Rejected rows.
     pub refused: u64,
-    /// True where the cluster ended the import at a refused row.
+    /// True if the cluster stopped the import at a rejected row.
     pub stopped: bool,
 }
 
@@ -59,47 +58,47 @@ impl ImportTotals {
 }
 
 impl Client {
-    /// Imports the chunks that come out of `chunks`, in order, and calls `acknowledged` for each answer. An empty
-    /// `import_id` is replaced by a new one. Returns once all chunks are acknowledged, or the cluster stopped the
-    /// import at a refused row.
+    /// Imports `chunks` in order and calls `on_ack` for each acknowledgement. Generates an `import_id` if it
+    /// is empty. Returns when all chunks are acknowledged, or when the cluster stops at a rejected row.
     ///
-    /// A long import outlives the time for which the cluster remembers request IDs. It then goes on under a new ID,
-    /// unless a chunk that is not acknowledged may have been written under the old one.
+    /// The ID of a long import can expire. The import then continues with a new ID, unless an unacknowledged
+    /// chunk may have been written with the old one.
     ///
     /// # Errors
-    /// [`Error::OutcomeUnknown`] names the import ID where nobody answered for the client's deadline: import again
-    /// under this ID, from the first chunk without acknowledgement, by [`Client::resume_import`]. See [`Error`] for the rest.
+    /// [`Error::OutcomeUnknown`] if the import made no progress for the client's deadline. Pass the ID in the
+    /// error to [`Client::resume_import`].
     pub async fn import(
         &self,
         start: v1::ImportStart,
         chunks: mpsc::Receiver<v1::ImportChunk>,
-        acknowledged: impl FnMut(&v1::ImportResponse),
+        on_ack: impl FnMut(&v1::ImportResponse),
     ) -> Result<ImportTotals, Error> {
-        self.run_import(Run::default(), start, chunks, acknowledged).await
+        self.run_import(ImportState::default(), start, chunks, on_ack).await
     }
 
-    /// Goes on with an import that broke off, under its ID, from the first chunk without acknowledgement.
+    /// Resumes an interrupted import with its original ID. `chunks` must start at the first unacknowledged
+    /// chunk.
     ///
     /// # Errors
-    /// As [`Client::import`]; and [`Rejection::RequestIdExpired`](berth_core::Rejection::RequestIdExpired) where the cluster has
-    /// forgotten whether the first of these chunks were written: under another ID they would be written again, over all that
-    /// came after them.
+    /// As [`Client::import`]. Also fails with [`RequestIdExpired`](berth_core::Rejection::RequestIdExpired)
+    /// if the cluster no longer knows whether the first chunks were written. Writing them with a new ID could
+    /// overwrite later changes.
     pub async fn resume_import(
         &self,
         start: v1::ImportStart,
         chunks: mpsc::Receiver<v1::ImportChunk>,
-        acknowledged: impl FnMut(&v1::ImportResponse),
+        on_ack: impl FnMut(&v1::ImportResponse),
     ) -> Result<ImportTotals, Error> {
-        let run = Run { in_doubt: CHUNKS_IN_FLIGHT_MAX, ..Run::default() };
-        self.run_import(run, start, chunks, acknowledged).await
+        let state = ImportState { maybe_written: CHUNKS_IN_FLIGHT_MAX, ..ImportState::default() };
+        self.run_import(state, start, chunks, on_ack).await
     }
 
     async fn run_import(
         &self,
-        mut run: Run,
+        mut state: ImportState,
         mut start: v1::ImportStart,
         mut chunks: mpsc::Receiver<v1::ImportChunk>,
-        mut acknowledged: impl FnMut(&v1::ImportResponse),
+        mut on_ack: impl FnMut(&v1::ImportResponse),
     ) -> Result<ImportTotals, Error> {
         if start.import_id.is_empty() {
             start.import_id = self.new_request_id();
@@ -109,65 +108,68 @@ impl Client {
         let mut stuck_since = Instant::now();
         let mut attempts = 0_u32;
         loop {
-            let chunks_before = run.totals.chunks;
+            let chunks_before = state.totals.chunks;
             let node = self.nodes.leader();
-            let status = match run.stream(&node, &start, &mut chunks, &mut acknowledged, self).await {
+            let status = match state.run_stream(&node, &start, &mut chunks, &mut on_ack, self).await {
                 Ok(()) => {
-                    if !run.is_forwarded {
+                    if !state.is_forwarded {
                         self.nodes.set_leader(&node);
                     }
-                    return Ok(run.totals);
+                    return Ok(state.totals);
                 }
-                Err(Broken::LeaderFound) => continue,
-                Err(Broken::Protocol(problem)) => return Err(Error::Protocol { problem }),
-                Err(Broken::Status(status)) => *status,
+                Err(StreamInterruption::LeaderFound) => continue,
+                Err(StreamInterruption::Protocol(problem)) => return Err(Error::Protocol { problem }),
+                Err(StreamInterruption::Status(status)) => *status,
             };
-            if run.is_last_seen && run.waiting.is_empty() && run.totals.chunks > 0 {
-                // All is acknowledged; only the stream's own end was lost.
-                return Ok(run.totals);
+            if state.input_ended && state.unacked.is_empty() && state.totals.chunks > 0 {
+                // Every chunk is acknowledged. Only the end of the stream was lost.
+                return Ok(state.totals);
             }
-            if run.totals.chunks > chunks_before {
+            if state.totals.chunks > chunks_before {
                 (stuck_since, attempts) = (Instant::now(), 0);
                 backoff.reset();
             }
             attempts += 1;
-            let attempt = Attempt::failed(&status, &node);
-            tracing::debug!(address = %node.address, error = %attempt.reason, "import broke off");
+            let attempt = AttemptError::from_status(&status, &node);
+            tracing::debug!(address = %node.address, error = %attempt.reason, "import stream failed");
             if attempt.unreachable {
-                node.rest();
+                node.back_off();
             }
             self.nodes.forget_leader(&node);
-            match attempt.next {
-                Next::Final => return Err(attempt.into_error()),
-                Next::RequestId if run.in_doubt > 0 => return Err(attempt.into_error()),
-                Next::RequestId => {
-                    self.learn_time(&attempt);
+            match attempt.retry {
+                RetryClass::Final => return Err(attempt.into_error()),
+                RetryClass::RequestId if state.maybe_written > 0 => return Err(attempt.into_error()),
+                RetryClass::RequestId => {
+                    self.sync_clock(&attempt);
                     start.import_id = self.new_request_id();
                 }
-                // The server may go on with what it has read.
-                Next::Unknown => run.in_doubt = run.in_doubt.max(run.waiting.len()),
-                Next::Elsewhere | Next::Later => {}
+                // The server may still apply the chunks that it has read.
+                RetryClass::Unknown => state.maybe_written = state.maybe_written.max(state.unacked.len()),
+                RetryClass::OtherNode | RetryClass::Later => {}
             }
-            if run.waiting.is_empty() && !run.is_last_seen {
-                // A server lets a stream go on which nothing comes for long; there is no use in another one before
-                // there is something to send, and nothing is in doubt.
-                run.take_next(&mut chunks).await;
+            if state.unacked.is_empty() && !state.input_ended {
+                // The server closes idle streams. No chunk is outstanding, so reconnect only when there is
+                // more to send.
+                state.wait_for_chunk(&mut chunks).await;
                 (stuck_since, attempts) = (Instant::now(), 0);
                 continue;
             }
             if attempts >= options.attempts_max || stuck_since.elapsed() >= self.deadline() {
-                if run.in_doubt == 0 && run.totals.chunks == 0 {
+                if state.maybe_written == 0 && state.totals.chunks == 0 {
                     let (tried, last) = (self.addresses(), attempt.reason.to_string());
                     return Err(Error::Unavailable { attempts, tried, last });
                 }
-                let last =
-                    format!("{}; {} chunks are acknowledged and durable", attempt.reason, run.totals.chunks);
+                let last = format!(
+                    "{}; {} chunks are acknowledged and durable",
+                    attempt.reason, state.totals.chunks
+                );
                 return Err(Error::OutcomeUnknown { request_id: start.import_id, last });
             }
             let hint = match &attempt.reason {
-                ApiError::NotLeader { leader: Some(leader) } => {
-                    self.nodes.at(&leader.address).filter(|leader| !leader.is_resting(Instant::now().into()))
-                }
+                ApiError::NotLeader { leader: Some(leader) } => self
+                    .nodes
+                    .get_or_add(&leader.address)
+                    .filter(|leader| !leader.is_backed_off(Instant::now().into())),
                 _ => None,
             };
             match hint {
@@ -178,123 +180,127 @@ impl Client {
     }
 }
 
-/// How a stream ended before its time.
-enum Broken {
+/// The reason that an import stream ended early.
+enum StreamInterruption {
     Status(Box<tonic::Status>),
     Protocol(String),
     /// A follower forwarded the stream, and the leader is directly reachable. No chunk is in flight.
     LeaderFound,
 }
 
-/// An import over all its streams.
+/// State of an import across reconnects.
 #[derive(Default)]
-struct Run {
-    /// Chunks without acknowledgement, the oldest first.
-    waiting: VecDeque<v1::ImportChunk>,
-    /// How many of them, the oldest, and of those that come next, may have been written by a stream that broke.
-    in_doubt: usize,
-    /// True once the caller's last chunk was taken.
-    is_last_seen: bool,
+struct ImportState {
+    /// Oldest first.
+    unacked: VecDeque<v1::ImportChunk>,
+    /// How many of the next chunks to be acknowledged may have been written by a broken stream.
+    maybe_written: usize,
+    /// The caller's chunk channel has ended.
+    input_ended: bool,
     /// Whether a follower forwards the current stream.
     is_forwarded: bool,
     totals: ImportTotals,
 }
 
-impl Run {
-    /// One stream, from the oldest unacknowledged chunk on.
-    async fn stream(
+impl ImportState {
+    /// Runs one stream, starting at the oldest unacknowledged chunk.
+    async fn run_stream(
         &mut self,
         node: &Arc<Node>,
         start: &v1::ImportStart,
         chunks: &mut mpsc::Receiver<v1::ImportChunk>,
-        acknowledged: &mut impl FnMut(&v1::ImportResponse),
+        on_ack: &mut impl FnMut(&v1::ImportResponse),
         client: &Client,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), StreamInterruption> {
         // The start and all unacknowledged chunks fit, so that sending never waits.
         let (requests, queue) = mpsc::channel(CHUNKS_IN_FLIGHT_MAX + 1);
         let mut requests = Some(requests);
-        let messages = self.waiting.iter().cloned().map(Message::Chunk);
+        let messages = self.unacked.iter().cloned().map(Message::Chunk);
         for message in std::iter::once(Message::Start(start.clone())).chain(messages) {
             if let Some(sender) = requests.as_ref() {
-                // There is room for all of them, and the queue's other end is still here.
+                // Cannot fail: the channel has capacity and its receiver is alive.
                 let _ = sender.try_send(v1::ImportRequest { message: Some(message) });
             }
         }
         let mut service = DeviceServiceClient::new(node.channel()).max_encoding_message_size(CHUNK_BYTES_MAX);
-        let opening = service.import(client.signed(ReceiverStream::new(queue)));
+        let opening = service.import(client.request_with_actor(ReceiverStream::new(queue)));
         let opened = tokio::time::timeout(client.options().attempt_timeout, opening).await;
         let opened =
             opened.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the stream did not open")));
-        let opened = opened.map_err(boxed)?;
+        let opened = opened.map_err(interruption)?;
         self.is_forwarded = client.observe_forwarding(node, opened.metadata());
-        let mut answers: Streaming<v1::ImportResponse> = opened.into_inner();
+        let mut responses: Streaming<v1::ImportResponse> = opened.into_inner();
         loop {
             let switching =
-                self.is_forwarded && !self.is_last_seen && client.nodes.has_leader_other_than(node);
-            if switching && self.waiting.is_empty() {
-                return Err(Broken::LeaderFound);
+                self.is_forwarded && !self.input_ended && client.nodes.has_leader_other_than(node);
+            if switching && self.unacked.is_empty() {
+                return Err(StreamInterruption::LeaderFound);
             }
-            let has_room = self.waiting.len() < CHUNKS_IN_FLIGHT_MAX && !self.is_last_seen && !switching;
-            if self.is_last_seen {
-                // Nothing is left to say: the server ends the stream after the last acknowledgement.
+            let can_send = self.unacked.len() < CHUNKS_IN_FLIGHT_MAX && !self.input_ended && !switching;
+            if self.input_ended {
+                // Close the request side. The server ends the stream after the last acknowledgement.
                 requests = None;
             }
             tokio::select! {
-                chunk = chunks.recv(), if has_room => match chunk {
-                    None => self.is_last_seen = true,
+                chunk = chunks.recv(), if can_send => match chunk {
+                    None => self.input_ended = true,
                     Some(chunk) => {
                         if let Some(sender) = requests.as_ref() {
                             let message = Some(Message::Chunk(chunk.clone()));
-                            // Where the stream is broken the answers' side says so.
+                            // A broken stream is reported on the response side.
                             let _ = sender.try_send(v1::ImportRequest { message });
                         }
-                        self.waiting.push_back(chunk);
+                        self.unacked.push_back(chunk);
                     }
                 },
-                answer = answers.message() => match answer {
-                    Err(status) => return Err(boxed(status)),
+                response = responses.message() => match response {
+                    Err(status) => return Err(interruption(status)),
                     Ok(Some(ack)) => {
-                        self.take(&ack)?;
+                        self.record_ack(&ack)?;
                         client.observe(&ack);
-                        acknowledged(&ack);
+                        on_ack(&ack);
                         if ack.refused > 0 && start.on_error() != v1::OnError::Continue {
                             self.totals.stopped = true;
                             return Ok(());
                         }
                     }
-                    Ok(None) if self.is_last_seen && self.waiting.is_empty() => return Ok(()),
-                    Ok(None) => return Err(boxed(tonic::Status::unavailable("the stream ended early"))),
+                    Ok(None) if self.input_ended && self.unacked.is_empty() => return Ok(()),
+                    Ok(None) => return Err(interruption(tonic::Status::unavailable("the stream ended early"))),
                 },
             }
         }
     }
 
-    /// Waits for the caller's next chunk, or for the news that there is none.
-    async fn take_next(&mut self, chunks: &mut mpsc::Receiver<v1::ImportChunk>) {
+    async fn wait_for_chunk(&mut self, chunks: &mut mpsc::Receiver<v1::ImportChunk>) {
         match chunks.recv().await {
-            Some(chunk) => self.waiting.push_back(chunk),
-            None => self.is_last_seen = true,
+            Some(chunk) => self.unacked.push_back(chunk),
+            None => self.input_ended = true,
         }
     }
 
-    /// Counts an acknowledgement; they come in order.
-    fn take(&mut self, ack: &v1::ImportResponse) -> Result<(), Broken> {
-        match self.waiting.pop_front() {
+    /// Acknowledgements must arrive in order.
+    fn record_ack(&mut self, ack: &v1::ImportResponse) -> Result<(), StreamInterruption> {
+        match self.unacked.pop_front() {
             Some(chunk) if chunk.chunk_no == ack.chunk_no => {
                 self.totals.add(ack);
-                self.in_doubt = self.in_doubt.saturating_sub(1);
+                self.maybe_written = self.maybe_written.saturating_sub(1);
                 Ok(())
             }
             Some(chunk) => {
-                let problem =
-                    format!("chunk {} is acknowledged where {} was due", ack.chunk_no, chunk.chunk_no);
-                Err(Broken::Protocol(problem))
+                let problem = format!(
+                    "received an acknowledgement for chunk {}, expected chunk {}",
+                    ack.chunk_no, chunk.chunk_no
+                );
+                Err(StreamInterruption::Protocol(problem))
             }
-            None => Err(Broken::Protocol(format!("chunk {} is acknowledged but was not sent", ack.chunk_no))),
+            None => Err(StreamInterruption::Protocol(format!(
+                "chunk {} is acknowledged but was not sent",
+                ack.chunk_no
+            ))),
         }
     }
 }
 
-fn boxed(status: tonic::Status) -> Broken {
-    Broken::Status(Box::new(status))
+fn interruption(status: tonic::Status) -> StreamInterruption {
+    StreamInterruption::Status(Box::new(status))
 }

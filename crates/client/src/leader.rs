@@ -21,9 +21,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits the rate of probes.
 #[derive(Debug, Default)]
-pub(crate) struct Probes(Mutex<Option<Instant>>);
+pub(crate) struct ProbeLimiter(Mutex<Option<Instant>>);
 
-impl Probes {
+impl ProbeLimiter {
     fn try_start(&self) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL);
@@ -47,7 +47,7 @@ impl Client {
                 let mut cluster = ClusterServiceClient::new(channel);
                 let status = cluster.status(v1::StatusRequest::default()).await.ok()?.into_inner();
                 if status.cluster_id == cluster_id && status.node_id == status.leader_id {
-                    nodes.set_leader(&nodes.at(&address)?);
+                    nodes.set_leader(&nodes.get_or_add(&address)?);
                 }
                 Some(())
             };

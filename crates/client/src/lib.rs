@@ -1,16 +1,17 @@
-//! How do services talk to Berth?
+//! The Rust client for Berth.
 //!
-//! A [`Client`] knows several nodes of one cluster. Reads go to any of them and are repeated elsewhere where a node
-//! is away; writes find the leader, carry a request ID and are only ever repeated under that same ID, so that no
-//! write happens twice. The client remembers the newest read token it has seen, so that a caller can ask never to
-//! read below it. It keeps no mapping: what it returns is what a node has just said.
+//! A [`Client`] connects to the nodes of one cluster. Reads go to any node and fail over to the others.
+//! Writes go to the leader and are retried only with the same request ID, so no write is applied twice. The
+//! client tracks the newest read token, for monotonic reads. It does not cache mappings.
+//!
+//! A [`Resolver`] adds batching, fallbacks for outages, and hub operations that follow a moving device.
 //!
 //! ```no_run
 //! use berth_client::{Client, Options, linearizable};
 //!
 //! # async fn example() -> Result<(), berth_client::Error> {
 //! let client = Client::connect(&["127.0.0.1:7400", "127.0.0.1:7410"], Options::default())?;
-//! let answer = client.lookup("pump-17", linearizable()).await?;
+//! let response = client.lookup("pump-17", linearizable()).await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -22,7 +23,7 @@ mod breaker;
 mod budget;
 mod call;
 mod cluster;
-mod counts;
+mod counters;
 mod device;
 mod error;
 mod hedge;
@@ -31,11 +32,11 @@ mod leader;
 mod lookup;
 mod message;
 mod migration;
-mod mint;
 mod node;
 mod options;
 mod pages;
 mod reconcile;
+mod request_id;
 mod resolver;
 mod session;
 mod topology;

@@ -1,4 +1,4 @@
-//! Lookups: one, many at one revision, a stream of them, and routes.
+//! Single, batch, streaming and route lookups, and reports.
 
 use std::sync::Arc;
 
@@ -8,20 +8,17 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::call::{Client, Kind, Stop};
-use crate::error::{Attempt, Error};
+use crate::call::{CallError, CallKind, Client};
+use crate::error::{AttemptError, Error};
 use crate::node::Node;
 
-/// Longest answer to a batch that is accepted: 10,000 rows take far less.
+/// Maximum size of a batch response. 10,000 rows take far less.
 const BATCH_BYTES_MAX: usize = 8 << 20;
-/// Lookups that a stream takes before it makes its caller wait: the server answers at most 256 at a time.
-const LANE_QUEUE: usize = 256;
+/// Capacity of a stream's send queue. The server processes at most 256 lookups of a stream at a time.
+const STREAM_QUEUE_MAX: usize = 256;
 
 impl Client {
-    /// Looks one device up by its device ID.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] with NOT_FOUND where a linearizable lookup finds no such device; see [`Error`] for the rest.
+    /// Looks up a device by its device ID. A linearizable lookup of an unknown device fails with NOT_FOUND.
     pub async fn lookup(
         &self,
         device_id: &str,
@@ -31,10 +28,7 @@ impl Client {
         self.lookup_request(v1::LookupRequest { device, consistency }).await
     }
 
-    /// Looks one device up by its registration ID; `scope` may be empty.
-    ///
-    /// # Errors
-    /// As [`Client::lookup`]; refused where several scopes know the ID and none is named.
+    /// Like [`Client::lookup`], by registration ID. `scope` may be empty unless several scopes have the ID.
     pub async fn lookup_registration(
         &self,
         registration_id: &str,
@@ -47,19 +41,14 @@ impl Client {
         self.lookup_request(v1::LookupRequest { device, consistency }).await
     }
 
-    /// Looks one device up as the request says.
-    ///
-    /// # Errors
-    /// As [`Client::lookup`].
+    /// Like [`Client::lookup`], with a prepared request.
     pub async fn lookup_request(&self, request: v1::LookupRequest) -> Result<v1::LookupResponse, Error> {
         let call = |channel, request| async move { LookupServiceClient::new(channel).lookup(request).await };
-        self.look_up(request, call).await
+        self.hedged_read(request, call).await
     }
 
-    /// Looks up to 10,000 devices up, all at one revision, with one result per ID in the order asked.
-    ///
-    /// # Errors
-    /// See [`Error`]; a device without a hub is not an error but a negative in the answer.
+    /// Looks up at most 10,000 devices at one revision. Returns one result per ID, in order. A device without
+    /// a hub yields a negative result, not an error.
     pub async fn batch_lookup(
         &self,
         request: v1::BatchLookupRequest,
@@ -70,33 +59,30 @@ impl Client {
             let mut service = LookupServiceClient::new(channel).max_decoding_message_size(BATCH_BYTES_MAX);
             service.batch_lookup(request).await
         };
-        let answer = self.look_up(request, call).await?;
-        let rows = answer.hub_numbers.len();
-        if answer.epochs.len() != rows || answer.revisions.len() != rows || (!is_packed && rows != ids) {
+        let response = self.hedged_read(request, call).await?;
+        let rows = response.hub_numbers.len();
+        if response.epochs.len() != rows || response.revisions.len() != rows || (!is_packed && rows != ids) {
             let problem = format!("{rows} results for {ids} IDs");
             return Err(Error::Protocol { problem });
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Tells what was seen at a hub, and learns the mapping to use next. Any node takes it; repeats do no harm.
+    /// Reports a failure at a hub and returns the mapping to use next. Any node accepts it, and retries are
+    /// safe.
     ///
-    /// # Errors
-    /// [`Error::Refused`] with ABORTED where the epoch is above the mapping's, and with NOT_FOUND where there is no such
-    /// device; see [`Error`] for the rest.
+    /// Fails with ABORTED if the epoch is newer than the mapping's, and with NOT_FOUND for an unknown device.
     pub async fn report(&self, request: v1::ReportRequest) -> Result<v1::ReportResponse, Error> {
         let call = |channel, request| async move { LookupServiceClient::new(channel).report(request).await };
         self.read(request, call).await
     }
 
-    /// Opens a stream of tagged lookups to one node. It ends with that node; open another one then.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Opens a stream of tagged lookups to one node. The stream does not fail over: open a new one if it
+    /// breaks.
     pub async fn lookup_stream(&self) -> Result<LookupLane, Error> {
         let node = self.nodes.any();
-        let (requests, queue) = mpsc::channel(LANE_QUEUE);
-        // The queue goes into exactly one attempt: a stream that has begun cannot be begun again.
+        let (requests, queue) = mpsc::channel(STREAM_QUEUE_MAX);
+        // The receiver can be used only once, so the call makes a single attempt.
         let queue = Arc::new(parking_lot::Mutex::new(Some(queue)));
         let call = |channel, message: tonic::Request<()>| {
             let queue = Arc::clone(&queue);
@@ -104,20 +90,19 @@ impl Client {
                 let queue = queue.lock().take();
                 let queue = queue.ok_or_else(|| tonic::Status::internal("the stream was opened twice"))?;
                 let (mut metadata, extensions, ()) = message.into_parts();
-                // The stream outlives the time that it takes to open it.
+                // The timeout applies only to opening the stream.
                 metadata.remove("grpc-timeout");
                 let request = tonic::Request::from_parts(metadata, extensions, ReceiverStream::new(queue));
                 LookupServiceClient::new(channel).lookup_stream(request).await
             }
         };
-        let (answers, node) = self.run(Kind::OnceAt(&node), &(), call).await.map_err(Stop::into_failure)?;
-        Ok(LookupLane { client: self.clone(), node, requests, answers })
+        let (responses, node) =
+            self.run(CallKind::OnceAt(&node), &(), call).await.map_err(CallError::into_error)?;
+        Ok(LookupLane { client: self.clone(), node, requests, responses })
     }
 
-    /// Finds the app endpoint of the stamp that serves a host or tenant.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] with NOT_FOUND where there is no such route; see [`Error`] for the rest.
+    /// Returns the app endpoint of the stamp that serves a host or tenant. Fails with NOT_FOUND for an
+    /// unknown route.
     pub async fn lookup_route(
         &self,
         key: &str,
@@ -126,54 +111,54 @@ impl Client {
         let request = v1::LookupRouteRequest { key: key.to_owned(), consistency };
         let call =
             |channel, request| async move { LookupServiceClient::new(channel).lookup_route(request).await };
-        self.look_up(request, call).await
+        self.hedged_read(request, call).await
     }
 }
 
-/// A stream of tagged lookups to one node: answers come as they are ready, in any order.
+/// A stream of tagged lookups to one node. Responses can arrive in any order.
 #[derive(Debug)]
 pub struct LookupLane {
     client: Client,
     node: Arc<Node>,
     requests: mpsc::Sender<v1::LookupStreamRequest>,
-    answers: Streaming<v1::LookupStreamResponse>,
+    responses: Streaming<v1::LookupStreamResponse>,
 }
 
 impl LookupLane {
-    /// Sends a lookup; waits while 256 are queued already. False where the stream has ended.
+    /// Sends a lookup, waiting if 256 are already queued. Returns false if the stream has ended.
     pub async fn send(&self, tag: u64, lookup: v1::LookupRequest) -> bool {
         self.requests.send(v1::LookupStreamRequest { tag, lookup: Some(lookup) }).await.is_ok()
     }
 
-    /// A handle that sends lookups from another task. The stream's answers end once every handle is dropped and
-    /// [`LookupLane::finish`] was called.
+    /// Returns a sender for use in another task. The stream ends after all senders are dropped and
+    /// [`LookupLane::finish`] is called.
     pub fn sender(&self) -> mpsc::Sender<v1::LookupStreamRequest> {
         self.requests.clone()
     }
 
-    /// Says that no further lookups come from here.
+    /// Closes this handle for sending.
     pub fn finish(&mut self) {
         let (closed, _) = mpsc::channel(1);
         self.requests = closed;
     }
 
-    /// The next answer; `None` once the stream has ended.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] where the stream broke. A refusal of one lookup is in its answer.
+    /// Returns the next response, or `None` at the end. Fails only if the stream breaks. The error of a
+    /// single lookup is part of its response.
     pub async fn next(&mut self) -> Result<Option<v1::LookupStreamResponse>, Error> {
-        match self.answers.message().await {
-            Ok(answer) => {
-                match answer.as_ref().and_then(|answer| answer.result.as_ref()) {
-                    Some(v1::lookup_stream_response::Result::Answer(answer)) => self.client.observe(answer),
+        match self.responses.message().await {
+            Ok(response) => {
+                match response.as_ref().and_then(|response| response.result.as_ref()) {
+                    Some(v1::lookup_stream_response::Result::Answer(response)) => {
+                        self.client.observe(response)
+                    }
                     Some(v1::lookup_stream_response::Result::Error(item)) => {
-                        self.client.observe_refusal(&item.details);
+                        self.client.observe_error(&item.details);
                     }
                     None => {}
                 }
-                Ok(answer)
+                Ok(response)
             }
-            Err(status) => Err(Attempt::failed(&status, &self.node).into_error()),
+            Err(status) => Err(AttemptError::from_status(&status, &self.node).into_error()),
         }
     }
 }

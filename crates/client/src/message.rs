@@ -1,26 +1,23 @@
-//! What the generated messages have in common, said as traits.
+//! Traits and helpers for the generated messages.
 
 use std::time::Duration;
 
 use berth_proto::v1;
 
-/// A change that carries a request ID.
+/// A write request that carries a request ID.
 pub trait Mutation: Clone + Send + Sync + 'static {
-    /// The request ID; empty where none was chosen yet.
+    /// Empty if not yet set.
     fn request_id(&self) -> &str;
-    /// Sets the request ID.
     fn set_request_id(&mut self, id: String);
-    /// True where nothing is to be written.
+    /// True for a dry run.
     fn validate_only(&self) -> bool;
 }
 
-/// An answer with a header.
-pub trait Headed {
-    /// The header, where the server sent one.
+pub trait HasHeader {
     fn header(&self) -> Option<&v1::ResponseHeader>;
 }
 
-macro_rules! mutations {
+macro_rules! impl_mutation {
     ($($request:ident),+ $(,)?) => {$(
         impl Mutation for v1::$request {
             fn request_id(&self) -> &str {
@@ -38,9 +35,9 @@ macro_rules! mutations {
     )+};
 }
 
-macro_rules! headed {
+macro_rules! impl_has_header {
     ($($response:ident),+ $(,)?) => {$(
-        impl Headed for v1::$response {
+        impl HasHeader for v1::$response {
             fn header(&self) -> Option<&v1::ResponseHeader> {
                 self.header.as_ref()
             }
@@ -48,7 +45,7 @@ macro_rules! headed {
     )+};
 }
 
-mutations!(
+impl_mutation!(
     AssignRequest,
     BatchAssignRequest,
     RemoveRequest,
@@ -82,7 +79,7 @@ mutations!(
     StageMigrationStart,
 );
 
-headed!(
+impl_has_header!(
     PlanMigrationResponse,
     LookupResponse,
     BatchLookupResponse,
@@ -150,8 +147,8 @@ headed!(
     ListMembersResponse,
 );
 
-/// Packs device IDs into one field: a byte of length, then the ID, for each. `None` where an ID is empty or longer
-/// than 255 bytes, which no legal device ID is.
+/// Packs device IDs into one field, each with a one-byte length prefix. Returns `None` if an ID is empty or
+/// longer than 255 bytes. No valid device ID is.
 pub fn pack_ids<I: AsRef<str>>(ids: impl IntoIterator<Item = I>) -> Option<Vec<u8>> {
     let mut packed = Vec::new();
     for id in ids {
@@ -163,10 +160,10 @@ pub fn pack_ids<I: AsRef<str>>(ids: impl IntoIterator<Item = I>) -> Option<Vec<u
     Some(packed)
 }
 
-pub(crate) fn duration(of: Duration) -> prost_types::Duration {
+pub(crate) fn duration(value: Duration) -> prost_types::Duration {
     prost_types::Duration {
-        seconds: i64::try_from(of.as_secs()).unwrap_or(i64::MAX),
-        nanos: i32::try_from(of.subsec_nanos()).unwrap_or(0),
+        seconds: i64::try_from(value.as_secs()).unwrap_or(i64::MAX),
+        nanos: i32::try_from(value.subsec_nanos()).unwrap_or(0),
     }
 }
 

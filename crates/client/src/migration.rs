@@ -1,4 +1,4 @@
-//! Migrations: planned, written down, staged, driven, looked at.
+//! Migration calls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,29 +13,26 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use crate::call::{Client, Kind, Stop};
-use crate::error::{Attempt, Error, Next};
+use crate::call::{CallError, CallKind, Client};
+use crate::error::{AttemptError, Error, RetryClass};
 use crate::node::Node;
 use crate::pages::MemberPages;
 
-/// IDs that a chunk of a staging should have at most: of as many refused devices does one answer tell.
+/// Recommended maximum IDs per staging chunk. One response lists at most this many rejected devices.
 pub const STAGE_CHUNK_IDS_MAX: usize = 2_000;
-/// Chunks of a staging that are read ahead of the ones that the server has taken off the connection.
+/// Maximum staging chunks buffered for sending.
 const STAGE_CHUNKS_AHEAD_MAX: usize = 4;
-/// Longest chunk that is sent: 10,000 of the longest IDs, which a server takes, are less.
+/// Maximum encoded chunk size. It fits the server's limit of 10,000 IDs of maximum length.
 const STAGE_CHUNK_BYTES_MAX: usize = 4 << 20;
 
-/// Longest time that a plan may take: millions of devices are sent for it, or looked at.
-const PLAN_TIME_MAX: Duration = Duration::from_secs(600);
+/// Planning may transfer or scan millions of devices.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 macro_rules! calls {
     ($($kind:ident $(#[$doc:meta])* $name:ident($call:ident: $request:ident) -> $response:ident;)+) => {
         impl Client {
             $(
                 $(#[$doc])*
-                ///
-                /// # Errors
-                /// [`Error::Refused`] with what the directory has against it; see [`Error`] for the rest.
                 pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
                     let call = |channel, request| async move {
                         MigrationServiceClient::new(channel).$call(request).await
@@ -48,61 +45,57 @@ macro_rules! calls {
 }
 
 calls! {
-    write /// Writes a migration down, PLANNED.
+    write /// Creates a migration in the PLANNED phase.
     create_migration(create_migration: CreateMigrationRequest) -> CreateMigrationResponse;
     read /// Reads a migration.
     migration(get_migration: GetMigrationRequest) -> GetMigrationResponse;
-    read /// Lists a page of migrations by number; pages are read each at its own revision.
+    read /// Lists a page of migrations by number. Each page is read at its own revision.
     migrations(list_migrations: ListMigrationsRequest) -> ListMigrationsResponse;
-    write /// Says that the population is complete.
+    write /// Marks the member list as complete.
     seal_migration(seal_migration: SealMigrationRequest) -> SealMigrationResponse;
-    write /// Begins with the first wave.
+    write /// Releases the first wave.
     start_migration(start_migration: StartMigrationRequest) -> StartMigrationResponse;
-    write /// Begins with the next wave.
+    write /// Releases the next wave.
     release_wave(release_wave: ReleaseWaveRequest) -> ReleaseWaveResponse;
-    write /// Begins nothing new until it is resumed.
+    write /// Pauses a migration. No new moves start until it resumes.
     pause_migration(pause_migration: PauseMigrationRequest) -> PauseMigrationResponse;
-    write /// Goes on where it was paused.
+    write /// Resumes a paused migration.
     resume_migration(resume_migration: ResumeMigrationRequest) -> ResumeMigrationResponse;
-    write /// Lets the members go before anything was moved.
+    write /// Cancels a migration before any member has moved.
     cancel_migration(cancel_migration: CancelMigrationRequest) -> CancelMigrationResponse;
-    write /// Brings the members back; the answer acknowledges the intent.
+    write /// Starts a rollback. Returns before the members are back at their sources.
     roll_back_migration(roll_back_migration: RollBackMigrationRequest) -> RollBackMigrationResponse;
-    write /// Ends it: from now on it cannot be rolled back.
+    write /// Completes a migration. It can no longer be rolled back.
     complete_migration(complete_migration: CompleteMigrationRequest) -> CompleteMigrationResponse;
-    write /// Forgets a migration that has ended.
+    write /// Deletes the record of a migration that has ended.
     forget_migration(forget_migration: ForgetMigrationRequest) -> ForgetMigrationResponse;
-    write /// Empties a hub or stamp.
+    write /// Moves all devices off a hub or stamp.
     evacuate(evacuate: EvacuateRequest) -> EvacuateResponse;
 }
 
 impl Client {
     /// Lists the members of a migration page by page, all pages at one revision, on one node.
     pub fn members(&self, request: v1::ListMembersRequest) -> MemberPages {
-        MemberPages::of(self, request)
+        MemberPages::new(self, request)
     }
 
-    /// Stages a migration: sends the chunks that come out of `chunks`, in order, with a few ahead, and calls `told` for
-    /// each answer, the last one included, which is returned. For a selected population `chunks` has to be empty.
+    /// Stages a migration. Sends `chunks` in order, calls `on_response` for every response, and returns the
+    /// last one. `chunks` must be empty if the migration selects its members instead of listing them.
     ///
-    /// A stream that breaks is not taken up again: the staging is sent again as a whole, and devices that are members
-    /// already are counted as such.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] with what the directory has against it, or, as UNAVAILABLE, where the stream broke; see
-    /// [`Error`] for the rest.
+    /// A broken stream fails with UNAVAILABLE and is not resumed. Send all chunks again: the server
+    /// recognizes devices that are already members.
     pub async fn stage_migration(
         &self,
         start: v1::StageMigrationStart,
         mut chunks: mpsc::Receiver<v1::StageMigrationChunk>,
-        mut told: impl FnMut(&v1::StageMigrationResponse),
+        mut on_response: impl FnMut(&v1::StageMigrationResponse),
     ) -> Result<v1::StageMigrationResponse, Error> {
-        let (opened, node) = self.write_at(start, open).await?;
-        let Opened { requests, mut answers } = opened;
+        let (stream, node) = self.write_at(start, open_staging).await?;
+        let StagingStream { requests, mut responses } = stream;
         let mut requests = Some(requests);
         let mut last = None;
         loop {
-            // Room is waited for before a chunk is taken, so that none is held by a branch that did not run.
+            // Reserve capacity before taking a chunk, so that cancelling this branch cannot lose one.
             let ready = async {
                 match &requests {
                     Some(requests) => requests.reserve().await.ok(),
@@ -110,53 +103,52 @@ impl Client {
                 }
             };
             let next = async {
-                let Some(room) = ready.await else { return false };
+                let Some(permit) = ready.await else { return false };
                 match chunks.recv().await {
                     Some(chunk) => {
-                        room.send(v1::StageMigrationRequest { message: Some(Message::Chunk(chunk)) });
+                        permit.send(v1::StageMigrationRequest { message: Some(Message::Chunk(chunk)) });
                         true
                     }
                     None => false,
                 }
             };
-            let answer = tokio::select! {
-                goes_on = next => {
-                    if !goes_on {
-                        // All is sent, or the server takes no more: its answers say why.
+            let response = tokio::select! {
+                was_sent = next => {
+                    if !was_sent {
+                        // The input has ended, or the server stopped reading. Its responses give the reason.
                         requests = None;
                     }
                     continue;
                 }
-                answer = answers.message() => answer,
+                response = responses.message() => response,
             };
-            match answer {
-                Ok(Some(answer)) => {
-                    self.observe(&answer);
-                    told(&answer);
-                    last = Some(answer);
+            match response {
+                Ok(Some(response)) => {
+                    self.observe(&response);
+                    on_response(&response);
+                    last = Some(response);
                 }
                 Ok(None) => break,
-                Err(status) => return Err(self.broken(&status, &node)),
+                Err(status) => return Err(self.handle_stream_error(&status, &node)),
             }
         }
         last.ok_or_else(|| {
-            let problem = format!("the staging at {} ended without an answer", node.address);
+            let problem = format!("the staging stream to {} ended without a response", node.address);
             Error::Protocol { problem }
         })
     }
 
-    /// Says what a migration would do, and writes nothing. `chunks` is called for each attempt, and gives the devices of a
-    /// listed population; for a selected one they have to be none. Any node answers; where one is away another is asked.
+    /// Plans a migration without writing anything. Any node can serve the call, and it fails over.
     ///
-    /// # Errors
-    /// [`Error::Refused`] with what the directory has against it; see [`Error`] for the rest.
+    /// Each attempt calls `chunks` for the listed devices. It must yield none if the migration selects its
+    /// members.
     pub async fn plan_migration(
         &self,
         start: v1::PlanMigrationStart,
         chunks: impl Fn() -> mpsc::Receiver<v1::StageMigrationChunk>,
     ) -> Result<v1::PlanMigrationResponse, Error> {
-        let patient = self.with_deadline(PLAN_TIME_MAX);
-        let mut nodes = self.nodes.count().max(1);
+        let client = self.with_deadline(PLAN_TIMEOUT);
+        let mut nodes_left = self.nodes.count().max(1);
         loop {
             let node = self.nodes.any();
             let call = |channel, start: tonic::Request<v1::PlanMigrationStart>| {
@@ -170,25 +162,25 @@ impl Client {
                 let mut service = service.max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
                 async move { service.plan_migration(request).await }
             };
-            nodes -= 1;
-            match patient.run(Kind::OnceAt(&node), &start, call).await.map_err(Stop::into_failure) {
-                Ok((answer, _)) => {
-                    self.observe(&answer);
-                    return Ok(answer);
+            nodes_left -= 1;
+            match client.run(CallKind::OnceAt(&node), &start, call).await.map_err(CallError::into_error) {
+                Ok((response, _)) => {
+                    self.observe(&response);
+                    return Ok(response);
                 }
-                Err(error) if nodes == 0 || !error.is_unavailable() => return Err(error),
+                Err(error) if nodes_left == 0 || !error.is_unavailable() => return Err(error),
                 Err(_) => {}
             }
         }
     }
 
-    /// What a stream that broke means for its caller.
-    fn broken(&self, status: &tonic::Status, node: &Arc<Node>) -> Error {
-        let attempt = Attempt::failed(status, node);
+    /// Updates the node's health after a stream failure and converts the status.
+    fn handle_stream_error(&self, status: &tonic::Status, node: &Arc<Node>) -> Error {
+        let attempt = AttemptError::from_status(status, node);
         if attempt.unreachable {
-            node.rest();
+            node.back_off();
         }
-        if attempt.next == Next::Final {
+        if attempt.retry == RetryClass::Final {
             return attempt.into_error();
         }
         self.nodes.forget_leader(node);
@@ -196,27 +188,27 @@ impl Client {
     }
 }
 
-/// A staging that a leader has begun with.
-struct Opened {
+/// A staging stream that the leader has accepted.
+struct StagingStream {
     requests: mpsc::Sender<v1::StageMigrationRequest>,
-    answers: Streaming<v1::StageMigrationResponse>,
+    responses: Streaming<v1::StageMigrationResponse>,
 }
 
-/// Sends the start alone: whoever is no leader says so before any chunk is on its way.
-async fn open(
+/// Sends only the start message, so that a redirect to the leader happens before any chunk is consumed.
+async fn open_staging(
     channel: tonic::transport::Channel,
     start: tonic::Request<v1::StageMigrationStart>,
-) -> Result<tonic::Response<Opened>, tonic::Status> {
+) -> Result<tonic::Response<StagingStream>, tonic::Status> {
     let (requests, queue) = mpsc::channel(STAGE_CHUNKS_AHEAD_MAX);
     let actor = start.metadata().get(ACTOR_KEY).cloned();
     let message = Some(Message::Start(start.into_inner()));
-    // The queue is empty, and its other end is still here.
+    // Cannot fail: the channel is empty and its receiver is alive.
     let _ = requests.try_send(v1::StageMigrationRequest { message });
     let mut stream = tonic::Request::new(ReceiverStream::new(queue));
     if let Some(actor) = actor {
         stream.metadata_mut().insert(ACTOR_KEY, actor);
     }
     let mut service = MigrationServiceClient::new(channel).max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
-    let answers = service.stage_migration(stream).await?;
-    Ok(answers.map(|answers| Opened { requests, answers }))
+    let responses = service.stage_migration(stream).await?;
+    Ok(responses.map(|responses| StagingStream { requests, responses }))
 }

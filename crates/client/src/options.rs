@@ -1,31 +1,32 @@
-//! What a caller may choose, and the levels of freshness.
+//! Client options and consistency levels.
 
 use std::time::Duration;
 
 use berth_proto::v1;
 
-/// How a [`Client`](crate::Client) behaves. The defaults suit a service next to its cluster.
+/// Options for a [`Client`](crate::Client). The defaults suit a service close to its cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Time for a whole call with all its repeats.
+    /// Total time for a call, including retries.
     pub deadline: Duration,
-    /// Time for one attempt at one node, so that a node that hangs costs no more than this.
+    /// Timeout for one attempt. It limits the time lost to a hung node.
     pub attempt_timeout: Duration,
-    /// Most attempts of one call, over all nodes. More than fit into the deadline, so that a call outlives an election; a
-    /// call that reaches no node at all ends after 24.
+    /// Maximum attempts per call, across all nodes. The default is high enough to outlast an election. A call
+    /// that reaches no node at all stops after 24.
     pub attempts_max: u32,
-    /// Upper end of the first wait between rounds; each further one is twice as long.
+    /// Ceiling of the first backoff delay. It doubles with each round of attempts.
     pub backoff_first: Duration,
-    /// Upper end of any wait between rounds, and of what a node may ask for beyond it.
+    /// Maximum backoff delay. It also caps the extra delay that a node can request.
     pub backoff_max: Duration,
-    /// Time to set a connection up.
+    /// Timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// A lookup that has no answer after so long is asked of a second node too, and the first answer counts. Never for more
-    /// than a tenth of all calls or so.
+    /// After this time a lookup is also sent to a second node, and the first response wins. The retry budget
+    /// limits the number of such requests.
     pub hedge_after: Duration,
-    /// Who asks, for the record of changes; what is not printable ASCII is left out. Empty says nothing.
+    /// The caller's name, recorded with each change. Only printable ASCII is sent. Empty sends no name.
     pub actor: String,
-    /// Connections to each node; calls take turns. HTTP/2 serialises each connection's frames, so two or more help.
+    /// Connections per node, used round-robin. HTTP/2 serializes each connection's frames, so two or more
+    /// help.
     pub connections: usize,
 }
 
@@ -45,22 +46,22 @@ impl Default for Options {
     }
 }
 
-/// Every change acknowledged before the call began is in the answer. The default of every read.
+/// Includes every write acknowledged before the call began. This is the default for all reads.
 pub fn linearizable() -> Option<v1::Consistency> {
     level(v1::consistency::Level::Linearizable(v1::Linearizable {}))
 }
 
-/// Whatever the node has applied so far, without asking anybody.
+/// Reads the node's current state without contacting other nodes.
 pub fn local() -> Option<v1::Consistency> {
     level(v1::consistency::Level::Local(v1::Local {}))
 }
 
-/// At most `age` old; a node refuses more than ten minutes.
+/// Includes every write older than `age`, which can be up to ten minutes.
 pub fn bounded(age: Duration) -> Option<v1::Consistency> {
     level(v1::consistency::Level::Bounded(crate::message::duration(age)))
 }
 
-/// At least as new as the answer that carried `token`.
+/// Includes everything in the response that carried `token`.
 pub fn at_least(token: impl AsRef<[u8]>) -> Option<v1::Consistency> {
     level(v1::consistency::Level::AtLeast(token.as_ref().to_vec().into()))
 }

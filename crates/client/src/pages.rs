@@ -1,4 +1,4 @@
-//! Lists whose pages are all read at one revision, on the node that holds it.
+//! Paginated lists. All pages come from one snapshot on one node.
 
 use std::sync::Arc;
 
@@ -6,11 +6,11 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
 
-use crate::call::{Client, Kind, Stop};
+use crate::call::{CallError, CallKind, Client};
 use crate::error::Error;
 use crate::node::Node;
 
-/// Longest page of a list or message of an export that is accepted: 10,000 devices with all their labels.
+/// Maximum size of a page or export message. It fits 10,000 devices with all their labels.
 pub(crate) const PAGE_BYTES_MAX: usize = 32 << 20;
 
 macro_rules! pages {
@@ -20,30 +20,28 @@ macro_rules! pages {
         pub struct $pages {
             client: Client,
             request: v1::$request,
-            /// The node that holds the revision that the pages are read at.
+            /// The node that holds the snapshot.
             node: Option<Arc<Node>>,
             is_done: bool,
         }
 
         impl $pages {
-            pub(crate) fn of(client: &Client, request: v1::$request) -> Self {
+            pub(crate) fn new(client: &Client, request: v1::$request) -> Self {
                 Self { client: client.clone(), request, node: None, is_done: false }
             }
 
-            /// The next page; `None` after the last one.
-            ///
-            /// # Errors
-            /// See [`Error`]. Where the node of the first page is gone the list has to be started again.
+            /// Returns the next page, or `None` at the end. If the node that served the first page fails,
+            /// start a new list.
             pub async fn next(&mut self) -> Result<Option<v1::$response>, Error> {
                 if self.is_done {
                     return Ok(None);
                 }
-                let kind = self.node.as_ref().map_or(Kind::Read, Kind::ReadAt);
+                let kind = self.node.as_ref().map_or(CallKind::Read, CallKind::ReadAt);
                 let call = |channel, request| async move {
                     $service::new(channel).max_decoding_message_size(PAGE_BYTES_MAX).$call(request).await
                 };
                 let (page, node): (v1::$response, _) =
-                    self.client.run(kind, &self.request, call).await.map_err(Stop::into_failure)?;
+                    self.client.run(kind, &self.request, call).await.map_err(CallError::into_error)?;
                 self.client.observe(&page);
                 self.node = Some(node);
                 self.is_done = page.next_page_token.is_empty();

@@ -1,4 +1,4 @@
-//! Where the directory and Azure disagree: asked of the leader, which alone knows.
+//! Reconciliation calls: drift, sweeps and budgets. Only the leader serves them.
 
 use berth_proto::v1;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
@@ -7,10 +7,8 @@ use crate::call::Client;
 use crate::error::Error;
 
 impl Client {
-    /// Has Azure asked about one device now. Repeats do no harm.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] with NOT_FOUND where nobody knows the device; see [`Error`] for the rest.
+    /// Checks one device against Azure now. Retries are safe. Fails with NOT_FOUND if neither the directory
+    /// nor Azure knows the device.
     pub async fn reconcile_device(
         &self,
         request: v1::ReconcileDeviceRequest,
@@ -18,24 +16,18 @@ impl Client {
         let call = |channel, request| async move {
             ReconcileServiceClient::new(channel).reconcile_device(request).await
         };
-        self.of_leader(request, call).await
+        self.call_leader(request, call).await
     }
 
-    /// Lists a page of the devices that Azure and the directory disagree over.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Lists a page of drift entries.
     pub async fn list_drift(&self, request: v1::ListDriftRequest) -> Result<v1::ListDriftResponse, Error> {
         let call =
             |channel, request| async move { ReconcileServiceClient::new(channel).list_drift(request).await };
-        self.of_leader(request, call).await
+        self.call_leader(request, call).await
     }
 
-    /// Ends a disagreement.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] with NOT_FOUND where none is listed, with FAILED_PRECONDITION where it cannot be ended so; see
-    /// [`Error`] for the rest.
+    /// Resolves a drift entry. Fails with NOT_FOUND if there is none, and with FAILED_PRECONDITION if the
+    /// requested resolution does not apply.
     pub async fn resolve_drift(
         &self,
         request: v1::ResolveDriftRequest,
@@ -46,10 +38,7 @@ impl Client {
         .await
     }
 
-    /// Starts to compare all devices with Azure, or says what that would cost.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] with FAILED_PRECONDITION while a sweep is under way; see [`Error`] for the rest.
+    /// Starts a sweep or estimates its cost. Fails with FAILED_PRECONDITION if a sweep is running.
     pub async fn start_sweep(&self, request: v1::StartSweepRequest) -> Result<v1::StartSweepResponse, Error> {
         self.write(request, |channel, request| async move {
             ReconcileServiceClient::new(channel).start_sweep(request).await
@@ -57,20 +46,14 @@ impl Client {
         .await
     }
 
-    /// Says how far the sweep is.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Returns the sweep's progress.
     pub async fn sweep(&self) -> Result<v1::GetSweepResponse, Error> {
         let call =
             |channel, request| async move { ReconcileServiceClient::new(channel).get_sweep(request).await };
-        self.of_leader(v1::GetSweepRequest {}, call).await
+        self.call_leader(v1::GetSweepRequest {}, call).await
     }
 
-    /// Calls the sweep under way off. It ends before it asks the next question; repeats do no harm.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Cancels the running sweep, which stops before its next Azure query. Retries are safe.
     pub async fn cancel_sweep(
         &self,
         request: v1::CancelSweepRequest,
@@ -78,16 +61,13 @@ impl Client {
         let call = |channel, request| async move {
             ReconcileServiceClient::new(channel).cancel_sweep(request).await
         };
-        self.of_leader(request, call).await
+        self.call_leader(request, call).await
     }
 
-    /// Says how often Azure may be asked.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// Returns the Azure budgets.
     pub async fn budget(&self, request: v1::GetBudgetRequest) -> Result<v1::GetBudgetResponse, Error> {
         let call =
             |channel, request| async move { ReconcileServiceClient::new(channel).get_budget(request).await };
-        self.of_leader(request, call).await
+        self.call_leader(request, call).await
     }
 }

@@ -1,4 +1,4 @@
-//! The newest thing this client has seen, so that it can ask never to read below it.
+//! Tracks the newest read token that the client has seen, for monotonic reads.
 
 use std::time::Duration;
 
@@ -8,40 +8,40 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// For how long nothing but another cluster has to answer before it is taken for the one that is meant: an outage may take a while.
-const STRANGER_FOR: Duration = Duration::from_secs(60);
+/// The session switches to a foreign cluster after only that cluster has responded for this long. The delay
+/// rides out an outage of the session's own cluster.
+const CLUSTER_SWITCH_DELAY: Duration = Duration::from_secs(60);
 
-/// The newest read token seen.
 #[derive(Debug, Default)]
 pub(crate) struct Session {
-    newest: Mutex<Option<Newest>>,
+    newest: Mutex<Option<SessionState>>,
 }
 
 #[derive(Debug)]
-struct Newest {
-    mark: Mark,
+struct SessionState {
+    position: ReadPosition,
     token: Vec<u8>,
-    /// Since when another cluster answers, and this one does not.
-    stranger_since: Option<Instant>,
+    /// Time of the first foreign response since this cluster last responded.
+    foreign_since: Option<Instant>,
 }
 
-impl Newest {
-    fn new(mark: Mark, token: &[u8]) -> Self {
-        Self { mark, token: token.to_vec(), stranger_since: None }
+impl SessionState {
+    fn new(position: ReadPosition, token: &[u8]) -> Self {
+        Self { position, token: token.to_vec(), foreign_since: None }
     }
 }
 
-/// What an answer was read at. Marks of one cluster are ordered.
+/// The point in a cluster's history at which a response was read. Positions of one cluster are ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct Mark {
+pub(crate) struct ReadPosition {
     pub(crate) cluster: Uuid,
-    /// How often the cluster was restored from a backup: its revisions go back then.
+    /// Number of restores from a backup. Revisions can go back at a restore.
     pub(crate) restore_epoch: u32,
     pub(crate) revision: u64,
 }
 
-impl Mark {
-    pub(crate) fn of(header: &v1::ResponseHeader) -> Self {
+impl ReadPosition {
+    pub(crate) fn from_header(header: &v1::ResponseHeader) -> Self {
         match ReadToken::decode(&header.token) {
             Ok(token) => Self {
                 cluster: token.cluster,
@@ -52,78 +52,75 @@ impl Mark {
         }
     }
 
-    /// Whether this is older than `other`. What is of another cluster is not comparable, and no reason to refuse it.
+    /// Returns false for positions of different clusters, which are not comparable.
     pub(crate) fn is_before(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self < other
     }
 }
 
 impl Session {
-    /// Takes note of an answer's header. What is of another cluster than those before says nothing of that one.
+    /// Advances the session to a response's position. Ignores foreign clusters.
     pub(crate) fn observe(&self, header: Option<&v1::ResponseHeader>) {
         if let Some(header) = header.filter(|header| !header.token.is_empty()) {
-            self.observe_mark(Mark::of(header), &header.token);
+            self.observe_position(ReadPosition::from_header(header), &header.token);
         }
     }
 
-    /// The same, where it is known what the answer was read at. False where it is of another cluster.
-    pub(crate) fn observe_mark(&self, mark: Mark, token: &[u8]) -> bool {
+    /// Advances the session. Returns false if the position belongs to a foreign cluster.
+    pub(crate) fn observe_position(&self, position: ReadPosition, token: &[u8]) -> bool {
         let mut newest = self.newest.lock();
         match newest.as_mut() {
-            Some(newest) if newest.mark.cluster != mark.cluster => return false,
-            Some(newest) if newest.mark >= mark => newest.stranger_since = None,
-            _ => *newest = Some(Newest::new(mark, token)),
+            Some(newest) if newest.position.cluster != position.cluster => return false,
+            Some(newest) if newest.position >= position => newest.foreign_since = None,
+            _ => *newest = Some(SessionState::new(position, token)),
         }
         true
     }
 
-    /// Whether another cluster, which has just answered, has been the only one to do so for long.
-    pub(crate) fn is_silent(&self, now: Instant) -> bool {
+    /// Records a foreign response. Returns true if the session's own cluster has not responded for
+    /// `CLUSTER_SWITCH_DELAY` since the first one.
+    pub(crate) fn own_cluster_timed_out(&self, now: Instant) -> bool {
         let mut newest = self.newest.lock();
         newest.as_mut().is_none_or(|newest| {
-            now.saturating_duration_since(*newest.stranger_since.get_or_insert(now)) >= STRANGER_FOR
+            now.saturating_duration_since(*newest.foreign_since.get_or_insert(now)) >= CLUSTER_SWITCH_DELAY
         })
     }
 
-    /// Begins anew with another cluster.
-    pub(crate) fn turn_to(&self, mark: Mark, token: &[u8]) {
-        *self.newest.lock() = Some(Newest::new(mark, token));
+    pub(crate) fn switch_cluster(&self, position: ReadPosition, token: &[u8]) {
+        *self.newest.lock() = Some(SessionState::new(position, token));
     }
 
-    /// Goes on with a session of an earlier process.
-    pub(crate) fn resume(&self, mark: Mark) {
-        let Mark { cluster, restore_epoch, revision } = mark;
+    /// Resumes the session of an earlier process.
+    pub(crate) fn resume(&self, position: ReadPosition) {
+        let ReadPosition { cluster, restore_epoch, revision } = position;
         let token = ReadToken { cluster, restore_epoch, revision: berth_core::Revision(revision) };
         let mut newest = self.newest.lock();
-        if newest.as_ref().is_none_or(|newest| newest.mark.is_before(&mark)) {
-            *newest = Some(Newest::new(mark, &token.encode()));
+        if newest.as_ref().is_none_or(|newest| newest.position.is_before(&position)) {
+            *newest = Some(SessionState::new(position, &token.encode()));
         }
     }
 
-    /// The token of the newest answer, where that is newer than this one. What was read before the cluster was restored is not
-    /// compared with it: the cluster says that it is lost.
+    /// Returns the session's token if it is newer than `token`. A token from before a restore is never
+    /// replaced, so that the cluster can reject it.
     pub(crate) fn newer_than(&self, token: &[u8]) -> Option<Vec<u8>> {
         let token = ReadToken::decode(token).ok()?;
         let newest = self.newest.lock();
         let newest = newest.as_ref()?;
-        let is_of_one =
-            (newest.mark.cluster, newest.mark.restore_epoch) == (token.cluster, token.restore_epoch);
-        (is_of_one && newest.mark.revision > token.revision.0).then(|| newest.token.clone())
+        let is_comparable =
+            (newest.position.cluster, newest.position.restore_epoch) == (token.cluster, token.restore_epoch);
+        (is_comparable && newest.position.revision > token.revision.0).then(|| newest.token.clone())
     }
 
-    /// The token of the newest answer.
     pub(crate) fn token(&self) -> Option<Vec<u8>> {
         self.newest.lock().as_ref().map(|newest| newest.token.clone())
     }
 
-    /// What the newest answer was read at.
-    pub(crate) fn mark(&self) -> Option<Mark> {
-        self.newest.lock().as_ref().map(|newest| newest.mark)
+    pub(crate) fn position(&self) -> Option<ReadPosition> {
+        self.newest.lock().as_ref().map(|newest| newest.position)
     }
 
-    /// The same, with the token that proves it.
-    pub(crate) fn newest(&self) -> Option<(Mark, Vec<u8>)> {
-        self.newest.lock().as_ref().map(|newest| (newest.mark, newest.token.clone()))
+    pub(crate) fn newest(&self) -> Option<(ReadPosition, Vec<u8>)> {
+        self.newest.lock().as_ref().map(|newest| (newest.position, newest.token.clone()))
     }
 }
 
@@ -132,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_answers_do_not_replace_newer_ones() {
+    fn older_response_does_not_replace_token() {
         let session = Session::default();
         let header = |revision, token: &'static [u8]| v1::ResponseHeader {
             revision,
@@ -147,19 +144,25 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_silent_once_nobody_but_another_has_answered_for_a_while() {
+    fn own_cluster_times_out_after_only_foreign_responses() {
         let session = Session::default();
-        let mark = |cluster| Mark { cluster: Uuid::from_u128(cluster), restore_epoch: 0, revision: 5 };
-        let began = Instant::now();
-        assert!(session.observe_mark(mark(1), b"one") && !session.observe_mark(mark(2), b"two"));
-        assert!(!session.is_silent(began) && !session.is_silent(began + STRANGER_FOR / 2));
-        assert!(session.observe_mark(mark(1), b"one"), "one of its nodes is there");
-        assert!(!session.is_silent(began + STRANGER_FOR));
-        assert!(session.is_silent(began + STRANGER_FOR * 2));
+        let position =
+            |cluster| ReadPosition { cluster: Uuid::from_u128(cluster), restore_epoch: 0, revision: 5 };
+        let started = Instant::now();
+        assert!(
+            session.observe_position(position(1), b"one") && !session.observe_position(position(2), b"two")
+        );
+        assert!(
+            !session.own_cluster_timed_out(started)
+                && !session.own_cluster_timed_out(started + CLUSTER_SWITCH_DELAY / 2)
+        );
+        assert!(session.observe_position(position(1), b"one"), "the session's cluster responds again");
+        assert!(!session.own_cluster_timed_out(started + CLUSTER_SWITCH_DELAY));
+        assert!(session.own_cluster_timed_out(started + CLUSTER_SWITCH_DELAY * 2));
     }
 
     #[test]
-    fn a_restored_cluster_goes_on_with_lower_revisions() {
+    fn session_accepts_lower_revision_after_restore() {
         let session = Session::default();
         let header = |cluster, restore_epoch, revision| {
             let token = ReadToken {
@@ -172,9 +175,9 @@ mod tests {
         for (cluster, restore_epoch, revision, is_newer) in
             [(1, 0, 50, true), (1, 1, 20, true), (1, 0, 60, false), (1, 1, 21, true), (2, 0, 70, false)]
         {
-            let told = header(cluster, restore_epoch, revision);
-            session.observe(Some(&told));
-            assert_eq!(session.token().as_deref() == Some(&told.token[..]), is_newer, "{told:?}");
+            let received = header(cluster, restore_epoch, revision);
+            session.observe(Some(&received));
+            assert_eq!(session.token().as_deref() == Some(&received.token[..]), is_newer, "{received:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Topology: stamps, hubs, scopes, routes, and what is put on them.
+//! Topology calls: stamps, hubs, scopes, routes, capacity and placement.
 
 use berth_proto::v1;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
@@ -11,9 +11,6 @@ macro_rules! calls {
         impl Client {
             $(
                 $(#[$doc])*
-                ///
-                /// # Errors
-                /// [`Error::Refused`] with what the directory has against it; see [`Error`] for the rest.
                 pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
                     let call = |channel, request| async move {
                         TopologyServiceClient::new(channel).$name(request).await
@@ -66,12 +63,12 @@ calls! {
     update_route(UpdateRouteRequest) -> UpdateRouteResponse;
     write /// Deletes a route.
     delete_route(DeleteRouteRequest) -> DeleteRouteResponse;
-    write /// Makes the topology as described, in one revision.
+    write /// Applies a topology description in one revision.
     apply(ApplyRequest) -> ApplyResponse;
     write /// Cordons, uncordons, drains or takes offline a stamp or hub.
     set_state(SetStateRequest) -> SetStateResponse;
-    read /// Says how full stamps and hubs are, and what they cost.
+    read /// Returns the usage and cost of stamps and hubs.
     get_capacity(GetCapacityRequest) -> GetCapacityResponse;
-    read /// Says where new devices would be put.
+    read /// Suggests hubs for new devices.
     suggest_placement(SuggestPlacementRequest) -> SuggestPlacementResponse;
 }

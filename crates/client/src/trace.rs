@@ -1,24 +1,22 @@
-//! The trace that a caller is in, on its way to the nodes.
+//! Propagates the caller's W3C trace context to the nodes.
 
 use std::future::Future;
 
 use futures_util::future::Either;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
-/// The W3C header that carries a trace.
 const TRACEPARENT: &str = "traceparent";
-/// Longest value that is carried: what is written today has 55 bytes, and later versions may append to it.
+/// The current format has 55 bytes. Later versions may append fields.
 const TRACEPARENT_BYTES_MAX: usize = 256;
 
-/// A trace as W3C writes it.
-pub(crate) type Trace = MetadataValue<Ascii>;
+pub(crate) type TraceContext = MetadataValue<Ascii>;
 
 tokio::task_local! {
-    static CALLER: Trace;
+    static TRACE_CONTEXT: TraceContext;
 }
 
-/// Has every call to Berth that `calls` makes carry `traceparent`, the W3C trace context of whoever they are made for, so that
-/// nodes tell of them in that trace. `None` and what is no header are not carried. Tasks that `calls` spawns are not in it.
+/// Attaches `traceparent`, a W3C trace context, to every Berth call that `calls` makes. `None` and invalid
+/// header values are ignored. Spawned tasks do not inherit the context.
 ///
 /// ```no_run
 /// # async fn example(resolver: berth_client::Resolver) {
@@ -28,24 +26,23 @@ tokio::task_local! {
 /// ```
 pub fn in_trace<F: Future>(traceparent: Option<&str>, calls: F) -> impl Future<Output = F::Output> + use<F> {
     let short = traceparent.filter(|text| text.len() <= TRACEPARENT_BYTES_MAX);
-    within(short.and_then(|text| text.parse().ok()), calls)
+    scope(short.and_then(|text| text.parse().ok()), calls)
 }
 
-/// The trace that this task is in.
-pub(crate) fn current() -> Option<Trace> {
-    CALLER.try_with(Clone::clone).ok()
+pub(crate) fn current() -> Option<TraceContext> {
+    TRACE_CONTEXT.try_with(Clone::clone).ok()
 }
 
-/// As [`in_trace`], for a trace that was read before.
-pub(crate) fn within<F: Future>(trace: Option<Trace>, calls: F) -> impl Future<Output = F::Output> {
+/// Like [`in_trace`], with a parsed context.
+pub(crate) fn scope<F: Future>(trace: Option<TraceContext>, calls: F) -> impl Future<Output = F::Output> {
     match trace {
-        Some(trace) => Either::Left(CALLER.scope(trace, calls)),
+        Some(trace) => Either::Left(TRACE_CONTEXT.scope(trace, calls)),
         None => Either::Right(calls),
     }
 }
 
-/// Writes the trace that this task is in to a call.
-pub(crate) fn write(metadata: &mut MetadataMap) {
+/// Adds the current task's trace context to request metadata.
+pub(crate) fn inject(metadata: &mut MetadataMap) {
     if let Some(trace) = current() {
         metadata.insert(TRACEPARENT, trace);
     }

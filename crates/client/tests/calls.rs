@@ -1,4 +1,4 @@
-//! The client against servers that say what a test wants them to: hints, repeats, request IDs, resumed imports.
+//! Tests leader hints, retries, request IDs and resumed imports against mock nodes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::collections::VecDeque;
@@ -16,37 +16,36 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-/// What a server does with a call.
 #[derive(Clone)]
-enum Say {
-    Done,
-    Refuse(Box<ApiError>),
-    /// As a connection that breaks after the call was sent.
-    Break,
+enum MockReply {
+    Success,
+    Reject(Box<ApiError>),
+    /// Simulates a connection that breaks after the request was sent.
+    Disconnect,
 }
 
-/// A server that follows a script; at its end it says `Done`.
+/// A server that replies from a script, then with `Success`.
 #[derive(Clone, Default)]
-struct Actor {
-    script: Arc<Mutex<VecDeque<Say>>>,
-    /// Milliseconds that a write takes.
-    slow_ms: Arc<AtomicU64>,
+struct MockNode {
+    script: Arc<Mutex<VecDeque<MockReply>>>,
+    /// Latency of each write.
+    write_delay_ms: Arc<AtomicU64>,
     /// Request IDs of writes, in order.
     ids: Arc<Mutex<Vec<String>>>,
-    /// Chunks of imports, stream by stream.
+    /// Chunk numbers received, per import stream.
     chunks: Arc<Mutex<Vec<Vec<u64>>>>,
-    /// Chunks after which an import breaks off; none once empty.
+    /// Per stream, the number of chunks acknowledged before it breaks. Further streams do not break.
     breaks_after: Arc<Mutex<VecDeque<usize>>>,
-    /// Chunks after which an import's stream is let go as silent; 0 is never.
+    /// Closes each import stream as idle after this many chunks. 0 means never.
     closes_after: Arc<AtomicUsize>,
-    /// IDs of imports, stream by stream.
+    /// The import ID of each stream.
     import_ids: Arc<Mutex<Vec<String>>>,
-    /// The cluster has forgotten replies: from this stream and chunk on, the first import's ID is refused.
-    forgets: Arc<Mutex<Option<(usize, u64)>>>,
+    /// Rejects the first import ID as expired, starting at this stream index and chunk number.
+    expires_at: Arc<Mutex<Option<(usize, u64)>>>,
 }
 
-impl Actor {
-    fn says(script: impl IntoIterator<Item = Say>) -> Self {
+impl MockNode {
+    fn with_script(script: impl IntoIterator<Item = MockReply>) -> Self {
         Self { script: Arc::new(Mutex::new(script.into_iter().collect())), ..Self::default() }
     }
 
@@ -54,11 +53,11 @@ impl Actor {
         self.ids.lock().unwrap().clone()
     }
 
-    fn next<T>(&self, done: T) -> Result<Response<T>, Status> {
-        match self.script.lock().unwrap().pop_front().unwrap_or(Say::Done) {
-            Say::Done => Ok(Response::new(done)),
-            Say::Refuse(error) => Err((*error).into()),
-            Say::Break => Err(Status::unavailable("the connection broke")),
+    fn next<T>(&self, response: T) -> Result<Response<T>, Status> {
+        match self.script.lock().unwrap().pop_front().unwrap_or(MockReply::Success) {
+            MockReply::Success => Ok(Response::new(response)),
+            MockReply::Reject(error) => Err((*error).into()),
+            MockReply::Disconnect => Err(Status::unavailable("the connection broke")),
         }
     }
 
@@ -80,13 +79,13 @@ fn header(revision: u64) -> Option<v1::ResponseHeader> {
 }
 
 #[tonic::async_trait]
-impl DeviceService for Actor {
+impl DeviceService for MockNode {
     async fn assign(
         &self,
         request: Request<v1::AssignRequest>,
     ) -> Result<Response<v1::AssignResponse>, Status> {
         self.ids.lock().unwrap().push(request.into_inner().request_id);
-        tokio::time::sleep(Duration::from_millis(self.slow_ms.load(Ordering::Relaxed))).await;
+        tokio::time::sleep(Duration::from_millis(self.write_delay_ms.load(Ordering::Relaxed))).await;
         self.next(v1::AssignResponse { header: header(9), epoch: 9, created: true, ..Default::default() })
     }
 
@@ -94,11 +93,11 @@ impl DeviceService for Actor {
         &self,
         _: Request<v1::BatchAssignRequest>,
     ) -> Result<Response<v1::BatchAssignResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn get(&self, _: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListResponse>, Status> {
@@ -108,7 +107,7 @@ impl DeviceService for Actor {
     }
 
     async fn remove(&self, _: Request<v1::RemoveRequest>) -> Result<Response<v1::RemoveResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     type ImportStream = ReceiverStream<Result<v1::ImportResponse, Status>>;
@@ -118,16 +117,16 @@ impl DeviceService for Actor {
         request: Request<Streaming<v1::ImportRequest>>,
     ) -> Result<Response<Self::ImportStream>, Status> {
         let mut messages = request.into_inner();
-        let (answers, stream) = mpsc::channel(8);
+        let (responses, stream) = mpsc::channel(8);
         let breaks_after = self.breaks_after.lock().unwrap().pop_front();
-        let at = {
+        let stream_index = {
             let mut chunks = self.chunks.lock().unwrap();
             chunks.push(Vec::new());
             chunks.len() - 1
         };
         let chunks = Arc::clone(&self.chunks);
         let closes_after = self.closes_after.load(Ordering::Relaxed);
-        let (import_ids, forgets) = (Arc::clone(&self.import_ids), *self.forgets.lock().unwrap());
+        let (import_ids, expires_at) = (Arc::clone(&self.import_ids), *self.expires_at.lock().unwrap());
         tokio::spawn(async move {
             let mut count = 0;
             while let Ok(Some(message)) = messages.message().await {
@@ -143,29 +142,33 @@ impl DeviceService for Actor {
                     let ids = import_ids.lock().unwrap();
                     ids.first() == ids.last()
                 };
-                if is_first_id && forgets.is_some_and(|(stream, no)| at >= stream && chunk.chunk_no >= no) {
+                if is_first_id
+                    && expires_at.is_some_and(|(stream, chunk_no)| {
+                        stream_index >= stream && chunk.chunk_no >= chunk_no
+                    })
+                {
                     let expired = berth_core::Rejection::RequestIdExpired {
                         request_id: "0190".to_owned(),
                         made: berth_core::Timestamp(1),
                         kept_since: berth_core::Timestamp(2),
                     };
-                    let _ = answers.send(Err(ApiError::Rejected(expired).into())).await;
+                    let _ = responses.send(Err(ApiError::Rejected(expired).into())).await;
                     return;
                 }
-                chunks.lock().unwrap()[at].push(chunk.chunk_no);
+                chunks.lock().unwrap()[stream_index].push(chunk.chunk_no);
                 count += 1;
                 if breaks_after.is_some_and(|after| count > after) {
-                    let _ = answers.send(Err(Status::unavailable("the connection broke"))).await;
+                    let _ = responses.send(Err(Status::unavailable("the connection broke"))).await;
                     return;
                 }
                 let created = chunk.rows.len() as u64;
                 let ack = v1::ImportResponse { chunk_no: chunk.chunk_no, created, ..Default::default() };
-                if answers.send(Ok(ack)).await.is_err() {
+                if responses.send(Ok(ack)).await.is_err() {
                     return;
                 }
                 if count == closes_after {
-                    let silent = ApiError::DeadlineExceeded { waiting_for: "nothing moved".to_owned() };
-                    let _ = answers.send(Err(silent.into())).await;
+                    let idle = ApiError::DeadlineExceeded { waiting_for: "nothing moved".to_owned() };
+                    let _ = responses.send(Err(idle.into())).await;
                     return;
                 }
             }
@@ -176,15 +179,15 @@ impl DeviceService for Actor {
     type ExportStream = ReceiverStream<Result<v1::ExportResponse, Status>>;
 
     async fn export(&self, _: Request<v1::ExportRequest>) -> Result<Response<Self::ExportStream>, Status> {
-        let (answers, stream) = mpsc::channel(1);
-        // Without the last message, which says that the export is complete.
-        answers.send(Ok(v1::ExportResponse::default())).await.unwrap();
+        let (responses, stream) = mpsc::channel(1);
+        // Omit the final message that marks the export as complete.
+        responses.send(Ok(v1::ExportResponse::default())).await.unwrap();
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }
 
 #[tonic::async_trait]
-impl LookupService for Actor {
+impl LookupService for MockNode {
     async fn lookup(&self, _: Request<v1::LookupRequest>) -> Result<Response<v1::LookupResponse>, Status> {
         let found = v1::LookupResult { hub: "h.x".to_owned(), ..Default::default() };
         let result = Some(v1::lookup_response::Result::Found(found));
@@ -205,12 +208,12 @@ impl LookupService for Actor {
         request: Request<Streaming<v1::LookupStreamRequest>>,
     ) -> Result<Response<Self::LookupStreamStream>, Status> {
         let mut messages = request.into_inner();
-        let (answers, stream) = mpsc::channel(4);
+        let (responses, stream) = mpsc::channel(4);
         tokio::spawn(async move {
             while let Ok(Some(message)) = messages.message().await {
-                let answer = v1::lookup_stream_response::Result::Answer(v1::LookupResponse::default());
-                let answer = v1::LookupStreamResponse { tag: message.tag, result: Some(answer) };
-                if answers.send(Ok(answer)).await.is_err() {
+                let response = v1::lookup_stream_response::Result::Answer(v1::LookupResponse::default());
+                let response = v1::LookupStreamResponse { tag: message.tag, result: Some(response) };
+                if responses.send(Ok(response)).await.is_err() {
                     return;
                 }
             }
@@ -222,11 +225,11 @@ impl LookupService for Actor {
         &self,
         _: Request<v1::LookupRouteRequest>,
     ) -> Result<Response<v1::LookupRouteResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn report(&self, _: Request<v1::ReportRequest>) -> Result<Response<v1::ReportResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 }
 
@@ -245,16 +248,16 @@ fn assign() -> v1::AssignRequest {
     v1::AssignRequest { assignment: Some(assignment), ..Default::default() }
 }
 
-fn not_leader(address: &str) -> Say {
+fn not_leader(address: &str) -> MockReply {
     let leader = LeaderHint { node_id: 2, name: "n2".to_owned(), address: address.to_owned() };
-    Say::Refuse(Box::new(ApiError::NotLeader { leader: Some(leader) }))
+    MockReply::Reject(Box::new(ApiError::NotLeader { leader: Some(leader) }))
 }
 
 #[tokio::test]
-async fn a_write_follows_the_leader_hint_beyond_the_list_and_stays_there() {
-    let leader = Actor::default();
+async fn write_follows_hint_and_remembers_leader() {
+    let leader = MockNode::default();
     let leader_address = leader.serve().await;
-    let follower = Actor::says(vec![not_leader(&leader_address); 8]);
+    let follower = MockNode::with_script(vec![not_leader(&leader_address); 8]);
     let client = client(&[&follower.serve().await]);
     client.assign(assign()).await.unwrap();
     client.assign(assign()).await.unwrap();
@@ -265,29 +268,29 @@ async fn a_write_follows_the_leader_hint_beyond_the_list_and_stays_there() {
 }
 
 #[tokio::test]
-async fn a_write_without_time_does_not_forget_the_leader() {
-    let leader = Actor::default();
+async fn short_deadline_keeps_known_leader() {
+    let leader = MockNode::default();
     let leader_address = leader.serve().await;
-    let follower = Actor::says(vec![not_leader(&leader_address); 8]);
+    let follower = MockNode::with_script(vec![not_leader(&leader_address); 8]);
     let client = client(&[&follower.serve().await]);
     client.assign(assign()).await.unwrap();
-    leader.slow_ms.store(100, Ordering::Relaxed);
+    leader.write_delay_ms.store(100, Ordering::Relaxed);
     client.with_deadline(Duration::from_millis(10)).assign(assign()).await.unwrap_err();
     client.assign(assign()).await.unwrap();
     assert_eq!(follower.ids().len(), 1, "the leader is still known");
 }
 
 #[tokio::test]
-async fn a_write_leaves_a_leader_that_was_cut_off_from_the_others() {
-    let (old, new) = (Actor::default(), Actor::default());
-    let (at_old, at_new) = (old.serve().await, new.serve().await);
-    new.script.lock().unwrap().push_back(not_leader(&at_old));
-    let client = client(&[&at_old, &at_new]);
+async fn write_fails_over_from_partitioned_leader() {
+    let (old, new) = (MockNode::default(), MockNode::default());
+    let (old_address, new_address) = (old.serve().await, new.serve().await);
+    new.script.lock().unwrap().push_back(not_leader(&old_address));
+    let client = client(&[&old_address, &new_address]);
     while old.ids().is_empty() {
         client.assign(assign()).await.unwrap();
     }
-    let alone = ApiError::NoQuorum { cause: "nobody answers".to_owned() };
-    old.script.lock().unwrap().extend(vec![Say::Refuse(Box::new(alone)); 100]);
+    let no_quorum = ApiError::NoQuorum { cause: "peers are unreachable".to_owned() };
+    old.script.lock().unwrap().extend(vec![MockReply::Reject(Box::new(no_quorum)); 100]);
     client.assign(assign()).await.unwrap();
     let refused = old.ids().len();
     assert!(refused <= 3, "{refused}");
@@ -296,13 +299,13 @@ async fn a_write_leaves_a_leader_that_was_cut_off_from_the_others() {
 }
 
 #[tokio::test]
-async fn a_hint_to_a_dead_leader_uses_up_no_attempts() {
+async fn hint_to_dead_leader_is_followed_once() {
     // No other test listens on this host.
     let gone = TcpListener::bind("127.1.0.1:0").await.unwrap();
     let dead = gone.local_addr().unwrap().to_string();
     drop(gone);
-    // Attempts at the dead leader's address are made when it is first named, and no more within its rest.
-    let follower = Actor::says(vec![not_leader(&dead); 4]);
+    // The client tries the dead leader once, then skips it during the cooldown.
+    let follower = MockNode::with_script(vec![not_leader(&dead); 4]);
     client(&[&follower.serve().await]).assign(assign()).await.unwrap();
     assert_eq!(
         follower.ids().len(),
@@ -312,9 +315,9 @@ async fn a_hint_to_a_dead_leader_uses_up_no_attempts() {
 }
 
 #[tokio::test]
-async fn a_write_outlives_an_election() {
-    let silence = ApiError::NoQuorum { cause: "no leader is known".to_owned() };
-    let node = Actor::says(vec![Say::Refuse(Box::new(silence)); 60]);
+async fn write_survives_election() {
+    let no_quorum = ApiError::NoQuorum { cause: "no leader is known".to_owned() };
+    let node = MockNode::with_script(vec![MockReply::Reject(Box::new(no_quorum)); 60]);
     let options = Options { backoff_max: Duration::from_millis(5), ..Options::default() };
     let client = Client::connect(&[&node.serve().await], options).unwrap();
     client.assign(assign()).await.unwrap();
@@ -322,126 +325,125 @@ async fn a_write_outlives_an_election() {
 }
 
 #[tokio::test]
-async fn two_nodes_that_name_each_other_do_not_keep_a_client_busy() {
-    let (a, b) = (Actor::default(), Actor::default());
-    let (at_a, at_b) = (a.serve().await, b.serve().await);
-    a.script.lock().unwrap().extend(vec![not_leader(&at_b); 100]);
-    b.script.lock().unwrap().extend(vec![not_leader(&at_a); 100]);
-    let error = client(&[&at_a, &at_b]).assign(assign()).await.unwrap_err();
+async fn circular_leader_hints_stop_at_attempt_limit() {
+    let (a, b) = (MockNode::default(), MockNode::default());
+    let (address_a, address_b) = (a.serve().await, b.serve().await);
+    a.script.lock().unwrap().extend(vec![not_leader(&address_b); 100]);
+    b.script.lock().unwrap().extend(vec![not_leader(&address_a); 100]);
+    let error = client(&[&address_a, &address_b]).assign(assign()).await.unwrap_err();
     assert!(matches!(error.api_error(), Some(ApiError::NotLeader { .. })), "{error}");
     assert!(error.is_unavailable());
     assert_eq!(a.ids().len() + b.ids().len(), 6);
 }
 
 #[tokio::test]
-async fn a_write_of_unknown_outcome_is_repeated_under_its_own_id_only() {
-    let node = Actor::says([Say::Break, Say::Break]);
+async fn unknown_outcome_retries_with_same_request_id() {
+    let node = MockNode::with_script([MockReply::Disconnect, MockReply::Disconnect]);
     let client = client(&[&node.serve().await]);
     client.assign(assign()).await.unwrap();
     let ids = node.ids();
     assert_eq!(ids.len(), 3);
     assert!(ids.iter().all(|id| *id == ids[0] && !id.is_empty()));
 
-    node.script.lock().unwrap().extend(vec![Say::Break; 6]);
+    node.script.lock().unwrap().extend(vec![MockReply::Disconnect; 6]);
     let error = client.assign(assign()).await.unwrap_err();
     let Error::OutcomeUnknown { request_id, .. } = &error else { panic!("{error}") };
     assert_eq!(Some(request_id), node.ids().last());
     assert!(error.to_string().contains(request_id.as_str()));
 }
 
-/// The node that refuses it may never have looked whether it was done.
+/// A node with a full disk rejects the retry without checking whether the first attempt was applied.
 #[tokio::test]
-async fn a_write_in_doubt_does_not_end_as_refused_by_a_node_that_cannot_write() {
-    let full = || Say::Refuse(Box::new(ApiError::DiskFull { free_bytes: 1, needed_bytes: 2 }));
-    let node = Actor::says([Say::Break, full()]);
+async fn outcome_stays_unknown_after_disk_full_rejection() {
+    let full = || MockReply::Reject(Box::new(ApiError::DiskFull { free_bytes: 1, needed_bytes: 2 }));
+    let node = MockNode::with_script([MockReply::Disconnect, full()]);
     let client = client(&[&node.serve().await]);
     let error = client.assign(assign()).await.unwrap_err();
     let Error::OutcomeUnknown { request_id, .. } = &error else { panic!("{error}") };
     assert_eq!(Some(request_id), node.ids().first());
     node.script.lock().unwrap().push_back(full());
     let error = client.assign(assign()).await.unwrap_err();
-    assert!(matches!(error, Error::Refused { .. }), "nothing was in doubt: {error}");
+    assert!(matches!(error, Error::Refused { .. }), "no earlier attempt had an unknown outcome: {error}");
 }
 
-/// Others have whole what this one has damaged.
 #[tokio::test]
-async fn a_read_passes_over_a_node_with_damaged_data() {
-    let damaged = Say::Refuse(Box::new(ApiError::DataLoss { correlation_id: "a".to_owned() }));
-    let nodes = [Actor::says([damaged.clone()]), Actor::default()];
+async fn read_skips_corrupt_node() {
+    let damaged = MockReply::Reject(Box::new(ApiError::DataLoss { correlation_id: "a".to_owned() }));
+    let nodes = [MockNode::with_script([damaged.clone()]), MockNode::default()];
     let client = client(&[&nodes[0].serve().await, &nodes[1].serve().await]);
     for _ in 0..4 {
         client.lookup("d", linearizable()).await.unwrap();
     }
 }
 
-fn expired(kept_since: u64) -> Say {
+fn expired(kept_since: u64) -> MockReply {
     let rejection = berth_core::Rejection::RequestIdExpired {
         request_id: "00000000-0000-7000-8000-000000000000".to_owned(),
         made: berth_core::Timestamp(1),
         kept_since: berth_core::Timestamp(kept_since),
     };
-    Say::Refuse(Box::new(ApiError::Rejected(rejection)))
+    MockReply::Reject(Box::new(ApiError::Rejected(rejection)))
 }
 
 #[tokio::test]
-async fn an_expired_request_id_is_replaced_by_one_that_the_cluster_takes() {
-    let far = 4_000_000_000_000;
-    let node = Actor::says([expired(far)]);
+async fn expired_request_id_is_replaced() {
+    let future_ms = 4_000_000_000_000;
+    let node = MockNode::with_script([expired(future_ms)]);
     let client = client(&[&node.serve().await]);
     client.assign(assign()).await.unwrap();
     let ids = node.ids();
     assert_ne!(ids[0], ids[1]);
     let time = u64::from_str_radix(&ids[1].replace('-', "")[..12], 16).unwrap();
-    assert!(time > far, "the new ID is made at the cluster's time");
+    assert!(time > future_ms, "the new ID uses the cluster's time");
 
-    // After an attempt of unknown fate a new ID could write a second time.
-    node.script.lock().unwrap().extend([Say::Break, expired(far)]);
+    // After an unknown outcome, a new ID could apply the write twice.
+    node.script.lock().unwrap().extend([MockReply::Disconnect, expired(future_ms)]);
     let error = client.assign(assign()).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
-    // An ID that the caller chose is the caller's to replace.
-    node.script.lock().unwrap().push_back(expired(far));
+    // The client never replaces an ID that the caller chose.
+    node.script.lock().unwrap().push_back(expired(future_ms));
     let chosen = v1::AssignRequest { request_id: ids[0].clone(), ..assign() };
     let error = client.assign(chosen).await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn a_final_refusal_is_told_once() {
+async fn final_rejection_is_not_retried() {
     let unknown = ApiError::Rejected(berth_core::Rejection::DeviceUnknown { device: "a".to_owned() });
-    let node = Actor::says([Say::Refuse(Box::new(unknown))]);
+    let node = MockNode::with_script([MockReply::Reject(Box::new(unknown))]);
     let error = client(&[&node.serve().await]).assign(assign()).await.unwrap_err();
     assert!(error.is_not_found(), "{error}");
     assert_eq!(node.ids().len(), 1);
 }
 
 #[tokio::test]
-async fn reads_pass_over_nodes_that_are_away_or_behind() {
+async fn read_skips_unreachable_and_lagging_nodes() {
     let behind = ApiError::ReplicaBehind { asked: "7".to_owned(), actual: "5".to_owned() };
-    let slow = Actor::says(vec![Say::Refuse(Box::new(behind)); 100]);
-    let good = Actor::default();
+    let slow = MockNode::with_script(vec![MockReply::Reject(Box::new(behind)); 100]);
+    let good = MockNode::default();
     let client = client(&["127.0.0.1:1", &slow.serve().await, &good.serve().await]);
     for _ in 0..6 {
-        let answer = client.lookup("a", linearizable()).await.unwrap();
-        assert!(matches!(answer.result, Some(v1::lookup_response::Result::Found(_))));
+        let response = client.lookup("a", linearizable()).await.unwrap();
+        assert!(matches!(response.result, Some(v1::lookup_response::Result::Found(_))));
     }
     assert_eq!(client.token().unwrap(), b"at-5");
 }
 
 #[tokio::test]
-async fn where_nobody_is_there_the_error_names_who_was_asked() {
+async fn unavailable_error_lists_addresses() {
     let error = client(&["127.0.0.1:1"]).lookup("a", None).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     assert!(error.to_string().contains("127.0.0.1:1"), "{error}");
     let error = client(&["127.0.0.1:1"]).assign(assign()).await.unwrap_err();
     assert!(
         matches!(error, Error::Unavailable { .. }),
-        "what was never sent has no unknown outcome: {error}"
+        "a write that was never sent has a known outcome: {error}"
     );
 }
 
 #[tokio::test]
-async fn an_import_goes_on_after_the_last_acknowledged_chunk() {
-    let node = Actor::default();
+async fn import_resumes_after_last_acknowledged_chunk() {
+    let node = MockNode::default();
     node.breaks_after.lock().unwrap().extend([3, 0, 5]);
     let client = client(&[&node.serve().await]);
     let chunks = ten_chunks();
@@ -455,7 +457,7 @@ async fn an_import_goes_on_after_the_last_acknowledged_chunk() {
     assert_eq!(streams[1].first(), Some(&4), "chunks 1 to 3 were acknowledged");
 }
 
-/// Ten chunks of three rows, one after the other.
+/// Yields ten chunks of three rows.
 fn ten_chunks() -> mpsc::Receiver<v1::ImportChunk> {
     let (sender, chunks) = mpsc::channel(2);
     tokio::spawn(async move {
@@ -470,8 +472,8 @@ fn ten_chunks() -> mpsc::Receiver<v1::ImportChunk> {
 }
 
 #[tokio::test]
-async fn an_import_waits_for_a_slow_source_whatever_becomes_of_its_streams() {
-    let node = Actor::default();
+async fn import_with_slow_source_survives_idle_closes() {
+    let node = MockNode::default();
     node.closes_after.store(1, Ordering::Relaxed);
     let options = Options { attempts_max: 1, ..Options::default() };
     let client = Client::connect(&[node.serve().await], options).unwrap();
@@ -486,15 +488,15 @@ async fn an_import_waits_for_a_slow_source_whatever_becomes_of_its_streams() {
             sender.send(chunk).await.unwrap();
         }
     });
-    // One failure is all that a chunk may have.
+    // With `attempts_max: 1`, the import would fail if an idle close counted as a failed attempt.
     let totals = client.import(v1::ImportStart::default(), chunks, |_| acked.add_permits(1)).await.unwrap();
     assert_eq!(totals.chunks, 10);
 }
 
 #[tokio::test]
-async fn an_import_that_outlives_its_id_goes_on_under_another() {
-    let node = Actor::default();
-    *node.forgets.lock().unwrap() = Some((0, 4));
+async fn import_continues_with_new_id_after_expiry() {
+    let node = MockNode::default();
+    *node.expires_at.lock().unwrap() = Some((0, 4));
     let client = client(&[&node.serve().await]);
     let totals = client.import(v1::ImportStart::default(), ten_chunks(), |_| ()).await.unwrap();
     assert_eq!((totals.created, totals.chunks), (30, 10));
@@ -504,9 +506,9 @@ async fn an_import_that_outlives_its_id_goes_on_under_another() {
 }
 
 #[tokio::test]
-async fn a_chunk_in_doubt_is_not_written_under_another_id() {
-    let node = Actor::default();
-    *node.forgets.lock().unwrap() = Some((1, 1));
+async fn import_with_unknown_outcome_keeps_expired_id() {
+    let node = MockNode::default();
+    *node.expires_at.lock().unwrap() = Some((1, 1));
     node.breaks_after.lock().unwrap().push_back(0);
     let client = client(&[&node.serve().await]);
     let error = client.import(v1::ImportStart::default(), ten_chunks(), |_| ()).await.unwrap_err();
@@ -517,9 +519,9 @@ async fn a_chunk_in_doubt_is_not_written_under_another_id() {
 }
 
 #[tokio::test]
-async fn an_import_that_is_taken_up_again_writes_nothing_under_another_id_that_may_be_written() {
-    let node = Actor::default();
-    *node.forgets.lock().unwrap() = Some((0, 1));
+async fn resumed_import_fails_on_expired_id() {
+    let node = MockNode::default();
+    *node.expires_at.lock().unwrap() = Some((0, 1));
     let client = client(&[&node.serve().await]);
     let start = v1::ImportStart { import_id: client.new_request_id(), ..Default::default() };
     let error = client.resume_import(start, ten_chunks(), |_| ()).await.unwrap_err();
@@ -531,8 +533,8 @@ async fn an_import_that_is_taken_up_again_writes_nothing_under_another_id_that_m
 }
 
 #[tokio::test]
-async fn pages_and_parts_come_whole_or_not_at_all() {
-    let node = Actor::default();
+async fn list_paginates_and_truncated_export_fails() {
+    let node = MockNode::default();
     let client = client(&[&node.serve().await]);
     let mut pages = client.list(v1::ListRequest::default());
     assert_eq!(pages.next().await.unwrap().unwrap().next_page_token, "second");
@@ -546,17 +548,17 @@ async fn pages_and_parts_come_whole_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_stream_of_lookups_answers_every_tag() {
-    let node = Actor::default();
+async fn lookup_stream_responds_to_every_tag() {
+    let node = MockNode::default();
     let client = client(&[&node.serve().await]);
-    let mut lane = client.lookup_stream().await.unwrap();
+    let mut stream = client.lookup_stream().await.unwrap();
     for tag in 0..10 {
-        assert!(lane.send(tag, v1::LookupRequest::default()).await);
+        assert!(stream.send(tag, v1::LookupRequest::default()).await);
     }
-    lane.finish();
+    stream.finish();
     let mut tags = Vec::new();
-    while let Some(answer) = lane.next().await.unwrap() {
-        tags.push(answer.tag);
+    while let Some(response) = stream.next().await.unwrap() {
+        tags.push(response.tag);
     }
     tags.sort_unstable();
     assert_eq!(tags, (0..10).collect::<Vec<u64>>());

@@ -1,4 +1,4 @@
-//! Migrations as the client asks for them: streams of staging, verbs, pages of members, against servers with a script.
+//! Tests staging streams, migration commands, member pages and plans against mock nodes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::collections::VecDeque;
@@ -16,27 +16,27 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-/// Chunks of a staging that is long.
+/// Enough chunks to exceed all buffers.
 const CHUNKS: usize = 200;
 
-/// A server with a script of refusals; at its end it does what it is asked for.
+/// A server that returns scripted errors, then succeeds.
 #[derive(Clone, Default)]
-struct Actor {
-    refusals: Arc<Mutex<VecDeque<Status>>>,
-    /// Request IDs of verbs and stagings, in order.
+struct MockNode {
+    errors: Arc<Mutex<VecDeque<Status>>>,
+    /// Request IDs received, in order. List calls record their page token, and plans their routes.
     ids: Arc<Mutex<Vec<String>>>,
-    /// Chunks that came, over all streams.
+    /// Chunks received on all streams.
     chunks: Arc<AtomicUsize>,
-    /// Chunks after which a stream breaks; 0 is never.
+    /// Breaks each stream after this many chunks. 0 means never.
     breaks_after: usize,
-    /// Chunks after which a stream ends in peace, as where a device was refused; 0 is never.
+    /// Ends each stream cleanly after this many chunks, as on a rejected device. 0 means never.
     ends_after: usize,
 }
 
-impl Actor {
-    fn refuses(refusals: impl IntoIterator<Item = ApiError>) -> Self {
-        let refusals = refusals.into_iter().map(Status::from).collect();
-        Self { refusals: Arc::new(Mutex::new(refusals)), ..Self::default() }
+impl MockNode {
+    fn with_errors(errors: impl IntoIterator<Item = ApiError>) -> Self {
+        let errors = errors.into_iter().map(Status::from).collect();
+        Self { errors: Arc::new(Mutex::new(errors)), ..Self::default() }
     }
 
     fn ids(&self) -> Vec<String> {
@@ -45,7 +45,7 @@ impl Actor {
 
     fn next(&self, id: String) -> Result<(), Status> {
         self.ids.lock().unwrap().push(id);
-        self.refusals.lock().unwrap().pop_front().map_or(Ok(()), Err)
+        self.errors.lock().unwrap().pop_front().map_or(Ok(()), Err)
     }
 
     async fn serve(&self) -> String {
@@ -58,11 +58,11 @@ impl Actor {
         address.to_string()
     }
 
-    /// Takes chunks until the stream ends, or the script has it end.
-    async fn take(
+    /// Acknowledges chunks until the stream ends or reaches a configured limit.
+    async fn receive_chunks(
         self,
         mut messages: Streaming<v1::StageMigrationRequest>,
-        answers: mpsc::Sender<Result<v1::StageMigrationResponse, Status>>,
+        responses: mpsc::Sender<Result<v1::StageMigrationResponse, Status>>,
     ) {
         let mut received = 0;
         while let Ok(Some(v1::StageMigrationRequest { message: Some(Message::Chunk(_)) })) =
@@ -71,22 +71,23 @@ impl Actor {
             self.chunks.fetch_add(1, Ordering::Relaxed);
             received += 1;
             if received == self.breaks_after as u64 {
-                let _ = answers.send(Err(Status::unavailable("the connection broke"))).await;
+                let _ = responses.send(Err(Status::unavailable("the connection broke"))).await;
                 return;
             }
-            let answer = v1::StageMigrationResponse { received, ..Default::default() };
-            if answers.send(Ok(answer)).await.is_err() || received == self.ends_after as u64 {
+            let response = v1::StageMigrationResponse { received, ..Default::default() };
+            if responses.send(Ok(response)).await.is_err() || received == self.ends_after as u64 {
                 return;
             }
         }
         let migration = Some(v1::Migration { name: "migrations/1".to_owned(), ..Default::default() });
-        let _ =
-            answers.send(Ok(v1::StageMigrationResponse { received, migration, ..Default::default() })).await;
+        let _ = responses
+            .send(Ok(v1::StageMigrationResponse { received, migration, ..Default::default() }))
+            .await;
     }
 }
 
 #[tonic::async_trait]
-impl MigrationService for Actor {
+impl MigrationService for MockNode {
     async fn plan_migration(
         &self,
         request: Request<Streaming<v1::PlanMigrationRequest>>,
@@ -124,8 +125,8 @@ impl MigrationService for Actor {
         let first = messages.message().await?.and_then(|first| first.message);
         let Some(Message::Start(start)) = first else { panic!("the start comes first: {first:?}") };
         self.next(start.request_id)?;
-        let (answers, stream) = mpsc::channel(4);
-        tokio::spawn(self.clone().take(messages, answers));
+        let (responses, stream) = mpsc::channel(4);
+        tokio::spawn(self.clone().receive_chunks(messages, responses));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
@@ -145,91 +146,91 @@ impl MigrationService for Actor {
         &self,
         _: Request<v1::WatchMigrationRequest>,
     ) -> Result<Response<Self::WatchMigrationStream>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn create_migration(
         &self,
         _: Request<v1::CreateMigrationRequest>,
     ) -> Result<Response<v1::CreateMigrationResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn get_migration(
         &self,
         _: Request<v1::GetMigrationRequest>,
     ) -> Result<Response<v1::GetMigrationResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn list_migrations(
         &self,
         _: Request<v1::ListMigrationsRequest>,
     ) -> Result<Response<v1::ListMigrationsResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn seal_migration(
         &self,
         _: Request<v1::SealMigrationRequest>,
     ) -> Result<Response<v1::SealMigrationResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn release_wave(
         &self,
         _: Request<v1::ReleaseWaveRequest>,
     ) -> Result<Response<v1::ReleaseWaveResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn pause_migration(
         &self,
         _: Request<v1::PauseMigrationRequest>,
     ) -> Result<Response<v1::PauseMigrationResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn resume_migration(
         &self,
         _: Request<v1::ResumeMigrationRequest>,
     ) -> Result<Response<v1::ResumeMigrationResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn cancel_migration(
         &self,
         _: Request<v1::CancelMigrationRequest>,
     ) -> Result<Response<v1::CancelMigrationResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn roll_back_migration(
         &self,
         _: Request<v1::RollBackMigrationRequest>,
     ) -> Result<Response<v1::RollBackMigrationResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn complete_migration(
         &self,
         _: Request<v1::CompleteMigrationRequest>,
     ) -> Result<Response<v1::CompleteMigrationResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn forget_migration(
         &self,
         _: Request<v1::ForgetMigrationRequest>,
     ) -> Result<Response<v1::ForgetMigrationResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn evacuate(
         &self,
         _: Request<v1::EvacuateRequest>,
     ) -> Result<Response<v1::EvacuateResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 }
 
@@ -248,11 +249,11 @@ fn not_leader(address: &str) -> ApiError {
     ApiError::NotLeader { leader: Some(leader) }
 }
 
-/// Chunks one after the other, and how many of them were taken from the channel or wait in it.
+/// Returns a channel of chunks and a count of the chunks sent into it.
 fn many_chunks() -> (mpsc::Receiver<v1::StageMigrationChunk>, Arc<AtomicUsize>) {
     let (sender, chunks) = mpsc::channel(1);
-    let made = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&made);
+    let produced = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&produced);
     tokio::spawn(async move {
         for _ in 0..CHUNKS {
             // About as large as a full chunk of the longest IDs.
@@ -263,7 +264,7 @@ fn many_chunks() -> (mpsc::Receiver<v1::StageMigrationChunk>, Arc<AtomicUsize>) 
             count.fetch_add(1, Ordering::Relaxed);
         }
     });
-    (chunks, made)
+    (chunks, produced)
 }
 
 fn start() -> v1::StageMigrationStart {
@@ -271,88 +272,88 @@ fn start() -> v1::StageMigrationStart {
 }
 
 #[tokio::test]
-async fn a_staging_finds_the_leader_before_a_chunk_is_on_its_way() {
-    let leader = Actor::default();
-    let follower = Actor::refuses([not_leader(&leader.serve().await)]);
+async fn staging_finds_leader_before_sending_chunks() {
+    let leader = MockNode::default();
+    let follower = MockNode::with_errors([not_leader(&leader.serve().await)]);
     let client = client(&[&follower.serve().await]);
     let mut received = Vec::new();
     let (chunks, _) = many_chunks();
     let last =
-        client.stage_migration(start(), chunks, |answer| received.push(answer.received)).await.unwrap();
+        client.stage_migration(start(), chunks, |response| received.push(response.received)).await.unwrap();
     assert_eq!((last.received, last.migration.unwrap().name.as_str()), (CHUNKS as u64, "migrations/1"));
-    assert_eq!(received.len(), CHUNKS + 1, "every answer is told, the last one too");
+    assert_eq!(received.len(), CHUNKS + 1, "the callback gets every response, including the last");
     assert_eq!((follower.chunks.load(Ordering::Relaxed), leader.chunks.load(Ordering::Relaxed)), (0, CHUNKS));
     assert_eq!(follower.ids(), leader.ids(), "a redirected staging keeps its request ID");
 }
 
 #[tokio::test]
-async fn a_staging_reads_no_further_once_the_server_stops() {
-    let actor = Actor { ends_after: 3, ..Actor::default() };
-    let client = client(&[&actor.serve().await]);
-    let (chunks, made) = many_chunks();
+async fn staging_stops_reading_when_server_stops() {
+    let node = MockNode { ends_after: 3, ..MockNode::default() };
+    let client = client(&[&node.serve().await]);
+    let (chunks, produced) = many_chunks();
     let last = client.stage_migration(start(), chunks, |_| ()).await.unwrap();
     assert_eq!((last.received, last.migration), (3, None));
-    let made = made.load(Ordering::Relaxed);
-    assert!(made < CHUNKS, "{made} chunks were read: all that there are");
+    let produced = produced.load(Ordering::Relaxed);
+    assert!(produced < CHUNKS, "all {produced} chunks were read");
 }
 
 #[tokio::test]
-async fn a_staging_that_breaks_is_told_as_unavailable_and_not_sent_by_halves() {
-    let actor = Actor { breaks_after: 3, ..Actor::default() };
-    let client = client(&[&actor.serve().await]);
+async fn broken_staging_is_unavailable_and_not_resumed() {
+    let node = MockNode { breaks_after: 3, ..MockNode::default() };
+    let client = client(&[&node.serve().await]);
     let (chunks, _) = many_chunks();
     let error = client.stage_migration(start(), chunks, |_| ()).await.unwrap_err();
     assert!(matches!(error, Error::Refused { code: Code::Unavailable, .. }), "{error}");
     assert!(error.is_unavailable() && error.to_string().contains("the connection broke"), "{error}");
-    assert_eq!(actor.ids().len(), 1);
+    assert_eq!(node.ids().len(), 1);
 }
 
 #[tokio::test]
-async fn a_staging_that_is_refused_says_why() {
+async fn rejected_staging_returns_reason() {
     let unknown =
         berth_core::Rejection::Unknown { kind: berth_core::ObjectKind::Migration, name: "1".to_owned() };
-    let actor = Actor::refuses([ApiError::Rejected(unknown)]);
-    let client = client(&[&actor.serve().await]);
-    let (_, none) = mpsc::channel(1);
-    let error = client.stage_migration(start(), none, |_| ()).await.unwrap_err();
+    let node = MockNode::with_errors([ApiError::Rejected(unknown)]);
+    let client = client(&[&node.serve().await]);
+    let (_, no_chunks) = mpsc::channel(1);
+    let error = client.stage_migration(start(), no_chunks, |_| ()).await.unwrap_err();
     assert!(error.is_not_found() && error.to_string().contains("migration `1`"), "{error}");
 }
 
 #[tokio::test]
-async fn a_verb_of_unknown_outcome_is_repeated_under_its_own_id() {
-    let actor = Actor::default();
-    actor.refusals.lock().unwrap().push_back(Status::unavailable("the connection broke"));
-    let client = client(&[&actor.serve().await]);
+async fn command_retries_with_same_request_id() {
+    let node = MockNode::default();
+    node.errors.lock().unwrap().push_back(Status::unavailable("the connection broke"));
+    let client = client(&[&node.serve().await]);
     client.start_migration(v1::StartMigrationRequest::default()).await.unwrap();
-    let ids = actor.ids();
+    let ids = node.ids();
     assert_eq!(ids.len(), 2);
     assert!(ids[0] == ids[1] && !ids[0].is_empty(), "{ids:?}");
 }
 
 #[tokio::test]
-async fn pages_of_members_come_from_the_node_of_the_first() {
-    let (a, b) = (Actor::default(), Actor::default());
+async fn member_pages_come_from_one_node() {
+    let (a, b) = (MockNode::default(), MockNode::default());
     let client = client(&[&a.serve().await, &b.serve().await]);
     let mut pages = client.members(v1::ListMembersRequest::default());
     while pages.next().await.unwrap().is_some() {}
-    let mut asked = [a.ids(), b.ids()];
-    asked.sort();
-    assert_eq!(asked, [vec![], vec![String::new(), "second".to_owned()]]);
+    let mut requests = [a.ids(), b.ids()];
+    requests.sort();
+    assert_eq!(requests, [vec![], vec![String::new(), "second".to_owned()]]);
 }
 
 #[tokio::test]
-async fn a_plan_is_asked_for_as_a_whole_where_somebody_answers() {
+async fn plan_fails_over_with_all_chunks() {
     let start = v1::PlanMigrationStart { spec: Some(v1::MigrationSpec::default()), ..Default::default() };
-    let starting = ApiError::NotServing { state: "it is stopping".to_owned() };
-    let (away, there) = (Actor::refuses(vec![starting; 9]), Actor::default());
-    let client = client(&[&away.serve().await, &there.serve().await]);
-    let answer = client.plan_migration(start.clone(), || many_chunks().0).await.unwrap();
-    assert_eq!(answer.plan.unwrap().population, CHUNKS as u64, "all of them, by one node");
+    let not_serving = ApiError::NotServing { state: "it is stopping".to_owned() };
+    let (stopped, healthy) = (MockNode::with_errors(vec![not_serving; 9]), MockNode::default());
+    let client = client(&[&stopped.serve().await, &healthy.serve().await]);
+    let response = client.plan_migration(start.clone(), || many_chunks().0).await.unwrap();
+    assert_eq!(response.plan.unwrap().population, CHUNKS as u64, "one node received every chunk");
 
     let unknown = berth_core::Rejection::Unknown { kind: berth_core::ObjectKind::Hub, name: "h".to_owned() };
-    let actor = Actor::refuses([ApiError::Rejected(unknown)]);
-    let client = self::client(&[&actor.serve().await]);
+    let node = MockNode::with_errors([ApiError::Rejected(unknown)]);
+    let client = self::client(&[&node.serve().await]);
     let error = client.plan_migration(start, || many_chunks().0).await.unwrap_err();
     assert!(error.is_not_found() && error.to_string().contains("hub `h`"), "{error}");
-    assert_eq!(actor.ids().len(), 1, "what is refused is not asked again");
+    assert_eq!(node.ids().len(), 1, "a rejected plan is not retried");
 }

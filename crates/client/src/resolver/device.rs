@@ -1,36 +1,37 @@
-//! An operation on a device, run at the hub that the device is on.
+//! Runs an operation at a device's hub and follows the device if it moves. The retry decisions are in
+//! `rules`.
 
 use std::future::Future;
 use std::time::{Duration, SystemTime};
 
-use berth_proto::v1::report_response::Result as Answer;
+use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{self, DriftClass, HubObservation, ReportFinding};
 use tokio::time::Instant;
 
 use super::Resolver;
-use super::answer::{self, NoHub, ResolveError, Resolved, Source};
 use super::hub::{Call, DeviceError, HubFailure, Seen};
-use super::rules::{self, Before, RUNS_MAX, Step, Told};
+use super::response::{self, NoHub, ResolveError, Resolved, Source};
+use super::rules::{self, RUNS_MAX, ReportOutcome, RetryAction, RetryHistory};
 use crate::backoff::Backoff;
 use crate::call::DEADLINE_MAX;
-use crate::session::Mark;
+use crate::session::ReadPosition;
 
-/// How long a device's old hub may take to answer what is asked there.
-const BEHIND_MAX: Duration = Duration::from_secs(5);
+/// Timeout for a read at the device's previous hub.
+const PREVIOUS_HUB_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Resolver {
-    /// Runs an operation at the hub that the device is on, and again where that hub turns out to be the wrong one, or not
-    /// ready yet.
+    /// Runs `operation` at the device's hub. Retries it if the hub is wrong or not ready yet.
     ///
-    /// What follows from a failure is read off [`HubFailure::seen`]. A device that was not found is reported to the
-    /// cluster, which has Azure asked; the operation runs again at once where the device turns out to be elsewhere, and after
-    /// a wait while the device is on its way; one that its hub has, and that is not connected there, is waited for eight
-    /// seconds at most. It runs again after a failure of unknown fate only where `call` says that it is repeatable. Where `call`
-    /// only reads, what a device has left behind at its old hub is read while it is still registered there. Nothing runs more
-    /// often than 33 times, or after the deadline.
+    /// [`HubFailure::seen`] classifies each failure:
     ///
-    /// # Errors
-    /// See [`DeviceError`].
+    /// - If the device is not found or offline, the resolver reports it to the cluster, which may check
+    ///   Azure. The retry is immediate if the device is on another hub, and delayed if it is still moving.
+    ///   The wait for an offline device is limited to eight seconds.
+    /// - If the hub is throttling or unreachable, the resolver retries with backoff.
+    /// - If the outcome is unknown, the resolver retries only if [`Call::repeatable`] is set.
+    ///
+    /// With [`Call::only_reads`], the operation may also run at the previous hub while the device is still
+    /// registered there. It runs at most 33 times, and never after the deadline.
     pub async fn with_device<T, E, F, Fut>(
         &self,
         device_id: &str,
@@ -42,182 +43,199 @@ impl Resolver {
         Fut: Future<Output = Result<T, E>>,
         E: HubFailure,
     {
-        let began = Instant::now();
-        let end = began + call.deadline.min(DEADLINE_MAX);
-        self.shared.hubs.began(began);
+        let started = Instant::now();
+        let deadline = started + call.deadline.min(DEADLINE_MAX);
+        self.shared.hub_retries.record_call(started);
         let options = self.shared.client.options();
         let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
-        let mut at = self.resolve_within(device_id, end).await.map_err(DeviceError::Unresolved)?;
-        let (mut runs, mut before, mut was_behind) = (0, Before::default(), !call.only_reads);
-        // When the first run began of those in a row of which the last hub has said that the device is not connected.
+        let mut at =
+            self.resolve_when_assigned(device_id, deadline).await.map_err(DeviceError::Unresolved)?;
+        let (mut runs, mut history, mut skip_previous_hub) = (0, RetryHistory::default(), !call.only_reads);
+        // Start of the current series of "offline" failures at this hub.
         let mut offline_since: Option<Instant> = None;
-        // When the first run began after which the device was waited for.
+        // Start of the first attempt that led to a wait for the device.
         let mut awaited_since: Option<Instant> = None;
         loop {
             runs += 1;
-            let run_began = Instant::now();
-            let failure = match tokio::time::timeout_at(end, operation(at.clone())).await {
-                Ok(Ok(done)) => return Ok(done),
+            let run_started = Instant::now();
+            let failure = match tokio::time::timeout_at(deadline, operation(at.clone())).await {
+                Ok(Ok(output)) => return Ok(output),
                 Ok(Err(failure)) => failure,
                 Err(_) => return Err(DeviceError::TimedOut { at: Box::new(at) }),
             };
-            let seen = failure.seen();
-            tracing::debug!(device = device_id, hub = at.hub, ?seen, runs, "an operation failed at its hub");
-            offline_since = (seen == Seen::Offline).then(|| offline_since.unwrap_or(run_began));
-            before.offline_for = offline_since.map(|since| since.elapsed()).unwrap_or_default();
-            let (step, told) = match rules::without_directory(seen, call.repeatable) {
-                Some(step) => (step, Told::default()),
+            let kind = failure.seen();
+            tracing::debug!(device = device_id, hub = at.hub, seen = ?kind, runs, "hub operation failed");
+            offline_since = (kind == Seen::Offline).then(|| offline_since.unwrap_or(run_started));
+            history.offline_for = offline_since.map(|since| since.elapsed()).unwrap_or_default();
+            let (action, outcome) = match rules::action_for_error(kind, call.repeatable) {
+                Some(action) => (action, ReportOutcome::default()),
                 None => {
-                    let told = self.tell(&at, seen, end).await;
-                    (rules::with_directory(seen, &at, &told, before), told)
+                    let outcome = self.report_failure(&at, kind, deadline).await;
+                    (rules::action_after_report(kind, &at, &outcome, history), outcome)
                 }
             };
-            let again_after = rules::again_after(seen, &at, &told, step);
-            if let Some(hub) = told.left_at.filter(|_| !was_behind && seen == Seen::NotFound) {
-                was_behind = true;
-                let left = end.saturating_duration_since(Instant::now());
+            let again_after = rules::retry_hint(kind, &at, &outcome, action);
+            if let Some(hub) = outcome.previous_hub.filter(|_| !skip_previous_hub && kind == Seen::NotFound) {
+                skip_previous_hub = true;
+                let remaining = deadline.saturating_duration_since(Instant::now());
                 let (stamp, hub_state) = (String::new(), v1::AcceptState::Unspecified);
-                let behind = operation(Resolved { hub, stamp, hub_state, ..at.clone() });
-                // A hub that is lost does not take the time in which the device may come to the other.
-                if let Ok(Ok(done)) = tokio::time::timeout(BEHIND_MAX.min(left / 2), behind).await {
-                    return Ok(done);
+                let read_previous = operation(Resolved { hub, stamp, hub_state, ..at.clone() });
+                // The previous hub may be down. Save half the time for the device to reach the new hub.
+                if let Ok(Ok(output)) =
+                    tokio::time::timeout(PREVIOUS_HUB_TIMEOUT.min(remaining / 2), read_previous).await
+                {
+                    return Ok(output);
                 }
             }
-            let mut next = told.next.and_then(Result::ok);
-            let wait = match step {
-                Step::Stop => None,
-                Step::AtOnce => Some(Duration::ZERO),
-                Step::After(wait) => {
-                    let patient = rules::patiently(wait, awaited_since.get_or_insert(run_began).elapsed());
-                    let left = end.saturating_duration_since(Instant::now());
-                    Some(if patient < left { patient } else { wait })
+            let mut next = outcome.next.and_then(Result::ok);
+            let wait = match action {
+                RetryAction::Stop => None,
+                RetryAction::RetryNow => Some(Duration::ZERO),
+                RetryAction::RetryAfter(wait) => {
+                    let scaled = rules::scale_delay(wait, awaited_since.get_or_insert(run_started).elapsed());
+                    let remaining = deadline.saturating_duration_since(Instant::now());
+                    Some(if scaled < remaining { scaled } else { wait })
                 }
-                // A hub that turns many callers away is not called by all of them again.
-                Step::BackOff(asked) => {
+                // The retry budget prevents a retry storm at an overloaded hub.
+                RetryAction::BackOff(retry_after) => {
                     let now = Instant::now();
-                    let left = end.saturating_duration_since(now);
-                    // Leave is taken only for a run that there is time for.
-                    let turn = if asked < left { self.shared.hubs.take(now, left) } else { None };
-                    turn.map(|turn| (backoff.next(rand::random(), None) + asked).max(turn))
+                    let remaining = deadline.saturating_duration_since(now);
+                    // Spend a token only if the retry fits within the deadline.
+                    let budget_wait = if retry_after < remaining {
+                        self.shared.hub_retries.take(now, remaining)
+                    } else {
+                        None
+                    };
+                    budget_wait.map(|budget_wait| {
+                        (backoff.next(rand::random(), None) + retry_after).max(budget_wait)
+                    })
                 }
             };
-            // A run that could only begin after the deadline is not waited for.
-            let Some(wait) =
-                wait.filter(|wait| runs < RUNS_MAX && *wait < end.saturating_duration_since(Instant::now()))
+            // Give up if the next attempt would start after the deadline.
+            let Some(wait) = wait
+                .filter(|wait| runs < RUNS_MAX && *wait < deadline.saturating_duration_since(Instant::now()))
             else {
                 return Err(DeviceError::Failed { failure, at: Box::new(at), again_after });
             };
-            before.was_at_once |= step == Step::AtOnce && next.as_ref().is_none_or(|next| next.hub == at.hub);
+            history.retried_immediately |=
+                action == RetryAction::RetryNow && next.as_ref().is_none_or(|next| next.hub == at.hub);
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;
                 next = None;
             }
-            let then = match next {
+            let resolved = match next {
                 Some(next) => next,
-                None => match self.resolve_within(device_id, end).await {
+                None => match self.resolve_when_assigned(device_id, deadline).await {
                     Ok(next) => next,
-                    // The hub's own word says more than that nobody else could be asked.
+                    // The hub's error is more useful than the lookup error.
                     Err(error) => {
                         let again_after = again_after.filter(|_| !rules::is_final(&error));
                         return Err(DeviceError::Failed { failure, at: Box::new(at), again_after });
                     }
                 },
             };
-            if then.hub != at.hub {
+            if resolved.hub != at.hub {
                 offline_since = None;
             }
-            at = then;
+            at = resolved;
         }
     }
 
-    /// The hub to call now. A device that is being assigned is waited for.
-    async fn resolve_within(&self, device_id: &str, end: Instant) -> Result<Resolved, ResolveError> {
+    /// Resolves a device, waiting while DPS is still assigning it.
+    async fn resolve_when_assigned(
+        &self,
+        device_id: &str,
+        deadline: Instant,
+    ) -> Result<Resolved, ResolveError> {
         let consistency = self.shared.options.consistency.as_ref();
         for _ in 1..RUNS_MAX {
-            let answer = self.resolve_until(device_id, consistency, end).await;
-            let wait = match &answer {
-                Err(ResolveError::NoHub(no_hub)) => rules::wait_for_hub(no_hub),
+            let result = self.resolve_until(device_id, consistency, deadline).await;
+            let wait = match &result {
+                Err(ResolveError::NoHub(no_hub)) => rules::assignment_delay(no_hub),
                 _ => None,
             };
-            match wait.filter(|wait| *wait < end.saturating_duration_since(Instant::now())) {
+            match wait.filter(|wait| *wait < deadline.saturating_duration_since(Instant::now())) {
                 Some(wait) => tokio::time::sleep(wait).await,
-                None => return answer,
+                None => return result,
             }
         }
-        self.resolve_until(device_id, consistency, end).await
+        self.resolve_until(device_id, consistency, deadline).await
     }
 
-    /// Tells the cluster what was seen at a hub, and asks for the mapping to use next.
-    async fn tell(&self, at: &Resolved, seen: Seen, end: Instant) -> Told {
+    /// Reports a hub failure to the cluster, which returns the mapping to use next.
+    async fn report_failure(&self, at: &Resolved, kind: Seen, deadline: Instant) -> ReportOutcome {
         let observation =
-            if seen == Seen::NotFound { HubObservation::NotFound } else { HubObservation::Offline };
+            if kind == Seen::NotFound { HubObservation::NotFound } else { HubObservation::Offline };
         let request = v1::ReportRequest {
             device_id: at.device_id.clone(),
             hub: at.hub.clone(),
             epoch: at.epoch,
             observation: observation as i32,
         };
-        let left = end.saturating_duration_since(Instant::now());
-        let client = self.shared.client.with_deadline(left.min(self.shared.client.deadline()));
-        // Only nodes take reports.
-        if at.source == Source::Dps || self.shared.rungs.fresh().is_resting() {
-            return self.disproved(at, seen);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let client = self.shared.client.with_deadline(remaining.min(self.shared.client.deadline()));
+        // The cluster is unavailable, so skip the report.
+        if at.source == Source::Dps || self.shared.breakers.linearizable().is_open() {
+            return self.invalidate_caches(at, kind);
         }
-        let (mut read_at, asked) = (client.session.mark(), Instant::now());
-        let told = match client.report(request).await {
+        let (mut read_at, sent_at) = (client.session.position(), Instant::now());
+        let outcome = match client.report(request).await {
             Ok(report) => {
-                read_at = report.header.as_ref().map(Mark::of);
-                read(at, report)
+                read_at = report.header.as_ref().map(ReadPosition::from_header);
+                decode_report(at, report)
             }
-            Err(error) if error.is_no_answer() => return self.disproved(at, seen),
+            Err(error) if error.is_outage() => return self.invalidate_caches(at, kind),
             Err(error) => {
-                let next = match answer::refused(&at.device_id, error) {
+                let next = match response::decode_error(&at.device_id, error) {
                     ResolveError::NoHub(no_hub) => Some(Err(no_hub)),
                     ResolveError::Failed(_) => None,
                 };
-                Told { next, ..Told::default() }
+                ReportOutcome { next, ..ReportOutcome::default() }
             }
         };
-        self.shared.note(asked, read_at, told.next.as_ref().map(Result::as_ref));
-        told
+        self.shared.record_results(sent_at, read_at, outcome.next.as_ref().map(Result::as_ref));
+        outcome
     }
 
-    /// A hub does not have a device, and the cluster cannot be told: what was remembered of it is wrong.
-    fn disproved(&self, at: &Resolved, seen: Seen) -> Told {
-        if seen == Seen::NotFound && at.source != Source::Linearizable {
-            self.shared.known.disprove(at);
-            self.shared.dps.disprove(at);
+    /// Handles a failure that cannot be reported. If the hub did not find the device, drops the cached
+    /// mapping.
+    fn invalidate_caches(&self, at: &Resolved, kind: Seen) -> ReportOutcome {
+        if kind == Seen::NotFound && at.source != Source::Linearizable {
+            self.shared.cache.invalidate(at);
+            self.shared.dps.invalidate(at);
         }
-        Told::default()
+        ReportOutcome::default()
     }
 }
 
-fn read(at: &Resolved, report: v1::ReportResponse) -> Told {
+fn decode_report(at: &Resolved, report: v1::ReportResponse) -> ReportOutcome {
     let confirmed = report.finding() == ReportFinding::Confirmed;
-    let is_awaited = report.drift() == DriftClass::Pending && !report.other_hub.is_empty();
-    // Where there is nobody to ask, no repeat is asked for either.
+    let is_pending = report.drift() == DriftClass::Pending && !report.other_hub.is_empty();
+    // `retry_after` is absent if the cluster has no way to verify the device.
     let is_unverified = match report.finding() {
         ReportFinding::NotVerified => report.retry_after.is_some(),
-        // What Azure said was not looked at any more.
+        // The cluster does not check a stale report against Azure.
         ReportFinding::Stale => true,
         _ => false,
     };
-    let left_at = is_awaited.then(|| report.other_hub.clone());
+    let previous_hub = is_pending.then(|| report.other_hub.clone());
     let is_disputed = !report.other_hub.is_empty() && report.drift() != DriftClass::Duplicate;
-    let age = answer::age_of(report.header.as_ref());
-    let (next, changed_for) = match report.result {
-        Some(Answer::Found(found)) => {
-            let changed_for = found.evidence.as_ref().and_then(|evidence| since(evidence.time?));
-            (Some(Ok(answer::found_at(&at.device_id, found, Source::Linearizable, age))), changed_for)
+    let age = response::age_bound(report.header.as_ref());
+    let (next, mapping_age) = match report.result {
+        Some(ReportResult::Found(found)) => {
+            let mapping_age = found.evidence.as_ref().and_then(|evidence| elapsed_since(evidence.time?));
+            (Some(Ok(response::decode_found(&at.device_id, found, Source::Linearizable, age))), mapping_age)
         }
-        Some(Answer::Negative(negative)) => (Some(Err(NoHub::read(&at.device_id, &negative))), None),
+        Some(ReportResult::Negative(negative)) => {
+            (Some(Err(NoHub::from_proto(&at.device_id, &negative))), None)
+        }
         None => (None, None),
     };
-    Told { next, changed_for, confirmed, is_awaited, left_at, is_disputed, is_unverified }
+    ReportOutcome { next, mapping_age, confirmed, is_pending, previous_hub, is_disputed, is_unverified }
 }
 
-/// Time since then; nothing where that is yet to come, as clocks differ.
-fn since(time: prost_types::Timestamp) -> Option<Duration> {
+/// Returns the time since `time`, or zero if clock skew puts it in the future.
+fn elapsed_since(time: prost_types::Timestamp) -> Option<Duration> {
     let time = SystemTime::try_from(time).ok()?;
     Some(SystemTime::now().duration_since(time).unwrap_or_default())
 }

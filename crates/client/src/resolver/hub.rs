@@ -1,45 +1,44 @@
-//! What a call of a device is to its caller, and what its failure says.
+//! Options and errors of hub operations.
 
 use std::time::Duration;
 
 use berth_azure::{AzureError, Missing};
 
-use super::answer::{ResolveError, Resolved};
+use super::response::{ResolveError, Resolved};
 
-/// How a caller's operation may be treated.
+/// Options for [`Resolver::with_device`](crate::Resolver::with_device).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Call {
-    /// Time for all of it: lookups, operations and the waits between them.
+    /// Total time for lookups, attempts and the delays between them.
     pub deadline: Duration,
-    /// Whether the operation may run again where it is not known whether it ran.
+    /// Allows a retry after an attempt with an unknown outcome.
     pub repeatable: bool,
-    /// Whether the operation changes nothing. Then it may run at the hub that a device has left for the directory, and that has
-    /// it until it registers again.
+    /// Marks the operation as read-only. It may then run at the device's previous hub, which has the identity
+    /// until the device registers again.
     pub only_reads: bool,
 }
 
 impl Default for Call {
-    /// Thirty seconds, as a device that moves is in no hub for some of them; not repeatable, and no mere read.
+    /// Allows 30 seconds, because a moving device is briefly on no hub. Both flags are off.
     fn default() -> Self {
         Self { deadline: Duration::from_secs(30), repeatable: false, only_reads: false }
     }
 }
 
-/// The one number that proves that a hub does not have a device, and that nothing ran. A 404 under another name may be about
-/// something that was found out later.
+/// The only error code that proves that the hub lacks the device and ran nothing. Other 404 errors may occur
+/// after the operation has started.
 const DEVICE_NOT_FOUND: u32 = 404_001;
 
 /// A failure of an operation at a hub.
 pub trait HubFailure {
-    /// What it says of the device and its hub.
+    /// Classifies the failure. The class determines whether the resolver retries.
     fn seen(&self) -> Seen;
 }
 
-/// What Azure's client says of a call to a hub.
 impl HubFailure for AzureError {
     fn seen(&self) -> Seen {
-        // An earlier request of the same call may have run, whatever the last one came to.
-        if self.told_by_azure().is_some_and(|told| told.perhaps_served) {
+        // An earlier request of the same call may have run, regardless of the last error.
+        if self.told_by_azure().is_some_and(|response| response.perhaps_served) {
             return Seen::Unknown;
         }
         match self {
@@ -47,7 +46,7 @@ impl HubFailure for AzureError {
                 Seen::NotFound
             }
             Self::NotOnline { .. } => Seen::Offline,
-            Self::Throttled { told } => Seen::Throttled { retry_after: told.retry_after },
+            Self::Throttled { told: response } => Seen::Throttled { retry_after: response.retry_after },
             Self::OverBudget { retry_after, perhaps_served: false, .. } => {
                 Seen::Throttled { retry_after: *retry_after }
             }
@@ -62,47 +61,47 @@ impl HubFailure for AzureError {
     }
 }
 
-/// What a failed operation says of the device and its hub.
+/// The class of a failed hub operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
     /// The hub does not have the device, or has it disabled (IoT Hub, 404001). Nothing ran.
     NotFound,
     /// The device is not connected (IoT Hub, 404103). Nothing ran.
     Offline,
-    /// The hub turned the call away (429). Nothing ran.
+    /// The hub throttled the call (429). Nothing ran.
     Throttled {
-        /// When it asked to be called again.
+        /// The delay that the hub requested.
         retry_after: Option<Duration>,
     },
     /// No connection was made. Nothing ran.
     Unreached,
-    /// A time-out, a server's error or a broken connection: the operation may have run.
+    /// A timeout, server error or broken connection. The operation may have run.
     Unknown,
-    /// The hub's answer is the answer.
+    /// Any other error. A retry would not help.
     Final,
 }
 
-/// Why an operation on a device did not succeed.
+/// An error from [`Resolver::with_device`](crate::Resolver::with_device).
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError<E> {
-    /// The operation never ran: there is no hub to call, or nobody could tell.
+    /// The device could not be resolved. The operation never ran.
     #[error(transparent)]
     Unresolved(ResolveError),
-    /// The operation failed at a hub, and there was no use, time or leave in running it again.
+    /// The operation failed. It was not retryable, or the deadline or retry budget ran out.
     #[error("device `{}` at `{}`: {failure}", .at.device_id, .at.hub)]
     Failed {
-        /// What the last run of the operation ended with.
+        /// The last attempt's error.
         failure: E,
-        /// Where that was.
+        /// The mapping that the last attempt used.
         at: Box<Resolved>,
-        /// When it may go well after all, where the failure is of a moment: the device is on its way, or nobody could tell just
-        /// now whether it is elsewhere. A device that was not found is gone only where this is `None`.
+        /// Suggested retry delay if the failure may be transient: the device is moving, or its mapping could
+        /// not be verified. Treat a device that was not found as gone only if this is `None`.
         again_after: Option<Duration>,
     },
-    /// The operation had not ended when the time was over. It may have run.
-    #[error("device `{}` at `{}`: no answer within the deadline; the operation may have run", .at.device_id, .at.hub)]
+    /// The deadline passed during an attempt. The operation may have run.
+    #[error("device `{}` at `{}`: no response within the deadline; the operation may have run", .at.device_id, .at.hub)]
     TimedOut {
-        /// Where that was.
+        /// The mapping that the attempt used.
         at: Box<Resolved>,
     },
 }
@@ -115,10 +114,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_own_number_proves_that_a_device_is_not_there() {
-        let seen = |code, name: &str| {
+    fn only_code_404001_means_device_not_found() {
+        let classify = |code, name: &str| {
             let place = Place { operation: "invoke method", host: HostName::new("hub-a").unwrap() };
-            let told = Told {
+            let response = Told {
                 place,
                 status: 404,
                 code,
@@ -130,9 +129,9 @@ mod tests {
                 attempts: 1,
                 perhaps_served: false,
             };
-            AzureError::NotFound { missing: Missing::Device, told: Box::new(told) }.seen()
+            AzureError::NotFound { missing: Missing::Device, told: Box::new(response) }.seen()
         };
-        assert_eq!(seen(Some(DEVICE_NOT_FOUND), "DeviceNotFound"), Seen::NotFound);
-        assert_eq!(seen(None, "SomethingNew"), Seen::Final);
+        assert_eq!(classify(Some(DEVICE_NOT_FOUND), "DeviceNotFound"), Seen::NotFound);
+        assert_eq!(classify(None, "SomethingNew"), Seen::Final);
     }
 }

@@ -1,4 +1,4 @@
-//! [`Resolver::with_device`] as a tower layer, around a client that speaks to hubs.
+//! [`Resolver::with_device`] as a tower layer around a hub client.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,39 +7,39 @@ use std::task::{Context, Poll};
 use tower::{Layer, Service, ServiceExt};
 
 use super::Resolver;
-use super::answer::Resolved;
 use super::hub::{Call, DeviceError, HubFailure};
+use super::response::Resolved;
 
-/// A request for a device, wherever it is.
+/// A request addressed to a device.
 #[derive(Debug, Clone)]
 pub struct ForDevice<R> {
     /// The device.
     pub device_id: String,
-    /// How the request may be treated.
+    /// Deadline and retry options.
     pub call: Call,
-    /// The request. Each run gets a clone.
+    /// The request. Each attempt gets a clone.
     pub request: R,
 }
 
-/// The request as the inner service gets it: with the hub to send it to.
+/// A request addressed to a hub, as the inner service receives it.
 #[derive(Debug, Clone)]
 pub struct AtHub<R> {
-    /// The hub, and what else is known of where the device is.
+    /// The device's mapping.
     pub at: Resolved,
     /// The request.
     pub request: R,
 }
 
-/// Lets a service that sends [`AtHub`] requests take [`ForDevice`] ones.
+/// Adapts a service of [`AtHub`] requests to accept [`ForDevice`] requests.
 ///
-/// What a failure says of the device is read off the service's error. A client whose answers may be refusals, as HTTP ones are,
-/// has to turn those into errors first.
+/// The layer inspects only the inner service's errors. An HTTP client must convert error responses into
+/// errors first.
 #[derive(Debug, Clone)]
 pub struct WithDeviceLayer {
     resolver: Resolver,
 }
 
-/// Made by [`WithDeviceLayer`].
+/// The service that [`WithDeviceLayer`] produces.
 #[derive(Debug, Clone)]
 pub struct WithDevice<S> {
     resolver: Resolver,
@@ -47,7 +47,7 @@ pub struct WithDevice<S> {
 }
 
 impl WithDeviceLayer {
-    /// Asks this resolver where devices are.
+    /// Creates a layer that resolves devices with `resolver`.
     pub fn new(resolver: Resolver) -> Self {
         Self { resolver }
     }
@@ -74,14 +74,14 @@ where
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        // Each run waits for a clone of the inner service to be ready.
+        // Each attempt waits for its own clone of the inner service to be ready.
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, asked: ForDevice<R>) -> Self::Future {
+    fn call(&mut self, request: ForDevice<R>) -> Self::Future {
         let (resolver, inner) = (self.resolver.clone(), self.inner.clone());
         Box::pin(async move {
-            let ForDevice { device_id, call, request } = asked;
+            let ForDevice { device_id, call, request } = request;
             let run = |at| inner.clone().oneshot(AtHub { at, request: request.clone() });
             resolver.with_device(&device_id, call, run).await
         })

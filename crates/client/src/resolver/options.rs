@@ -1,4 +1,4 @@
-//! What a caller may choose of a resolver.
+//! Resolver configuration.
 
 use std::time::Duration;
 
@@ -6,27 +6,27 @@ use berth_azure::CredentialError;
 use berth_proto::convert::BOUNDED_AGE_MAX;
 use berth_proto::v1;
 
-use super::answer::Source;
+use super::cache::LastKnownOptions;
 use super::dps::DpsAccess;
-use super::known::LastKnownOptions;
+use super::response::Source;
 
-/// How a [`Resolver`](crate::Resolver) behaves. The defaults suit a service next to its cluster.
+/// Options for a [`Resolver`](crate::Resolver). The defaults suit a service close to its cluster.
 #[derive(Debug, Clone)]
 pub struct ResolverOptions {
-    /// Freshness of [`Resolver::resolve`](crate::Resolver::resolve) and
-    /// [`Resolver::resolve_many`](crate::Resolver::resolve_many); `None` is linearizable.
+    /// Consistency of [`Resolver::resolve`](crate::Resolver::resolve) and
+    /// [`Resolver::resolve_many`](crate::Resolver::resolve_many). `None` means linearizable.
     pub consistency: Option<v1::Consistency>,
-    /// The last source to turn to while the ones before it give no answer. [`Source::Linearizable`] keeps to the freshness
-    /// that was asked for, and waits for it until the deadline.
+    /// The last fallback source to try. [`Source::Linearizable`] disables fallbacks: the resolver then waits
+    /// for the requested consistency until the deadline.
     pub last_resort: Source,
-    /// How long the cluster is waited for before the next source is tried: longer than an election takes. While the cluster
-    /// is known to be away nobody waits for it.
+    /// How long to wait for the cluster before falling back. It should exceed the duration of an election.
+    /// The wait is skipped while the cluster is known to be unavailable.
     pub patience: Duration,
-    /// Oldest answer of a node that is taken where no node can give a linearizable one; a node refuses more than ten minutes.
+    /// Maximum staleness of the bounded-read fallback, up to ten minutes.
     pub bounded_age_max: Duration,
-    /// What is remembered of the cluster's answers.
+    /// Options for the last-known cache.
     pub last_known: LastKnownOptions,
-    /// The provisioning services to ask where nobody else knows; at most 8.
+    /// Up to 8 DPS instances to query as the last fallback.
     pub dps: Vec<DpsAccess>,
 }
 
@@ -43,23 +43,21 @@ impl Default for ResolverOptions {
     }
 }
 
-/// Why a resolver cannot be made.
+/// An error from creating a resolver.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolverError {
-    /// An option cannot be followed.
+    /// An option is invalid.
     #[error("option `{name}` {problem}")]
     Option {
         /// The option.
         name: &'static str,
-        /// What is wrong with it, and what to do.
+        /// The problem and how to fix it.
         problem: String,
     },
-    /// The key that signs the last known answers cannot be read.
-    #[error("the key of the last known answers: {0}")]
+    /// The cache file's signing key cannot be read.
+    #[error("cannot read the signing key of the last-known cache: {0}")]
     Key(Box<CredentialError>),
-    /// It was made outside of a runtime.
-    #[error(
-        "there is no tokio runtime here; make the resolver within one, as it looks after its connections by itself"
-    )]
+    /// The resolver was created outside a tokio runtime.
+    #[error("no tokio runtime; create the resolver inside one, because it runs a background task")]
     NoRuntime,
 }

@@ -1,176 +1,188 @@
-//! What follows from a failure at a hub. Decides; does nothing.
+//! Pure retry decisions for failed hub operations.
 
 use std::time::Duration;
 
 use berth_proto::v1::{MemberPhase, NegativeKind};
 
-use super::answer::{NoHub, ResolveError, Resolved, Source};
 use super::hub::Seen;
+use super::response::{NoHub, ResolveError, Resolved, Source};
 
-/// Most runs of one operation: enough for the longest deadline, as the waits between them grow.
+/// Maximum attempts of one operation. The delays grow, so this is enough for a long deadline.
 pub(super) const RUNS_MAX: u32 = 32;
-/// The part of the time so far that a device on its way is waited for at least before it is asked for again. So it is met within a
-/// fifth of the time that it was away, and its new hub, whose registry has devices to take in, is asked some fifteen times in
-/// half a minute.
-const WAIT_PART: u32 = 5;
-/// How long after its hub changed a device may still be on its way there, connections included.
-const OVERLAP: Duration = Duration::from_secs(60);
-/// How long a call waits for a device that its hub has, and that is not connected there. One that registers anew is back, or gone
-/// from there, within seconds; one that is switched off would keep its callers, and the places that they hold, for nothing.
-const CONNECTS_WITHIN: Duration = Duration::from_secs(8);
-/// The wait for a device on its way, where nobody told one.
-const ON_ITS_WAY: Duration = Duration::from_secs(1);
+/// The delay for a moving device is at least the time waited so far divided by this. That adds at most 20% to
+/// the wait, and limits the load on the target hub to about 15 calls in 30 seconds.
+const DELAY_DIVISOR: u32 = 5;
+/// How long after a mapping change a device may still be registering and connecting.
+const MOVE_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// Maximum wait for a device that is registered at its hub but offline. A device that is registering again
+/// reconnects or leaves within seconds. One that is switched off would only tie up callers.
+const OFFLINE_WAIT_MAX: Duration = Duration::from_secs(8);
+/// Delay for a moving device if the cluster suggested none.
+const DEFAULT_DELAY: Duration = Duration::from_secs(1);
 
-/// The shortest wait for anything that somebody else has to do first.
-const MOMENT: Duration = Duration::from_millis(20);
+const DELAY_MIN: Duration = Duration::from_millis(20);
 
-/// What to do after a failed run.
+/// The action after a failed attempt. Every retry uses a fresh mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
-    /// Nothing: the failure is the answer.
+pub(super) enum RetryAction {
+    /// Return the failure.
     Stop,
-    /// Look the device up again and run at once.
-    AtOnce,
-    /// Wait at least so long, and longer the longer that has gone on; look the device up again and run.
-    After(Duration),
-    /// Wait with growing, random times, at least so long; look the device up again and run.
+    RetryNow,
+    /// Wait for the device for at least this long. See [`scale_delay`].
+    RetryAfter(Duration),
+    /// Wait this long, plus jittered exponential backoff.
     BackOff(Duration),
 }
 
-/// What the directory says after it was told of a failure; by default it could not be told.
+/// The cluster's response to a report. The default value means that there was no response.
 #[derive(Debug, Default)]
-pub(super) struct Told {
-    /// The mapping to use next, or why there is no hub to call; `None` where nobody could tell.
+pub(super) struct ReportOutcome {
+    /// The mapping to use next, if the cluster returned one.
     pub(super) next: Option<Result<Resolved, NoHub>>,
-    /// Time since the mapping's last change, where that is known.
-    pub(super) changed_for: Option<Duration>,
-    /// Azure was asked, and says that the device is at this very hub.
+    /// Time since the mapping last changed, if known.
+    pub(super) mapping_age: Option<Duration>,
+    /// Azure confirmed that the device is at the reported hub.
     pub(super) confirmed: bool,
-    /// Azure names another hub, and will until the device registers again: the directory's word is the newer one.
-    pub(super) is_awaited: bool,
-    /// The hub that Azure names instead, where that is so.
-    pub(super) left_at: Option<String>,
-    /// Azure names another hub than the directory, whoever is right.
+    /// The mapping is newer than Azure's record, which changes when the device registers again.
+    pub(super) is_pending: bool,
+    /// The hub in Azure's record, if `is_pending`.
+    pub(super) previous_hub: Option<String>,
+    /// Azure and the directory name different hubs. Either may be right.
     pub(super) is_disputed: bool,
-    /// Azure could not be asked just now, so that the mapping stands as it was.
+    /// The mapping could not be checked against Azure this time.
     pub(super) is_unverified: bool,
 }
 
-/// What one call has seen before.
+/// State from the earlier attempts of one call.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Before {
-    /// The operation ran again at once without the mapping having changed.
-    pub(super) was_at_once: bool,
-    /// For how long this hub has said that it has the device, and that it is not connected.
+pub(super) struct RetryHistory {
+    /// An immediate retry already ran without a mapping change.
+    pub(super) retried_immediately: bool,
+    /// How long the current hub has reported the device as offline.
     pub(super) offline_for: Duration,
 }
 
-/// What follows without the directory being asked; `None` where it has to be told.
-pub(super) fn without_directory(seen: Seen, repeatable: bool) -> Option<Step> {
-    match seen {
+/// Decides from the error alone. Returns `None` if the failure must be reported to the cluster first.
+pub(super) fn action_for_error(kind: Seen, repeatable: bool) -> Option<RetryAction> {
+    match kind {
         Seen::NotFound | Seen::Offline => None,
-        Seen::Throttled { retry_after } => Some(Step::BackOff(retry_after.unwrap_or_default())),
-        Seen::Unreached => Some(Step::BackOff(Duration::ZERO)),
-        Seen::Unknown if repeatable => Some(Step::BackOff(Duration::ZERO)),
-        Seen::Unknown | Seen::Final => Some(Step::Stop),
+        Seen::Throttled { retry_after } => Some(RetryAction::BackOff(retry_after.unwrap_or_default())),
+        Seen::Unreached => Some(RetryAction::BackOff(Duration::ZERO)),
+        Seen::Unknown if repeatable => Some(RetryAction::BackOff(Duration::ZERO)),
+        Seen::Unknown | Seen::Final => Some(RetryAction::Stop),
     }
 }
 
-/// What follows from a device that was not found at `at`, or not connected there.
-pub(super) fn with_directory(seen: Seen, at: &Resolved, told: &Told, before: Before) -> Step {
-    let is_first = !before.was_at_once;
-    let step = match &told.next {
-        Some(Ok(next)) if next.hub != at.hub => Step::AtOnce,
+/// Decides after reporting that the device was not found or offline at `at`.
+pub(super) fn action_after_report(
+    kind: Seen,
+    at: &Resolved,
+    outcome: &ReportOutcome,
+    history: RetryHistory,
+) -> RetryAction {
+    let is_first = !history.retried_immediately;
+    let action = match &outcome.next {
+        Some(Ok(next)) if next.hub != at.hub => RetryAction::RetryNow,
         Some(Ok(next)) => {
-            let wait = on_its_way(next, told.changed_for).or_else(|| awaited(told));
-            match wait.or_else(|| connecting(seen, next, told)) {
-                Some(wait) => Step::After(wait),
-                None if seen == Seen::NotFound && told.confirmed && is_first => Step::AtOnce,
-                None => Step::Stop,
+            let wait = migration_delay(next, outcome.mapping_age).or_else(|| registration_delay(outcome));
+            match wait.or_else(|| connection_delay(kind, next, outcome)) {
+                Some(wait) => RetryAction::RetryAfter(wait),
+                None if kind == Seen::NotFound && outcome.confirmed && is_first => RetryAction::RetryNow,
+                None => RetryAction::Stop,
             }
         }
-        // Its old hub has let it go already, and the other one has not got it yet.
+        // The source hub has removed the identity, and the target does not have it yet.
         Some(Err(no_hub)) if no_hub.kind == NegativeKind::Missing => {
-            on_its_way(at, None).map_or(Step::Stop, Step::After)
+            migration_delay(at, None).map_or(RetryAction::Stop, RetryAction::RetryAfter)
         }
-        // Not at once: of a device in a migration only the report knows that it is being assigned, and lookups name its source.
-        Some(Err(no_hub)) => {
-            wait_for_hub(no_hub).map_or(Step::Stop, |wait| Step::After(wait.min(ON_ITS_WAY)))
-        }
-        // Another source may know better than the one before it.
-        None if seen == Seen::NotFound && is_first && has_another_source(at) => Step::AtOnce,
-        None => on_its_way(at, None).map_or(Step::Stop, Step::After),
+        // An immediate retry would hit the same hub. For a migration member, only the report shows the
+        // assignment in progress. Lookups still return the source.
+        Some(Err(no_hub)) => assignment_delay(no_hub)
+            .map_or(RetryAction::Stop, |wait| RetryAction::RetryAfter(wait.min(DEFAULT_DELAY))),
+        // The next fallback source may have a better mapping.
+        None if kind == Seen::NotFound && is_first && has_another_source(at) => RetryAction::RetryNow,
+        None => migration_delay(at, None).map_or(RetryAction::Stop, RetryAction::RetryAfter),
     };
-    match step {
-        Step::After(_) if seen == Seen::Offline && before.offline_for >= CONNECTS_WITHIN => Step::Stop,
-        step => step,
+    match action {
+        RetryAction::RetryAfter(_) if kind == Seen::Offline && history.offline_for >= OFFLINE_WAIT_MAX => {
+            RetryAction::Stop
+        }
+        action => action,
     }
 }
 
-/// Whether anybody could be asked instead of whoever has told this: behind DPS there is nobody.
+/// Returns true if `at` came from a fallback source other than the last one, DPS.
 fn has_another_source(at: &Resolved) -> bool {
     at.source > Source::Linearizable && at.source < Source::Dps
 }
 
-/// When the operation may go well after all, where there was no time, or nobody to ask, to see it through: the last failure is
-/// of a moment then, and does not say that the device is gone.
-pub(super) fn again_after(seen: Seen, at: &Resolved, told: &Told, step: Step) -> Option<Duration> {
-    let is_hearsay = || {
-        seen == Seen::NotFound
+/// Returns a retry delay for the caller if the last failure may be transient, and so does not prove that the
+/// device is gone.
+pub(super) fn retry_hint(
+    kind: Seen,
+    at: &Resolved,
+    outcome: &ReportOutcome,
+    action: RetryAction,
+) -> Option<Duration> {
+    let is_inconclusive = || {
+        kind == Seen::NotFound
             && (at.source > Source::Linearizable
-                || told.next.is_none()
-                || told.is_unverified
-                || told.is_disputed
-                // Azure has just said that the device is there: one of the two speaks of a moment ago.
-                || told.confirmed
-                // It has moved in the directory, and is yet to come.
+                || outcome.next.is_none()
+                || outcome.is_unverified
+                || outcome.is_disputed
+                // Azure just confirmed this hub, so one of the two responses is outdated.
+                || outcome.confirmed
+                // The mapping has changed, but the device has not registered at the target yet.
                 || at.moving.as_ref().is_some_and(|moving| moving.to == at.hub))
     };
-    match step {
-        Step::After(wait) => Some(wait),
-        Step::AtOnce => Some(ON_ITS_WAY),
-        Step::Stop => is_hearsay().then_some(ON_ITS_WAY),
-        Step::BackOff(_) => None,
+    match action {
+        RetryAction::RetryAfter(wait) => Some(wait),
+        RetryAction::RetryNow => Some(DEFAULT_DELAY),
+        RetryAction::Stop => is_inconclusive().then_some(DEFAULT_DELAY),
+        RetryAction::BackOff(_) => None,
     }
 }
 
-/// How long to wait before the next run for a device that has been on its way for so long: at least as long as was said.
-pub(super) fn patiently(wait: Duration, waited: Duration) -> Duration {
-    wait.max(waited / WAIT_PART)
+/// Lengthens the delay in proportion to the time already waited.
+pub(super) fn scale_delay(wait: Duration, waited: Duration) -> Duration {
+    wait.max(waited / DELAY_DIVISOR)
 }
 
-/// How long to wait for a device without a hub before it is looked up again; `None` where that would be in vain.
-pub(super) fn wait_for_hub(no_hub: &NoHub) -> Option<Duration> {
-    // Between two hubs, or new: the provisioning service is at it.
-    (no_hub.kind == NegativeKind::Enrolling).then(|| no_hub.remember_for.max(MOMENT))
+/// Returns the delay before the next lookup, or `None` if the device is not about to get a hub.
+pub(super) fn assignment_delay(no_hub: &NoHub) -> Option<Duration> {
+    // DPS is assigning the device, which is new or between hubs.
+    (no_hub.kind == NegativeKind::Enrolling).then(|| no_hub.remember_for.max(DELAY_MIN))
 }
 
-/// Whether there is no hub for a device, and none to come.
+/// Returns true if the device definitely has no hub and is not about to get one.
 pub(super) fn is_final(error: &ResolveError) -> bool {
-    matches!(error, ResolveError::NoHub(no_hub) if no_hub.confirmed && wait_for_hub(no_hub).is_none())
+    matches!(error, ResolveError::NoHub(no_hub) if no_hub.confirmed && assignment_delay(no_hub).is_none())
 }
 
-/// How long to wait for a device that may come to a hub at any moment; `None` where that is not to be expected.
-fn on_its_way(at: &Resolved, changed_for: Option<Duration>) -> Option<Duration> {
+/// Returns a delay if the device is in a migration and may appear at its hub at any moment.
+fn migration_delay(at: &Resolved, mapping_age: Option<Duration>) -> Option<Duration> {
     let moving = at.moving.as_ref()?;
     if let Some(wait) = moving.retry_after {
-        return Some(wait.max(MOMENT));
+        return Some(wait.max(DELAY_MIN));
     }
     let has_changed = matches!(moving.phase, MemberPhase::Arrived | MemberPhase::Settled);
-    let is_new = changed_for.is_some_and(|changed| changed < OVERLAP);
-    (has_changed && is_new).then_some(ON_ITS_WAY)
+    let is_new = mapping_age.is_some_and(|changed| changed < MOVE_GRACE_PERIOD);
+    (has_changed && is_new).then_some(DEFAULT_DELAY)
 }
 
-/// How long to wait for a device whose move is over and that has not come back to its hub yet, as after a rollback.
-fn awaited(told: &Told) -> Option<Duration> {
-    (told.is_awaited && told.changed_for.is_some_and(|changed| changed < OVERLAP)).then_some(ON_ITS_WAY)
+/// Returns a delay if the mapping changed recently and the device has yet to register again, as after a
+/// rollback.
+fn registration_delay(outcome: &ReportOutcome) -> Option<Duration> {
+    (outcome.is_pending && outcome.mapping_age.is_some_and(|changed| changed < MOVE_GRACE_PERIOD))
+        .then_some(DEFAULT_DELAY)
 }
 
-/// How long to wait for a device that its new hub has, and that has not connected there yet, though its move is over for the
-/// directory. One that was never anywhere else is not expected: its epoch is still the revision that it was made at.
-fn connecting(seen: Seen, next: &Resolved, told: &Told) -> Option<Duration> {
-    let has_come = seen == Seen::Offline && next.revision > next.epoch;
-    (has_come && told.changed_for.is_some_and(|changed| changed < OVERLAP)).then_some(ON_ITS_WAY)
+/// Returns a delay if the device finished a move recently and has yet to connect. A device that never moved
+/// does not qualify: its epoch still equals its revision.
+fn connection_delay(kind: Seen, next: &Resolved, outcome: &ReportOutcome) -> Option<Duration> {
+    let has_moved = kind == Seen::Offline && next.revision > next.epoch;
+    (has_moved && outcome.mapping_age.is_some_and(|changed| changed < MOVE_GRACE_PERIOD))
+        .then_some(DEFAULT_DELAY)
 }
 
 #[cfg(test)]
@@ -179,9 +191,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::resolver::answer::Moving;
+    use crate::resolver::response::Moving;
 
-    fn at(hub: u8, phase: Option<MemberPhase>, retry_after: Option<Duration>, source: Source) -> Resolved {
+    fn mapping_on(
+        hub: u8,
+        phase: Option<MemberPhase>,
+        retry_after: Option<Duration>,
+        source: Source,
+    ) -> Resolved {
         let moving = phase.map(|phase| Moving {
             migration: "migrations/1".to_owned(),
             from: "hub-0".to_owned(),
@@ -216,12 +233,12 @@ mod tests {
         (0..2u8, phase, retry_after, source, 1..4u64).prop_map(
             |(hub, phase, retry_after, source, revision)| Resolved {
                 revision,
-                ..at(hub, phase, retry_after, source)
+                ..mapping_on(hub, phase, retry_after, source)
             },
         )
     }
 
-    fn told() -> impl Strategy<Value = Told> {
+    fn outcome() -> impl Strategy<Value = ReportOutcome> {
         let no_hub = prop::sample::select(vec![
             NegativeKind::Unknown,
             NegativeKind::Enrolling,
@@ -236,98 +253,109 @@ mod tests {
             epoch: 1,
         });
         let next = prop::option::of(prop_oneof![resolved().prop_map(Ok), no_hub.prop_map(Err)]);
-        let changed_for = prop::option::of((0..200u64).prop_map(Duration::from_secs));
+        let mapping_age = prop::option::of((0..200u64).prop_map(Duration::from_secs));
         let flags = (any::<bool>(), any::<bool>(), any::<bool>());
-        (next, changed_for, flags).prop_map(|(next, changed_for, (confirmed, is_awaited, is_unverified))| {
-            let left_at = is_awaited.then(|| "hub-9".to_owned());
-            Told { next, changed_for, confirmed, is_awaited, left_at, is_disputed: is_awaited, is_unverified }
+        (next, mapping_age, flags).prop_map(|(next, mapping_age, (confirmed, is_pending, is_unverified))| {
+            let previous_hub = is_pending.then(|| "hub-9".to_owned());
+            ReportOutcome {
+                next,
+                mapping_age,
+                confirmed,
+                is_pending,
+                previous_hub,
+                is_disputed: is_pending,
+                is_unverified,
+            }
         })
     }
 
     proptest! {
-        /// The loop that a wrong rule would make: not found, asked again, the same answer, not found.
+        /// Guards against a busy loop in which the hub fails and the cluster keeps returning that hub.
         #[test]
-        fn the_same_hub_is_called_at_once_at_most_once(
+        fn same_hub_gets_at_most_one_immediate_retry(
             at in resolved(),
-            told in told(),
-            seen in prop::sample::select(vec![Seen::NotFound, Seen::Offline]),
+            outcome in outcome(),
+            kind in prop::sample::select(vec![Seen::NotFound, Seen::Offline]),
         ) {
-            let is_elsewhere = matches!(&told.next, Some(Ok(next)) if next.hub != at.hub);
-            let waits_for_hub = matches!(&told.next, Some(Err(no_hub)) if wait_for_hub(no_hub).is_some());
-            let before = Before { was_at_once: true, ..Before::default() };
-            let again = with_directory(seen, &at, &told, before);
-            prop_assert_eq!(again == Step::AtOnce, is_elsewhere);
-            if let Step::After(wait) = again {
-                prop_assert!(wait >= MOMENT, "{wait:?}");
+            let is_elsewhere = matches!(&outcome.next, Some(Ok(next)) if next.hub != at.hub);
+            let waits_for_hub = matches!(&outcome.next, Some(Err(no_hub)) if assignment_delay(no_hub).is_some());
+            let history = RetryHistory { retried_immediately: true, ..RetryHistory::default() };
+            let action = action_after_report(kind, &at, &outcome, history);
+            prop_assert_eq!(action == RetryAction::RetryNow, is_elsewhere);
+            if let RetryAction::RetryAfter(wait) = action {
+                prop_assert!(wait >= DELAY_MIN, "{wait:?}");
             }
-            // Who is not on a move, and has not just come from one, is not waited for.
-            let on_a_move = at.moving.is_some() || matches!(&told.next, Some(Ok(next)) if next.moving.is_some());
-            let has_come = seen == Seen::Offline
-                && matches!(&told.next, Some(Ok(next)) if next.revision > next.epoch)
-                && told.changed_for.is_some_and(|changed| changed < OVERLAP);
-            let is_due = on_a_move || has_come || waits_for_hub || told.is_awaited;
-            prop_assert!(is_due || !matches!(again, Step::After(_)));
-            // Whoever is switched off keeps nobody, whatever the directory says.
-            let late = with_directory(seen, &at, &told, Before { offline_for: CONNECTS_WITHIN, ..before });
-            prop_assert!(seen != Seen::Offline || !matches!(late, Step::After(_)));
+            // Only a device that is moving, or just moved, causes a wait.
+            let is_moving = at.moving.is_some() || matches!(&outcome.next, Some(Ok(next)) if next.moving.is_some());
+            let has_moved = kind == Seen::Offline
+                && matches!(&outcome.next, Some(Ok(next)) if next.revision > next.epoch)
+                && outcome.mapping_age.is_some_and(|changed| changed < MOVE_GRACE_PERIOD);
+            let is_expected = is_moving || has_moved || waits_for_hub || outcome.is_pending;
+            prop_assert!(is_expected || !matches!(action, RetryAction::RetryAfter(_)));
+            // A device that stays offline never causes a wait.
+            let late = action_after_report(kind, &at, &outcome, RetryHistory { offline_for: OFFLINE_WAIT_MAX, ..history });
+            prop_assert!(kind != Seen::Offline || !matches!(late, RetryAction::RetryAfter(_)));
         }
     }
 
     #[test]
-    fn who_was_just_put_back_is_waited_for() {
-        let here = at(0, None, None, Source::Linearizable);
-        let told = |changed, is_awaited| Told {
-            next: Some(Ok(here.clone())),
-            changed_for: Some(Duration::from_secs(changed)),
-            is_awaited,
-            ..Told::default()
+    fn recent_rollback_waits_for_device() {
+        let mapping = mapping_on(0, None, None, Source::Linearizable);
+        let outcome = |changed, is_pending| ReportOutcome {
+            next: Some(Ok(mapping.clone())),
+            mapping_age: Some(Duration::from_secs(changed)),
+            is_pending,
+            ..ReportOutcome::default()
         };
-        let step = |told| with_directory(Seen::NotFound, &here, &told, Before::default());
-        assert_eq!(step(told(5, true)), Step::After(ON_ITS_WAY));
-        assert_eq!(step(told(61, true)), Step::Stop);
-        assert_eq!(step(told(5, false)), Step::Stop);
+        let action =
+            |outcome| action_after_report(Seen::NotFound, &mapping, &outcome, RetryHistory::default());
+        assert_eq!(action(outcome(5, true)), RetryAction::RetryAfter(DEFAULT_DELAY));
+        assert_eq!(action(outcome(61, true)), RetryAction::Stop);
+        assert_eq!(action(outcome(5, false)), RetryAction::Stop);
     }
 
     #[test]
-    fn who_has_just_come_is_waited_for_though_its_move_is_over() {
-        let here = Resolved { revision: 9, ..at(1, None, None, Source::Linearizable) };
-        let step = |next: &Resolved, changed| {
-            let changed_for = Some(Duration::from_secs(changed));
-            let told = Told { next: Some(Ok(next.clone())), changed_for, ..Told::default() };
-            with_directory(Seen::Offline, &here, &told, Before::default())
+    fn recently_moved_offline_device_is_awaited() {
+        let mapping = Resolved { revision: 9, ..mapping_on(1, None, None, Source::Linearizable) };
+        let action = |next: &Resolved, changed| {
+            let mapping_age = Some(Duration::from_secs(changed));
+            let outcome =
+                ReportOutcome { next: Some(Ok(next.clone())), mapping_age, ..ReportOutcome::default() };
+            action_after_report(Seen::Offline, &mapping, &outcome, RetryHistory::default())
         };
-        assert_eq!(step(&here, 5), Step::After(ON_ITS_WAY));
-        assert_eq!(step(&here, 61), Step::Stop);
-        let newcomer = Resolved { revision: 1, ..here.clone() };
-        assert_eq!(step(&newcomer, 5), Step::Stop, "it has come from nowhere");
+        assert_eq!(action(&mapping, 5), RetryAction::RetryAfter(DEFAULT_DELAY));
+        assert_eq!(action(&mapping, 61), RetryAction::Stop);
+        let new_device = Resolved { revision: 1, ..mapping.clone() };
+        assert_eq!(action(&new_device, 5), RetryAction::Stop, "the device never moved");
     }
 
     #[test]
-    fn that_a_device_is_not_found_is_the_last_word_only_where_the_directory_agrees() {
-        let here = at(0, None, None, Source::Linearizable);
-        let known = || Told { next: Some(Ok(here.clone())), ..Told::default() };
-        let is_last =
-            |at: &Resolved, told: &Told| again_after(Seen::NotFound, at, told, Step::Stop).is_none();
-        assert!(is_last(&here, &known()));
-        assert!(!is_last(&at(0, None, None, Source::LastKnown), &known()));
-        assert!(!is_last(&here, &Told::default()), "nobody could tell");
-        assert!(!is_last(&here, &Told { is_unverified: true, ..known() }));
-        assert!(!is_last(&here, &Told { is_disputed: true, ..known() }));
-        assert!(!is_last(&here, &Told { confirmed: true, ..known() }));
-        assert!(again_after(Seen::Final, &here, &Told::default(), Step::Stop).is_none());
+    fn not_found_is_final_only_if_directory_agrees() {
+        let mapping = mapping_on(0, None, None, Source::Linearizable);
+        let agreeing = || ReportOutcome { next: Some(Ok(mapping.clone())), ..ReportOutcome::default() };
+        let is_conclusive = |at: &Resolved, outcome: &ReportOutcome| {
+            retry_hint(Seen::NotFound, at, outcome, RetryAction::Stop).is_none()
+        };
+        assert!(is_conclusive(&mapping, &agreeing()));
+        assert!(!is_conclusive(&mapping_on(0, None, None, Source::LastKnown), &agreeing()));
+        assert!(!is_conclusive(&mapping, &ReportOutcome::default()), "the report got no response");
+        assert!(!is_conclusive(&mapping, &ReportOutcome { is_unverified: true, ..agreeing() }));
+        assert!(!is_conclusive(&mapping, &ReportOutcome { is_disputed: true, ..agreeing() }));
+        assert!(!is_conclusive(&mapping, &ReportOutcome { confirmed: true, ..agreeing() }));
+        assert!(retry_hint(Seen::Final, &mapping, &ReportOutcome::default(), RetryAction::Stop).is_none());
     }
 
     #[test]
-    fn only_what_cannot_have_run_runs_again_unasked() {
-        for (seen, runs) in [
+    fn unknown_outcome_retries_only_if_repeatable() {
+        for (kind, runs) in [
             (Seen::Unknown, false),
             (Seen::Final, false),
             (Seen::Unreached, true),
             (Seen::Throttled { retry_after: None }, true),
         ] {
-            assert_eq!(without_directory(seen, false) != Some(Step::Stop), runs, "{seen:?}");
+            assert_eq!(action_for_error(kind, false) != Some(RetryAction::Stop), runs, "{kind:?}");
         }
-        assert_ne!(without_directory(Seen::Unknown, true), Some(Step::Stop));
-        assert_eq!(without_directory(Seen::Final, true), Some(Step::Stop));
+        assert_ne!(action_for_error(Seen::Unknown, true), Some(RetryAction::Stop));
+        assert_eq!(action_for_error(Seen::Final, true), Some(RetryAction::Stop));
     }
 }

@@ -1,74 +1,74 @@
-//! What a resolver counts, for whoever watches it.
+//! Resolver counters.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::answer::{ResolveError, Resolved, Source};
+use super::response::{ResolveError, Resolved, Source};
 use crate::call::Client;
-use crate::counts::Counts as ClientCounts;
+use crate::counters::ClientCounters;
 
-/// Figures of a resolver, since it was made. They are read one by one, so that their sums may differ by the calls of a moment.
+/// Counters since the resolver was created. They are not read atomically, so totals can be slightly off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ResolverStats {
-    /// Answers by a node, as fresh as a linearizable read.
+    /// Results from linearizable reads.
     pub linearizable: u64,
-    /// Answers by a node, of a bounded age.
+    /// Results from reads with weaker consistency.
     pub bounded: u64,
-    /// Answers from memory, as no node could be reached.
+    /// Results from the last-known cache.
     pub last_known: u64,
-    /// Answers by a provisioning service.
+    /// Results from direct DPS queries.
     pub dps: u64,
     /// Devices without a hub to call.
     pub no_hub: u64,
-    /// Questions that nobody answered, or that were refused.
+    /// Resolutions that failed or were rejected.
     pub failed: u64,
-    /// Calls that several callers shared.
+    /// Batches sent for queued lookups.
     pub shared_calls: u64,
-    /// Devices that were asked for in them.
+    /// Total devices in those batches.
     pub shared_devices: u64,
-    /// Operations of provisioning services that may be used while no node can be reached.
+    /// Granted DPS operations that are still available.
     pub dps_operations_left: u64,
-    /// Of the client: attempts after a call's first one.
+    /// Retries by the underlying client.
     pub repeats: u64,
-    /// Of the client: lookups that a second node was asked about, as the first one took long.
+    /// Lookups that were also sent to a second node because the first was slow.
     pub hedges: u64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Counts {
-    /// By source.
-    answers: [AtomicU64; 4],
+pub(super) struct ResolverCounters {
+    /// Indexed by `Source`.
+    results: [AtomicU64; 4],
     no_hub: AtomicU64,
     failed: AtomicU64,
     pub(super) shared_calls: AtomicU64,
     pub(super) shared_devices: AtomicU64,
 }
 
-impl Counts {
-    pub(super) fn count(&self, answer: &Result<Resolved, ResolveError>) {
-        let counter = match answer {
-            Ok(found) => &self.answers[found.source as usize],
+impl ResolverCounters {
+    pub(super) fn record(&self, response: &Result<Resolved, ResolveError>) {
+        let counter = match response {
+            Ok(found) => &self.results[found.source as usize],
             Err(ResolveError::NoHub(_)) => &self.no_hub,
             Err(ResolveError::Failed(_)) => &self.failed,
         };
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn read(&self, client: &Client, dps_operations_left: u64) -> ResolverStats {
-        let read = ClientCounts::read;
-        let by = |source: Source| read(&self.answers[source as usize]);
+    pub(super) fn snapshot(&self, client: &Client, dps_operations_left: u64) -> ResolverStats {
+        let read = ClientCounters::read;
+        let by_source = |source: Source| read(&self.results[source as usize]);
         ResolverStats {
-            linearizable: by(Source::Linearizable),
-            bounded: by(Source::Bounded),
-            last_known: by(Source::LastKnown),
-            dps: by(Source::Dps),
+            linearizable: by_source(Source::Linearizable),
+            bounded: by_source(Source::Bounded),
+            last_known: by_source(Source::LastKnown),
+            dps: by_source(Source::Dps),
             no_hub: read(&self.no_hub),
             failed: read(&self.failed),
             shared_calls: read(&self.shared_calls),
             shared_devices: read(&self.shared_devices),
             dps_operations_left,
-            repeats: read(&client.counts.repeats),
-            hedges: read(&client.counts.hedges),
+            repeats: read(&client.counters.retries),
+            hedges: read(&client.counters.hedges),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Faults in any order: what a caller is told never goes back, and is what it is said to be.
+//! Property test: under any sequence of faults, results are monotonic and state their true source and age.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,88 +15,86 @@ use ring::hmac;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::link::Link;
-use crate::stage::{Stage, impatient, quick};
+use crate::test_bed::{TestBed, fast_fallback, fast_options};
 
 const NODES: usize = 3;
 const DEVICES: [&str; 3] = ["d-1", "d-2", "d-3"];
-/// Time for one attempt at one node.
-const ATTEMPT: Duration = Duration::from_millis(100);
-/// How long an election takes.
-const ELECTION: Duration = Duration::from_millis(60);
-/// Ages are kept in whole milliseconds, in memory and in the file.
-const ROUNDED: Duration = Duration::from_millis(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
+const ELECTION_TIME: Duration = Duration::from_millis(60);
+/// Tolerance for ages, which the cache and its file store in whole milliseconds.
+const AGE_TOLERANCE: Duration = Duration::from_millis(3);
 
 #[derive(Debug, Clone)]
-enum Step {
+enum ScenarioStep {
     Move(usize, u8),
     Remove(usize),
     FallBehind(usize),
     CatchUp(usize),
     Cut(usize),
-    Mend(usize),
+    Restore(usize),
     Slow(usize),
-    Quick(usize),
+    Fast(usize),
     LoseQuorum,
     GainQuorum,
     ChangeLeader,
-    /// The client's process ends and starts again.
-    Restart(Meanwhile),
+    /// Restarts the client process.
+    Restart(RestartFault),
     Resolve(usize),
     ResolveWeakly(usize, bool),
     ResolveAll,
 }
 
-/// What becomes of the client's file while nobody has it open.
+/// A fault that affects the cache file while the client is stopped.
 #[derive(Debug, Clone)]
-enum Meanwhile {
+enum RestartFault {
     Nothing,
-    Damage(prop::sample::Index),
-    /// The machine's clock is set on, or back, by so many seconds.
+    Corrupt(prop::sample::Index),
+    /// Shifts the wall clock by this many seconds.
     Clock(i64),
 }
 
-fn meanwhile() -> impl Strategy<Value = Meanwhile> {
+fn restart_fault() -> impl Strategy<Value = RestartFault> {
     prop_oneof![
-        2 => Just(Meanwhile::Nothing),
-        1 => any::<prop::sample::Index>().prop_map(Meanwhile::Damage),
-        1 => (-100_000..100_000i64).prop_map(Meanwhile::Clock),
+        2 => Just(RestartFault::Nothing),
+        1 => any::<prop::sample::Index>().prop_map(RestartFault::Corrupt),
+        1 => (-100_000..100_000i64).prop_map(RestartFault::Clock),
     ]
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = ScenarioStep> {
     let (node, device) = (0..NODES, 0..DEVICES.len());
     prop_oneof![
-        3 => (device.clone(), any::<u8>()).prop_map(|(device, hub)| Step::Move(device, hub % 5)),
-        1 => device.clone().prop_map(Step::Remove),
-        1 => node.clone().prop_map(Step::FallBehind),
-        1 => node.clone().prop_map(Step::CatchUp),
-        2 => node.clone().prop_map(Step::Cut),
-        2 => node.clone().prop_map(Step::Mend),
-        1 => node.clone().prop_map(Step::Slow),
-        1 => node.prop_map(Step::Quick),
-        2 => Just(Step::LoseQuorum),
-        2 => Just(Step::GainQuorum),
-        1 => Just(Step::ChangeLeader),
-        2 => meanwhile().prop_map(Step::Restart),
-        8 => device.clone().prop_map(Step::Resolve),
-        2 => (device, any::<bool>()).prop_map(|(device, is_local)| Step::ResolveWeakly(device, is_local)),
-        1 => Just(Step::ResolveAll),
+        3 => (device.clone(), any::<u8>()).prop_map(|(device, hub)| ScenarioStep::Move(device, hub % 5)),
+        1 => device.clone().prop_map(ScenarioStep::Remove),
+        1 => node.clone().prop_map(ScenarioStep::FallBehind),
+        1 => node.clone().prop_map(ScenarioStep::CatchUp),
+        2 => node.clone().prop_map(ScenarioStep::Cut),
+        2 => node.clone().prop_map(ScenarioStep::Restore),
+        1 => node.clone().prop_map(ScenarioStep::Slow),
+        1 => node.prop_map(ScenarioStep::Fast),
+        2 => Just(ScenarioStep::LoseQuorum),
+        2 => Just(ScenarioStep::GainQuorum),
+        1 => Just(ScenarioStep::ChangeLeader),
+        2 => restart_fault().prop_map(ScenarioStep::Restart),
+        8 => device.clone().prop_map(ScenarioStep::Resolve),
+        2 => (device, any::<bool>()).prop_map(|(device, is_local)| ScenarioStep::ResolveWeakly(device, is_local)),
+        1 => Just(ScenarioStep::ResolveAll),
     ]
 }
 
-/// What callers of one process after the other have seen.
+/// Observations across client restarts.
 #[derive(Default)]
-struct Seen {
+struct ReadHistory {
     /// The highest epoch of each device.
     epochs: BTreeMap<usize, u64>,
-    /// When the clock was set on, and by how much: what was read before is as much older by it.
+    /// Time and size of each forward clock jump. A jump ages all earlier entries.
     jumps: Vec<(Instant, Duration)>,
 }
 
-/// What a resolver does by itself. It ends without being waited for where a check has failed, since that would block.
-struct Chores(Option<Runtime>);
+/// Runs the resolver's background task. Dropping it does not block, so a failed assertion can unwind.
+struct BackgroundRuntime(Option<Runtime>);
 
-impl Drop for Chores {
+impl Drop for BackgroundRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -104,163 +102,172 @@ impl Drop for Chores {
     }
 }
 
-/// A client's process, and how often it was asked.
-struct Process {
+/// A simulated client process.
+struct ClientProcess {
     resolver: Resolver,
-    /// What the resolver does by itself ends with this.
-    chores: Chores,
-    began: Instant,
-    asked: u32,
+    background: BackgroundRuntime,
+    started: Instant,
+    resolutions: u32,
 }
 
-impl Process {
-    fn start(stage: &Stage, path: &Path) -> Self {
+impl ClientProcess {
+    fn start(bed: &TestBed, path: &Path) -> Self {
         let options = Options {
             deadline: Duration::from_millis(250),
-            attempt_timeout: ATTEMPT,
+            attempt_timeout: ATTEMPT_TIMEOUT,
             hedge_after: Duration::from_millis(10),
-            ..quick()
+            ..fast_options()
         };
         let last_known = LastKnownOptions {
             file: Some(LastKnownFile { path: path.to_owned(), key: None }),
             ..LastKnownOptions::default()
         };
         let patience = Duration::from_millis(40);
-        let resolver = ResolverOptions { last_known, patience, ..impatient() };
-        let chores = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let resolver = ResolverOptions { last_known, patience, ..fast_fallback() };
+        let background = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let resolver = {
-            let _within = chores.enter();
-            Resolver::new(stage.client(options), resolver).unwrap()
+            let _guard = background.enter();
+            Resolver::new(bed.client(options), resolver).unwrap()
         };
-        Self { resolver, chores: Chores(Some(chores)), began: Instant::now(), asked: 0 }
+        Self {
+            resolver,
+            background: BackgroundRuntime(Some(background)),
+            started: Instant::now(),
+            resolutions: 0,
+        }
     }
 
-    /// Ends it. From then on it writes no file.
-    async fn end(self) {
+    /// Stops the process. It writes no file after this returns.
+    async fn stop(self) {
         drop(self.resolver);
-        let mut chores = self.chores;
-        let runtime = chores.0.take().unwrap();
+        let mut background = self.background;
+        let runtime = background.0.take().unwrap();
         tokio::task::spawn_blocking(|| runtime.shutdown_timeout(Duration::from_secs(60))).await.unwrap();
     }
 
-    /// Ten repeats at once, ten a second, and a fifth of the calls of the second before; no question takes more than eight calls.
-    fn check_repeats(&self) {
-        let (seconds, calls) = (self.began.elapsed().as_secs_f64(), f64::from(8 * self.asked));
-        let (repeats, most) = (self.resolver.stats().repeats, 11.0 + 10.0 * seconds + 0.4 * calls);
-        assert!(repeats as f64 <= most, "{repeats} repeats where {most} are allowed");
+    /// The retry budget is a burst of 10, plus 10 per second, plus a fifth of the previous second's calls.
+    /// One resolution makes at most eight calls.
+    fn check_retries(&self) {
+        let (seconds, calls) = (self.started.elapsed().as_secs_f64(), f64::from(8 * self.resolutions));
+        let (retries, limit) = (self.resolver.stats().repeats, 11.0 + 10.0 * seconds + 0.4 * calls);
+        assert!(retries as f64 <= limit, "{retries} retries exceed the limit of {limit}");
     }
 }
 
-/// Has a file say that it was written so many seconds earlier, as it seems to whoever sets the clock on meanwhile.
-fn set_clock(path: &Path, seconds: i64) {
+/// Simulates a clock jump: shifts the file's timestamp in the opposite direction and signs the file again.
+fn shift_clock(path: &Path, seconds: i64) {
     let Ok(mut bytes) = std::fs::read(path) else { return };
     bytes.truncate(bytes.len() - 32);
     let written = u64::from_le_bytes(bytes[28..36].try_into().unwrap());
     bytes[28..36].copy_from_slice(&written.saturating_add_signed(-seconds * 1_000).to_le_bytes());
-    let sign = |key: &[u8], what: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), what);
+    let sign = |key: &[u8], data: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), data);
     let signature = sign(sign(&bytes[..12], &bytes[12..28]).as_ref(), &bytes);
     bytes.extend_from_slice(signature.as_ref());
     std::fs::write(path, bytes).unwrap();
 }
 
-async fn play(steps: Vec<Step>) {
+async fn run_scenario(steps: Vec<ScenarioStep>) {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("known");
-    let mut stage = Stage::start(NODES).await;
+    let mut bed = TestBed::start(NODES).await;
     for device in DEVICES {
-        stage.world.put(device, Some("hub-0"));
+        bed.directory.put(device, Some("hub-0"));
     }
-    let mut process = Process::start(&stage, &path);
-    let mut seen = Seen::default();
+    let mut process = ClientProcess::start(&bed, &path);
+    let mut history = ReadHistory::default();
     for step in steps {
         match step {
-            Step::Move(device, hub) => drop(stage.world.put(DEVICES[device], Some(&format!("hub-{hub}")))),
-            Step::Remove(device) => drop(stage.world.put(DEVICES[device], None)),
-            Step::FallBehind(node) => stage.nodes[node].fall_behind(),
-            Step::CatchUp(node) => stage.nodes[node].catch_up(),
-            Step::Cut(node) => stage.links[node].cut().await,
-            Step::Mend(node) => stage.links[node].mend(),
-            Step::Slow(node) => stage.nodes[node].delay_ms.store(60, Ordering::SeqCst),
-            Step::Quick(node) => stage.nodes[node].delay_ms.store(0, Ordering::SeqCst),
-            Step::LoseQuorum => stage.world.set_quorum(false),
-            Step::GainQuorum => stage.world.set_quorum(true),
-            Step::ChangeLeader => stage.world.elect(ELECTION),
-            Step::Restart(meanwhile) => {
+            ScenarioStep::Move(device, hub) => {
+                bed.directory.put(DEVICES[device], Some(&format!("hub-{hub}")));
+            }
+            ScenarioStep::Remove(device) => drop(bed.directory.put(DEVICES[device], None)),
+            ScenarioStep::FallBehind(node) => bed.nodes[node].fall_behind(),
+            ScenarioStep::CatchUp(node) => bed.nodes[node].catch_up(),
+            ScenarioStep::Cut(node) => bed.links[node].cut().await,
+            ScenarioStep::Restore(node) => bed.links[node].restore(),
+            ScenarioStep::Slow(node) => bed.nodes[node].delay_ms.store(60, Ordering::SeqCst),
+            ScenarioStep::Fast(node) => bed.nodes[node].delay_ms.store(0, Ordering::SeqCst),
+            ScenarioStep::LoseQuorum => bed.directory.set_quorum(false),
+            ScenarioStep::GainQuorum => bed.directory.set_quorum(true),
+            ScenarioStep::ChangeLeader => bed.directory.start_election(ELECTION_TIME),
+            ScenarioStep::Restart(restart_fault) => {
                 process.resolver.save().await.unwrap();
-                process.check_repeats();
-                process.end().await;
-                match meanwhile {
-                    Meanwhile::Nothing => {}
-                    Meanwhile::Damage(at) => {
+                process.check_retries();
+                process.stop().await;
+                match restart_fault {
+                    RestartFault::Nothing => {}
+                    RestartFault::Corrupt(at) => {
                         if let Ok(mut bytes) = std::fs::read(&path) {
                             let at = at.index(bytes.len());
                             bytes[at] ^= 1 << (at % 8);
                             std::fs::write(&path, bytes).unwrap();
                         }
-                        // What was damaged is not known any more, and with it what was seen.
-                        seen = Seen::default();
+                        // The resolver discards a corrupt file, and its session with it.
+                        history = ReadHistory::default();
                     }
-                    Meanwhile::Clock(seconds) => {
-                        set_clock(&path, seconds);
+                    RestartFault::Clock(seconds) => {
+                        shift_clock(&path, seconds);
                         match u64::try_from(seconds) {
-                            Ok(on) => seen.jumps.push((Instant::now(), Duration::from_secs(on))),
-                            // Nobody can tell how old a file from the future is.
-                            Err(_) => seen = Seen::default(),
+                            Ok(forward) => history.jumps.push((Instant::now(), Duration::from_secs(forward))),
+                            // The resolver discards a file with a future timestamp.
+                            Err(_) => history = ReadHistory::default(),
                         }
                     }
                 }
-                process = Process::start(&stage, &path);
+                process = ClientProcess::start(&bed, &path);
             }
-            Step::Resolve(device) => ask(&stage, &mut process, &mut seen, device, None).await,
-            Step::ResolveWeakly(device, true) => {
-                ask(&stage, &mut process, &mut seen, device, local()).await;
+            ScenarioStep::Resolve(device) => {
+                resolve_and_check(&bed, &mut process, &mut history, device, None).await
             }
-            Step::ResolveWeakly(device, false) => {
+            ScenarioStep::ResolveWeakly(device, true) => {
+                resolve_and_check(&bed, &mut process, &mut history, device, local()).await;
+            }
+            ScenarioStep::ResolveWeakly(device, false) => {
                 let consistency = bounded(Duration::from_secs(5));
-                ask(&stage, &mut process, &mut seen, device, consistency).await;
+                resolve_and_check(&bed, &mut process, &mut history, device, consistency).await;
             }
-            Step::ResolveAll => {
-                process.asked += 1;
-                let began = Instant::now();
-                if let Ok(answers) = process.resolver.resolve_many(&DEVICES).await {
-                    for (device, answer) in answers.into_iter().enumerate() {
-                        if let Ok(found) = answer {
-                            check(&stage, &mut seen, device, &found, began);
+            ScenarioStep::ResolveAll => {
+                process.resolutions += 1;
+                let started = Instant::now();
+                if let Ok(responses) = process.resolver.resolve_many(&DEVICES).await {
+                    for (device, response) in responses.into_iter().enumerate() {
+                        if let Ok(found) = response {
+                            check(&bed, &mut history, device, &found, started);
                         }
                     }
                 }
             }
         }
     }
-    process.check_repeats();
-    process.end().await;
+    process.check_retries();
+    process.stop().await;
 }
 
-async fn ask(
-    stage: &Stage,
-    process: &mut Process,
-    seen: &mut Seen,
+async fn resolve_and_check(
+    bed: &TestBed,
+    process: &mut ClientProcess,
+    history: &mut ReadHistory,
     device: usize,
     consistency: Option<berth_client::v1::Consistency>,
 ) {
-    let is_whole = stage.world.has_leader()
-        && stage.links.iter().all(|link| !link.is_cut())
-        && stage.nodes.iter().all(|node| node.delay_ms.load(Ordering::SeqCst) == 0);
-    // On a busy machine the time may be over before a node has answered that is well. That is not so again and again.
+    let is_healthy = bed.directory.has_leader()
+        && bed.links.iter().all(|link| !link.is_cut())
+        && bed.nodes.iter().all(|node| node.delay_ms.load(Ordering::SeqCst) == 0);
+    // On a busy machine even a healthy node can miss the deadline, but not five times in a row.
     for tries_left in (0..5).rev() {
-        process.asked += 1;
-        let began = Instant::now();
-        let answer = process.resolver.resolve_at(DEVICES[device], consistency.clone()).await;
-        let took = began.elapsed();
-        assert!(took < Duration::from_secs(2), "the deadline holds: {took:?}");
-        match answer {
-            Ok(found) => check(stage, seen, device, &found, began),
+        process.resolutions += 1;
+        let started = Instant::now();
+        let response = process.resolver.resolve_at(DEVICES[device], consistency.clone()).await;
+        let elapsed = started.elapsed();
+        assert!(elapsed < Duration::from_secs(2), "deadline exceeded: {elapsed:?}");
+        match response {
+            Ok(found) => check(bed, history, device, &found, started),
             Err(ResolveError::NoHub(no_hub)) => {
-                let is_there = stage.world.at(DEVICES[device], u64::MAX).is_some();
-                assert!(!no_hub.confirmed || !is_there, "{no_hub:?}");
+                let exists = bed.directory.mapping_at(DEVICES[device], u64::MAX).is_some();
+                assert!(!no_hub.confirmed || !exists, "{no_hub:?}");
             }
-            Err(ResolveError::Failed(error)) if is_whole => {
-                assert!(took >= ATTEMPT && tries_left > 0, "{error}, after {took:?}");
+            Err(ResolveError::Failed(error)) if is_healthy => {
+                assert!(elapsed >= ATTEMPT_TIMEOUT && tries_left > 0, "{error}, after {elapsed:?}");
                 continue;
             }
             Err(ResolveError::Failed(_)) => {}
@@ -269,39 +276,46 @@ async fn ask(
     }
 }
 
-/// An answer was true once, is not older than what was seen before nor than it says, and is from where it says.
-fn check(stage: &Stage, seen: &mut Seen, device: usize, found: &Resolved, began: Instant) {
-    let truth = stage.world.at(DEVICES[device], found.revision).expect("it was there");
-    assert_eq!((truth.hub.as_deref(), truth.epoch), (Some(found.hub.as_str()), found.epoch), "{found:?}");
-    let newest = seen.epochs.entry(device).or_default();
+/// Asserts that a result was once correct, is monotonic, and states a valid age and source.
+fn check(bed: &TestBed, history: &mut ReadHistory, device: usize, found: &Resolved, started: Instant) {
+    let expected = bed
+        .directory
+        .mapping_at(DEVICES[device], found.revision)
+        .expect("the device existed at that revision");
+    assert_eq!(
+        (expected.hub.as_deref(), expected.epoch),
+        (Some(found.hub.as_str()), found.epoch),
+        "{found:?}"
+    );
+    let newest = history.epochs.entry(device).or_default();
     assert!(found.epoch >= *newest, "epoch {newest} was seen before {found:?}");
     *newest = found.epoch;
-    let replaced_at = stage.world.replaced_at(DEVICES[device], found.revision);
-    let not_true_for = replaced_at.map_or(Duration::ZERO, |at| began.saturating_duration_since(at));
-    assert!(found.age + ROUNDED >= not_true_for, "{found:?} has not been true for {not_true_for:?}");
+    let replaced_at = bed.directory.replaced_at(DEVICES[device], found.revision);
+    let stale_for = replaced_at.map_or(Duration::ZERO, |at| started.saturating_duration_since(at));
+    assert!(found.age + AGE_TOLERANCE >= stale_for, "{found:?} has been stale for {stale_for:?}");
     if found.source != Source::LastKnown {
-        assert!(!stage.links.iter().all(Link::is_cut), "no node can have said {found:?}");
+        assert!(!bed.links.iter().all(Link::is_cut), "no node was reachable for {found:?}");
     }
     match found.source {
         Source::Linearizable => assert_eq!(replaced_at, None, "{found:?} is not the newest"),
         Source::Bounded => {}
         Source::LastKnown => {
-            let read_at = stage.world.read_at(DEVICES[device]).expect("a node has said it");
-            let jumps = seen.jumps.iter().filter(|(at, _)| *at > read_at).map(|(_, by)| *by);
-            let age = began.saturating_duration_since(read_at) + jumps.sum::<Duration>();
-            assert!(found.age + ROUNDED >= age, "{found:?} was read {age:?} ago");
+            let read_at = bed.directory.read_at(DEVICES[device]).expect("a node served the device");
+            let jumps = history.jumps.iter().filter(|(at, _)| *at > read_at).map(|(_, by)| *by);
+            let age = started.saturating_duration_since(read_at) + jumps.sum::<Duration>();
+            assert!(found.age + AGE_TOLERANCE >= age, "{found:?} was read {age:?} ago");
         }
-        Source::Dps => panic!("no provisioning service is known: {found:?}"),
+        Source::Dps => panic!("DPS is not configured: {found:?}"),
     }
 }
 
 #[test]
-fn sessions_never_go_back_whatever_fails() {
+fn reads_stay_monotonic_under_faults() {
     let config = Config { cases: 60, max_shrink_iters: 60, failure_persistence: None, ..Config::default() };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let mut runner = TestRunner::new(config);
     let result = runner.run(&prop::collection::vec(step(), 1..40), |steps| {
-        runtime.block_on(play(steps));
+        runtime.block_on(run_scenario(steps));
         Ok(())
     });
     if let Err(error) = result {

@@ -1,28 +1,29 @@
-//! After an outage that all clients had together.
+//! Tests that an outage does not cause a thundering herd.
 
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
 use tokio::task::JoinSet;
 
-use crate::stage::{Stage, impatient, quick};
+use crate::test_bed::{TestBed, fast_fallback, fast_options};
 
-/// Most questions within any second.
-fn busiest_second(asked: &[Instant]) -> usize {
+/// Returns the peak number of requests in any one second.
+fn busiest_second(request_times: &[Instant]) -> usize {
     let second = Duration::from_secs(1);
-    let within = |from: usize| asked[from..].iter().filter(|at| **at < asked[from] + second).count();
-    (0..asked.len()).map(within).max().unwrap_or(0)
+    let within =
+        |from: usize| request_times[from..].iter().filter(|at| **at < request_times[from] + second).count();
+    (0..request_times.len()).map(within).max().unwrap_or(0)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callers_of_one_client_ask_no_more_than_one_would_while_nobody_answers() {
-    let stage = Stage::start(1).await;
-    stage.world.put("d-1", Some("hub-1"));
-    stage.world.set_quorum(false);
-    let options = ResolverOptions { last_resort: Source::Linearizable, ..impatient() };
-    let client = stage.client(Options { deadline: Duration::from_secs(2), ..quick() });
+async fn callers_share_one_probe_during_outage() {
+    let bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.directory.set_quorum(false);
+    let options = ResolverOptions { last_resort: Source::Linearizable, ..fast_fallback() };
+    let client = bed.client(Options { deadline: Duration::from_secs(2), ..fast_options() });
     let resolver = Resolver::new(client, options).unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     let mut callers = JoinSet::new();
     for _ in 0..500 {
         let resolver = resolver.clone();
@@ -31,29 +32,29 @@ async fn callers_of_one_client_ask_no_more_than_one_would_while_nobody_answers()
     while let Some(caller) = callers.join_next().await {
         caller.unwrap();
     }
-    // Four calls, one more where they take long, and one caller who finds out for all.
-    let (calls, seconds) = (stage.calls(), began.elapsed().as_secs_f64());
+    // Expect a few initial calls, a replacement batch if they are slow, and then only probes.
+    let (calls, seconds) = (bed.calls(), started.elapsed().as_secs_f64());
     assert!((calls as f64) < 8.0 + 4.0 * seconds, "{calls} calls in {seconds} s");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_clients_do_not_come_back_as_a_herd() {
-    come_back_together(1_000).await;
+async fn thousand_clients_recover_without_herd() {
+    check_recovery(1_000).await;
 }
 
-/// Few enough to ask as often as they like, whatever machine this is.
+/// With only 100 clients, CPU speed cannot be what limits the request rate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hundred_clients_do_not_either() {
-    come_back_together(100).await;
+async fn hundred_clients_recover_without_herd() {
+    check_recovery(100).await;
 }
 
-async fn come_back_together(clients_max: usize) {
-    let stage = Stage::start(1).await;
-    stage.world.put("d-1", Some("hub-1"));
-    stage.world.set_quorum(false);
-    let addresses = stage.addresses();
+async fn check_recovery(client_count: usize) {
+    let bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.directory.set_quorum(false);
+    let addresses = bed.addresses();
     let mut clients = JoinSet::new();
-    for _ in 0..clients_max {
+    for _ in 0..client_count {
         let options = Options { connections: 1, deadline: Duration::from_secs(30), ..Options::default() };
         let client = Client::connect(&addresses, options).unwrap();
         let options = ResolverOptions { last_resort: Source::Linearizable, ..ResolverOptions::default() };
@@ -72,19 +73,20 @@ async fn come_back_together(clients_max: usize) {
         });
     }
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let back = Instant::now();
-    stage.world.set_quorum(true);
+    let recovered_at = Instant::now();
+    bed.directory.set_quorum(true);
     while let Some(client) = clients.join_next().await {
         client.unwrap();
     }
-    let asked = stage.nodes[0].asked.lock().unwrap().clone();
-    let (during, after) = asked.split_at(asked.partition_point(|at| *at < back));
-    // Of each client five calls, and then one of them about once a second for all; its ten callers alone would ask 70 times in
-    // the first.
+    let request_times = bed.nodes[0].request_times.lock().unwrap().clone();
+    let (during, after) = request_times.split_at(request_times.partition_point(|at| *at < recovered_at));
+    // Each client makes up to five calls, then probes about once a second. Ten independent callers would make
+    // 70 calls in the first second.
     for (busiest, when) in [(busiest_second(during), "during"), (busiest_second(after), "after")] {
         assert!(
-            busiest <= 8 * clients_max,
-            "{busiest} questions within a second {when} the outage, of {clients_max} clients with ten callers each"
+            busiest <= 8 * client_count,
+            "{busiest} requests in one second {when} the outage, from {client_count} clients with ten \
+             callers each"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! A wire between a client and a node, which a test can cut.
+//! A TCP proxy between a client and a node, which a test can cut.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -7,21 +7,21 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
-/// A forwarded port. While it is cut, connections to it are refused and the ones there were are gone.
+/// Cutting the link closes its connections and refuses new ones.
 pub struct Link {
     pub address: SocketAddr,
-    to: SocketAddr,
+    target: SocketAddr,
     forwarding: Option<JoinHandle<()>>,
 }
 
 impl Link {
-    pub async fn to(to: SocketAddr) -> Self {
-        // A host of its own: while it is cut no other test's listener takes its port.
+    pub async fn new(target: SocketAddr) -> Self {
+        // Use a unique loopback address, so that no other test takes the port while the link is cut.
         static HOSTS: AtomicU16 = AtomicU16::new(1);
         let [high, low] = HOSTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
         let listener = TcpListener::bind(SocketAddr::from(([127, 1, high, low], 0))).await.unwrap();
         let address = listener.local_addr().unwrap();
-        Self { address, to, forwarding: Some(tokio::spawn(forward(listener, to))) }
+        Self { address, target, forwarding: Some(tokio::spawn(forward(listener, target))) }
     }
 
     pub fn is_cut(&self) -> bool {
@@ -36,12 +36,12 @@ impl Link {
         }
     }
 
-    pub fn mend(&mut self) {
+    pub fn restore(&mut self) {
         if self.is_cut() {
             let socket = TcpSocket::new_v4().unwrap();
             socket.set_reuseaddr(true).unwrap();
             socket.bind(self.address).unwrap();
-            self.forwarding = Some(tokio::spawn(forward(socket.listen(1_024).unwrap(), self.to)));
+            self.forwarding = Some(tokio::spawn(forward(socket.listen(1_024).unwrap(), self.target)));
         }
     }
 }
@@ -54,15 +54,15 @@ impl Drop for Link {
     }
 }
 
-async fn forward(listener: TcpListener, to: SocketAddr) {
-    // Dropped with this task, and every connection with it.
+async fn forward(listener: TcpListener, target: SocketAddr) {
+    // Aborting this task drops the set, which closes every connection.
     let mut connections = JoinSet::new();
     loop {
-        let Ok((mut near, _)) = listener.accept().await else { return };
+        let Ok((mut inbound, _)) = listener.accept().await else { return };
         connections.spawn(async move {
-            let Ok(mut far) = TcpStream::connect(to).await else { return };
-            let _ = (near.set_nodelay(true), far.set_nodelay(true));
-            let _ = copy_bidirectional(&mut near, &mut far).await;
+            let Ok(mut outbound) = TcpStream::connect(target).await else { return };
+            let _ = (inbound.set_nodelay(true), outbound.set_nodelay(true));
+            let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
         });
         while connections.try_join_next().is_some() {}
     }

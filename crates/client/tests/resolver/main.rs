@@ -1,14 +1,13 @@
-//! The resolver against a cluster that a test plays: shared calls, sources that stand in for each other, operations at hubs,
-//! and faults in any order.
+//! Tests the resolver against a mock cluster.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod batching;
 mod device;
+mod fallback;
 mod faults;
 mod health;
 mod herd;
-mod ladder;
 mod link;
-mod sharing;
-mod stage;
+mod test_bed;
 mod tokens;
 mod traces;

@@ -1,28 +1,28 @@
-//! The trace of a caller goes with its calls.
+//! Tests trace context propagation.
 
 use std::sync::atomic::Ordering;
 
 use berth_client::{ResolverOptions, in_trace};
 use tokio::task::JoinSet;
 
-use crate::stage::Stage;
+use crate::test_bed::TestBed;
 
 const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_are_told_the_trace_that_a_caller_is_in() {
-    let stage = Stage::start(1).await;
-    stage.world.put("d-1", Some("hub-1"));
-    let resolver = stage.resolver(ResolverOptions::default());
+async fn nodes_receive_caller_trace_context() {
+    let bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    let resolver = bed.resolver(ResolverOptions::default());
     in_trace(Some(TRACE), resolver.resolve("d-1")).await.unwrap();
     for no_trace in [None, Some("no\nheader")] {
         in_trace(no_trace, resolver.resolve("d-1")).await.unwrap();
     }
-    let seen = std::mem::take(&mut *stage.nodes[0].traces.lock().unwrap());
-    assert_eq!(seen, [Some(TRACE.to_owned()), None, None]);
+    let received = std::mem::take(&mut *bed.nodes[0].traces.lock().unwrap());
+    assert_eq!(received, [Some(TRACE.to_owned()), None, None]);
 
-    // Shared calls are in the trace of one of those who share them.
-    stage.nodes[0].delay_ms.store(20, Ordering::SeqCst);
+    // A batch carries the trace context of one of its callers.
+    bed.nodes[0].delay_ms.store(20, Ordering::SeqCst);
     let mut callers = JoinSet::new();
     for _ in 0..20 {
         let resolver = resolver.clone();
@@ -31,6 +31,6 @@ async fn nodes_are_told_the_trace_that_a_caller_is_in() {
     while let Some(caller) = callers.join_next().await {
         caller.unwrap();
     }
-    assert!(stage.nodes[0].batches.load(Ordering::SeqCst) > 0);
-    assert!(stage.nodes[0].traces.lock().unwrap().iter().all(|trace| trace.as_deref() == Some(TRACE)));
+    assert!(bed.nodes[0].batches.load(Ordering::SeqCst) > 0);
+    assert!(bed.nodes[0].traces.lock().unwrap().iter().all(|trace| trace.as_deref() == Some(TRACE)));
 }

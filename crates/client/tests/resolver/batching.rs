@@ -1,4 +1,4 @@
-//! Many callers, few calls.
+//! Tests batching and hedging.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -6,19 +6,19 @@ use std::time::Duration;
 use berth_client::{Error, ResolveError, ResolverOptions, Source, local};
 use tokio::task::JoinSet;
 
-use crate::stage::{Stage, quick};
+use crate::test_bed::{TestBed, fast_options};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_while_calls_are_on_their_way_shares_the_next_one() {
-    let stage = Stage::start(1).await;
+async fn concurrent_lookups_are_batched() {
+    let bed = TestBed::start(1).await;
     for n in 0..256 {
-        stage.world.put(&format!("d-{n}"), Some(&format!("hub-{}", n % 7)));
+        bed.directory.put(&format!("d-{n}"), Some(&format!("hub-{}", n % 7)));
     }
-    let resolver = stage.resolver(ResolverOptions::default());
+    let resolver = bed.resolver(ResolverOptions::default());
     assert_eq!(resolver.resolve("d-1").await.unwrap().hub, "hub-1");
-    assert_eq!(stage.nodes[0].batches.load(Ordering::SeqCst), 0, "who is alone asks for one device");
+    assert_eq!(bed.nodes[0].batches.load(Ordering::SeqCst), 0, "a lone caller sends a single lookup");
 
-    stage.nodes[0].delay_ms.store(20, Ordering::SeqCst);
+    bed.nodes[0].delay_ms.store(20, Ordering::SeqCst);
     let mut callers = JoinSet::new();
     for n in 0..256 {
         let resolver = resolver.clone();
@@ -36,21 +36,21 @@ async fn who_comes_while_calls_are_on_their_way_shares_the_next_one() {
     }
     let stats = resolver.stats();
     assert_eq!(stats.linearizable, 1 + 256 * 8);
-    assert!(stage.calls() < 256, "{} calls for 2,048 lookups", stage.calls());
+    assert!(bed.calls() < 256, "{} calls for 2,048 lookups", bed.calls());
     assert!(stats.shared_devices > 1_700, "{stats:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_device_that_a_shared_call_does_not_find_is_looked_up_by_itself_once() {
-    let stage = Stage::start(1).await;
-    stage.world.put("d-1", Some("hub-1"));
-    stage.nodes[0].delay_ms.store(10, Ordering::SeqCst);
-    let resolver = stage.resolver(ResolverOptions::default());
+async fn batch_miss_gets_one_single_lookup() {
+    let bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.nodes[0].delay_ms.store(10, Ordering::SeqCst);
+    let resolver = bed.resolver(ResolverOptions::default());
     let mut callers = JoinSet::new();
     for n in 0..100 {
         let resolver = resolver.clone();
         callers.spawn(async move {
-            // One of them could be no device at all; the others do not suffer from it.
+            // One invalid ID must not fail the other lookups.
             let id = if n == 50 { "not a device".to_owned() } else { format!("d-{}", n % 2 + 1) };
             (n, resolver.resolve(&id).await)
         });
@@ -65,16 +65,16 @@ async fn a_device_that_a_shared_call_does_not_find_is_looked_up_by_itself_once()
             (n, other) => panic!("{n}: {other:?}"),
         }
     }
-    let lookups = stage.nodes[0].lookups.load(Ordering::SeqCst);
+    let lookups = bed.nodes[0].lookups.load(Ordering::SeqCst);
     assert!((50..=60).contains(&lookups), "{lookups} lookups for 50 callers with an unknown device");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callers_that_give_up_take_nobody_with_them() {
-    let stage = Stage::start(1).await;
-    stage.world.put("d-1", Some("hub-1"));
-    stage.nodes[0].delay_ms.store(30, Ordering::SeqCst);
-    let resolver = stage.resolver(ResolverOptions::default());
+async fn cancelled_callers_do_not_affect_others() {
+    let bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.nodes[0].delay_ms.store(30, Ordering::SeqCst);
+    let resolver = bed.resolver(ResolverOptions::default());
     let mut callers = JoinSet::new();
     for n in 0..200_u64 {
         let resolver = resolver.clone();
@@ -94,16 +94,16 @@ async fn callers_that_give_up_take_nobody_with_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_are_of_one_revision_and_weak_reads_do_not_go_back() {
-    let stage = Stage::start(2).await;
-    stage.world.put("d-1", Some("hub-1"));
-    stage.nodes[0].fall_behind();
-    stage.world.put("d-1", Some("hub-2"));
-    let resolver = stage.resolver(ResolverOptions::default());
+async fn local_read_after_batch_is_monotonic() {
+    let bed = TestBed::start(2).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.nodes[0].fall_behind();
+    bed.directory.put("d-1", Some("hub-2"));
+    let resolver = bed.resolver(ResolverOptions::default());
     let many = resolver.resolve_many(&["d-1", "d-2"]).await.unwrap();
     assert_eq!(many[0].as_ref().unwrap().hub, "hub-2");
     assert!(many[1].as_ref().unwrap_err().confirmed);
-    // One of the two nodes would say `hub-1`.
+    // The lagging node would return `hub-1`.
     for _ in 0..20 {
         let found = resolver.resolve_at("d-1", local()).await.unwrap();
         assert_eq!((found.hub.as_str(), found.source), ("hub-2", Source::Bounded));
@@ -111,27 +111,27 @@ async fn many_are_of_one_revision_and_weak_reads_do_not_go_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_node_is_backed_up_and_nodes_are_learnt() {
-    let stage = Stage::start(2).await;
-    stage.world.put("d-1", Some("hub-1"));
-    for node in &stage.nodes {
-        *node.members.lock().unwrap() = stage.addresses();
+async fn slow_node_is_hedged_to_discovered_node() {
+    let bed = TestBed::start(2).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    for node in &bed.nodes {
+        *node.members.lock().unwrap() = bed.addresses();
     }
-    // Longer than a node takes that is well, on a busy machine too. Nothing else ends the wait for the slow one early.
+    // A healthy node responds before the hedge, even on a busy machine. No other timeout fires early.
     let (hedge_after, patience) = (Duration::from_millis(200), Duration::from_secs(10));
-    let options = berth_client::Options { hedge_after, attempt_timeout: patience, ..quick() };
-    let client = berth_client::Client::connect(&stage.addresses()[..1], options).unwrap();
+    let options = berth_client::Options { hedge_after, attempt_timeout: patience, ..fast_options() };
+    let client = berth_client::Client::connect(&bed.addresses()[..1], options).unwrap();
     let options = ResolverOptions { patience, ..ResolverOptions::default() };
     let resolver = berth_client::Resolver::new(client, options).unwrap();
-    while !resolver.client().addresses().contains(&stage.addresses()[1]) {
+    while !resolver.client().addresses().contains(&bed.addresses()[1]) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    stage.nodes[0].delay_ms.store(5_000, Ordering::SeqCst);
-    let began = std::time::Instant::now();
+    bed.nodes[0].delay_ms.store(5_000, Ordering::SeqCst);
+    let started = std::time::Instant::now();
     for _ in 0..12 {
         resolver.resolve("d-1").await.unwrap();
     }
-    assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
     let hedges = resolver.stats().hedges;
-    assert!((1..=5).contains(&hedges), "{hedges}: a node that is always slow is asked last");
+    assert!((1..=5).contains(&hedges), "{hedges} hedges; a consistently slow node should be avoided");
 }

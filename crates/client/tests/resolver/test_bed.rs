@@ -1,4 +1,4 @@
-//! A cluster that does what a test wants: one history of mappings, and nodes that know it up to some revision.
+//! A mock cluster: one shared history of mappings, and nodes that can lag behind it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,40 +17,40 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::link::Link;
 
-/// A mapping, as of some revision.
+/// One version of a device's mapping.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mapped {
+pub struct MappingVersion {
     pub revision: u64,
-    /// `None` is a device that was removed.
+    /// `None` if the device was removed.
     pub hub: Option<String>,
     pub epoch: u64,
     pub moving: Option<v1::Move>,
-    /// When it was put there.
+    /// When this version was written.
     pub since: Instant,
 }
 
-/// What all nodes would know, had they heard of it.
+/// The authoritative state that all nodes share.
 #[derive(Debug, Default)]
-pub struct World {
-    devices: Mutex<BTreeMap<String, Vec<Mapped>>>,
+pub struct MockDirectory {
+    devices: Mutex<BTreeMap<String, Vec<MappingVersion>>>,
     revision: AtomicU64,
     pub has_quorum: AtomicBool,
-    /// When the quorum was lost, by which the age of replicas is reckoned.
+    /// When the quorum was lost. Replica staleness counts from here.
     lost_at: Mutex<Option<Instant>>,
-    /// The last election: from when until when there was no leader.
+    /// Start and end of the last election.
     election: Mutex<Option<(Instant, Instant)>>,
-    /// When a node last read what it said of a device.
+    /// When a node last served each device.
     read_at: Mutex<BTreeMap<String, Instant>>,
-    /// What a report finds, where a test says so; the device moves there.
-    pub found_at: Mutex<BTreeMap<String, String>>,
-    /// Milliseconds for which a node waits for Azure when it is asked for one device that it does not have.
-    pub azure_ms: AtomicU64,
+    /// The hub that Azure has for a device. A "not found" report moves the mapping there.
+    pub azure_hubs: Mutex<BTreeMap<String, String>>,
+    /// Read-through delay for a single lookup of an unknown device.
+    pub read_through_ms: AtomicU64,
     pub reports: AtomicU64,
-    /// Which cluster all tokens are of.
+    /// The cluster ID in read tokens.
     pub cluster: AtomicU64,
 }
 
-impl World {
+impl MockDirectory {
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::SeqCst)
     }
@@ -60,7 +60,7 @@ impl World {
         ReadToken { cluster, restore_epoch: 0, revision: Revision(revision) }
     }
 
-    /// Puts a device on a hub; `None` removes it.
+    /// Assigns a device to a hub. `None` removes the device.
     pub fn put(&self, device: &str, hub: Option<&str>) -> u64 {
         self.put_moving(device, hub, None)
     }
@@ -74,16 +74,15 @@ impl World {
             _ => revision,
         };
         let (hub, since) = (hub.map(str::to_owned), Instant::now());
-        history.push(Mapped { revision, hub, epoch, moving, since });
+        history.push(MappingVersion { revision, hub, epoch, moving, since });
         self.revision.store(revision, Ordering::SeqCst);
         revision
     }
 
-    /// What was true of a device at a revision.
-    pub fn at(&self, device: &str, revision: u64) -> Option<Mapped> {
+    pub fn mapping_at(&self, device: &str, revision: u64) -> Option<MappingVersion> {
         let devices = self.devices.lock().unwrap();
         let history = devices.get(device)?;
-        let last = history.iter().rev().find(|mapped| mapped.revision <= revision)?;
+        let last = history.iter().rev().find(|mapping| mapping.revision <= revision)?;
         last.hub.is_some().then(|| last.clone())
     }
 
@@ -92,21 +91,20 @@ impl World {
         *self.lost_at.lock().unwrap() = (!has_quorum).then(Instant::now);
     }
 
-    /// When what was true of a device at a revision ceased to be.
+    /// Returns when the mapping at `revision` was superseded.
     pub fn replaced_at(&self, device: &str, revision: u64) -> Option<Instant> {
         let devices = self.devices.lock().unwrap();
-        devices.get(device)?.iter().find(|mapped| mapped.revision > revision).map(|mapped| mapped.since)
+        devices.get(device)?.iter().find(|mapping| mapping.revision > revision).map(|mapping| mapping.since)
     }
 
-    /// When a node last read what it said of a device.
     pub fn read_at(&self, device: &str) -> Option<Instant> {
         self.read_at.lock().unwrap().get(device).copied()
     }
 
-    /// The leader is gone, and another one is there after this time.
-    pub fn elect(&self, takes: Duration) {
+    /// Leaves the cluster without a leader for `duration`.
+    pub fn start_election(&self, duration: Duration) {
         let now = Instant::now();
-        *self.election.lock().unwrap() = Some((now, now + takes));
+        *self.election.lock().unwrap() = Some((now, now + duration));
     }
 
     pub fn has_leader(&self) -> bool {
@@ -117,51 +115,49 @@ impl World {
         self.election.lock().unwrap().filter(|(_, until)| Instant::now() < *until).map(|(since, _)| since)
     }
 
-    /// How old what nodes have is at the most.
+    /// Returns the upper bound on replica staleness.
     fn age(&self) -> Duration {
         let lost_at = *self.lost_at.lock().unwrap();
         lost_at.into_iter().chain(self.leaderless_since()).map(|at| at.elapsed()).max().unwrap_or_default()
     }
 }
 
-/// A node: what it has applied, how it behaves, and what it was asked.
+/// A node with injectable faults that records its requests.
 #[derive(Debug, Clone)]
-pub struct Node {
-    pub world: Arc<World>,
-    /// The last revision that it has, and since when no other came; `None` is all.
+pub struct MockNode {
+    pub directory: Arc<MockDirectory>,
+    /// The revision and time at which the node stopped replicating, if it did.
     behind: Arc<Mutex<Option<(u64, Instant)>>>,
-    /// Milliseconds before each answer.
+    /// Delay before each response.
     pub delay_ms: Arc<AtomicU64>,
     pub lookups: Arc<AtomicU64>,
     pub batches: Arc<AtomicU64>,
-    /// It is cut off from the others, and not from its callers.
-    pub is_cut_off: Arc<AtomicBool>,
-    /// The traces that questions were in.
+    /// Partitioned from its peers, but still reachable by clients.
+    pub is_partitioned: Arc<AtomicBool>,
     pub traces: Arc<Mutex<Vec<Option<String>>>>,
-    /// Times of all questions.
-    pub asked: Arc<Mutex<Vec<Instant>>>,
-    /// What it says of who is in the cluster.
+    pub request_times: Arc<Mutex<Vec<Instant>>>,
+    /// The addresses that its status response lists.
     pub members: Arc<Mutex<Vec<String>>>,
 }
 
-impl Node {
-    fn new(world: &Arc<World>) -> Self {
+impl MockNode {
+    fn new(directory: &Arc<MockDirectory>) -> Self {
         Self {
-            world: Arc::clone(world),
+            directory: Arc::clone(directory),
             behind: Arc::default(),
             delay_ms: Arc::default(),
             lookups: Arc::default(),
             batches: Arc::default(),
-            is_cut_off: Arc::default(),
+            is_partitioned: Arc::default(),
             traces: Arc::default(),
-            asked: Arc::default(),
+            request_times: Arc::default(),
             members: Arc::default(),
         }
     }
 
-    /// Has the node know nothing from here on.
+    /// Stops replication at the current revision.
     pub fn fall_behind(&self) {
-        *self.behind.lock().unwrap() = Some((self.world.revision(), Instant::now()));
+        *self.behind.lock().unwrap() = Some((self.directory.revision(), Instant::now()));
     }
 
     pub fn catch_up(&self) {
@@ -172,12 +168,13 @@ impl Node {
         self.lookups.load(Ordering::SeqCst) + self.batches.load(Ordering::SeqCst)
     }
 
-    /// The revision to read at, the age of the answer, and when it was read. A slow node's answers are on their way for long.
+    /// Returns the revision, staleness and time of a read. The delay comes after the read, like network
+    /// latency.
     async fn read(
         &self,
         consistency: Option<&v1::Consistency>,
     ) -> Result<(u64, Duration, Instant), ApiError> {
-        self.asked.lock().unwrap().push(Instant::now());
+        self.request_times.lock().unwrap().push(Instant::now());
         let read = self.read_now(consistency).map(|(revision, age)| (revision, age, Instant::now()));
         match self.delay_ms.load(Ordering::SeqCst) {
             0 => {}
@@ -188,48 +185,48 @@ impl Node {
 
     fn read_now(&self, consistency: Option<&v1::Consistency>) -> Result<(u64, Duration), ApiError> {
         let behind = *self.behind.lock().unwrap();
-        let own = behind.map_or_else(|| self.world.revision(), |(revision, _)| revision);
-        let age = self.world.age().max(behind.map_or(Duration::ZERO, |(_, since)| since.elapsed()));
-        let is_behind = |asked: String| ApiError::ReplicaBehind { asked, actual: own.to_string() };
+        let applied = behind.map_or_else(|| self.directory.revision(), |(revision, _)| revision);
+        let age = self.directory.age().max(behind.map_or(Duration::ZERO, |(_, since)| since.elapsed()));
+        let is_behind = |asked: String| ApiError::ReplicaBehind { asked, actual: applied.to_string() };
         match consistency.and_then(|consistency| consistency.level.as_ref()) {
             None | Some(Level::Linearizable(_))
-                if self.world.has_leader() && !self.is_cut_off.load(Ordering::SeqCst) =>
+                if self.directory.has_leader() && !self.is_partitioned.load(Ordering::SeqCst) =>
             {
-                Ok((self.world.revision(), Duration::ZERO))
+                Ok((self.directory.revision(), Duration::ZERO))
             }
             None | Some(Level::Linearizable(_)) => {
-                Err(ApiError::NoQuorum { cause: "a test took it".to_owned() })
+                Err(ApiError::NoQuorum { cause: "disabled by the test".to_owned() })
             }
             Some(Level::AtLeast(token)) => {
-                let asked = ReadToken::decode(token).unwrap().revision.0;
-                if asked > own { Err(is_behind(asked.to_string())) } else { Ok((own, age)) }
+                let required = ReadToken::decode(token).unwrap().revision.0;
+                if required > applied { Err(is_behind(required.to_string())) } else { Ok((applied, age)) }
             }
-            Some(Level::Bounded(most)) => {
-                let most = Duration::try_from(*most).unwrap();
-                if age > most { Err(is_behind(format!("{most:?}"))) } else { Ok((own, age)) }
+            Some(Level::Bounded(age_max)) => {
+                let age_max = Duration::try_from(*age_max).unwrap();
+                if age > age_max { Err(is_behind(format!("{age_max:?}"))) } else { Ok((applied, age)) }
             }
-            Some(Level::Local(_)) => Ok((own, age)),
+            Some(Level::Local(_)) => Ok((applied, age)),
         }
     }
 
-    fn take_note<T>(&self, request: &Request<T>) {
+    fn record_trace<T>(&self, request: &Request<T>) {
         let trace = request.metadata().get("traceparent").map(|trace| trace.to_str().unwrap().to_owned());
         self.traces.lock().unwrap().push(trace);
     }
 
     fn header(&self, revision: u64, age: Duration) -> Option<v1::ResponseHeader> {
-        let token = self.world.token(revision).encode();
+        let token = self.directory.token(revision).encode();
         let age_bound = Some(age.try_into().unwrap());
         Some(v1::ResponseHeader { token, revision, age_bound, ..Default::default() })
     }
 
-    fn found(mapped: Mapped) -> v1::LookupResult {
+    fn found(mapping: MappingVersion) -> v1::LookupResult {
         v1::LookupResult {
-            hub: mapped.hub.unwrap(),
+            hub: mapping.hub.unwrap(),
             stamp: "s-1".to_owned(),
-            epoch: mapped.epoch,
-            revision: mapped.revision,
-            r#move: mapped.moving,
+            epoch: mapping.epoch,
+            revision: mapping.revision,
+            r#move: mapping.moving,
             ..Default::default()
         }
     }
@@ -249,24 +246,27 @@ fn negative(confirmed: bool) -> v1::Negative {
 }
 
 #[tonic::async_trait]
-impl LookupService for Node {
+impl LookupService for MockNode {
     async fn lookup(
         &self,
         request: Request<v1::LookupRequest>,
     ) -> Result<Response<v1::LookupResponse>, Status> {
         self.lookups.fetch_add(1, Ordering::SeqCst);
-        self.take_note(&request);
-        let asked = request.into_inner();
-        let Some(v1::lookup_request::Device::DeviceId(device)) = asked.device else { panic!("a device ID") };
-        let (revision, age, at) = self.read(asked.consistency.as_ref()).await?;
-        self.world.read_at.lock().unwrap().insert(device.clone(), at);
-        let is_fresh = matches!(asked.consistency.and_then(|c| c.level), None | Some(Level::Linearizable(_)));
-        let result = match self.world.at(&device, revision) {
-            Some(mapped) => v1::lookup_response::Result::Found(Self::found(mapped)),
-            None if is_fresh => {
-                let azure = Duration::from_millis(self.world.azure_ms.load(Ordering::SeqCst));
+        self.record_trace(&request);
+        let request = request.into_inner();
+        let Some(v1::lookup_request::Device::DeviceId(device)) = request.device else {
+            panic!("a device ID")
+        };
+        let (revision, age, at) = self.read(request.consistency.as_ref()).await?;
+        self.directory.read_at.lock().unwrap().insert(device.clone(), at);
+        let is_linearizable =
+            matches!(request.consistency.and_then(|c| c.level), None | Some(Level::Linearizable(_)));
+        let result = match self.directory.mapping_at(&device, revision) {
+            Some(mapping) => v1::lookup_response::Result::Found(Self::found(mapping)),
+            None if is_linearizable => {
+                let azure = Duration::from_millis(self.directory.read_through_ms.load(Ordering::SeqCst));
                 tokio::time::sleep(azure).await;
-                return Err(unknown(&device).into_status(Some(self.world.token(revision))));
+                return Err(unknown(&device).into_status(Some(self.directory.token(revision))));
             }
             None => v1::lookup_response::Result::Negative(negative(false)),
         };
@@ -278,61 +278,62 @@ impl LookupService for Node {
         request: Request<v1::BatchLookupRequest>,
     ) -> Result<Response<v1::BatchLookupResponse>, Status> {
         self.batches.fetch_add(1, Ordering::SeqCst);
-        self.take_note(&request);
-        let asked = request.into_inner();
-        let (revision, age, at) = self.read(asked.consistency.as_ref()).await?;
-        let packed = berth_proto::convert::PackedIds::new(&asked.packed_device_ids);
+        self.record_trace(&request);
+        let request = request.into_inner();
+        let (revision, age, at) = self.read(request.consistency.as_ref()).await?;
+        let packed = berth_proto::convert::PackedIds::new(&request.packed_device_ids);
         let packed = packed.map(|id| id.unwrap().to_owned());
-        let mut answer = v1::BatchLookupResponse { header: self.header(revision, age), ..Default::default() };
-        for (index, device) in asked.device_ids.into_iter().chain(packed).enumerate() {
-            let mapped = self.world.at(&device, revision);
-            self.world.read_at.lock().unwrap().insert(device, at);
-            answer.epochs.push(mapped.as_ref().map_or(0, |mapped| mapped.epoch));
-            answer.revisions.push(mapped.as_ref().map_or(0, |mapped| mapped.revision));
-            match mapped.and_then(|mapped| mapped.hub) {
+        let mut response =
+            v1::BatchLookupResponse { header: self.header(revision, age), ..Default::default() };
+        for (index, device) in request.device_ids.into_iter().chain(packed).enumerate() {
+            let mapping = self.directory.mapping_at(&device, revision);
+            self.directory.read_at.lock().unwrap().insert(device, at);
+            response.epochs.push(mapping.as_ref().map_or(0, |mapping| mapping.epoch));
+            response.revisions.push(mapping.as_ref().map_or(0, |mapping| mapping.revision));
+            match mapping.and_then(|mapping| mapping.hub) {
                 Some(hub) => {
-                    answer.hubs.push(v1::BatchHub { hub, stamp: "s-1".to_owned(), state: 0 });
-                    answer.hub_numbers.push(answer.hubs.len() as u32);
+                    response.hubs.push(v1::BatchHub { hub, stamp: "s-1".to_owned(), state: 0 });
+                    response.hub_numbers.push(response.hubs.len() as u32);
                 }
                 None => {
-                    answer.hub_numbers.push(0);
+                    response.hub_numbers.push(0);
                     let negative = Some(negative(true));
-                    answer.negatives.push(v1::BatchNegative { index: index as u32, negative });
+                    response.negatives.push(v1::BatchNegative { index: index as u32, negative });
                 }
             }
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn report(
         &self,
         request: Request<v1::ReportRequest>,
     ) -> Result<Response<v1::ReportResponse>, Status> {
-        self.world.reports.fetch_add(1, Ordering::SeqCst);
-        let asked = request.into_inner();
+        self.directory.reports.fetch_add(1, Ordering::SeqCst);
+        let request = request.into_inner();
         let (_, age, _) = self.read(None).await?;
-        let mapped = self
-            .world
-            .at(&asked.device_id, u64::MAX)
-            .ok_or_else(|| Status::from(unknown(&asked.device_id)))?;
-        let found = self.world.found_at.lock().unwrap().get(&asked.device_id).cloned();
+        let mapping = self
+            .directory
+            .mapping_at(&request.device_id, u64::MAX)
+            .ok_or_else(|| Status::from(unknown(&request.device_id)))?;
+        let found = self.directory.azure_hubs.lock().unwrap().get(&request.device_id).cloned();
         let finding = match found {
-            _ if asked.epoch < mapped.epoch => v1::ReportFinding::Stale,
+            _ if request.epoch < mapping.epoch => v1::ReportFinding::Stale,
             Some(hub)
-                if asked.observation() == v1::HubObservation::NotFound
-                    && Some(&hub) != mapped.hub.as_ref() =>
+                if request.observation() == v1::HubObservation::NotFound
+                    && Some(&hub) != mapping.hub.as_ref() =>
             {
-                self.world.put(&asked.device_id, Some(&hub));
+                self.directory.put(&request.device_id, Some(&hub));
                 v1::ReportFinding::Changed
             }
             _ => v1::ReportFinding::Confirmed,
         };
-        let now = self.world.at(&asked.device_id, u64::MAX).unwrap();
+        let now = self.directory.mapping_at(&request.device_id, u64::MAX).unwrap();
         let time = Some((std::time::SystemTime::now() - now.since.elapsed()).into());
         let evidence = Some(v1::Evidence { time, ..Default::default() });
         let found = v1::LookupResult { evidence, ..Self::found(now) };
         Ok(Response::new(v1::ReportResponse {
-            header: self.header(self.world.revision(), age),
+            header: self.header(self.directory.revision(), age),
             result: Some(v1::report_response::Result::Found(found)),
             finding: finding as i32,
             ..Default::default()
@@ -345,21 +346,21 @@ impl LookupService for Node {
         &self,
         _: Request<Streaming<v1::LookupStreamRequest>>,
     ) -> Result<Response<Self::LookupStreamStream>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 
     async fn lookup_route(
         &self,
         _: Request<v1::LookupRouteRequest>,
     ) -> Result<Response<v1::LookupRouteResponse>, Status> {
-        Err(Status::unimplemented("not in this play"))
+        Err(Status::unimplemented("not mocked"))
     }
 }
 
-macro_rules! not_in_this_play {
+macro_rules! impl_cluster_service {
     ($($name:ident($request:ident) -> $response:ident),+ $(,)?) => {
         #[tonic::async_trait]
-        impl ClusterService for Node {
+        impl ClusterService for MockNode {
             async fn status(
                 &self,
                 _: Request<v1::StatusRequest>,
@@ -370,13 +371,13 @@ macro_rules! not_in_this_play {
             }
 
             $(async fn $name(&self, _: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                Err(Status::unimplemented("not in this play"))
+                Err(Status::unimplemented("not mocked"))
             })+
         }
     };
 }
 
-not_in_this_play!(
+impl_cluster_service!(
     add_learner(AddLearnerRequest) -> AddLearnerResponse,
     promote(PromoteRequest) -> PromoteResponse,
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse,
@@ -384,22 +385,22 @@ not_in_this_play!(
     digest(DigestRequest) -> DigestResponse,
 );
 
-/// Some nodes, each behind a link that can be cut.
-pub struct Stage {
-    pub world: Arc<World>,
-    pub nodes: Vec<Node>,
+/// A mock cluster with each node behind a link that can be cut.
+pub struct TestBed {
+    pub directory: Arc<MockDirectory>,
+    pub nodes: Vec<MockNode>,
     pub links: Vec<Link>,
 }
 
-impl Stage {
+impl TestBed {
     pub async fn start(count: usize) -> Self {
-        let world = Arc::new(World::default());
-        world.set_quorum(true);
+        let directory = Arc::new(MockDirectory::default());
+        directory.set_quorum(true);
         let (mut nodes, mut links) = (Vec::new(), Vec::new());
         for _ in 0..count {
-            let node = Node::new(&world);
+            let node = MockNode::new(&directory);
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            links.push(Link::to(listener.local_addr().unwrap()).await);
+            links.push(Link::new(listener.local_addr().unwrap()).await);
             let server = tonic::transport::Server::builder()
                 .add_service(LookupServiceServer::new(node.clone()))
                 .add_service(ClusterServiceServer::new(node.clone()))
@@ -407,7 +408,7 @@ impl Stage {
             tokio::spawn(server);
             nodes.push(node);
         }
-        Self { world, nodes, links }
+        Self { directory, nodes, links }
     }
 
     pub fn addresses(&self) -> Vec<String> {
@@ -419,16 +420,16 @@ impl Stage {
     }
 
     pub fn resolver(&self, options: ResolverOptions) -> Resolver {
-        Resolver::new(self.client(quick()), options).unwrap()
+        Resolver::new(self.client(fast_options()), options).unwrap()
     }
 
     pub fn calls(&self) -> u64 {
-        self.nodes.iter().map(Node::calls).sum()
+        self.nodes.iter().map(MockNode::calls).sum()
     }
 }
 
-/// A client for tests: what takes seconds between machines takes a tenth here.
-pub fn quick() -> Options {
+/// Returns client options with short timeouts.
+pub fn fast_options() -> Options {
     Options {
         deadline: Duration::from_secs(10),
         attempt_timeout: Duration::from_millis(500),
@@ -439,7 +440,7 @@ pub fn quick() -> Options {
     }
 }
 
-/// A resolver that soon turns to the next source.
-pub fn impatient() -> ResolverOptions {
+/// Returns resolver options that fall back quickly.
+pub fn fast_fallback() -> ResolverOptions {
     ResolverOptions { patience: Duration::from_millis(100), ..ResolverOptions::default() }
 }
