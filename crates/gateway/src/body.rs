@@ -1,4 +1,4 @@
-//! The body of an answer: the gateway's own, or a hub's on its way through.
+//! Response bodies, either buffered or streamed from a hub.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -9,35 +9,36 @@ use hyper::body::{Body, Frame, SizeHint};
 
 use crate::metrics::CallGuard;
 
-/// What is sent back.
 #[derive(Debug)]
 pub(crate) enum Payload {
-    /// All of it is at hand.
-    Whole(Option<Bytes>),
-    /// A hub's, of which the beginning may have been read already.
-    Relayed { begun: Option<Bytes>, rest: RelayedBody },
+    Buffered(Option<Bytes>),
+    /// Streamed from a hub. `prefix` holds the bytes that were already read.
+    Relayed {
+        prefix: Option<Bytes>,
+        rest: RelayedBody,
+    },
 }
 
-/// A payload, and the call that lasts until it is sent.
+/// Keeps the call's guard alive until the payload is sent.
 #[derive(Debug)]
-pub(crate) struct AnswerBody {
+pub(crate) struct ResponseBody {
     payload: Payload,
     _call: CallGuard,
 }
 
 impl Payload {
-    pub(crate) fn whole(bytes: Bytes) -> Self {
-        Self::Whole(Some(bytes).filter(|bytes| !bytes.is_empty()))
+    pub(crate) fn buffered(bytes: Bytes) -> Self {
+        Self::Buffered(Some(bytes).filter(|bytes| !bytes.is_empty()))
     }
 }
 
-impl AnswerBody {
+impl ResponseBody {
     pub(crate) fn new(payload: Payload, call: CallGuard) -> Self {
         Self { payload, _call: call }
     }
 }
 
-impl Body for AnswerBody {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = RelayedBodyError;
 
@@ -46,30 +47,30 @@ impl Body for AnswerBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, RelayedBodyError>>> {
         match &mut self.get_mut().payload {
-            Payload::Whole(bytes) | Payload::Relayed { begun: bytes @ Some(_), .. } => {
+            Payload::Buffered(bytes) | Payload::Relayed { prefix: bytes @ Some(_), .. } => {
                 Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes))))
             }
-            Payload::Relayed { begun: None, rest } => Pin::new(rest).poll_frame(cx),
+            Payload::Relayed { prefix: None, rest } => Pin::new(rest).poll_frame(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.payload {
-            Payload::Whole(bytes) => bytes.is_none(),
-            Payload::Relayed { begun, rest } => begun.is_none() && rest.is_end_stream(),
+            Payload::Buffered(bytes) => bytes.is_none(),
+            Payload::Relayed { prefix, rest } => prefix.is_none() && rest.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
-        let of = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+        let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
         match &self.payload {
-            Payload::Whole(bytes) => SizeHint::with_exact(of(bytes)),
-            Payload::Relayed { begun, rest } => {
-                let (begun, rest) = (of(begun), rest.size_hint());
+            Payload::Buffered(bytes) => SizeHint::with_exact(len(bytes)),
+            Payload::Relayed { prefix, rest } => {
+                let (prefix, rest) = (len(prefix), rest.size_hint());
                 let mut hint = SizeHint::new();
-                hint.set_lower(rest.lower() + begun);
+                hint.set_lower(rest.lower() + prefix);
                 if let Some(upper) = rest.upper() {
-                    hint.set_upper(upper + begun);
+                    hint.set_upper(upper + prefix);
                 }
                 hint
             }

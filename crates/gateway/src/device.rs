@@ -1,4 +1,4 @@
-//! A call about one device: taken to the hub that the directory names, and after the device where it moves.
+//! Forwards a single-device call to the device's hub, and follows the device if it moves.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -18,152 +18,164 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::body::Payload;
-use crate::front::Front;
+use crate::error::{GatewayError, HubErrorCode};
 use crate::headers;
-use crate::hubs::{Failed, PlaceAtHub};
-use crate::refusal::{Code, Refusal};
+use crate::hubs::{HubError, HubPermit};
+use crate::proxy::Proxy;
 use crate::route::{Operation, Route};
 
-/// Header that says whose word the hub was chosen by, and how old that is in seconds, where it was not the directory's newest.
+/// Response header with the mapping's source and its age in seconds. Set only if the mapping was not
+/// linearizable.
 const SOURCE_HEADER: HeaderName = HeaderName::from_static("berth-source");
-/// What a method's answer may take beyond the device's own time, lookups included.
-const ON_THE_WAY: Duration = Duration::from_secs(5);
-/// Time that a hub gives a device for its answer where the caller names none, in seconds.
-const RESPONSE_DEFAULT_S: u64 = 30;
-/// Longest time that a caller may give a device to answer, and to connect, in seconds.
-const METHOD_MAX_S: u64 = 300;
-/// After how long a device that is about to have a hub may be asked for again.
-const ENROLLING_AFTER: Duration = Duration::from_secs(3);
-/// After how long the directory may be asked again that gives no answer: an election is over by then.
-const DIRECTORY_AFTER: Duration = Duration::from_secs(2);
-/// How long the answer to who has enabled a device waits for the directory to hear of it, at most.
-const TAKE_NOTE_MAX: Duration = Duration::from_secs(3);
+/// Allowance for lookups and the network, on top of a direct method's own timeouts.
+const METHOD_OVERHEAD: Duration = Duration::from_secs(5);
+/// IoT Hub's default response timeout for direct methods.
+const DEFAULT_RESPONSE_TIMEOUT_S: u64 = 30;
+/// IoT Hub's maximum for both the response timeout and the connect timeout.
+const METHOD_TIMEOUT_MAX_S: u64 = 300;
+/// Maximum `Retry-After` for a device that DPS is assigning.
+const ENROLLING_RETRY_AFTER: Duration = Duration::from_secs(3);
+/// `Retry-After` when the directory is unavailable. It outlasts an election.
+const DIRECTORY_RETRY_AFTER: Duration = Duration::from_secs(2);
+/// Maximum time that a response waits for the directory to learn that a device was enabled.
+const RECONCILE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Hubs that are asked side by side whether they have an identity that is to be made.
-const LOOKS_MAX: usize = 16;
+/// Maximum concurrent hub requests when checking for an existing identity.
+const SEARCH_CONCURRENCY: usize = 16;
 
-/// How long a method may take, of all that its body says (IoT Hub REST API, direct methods).
+/// The timeout fields of a direct method request (IoT Hub REST API).
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct MethodTimes {
+struct MethodTimeouts {
     response_timeout_in_seconds: Option<u64>,
     connect_timeout_in_seconds: Option<u64>,
 }
 
-/// A method's whole time by its body; the hub says what is wrong with a body that makes no sense.
-pub(crate) fn method_time(body: &[u8]) -> Duration {
-    let times: MethodTimes = serde_json::from_slice(body).unwrap_or_default();
-    let seconds = |told: Option<u64>, default| told.unwrap_or(default).min(METHOD_MAX_S);
-    let response = seconds(times.response_timeout_in_seconds, RESPONSE_DEFAULT_S);
-    Duration::from_secs(response + seconds(times.connect_timeout_in_seconds, 0)) + ON_THE_WAY
+/// Returns the total timeout for a direct method. An invalid body gets the default, and the hub rejects it.
+pub(crate) fn method_timeout(body: &[u8]) -> Duration {
+    let timeouts: MethodTimeouts = serde_json::from_slice(body).unwrap_or_default();
+    let seconds = |value: Option<u64>, default| value.unwrap_or(default).min(METHOD_TIMEOUT_MAX_S);
+    let response = seconds(timeouts.response_timeout_in_seconds, DEFAULT_RESPONSE_TIMEOUT_S);
+    Duration::from_secs(response + seconds(timeouts.connect_timeout_in_seconds, 0)) + METHOD_OVERHEAD
 }
 
-/// A call as it came, read whole: it may have to be made at more than one hub.
+/// A request with its whole body, so that it can be sent to more than one hub.
 #[derive(Debug)]
-pub(crate) struct Request {
+pub(crate) struct BufferedRequest {
     pub(crate) method: Method,
     pub(crate) uri: Uri,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
-    /// When the caller stops waiting.
-    pub(crate) due: Instant,
+    pub(crate) deadline: Instant,
 }
 
-impl Request {
-    /// What is left of the caller's time.
-    pub(crate) fn left(&self) -> Duration {
-        self.due.saturating_duration_since(Instant::now())
+impl BufferedRequest {
+    pub(crate) fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
     }
 }
 
-impl Front {
-    /// Runs a call at its device's hub.
-    pub(crate) async fn of_device(
+impl Proxy {
+    pub(crate) async fn forward_device_call(
         &self,
         route: &Route,
         device: &DeviceId,
-        request: Request,
-    ) -> Result<Response<Payload>, Refusal> {
-        let (operation, is_of_module) = (route.operation, route.is_of_module());
-        let (due, left) = (request.due, request.left());
+        request: BufferedRequest,
+    ) -> Result<Response<Payload>, GatewayError> {
+        let (operation, is_module_identity) = (route.operation, route.is_module_identity());
+        let (deadline, remaining) = (request.deadline, request.remaining());
         let (segments, query) = (route.segments(), request.uri.query());
-        let headers = headers::onward(&request.headers);
-        let writes_identity = operation == Operation::PutIdentity && !is_of_module;
-        // Without it a hub makes an identity, and changes none.
+        let headers = headers::for_hub(&request.headers);
+        let writes_identity = operation == Operation::PutIdentity && !is_module_identity;
+        // A PUT without `If-Match` creates an identity and never updates one.
         let creates = writes_identity && !headers.contains_key(IF_MATCH);
-        let look = creates.then(|| {
+        let probe = creates.then(|| {
             let (name, headers) = (Operation::GetIdentity.name(), headers.clone());
             Relay::new(name, Method::GET, &segments, query, headers, Bytes::new())
         });
-        let look_at_device = |mut headers: HeaderMap| {
+        let device_probe = |mut headers: HeaderMap| {
             let (name, segments) = (Operation::GetIdentity.name(), ["devices", device.as_str()]);
             headers.remove(IF_MATCH);
             Relay::new(name, Method::GET, &segments, query, headers, Bytes::new())
         };
-        let module_look = is_of_module.then(|| look_at_device(headers.clone()));
-        let module_look = module_look.as_ref();
+        let module_probe = is_module_identity.then(|| device_probe(headers.clone()));
+        let module_probe = module_probe.as_ref();
         let relay = Relay::new(operation.name(), request.method, &segments, query, headers, request.body);
-        let hubs = if creates { self.hubs_in_use(due).await? } else { Vec::new() };
-        let making = look.as_ref().map(|look| Making { look, hubs: &hubs });
-        let (was_away, place) = (&AtomicBool::new(false), &Mutex::default());
-        let run = Run { front: self, relay: &relay, making, operation, module_look, due, was_away, place };
+        let hubs = if creates { self.online_hubs(deadline).await? } else { Vec::new() };
+        let search = probe.as_ref().map(|probe| IdentitySearch { probe, hubs: &hubs });
+        let (was_missing, permit) = (&AtomicBool::new(false), &Mutex::default());
+        let hub_call = HubCall {
+            proxy: self,
+            relay: &relay,
+            search,
+            operation,
+            module_probe,
+            deadline,
+            was_missing,
+            permit,
+        };
         let (repeatable, only_reads) = (operation.is_read(), operation.is_read());
-        let call = Call { deadline: left, repeatable, only_reads };
-        let done = self.resolver_for(operation).with_device(device.as_str(), call, |at| run.at(at));
-        let answer = match Box::pin(done).await {
-            Ok(answer) => {
-                if was_away.load(Ordering::Relaxed) {
-                    self.metrics.followed(operation);
+        let call = Call { deadline: remaining, repeatable, only_reads };
+        let future =
+            self.resolver_for(operation).with_device(device.as_str(), call, |at| hub_call.attempt(at));
+        let response = match Box::pin(future).await {
+            Ok(response) => {
+                if was_missing.load(Ordering::Relaxed) {
+                    self.metrics.record_followed(operation);
                 }
-                answer
+                response
             }
-            // An app that is told so may forget the device, or make it anew.
+            // The device may still exist. A 404 could make the app forget it or create a duplicate.
             Err(DeviceError::Failed { failure, at, again_after: Some(wait) })
                 if failure.seen() == Seen::NotFound =>
             {
-                let told = format!(
-                    "{} does not have the device now, and it may be on its way to another hub; the call did not run",
+                let message = format!(
+                    "{} does not have the device, which may be moving to another hub; the call did not run",
                     at.hub
                 );
-                return Err(Refusal::new(Code::ServiceUnavailable, told).after(wait));
+                return Err(
+                    GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(wait)
+                );
             }
-            Err(DeviceError::Failed { failure, at, .. }) => return failure.answer(&at.hub),
+            Err(DeviceError::Failed { failure, at, .. }) => return failure.into_response(&at.hub),
             Err(DeviceError::TimedOut { at }) => {
-                let told = format!("{} gave no answer in time; the call may have run", at.hub);
-                return Err(Refusal::new(Code::GatewayTimeout, told));
+                let message = format!("{} did not respond in time; the call may have run", at.hub);
+                return Err(GatewayError::new(HubErrorCode::GatewayTimeout, message));
             }
             Err(DeviceError::Unresolved(ResolveError::NoHub(no_hub))) => {
-                // Its hub still has the identity, and whoever enables it again has to reach it.
-                let Some(hub) = self.hub_of_disabled(operation, &no_hub, due).await? else {
-                    return Err(without_hub(&no_hub, creates));
+                // A disabled device keeps its identity. Callers must be able to reach it to enable it again.
+                let Some(hub) = self.hub_of_disabled(operation, &no_hub, deadline).await? else {
+                    return Err(no_hub_error(&no_hub, creates));
                 };
-                let answered = match run.entered(device.as_str(), &hub).await {
-                    // It registers nowhere, and so has not followed its mapping.
+                let result = match hub_call.acquire_and_send(device.as_str(), &hub).await {
+                    // A disabled device cannot register, so its identity may not have followed its mapping.
                     Err(missing) if missing.seen() == Seen::NotFound => {
-                        let hubs = self.hubs_in_use(due).await?;
-                        let look = look_at_device(headers::onward(&request.headers));
-                        let others = Making { look: &look, hubs: &hubs };
-                        run.elsewhere(device.as_str(), &hub, others, missing).await
+                        let hubs = self.online_hubs(deadline).await?;
+                        let probe = device_probe(headers::for_hub(&request.headers));
+                        let others = IdentitySearch { probe: &probe, hubs: &hubs };
+                        hub_call.send_to_other_hub(device.as_str(), &hub, others, missing).await
                     }
-                    answered => answered,
+                    result => result,
                 };
-                match answered {
-                    Ok(answer) => {
+                match result {
+                    Ok(response) => {
                         if writes_identity {
-                            self.take_note(device, due).await;
+                            self.reconcile_enabled(device, deadline).await;
                         }
-                        answer
+                        response
                     }
-                    Err(failed) => return failed.answer(&hub),
+                    Err(failure) => return failure.into_response(&hub),
                 }
             }
-            Err(DeviceError::Unresolved(ResolveError::Failed(error))) => return Err(unresolved(&error)),
+            Err(DeviceError::Unresolved(ResolveError::Failed(error))) => {
+                return Err(directory_unavailable(&error));
+            }
         };
-        Ok(passed_on(answer))
+        Ok(relay_response(response))
     }
 
-    /// While the directory is away, the last known hub does for reads, which say so, and for methods, which do not run where the
-    /// device is not. A change could be made to what a device has left behind, and be lost.
+    /// Reads and direct methods may use a fallback mapping. A read reports its source in a header, and a
+    /// method cannot run at the wrong hub. A write could change a stale identity and be lost.
     fn resolver_for(&self, operation: Operation) -> &Resolver {
         match operation.is_read() || operation == Operation::InvokeMethod {
             true => &self.resolver,
@@ -171,218 +183,228 @@ impl Front {
         }
     }
 
-    /// The hub that has the identity of a disabled device, for calls that hubs answer of such, too.
+    /// Returns the mapped hub of a disabled device, unless the call is a direct method.
     async fn hub_of_disabled(
         &self,
         operation: Operation,
         no_hub: &NoHub,
-        due: Instant,
-    ) -> Result<Option<String>, Refusal> {
+        deadline: Instant,
+    ) -> Result<Option<String>, GatewayError> {
         let is_disabled = no_hub.kind == NegativeKind::Disabled && no_hub.confirmed;
         if !is_disabled || operation == Operation::InvokeMethod {
             return Ok(None);
         }
         let device = Some(get_request::Device::DeviceId(no_hub.device_id.clone()));
         let request = GetRequest { device, ..Default::default() };
-        let client = self.resolver.client().with_deadline(due.saturating_duration_since(Instant::now()));
-        let found = client.get(request).await.map_err(|error| unresolved(&error))?;
+        let client = self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
+        let found = client.get(request).await.map_err(|error| directory_unavailable(&error))?;
         Ok(found.mapping.map(|mapping| mapping.hub).filter(|hub| !hub.is_empty()))
     }
 
-    /// Has the directory look at a device that was disabled, and may not be any more: it remembers for a minute that it was.
-    async fn take_note(&self, device: &DeviceId, due: Instant) {
-        // The hub's answer is still to be sent within the caller's time.
-        let within = due.saturating_duration_since(Instant::now()) / 2;
-        let client = self.resolver.client().with_deadline(within.min(TAKE_NOTE_MAX));
+    /// Makes the directory recheck a device that may have been enabled. It would otherwise treat the device
+    /// as disabled for up to a minute.
+    async fn reconcile_enabled(&self, device: &DeviceId, deadline: Instant) {
+        // Save half the time for sending the hub's response.
+        let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
+        let client = self.resolver.client().with_deadline(timeout.min(RECONCILE_TIMEOUT));
         let request = ReconcileDeviceRequest { device_id: device.to_string() };
         if let Err(error) = client.reconcile_device(request).await {
-            tracing::debug!(%device, %error, "the directory has not heard that a device may be enabled");
+            tracing::debug!(%device, %error, "cannot reconcile a device that may have been enabled");
         }
     }
 }
 
-/// One call, ready to be made at any hub.
+/// A call that can be sent to any hub.
 #[derive(Clone, Copy)]
-struct Run<'a> {
-    front: &'a Front,
+struct HubCall<'a> {
+    proxy: &'a Proxy,
     relay: &'a Relay,
-    /// Of a call that makes an identity.
-    making: Option<Making<'a>>,
+    /// Set if the call creates an identity.
+    search: Option<IdentitySearch<'a>>,
     operation: Operation,
-    /// Of a call about a module's identity: whether its hub knows the gateway, and the device.
-    module_look: Option<&'a Relay>,
-    due: Instant,
-    /// Whether a hub has said that the device is not there, or not connected.
-    was_away: &'a AtomicBool,
-    /// The call's place at the hub that it was last taken to.
-    place: &'a Mutex<Option<PlaceAtHub>>,
+    /// For module identity calls: a read of the device, which disambiguates a 401.
+    module_probe: Option<&'a Relay>,
+    deadline: Instant,
+    /// Set once a hub reports the device as not found or offline.
+    was_missing: &'a AtomicBool,
+    /// The call's permit at the hub that it was last sent to.
+    permit: &'a Mutex<Option<HubPermit>>,
 }
 
-/// What is asked before an identity is made. One hub refuses a second one, and so do many. Where the directory has a device does
-/// not say where its identity is: who was put back after a migration has it at the hub that it came to until it registers again,
-/// and who was given another hub by an operator has it at the former one.
+/// Searches all hubs for an identity, so that the fleet rejects duplicates as a single hub does.
+///
+/// The mapping is not enough. After a rollback or a manual assignment, the identity stays at the previous hub
+/// until the device registers again.
 #[derive(Clone, Copy)]
-struct Making<'a> {
-    /// The question whether a hub has the identity.
-    look: &'a Relay,
-    /// All hubs that may, but those that are offline: nobody could make a device while one of them is.
+struct IdentitySearch<'a> {
+    /// A read of the identity.
+    probe: &'a Relay,
+    /// Excludes offline hubs, which would otherwise block every creation.
     hubs: &'a [String],
 }
 
-impl Run<'_> {
-    async fn at(self, at: Resolved) -> Result<Response<RelayedBody>, Failed> {
-        self.enter(&at.hub)?;
-        let answered = match self.making {
-            // Where it is in neither hub, a call that makes it would make a second one, with other keys; so nothing is made, and
-            // where it is not there either, it is waited for.
-            Some(making) if at.moving.as_ref().is_some_and(is_between_hubs) => {
-                self.check_others(&at.device_id, &at.hub).await?;
-                let found = self.look(making, &at.hub).await;
-                found.and_then(|_| Err(exists(&at.device_id, &at.hub)))
+impl HubCall<'_> {
+    async fn attempt(self, at: Resolved) -> Result<Response<RelayedBody>, HubError> {
+        self.acquire_permit(&at.hub)?;
+        let result = match self.search {
+            // The identity may be at neither hub. Creating it would make a duplicate with different keys.
+            // Return a conflict if it is found, or "not found" so that the resolver waits.
+            Some(search) if at.moving.as_ref().is_some_and(is_between_hubs) => {
+                self.check_other_hubs(&at.device_id, &at.hub).await?;
+                let found = self.read_identity(search, &at.hub).await;
+                found.and_then(|_| Err(already_exists(&at.device_id, &at.hub)))
             }
-            _ => self.at_hub(&at.device_id, &at.hub).await,
+            _ => self.send_checked(&at.device_id, &at.hub).await,
         };
-        if matches!(answered.as_ref().map_err(|failed| failed.seen()), Err(Seen::NotFound | Seen::Offline)) {
-            self.was_away.store(true, Ordering::Relaxed);
+        if matches!(result.as_ref().map_err(|failure| failure.seen()), Err(Seen::NotFound | Seen::Offline)) {
+            self.was_missing.store(true, Ordering::Relaxed);
         }
-        let mut answer = answered?;
+        let mut response = result?;
         if at.source > Source::Linearizable {
-            let told = format!("{:?}; age={}", at.source, at.age.as_secs());
-            if let Ok(told) = HeaderValue::try_from(told) {
-                answer.headers_mut().insert(SOURCE_HEADER, told);
+            let source = format!("{:?}; age={}", at.source, at.age.as_secs());
+            if let Ok(source) = HeaderValue::try_from(source) {
+                response.headers_mut().insert(SOURCE_HEADER, source);
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Takes a place at a hub.
-    fn enter(self, hub: &str) -> Result<(), Failed> {
-        let entered = self.front.hubs.enter(self.operation, hub, &mut self.place.lock());
-        if let Err(Failed::Crowded(_)) = &entered {
-            self.front.metrics.shed("one_hub");
+    fn acquire_permit(self, hub: &str) -> Result<(), HubError> {
+        let acquired = self.proxy.hubs.acquire_permit(self.operation, hub, &mut self.permit.lock());
+        if let Err(HubError::Overloaded(_)) = &acquired {
+            self.proxy.metrics.record_shed("one_hub");
         }
-        entered
+        acquired
     }
 
-    /// Takes a place at a hub, and makes the call there.
-    async fn entered(self, device: &str, hub: &str) -> Result<Response<RelayedBody>, Failed> {
-        self.enter(hub)?;
-        self.at_hub(device, hub).await
+    async fn acquire_and_send(self, device: &str, hub: &str) -> Result<Response<RelayedBody>, HubError> {
+        self.acquire_permit(hub)?;
+        self.send_checked(device, hub).await
     }
 
-    /// Makes the call, where it makes no second identity.
-    async fn at_hub(self, device: &str, hub: &str) -> Result<Response<RelayedBody>, Failed> {
-        self.check_others(device, hub).await?;
-        self.ask(self.relay, hub).await
+    /// Sends the call unless it would create a duplicate identity.
+    async fn send_checked(self, device: &str, hub: &str) -> Result<Response<RelayedBody>, HubError> {
+        self.check_other_hubs(device, hub).await?;
+        self.send(self.relay, hub).await
     }
 
-    /// Makes the call at the hub that has a device which `hub` does not have; fails as that did where none has it.
-    async fn elsewhere(
+    /// Sends the call to whichever other hub has the identity. Returns `missing` if none has it.
+    async fn send_to_other_hub(
         self,
         device: &str,
         hub: &str,
-        others: Making<'_>,
-        missing: Failed,
-    ) -> Result<Response<RelayedBody>, Failed> {
-        match (Run { making: Some(others), ..self }).check_others(device, hub).await {
-            Err(Failed::Exists { hub: other, .. }) => self.entered(device, &other).await,
-            Err(untold) => Err(untold),
+        others: IdentitySearch<'_>,
+        missing: HubError,
+    ) -> Result<Response<RelayedBody>, HubError> {
+        match (HubCall { search: Some(others), ..self }).check_other_hubs(device, hub).await {
+            Err(HubError::AlreadyExists { hub: other, .. }) => self.acquire_and_send(device, &other).await,
+            Err(check_error) => Err(check_error),
             Ok(()) => Err(missing),
         }
     }
 
-    /// Fails where another hub has the identity that is to be made, or does not say.
-    async fn check_others(self, device: &str, hub: &str) -> Result<(), Failed> {
-        let Some(making) = self.making else { return Ok(()) };
-        let others = making.hubs.iter().filter(|other| *other != hub);
-        // Boxed, and all at once: the compiler does not see that a closure over borrowed names may go from thread to thread.
-        let looks: Vec<BoxFuture<'_, _>> =
-            others.map(|other| async move { (other, self.look(making, other).await) }.boxed()).collect();
-        let mut looks = stream::iter(looks).buffer_unordered(LOOKS_MAX);
-        let mut untold = None;
-        while let Some((other, found)) = looks.next().await {
+    /// Fails if a hub other than `hub` has the identity or cannot be checked.
+    async fn check_other_hubs(self, device: &str, hub: &str) -> Result<(), HubError> {
+        let Some(search) = self.search else { return Ok(()) };
+        let others = search.hubs.iter().filter(|other| *other != hub);
+        // Box and collect the futures. The compiler cannot prove that a lazy iterator over borrowed names is
+        // `Send`.
+        let probes: Vec<BoxFuture<'_, _>> = others
+            .map(|other| async move { (other, self.read_identity(search, other).await) }.boxed())
+            .collect();
+        let mut probes = stream::iter(probes).buffer_unordered(SEARCH_CONCURRENCY);
+        let mut check_error = None;
+        while let Some((other, found)) = probes.next().await {
             match found {
-                Ok(_) => return Err(exists(device, other)),
-                Err(failed) if failed.seen() == Seen::NotFound => {}
-                Err(failed) => untold = Some(Failed::Untold { hub: other.clone(), failed: Box::new(failed) }),
+                Ok(_) => return Err(already_exists(device, other)),
+                Err(failure) if failure.seen() == Seen::NotFound => {}
+                Err(failure) => {
+                    check_error =
+                        Some(HubError::CheckFailed { hub: other.clone(), failure: Box::new(failure) })
+                }
             }
         }
-        untold.map_or(Ok(()), Err)
+        check_error.map_or(Ok(()), Err)
     }
 
-    /// Asks a hub whether it has the identity. There is time left afterwards to say that it gave no answer.
-    async fn look(self, making: Making<'_>, hub: &str) -> Result<Response<RelayedBody>, Failed> {
+    /// Reads the identity at one hub. Uses half the remaining time, so that a timeout can still be reported.
+    async fn read_identity(
+        self,
+        search: IdentitySearch<'_>,
+        hub: &str,
+    ) -> Result<Response<RelayedBody>, HubError> {
         let now = Instant::now();
-        let due = now + self.due.saturating_duration_since(now) / 2;
-        Run { operation: Operation::GetIdentity, due, ..self }.ask(making.look, hub).await
+        let deadline = now + self.deadline.saturating_duration_since(now) / 2;
+        HubCall { operation: Operation::GetIdentity, deadline, ..self }.send(search.probe, hub).await
     }
 
-    async fn ask(self, relay: &Relay, hub: &str) -> Result<Response<RelayedBody>, Failed> {
-        let left = self.due.saturating_duration_since(Instant::now());
-        let answered = self.front.hubs.ask(self.operation, hub, relay, left).await;
-        let answered = match (answered, self.module_look) {
-            (Err(failed), Some(look)) if failed.is_unauthorized() => {
-                // A hub that does not take the gateway's signature says the same, of whatever it is asked.
-                let left = self.due.saturating_duration_since(Instant::now()) / 2;
-                let looked = self.front.hubs.ask(Operation::GetIdentity, hub, look, left).await;
-                let is_refused = looked.is_err_and(|looked| looked.is_unauthorized());
-                Err(if is_refused { failed } else { failed.of_module() })
+    async fn send(self, relay: &Relay, hub: &str) -> Result<Response<RelayedBody>, HubError> {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        let result = self.proxy.hubs.send(self.operation, hub, relay, remaining).await;
+        let result = match (result, self.module_probe) {
+            (Err(failure), Some(probe)) if failure.is_unauthorized() => {
+                // For a module, 401 means either a missing device or a rejected credential. Only the latter
+                // also gives 401 for the device itself.
+                let remaining = self.deadline.saturating_duration_since(Instant::now()) / 2;
+                let probed = self.proxy.hubs.send(Operation::GetIdentity, hub, probe, remaining).await;
+                let is_refused = probed.is_err_and(|probed| probed.is_unauthorized());
+                Err(if is_refused { failure } else { failure.into_device_not_found() })
             }
-            (answered, _) => answered,
+            (result, _) => result,
         };
-        let outcome = answered.as_ref().map_or_else(Failed::outcome, |_| "ok");
-        self.front.metrics.asked(self.operation, outcome);
-        answered
+        let outcome = result.as_ref().map_or_else(HubError::outcome, |_| "ok");
+        self.proxy.metrics.record_hub_request(self.operation, outcome);
+        result
     }
 }
 
-/// Whether a member of a migration may be in neither of its hubs. Who has not set out is at its source, and who has settled at its
-/// target.
+/// Returns true if a member's identity may be at neither hub. A staged member is at its source, and a settled
+/// one at its target.
 fn is_between_hubs(moving: &Moving) -> bool {
     moving.returning || !matches!(moving.phase, MemberPhase::Staged | MemberPhase::Settled)
 }
 
-fn exists(device: &str, hub: &str) -> Failed {
-    Failed::Exists { device: device.to_owned(), hub: hub.to_owned() }
+fn already_exists(device: &str, hub: &str) -> HubError {
+    HubError::AlreadyExists { device: device.to_owned(), hub: hub.to_owned() }
 }
 
-/// A hub's answer as the caller gets it.
-pub(crate) fn passed_on(answer: Response<RelayedBody>) -> Response<Payload> {
-    let (mut head, rest) = answer.into_parts();
-    head.headers = headers::back(&head.headers);
-    Response::from_parts(head, Payload::Relayed { begun: None, rest })
+/// Converts a hub's response into a streamed response for the caller.
+pub(crate) fn relay_response(response: Response<RelayedBody>) -> Response<Payload> {
+    let (mut head, rest) = response.into_parts();
+    head.headers = headers::for_caller(&head.headers);
+    Response::from_parts(head, Payload::Relayed { prefix: None, rest })
 }
 
-fn without_hub(no_hub: &NoHub, creates: bool) -> Refusal {
-    let told = no_hub.to_string();
+fn no_hub_error(no_hub: &NoHub, creates: bool) -> GatewayError {
+    let message = no_hub.to_string();
     match no_hub.kind {
-        // Who has told that may not have heard of the device yet.
+        // A stale replica may not have the device yet.
         _ if !no_hub.confirmed => {
-            let told = format!("{told}, as far as is known while the directory gives no fresh answer");
-            Refusal::new(Code::ServiceUnavailable, told).after(DIRECTORY_AFTER)
+            let message = format!("{message}; this may be out of date because the directory is unavailable");
+            GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+                .with_retry_after(DIRECTORY_RETRY_AFTER)
         }
         NegativeKind::Enrolling => {
-            let wait = no_hub.remember_for.max(Duration::from_secs(1)).min(ENROLLING_AFTER);
-            Refusal::new(Code::ServiceUnavailable, told).after(wait)
+            let wait = no_hub.remember_for.max(Duration::from_secs(1)).min(ENROLLING_RETRY_AFTER);
+            GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(wait)
         }
         NegativeKind::Unknown if creates => {
-            let told = format!(
-                "device `{}` has no hub yet, and a gateway chooses none; enroll it in the provisioning service and let it \
-                 register, or give it a hub (`berth device assign`) and make it then",
+            let message = format!(
+                "device `{}` has no hub, and the gateway does not choose one; enroll it in DPS and let it \
+                 register, or run `berth device assign` first",
                 no_hub.device_id
             );
-            Refusal::new(Code::InvalidOperation, told)
+            GatewayError::new(HubErrorCode::InvalidOperation, message)
         }
-        // What a hub says of a device that it does not have, or has disabled.
-        _ => Refusal::new(Code::DeviceNotFound, told),
+        // A hub returns the same code for a missing or disabled device.
+        _ => GatewayError::new(HubErrorCode::DeviceNotFound, message),
     }
 }
 
-/// Nobody could tell where the device is.
-pub(crate) fn unresolved(error: &Error) -> Refusal {
-    tracing::debug!(%error, "the directory gives no answer");
-    let told = "the directory that knows where devices are gives no answer now; the call did not run";
-    Refusal::new(Code::ServiceUnavailable, told).after(DIRECTORY_AFTER)
+pub(crate) fn directory_unavailable(error: &Error) -> GatewayError {
+    tracing::debug!(%error, "directory call failed");
+    let message = "device directory unavailable; the call did not run";
+    GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(DIRECTORY_RETRY_AFTER)
 }
 
 #[cfg(test)]
@@ -390,7 +412,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_method_has_the_time_that_its_body_asks_for() {
+    fn method_timeout_follows_request_body() {
         for (body, seconds) in [
             (r#"{"methodName":"m","payload":{"responseTimeoutInSeconds":9}}"#, 35),
             (r#"{"methodName":"m","responseTimeoutInSeconds":60,"connectTimeoutInSeconds":20}"#, 85),
@@ -398,7 +420,7 @@ mod tests {
             (r#"{"responseTimeoutInSeconds":null}"#, 35),
             ("no JSON", 35),
         ] {
-            assert_eq!(method_time(body.as_bytes()), Duration::from_secs(seconds), "{body}");
+            assert_eq!(method_timeout(body.as_bytes()), Duration::from_secs(seconds), "{body}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Which headers go on to a hub, and which come back (RFC 9110, 7.6.1).
+//! Filters the headers that pass through the gateway (RFC 9110, section 7.6.1).
 
 use http::HeaderMap;
 use http::header::{
@@ -6,10 +6,10 @@ use http::header::{
     PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 
-use crate::front::TIMEOUT_HEADER;
+use crate::proxy::TIMEOUT_HEADER;
 
-/// What is about one connection, and ends with it. `Content-Length` is written anew from the body that is sent.
-const OF_CONNECTION: [HeaderName; 10] = [
+/// Includes `Content-Length`, which is recomputed from the body that is sent.
+const HOP_BY_HOP: [HeaderName; 10] = [
     CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -22,21 +22,19 @@ const OF_CONNECTION: [HeaderName; 10] = [
     CONTENT_LENGTH,
 ];
 
-/// What is between the caller and the gateway alone. Answers are read here, so that hubs are not asked to compress them.
-const OF_GATEWAY: [HeaderName; 5] = [HOST, AUTHORIZATION, EXPECT, ACCEPT_ENCODING, TIMEOUT_HEADER];
+/// Request headers that are not forwarded. The gateway reads response bodies, so hubs must not compress them.
+const GATEWAY_ONLY: [HeaderName; 5] = [HOST, AUTHORIZATION, EXPECT, ACCEPT_ENCODING, TIMEOUT_HEADER];
 
-/// The caller's headers, as a hub gets them.
-pub(crate) fn onward(headers: &HeaderMap) -> HeaderMap {
-    kept(headers, |name| !OF_GATEWAY.contains(name))
+pub(crate) fn for_hub(headers: &HeaderMap) -> HeaderMap {
+    filter_headers(headers, |name| !GATEWAY_ONLY.contains(name))
 }
 
-/// The hub's headers, as the caller gets them.
-pub(crate) fn back(headers: &HeaderMap) -> HeaderMap {
-    kept(headers, |_| true)
+pub(crate) fn for_caller(headers: &HeaderMap) -> HeaderMap {
+    filter_headers(headers, |_| true)
 }
 
-fn kept(headers: &HeaderMap, is_wanted: impl Fn(&HeaderName) -> bool) -> HeaderMap {
-    // `Connection` names further headers that are about the connection.
+fn filter_headers(headers: &HeaderMap, is_allowed: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+    // `Connection` lists more hop-by-hop headers.
     let named: Vec<&str> = headers
         .get_all(CONNECTION)
         .iter()
@@ -44,16 +42,16 @@ fn kept(headers: &HeaderMap, is_wanted: impl Fn(&HeaderName) -> bool) -> HeaderM
         .flat_map(|value| value.split(','))
         .map(str::trim)
         .collect();
-    let is_of_connection = |name: &HeaderName| {
-        OF_CONNECTION.contains(name) || named.iter().any(|named| name.as_str().eq_ignore_ascii_case(named))
+    let is_hop_by_hop = |name: &HeaderName| {
+        HOP_BY_HOP.contains(name) || named.iter().any(|named| name.as_str().eq_ignore_ascii_case(named))
     };
-    let mut kept = HeaderMap::with_capacity(headers.keys_len());
+    let mut forwarded = HeaderMap::with_capacity(headers.keys_len());
     for (name, value) in headers {
-        if is_wanted(name) && !is_of_connection(name) {
-            kept.append(name.clone(), value.clone());
+        if is_allowed(name) && !is_hop_by_hop(name) {
+            forwarded.append(name.clone(), value.clone());
         }
     }
-    kept
+    forwarded
 }
 
 #[cfg(test)]
@@ -69,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hub_gets_what_is_for_it_and_nothing_of_the_connection_or_the_caller_s_right() {
+    fn request_drops_hop_by_hop_and_gateway_headers() {
         let headers = map(&[
             ("authorization", "SharedAccessSignature sr=x"),
             ("host", "gateway.example"),
@@ -84,28 +82,28 @@ mod tests {
             ("content-type", "application/json"),
             ("traceparent", "00-1-2-01"),
         ]);
-        let kept = onward(&headers);
-        let mut names: Vec<&str> = kept.keys().map(HeaderName::as_str).collect();
+        let forwarded = for_hub(&headers);
+        let mut names: Vec<&str> = forwarded.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         assert_eq!(names, ["content-type", "if-match", "traceparent"]);
     }
 
     #[test]
-    fn a_caller_gets_the_hub_s_words_and_waits() {
+    fn response_keeps_error_code_and_retry_after() {
         let headers = map(&[
             ("retry-after", "7"),
             ("iothub-errorcode", "ThrottlingException"),
             ("connection", "close"),
             ("x-ms-request-id", "1"),
         ]);
-        let kept = back(&headers);
-        assert_eq!(kept.len(), 3);
-        assert_eq!(kept["retry-after"], "7");
+        let forwarded = for_caller(&headers);
+        assert_eq!(forwarded.len(), 3);
+        assert_eq!(forwarded["retry-after"], "7");
     }
 
     proptest! {
         #[test]
-        fn nothing_that_connection_names_goes_on(
+        fn headers_listed_in_connection_are_dropped(
             names in proptest::collection::btree_set("x-[a-z]{1,6}", 1..8),
             listed in proptest::collection::vec(any::<bool>(), 8),
         ) {
@@ -113,9 +111,9 @@ mod tests {
             let mut headers: HeaderMap = names.iter().map(|name| (name.parse::<HeaderName>().unwrap(), "v".parse().unwrap())).collect();
             let list = named.iter().map(|name| name.to_ascii_uppercase()).collect::<Vec<_>>().join(" , ");
             headers.append(CONNECTION, list.parse().unwrap());
-            let kept = onward(&headers);
+            let forwarded = for_hub(&headers);
             for name in &names {
-                prop_assert_eq!(kept.contains_key(name.as_str()), !named.contains(&name), "{}", name);
+                prop_assert_eq!(forwarded.contains_key(name.as_str()), !named.contains(&name), "{}", name);
             }
         }
     }

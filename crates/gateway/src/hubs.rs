@@ -1,4 +1,4 @@
-//! The hubs that the gateway has credentials for, and one request to one of them.
+//! Clients and concurrency limits for the configured hubs, and the mapping of hub errors to responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,77 +15,74 @@ use http::{Response, StatusCode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::body::Payload;
-use crate::config::{AzureConfig, Limits};
-use crate::front::SHED_AFTER;
+use crate::config::{AzureConfig, GatewayLimits};
+use crate::error::{GatewayError, HubErrorCode};
 use crate::headers;
-use crate::refusal::{Code, Refusal};
+use crate::proxy::SHED_RETRY_AFTER;
 use crate::route::Operation;
 use crate::run::StartError;
 
-/// After how long a device may be made whose identity another hub may have, which does not say so now.
-const UNTOLD_AFTER: Duration = Duration::from_secs(5);
+/// `Retry-After` when a hub could not be checked for an existing identity.
+const CHECK_RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// One in so many places for calls is kept from those of any one hub, where there are several: a hub that does not answer keeps its
-/// callers until their time is over, and those of others shall not be turned away for that.
-const KEPT_FOR_OTHERS: usize = 4;
+/// With several hubs, one in this many permits is off limits to any single hub. An unresponsive hub holds
+/// permits until its calls time out, and must not starve the other hubs.
+const RESERVE_DIVISOR: usize = 4;
 
-/// Hubs by host name.
 #[derive(Debug)]
-pub(crate) struct Hubs {
-    services: BTreeMap<HostName, Doors>,
+pub(crate) struct HubClients {
+    clients: BTreeMap<HostName, HubClient>,
 }
 
-/// Two ways to one hub, each with connections of its own: methods may keep theirs for minutes, and nothing else waits for them.
+/// Two connection pools for one hub. Direct methods can hold connections for minutes and must not block other
+/// calls.
 #[derive(Debug)]
-struct Doors {
+struct HubClient {
     methods: hub::Service,
     others: hub::Service,
-    places: Places,
+    permits: HubLimiter,
 }
 
-/// Places for calls of one hub, apart as those for all calls are.
+/// Per-hub permits, split by class like the global ones.
 #[derive(Debug)]
-struct Places {
+struct HubLimiter {
     methods: Arc<Semaphore>,
     reads: Arc<Semaphore>,
-    changes: Arc<Semaphore>,
+    writes: Arc<Semaphore>,
 }
 
-/// A place among the calls of one hub.
 #[derive(Debug)]
-pub(crate) struct PlaceAtHub {
+pub(crate) struct HubPermit {
     hub: String,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-/// Why a hub gave no answer that says yes.
+/// A failed call to a hub.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failed {
-    /// It was asked, or was to be.
+pub(crate) enum HubError {
+    /// The hub returned an error, or the request could not be completed.
     #[error("{}", .0.error)]
     Hub(Box<NotRelayed>),
-    /// It said what hubs say of modules whose device they do not have.
+    /// A 401 for a module, which means that the hub does not have the module's device.
     #[error("{}", .0.error)]
-    DeviceOfModule(Box<NotRelayed>),
-    /// It has the identity that was to be made.
-    #[error("a device with ID `{device}` is registered already, at {hub}")]
-    Exists { device: String, hub: String },
-    /// Another hub, which may have the identity that was to be made, does not say whether it does.
-    #[error("{hub} does not say whether it has the device, and nothing was done: {failed}")]
-    Untold { hub: String, failed: Box<Failed> },
-    /// Too many calls wait for it.
-    #[error("too many calls are under way at {0}; come again")]
-    Crowded(String),
-    /// The gateway has no credential for it.
+    ModuleDeviceNotFound(Box<NotRelayed>),
+    /// The identity to create already exists.
+    #[error("a device with ID `{device}` is already registered at {hub}")]
+    AlreadyExists { device: String, hub: String },
+    /// A hub could not be checked for an existing identity.
+    #[error("cannot check whether {hub} has the device, so the call did not run: {failure}")]
+    CheckFailed { hub: String, failure: Box<HubError> },
+    #[error("too many calls in progress for {0}; retry later")]
+    Overloaded(String),
     #[error(
         "the gateway has no credential for {0}, where the device is or may be; add it to azure.hub_credentials"
     )]
     NoCredential(String),
 }
 
-impl Hubs {
-    /// Reads every credential once, so that a wrong reference is found at the start.
-    pub(crate) fn new(config: &AzureConfig, limits: &Limits) -> Result<Self, StartError> {
+impl HubClients {
+    /// Loads every credential, so that an invalid reference fails at startup.
+    pub(crate) fn new(config: &AzureConfig, limits: &GatewayLimits) -> Result<Self, StartError> {
         let (authority, all_at) = (config.authority_file.as_deref(), config.all_at.as_ref());
         let endpoints = Endpoints::configured(authority, all_at, &config.addresses, config.plain_http)?;
         let client = |endpoints| {
@@ -95,91 +92,91 @@ impl Hubs {
         let loader = CredentialLoader::new(config.cloud, endpoints.clone(), Arc::new(System::new()));
         let (for_methods, for_others) = (client(endpoints.clone())?, client(endpoints)?);
         let has_others = config.hub_credentials.len() > 1;
-        let places = |all: usize| {
-            let kept = if has_others { all / KEPT_FOR_OTHERS } else { 0 };
-            Arc::new(Semaphore::new(all - kept))
+        let semaphore = |total: usize| {
+            let reserved = if has_others { total / RESERVE_DIVISOR } else { 0 };
+            Arc::new(Semaphore::new(total - reserved))
         };
         let service = |(host, source): (&HostName, &CredentialRef)| {
             let credential = loader.hub(source, host)?;
             let methods = hub::Service::new(for_methods.clone(), host.clone(), Arc::clone(&credential));
             let others = hub::Service::new(for_others.clone(), host.clone(), credential);
-            let places = Places {
-                methods: places(limits.methods),
-                reads: places(limits.calls),
-                changes: places(limits.calls),
+            let permits = HubLimiter {
+                methods: semaphore(limits.methods),
+                reads: semaphore(limits.calls),
+                writes: semaphore(limits.calls),
             };
-            Ok((host.clone(), Doors { methods, others, places }))
+            Ok((host.clone(), HubClient { methods, others, permits }))
         };
-        let services = config.hub_credentials.iter().map(service).collect::<Result<_, StartError>>()?;
-        Ok(Self { services })
+        let clients = config.hub_credentials.iter().map(service).collect::<Result<_, StartError>>()?;
+        Ok(Self { clients })
     }
 
-    /// Takes a call to a hub, once.
-    pub(crate) async fn ask(
+    /// Sends a call to a hub without retries.
+    pub(crate) async fn send(
         &self,
         operation: Operation,
         hub: &str,
         call: &Relay,
-        within: Duration,
-    ) -> Result<Response<RelayedBody>, Failed> {
-        let doors = self.doors(hub)?;
-        let service = if operation == Operation::InvokeMethod { &doors.methods } else { &doors.others };
-        service.relay(call, within).await.map_err(Failed::Hub)
+        timeout: Duration,
+    ) -> Result<Response<RelayedBody>, HubError> {
+        let client = self.client(hub)?;
+        let service = if operation == Operation::InvokeMethod { &client.methods } else { &client.others };
+        service.relay(call, timeout).await.map_err(HubError::Hub)
     }
 
     /// Returns true if a credential is configured for `hub`.
     pub(crate) fn has_credential(&self, hub: &str) -> bool {
-        self.doors(hub).is_ok()
+        self.client(hub).is_ok()
     }
 
-    /// Takes a place among the calls of a hub, instead of one at the hub before it. A call keeps it while it waits for the hub.
-    pub(crate) fn enter(
+    /// Acquires a permit for `hub` and releases the call's permit for any other hub. The call keeps the
+    /// permit between retries.
+    pub(crate) fn acquire_permit(
         &self,
         operation: Operation,
         hub: &str,
-        held: &mut Option<PlaceAtHub>,
-    ) -> Result<(), Failed> {
-        if held.as_ref().is_some_and(|held| held.hub == hub) {
+        current: &mut Option<HubPermit>,
+    ) -> Result<(), HubError> {
+        if current.as_ref().is_some_and(|current| current.hub == hub) {
             return Ok(());
         }
-        *held = None;
-        let places = &self.doors(hub)?.places;
-        let places = match operation {
-            Operation::InvokeMethod => &places.methods,
-            operation if operation.is_read() => &places.reads,
-            _ => &places.changes,
+        *current = None;
+        let permits = &self.client(hub)?.permits;
+        let permits = match operation {
+            Operation::InvokeMethod => &permits.methods,
+            operation if operation.is_read() => &permits.reads,
+            _ => &permits.writes,
         };
-        let place = Arc::clone(places).try_acquire_owned();
-        let place = place.map_err(|_| Failed::Crowded(hub.to_owned()))?;
-        *held = Some(PlaceAtHub { hub: hub.to_owned(), _place: place });
+        let permit = Arc::clone(permits).try_acquire_owned();
+        let permit = permit.map_err(|_| HubError::Overloaded(hub.to_owned()))?;
+        *current = Some(HubPermit { hub: hub.to_owned(), _permit: permit });
         Ok(())
     }
 
-    fn doors(&self, hub: &str) -> Result<&Doors, Failed> {
-        let doors = HostName::new(hub).ok().and_then(|host| {
+    fn client(&self, hub: &str) -> Result<&HubClient, HubError> {
+        let client = HostName::new(hub).ok().and_then(|host| {
             let alias =
-                || self.services.iter().find(|(key, _)| key.same_resource(&host)).map(|(_, doors)| doors);
-            self.services.get(&host).or_else(alias)
+                || self.clients.iter().find(|(key, _)| key.same_resource(&host)).map(|(_, client)| client);
+            self.clients.get(&host).or_else(alias)
         });
-        doors.ok_or_else(|| Failed::NoCredential(hub.to_owned()))
+        client.ok_or_else(|| HubError::NoCredential(hub.to_owned()))
     }
 }
 
-impl Failed {
-    /// Whether a hub has said 401.
+impl HubError {
     pub(crate) fn is_unauthorized(&self) -> bool {
-        matches!(self, Self::Hub(failed) if matches!(failed.error, AzureError::Unauthorized { .. }))
+        matches!(self, Self::Hub(failure) if matches!(failure.error, AzureError::Unauthorized { .. }))
     }
 
-    /// Of a call about a module: a hub that does not have the device says 401 there (IoT Hub, identity registry).
-    pub(crate) fn of_module(self) -> Self {
+    /// Reinterprets a 401 for a module. IoT Hub returns it when the module's device does not exist.
+    pub(crate) fn into_device_not_found(self) -> Self {
         match self {
-            Self::Hub(failed) => Self::DeviceOfModule(failed),
+            Self::Hub(failure) => Self::ModuleDeviceNotFound(failure),
             other => other,
         }
     }
 
-    /// The word for metrics.
+    /// Returns the value of the `outcome` metric label.
     pub(crate) fn outcome(&self) -> &'static str {
         match self.seen() {
             Seen::NotFound => "not_found",
@@ -191,70 +188,79 @@ impl Failed {
         }
     }
 
-    /// What the caller is told: the hub's own words where there are any, and they are about the call.
-    pub(crate) fn answer(self, hub: &str) -> Result<Response<Payload>, Refusal> {
-        let (failed, is_of_module) = match self {
-            Self::Hub(failed) => (failed, false),
-            Self::DeviceOfModule(failed) => (failed, true),
-            other @ Self::Exists { .. } => {
-                return Err(Refusal::new(Code::DeviceAlreadyExists, other.to_string()));
+    /// Passes on the hub's error response if it concerns the caller's request. Otherwise returns a gateway
+    /// error.
+    pub(crate) fn into_response(self, hub: &str) -> Result<Response<Payload>, GatewayError> {
+        let (failure, is_module_identity) = match self {
+            Self::Hub(failure) => (failure, false),
+            Self::ModuleDeviceNotFound(failure) => (failure, true),
+            other @ Self::AlreadyExists { .. } => {
+                return Err(GatewayError::new(HubErrorCode::DeviceAlreadyExists, other.to_string()));
             }
-            Self::Untold { hub, failed } if failed.seen() == Seen::Final => return failed.answer(&hub),
-            other @ Self::Untold { .. } => {
-                return Err(Refusal::new(Code::ServiceUnavailable, other.to_string()).after(UNTOLD_AFTER));
+            Self::CheckFailed { hub, failure } if failure.seen() == Seen::Final => {
+                return failure.into_response(&hub);
             }
-            other @ Self::Crowded(_) => {
-                return Err(Refusal::new(Code::ThrottlingException, other.to_string()).after(SHED_AFTER));
+            other @ Self::CheckFailed { .. } => {
+                return Err(GatewayError::new(HubErrorCode::ServiceUnavailable, other.to_string())
+                    .with_retry_after(CHECK_RETRY_AFTER));
             }
-            other @ Self::NoCredential(_) => return Err(Refusal::new(Code::ServerError, other.to_string())),
+            other @ Self::Overloaded(_) => {
+                return Err(GatewayError::new(HubErrorCode::ThrottlingException, other.to_string())
+                    .with_retry_after(SHED_RETRY_AFTER));
+            }
+            other @ Self::NoCredential(_) => {
+                return Err(GatewayError::new(HubErrorCode::ServerError, other.to_string()));
+            }
         };
-        let NotRelayed { error, answer, .. } = *failed;
-        match answer {
-            // The hub speaks of the gateway's signature, and the caller would look for a fault in its own.
-            Some(answer) if answer.status() == StatusCode::UNAUTHORIZED && !is_of_module => {
-                tracing::warn!(hub, %error, "a hub refuses the gateway's credential");
-                let told = format!("{hub} refuses the gateway's credential; see the gateway's log");
-                Err(Refusal::new(Code::ServerError, told))
+        let NotRelayed { error, answer: response, .. } = *failure;
+        match response {
+            // The hub rejected the gateway's credential. A 401 would make the caller suspect its own.
+            Some(response) if response.status() == StatusCode::UNAUTHORIZED && !is_module_identity => {
+                tracing::warn!(hub, %error, "hub rejected the gateway's credential");
+                let message = format!("{hub} refuses the gateway's credential; see the gateway's log");
+                Err(GatewayError::new(HubErrorCode::ServerError, message))
             }
-            // Something on the way has answered, and not in a hub's words: a 404 of its would tell of no device.
+            // An intermediary responded. Its 404 must not be mistaken for a missing device.
             Some(_) if matches!(error, AzureError::Nonsense { .. }) => {
-                tracing::warn!(hub, %error, "what answers for a hub is none");
-                let told = format!("something else than {hub} has answered; the call may have run");
-                Err(Refusal::new(Code::GatewayTimeout, told))
+                tracing::warn!(hub, %error, "response did not come from an IoT hub");
+                let message = format!("the response did not come from {hub}; the call may have run");
+                Err(GatewayError::new(HubErrorCode::GatewayTimeout, message))
             }
-            Some(answer) => {
-                let (mut head, body) = answer.into_parts();
-                head.headers = headers::back(&head.headers);
-                // Where a hub throttles in words only, SDKs would not hear when to come again.
+            Some(response) => {
+                let (mut head, body) = response.into_parts();
+                head.headers = headers::for_caller(&head.headers);
+                // A hub may give the delay only in the body, but SDKs read the header.
                 if let (429, Some(wait)) = (head.status.as_u16(), error.retry_after()) {
                     head.headers.entry(RETRY_AFTER).or_insert_with(|| wait.as_secs().max(1).into());
                 }
-                Ok(Response::from_parts(head, Payload::whole(body)))
+                Ok(Response::from_parts(head, Payload::buffered(body)))
             }
             None => {
-                tracing::debug!(hub, %error, "a hub gave no answer");
+                tracing::debug!(hub, %error, "no response from hub");
                 Err(match error {
                     AzureError::Connect { .. } | AzureError::Deadline { in_flight: false, .. } => {
-                        Refusal::new(
-                            Code::ServiceUnavailable,
+                        GatewayError::new(
+                            HubErrorCode::ServiceUnavailable,
                             format!("{hub} cannot be reached now; the call did not run"),
                         )
                     }
-                    AzureError::Invalid { problem, .. } => Refusal::new(Code::ArgumentInvalid, problem),
+                    AzureError::Invalid { problem, .. } => {
+                        GatewayError::new(HubErrorCode::ArgumentInvalid, problem)
+                    }
                     AzureError::Credential { .. } => {
-                        tracing::warn!(hub, %error, "a credential cannot be used");
-                        let told = format!(
+                        tracing::warn!(hub, %error, "cannot use hub credential");
+                        let message = format!(
                             "the gateway's credential for {hub} cannot be used; see the gateway's log"
                         );
-                        Refusal::new(Code::ServerError, told)
+                        GatewayError::new(HubErrorCode::ServerError, message)
                     }
-                    AzureError::TooLong { .. } => Refusal::new(
-                        Code::ServerError,
-                        format!("{hub} answered more than is passed on; ask for less"),
+                    AzureError::TooLong { .. } => GatewayError::new(
+                        HubErrorCode::ServerError,
+                        format!("the response from {hub} is too large; request less data"),
                     ),
-                    _ => Refusal::new(
-                        Code::GatewayTimeout,
-                        format!("{hub} gave no answer; the call may have run"),
+                    _ => GatewayError::new(
+                        HubErrorCode::GatewayTimeout,
+                        format!("{hub} did not respond; the call may have run"),
                     ),
                 })
             }
@@ -262,17 +268,20 @@ impl Failed {
     }
 }
 
-impl HubFailure for Failed {
+impl HubFailure for HubError {
     fn seen(&self) -> Seen {
-        let failed = match self {
-            Self::Hub(failed) => failed,
-            Self::DeviceOfModule(_) => return Seen::NotFound,
-            // Whoever asked again would ask all the others again, too, and use up what they can answer.
-            Self::Exists { .. } | Self::NoCredential(_) | Self::Untold { .. } | Self::Crowded(_) => {
+        let failure = match self {
+            Self::Hub(failure) => failure,
+            Self::ModuleDeviceNotFound(_) => return Seen::NotFound,
+            // Do not retry these. Repeating an identity search would spend every other hub's quota.
+            Self::AlreadyExists { .. }
+            | Self::NoCredential(_)
+            | Self::CheckFailed { .. }
+            | Self::Overloaded(_) => {
                 return Seen::Final;
             }
         };
-        match &failed.error {
+        match &failure.error {
             AzureError::Deadline { in_flight: false, .. } => Seen::Unreached,
             AzureError::Nonsense { .. } => Seen::Unknown,
             error => error.seen(),

@@ -1,31 +1,32 @@
-//! How does an app reach devices over many hubs through one address?
+//! An HTTP gateway that presents many IoT hubs as one.
 //!
-//! A [`Gateway`] answers as the service API of one IoT hub does. What a call is about it reads off the path; where the device
-//! is, it asks the directory with each call. The call goes to that hub under the gateway's own credential; the caller's
-//! signature, or its access token, is checked against the gateway's own policies. A device that moves is followed: what a hub
-//! refused because the device is not there runs again where it is, as long as the caller waits.
+//! A [`Gateway`] serves the IoT Hub service API. For each call, it checks the caller's signature or access
+//! token against its own policies and looks up the device in the directory. It then forwards the call to that
+//! hub with its own credential. If the device has moved, it retries at the new hub until the caller's
+//! deadline.
 //!
-//! Not here: messages to devices, which travel by AMQP; jobs, configurations and bulk changes, which belong to one hub.
+//! The gateway does not serve cloud-to-device messages, which use AMQP. It also does not serve jobs,
+//! configurations or bulk changes, which belong to one hub.
 
 mod body;
 pub mod config;
 mod device;
 mod entra;
+mod error;
 mod fleet;
-mod front;
 mod headers;
 mod hubs;
 mod listen;
 mod metrics;
-mod observe;
-mod pace;
 mod policy;
-mod refusal;
+mod probes;
+mod proxy;
 mod route;
 mod run;
 mod tls;
+mod write_timeout;
 
 pub use config::{Config, ConfigError, Settings};
-pub use front::TIMEOUT_HEADER;
 pub use metrics::example_metrics;
-pub use run::{Addresses, Gateway, StartError};
+pub use proxy::TIMEOUT_HEADER;
+pub use run::{Gateway, GatewayAddresses, StartError};

@@ -1,4 +1,4 @@
-//! Listeners and connections: HTTP/1.1 as hubs speak it, over TLS or not, until the gateway stops.
+//! The HTTP/1.1 server: accept loop, optional TLS, connection timeouts and graceful shutdown.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -18,70 +18,66 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::pace::Paced;
 use crate::tls::Certificate;
+use crate::write_timeout::WriteTimeout;
 
-/// How long a handshake may take.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// How long a request's head may take, and with it how long a connection may be idle: as long as Azure's own load balancers
-/// keep one, so that SDKs that keep connections meet no sooner end here.
-const HEAD_MAX: Duration = Duration::from_secs(240);
-/// How long others have on a connection.
-const PATIENCE: Patience =
-    Patience { with_strangers: Duration::from_secs(10), with_readers: Duration::from_secs(10) };
-/// Bytes that a connection buffers, a request's head among them: continuation tokens are long.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for request headers, which is also the idle timeout. It matches Azure's load balancers, which SDK
+/// connection pools expect.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(240);
+const TIMEOUTS: ConnectionTimeouts =
+    ConnectionTimeouts { authentication: Duration::from_secs(10), write: Duration::from_secs(10) };
+/// Size of a connection's buffer. It must fit request headers with long continuation tokens.
 const BUFFER_BYTES_MAX: usize = 128 * 1_024;
-/// How long calls under way may take once the gateway stops: as long as a call has that does not say otherwise.
-pub(crate) const DRAIN_MAX: Duration = Duration::from_secs(30);
-/// Pause after an accept that failed, which means too many open files.
+/// Time for calls to finish at shutdown. It equals the default call timeout.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a listener is: where, how, and for how many.
 pub(crate) struct Listener {
     pub(crate) socket: TcpListener,
-    /// Without one it speaks plain http.
+    /// `None` serves plain HTTP.
     pub(crate) certificate: Option<Arc<Certificate>>,
-    /// Those beyond are closed at once.
+    /// Further connections are closed immediately.
     pub(crate) connections_max: usize,
     pub(crate) connections: Gauge,
 }
 
-/// How long others have on a connection.
 #[derive(Debug, Clone, Copy)]
-struct Patience {
-    /// Until the first call of somebody who may call is answered, or under way: connections are few, and everybody can open one.
-    with_strangers: Duration,
-    /// To take a piece of an answer.
-    with_readers: Duration,
+struct ConnectionTimeouts {
+    /// Closes a connection with no authenticated call and no call in progress. Otherwise anyone could use up
+    /// the connection limit.
+    authentication: Duration,
+    /// See [`WriteTimeout`].
+    write: Duration,
 }
 
-/// What is known of who calls on a connection.
 #[derive(Debug, Default)]
-struct Caller {
-    is_under_way: AtomicBool,
-    is_known: AtomicBool,
+struct ConnectionState {
+    has_active_call: AtomicBool,
+    is_authenticated: AtomicBool,
 }
 
-/// Counts a connection while it lives.
-struct Counted(Gauge);
+/// Counts a connection in the gauge until dropped.
+struct ConnectionGuard(Gauge);
 
-impl Counted {
+impl ConnectionGuard {
     fn new(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
 }
 
 impl Listener {
-    /// Answers every request by `answer` until told to stop; then takes no more connections, ends each after the call that it
-    /// is at, and cuts what is left after [`DRAIN_MAX`].
-    pub(crate) async fn serve<A, F, B>(self, mut stop: watch::Receiver<bool>, answer: A)
+    /// Serves requests until `stop` is set. Then stops accepting, lets current calls finish, and closes the
+    /// remaining connections after [`DRAIN_TIMEOUT`].
+    pub(crate) async fn serve<A, F, B>(self, mut stop: watch::Receiver<bool>, handler: A)
     where
         A: Fn(Request<Incoming>) -> F + Clone + Send + 'static,
         F: Future<Output = Response<B>> + Send + 'static,
@@ -89,7 +85,7 @@ impl Listener {
         B::Data: Send,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
-        let places = Arc::new(Semaphore::new(self.connections_max));
+        let permits = Arc::new(Semaphore::new(self.connections_max));
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
@@ -99,38 +95,41 @@ impl Listener {
             };
             match accepted {
                 Ok((stream, peer)) => {
-                    let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-                        tracing::debug!(%peer, limit = self.connections_max, "refused a connection: the limit is reached");
+                    let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+                        tracing::debug!(%peer, limit = self.connections_max, "connection limit reached; connection refused");
                         continue;
                     };
-                    let (certificate, counted) = (self.certificate.clone(), Counted::new(&self.connections));
-                    let (answer, stop) = (answer.clone(), stop.clone());
+                    let (certificate, guard) =
+                        (self.certificate.clone(), ConnectionGuard::new(&self.connections));
+                    let (handler, stop) = (handler.clone(), stop.clone());
                     connections.spawn(async move {
-                        if let Err(error) = converse(stream, certificate, PATIENCE, answer, stop).await {
-                            tracing::debug!(%peer, %error, "a connection ended early");
+                        if let Err(error) =
+                            serve_connection(stream, certificate, TIMEOUTS, handler, stop).await
+                        {
+                            tracing::debug!(%peer, %error, "connection failed");
                         }
-                        drop((place, counted));
+                        drop((permit, guard));
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a connection could not be taken in");
+                    tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
         }
         drop(self.socket);
         let drained = async { while connections.join_next().await.is_some() {} };
-        if tokio::time::timeout(DRAIN_MAX, drained).await.is_err() {
-            tracing::info!(connections = connections.len(), "closing connections whose calls did not end");
+        if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+            tracing::info!(connections = connections.len(), "drain timed out; closing connections");
         }
     }
 }
 
-async fn converse<A, F, B>(
+async fn serve_connection<A, F, B>(
     stream: TcpStream,
     certificate: Option<Arc<Certificate>>,
-    patience: Patience,
-    answer: A,
+    timeouts: ConnectionTimeouts,
+    handler: A,
     stop: watch::Receiver<bool>,
 ) -> Result<(), Box<dyn Error + Send + Sync>>
 where
@@ -140,22 +139,22 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    // Small answers must not wait for a full segment.
+    // Do not delay small responses.
     stream.set_nodelay(true)?;
-    let stream = Paced::new(stream, patience.with_readers);
+    let stream = WriteTimeout::new(stream, timeouts.write);
     let Some(certificate) = certificate else {
-        return speak(TokioIo::new(stream), patience, answer, stop).await;
+        return serve_http(TokioIo::new(stream), timeouts, handler, stop).await;
     };
-    let handshake = tokio::time::timeout(HANDSHAKE_MAX, certificate.acceptor().accept(stream)).await;
-    let stream = handshake
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake took too long"))??;
-    speak(TokioIo::new(stream), patience, answer, stop).await
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, certificate.acceptor().accept(stream)).await;
+    let stream =
+        handshake.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out"))??;
+    serve_http(TokioIo::new(stream), timeouts, handler, stop).await
 }
 
-async fn speak<T, A, F, B>(
+async fn serve_http<T, A, F, B>(
     io: T,
-    patience: Patience,
-    answer: A,
+    timeouts: ConnectionTimeouts,
+    handler: A,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), Box<dyn Error + Send + Sync>>
 where
@@ -165,33 +164,33 @@ where
     B: Body + 'static,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    let caller = Arc::new(Caller::default());
-    let calling = Arc::clone(&caller);
+    let state = Arc::new(ConnectionState::default());
+    let service_state = Arc::clone(&state);
     let service = service_fn(move |request| {
-        calling.is_under_way.store(true, Ordering::Relaxed);
-        let (answer, calling) = (answer(request), Arc::clone(&calling));
+        service_state.has_active_call.store(true, Ordering::Relaxed);
+        let (response, state) = (handler(request), Arc::clone(&service_state));
         async move {
-            let answer = answer.await;
-            calling.is_known.fetch_or(is_of_caller(answer.status()), Ordering::Relaxed);
-            calling.is_under_way.store(false, Ordering::Relaxed);
-            Ok::<_, Infallible>(answer)
+            let response = response.await;
+            state.is_authenticated.fetch_or(implies_authenticated(response.status()), Ordering::Relaxed);
+            state.has_active_call.store(false, Ordering::Relaxed);
+            Ok::<_, Infallible>(response)
         }
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX).max_buf_size(BUFFER_BYTES_MAX);
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
     let mut connection = std::pin::pin!(http.serve_connection(io, service));
-    let mut too_long = std::pin::pin!(tokio::time::sleep(patience.with_strangers));
-    let mut is_stranger = true;
+    let mut auth_timer = std::pin::pin!(tokio::time::sleep(timeouts.authentication));
+    let mut is_anonymous = true;
     loop {
         tokio::select! {
-            ended = connection.as_mut() => return Ok(ended?),
+            result = connection.as_mut() => return Ok(result?),
             _ = stop.wait_for(|stop| *stop) => break,
-            () = too_long.as_mut(), if is_stranger => {
-                is_stranger = !caller.is_known.load(Ordering::Relaxed);
-                if is_stranger && !caller.is_under_way.load(Ordering::Relaxed) {
-                    return Err("nobody who may has called on it in time".into());
+            () = auth_timer.as_mut(), if is_anonymous => {
+                is_anonymous = !state.is_authenticated.load(Ordering::Relaxed);
+                if is_anonymous && !state.has_active_call.load(Ordering::Relaxed) {
+                    return Err("timed out waiting for an authenticated call".into());
                 }
-                too_long.as_mut().reset(Instant::now() + patience.with_strangers);
+                auth_timer.as_mut().reset(Instant::now() + timeouts.authentication);
             }
         }
     }
@@ -199,9 +198,9 @@ where
     Ok(connection.await?)
 }
 
-/// Whether an answer is one to somebody who may call. What is refused for want of a signature, or before that is looked at, may
-/// be anybody's.
-fn is_of_caller(status: StatusCode) -> bool {
+/// Returns true if the status proves that the caller was authenticated. The gateway can send 400, 401 and 429
+/// to anyone.
+fn implies_authenticated(status: StatusCode) -> bool {
     !matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS)
 }
 

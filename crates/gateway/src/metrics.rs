@@ -1,4 +1,4 @@
-//! What the gateway tells of itself, in numbers: OpenMetrics text under `/metrics`. No label carries a device ID.
+//! Gateway metrics, served as OpenMetrics text at `/metrics`. No label carries a device ID.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,33 +21,32 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::route::Operation;
 
-/// Bounds of the buckets, in seconds: 1 ms to 100 s, as a method may take its time.
-const BOUNDS: [f64; 14] =
+/// Histogram buckets in seconds. They reach 100 s because direct methods can be slow.
+const DURATION_BUCKETS: [f64; 14] =
     [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, 100.0];
 
 type Labels<const N: usize> = [(&'static str, &'static str); N];
 
-/// All metrics of a gateway.
 pub(crate) struct Metrics {
     registry: Mutex<Registry>,
     calls: Family<Labels<2>, Histogram, fn() -> Histogram>,
     in_flight: Gauge,
-    runs: Family<Labels<2>, Counter>,
+    hub_requests: Family<Labels<2>, Counter>,
     followed: Family<Labels<1>, Counter>,
     shed: Family<Labels<1>, Counter>,
     key_reads: Family<Labels<1>, Counter>,
     pub(crate) connections: Gauge,
 }
 
-/// One call, from its head to the last byte of its answer. It holds the call's place among those in flight.
+/// Measures a call and holds its permit until the last byte of the response is sent.
 #[derive(Debug)]
 pub(crate) struct CallGuard {
     metrics: Arc<Metrics>,
     operation: &'static str,
-    /// None until there is an answer: a caller that leaves before is counted as such.
+    /// If still `None` on drop, the call counts as abandoned.
     status: Option<StatusCode>,
-    begun: Instant,
-    place: Option<OwnedSemaphorePermit>,
+    started: Instant,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl fmt::Debug for Metrics {
@@ -62,74 +61,76 @@ impl Metrics {
         let root = registry.sub_registry_with_prefix("berth");
         root.register("build", "Build information", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
         let berth = root.sub_registry_with_prefix("gateway");
-        let calls: Family<_, _, fn() -> Histogram> = Family::new_with_constructor(|| Histogram::new(BOUNDS));
+        let calls: Family<_, _, fn() -> Histogram> =
+            Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS));
         let help = "Duration of calls, from request headers to the end of the response";
         berth.register_with_unit("call_duration", help, Unit::Seconds, calls.clone());
         let (in_flight, connections) = (Gauge::default(), Gauge::default());
         berth.register("calls_in_flight", "Number of calls in progress", in_flight.clone());
         berth.register("connections", "Number of open client connections", connections.clone());
-        let (runs, followed, shed) = (Family::default(), Family::default(), Family::default());
+        let (hub_requests, followed, shed) = (Family::default(), Family::default(), Family::default());
         let key_reads = Family::default();
         let help = "Requests sent to hubs; one call to a moving device can send several";
-        berth.register("hub_requests", help, Family::clone(&runs));
+        berth.register("hub_requests", help, Family::clone(&hub_requests));
         let help = "Calls that a hub answered on a retry, after the device was not found or was offline";
         berth.register("followed", help, Family::clone(&followed));
         berth.register("shed", "Calls rejected at a limit", Family::clone(&shed));
         let help = "Attempts to load the Microsoft Entra ID token signing keys";
         berth.register("token_key_reads", help, Family::clone(&key_reads));
         let registry = Mutex::new(registry);
-        Arc::new(Self { registry, calls, in_flight, runs, followed, shed, key_reads, connections })
+        Arc::new(Self { registry, calls, in_flight, hub_requests, followed, shed, key_reads, connections })
     }
 
     /// Creates metrics with a sample in every family, for the reference page. The encoder omits empty families.
     fn example() -> Arc<Self> {
         let metrics = Self::new();
         drop(metrics.begin(None));
-        metrics.asked(Operation::GetTwin, "example");
-        metrics.followed(Operation::GetTwin);
-        metrics.shed("example");
-        metrics.read_keys(true);
-        metrics.registry.lock().register_collector(Box::new(Resolving(None)));
+        metrics.record_hub_request(Operation::GetTwin, "example");
+        metrics.record_followed(Operation::GetTwin);
+        metrics.record_shed("example");
+        metrics.record_key_refresh(true);
+        metrics.registry.lock().register_collector(Box::new(ResolverCollector(None)));
         metrics
     }
 
-    /// Begins a call; one that nothing is known of yet has no operation.
+    /// Starts measuring a call. `operation` is `None` if routing failed.
     pub(crate) fn begin(self: &Arc<Self>, operation: Option<Operation>) -> CallGuard {
         self.in_flight.inc();
         let operation = operation.map_or("none", Operation::name);
-        CallGuard { metrics: Arc::clone(self), operation, status: None, begun: Instant::now(), place: None }
+        CallGuard {
+            metrics: Arc::clone(self),
+            operation,
+            status: None,
+            started: Instant::now(),
+            permit: None,
+        }
     }
 
-    /// Counts a request to a hub.
-    pub(crate) fn asked(&self, operation: Operation, outcome: &'static str) {
-        self.runs.get_or_create(&[("operation", operation.name()), ("outcome", outcome)]).inc();
+    pub(crate) fn record_hub_request(&self, operation: Operation, outcome: &'static str) {
+        self.hub_requests.get_or_create(&[("operation", operation.name()), ("outcome", outcome)]).inc();
     }
 
-    /// Counts a call that was answered although the device was not found, or not connected, at first.
-    pub(crate) fn followed(&self, operation: Operation) {
+    /// Counts a call that succeeded after the device was first not found or offline.
+    pub(crate) fn record_followed(&self, operation: Operation) {
         self.followed.get_or_create(&[("operation", operation.name())]).inc();
     }
 
-    /// Tells from now on what this resolver has counted, and all that share its memory.
-    pub(crate) fn watch(&self, resolver: Resolver) {
-        self.registry.lock().register_collector(Box::new(Resolving(Some(resolver))));
+    /// Exports the counters of a resolver and its clones.
+    pub(crate) fn register_resolver(&self, resolver: Resolver) {
+        self.registry.lock().register_collector(Box::new(ResolverCollector(Some(resolver))));
     }
 
-    /// Counts a call that was refused for their number.
-    pub(crate) fn shed(&self, limit: &'static str) {
+    /// Counts a call rejected at a concurrency limit.
+    pub(crate) fn record_shed(&self, limit: &'static str) {
         self.shed.get_or_create(&[("limit", limit)]).inc();
     }
 
-    /// Counts a read of the keys of access tokens.
-    pub(crate) fn read_keys(&self, went_well: bool) {
-        let outcome = if went_well { "ok" } else { "failed" };
+    pub(crate) fn record_key_refresh(&self, succeeded: bool) {
+        let outcome = if succeeded { "ok" } else { "failed" };
         self.key_reads.get_or_create(&[("outcome", outcome)]).inc();
     }
 
-    /// Everything, as OpenMetrics text.
-    ///
-    /// # Errors
-    /// Only if a metric cannot be written, which is a bug.
+    /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         encode(&mut text, &self.registry.lock())?;
@@ -138,22 +139,17 @@ impl Metrics {
 }
 
 /// Returns OpenMetrics text with a sample of every gateway metric, for the reference page.
-///
-/// # Errors
-/// Fails if a metric cannot be encoded.
 #[doc(hidden)]
 pub fn example_metrics() -> Result<String, fmt::Error> {
     Metrics::example().text()
 }
 
 impl CallGuard {
-    /// Keeps the call's place until its end.
-    pub(crate) fn hold(&mut self, place: OwnedSemaphorePermit) {
-        self.place = Some(place);
+    pub(crate) fn hold_permit(&mut self, permit: OwnedSemaphorePermit) {
+        self.permit = Some(permit);
     }
 
-    /// Notes the answer.
-    pub(crate) fn answered(&mut self, status: StatusCode) {
+    pub(crate) fn set_status(&mut self, status: StatusCode) {
         self.status = Some(status);
     }
 }
@@ -161,27 +157,27 @@ impl CallGuard {
 impl Drop for CallGuard {
     fn drop(&mut self) {
         self.metrics.in_flight.dec();
-        let labels = [("operation", self.operation), ("status", told(self.status))];
-        self.metrics.calls.get_or_create(&labels).observe(self.begun.elapsed().as_secs_f64());
+        let labels = [("operation", self.operation), ("status", status_label(self.status))];
+        self.metrics.calls.get_or_create(&labels).observe(self.started.elapsed().as_secs_f64());
     }
 }
 
 /// Reads the resolver's counters at scrape time. Without a resolver, all counters are zero.
 #[derive(Debug)]
-struct Resolving(Option<Resolver>);
+struct ResolverCollector(Option<Resolver>);
 
-impl Collector for Resolving {
+impl Collector for ResolverCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let stats = self.0.as_ref().map(Resolver::stats).unwrap_or_default();
         let help =
             "Device resolutions; the sources last_known and dps are fallbacks when no node is reachable";
         let name = "berth_gateway_resolutions";
-        let mut answers = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        let mut resolutions = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         for (source, count) in by_source(&stats) {
             let labels = [("source", source)];
-            ConstCounter::new(count).encode(answers.encode_family(&labels)?)?;
+            ConstCounter::new(count).encode(resolutions.encode_family(&labels)?)?;
         }
-        let of_client = [
+        let client_counters = [
             ("berth_gateway_directory_repeats", "Retries of directory calls", stats.repeats),
             (
                 "berth_gateway_directory_hedges",
@@ -189,9 +185,9 @@ impl Collector for Resolving {
                 stats.hedges,
             ),
         ];
-        for (name, help, count) in of_client {
-            let told = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-            ConstCounter::new(count).encode(told)?;
+        for (name, help, count) in client_counters {
+            let metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+            ConstCounter::new(count).encode(metric)?;
         }
         Ok(())
     }
@@ -208,8 +204,8 @@ fn by_source(stats: &ResolverStats) -> [(&'static str, u64); 6] {
     ]
 }
 
-/// A status as a label: those that hubs and the gateway use, and `other`, so that there are not many.
-fn told(status: Option<StatusCode>) -> &'static str {
+/// Maps uncommon statuses to `other`, to bound label cardinality.
+fn status_label(status: Option<StatusCode>) -> &'static str {
     let Some(status) = status else { return "abandoned" };
     match status.as_u16() {
         200 => "200",

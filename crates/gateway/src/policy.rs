@@ -1,4 +1,4 @@
-//! Who may do what: the gateway's own shared access policies, as a hub has them (IoT Hub, control access).
+//! Authorizes calls against the gateway's own shared access policies, which work like those of an IoT hub.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -9,18 +9,18 @@ use http::header::AUTHORIZATION;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use crate::entra::{self, Caller, Entra};
-use crate::refusal::{Code, Refusal};
+use crate::entra::{self, Caller, TokenValidator};
+use crate::error::{GatewayError, HubErrorCode};
 
-/// How long a key is kept before its place is looked at again: so soon is an exchanged key taken up.
-const REREAD: Duration = Duration::from_secs(30);
-/// How long after its end a signature is still taken: clocks are never quite the same.
+/// A rotated key takes effect within this interval.
+const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// Clock skew tolerated for a signature's expiry.
 const SKEW: Duration = Duration::from_secs(60);
 
-/// What a policy permits. Each stands for itself: none includes another.
+/// A permission of a policy. No permission implies another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 pub enum Permission {
-    /// Read identities, and how many there are.
+    /// Read identities and device statistics.
     RegistryRead,
     /// Change identities.
     RegistryWrite,
@@ -28,71 +28,71 @@ pub enum Permission {
     ServiceConnect,
 }
 
-/// A policy, and where its keys are kept.
+/// A shared access policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyConfig {
-    /// Its name, which signatures tell as `skn`.
+    /// Appears as `skn` in signatures.
     pub name: String,
-    /// What it permits.
     pub permissions: Vec<Permission>,
-    /// Where its keys are: the primary one, and perhaps a second one, so that they can be exchanged without a gap.
+    /// The primary key, then an optional secondary key for rotation without downtime.
     pub keys: Vec<KeySource>,
-    /// Who may do the same with an access token of Microsoft Entra ID.
+    /// Callers that get these permissions with a Microsoft Entra ID access token.
     pub callers: Vec<Caller>,
 }
 
-/// Checks callers.
 #[derive(Debug)]
-pub(crate) struct Policies {
-    /// Names under which callers know the gateway, in lower case.
+pub(crate) struct Authorizer {
+    /// The gateway's host names, in lowercase.
     hosts: Vec<HostName>,
     policies: Vec<Policy>,
-    /// Reads access tokens, where they are taken.
-    entra: Option<Entra>,
+    /// `None` if access tokens are disabled.
+    entra: Option<TokenValidator>,
 }
 
 #[derive(Debug)]
 struct Policy {
     config: PolicyConfig,
-    keys: Vec<Mutex<Kept>>,
+    keys: Vec<Mutex<CachedKey>>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct CachedKey {
     key: SharedKey,
-    read: Instant,
+    loaded_at: Instant,
 }
 
-impl Policies {
-    /// Reads every key once, so that a wrong reference is found at the start.
+impl Authorizer {
+    /// Loads every key, so that an invalid reference fails at startup.
     pub(crate) fn new(
         hosts: Vec<HostName>,
         configs: &[PolicyConfig],
-        entra: Option<Entra>,
+        entra: Option<TokenValidator>,
     ) -> Result<Self, CredentialError> {
         let policies = configs.iter().map(|config| {
-            let read = |source: &KeySource| Ok(Mutex::new(Kept { key: key(source)?, read: Instant::now() }));
+            let read = |source: &KeySource| {
+                Ok(Mutex::new(CachedKey { key: load_key(source)?, loaded_at: Instant::now() }))
+            };
             let keys = config.keys.iter().map(read).collect::<Result<_, CredentialError>>()?;
             Ok(Policy { config: config.clone(), keys })
         });
         Ok(Self { hosts, policies: policies.collect::<Result<_, CredentialError>>()?, entra })
     }
 
-    /// Has everything at hand that [`Policies::check`] needs, which may have to be fetched.
-    pub(crate) async fn prepare(&self, headers: &HeaderMap) {
+    /// Fetches the token signing key that [`Authorizer::check`] will need, if any.
+    pub(crate) async fn prefetch_key(&self, headers: &HeaderMap) {
         let presented = headers.get(AUTHORIZATION).and_then(|header| header.to_str().ok());
         if let (Some(entra), Some(token)) = (&self.entra, presented.and_then(entra::bearer)) {
-            entra.prepare(token).await;
+            entra.prefetch_key(token).await;
         }
     }
 
-    /// Whether the caller may do this with what the segments name.
+    /// Checks that the caller has `permission` for the path in `segments`.
     pub(crate) fn check(
         &self,
         headers: &HeaderMap,
         permission: Permission,
         segments: &[&str],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), GatewayError> {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.check_at(headers, permission, segments, since_epoch)
     }
@@ -103,8 +103,8 @@ impl Policies {
         permission: Permission,
         segments: &[&str],
         since_epoch: Duration,
-    ) -> Result<(), Refusal> {
-        let unauthorized = |problem: String| Refusal::new(Code::IotHubUnauthorized, problem);
+    ) -> Result<(), GatewayError> {
+        let unauthorized = |problem: String| GatewayError::new(HubErrorCode::IotHubUnauthorized, problem);
         let header =
             headers.get(AUTHORIZATION).ok_or_else(|| unauthorized("Authorization header missing".into()))?;
         let presented = header.to_str().map_err(|_| unauthorized("Authorization is not text".into()))?;
@@ -113,45 +113,48 @@ impl Policies {
         }
         let presented = Presented::read(presented).map_err(|error| unauthorized(error.to_string()))?;
         let policy = self.policies.iter().find(|policy| policy.config.name == presented.policy());
-        // Which of the two is wrong is nobody's business.
-        let policy = policy.filter(|policy| policy.has_signed(&presented)).ok_or_else(|| {
-            unauthorized(
-                "the signature is of no key of the policy that it names, or there is no such policy".into(),
-            )
-        })?;
-        // Callers write any number there, and those who hold a key sign it.
+        // Do not reveal whether the policy exists.
+        let policy = policy
+            .filter(|policy| policy.verify_signature(&presented))
+            .ok_or_else(|| unauthorized("invalid signature or unknown policy".into()))?;
+        // The caller chooses the expiry, so adding the skew to it could overflow.
         if presented.ends() < since_epoch.saturating_sub(SKEW) {
-            return Err(unauthorized("the signature has ended; sign anew".into()));
+            return Err(unauthorized("the signature has expired; create a new one".into()));
         }
         if !self.covers(presented.resource(), segments) {
             return Err(unauthorized(
-                "the signature is good for another host or path; sign for the name that the gateway is called by".into(),
+                "the signature is for another host or path; sign for the gateway's host name".into(),
             ));
         }
         if !policy.config.permissions.contains(&permission) {
             let message = format!("policy `{}` has no permission {permission:?}", policy.config.name);
-            return Err(Refusal::new(Code::IotHubUnauthorizedAccess, message));
+            return Err(GatewayError::new(HubErrorCode::IotHubUnauthorizedAccess, message));
         }
         Ok(())
     }
 
-    /// Whether some policy permits this to the caller that a token tells of.
-    fn check_token(&self, entra: &Entra, token: &str, permission: Permission) -> Result<(), Refusal> {
-        let claims = entra.read(token)?;
+    /// Checks that some policy grants `permission` to the token's caller.
+    fn check_token(
+        &self,
+        entra: &TokenValidator,
+        token: &str,
+        permission: Permission,
+    ) -> Result<(), GatewayError> {
+        let claims = entra.validate(token)?;
         let is_permitted = self.policies.iter().map(|policy| &policy.config).any(|policy| {
             policy.permissions.contains(&permission)
-                && policy.callers.iter().any(|caller| claims.is_of(caller))
+                && policy.callers.iter().any(|caller| claims.matches(caller))
         });
         if is_permitted {
             return Ok(());
         }
         let message = format!("no policy gives permission {permission:?} to this caller ({claims})");
-        // The name that hubs give this, other than to a signature whose policy has no such permission.
-        Err(Refusal::new(Code::IotHubUnauthorized, message))
+        // IoT Hub uses this code for tokens, and `IotHubUnauthorizedAccess` for signatures.
+        Err(GatewayError::new(HubErrorCode::IotHubUnauthorized, message))
     }
 
-    /// Whether a signature for `resource` is good for a path: the same, or a beginning of it by whole segments. The host is
-    /// compared without its port, as callers write one or not.
+    /// Returns true if `resource` is the path or a prefix of it, in whole segments. Ignores the port, which
+    /// only some callers include.
     fn covers(&self, resource: &str, segments: &[&str]) -> bool {
         let mut parts = resource.trim_end_matches('/').split('/');
         let host = parts.next().unwrap_or_default();
@@ -163,25 +166,25 @@ impl Policies {
 }
 
 impl Policy {
-    fn has_signed(&self, presented: &Presented) -> bool {
-        self.config.keys.iter().zip(&self.keys).any(|(source, kept)| {
-            let mut kept = kept.lock();
-            if kept.read.elapsed() >= REREAD {
-                kept.read = Instant::now();
-                match key(source) {
-                    Ok(key) => kept.key = key,
-                    // A place that is away for a moment shuts nobody out.
+    fn verify_signature(&self, presented: &Presented) -> bool {
+        self.config.keys.iter().zip(&self.keys).any(|(source, cached)| {
+            let mut cached = cached.lock();
+            if cached.loaded_at.elapsed() >= KEY_RELOAD_INTERVAL {
+                cached.loaded_at = Instant::now();
+                match load_key(source) {
+                    Ok(key) => cached.key = key,
+                    // A briefly unavailable key source must not lock callers out.
                     Err(error) => {
-                        tracing::warn!(policy = self.config.name, %error, "a key cannot be read again; the former one stays");
+                        tracing::warn!(policy = self.config.name, %error, "cannot reload a policy key; keeping the previous key");
                     }
                 }
             }
-            presented.is_of(&kept.key)
+            presented.is_of(&cached.key)
         })
     }
 }
 
-fn key(source: &KeySource) -> Result<SharedKey, CredentialError> {
+fn load_key(source: &KeySource) -> Result<SharedKey, CredentialError> {
     SharedKey::decode(&source.read()?).map_err(|error| CredentialError::new(source, error.to_string()))
 }
 

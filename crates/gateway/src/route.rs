@@ -1,4 +1,4 @@
-//! What a call asks for: its method and path, read once (IoT Hub REST API, service).
+//! Parses a request's method and path into an operation of the IoT Hub service API.
 
 use berth_azure::id::{DeviceId, ModuleId};
 use http::Method;
@@ -6,10 +6,9 @@ use percent_encoding::percent_decode_str;
 
 use crate::policy::Permission;
 
-/// Longest path that is read, in bytes: two IDs of 128 characters, each encoded in three bytes, and what is around them.
+/// Fits two percent-encoded IDs of 128 characters and the rest of the path.
 const PATH_BYTES_MAX: usize = 1_024;
 
-/// What is done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Operation {
     GetIdentity,
@@ -27,29 +26,27 @@ pub(crate) enum Operation {
     ServiceStatistics,
 }
 
-/// Of what.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Target {
+pub(crate) enum RouteTarget {
     /// One device, or a module of it.
     Device { device: DeviceId, module: Option<ModuleId> },
     /// All devices of all hubs.
     Fleet,
 }
 
-/// A call, understood.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) operation: Operation,
-    pub(crate) target: Target,
+    pub(crate) target: RouteTarget,
 }
 
-/// Why a call is not understood, or not served. The sentence is for the caller.
+/// An invalid or unsupported request. The message goes to the caller.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Unrouted(pub(crate) String);
+pub(crate) struct RouteError(pub(crate) String);
 
 impl Operation {
-    /// What it is called in metrics, logs and errors.
+    /// Returns the name used in metrics, logs and errors.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::GetIdentity => "get identity",
@@ -68,7 +65,7 @@ impl Operation {
         }
     }
 
-    /// What a caller's policy must permit, as hubs have it.
+    /// Returns the permission that IoT Hub requires for the operation.
     pub(crate) fn permission(self) -> Permission {
         match self {
             Self::GetIdentity | Self::ListModules | Self::ListDevices | Self::DeviceStatistics => {
@@ -85,7 +82,7 @@ impl Operation {
         }
     }
 
-    /// Whether it changes nothing, so that it may run again though nobody knows whether it ran.
+    /// Returns true if the operation changes nothing, and so is safe to retry after an unknown outcome.
     pub(crate) fn is_read(self) -> bool {
         match self {
             Self::GetIdentity
@@ -104,36 +101,37 @@ impl Operation {
         }
     }
 
-    /// Whether it is about identities, one by one.
-    fn is_of_registry(self) -> bool {
+    fn is_identity_operation(self) -> bool {
         matches!(self, Self::GetIdentity | Self::PutIdentity | Self::DeleteIdentity)
     }
 }
 
 impl Route {
-    /// Reads method and path. Words of the API are read without case, IDs are decoded once, and one slash at the end does
-    /// not count: so do hubs.
-    pub(crate) fn read(method: &Method, path: &str) -> Result<Self, Unrouted> {
+    /// Parses as IoT Hub does: keywords are case-insensitive, IDs are decoded once, and one trailing slash is
+    /// ignored.
+    pub(crate) fn parse(method: &Method, path: &str) -> Result<Self, RouteError> {
         if path.len() > PATH_BYTES_MAX {
-            return Err(Unrouted(format!("the path is longer than {PATH_BYTES_MAX} bytes")));
+            return Err(RouteError(format!("the path is longer than {PATH_BYTES_MAX} bytes")));
         }
         let path = path.strip_prefix('/').unwrap_or(path);
         let segments: Vec<&str> = path.strip_suffix('/').unwrap_or(path).split('/').collect();
-        let word = |at: usize| segments.get(at).map(|segment| segment.to_ascii_lowercase());
+        let word = |index: usize| segments.get(index).map(|segment| segment.to_ascii_lowercase());
         let words = [word(0), word(2), word(4)];
         let words = words.each_ref().map(|word| word.as_deref().unwrap_or_default());
-        let of = |module: Option<&str>| {
+        let device_target = |module: Option<&str>| {
             let device = segments.get(1).copied().unwrap_or_default();
-            let device = decoded(device).and_then(|id| DeviceId::new(&id).map_err(illegal))?;
-            let module = module.map(|id| decoded(id).and_then(|id| ModuleId::new(&id).map_err(illegal)));
-            Ok(Target::Device { device, module: module.transpose()? })
+            let device = decode_segment(device).and_then(|id| DeviceId::new(&id).map_err(invalid_id))?;
+            let module =
+                module.map(|id| decode_segment(id).and_then(|id| ModuleId::new(&id).map_err(invalid_id)));
+            Ok(RouteTarget::Device { device, module: module.transpose()? })
         };
-        let fleet = |operation| Ok(Self { operation, target: Target::Fleet });
+        let fleet = |operation| Ok(Self { operation, target: RouteTarget::Fleet });
         let (operation, target) = match (words, segments.as_slice()) {
             (["devices", "", ""], [_]) if method == Method::GET => return fleet(Operation::ListDevices),
             (["devices", "", ""], [_]) if method == Method::POST => {
-                return Err(Unrouted(
-                    "bulk changes of identities are not served, as each device may be on another hub; change them one by one"
+                return Err(RouteError(
+                    "bulk identity changes are not supported, because the devices may be on different \
+                     hubs; change them one by one"
                         .to_owned(),
                 ));
             }
@@ -146,37 +144,41 @@ impl Route {
                 return match word.to_ascii_lowercase().as_str() {
                     "devices" => fleet(Operation::DeviceStatistics),
                     "service" => fleet(Operation::ServiceStatistics),
-                    _ => Err(unknown(method)),
+                    _ => Err(unsupported(method)),
                 };
             }
-            (["devices", "", ""], [_, _]) => (identity(method)?, of(None)?),
+            (["devices", "", ""], [_, _]) => (identity_operation(method)?, device_target(None)?),
             (["devices", "modules", ""], [_, _, _]) if method == Method::GET => {
-                (Operation::ListModules, of(None)?)
+                (Operation::ListModules, device_target(None)?)
             }
             (["devices", "commands", ""], [_, _, _]) if method == Method::DELETE => {
-                (Operation::PurgeMessages, of(None)?)
+                (Operation::PurgeMessages, device_target(None)?)
             }
-            (["devices", "modules", ""], [_, _, _, module]) => (identity(method)?, of(Some(*module))?),
-            (["twins", "", ""], [_, _]) => (twin(method)?, of(None)?),
+            (["devices", "modules", ""], [_, _, _, module]) => {
+                (identity_operation(method)?, device_target(Some(*module))?)
+            }
+            (["twins", "", ""], [_, _]) => (twin_operation(method)?, device_target(None)?),
             (["twins", "methods", ""], [_, _, _]) if method == Method::POST => {
-                (Operation::InvokeMethod, of(None)?)
+                (Operation::InvokeMethod, device_target(None)?)
             }
-            (["twins", "modules", ""], [_, _, _, module]) => (twin(method)?, of(Some(*module))?),
+            (["twins", "modules", ""], [_, _, _, module]) => {
+                (twin_operation(method)?, device_target(Some(*module))?)
+            }
             (["twins", "modules", "methods"], [_, _, _, module, _]) if method == Method::POST => {
-                (Operation::InvokeMethod, of(Some(*module))?)
+                (Operation::InvokeMethod, device_target(Some(*module))?)
             }
-            _ => return Err(unknown(method)),
+            _ => return Err(unsupported(method)),
         };
         Ok(Self { operation, target })
     }
 
-    /// Whether it is about the identity of a module, of which hubs speak in their own way.
-    pub(crate) fn is_of_module(&self) -> bool {
-        let has_module = matches!(&self.target, Target::Device { module: Some(_), .. });
-        self.operation == Operation::ListModules || (has_module && self.operation.is_of_registry())
+    /// Returns true for module identity calls, for which a hub reports a missing device as 401.
+    pub(crate) fn is_module_identity(&self) -> bool {
+        let has_module = matches!(&self.target, RouteTarget::Device { module: Some(_), .. });
+        self.operation == Operation::ListModules || (has_module && self.operation.is_identity_operation())
     }
 
-    /// The path in the one form that is sent on and that signatures are compared with; not encoded.
+    /// Returns the canonical path, not percent-encoded. It is used for both authorization and forwarding.
     pub(crate) fn segments(&self) -> Vec<&str> {
         let collection = match self.operation {
             Operation::GetTwin | Operation::PatchTwin | Operation::ReplaceTwin | Operation::InvokeMethod => {
@@ -186,7 +188,7 @@ impl Route {
             _ => "devices",
         };
         let mut segments = vec![collection];
-        if let Target::Device { device, module } = &self.target {
+        if let RouteTarget::Device { device, module } = &self.target {
             segments.push(device.as_str());
             if let Some(module) = module {
                 segments.extend(["modules", module.as_str()]);
@@ -205,36 +207,37 @@ impl Route {
     }
 }
 
-fn identity(method: &Method) -> Result<Operation, Unrouted> {
+fn identity_operation(method: &Method) -> Result<Operation, RouteError> {
     match *method {
         Method::GET => Ok(Operation::GetIdentity),
         Method::PUT => Ok(Operation::PutIdentity),
         Method::DELETE => Ok(Operation::DeleteIdentity),
-        _ => Err(unknown(method)),
+        _ => Err(unsupported(method)),
     }
 }
 
-fn twin(method: &Method) -> Result<Operation, Unrouted> {
+fn twin_operation(method: &Method) -> Result<Operation, RouteError> {
     match *method {
         Method::GET => Ok(Operation::GetTwin),
         Method::PATCH => Ok(Operation::PatchTwin),
         Method::PUT => Ok(Operation::ReplaceTwin),
-        _ => Err(unknown(method)),
+        _ => Err(unsupported(method)),
     }
 }
 
-fn decoded(segment: &str) -> Result<String, Unrouted> {
+fn decode_segment(segment: &str) -> Result<String, RouteError> {
     let decoded = percent_decode_str(segment).decode_utf8();
-    Ok(decoded.map_err(|_| Unrouted("an ID in the path does not decode to text".to_owned()))?.into_owned())
+    Ok(decoded.map_err(|_| RouteError("an ID in the path does not decode to UTF-8".to_owned()))?.into_owned())
 }
 
-fn illegal(error: berth_azure::id::IdError) -> Unrouted {
-    Unrouted(error.to_string())
+fn invalid_id(error: berth_azure::id::IdError) -> RouteError {
+    RouteError(error.to_string())
 }
 
-fn unknown(method: &Method) -> Unrouted {
-    Unrouted(format!(
-        "the gateway serves no {method} of this path; it has identities, twins and direct methods by device, queries and statistics"
+fn unsupported(method: &Method) -> RouteError {
+    RouteError(format!(
+        "the gateway does not support {method} on this path; it serves identities, twins, direct methods, \
+         queries and statistics"
     ))
 }
 
@@ -244,13 +247,13 @@ mod tests {
 
     use super::*;
 
-    fn read(method: &str, path: &str) -> Result<(Operation, String), Unrouted> {
-        let route = Route::read(&method.parse().unwrap(), path)?;
+    fn parse(method: &str, path: &str) -> Result<(Operation, String), RouteError> {
+        let route = Route::parse(&method.parse().unwrap(), path)?;
         Ok((route.operation, route.segments().join("/")))
     }
 
     #[test]
-    fn every_path_of_the_service_api_is_known_by_what_it_does() {
+    fn supported_paths_map_to_operations() {
         for (method, path, operation, canonical) in [
             ("GET", "/devices/d1", Operation::GetIdentity, "devices/d1"),
             ("PUT", "/devices/d1", Operation::PutIdentity, "devices/d1"),
@@ -269,40 +272,40 @@ mod tests {
             ("GET", "/statistics/devices", Operation::DeviceStatistics, "statistics/devices"),
             ("GET", "/statistics/service", Operation::ServiceStatistics, "statistics/service"),
         ] {
-            assert_eq!(read(method, path).unwrap(), (operation, canonical.to_owned()), "{method} {path}");
+            assert_eq!(parse(method, path).unwrap(), (operation, canonical.to_owned()), "{method} {path}");
         }
     }
 
     #[test]
-    fn what_is_not_served_is_refused_with_what_is() {
-        for (method, path, told) in [
+    fn unsupported_paths_are_rejected_with_reason() {
+        for (method, path, expected) in [
             ("POST", "/devices", "one by one"),
-            ("GET", "/", "serves no GET"),
-            ("GET", "/jobs/v2", "serves no GET"),
-            ("PATCH", "/devices/d1", "serves no PATCH"),
-            ("GET", "/twins//methods", "serves no GET"),
+            ("GET", "/", "does not support GET"),
+            ("GET", "/jobs/v2", "does not support GET"),
+            ("PATCH", "/devices/d1", "does not support PATCH"),
+            ("GET", "/twins//methods", "does not support GET"),
             ("POST", "/twins//methods", "is empty"),
             ("GET", "/devices/%2e%2e", "means a folder"),
             ("GET", "/devices/a%2Fb", "contains '/'"),
             ("GET", "/devices/%ff", "does not decode"),
-            ("GET", "/devices/d1/modules/m/x", "serves no GET"),
-            ("GET", "/twins/d1/x/m", "serves no GET"),
+            ("GET", "/devices/d1/modules/m/x", "does not support GET"),
+            ("GET", "/twins/d1/x/m", "does not support GET"),
         ] {
-            let refused = read(method, path).unwrap_err().to_string();
-            assert!(refused.contains(told), "{method} {path}: {refused}");
+            let error = parse(method, path).unwrap_err().to_string();
+            assert!(error.contains(expected), "{method} {path}: {error}");
         }
-        assert!(read("GET", &format!("/devices/{}", "a".repeat(2_000))).is_err());
+        assert!(parse("GET", &format!("/devices/{}", "a".repeat(2_000))).is_err());
     }
 
     proptest! {
-        /// Whatever the ID, the path that goes on is about this device and no other, and reads back as the same call.
+        /// The forwarded path must refer to exactly the requested device and module.
         #[test]
-        fn an_id_stays_the_same_on_its_way(device in "[a-zA-Z0-9.+%_#*?!(),=@$':;-]{1,128}", module in proptest::option::of("[a-zA-Z0-9.+%_#*?!(),=@$':;-]{1,40}")) {
+        fn ids_survive_percent_encoding(device in "[a-zA-Z0-9.+%_#*?!(),=@$':;-]{1,128}", module in proptest::option::of("[a-zA-Z0-9.+%_#*?!(),=@$':;-]{1,40}")) {
             prop_assume!(DeviceId::new(&device).is_ok() && module.iter().all(|id| ModuleId::new(id).is_ok()));
             let encode = |id: &str| percent_encoding::utf8_percent_encode(id, percent_encoding::NON_ALPHANUMERIC).to_string();
             let module_path = module.as_ref().map(|id| format!("/modules/{}", encode(id))).unwrap_or_default();
             let path = format!("/twins/{}{module_path}/methods", encode(&device));
-            let route = Route::read(&Method::POST, &path).unwrap();
+            let route = Route::parse(&Method::POST, &path).unwrap();
             let mut expected = vec!["twins", device.as_str()];
             expected.extend(module.iter().flat_map(|id| ["modules", id.as_str()]));
             expected.push("methods");
@@ -310,8 +313,8 @@ mod tests {
         }
 
         #[test]
-        fn no_path_makes_it_panic_or_leaves_the_service_api(path in "[/a-z%0-9.]{0,60}", method in "GET|PUT|POST|PATCH|DELETE|HEAD") {
-            if let Ok(route) = Route::read(&method.parse().unwrap(), &path) {
+        fn parse_never_panics_or_escapes_service_api(path in "[/a-z%0-9.]{0,60}", method in "GET|PUT|POST|PATCH|DELETE|HEAD") {
+            if let Ok(route) = Route::parse(&method.parse().unwrap(), &path) {
                 prop_assert!(["devices", "twins", "statistics"].contains(&route.segments()[0]));
                 prop_assert!(route.segments().iter().all(|segment| !segment.contains('/') && !segment.is_empty()));
                 prop_assert!(!route.segments().contains(&".."));

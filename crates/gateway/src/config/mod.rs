@@ -1,4 +1,5 @@
-//! One validated struct, read once: flag, then `BERTH_GATEWAY_*` environment, then file, then default.
+//! Gateway configuration, read once at startup. Precedence: flags, `BERTH_GATEWAY_*` environment variables,
+//! the file, defaults.
 
 mod entra;
 mod settings;
@@ -11,78 +12,72 @@ use std::time::Duration;
 use berth_azure::id::HostName;
 use berth_azure::{Cloud, CredentialRef};
 
-pub use crate::entra::{Caller, EntraConfig, KeysAt};
+pub use crate::entra::{Caller, EntraConfig, JwksLocation};
 pub use crate::policy::{Permission, PolicyConfig};
 pub use crate::tls::{TlsConfig, TlsError};
 pub use entra::EntraSettings;
 pub use settings::{AzureSettings, LimitSettings, PolicySettings, Settings, TlsSettings};
 
-/// How a gateway runs.
+/// The validated gateway configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Where apps are served; port 0 takes a free one.
+    /// Listen address for API calls. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Where metrics and probes are served.
+    /// Listen address for metrics and probes.
     pub http_listen: SocketAddr,
-    /// Client addresses of some nodes of the directory.
+    /// Client addresses of directory nodes.
     pub endpoints: Vec<String>,
-    /// Names under which apps know the gateway: their signatures are good for one of them.
+    /// Host names of the gateway. A caller's signature must be for one of them.
     pub hosts: Vec<HostName>,
-    /// The certificate; without one, plain http.
+    /// `None` serves plain HTTP.
     pub tls: Option<TlsConfig>,
-    /// Who may do what.
     pub policies: Vec<PolicyConfig>,
-    /// Whose access tokens are taken; without it, nobody's.
+    /// `None` disables access tokens.
     pub entra: Option<EntraConfig>,
-    /// Time of a call whose caller names none, waits for a device on its way included.
+    /// Default call timeout. It includes waiting for a moving device.
     pub timeout: Duration,
-    /// How much is let in at once.
-    pub limits: Limits,
-    /// Where hubs are, and by which credentials they are called.
+    pub limits: GatewayLimits,
     pub azure: AzureConfig,
 }
 
-/// How much is let in at once. Past a limit a call is refused with 429 at once.
+/// Concurrency limits. A call over a limit gets an immediate 429.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Calls about one device, but for methods.
+pub struct GatewayLimits {
+    /// Single-device calls other than direct methods. The limit applies to reads and writes separately.
     pub calls: usize,
     /// Direct methods, each of which may take minutes.
     pub methods: usize,
-    /// Queries, lists and statistics, each of which asks several hubs.
+    /// Queries, lists and statistics, which fan out to several hubs.
     pub fleet_reads: usize,
-    /// Connections of callers.
+    /// Inbound connections.
     pub connections: usize,
-    /// Connections to each hub, for methods and for all else.
+    /// Size of each hub's two connection pools: one for direct methods and one for other calls.
     pub connections_per_hub: usize,
 }
 
-/// Where hubs are, and by which credentials they are called.
+/// Hub addresses and credentials.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AzureConfig {
-    /// The Azure cloud.
     pub cloud: Cloud,
-    /// A PEM file with certificate authorities that are trusted besides the public ones.
+    /// A PEM file of certificate authorities to trust in addition to the public ones.
     pub authority_file: Option<PathBuf>,
-    /// Where every host is dialled that has no address of its own.
+    /// Address to dial for every host that is not in `addresses`.
     pub all_at: Option<HostName>,
-    /// Where single hosts are dialled.
+    /// Address overrides by host.
     pub addresses: BTreeMap<HostName, HostName>,
-    /// Speak plain http to the hosts in `addresses`.
+    /// Use plain HTTP for the hosts in `addresses`.
     pub plain_http: bool,
-    /// The credential of each hub.
     pub hub_credentials: BTreeMap<HostName, CredentialRef>,
 }
 
-/// A setting that is not allowed.
+/// An invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("setting `{setting}` is `{value}`: {problem}")]
 pub struct ConfigError {
-    /// The setting, as in the file.
+    /// The key in the configuration file.
     pub setting: &'static str,
-    /// Its value, unless that may be a secret in the wrong place.
+    /// The value, or a placeholder if it may be a misplaced secret.
     pub value: String,
-    /// What is allowed.
     pub problem: String,
 }
 
@@ -93,10 +88,7 @@ impl ConfigError {
 }
 
 impl Config {
-    /// Joins settings, earlier ones first, over the defaults, and checks the whole.
-    ///
-    /// # Errors
-    /// [`ConfigError`] names the first setting that is not allowed.
+    /// Merges the sources, applies defaults and validates the result. Earlier sources take precedence.
     pub fn from_settings(sources: impl IntoIterator<Item = Settings>) -> Result<Self, ConfigError> {
         sources.into_iter().fold(Settings::default(), Settings::or).resolve()
     }

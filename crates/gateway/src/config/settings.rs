@@ -1,4 +1,4 @@
-//! Settings as a source gives them: each may be absent.
+//! Raw settings from one source, and their validation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,22 +10,18 @@ use berth_azure::id::HostName;
 use berth_azure::{Cloud, CredentialRef, KeySource, OVERRIDES_MAX};
 use serde::Deserialize;
 
-use super::entra::{EntraSettings, callers};
-use super::{AzureConfig, Config, ConfigError, Limits, Permission, PolicyConfig, TlsConfig};
+use super::entra::{EntraSettings, parse_callers};
+use super::{AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig, TlsConfig};
 
-/// Most policies, as a hub has no more.
+/// Matches the limit of an IoT hub.
 const POLICIES_MAX: usize = 10;
-/// Longest name of a policy, in characters.
 const POLICY_CHARS_MAX: usize = 64;
-/// Most names of one gateway.
 const HOSTS_MAX: usize = 16;
-/// Where nothing is said, callers are on this machine.
-const HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
+const DEFAULT_HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
 
 /// Settings of one source: flags and environment, or a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct Settings {
     pub listen: Option<String>,
     pub http_listen: Option<String>,
@@ -47,7 +43,6 @@ pub struct Settings {
 /// Table `[tls]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct TlsSettings {
     pub certificate_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
@@ -56,7 +51,6 @@ pub struct TlsSettings {
 /// Table `[policies.NAME]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct PolicySettings {
     pub permissions: Option<Vec<Permission>>,
     pub primary_key: Option<String>,
@@ -67,7 +61,6 @@ pub struct PolicySettings {
 /// Table `[limits]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct LimitSettings {
     pub calls: Option<usize>,
     pub methods: Option<usize>,
@@ -79,7 +72,6 @@ pub struct LimitSettings {
 /// Table `[azure]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(missing_docs)]
 pub struct AzureSettings {
     pub cloud: Option<Cloud>,
     pub authority_file: Option<PathBuf>,
@@ -90,37 +82,37 @@ pub struct AzureSettings {
 }
 
 impl Settings {
-    /// These settings, and `later` where they are absent.
+    /// Fills unset values from `fallback`.
     #[must_use]
-    pub fn or(self, later: Self) -> Self {
+    pub fn or(self, fallback: Self) -> Self {
         let (limits, azure) = (self.limits, self.azure);
         Self {
-            listen: self.listen.or(later.listen),
-            http_listen: self.http_listen.or(later.http_listen),
-            endpoints: self.endpoints.or(later.endpoints),
-            hosts: self.hosts.or(later.hosts),
-            insecure: self.insecure.or(later.insecure),
-            timeout_seconds: self.timeout_seconds.or(later.timeout_seconds),
+            listen: self.listen.or(fallback.listen),
+            http_listen: self.http_listen.or(fallback.http_listen),
+            endpoints: self.endpoints.or(fallback.endpoints),
+            hosts: self.hosts.or(fallback.hosts),
+            insecure: self.insecure.or(fallback.insecure),
+            timeout_seconds: self.timeout_seconds.or(fallback.timeout_seconds),
             tls: TlsSettings {
-                certificate_file: self.tls.certificate_file.or(later.tls.certificate_file),
-                key_file: self.tls.key_file.or(later.tls.key_file),
+                certificate_file: self.tls.certificate_file.or(fallback.tls.certificate_file),
+                key_file: self.tls.key_file.or(fallback.tls.key_file),
             },
-            policies: self.policies.or(later.policies),
-            entra: self.entra.or(later.entra),
+            policies: self.policies.or(fallback.policies),
+            entra: self.entra.or(fallback.entra),
             limits: LimitSettings {
-                calls: limits.calls.or(later.limits.calls),
-                methods: limits.methods.or(later.limits.methods),
-                fleet_reads: limits.fleet_reads.or(later.limits.fleet_reads),
-                connections: limits.connections.or(later.limits.connections),
-                connections_per_hub: limits.connections_per_hub.or(later.limits.connections_per_hub),
+                calls: limits.calls.or(fallback.limits.calls),
+                methods: limits.methods.or(fallback.limits.methods),
+                fleet_reads: limits.fleet_reads.or(fallback.limits.fleet_reads),
+                connections: limits.connections.or(fallback.limits.connections),
+                connections_per_hub: limits.connections_per_hub.or(fallback.limits.connections_per_hub),
             },
             azure: AzureSettings {
-                cloud: azure.cloud.or(later.azure.cloud),
-                authority_file: azure.authority_file.or(later.azure.authority_file),
-                all_at: azure.all_at.or(later.azure.all_at),
-                addresses: azure.addresses.or(later.azure.addresses),
-                plain_http: azure.plain_http.or(later.azure.plain_http),
-                hub_credentials: azure.hub_credentials.or(later.azure.hub_credentials),
+                cloud: azure.cloud.or(fallback.azure.cloud),
+                authority_file: azure.authority_file.or(fallback.azure.authority_file),
+                all_at: azure.all_at.or(fallback.azure.all_at),
+                addresses: azure.addresses.or(fallback.azure.addresses),
+                plain_http: azure.plain_http.or(fallback.azure.plain_http),
+                hub_credentials: azure.hub_credentials.or(fallback.azure.hub_credentials),
             },
         }
     }
@@ -128,20 +120,20 @@ impl Settings {
     pub(super) fn resolve(self) -> Result<Config, ConfigError> {
         let insecure = self.insecure.unwrap_or(false);
         let tls = self.tls.resolve()?;
-        let listen = address("listen", self.listen, 7_443)?;
-        let http_listen = address("http_listen", self.http_listen, 7_444)?;
+        let listen = parse_address("listen", self.listen, 7_443)?;
+        let http_listen = parse_address("http_listen", self.http_listen, 7_444)?;
         if !listen.ip().is_loopback() && tls.is_none() && !insecure {
-            let problem = "without a certificate calls and answers are readable on their way, so that only loopback is \
-                           listened on; set [tls], or `insecure = true` (--insecure) behind something that ends TLS";
+            let problem = "a non-loopback address requires TLS; set [tls], or set `insecure = true` (--insecure) behind \
+             a proxy that terminates TLS";
             return Err(ConfigError::new("listen", listen, problem));
         }
         if !http_listen.ip().is_loopback() && !insecure {
-            let problem = "metrics and probes ask nobody who they are, so that only loopback is listened on; add \
-                           `insecure = true` (--insecure) where the network itself keeps strangers out";
+            let problem = "metrics and probes are unauthenticated, so only loopback is allowed; set `insecure = true` \
+             (--insecure) on a trusted network";
             return Err(ConfigError::new("http_listen", http_listen, problem));
         }
         let endpoints = self.endpoints.unwrap_or_else(|| vec!["127.0.0.1:7400".to_owned()]);
-        let hosts = self.hosts.unwrap_or_else(|| HOSTS.map(str::to_owned).to_vec());
+        let hosts = self.hosts.unwrap_or_else(|| DEFAULT_HOSTS.map(str::to_owned).to_vec());
         if hosts.is_empty() || hosts.len() > HOSTS_MAX {
             return Err(ConfigError::new(
                 "hosts",
@@ -149,12 +141,11 @@ impl Settings {
                 format!("1 to {HOSTS_MAX} names are allowed"),
             ));
         }
-        let hosts = hosts.iter().map(|name| host("hosts", name)).collect::<Result<_, _>>()?;
-        let timeout = bounded("timeout_seconds", self.timeout_seconds, 30, 1..=600)?;
-        let (entra, policies) = (self.entra.resolve()?, policies(self.policies.unwrap_or_default())?);
+        let hosts = hosts.iter().map(|name| parse_host("hosts", name)).collect::<Result<_, _>>()?;
+        let timeout = check_range("timeout_seconds", self.timeout_seconds, 30, 1..=600)?;
+        let (entra, policies) = (self.entra.resolve()?, resolve_policies(self.policies.unwrap_or_default())?);
         if let Some(policy) = policies.iter().find(|policy| entra.is_none() && !policy.callers.is_empty()) {
-            let problem =
-                "its callers present tokens of Microsoft Entra ID; say of which tenant (entra.tenant)";
+            let problem = "`callers` requires Microsoft Entra ID; set entra.tenant";
             return Err(ConfigError::new("policies", &policy.name, problem));
         }
         Ok(Config {
@@ -178,22 +169,22 @@ impl TlsSettings {
             (Some(certificate_file), Some(key_file)) => Ok(Some(TlsConfig { certificate_file, key_file })),
             (None, None) => Ok(None),
             (Some(file), None) => {
-                Err(ConfigError::new("tls.certificate_file", file.display(), "needs tls.key_file beside it"))
+                Err(ConfigError::new("tls.certificate_file", file.display(), "requires tls.key_file"))
             }
             (None, Some(file)) => {
-                Err(ConfigError::new("tls.key_file", file.display(), "needs tls.certificate_file beside it"))
+                Err(ConfigError::new("tls.key_file", file.display(), "requires tls.certificate_file"))
             }
         }
     }
 }
 
 impl LimitSettings {
-    fn resolve(self) -> Result<Limits, ConfigError> {
-        let limit = |setting, given: Option<usize>, default: u64| {
-            let limit = bounded(setting, given.map(|given| given as u64), default, 1..=100_000)?;
+    fn resolve(self) -> Result<GatewayLimits, ConfigError> {
+        let limit = |setting, value: Option<usize>, default: u64| {
+            let limit = check_range(setting, value.map(|value| value as u64), default, 1..=100_000)?;
             Ok(usize::try_from(limit).unwrap_or(1))
         };
-        Ok(Limits {
+        Ok(GatewayLimits {
             calls: limit("limits.calls", self.calls, 1_024)?,
             methods: limit("limits.methods", self.methods, 1_024)?,
             fleet_reads: limit("limits.fleet_reads", self.fleet_reads, 32)?,
@@ -207,17 +198,22 @@ impl AzureSettings {
     fn resolve(self) -> Result<AzureConfig, ConfigError> {
         let addresses = self.addresses.unwrap_or_default();
         if addresses.len() > OVERRIDES_MAX {
-            let problem = format!("at most {OVERRIDES_MAX} hosts may have addresses of their own");
+            let problem = format!("at most {OVERRIDES_MAX} address overrides are allowed");
             return Err(ConfigError::new("azure.addresses", addresses.len(), problem));
         }
-        let placed =
-            addresses.iter().map(|(of, at)| Ok((host("azure.addresses", of)?, host("azure.addresses", at)?)));
+        let overrides = addresses.iter().map(|(host, address)| {
+            Ok((parse_host("azure.addresses", host)?, parse_host("azure.addresses", address)?))
+        });
         let credentials = self.hub_credentials.unwrap_or_default();
         let credentials = credentials.iter().map(|(hub, reference)| {
             const SETTING: &str = "azure.hub_credentials";
-            // What is no host name may be the connection string itself.
+            // An invalid host name may be a misplaced connection string.
             let hub = HostName::new(hub).map_err(|_| {
-                ConfigError::new(SETTING, "(not shown)", "each is written as \"HOST\" = \"file:PATH\"")
+                ConfigError::new(
+                    SETTING,
+                    "(not shown)",
+                    "expected entries of the form \"HOST\" = \"file:PATH\"",
+                )
             })?;
             let source = CredentialRef::parse(reference)
                 .map_err(|problem| ConfigError::new(SETTING, &hub, problem))?;
@@ -226,30 +222,30 @@ impl AzureSettings {
         Ok(AzureConfig {
             cloud: self.cloud.unwrap_or_default(),
             authority_file: self.authority_file,
-            all_at: self.all_at.map(|at| host("azure.all_at", &at)).transpose()?,
-            addresses: placed.collect::<Result<_, ConfigError>>()?,
+            all_at: self.all_at.map(|address| parse_host("azure.all_at", &address)).transpose()?,
+            addresses: overrides.collect::<Result<_, ConfigError>>()?,
             plain_http: self.plain_http.unwrap_or(false),
             hub_credentials: credentials.collect::<Result<_, ConfigError>>()?,
         })
     }
 }
 
-fn policies(told: BTreeMap<String, PolicySettings>) -> Result<Vec<PolicyConfig>, ConfigError> {
-    if told.is_empty() || told.len() > POLICIES_MAX {
-        let problem = format!("1 to {POLICIES_MAX} are needed, else nobody may call: write [policies.NAME]");
-        return Err(ConfigError::new("policies", told.len(), problem));
+fn resolve_policies(settings: BTreeMap<String, PolicySettings>) -> Result<Vec<PolicyConfig>, ConfigError> {
+    if settings.is_empty() || settings.len() > POLICIES_MAX {
+        let problem = format!("1 to {POLICIES_MAX} policies are required; define each as [policies.NAME]");
+        return Err(ConfigError::new("policies", settings.len(), problem));
     }
     let policy = |(name, policy): (String, PolicySettings)| {
         if name.is_empty() || name.chars().count() > POLICY_CHARS_MAX {
             return Err(ConfigError::new(
                 "policies",
                 &name,
-                format!("a name has 1 to {POLICY_CHARS_MAX} characters"),
+                format!("a policy name must have 1 to {POLICY_CHARS_MAX} characters"),
             ));
         }
-        let callers = callers(&name, &policy.callers.unwrap_or_default())?;
+        let callers = parse_callers(&name, &policy.callers.unwrap_or_default())?;
         if policy.primary_key.is_none() && (callers.is_empty() || policy.secondary_key.is_some()) {
-            let problem = "needs a primary_key, as file:PATH or env:NAME, or callers alone";
+            let problem = "needs a primary_key (file:PATH or env:NAME), unless it has only callers";
             return Err(ConfigError::new("policies", &name, problem));
         }
         let keys = policy.primary_key.into_iter().chain(policy.secondary_key);
@@ -259,29 +255,27 @@ fn policies(told: BTreeMap<String, PolicySettings>) -> Result<Vec<PolicyConfig>,
         let keys = keys.collect::<Result<_, _>>()?;
         Ok(PolicyConfig { permissions: policy.permissions.unwrap_or_default(), keys, callers, name })
     };
-    told.into_iter().map(policy).collect()
+    settings.into_iter().map(policy).collect()
 }
 
-fn address(setting: &'static str, given: Option<String>, port: u16) -> Result<SocketAddr, ConfigError> {
-    let Some(given) = given else { return Ok(SocketAddr::from(([127, 0, 0, 1], port))) };
-    given
-        .parse()
-        .map_err(|_| ConfigError::new(setting, &given, "an address is IP:port, as in 127.0.0.1:7443"))
+fn parse_address(setting: &'static str, value: Option<String>, port: u16) -> Result<SocketAddr, ConfigError> {
+    let Some(value) = value else { return Ok(SocketAddr::from(([127, 0, 0, 1], port))) };
+    value.parse().map_err(|_| ConfigError::new(setting, &value, "expected IP:port, such as 127.0.0.1:7443"))
 }
 
-fn host(setting: &'static str, name: &str) -> Result<HostName, ConfigError> {
+fn parse_host(setting: &'static str, name: &str) -> Result<HostName, ConfigError> {
     HostName::new(name).map_err(|error| ConfigError::new(setting, name, error.to_string()))
 }
 
-fn bounded(
+fn check_range(
     setting: &'static str,
-    given: Option<u64>,
+    value: Option<u64>,
     default: u64,
     allowed: RangeInclusive<u64>,
 ) -> Result<u64, ConfigError> {
-    let given = given.unwrap_or(default);
-    if allowed.contains(&given) {
-        return Ok(given);
+    let value = value.unwrap_or(default);
+    if allowed.contains(&value) {
+        return Ok(value);
     }
-    Err(ConfigError::new(setting, given, format!("{} to {} are allowed", allowed.start(), allowed.end())))
+    Err(ConfigError::new(setting, value, format!("expected {} to {}", allowed.start(), allowed.end())))
 }

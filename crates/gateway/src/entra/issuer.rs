@@ -1,5 +1,5 @@
-//! What Microsoft Entra ID is to a test: a key that is made for it, tokens that are signed by it, and an address where it is
-//! published. The tests of the whole gateway read this file, too.
+//! A mock of Microsoft Entra ID that signs tokens and publishes its keys. The gateway's integration tests
+//! include this file too.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,25 +16,25 @@ use tokio::net::TcpListener;
 pub(crate) const TENANT: &str = "11111111-2222-3333-4444-555555555555";
 pub(crate) const AUDIENCE: &str = "https://iothubs.azure.net";
 
-/// Whoever signs, with one key.
+/// Signs tokens with one key.
 pub(crate) struct Issuer {
     id: String,
     key: RsaKeyPair,
 }
 
 impl Issuer {
-    /// Makes a key: ring has none for RSA, so that `openssl` does.
+    /// Generates the key with `openssl`, because ring cannot generate RSA keys.
     pub(crate) fn new(id: &str) -> Self {
         let arguments = ["genpkey", "-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048"];
-        let made = std::process::Command::new("openssl").args(arguments).output();
-        let made = made.expect("this test needs the command `openssl`");
-        let pem = String::from_utf8(made.stdout).unwrap();
+        let output = std::process::Command::new("openssl").args(arguments).output();
+        let output = output.expect("this test needs the command `openssl`");
+        let pem = String::from_utf8(output.stdout).unwrap();
         let text: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
         Self { id: id.to_owned(), key: RsaKeyPair::from_pkcs8(&STANDARD.decode(text).unwrap()).unwrap() }
     }
 
-    /// The public key as Entra publishes it: without an algorithm.
-    pub(crate) fn published(&self) -> Value {
+    /// Returns the public key as Entra publishes it, without `alg`.
+    pub(crate) fn public_jwk(&self) -> Value {
         let PublicKeyComponents::<Vec<u8>> { n, e } = self.key.public().into();
         let [n, e] = [n, e].map(|number| URL_SAFE_NO_PAD.encode(number));
         json!({ "kty": "RSA", "use": "sig", "kid": self.id, "x5t": self.id, "n": n, "e": e, "issuer": "x" })
@@ -45,7 +45,7 @@ impl Issuer {
     }
 
     pub(crate) fn token_with(&self, header: &Value, claims: &Value) -> String {
-        let signed = unsigned(header, claims);
+        let signed = signing_input(header, claims);
         let mut signature = vec![0; self.key.public().modulus_len()];
         let random = SystemRandom::new();
         self.key.sign(&RSA_PKCS1_SHA256, &random, signed.as_bytes(), &mut signature).unwrap();
@@ -53,7 +53,7 @@ impl Issuer {
     }
 }
 
-pub(crate) fn unsigned(header: &Value, claims: &Value) -> String {
+pub(crate) fn signing_input(header: &Value, claims: &Value) -> String {
     format!("{}.{}", URL_SAFE_NO_PAD.encode(header.to_string()), URL_SAFE_NO_PAD.encode(claims.to_string()))
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn now_s() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
 }
 
-/// What a token of version 1 says of an application that calls for itself.
+/// Returns the claims of a v1 app-only token.
 pub(crate) fn claims(application: &str) -> Value {
     json!({
         "aud": AUDIENCE, "iss": format!("https://sts.windows.net/{TENANT}/"), "tid": TENANT, "ver": "1.0",
@@ -69,30 +69,31 @@ pub(crate) fn claims(application: &str) -> Value {
     })
 }
 
-/// A key set at an address of this machine.
+/// Serves a key set on loopback.
 pub(crate) struct Publisher {
     pub(crate) url: String,
-    /// How often it was read.
-    asked: Arc<AtomicUsize>,
+    request_count: Arc<AtomicUsize>,
     /// Status and body.
-    answer: Arc<std::sync::Mutex<(u16, String)>>,
+    response: Arc<std::sync::Mutex<(u16, String)>>,
 }
 
 impl Publisher {
+    // RENAME of=start
     pub(crate) async fn of(issuers: &[&Issuer]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/keys", listener.local_addr().unwrap());
-        let publisher = Self { url, asked: Arc::default(), answer: Arc::default() };
+        let publisher = Self { url, request_count: Arc::default(), response: Arc::default() };
         publisher.publish(issuers);
-        let (asked, answer) = (Arc::clone(&publisher.asked), Arc::clone(&publisher.answer));
+        let (request_count, response) =
+            (Arc::clone(&publisher.request_count), Arc::clone(&publisher.response));
         tokio::spawn(async move {
             while let Ok((mut socket, _)) = listener.accept().await {
                 let mut request = Vec::new();
                 while !request.ends_with(b"\r\n\r\n")
                     && socket.read_buf(&mut request).await.is_ok_and(|n| n > 0)
                 {}
-                asked.fetch_add(1, Ordering::SeqCst);
-                let (status, body) = answer.lock().unwrap().clone();
+                request_count.fetch_add(1, Ordering::SeqCst);
+                let (status, body) = response.lock().unwrap().clone();
                 let head =
                     format!("HTTP/1.1 {status} x\r\nconnection: close\r\ncontent-length: {}", body.len());
                 let _ = socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await;
@@ -102,15 +103,15 @@ impl Publisher {
     }
 
     pub(crate) fn publish(&self, issuers: &[&Issuer]) {
-        let keys: Vec<Value> = issuers.iter().map(|issuer| issuer.published()).collect();
-        self.answer_with(200, json!({ "keys": keys }).to_string());
+        let keys: Vec<Value> = issuers.iter().map(|issuer| issuer.public_jwk()).collect();
+        self.respond_with(200, json!({ "keys": keys }).to_string());
     }
 
-    pub(crate) fn answer_with(&self, status: u16, body: String) {
-        *self.answer.lock().unwrap() = (status, body);
+    pub(crate) fn respond_with(&self, status: u16, body: String) {
+        *self.response.lock().unwrap() = (status, body);
     }
 
-    pub(crate) fn asked(&self) -> usize {
-        self.asked.load(Ordering::SeqCst)
+    pub(crate) fn request_count(&self) -> usize {
+        self.request_count.load(Ordering::SeqCst)
     }
 }

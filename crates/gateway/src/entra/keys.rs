@@ -1,5 +1,5 @@
-//! The public keys that tokens are signed by. They are exchanged at any time, so that they are read again every hour, and when a
-//! token names one that is not known.
+//! Caches the token signing keys. They can rotate at any time, so the cache refreshes hourly and when a token
+//! has an unknown key ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,48 +13,46 @@ use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, KeyAlgorithm, PublicKeyUse};
 use tokio::sync::Mutex;
 
-use super::KeysAt;
+use super::JwksLocation;
 use crate::config::AzureConfig;
 use crate::metrics::Metrics;
 use crate::run::StartError;
 
-/// How often keys are read again. New ones are published long before they are used (Microsoft identity platform, signing key
-/// rollover), and those that are withdrawn are to be forgotten.
-const READ_EVERY: Duration = Duration::from_secs(3_600);
-/// How soon they are read again because a token names one that is not known: anybody can make up a name.
-const UNKNOWN_EVERY: Duration = Duration::from_secs(60);
-/// How soon they are read again after that has failed.
-pub(super) const FAILED_EVERY: Duration = Duration::from_secs(10);
-/// How long one read may take; a call with a new key waits for it.
-const READ_MAX: Duration = Duration::from_secs(5);
-/// Largest answer, in bytes: a tenant's has some 20,000.
+/// Microsoft publishes new keys well before it uses them. The periodic refresh also drops revoked keys.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Rate limit for refreshes on an unknown key ID, which any unauthenticated caller can trigger.
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(60);
+/// Delay after a failed refresh.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// A call with a new key ID waits for the fetch.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a key set. A tenant's set is about 20 kB.
 const BYTES_MAX: usize = 256 * 1_024;
 
-type Known = BTreeMap<String, DecodingKey>;
+type KeysById = BTreeMap<String, DecodingKey>;
 
-/// The keys that are known, and where they are read.
 #[derive(Debug)]
-pub(super) struct Keys {
-    place: Place,
-    known: ArcSwap<Known>,
-    /// Whether they could not be read when that was tried last.
+pub(super) struct KeyCache {
+    source: JwksSource,
+    keys: ArcSwap<KeysById>,
+    /// The last refresh failed.
     has_failed: AtomicBool,
-    /// When that was; locked while they are read.
-    pub(super) tried: Arc<Mutex<Option<Instant>>>,
+    /// The lock is held for the duration of a refresh.
+    pub(super) last_refresh: Arc<Mutex<Option<Instant>>>,
     metrics: Arc<Metrics>,
 }
 
 #[derive(Debug)]
-enum Place {
+enum JwksSource {
     File(KeySource),
     Url { transport: Arc<Transport>, host: HostName, path: String },
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for JwksSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::File(file) => file.fmt(f),
-            // What follows a question mark may be a signature by which the file is read.
+            // Omit the query string, which may contain a signature.
             Self::Url { host, path, .. } => {
                 write!(f, "{host}{}", path.split_once('?').map_or(path.as_str(), |(path, _)| path))
             }
@@ -62,115 +60,129 @@ impl std::fmt::Display for Place {
     }
 }
 
-impl Keys {
-    /// Keys in a file are read now, and others when [`Keys::follow`] begins.
-    pub(super) fn new(at: &KeysAt, metrics: Arc<Metrics>, azure: &AzureConfig) -> Result<Self, StartError> {
-        let mut known = Known::new();
-        let place = match at {
-            KeysAt::File(path) => {
+impl KeyCache {
+    /// Loads a file immediately. A URL is first fetched by [`KeyCache::refresh_loop`].
+    pub(super) fn new(
+        location: &JwksLocation,
+        metrics: Arc<Metrics>,
+        azure: &AzureConfig,
+    ) -> Result<Self, StartError> {
+        let mut keys = KeysById::new();
+        let source = match location {
+            JwksLocation::File(path) => {
                 let file = KeySource::File(path.clone());
-                known = read(file.read()?.expose().as_bytes())
+                keys = parse_key_set(file.read()?.expose().as_bytes())
                     .map_err(|problem| CredentialError::new(&file, problem))?;
-                Place::File(file)
+                JwksSource::File(file)
             }
-            KeysAt::Url { host, path, is_plain } => {
+            JwksLocation::Url { host, path, is_plain } => {
                 let (authority, all_at) = (azure.authority_file.as_deref(), azure.all_at.as_ref());
-                // What `plain_http` allows is for answers of hubs: who could forge these would be whoever he likes.
+                // `plain_http` applies only to hubs. Forged keys would let an attacker impersonate any
+                // caller.
                 let endpoints = Endpoints::configured(authority, all_at, &azure.addresses, false)?;
                 let endpoints =
                     if *is_plain { endpoints.plain_at(host.clone(), host.clone()) } else { endpoints };
-                Place::Url { transport: Transport::new(endpoints)?, host: host.clone(), path: path.clone() }
+                JwksSource::Url {
+                    transport: Transport::new(endpoints)?,
+                    host: host.clone(),
+                    path: path.clone(),
+                }
             }
         };
-        let (known, has_failed, tried) =
-            (ArcSwap::from_pointee(known), AtomicBool::default(), Arc::default());
-        Ok(Self { place, known, has_failed, tried, metrics })
+        let (keys, has_failed, last_refresh) =
+            (ArcSwap::from_pointee(keys), AtomicBool::default(), Arc::default());
+        Ok(Self { source, keys, has_failed, last_refresh, metrics })
     }
 
     pub(super) fn get(&self, id: &str) -> Option<DecodingKey> {
-        self.known.load().get(id).cloned()
+        self.keys.load().get(id).cloned()
     }
 
-    /// Whether there may be keys that could not be read.
-    pub(super) fn are_behind(&self) -> bool {
-        self.has_failed.load(Ordering::Relaxed) || self.known.load().is_empty()
+    /// Returns true if valid keys may be missing from the cache.
+    pub(super) fn is_stale(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed) || self.keys.load().is_empty()
     }
 
-    /// Reads the keys again where there is none of this ID, unless that was done a short while ago. All who ask at the same time
-    /// wait for one read.
-    pub(super) async fn look_for(self: &Arc<Self>, id: &str) {
-        if self.known.load().contains_key(id) {
+    /// Refreshes the cache if it lacks this key, subject to the rate limit. Concurrent callers share one
+    /// refresh.
+    pub(super) async fn ensure_key(self: &Arc<Self>, id: &str) {
+        if self.keys.load().contains_key(id) {
             return;
         }
-        let mut tried = Arc::clone(&self.tried).lock_owned().await;
-        let pause = if self.are_behind() { FAILED_EVERY } else { UNKNOWN_EVERY };
-        if self.known.load().contains_key(id) || tried.is_some_and(|tried| tried.elapsed() < pause) {
+        let mut last_refresh = Arc::clone(&self.last_refresh).lock_owned().await;
+        let pause = if self.is_stale() { RETRY_INTERVAL } else { REFRESH_INTERVAL_MIN };
+        if self.keys.load().contains_key(id)
+            || last_refresh.is_some_and(|last_refresh| last_refresh.elapsed() < pause)
+        {
             return;
         }
-        *tried = Some(Instant::now());
-        let keys = Arc::clone(self);
-        // A task of its own: a caller that leaves shall not end it for the others.
-        let reading = tokio::spawn(async move {
-            keys.read_again().await;
-            drop(tried);
+        *last_refresh = Some(Instant::now());
+        let cache = Arc::clone(self);
+        // Spawn the refresh, so that a cancelled caller does not cancel it for the others.
+        let task = tokio::spawn(async move {
+            cache.refresh().await;
+            drop(last_refresh);
         });
-        // One that panicked has read nothing.
-        let _ = reading.await;
+        // If the task panics, the cache is unchanged.
+        let _ = task.await;
     }
 
-    /// Reads the keys at once, and again every hour, for as long as it is polled.
-    pub(super) async fn follow(self: Arc<Self>) {
+    /// Refreshes immediately and then periodically. Never returns.
+    pub(super) async fn refresh_loop(self: Arc<Self>) {
         loop {
-            let mut tried = self.tried.lock().await;
-            *tried = Some(Instant::now());
-            self.read_again().await;
-            drop(tried);
-            tokio::time::sleep(if self.are_behind() { FAILED_EVERY } else { READ_EVERY }).await;
+            let mut last_refresh = self.last_refresh.lock().await;
+            *last_refresh = Some(Instant::now());
+            self.refresh().await;
+            drop(last_refresh);
+            tokio::time::sleep(if self.is_stale() { RETRY_INTERVAL } else { REFRESH_INTERVAL }).await;
         }
     }
 
-    async fn read_again(&self) {
-        let known = match &self.place {
-            Place::File(file) => {
-                file.read().map_err(|error| error.to_string()).and_then(|text| read(text.expose().as_bytes()))
-            }
-            Place::Url { transport, host, path } => {
-                let answer = transport.read_public(host, path, BYTES_MAX);
-                let answer = tokio::time::timeout(READ_MAX, answer).await;
-                let late = |_| Err(format!("{host} gave no answer within {} s", READ_MAX.as_secs()));
-                answer.unwrap_or_else(late).and_then(|text| read(&text))
+    async fn refresh(&self) {
+        let keys = match &self.source {
+            JwksSource::File(file) => file
+                .read()
+                .map_err(|error| error.to_string())
+                .and_then(|text| parse_key_set(text.expose().as_bytes())),
+            JwksSource::Url { transport, host, path } => {
+                let response = transport.read_public(host, path, BYTES_MAX);
+                let response = tokio::time::timeout(FETCH_TIMEOUT, response).await;
+                let timed_out =
+                    |_| Err(format!("{host} did not respond within {} s", FETCH_TIMEOUT.as_secs()));
+                response.unwrap_or_else(timed_out).and_then(|text| parse_key_set(&text))
             }
         };
-        self.metrics.read_keys(known.is_ok());
-        let had_failed = self.has_failed.swap(known.is_err(), Ordering::Relaxed);
-        match known {
-            Ok(known) => self.known.store(Arc::new(known)),
-            // Told once, and not every time.
+        self.metrics.record_key_refresh(keys.is_ok());
+        let had_failed = self.has_failed.swap(keys.is_err(), Ordering::Relaxed);
+        match keys {
+            Ok(keys) => self.keys.store(Arc::new(keys)),
+            // Log only the first of consecutive failures.
             Err(problem) if !had_failed => {
-                tracing::warn!(place = %self.place, problem, "the keys of access tokens cannot be read; the former ones stay");
+                tracing::warn!(place = %self.source, problem, "cannot refresh the token signing keys; keeping the previous keys");
             }
             Err(_) => {}
         }
     }
 }
 
-/// The keys of a JSON Web Key Set (RFC 7517, 5) that tokens may be signed by.
-fn read(text: &[u8]) -> Result<Known, String> {
+/// Extracts the RS256 signing keys from a JSON Web Key Set (RFC 7517, section 5).
+fn parse_key_set(text: &[u8]) -> Result<KeysById, String> {
     let set: JwkSet =
-        serde_json::from_slice(text).map_err(|error| format!("is no JSON Web Key Set: {error}"))?;
-    let known: Known = set.keys.into_iter().filter_map(signing).collect();
-    if known.is_empty() {
+        serde_json::from_slice(text).map_err(|error| format!("is not a JSON Web Key Set: {error}"))?;
+    let keys: KeysById = set.keys.into_iter().filter_map(to_signing_key).collect();
+    if keys.is_empty() {
         return Err("has no RSA key with a `kid`".to_owned());
     }
-    Ok(known)
+    Ok(keys)
 }
 
-fn signing(key: Jwk) -> Option<(String, DecodingKey)> {
+fn to_signing_key(key: Jwk) -> Option<(String, DecodingKey)> {
     let is_for_signatures =
-        key.common.public_key_use.as_ref().is_none_or(|to| *to == PublicKeyUse::Signature);
-    // Entra does not say it: all of its keys are for this one.
+        key.common.public_key_use.as_ref().is_none_or(|key_use| *key_use == PublicKeyUse::Signature);
+    // Entra omits `alg`. All its keys are for RS256.
     let is_for_rs256 = key.common.key_algorithm.is_none_or(|algorithm| algorithm == KeyAlgorithm::RS256);
     let is_rsa = matches!(key.algorithm, AlgorithmParameters::RSA(_));
-    let made = DecodingKey::from_jwk(&key).ok().filter(|_| is_rsa && is_for_signatures && is_for_rs256);
-    Some((key.common.key_id?, made?))
+    let decoding_key =
+        DecodingKey::from_jwk(&key).ok().filter(|_| is_rsa && is_for_signatures && is_for_rs256);
+    Some((key.common.key_id?, decoding_key?))
 }

@@ -1,5 +1,5 @@
-//! Callers with access tokens of Microsoft Entra ID: whether a token is genuine and meant for the gateway, and what it says of
-//! its caller. What such a caller may do is up to the policies: tokens do not carry the roles that it has in Azure.
+//! Validates Microsoft Entra ID access tokens and identifies their callers. Tokens do not carry Azure role
+//! assignments, so the gateway's policies do the authorization.
 
 mod keys;
 mod verifier;
@@ -14,72 +14,68 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::config::AzureConfig;
+use crate::error::{GatewayError, HubErrorCode};
 use crate::metrics::Metrics;
-use crate::refusal::{Code, Refusal};
 use crate::run::StartError;
-use keys::Keys;
+use keys::KeyCache;
 
-/// Longest token that is read, in bytes: one with two hundred groups, which is as many as a token names, has some 12,000.
+/// A token with the maximum of 200 groups is about 12 kB.
 const TOKEN_BYTES_MAX: usize = 16 * 1_024;
-/// How long after its end, and before its beginning, a token is taken, in seconds: clocks are never quite the same.
+/// Clock skew tolerated for `exp` and `nbf`.
 const SKEW_S: u64 = 60;
 
-/// Whose tokens are taken.
+/// Defines which access tokens the gateway accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntraConfig {
-    /// Who issues them: a tenant, under each of its names.
+    /// Accepted `iss` values.
     pub issuers: Vec<String>,
-    /// Whom they are meant for: one of these.
+    /// Accepted `aud` values.
     pub audiences: Vec<String>,
-    /// Where the keys are that they are signed by.
-    pub keys: KeysAt,
+    pub keys: JwksLocation,
 }
 
-/// Where keys are published, as a JSON Web Key Set.
+/// Location of the JSON Web Key Set with the token signing keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum KeysAt {
-    /// In a file that somebody keeps up to date.
+pub enum JwksLocation {
+    /// A file that the operator keeps up to date.
     File(PathBuf),
-    /// At an address.
     Url {
-        /// Its host.
         host: HostName,
         /// Path and query.
         path: String,
-        /// Whether it is read by plain http, as only this machine's own are.
+        /// Use plain HTTP. Allowed only for loopback.
         is_plain: bool,
     },
 }
 
-/// A caller, or several, as tokens tell of them (Microsoft identity platform, access token claims).
+/// Selects callers by the claims in their access tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Caller {
-    /// An application that calls for itself, by its application ID.
+    /// An application acting as itself, by application ID.
     Application(String),
     /// A user, a managed identity or a service principal, by its object ID.
     Object(String),
-    /// Whoever is in a group, by the group's object ID.
+    /// Any member of a group, by the group's object ID.
     Group(String),
-    /// Whoever has a role of the application that the tokens are meant for.
+    /// Any caller with this app role.
     Role(String),
 }
 
-/// Reads tokens.
 #[derive(Debug, Clone)]
-pub(crate) struct Entra {
-    keys: Arc<Keys>,
+pub(crate) struct TokenValidator {
+    keys: Arc<KeyCache>,
     validation: Validation,
 }
 
-/// What a genuine token says of its caller.
+/// The claims that identify a caller.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Claims {
     oid: Option<String>,
-    /// The application, in tokens of version 1.
+    /// The application ID in v1 tokens.
     appid: Option<String>,
-    /// The same in those of version 2.
+    /// The application ID in v2 tokens.
     azp: Option<String>,
-    /// What a user lets the application do; absent where it calls for itself.
+    /// Delegated scopes. Absent in app-only tokens.
     scp: Option<IgnoredAny>,
     #[serde(default)]
     groups: Vec<String>,
@@ -87,19 +83,19 @@ pub(crate) struct Claims {
     roles: Vec<String>,
 }
 
-/// The token of an `Authorization` header, where it holds one.
+/// Extracts the bearer token from an `Authorization` header.
 pub(crate) fn bearer(header: &str) -> Option<&str> {
     let (scheme, token) = header.split_once(' ')?;
     scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
 }
 
-impl Entra {
+impl TokenValidator {
     pub(crate) fn new(
         config: &EntraConfig,
         metrics: Arc<Metrics>,
         azure: &AzureConfig,
     ) -> Result<Self, StartError> {
-        // It is one for all of a process, in which an earlier gateway has installed it already.
+        // The provider is process-wide. Another gateway may have installed it already.
         let _ = verifier::RING.install_default();
         let mut validation = Validation::new(Algorithm::RS256);
         validation.leeway = SKEW_S;
@@ -107,50 +103,52 @@ impl Entra {
         validation.set_issuer(&config.issuers);
         validation.set_audience(&config.audiences);
         validation.set_required_spec_claims(&["exp", "iss", "aud"]);
-        Ok(Self { keys: Arc::new(Keys::new(&config.keys, metrics, azure)?), validation })
+        Ok(Self { keys: Arc::new(KeyCache::new(&config.keys, metrics, azure)?), validation })
     }
 
-    /// Keeps up with the keys, for as long as it is polled.
-    pub(crate) async fn follow(self) {
-        self.keys.follow().await;
+    pub(crate) async fn refresh_loop(self) {
+        self.keys.refresh_loop().await;
     }
 
-    /// Has the key at hand that a token names, if there is such a key.
-    pub(crate) async fn prepare(&self, token: &str) {
+    /// Fetches the token's signing key if it is not cached.
+    pub(crate) async fn prefetch_key(&self, token: &str) {
         if let Some(id) = key_id(token) {
-            self.keys.look_for(&id).await;
+            self.keys.ensure_key(&id).await;
         }
     }
 
-    /// What a token says, where it is genuine, meant for us, and good now.
-    pub(crate) fn read(&self, token: &str) -> Result<Claims, Refusal> {
-        let unauthorized = |problem: &str| Refusal::new(Code::IotHubUnauthorized, problem);
+    /// Checks the signature, issuer, audience and lifetime.
+    pub(crate) fn validate(&self, token: &str) -> Result<Claims, GatewayError> {
+        let unauthorized = |problem: &str| GatewayError::new(HubErrorCode::IotHubUnauthorized, problem);
         if token.len() > TOKEN_BYTES_MAX {
             return Err(unauthorized(&format!("the access token is longer than {TOKEN_BYTES_MAX} bytes")));
         }
         let id = key_id(token).ok_or_else(|| {
-            unauthorized("the access token is no signed JSON Web Token that names its key (`kid`)")
+            unauthorized("the access token is not a signed JSON Web Token with a key ID (`kid`)")
         })?;
-        let key = self.keys.get(&id).ok_or_else(|| match self.keys.are_behind() {
-            // Not 503, upon which a connection is kept: this may be told to anybody.
-            true => Refusal::new(
-                Code::ThrottlingException,
-                "the keys of Microsoft Entra ID cannot be read now, and nobody can tell whose token it is",
+        let key = self.keys.get(&id).ok_or_else(|| match self.keys.is_stale() {
+            // Use 429, not 503. The listener treats a 503 as proof that the caller is authenticated.
+            true => GatewayError::new(
+                HubErrorCode::ThrottlingException,
+                "cannot verify the access token: the Microsoft Entra ID signing keys are unavailable",
             )
-            .after(keys::FAILED_EVERY),
-            false => unauthorized("the access token is signed by none of the keys of Microsoft Entra ID"),
+            .with_retry_after(keys::RETRY_INTERVAL),
+            false => unauthorized("the access token is signed with an unknown key"),
         })?;
-        let claims: Claims =
-            decode(token, &key, &self.validation).map_err(|error| unauthorized(told(&error)))?.claims;
-        // An ID token has the same audience where an application signs people in for itself.
+        let claims: Claims = decode(token, &key, &self.validation)
+            .map_err(|error| unauthorized(describe_error(&error)))?
+            .claims;
+        // Reject ID tokens, which can have the same audience.
         match claims.application() {
             Some(_) => Ok(claims),
-            None => Err(unauthorized("the token names no application (`appid`, `azp`), as access tokens do")),
+            None => {
+                Err(unauthorized("the token names no application (`appid` or `azp`); use an access token"))
+            }
         }
     }
 }
 
-/// The key that a token says it is signed by. Nothing of it is believed.
+/// Reads the key ID from the unverified token header.
 fn key_id(token: &str) -> Option<String> {
     if token.len() > TOKEN_BYTES_MAX {
         return None;
@@ -158,15 +156,15 @@ fn key_id(token: &str) -> Option<String> {
     decode_header(token).ok()?.kid
 }
 
-fn told(error: &Error) -> &'static str {
+fn describe_error(error: &Error) -> &'static str {
     match error.kind() {
-        ErrorKind::ExpiredSignature => "the access token has ended; get a new one",
-        ErrorKind::ImmatureSignature => "the access token is not good yet; compare the clocks",
-        ErrorKind::InvalidAudience => "the access token is meant for somebody else; see entra.audiences",
-        ErrorKind::InvalidIssuer => "the access token is of another tenant; see entra.tenant",
-        ErrorKind::InvalidAlgorithm => "the access token is not signed by RS256",
-        ErrorKind::InvalidSignature => "the access token's signature is not of the key that it names",
-        _ => "the access token lacks a claim, or has one that is not what it should be",
+        ErrorKind::ExpiredSignature => "the access token has expired; get a new one",
+        ErrorKind::ImmatureSignature => "the access token is not valid yet; check the clocks",
+        ErrorKind::InvalidAudience => "the access token has the wrong audience; see entra.audiences",
+        ErrorKind::InvalidIssuer => "the access token is from another tenant; see entra.tenant",
+        ErrorKind::InvalidAlgorithm => "the access token is not signed with RS256",
+        ErrorKind::InvalidSignature => "the access token has an invalid signature",
+        _ => "the access token has a missing or invalid claim",
     }
 }
 
@@ -175,10 +173,10 @@ impl Claims {
         self.appid.as_deref().or(self.azp.as_deref())
     }
 
-    /// Whether this is the caller, or one of them.
-    pub(crate) fn is_of(&self, caller: &Caller) -> bool {
+    pub(crate) fn matches(&self, caller: &Caller) -> bool {
         match caller {
-            // One that people use is named by the tokens of all of them, and may do nothing for that.
+            // Delegated tokens carry the application ID too. Users must not inherit the application's
+            // permissions.
             Caller::Application(id) => self.scp.is_none() && self.application() == Some(id),
             Caller::Object(id) => self.oid.as_ref() == Some(id),
             Caller::Group(id) => self.groups.contains(id),
@@ -188,7 +186,7 @@ impl Claims {
 }
 
 impl std::fmt::Display for Claims {
-    /// What a policy would have to name.
+    /// Shows the IDs that a policy would need to list.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (application, object) =
             (self.application().unwrap_or("none"), self.oid.as_deref().unwrap_or("none"));

@@ -3,140 +3,146 @@ use std::time::{Duration, Instant};
 use http::header::AUTHORIZATION;
 use serde_json::{Value, json};
 
-use super::issuer::{Issuer, Publisher, TENANT, claims, now_s, unsigned};
+use super::issuer::{Issuer, Publisher, TENANT, claims, now_s, signing_input};
 use super::*;
 use crate::config::{EntraSettings, Permission, PolicyConfig};
-use crate::policy::Policies;
+use crate::policy::Authorizer;
 
 const APP: &str = "aaaaaaaa-0000-0000-0000-000000000001";
 const READER: &str = "aaaaaaaa-0000-0000-0000-000000000002";
 const GROUP: &str = "aaaaaaaa-0000-0000-0000-000000000003";
 
-async fn reading(publisher: &Publisher) -> Entra {
+async fn new_validator(publisher: &Publisher) -> TokenValidator {
     let settings = EntraSettings {
         tenant: Some(TENANT.to_owned()),
         keys_url: Some(publisher.url.clone()),
         ..EntraSettings::default()
     };
     let config = settings.resolve().unwrap().unwrap();
-    Entra::new(&config, Metrics::new(), &AzureConfig::default()).unwrap()
+    TokenValidator::new(&config, Metrics::new(), &AzureConfig::default()).unwrap()
 }
 
-/// What becomes of a token, as a call would have it.
-async fn read(entra: &Entra, token: &str) -> Result<Claims, (Code, String)> {
-    entra.prepare(token).await;
-    entra.read(token).map_err(|refusal| (refusal.code, refusal.message))
+/// Fetches the key and validates the token, as a call does.
+async fn validate(entra: &TokenValidator, token: &str) -> Result<Claims, (HubErrorCode, String)> {
+    entra.prefetch_key(token).await;
+    entra.validate(token).map_err(|error| (error.code, error.message))
 }
 
-fn with(name: &str, value: Value) -> Value {
+fn claims_with(name: &str, value: Value) -> Value {
     let mut claims = claims(APP);
     claims[name] = value;
     claims
 }
 
 #[tokio::test]
-async fn a_genuine_token_tells_its_caller_and_any_other_is_refused_with_the_reason() {
-    let (issuer, stranger) = (Issuer::new("k1"), Issuer::new("k1"));
+async fn valid_token_passes_and_invalid_tokens_get_reasons() {
+    let (issuer, impostor) = (Issuer::new("k1"), Issuer::new("k1"));
     let publisher = Publisher::of(&[&issuer]).await;
-    let entra = reading(&publisher).await;
+    let entra = new_validator(&publisher).await;
     let token = issuer.token(&claims(APP));
-    assert!(read(&entra, &token).await.unwrap().is_of(&Caller::Application(APP.to_owned())));
-    let second = json!(format!("https://login.microsoftonline.com/{TENANT}/v2.0"));
-    read(&entra, &issuer.token(&with("iss", second))).await.unwrap();
+    assert!(validate(&entra, &token).await.unwrap().matches(&Caller::Application(APP.to_owned())));
+    let v2_issuer = json!(format!("https://login.microsoftonline.com/{TENANT}/v2.0"));
+    validate(&entra, &issuer.token(&claims_with("iss", v2_issuer))).await.unwrap();
     // Within the skew.
     for (name, at) in [("exp", now_s() - SKEW_S / 2), ("nbf", now_s() + SKEW_S / 2)] {
-        read(&entra, &issuer.token(&with(name, at.into()))).await.unwrap();
+        validate(&entra, &issuer.token(&claims_with(name, at.into()))).await.unwrap();
     }
 
     let header = |algorithm: &str| json!({ "typ": "JWT", "alg": algorithm, "kid": "k1" });
-    let public_key = issuer.published()["n"].as_str().unwrap().to_owned();
-    let by_secret = unsigned(&header("HS256"), &claims(APP));
+    let public_key = issuer.public_jwk()["n"].as_str().unwrap().to_owned();
+    let hmac_input = signing_input(&header("HS256"), &claims(APP));
     let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, public_key.as_bytes());
-    let tag = ring::hmac::sign(&secret, by_secret.as_bytes());
+    let tag = ring::hmac::sign(&secret, hmac_input.as_bytes());
     let tag = base64::Engine::encode(&base64::engine::general_purpose::URL_SAFE_NO_PAD, tag);
     let (signed, signature) = token.rsplit_once('.').unwrap();
-    let other_claims = unsigned(&header("RS256"), &claims(READER));
+    let other_claims = signing_input(&header("RS256"), &claims(READER));
     let cases = [
-        (stranger.token(&claims(APP)), "not of the key"),
-        (format!("{other_claims}.{signature}"), "not of the key"),
-        (format!("{signed}."), "not of the key"),
-        (issuer.token(&with("iss", json!("https://sts.windows.net/other/"))), "another tenant"),
-        (issuer.token(&with("iss", Value::Null)), "lacks a claim"),
-        (issuer.token(&with("aud", json!("https://management.azure.com"))), "somebody else"),
-        (issuer.token(&with("aud", Value::Null)), "lacks a claim"),
-        (issuer.token(&with("exp", (now_s() - SKEW_S - 5).into())), "has ended"),
-        (issuer.token(&with("exp", Value::Null)), "lacks a claim"),
-        (issuer.token(&with("nbf", (now_s() + SKEW_S + 5).into())), "not good yet"),
-        (issuer.token(&with("appid", Value::Null)), "names no application"),
-        (issuer.token_with(&json!({ "alg": "RS256" }), &claims(APP)), "names its key"),
-        (format!("{}.", unsigned(&header("none"), &claims(APP))), "names its key"),
-        (format!("{by_secret}.{tag}"), "not signed by RS256"),
-        (issuer.token_with(&header("PS256"), &claims(APP)), "not signed by RS256"),
-        ("a.b.c".to_owned(), "names its key"),
-        (String::new(), "names its key"),
-        (issuer.token(&with("x", json!("x".repeat(TOKEN_BYTES_MAX)))), "longer than"),
+        (impostor.token(&claims(APP)), "invalid signature"),
+        (format!("{other_claims}.{signature}"), "invalid signature"),
+        (format!("{signed}."), "invalid signature"),
+        (issuer.token(&claims_with("iss", json!("https://sts.windows.net/other/"))), "another tenant"),
+        (issuer.token(&claims_with("iss", Value::Null)), "invalid claim"),
+        (issuer.token(&claims_with("aud", json!("https://management.azure.com"))), "wrong audience"),
+        (issuer.token(&claims_with("aud", Value::Null)), "invalid claim"),
+        (issuer.token(&claims_with("exp", (now_s() - SKEW_S - 5).into())), "has expired"),
+        (issuer.token(&claims_with("exp", Value::Null)), "invalid claim"),
+        (issuer.token(&claims_with("nbf", (now_s() + SKEW_S + 5).into())), "not valid yet"),
+        (issuer.token(&claims_with("appid", Value::Null)), "names no application"),
+        (issuer.token_with(&json!({ "alg": "RS256" }), &claims(APP)), "key ID"),
+        (format!("{}.", signing_input(&header("none"), &claims(APP))), "key ID"),
+        (format!("{hmac_input}.{tag}"), "not signed with RS256"),
+        (issuer.token_with(&header("PS256"), &claims(APP)), "not signed with RS256"),
+        ("a.b.c".to_owned(), "key ID"),
+        (String::new(), "key ID"),
+        (issuer.token(&claims_with("x", json!("x".repeat(TOKEN_BYTES_MAX)))), "longer than"),
     ];
     for (token, reason) in cases {
-        let (code, told) = read(&entra, &token).await.unwrap_err();
-        assert_eq!(code, Code::IotHubUnauthorized, "{reason}");
-        assert!(told.contains(reason) && (token.is_empty() || !told.contains(&token)), "{reason}: {told}");
+        let (code, message) = validate(&entra, &token).await.unwrap_err();
+        assert_eq!(code, HubErrorCode::IotHubUnauthorized, "{reason}");
+        assert!(
+            message.contains(reason) && (token.is_empty() || !message.contains(&token)),
+            "{reason}: {message}"
+        );
     }
-    assert_eq!(publisher.asked(), 1);
+    assert_eq!(publisher.request_count(), 1);
 }
 
 #[tokio::test]
-async fn an_unknown_key_is_looked_for_once_and_an_exchanged_one_is_taken_up() {
+async fn key_rotation_is_picked_up_with_rate_limit() {
     let (first, next) = (Issuer::new("k1"), Issuer::new("k2"));
     let publisher = Publisher::of(&[&first]).await;
-    let entra = reading(&publisher).await;
-    // All who come at first wait for one read.
+    let entra = new_validator(&publisher).await;
+    // Concurrent callers share the first fetch.
     let token = first.token(&claims(APP));
-    let read_by_many = futures_util::future::join_all((0..20).map(|_| read(&entra, &token))).await;
-    assert!(read_by_many.iter().all(Result::is_ok));
-    assert_eq!(publisher.asked(), 1);
+    let results = futures_util::future::join_all((0..20).map(|_| validate(&entra, &token))).await;
+    assert!(results.iter().all(Result::is_ok));
+    assert_eq!(publisher.request_count(), 1);
     publisher.publish(&[&next]);
-    let later = async || {
+    let expire_rate_limit = async || {
         let long_ago = Instant::now().checked_sub(Duration::from_secs(61)).unwrap();
-        *entra.keys.tried.lock().await = Some(long_ago);
+        *entra.keys.last_refresh.lock().await = Some(long_ago);
     };
     for _ in 0..5 {
-        let (code, told) = read(&entra, &next.token(&claims(APP))).await.unwrap_err();
-        assert!(code == Code::IotHubUnauthorized && told.contains("none of the keys"), "{told}");
+        let (code, message) = validate(&entra, &next.token(&claims(APP))).await.unwrap_err();
+        assert!(code == HubErrorCode::IotHubUnauthorized && message.contains("unknown key"), "{message}");
     }
-    assert_eq!(publisher.asked(), 1, "it was read a moment ago");
-    later().await;
-    // Whoever leaves before there is an answer has not spoilt it for the others.
+    assert_eq!(publisher.request_count(), 1, "refreshes are rate-limited");
+    expire_rate_limit().await;
+    // A cancelled caller does not cancel the refresh.
     let token = next.token(&claims(APP));
-    assert!(futures_util::FutureExt::now_or_never(entra.prepare(&token)).is_none());
-    read(&entra, &token).await.unwrap();
-    assert_eq!(publisher.asked(), 2);
-    assert!(read(&entra, &first.token(&claims(APP))).await.is_err(), "its key was withdrawn");
+    assert!(futures_util::FutureExt::now_or_never(entra.prefetch_key(&token)).is_none());
+    validate(&entra, &token).await.unwrap();
+    assert_eq!(publisher.request_count(), 2);
+    assert!(validate(&entra, &first.token(&claims(APP))).await.is_err(), "its key was withdrawn");
 }
 
 #[tokio::test]
-async fn keys_stay_while_they_cannot_be_read_again() {
+async fn failed_refresh_keeps_cached_keys() {
     let (issuer, next) = (Issuer::new("k1"), Issuer::new("k2"));
     let publisher = Publisher::of(&[&issuer]).await;
-    publisher.answer_with(503, String::new());
-    let entra = reading(&publisher).await;
+    publisher.respond_with(503, String::new());
+    let entra = new_validator(&publisher).await;
     let token = issuer.token(&claims(APP));
-    // Nobody can tell yet whether it is genuine.
-    assert_eq!(read(&entra, &token).await.unwrap_err().0, Code::ThrottlingException);
+    // No keys are cached yet.
+    assert_eq!(validate(&entra, &token).await.unwrap_err().0, HubErrorCode::ThrottlingException);
     publisher.publish(&[&issuer]);
-    *entra.keys.tried.lock().await = None;
-    read(&entra, &token).await.unwrap();
+    *entra.keys.last_refresh.lock().await = None;
+    validate(&entra, &token).await.unwrap();
     let too_long = format!("{{\"keys\":[]}}{}", " ".repeat(300_000));
     for (status, body) in [(500, "{}"), (200, "no JSON"), (200, r#"{"keys":[]}"#), (200, too_long.as_str())] {
-        publisher.answer_with(status, body.to_owned());
-        *entra.keys.tried.lock().await = None;
-        assert_eq!(read(&entra, &next.token(&claims(APP))).await.unwrap_err().0, Code::ThrottlingException);
-        read(&entra, &token).await.unwrap();
+        publisher.respond_with(status, body.to_owned());
+        *entra.keys.last_refresh.lock().await = None;
+        assert_eq!(
+            validate(&entra, &next.token(&claims(APP))).await.unwrap_err().0,
+            HubErrorCode::ThrottlingException
+        );
+        validate(&entra, &token).await.unwrap();
     }
-    assert_eq!(publisher.asked(), 6);
+    assert_eq!(publisher.request_count(), 6);
 }
 
 #[tokio::test]
-async fn a_file_does_for_an_address() {
+async fn keys_load_from_file() {
     let issuer = Issuer::new("k1");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keys.json");
@@ -146,16 +152,16 @@ async fn a_file_does_for_an_address() {
         ..EntraSettings::default()
     };
     let config = settings.resolve().unwrap().unwrap();
-    let new = || Entra::new(&config, Metrics::new(), &AzureConfig::default());
+    let new = || TokenValidator::new(&config, Metrics::new(), &AzureConfig::default());
     assert!(new().unwrap_err().to_string().contains("cannot be opened"));
     std::fs::write(&file, "{}").unwrap();
-    assert!(new().unwrap_err().to_string().contains("no JSON Web Key Set"));
-    std::fs::write(&file, json!({ "keys": [issuer.published()] }).to_string()).unwrap();
-    read(&new().unwrap(), &issuer.token(&claims(APP))).await.unwrap();
+    assert!(new().unwrap_err().to_string().contains("not a JSON Web Key Set"));
+    std::fs::write(&file, json!({ "keys": [issuer.public_jwk()] }).to_string()).unwrap();
+    validate(&new().unwrap(), &issuer.token(&claims(APP))).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_caller_with_a_token_does_what_policies_permit() {
+async fn token_caller_gets_permissions_of_matching_policies() {
     let issuer = Issuer::new("k1");
     let publisher = Publisher::of(&[&issuer]).await;
     let policy = |name: &str, permissions: &[Permission], callers: &[Caller]| PolicyConfig {
@@ -170,17 +176,17 @@ async fn a_caller_with_a_token_does_what_policies_permit() {
         policy("read", &[Permission::RegistryRead], &[application(APP), application(READER)]),
         policy("role", &[Permission::RegistryWrite], &[Caller::Role("Writer".to_owned())]),
     ];
-    let policies = Policies::new(Vec::new(), &configs, Some(reading(&publisher).await)).unwrap();
+    let policies = Authorizer::new(Vec::new(), &configs, Some(new_validator(&publisher).await)).unwrap();
     let permitted = async |claims: Value| {
         let header = format!("bearer {}", issuer.token(&claims)).parse().unwrap();
         let headers = [(AUTHORIZATION, header)].into_iter().collect();
-        policies.prepare(&headers).await;
+        policies.prefetch_key(&headers).await;
         let all = [Permission::RegistryRead, Permission::RegistryWrite, Permission::ServiceConnect];
         all.map(|permission| match policies.check(&headers, permission, &["devices", "d1"]) {
             Ok(()) => true,
-            Err(refusal) => {
-                assert_eq!(refusal.code, Code::IotHubUnauthorized, "{refusal}");
-                assert!(refusal.message.contains("application"), "{refusal}");
+            Err(error) => {
+                assert_eq!(error.code, HubErrorCode::IotHubUnauthorized, "{error}");
+                assert!(error.message.contains("application"), "{error}");
                 false
             }
         })
@@ -188,9 +194,9 @@ async fn a_caller_with_a_token_does_what_policies_permit() {
     assert_eq!(permitted(claims(APP)).await, [true, false, true]);
     assert_eq!(permitted(claims(READER)).await, [true, false, false]);
     assert_eq!(permitted(claims(GROUP)).await, [false; 3]);
-    // Somebody who uses the application is not the application.
-    assert_eq!(permitted(with("scp", json!("user_impersonation"))).await, [false; 3]);
-    let mut person = with("scp", json!("user_impersonation"));
+    // A delegated token does not get the application's permissions.
+    assert_eq!(permitted(claims_with("scp", json!("user_impersonation"))).await, [false; 3]);
+    let mut person = claims_with("scp", json!("user_impersonation"));
     person["groups"] = json!([GROUP]);
     assert_eq!(permitted(person.clone()).await, [false, false, true]);
     person["roles"] = json!(["Writer"]);

@@ -1,4 +1,5 @@
-//! What signatures of tokens are checked by: ring, which is in the build already, for the one algorithm that Entra signs with.
+//! A `jsonwebtoken` crypto provider based on ring, which is already a dependency. It supports only RS256, the
+//! algorithm that Entra uses.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};
@@ -6,14 +7,14 @@ use jsonwebtoken::signature::{self, Verifier};
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind};
 use ring::signature::{RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents};
 
-/// It signs nothing, and makes no keys.
+/// Supports verification only.
 pub(super) static RING: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
     verifier_factory: verifier,
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// A public key of RSA, for RSASSA-PKCS1-v1_5 with SHA-256 (RFC 7518, 3.3).
+/// An RSA public key for RSASSA-PKCS1-v1_5 with SHA-256 (RFC 7518, section 3.3).
 struct Rs256(RsaPublicKeyComponents<Vec<u8>>);
 
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>, Error> {

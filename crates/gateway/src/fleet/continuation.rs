@@ -1,7 +1,7 @@
-//! Where a query goes on: at which hub, and from what that hub said.
+//! Continuation tokens for queries that span hubs.
 //!
-//! Nothing is kept here, so that any gateway can go on. The token opens nothing that the query itself does not: it is checked
-//! for being whole and of this query, and the hub that it names has to be one of the directory's.
+//! The token holds all state, so any gateway can continue a query. It grants no extra access, so it is not
+//! signed. It has a checksum, is bound to its query, and must name a hub in the directory.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -9,56 +9,56 @@ use berth_azure::CONTINUATION_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Longest token that is read, in bytes: the longest of a hub's, its host, and a third more for base64.
+/// Fits the longest hub token and a host name, plus base64 overhead.
 pub(super) const TOKEN_BYTES_MAX: usize = (CONTINUATION_BYTES_MAX + 1_024) * 4 / 3;
-/// What every token begins with; another form would have another number.
-const FORM: &str = "berth1.";
+/// The digit is the format version.
+const PREFIX: &str = "berth1.";
 
-/// A place in the answer to a query.
+/// A position in a query's results. The field names are part of the token format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(super) struct QueryCursor {
     /// The hub whose rows come next.
     pub(super) hub: String,
-    /// That hub's own token; none where none of its rows was given yet.
+    /// The hub's own continuation token, or `None` to start at its first row.
     pub(super) from: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Token {
+struct ContinuationToken {
     query: u64,
     #[serde(flatten)]
-    place: Place,
-    /// Of the rest, so that a token cut short by somebody is not taken for another one.
+    cursor: QueryCursor,
+    /// Checksum of the other fields.
     sum: u64,
 }
 
-impl Place {
-    /// As text, for the caller to send back; none where the hub's own token is longer than any is.
-    pub(super) fn write(&self, query: &str) -> Option<String> {
+impl QueryCursor {
+    /// Returns `None` if the hub's token is too long.
+    pub(super) fn encode(&self, query: &str) -> Option<String> {
         if self.from.as_ref().is_some_and(|from| from.len() > CONTINUATION_BYTES_MAX) {
             return None;
         }
         let query = xxh3_64(query.as_bytes());
-        let token = Token { query, place: self.clone(), sum: self.sum(query) };
-        Some(format!("{FORM}{}", URL_SAFE_NO_PAD.encode(serde_json::to_vec(&token).ok()?)))
+        let token = ContinuationToken { query, cursor: self.clone(), sum: self.checksum(query) };
+        Some(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(serde_json::to_vec(&token).ok()?)))
     }
 
-    /// Reads what [`Place::write`] wrote for this query.
-    pub(super) fn read(text: &str, query: &str) -> Result<Self, &'static str> {
-        const NONE: &str = "is no continuation of this gateway's; begin the query anew";
-        let told = text.strip_prefix(FORM).filter(|told| told.len() <= TOKEN_BYTES_MAX).ok_or(NONE)?;
-        let told = URL_SAFE_NO_PAD.decode(told).map_err(|_| NONE)?;
-        let token: Token = serde_json::from_slice(&told).map_err(|_| NONE)?;
-        if token.sum != token.place.sum(token.query) {
-            return Err(NONE);
+    pub(super) fn decode(text: &str, query: &str) -> Result<Self, &'static str> {
+        const INVALID: &str = "is not a valid continuation token; restart the query";
+        let payload =
+            text.strip_prefix(PREFIX).filter(|payload| payload.len() <= TOKEN_BYTES_MAX).ok_or(INVALID)?;
+        let payload = URL_SAFE_NO_PAD.decode(payload).map_err(|_| INVALID)?;
+        let token: ContinuationToken = serde_json::from_slice(&payload).map_err(|_| INVALID)?;
+        if token.sum != token.cursor.checksum(token.query) {
+            return Err(INVALID);
         }
         if token.query != xxh3_64(query.as_bytes()) {
-            return Err("is of another query; send the same text with it");
+            return Err("belongs to another query; send it with the original query text");
         }
-        Ok(token.place)
+        Ok(token.cursor)
     }
 
-    fn sum(&self, query: u64) -> u64 {
+    fn checksum(&self, query: u64) -> u64 {
         let from = self.from.as_deref();
         xxh3_64(format!("{query}\n{}\n{}\n{}", self.hub, from.is_some(), from.unwrap_or_default()).as_bytes())
     }
@@ -72,37 +72,37 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_place_comes_back_as_it_was_and_only_for_its_query(
+        fn cursor_round_trips_only_for_its_query(
             hub in "[a-z.-]{1,60}", from in proptest::option::of("\\PC{0,200}"), query in "\\PC{0,80}", other in "\\PC{0,80}",
             changed in any::<(proptest::sample::Index, u8)>(),
         ) {
-            let place = Place { hub, from };
-            let text = place.write(&query).unwrap();
+            let cursor = QueryCursor { hub, from };
+            let text = cursor.encode(&query).unwrap();
             prop_assert!(http::HeaderValue::from_str(&text).is_ok());
-            let read = Place::read(&text, &query);
-            prop_assert_eq!(read.as_ref(), Ok(&place));
-            prop_assert!(other == query || Place::read(&text, &other).is_err());
+            let decoded = QueryCursor::decode(&text, &query);
+            prop_assert_eq!(decoded.as_ref(), Ok(&cursor));
+            prop_assert!(other == query || QueryCursor::decode(&text, &other).is_err());
             let mut bytes = text.clone().into_bytes();
-            let at = changed.0.index(bytes.len());
-            bytes[at] = changed.1;
+            let index = changed.0.index(bytes.len());
+            bytes[index] = changed.1;
             if let Ok(damaged) = String::from_utf8(bytes) {
-                // The last letter holds bits that stand for nothing.
-                prop_assert!(Place::read(&damaged, &query).map_or(true, |read| read == place));
+                // The last base64 character has unused bits.
+                prop_assert!(QueryCursor::decode(&damaged, &query).map_or(true, |decoded| decoded == cursor));
             }
         }
 
         #[test]
-        fn no_text_makes_it_panic(text in "(berth1\\.)?\\PC{0,120}") {
-            let _ = Place::read(&text, "SELECT * FROM devices");
+        fn decode_never_panics(text in "(berth1\\.)?\\PC{0,120}") {
+            let _ = QueryCursor::decode(&text, "SELECT * FROM devices");
         }
     }
 
     #[test]
-    fn a_hub_s_token_without_bounds_is_not_carried() {
-        let place = Place { hub: "h".to_owned(), from: Some("x".repeat(CONTINUATION_BYTES_MAX + 1)) };
-        assert_eq!(place.write("q"), None);
-        let longest = Place { hub: "h".repeat(253), from: Some("x".repeat(CONTINUATION_BYTES_MAX)) };
-        let text = longest.write("q").unwrap();
-        assert_eq!(Place::read(&text, "q").unwrap(), longest);
+    fn oversized_hub_token_is_rejected() {
+        let cursor = QueryCursor { hub: "h".to_owned(), from: Some("x".repeat(CONTINUATION_BYTES_MAX + 1)) };
+        assert_eq!(cursor.encode("q"), None);
+        let longest = QueryCursor { hub: "h".repeat(253), from: Some("x".repeat(CONTINUATION_BYTES_MAX)) };
+        let text = longest.encode("q").unwrap();
+        assert_eq!(QueryCursor::decode(&text, "q").unwrap(), longest);
     }
 }

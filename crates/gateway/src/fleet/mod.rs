@@ -1,8 +1,7 @@
-//! Reads of the whole fleet: each hub is asked, and the answers are made one where that means something.
+//! Fleet-wide reads: sends the request to each hub and merges the responses.
 //!
-//! Hubs that the topology holds to be offline, or whose stamps are, are left out. All others have to answer: a part of the fleet
-//! shall not pass for all of it. While a device moves, it may be in the answers of both of its hubs or of neither, as in each hub's
-//! own index, which lags.
+//! Offline hubs and the hubs of offline stamps are skipped. Any other hub's failure fails the call, so that a
+//! partial result never looks complete. Hub indexes lag, so a moving device can appear twice or not at all.
 
 mod continuation;
 mod list;
@@ -20,63 +19,62 @@ use http::{HeaderMap, HeaderValue, Response};
 use http_body_util::BodyExt as _;
 
 use crate::body::Payload;
-use crate::device::{Request, unresolved};
-use crate::front::Front;
+use crate::device::{BufferedRequest, directory_unavailable};
+use crate::error::{GatewayError, HubErrorCode};
 use crate::headers;
-use crate::hubs::Failed;
-use crate::refusal::{Code, Refusal};
+use crate::hubs::HubError;
+use crate::proxy::Proxy;
 use crate::route::{Operation, Route};
 
-/// Most hubs whose answers are made one: as many as a process has connections to.
+/// The transport's limit on the number of hosts.
 const HUBS_MAX: usize = berth_azure::HOSTS_MAX;
 
-/// Why there is no one answer: a refusal, or a hub's own words.
-enum Unmerged {
-    Refused(Refusal),
-    Hub { hub: String, failed: Failed },
+enum FleetError {
+    Gateway(GatewayError),
+    Hub { hub: String, failure: HubError },
 }
 
-impl From<Refusal> for Unmerged {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
+impl From<GatewayError> for FleetError {
+    fn from(error: GatewayError) -> Self {
+        Self::Gateway(error)
     }
 }
 
-impl Front {
-    /// Answers a read of the whole fleet.
-    pub(crate) async fn of_fleet(
+impl Proxy {
+    pub(crate) async fn forward_fleet_read(
         &self,
         route: &Route,
-        request: Request,
-    ) -> Result<Response<Payload>, Refusal> {
-        let hubs = self.hubs_in_use(request.due).await?;
+        request: BufferedRequest,
+    ) -> Result<Response<Payload>, GatewayError> {
+        let hubs = self.online_hubs(request.deadline).await?;
         let merged = match route.operation {
             Operation::QueryDevices => self.query(route, &request, &hubs).await,
             Operation::ListDevices => self.list(route, &request, &hubs).await,
             _ => self.statistics(route, &request, &hubs).await,
         };
-        merged.or_else(|unmerged| match unmerged {
-            Unmerged::Refused(refusal) => Err(refusal),
-            Unmerged::Hub { hub, failed } => failed.answer(&hub),
+        merged.or_else(|error| match error {
+            FleetError::Gateway(error) => Err(error),
+            FleetError::Hub { hub, failure } => failure.into_response(&hub),
         })
     }
 
-    /// Host names of all hubs that the directory has and does not hold to be offline, nor their stamps, by rising name.
-    pub(crate) async fn hubs_in_use(&self, due: Instant) -> Result<Vec<String>, Refusal> {
+    /// Returns the sorted host names of all hubs, except those that are offline or in an offline stamp.
+    pub(crate) async fn online_hubs(&self, deadline: Instant) -> Result<Vec<String>, GatewayError> {
         let (mut offline, mut hubs, mut page_token) = (BTreeSet::new(), Vec::new(), String::new());
         loop {
             let request = GetCapacityRequest { page_token, ..Default::default() };
-            let client = self.resolver.client().with_deadline(due.saturating_duration_since(Instant::now()));
-            let page = client.get_capacity(request).await.map_err(|error| unresolved(&error))?;
-            let is_offline = |place: &Usage| place.state() == AcceptState::Offline;
+            let client =
+                self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
+            let page = client.get_capacity(request).await.map_err(|error| directory_unavailable(&error))?;
+            let is_offline = |usage: &Usage| usage.state() == AcceptState::Offline;
             // All stamps come before the first hub.
             offline.extend(page.stamps.into_iter().filter(is_offline).map(|stamp| stamp.name));
             let in_use =
                 page.hubs.into_iter().filter(|hub| !is_offline(hub) && !offline.contains(&hub.stamp));
             hubs.extend(in_use.map(|hub| hub.name));
             if hubs.len() > HUBS_MAX {
-                let told = format!("there are more than {HUBS_MAX} hubs; ask them one by one");
-                return Err(Refusal::new(Code::ArgumentInvalid, told));
+                let message = format!("there are more than {HUBS_MAX} hubs; call each hub directly");
+                return Err(GatewayError::new(HubErrorCode::ArgumentInvalid, message));
             }
             page_token = page.next_page_token;
             if page_token.is_empty() {
@@ -85,37 +83,42 @@ impl Front {
         }
     }
 
-    /// Asks one hub.
-    async fn ask(
+    async fn send_to_hub(
         &self,
         route: &Route,
-        request: &Request,
+        request: &BufferedRequest,
         hub: &str,
         headers: HeaderMap,
-    ) -> Result<Response<RelayedBody>, Unmerged> {
+    ) -> Result<Response<RelayedBody>, FleetError> {
         let (operation, method) = (route.operation, request.method.clone());
         let (segments, query) = (route.segments(), request.uri.query());
         let relay = Relay::new(operation.name(), method, &segments, query, headers, request.body.clone());
-        let asked = self.hubs.ask(operation, hub, &relay, request.left()).await;
-        self.metrics.asked(operation, asked.as_ref().map_or_else(Failed::outcome, |_| "ok"));
-        asked.map_err(|failed| Unmerged::Hub { hub: hub.to_owned(), failed })
+        let result = self.hubs.send(operation, hub, &relay, request.remaining()).await;
+        self.metrics.record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
+        result.map_err(|failure| FleetError::Hub { hub: hub.to_owned(), failure })
     }
 
-    /// The same, with the answer's whole body.
-    async fn read(&self, route: &Route, request: &Request, hub: &str) -> Result<Bytes, Unmerged> {
-        let answer = self.ask(route, request, hub, headers::onward(&request.headers)).await?;
-        let body = answer.into_body().collect().await.map_err(|error| broken(hub, &error))?;
+    async fn fetch_body(
+        &self,
+        route: &Route,
+        request: &BufferedRequest,
+        hub: &str,
+    ) -> Result<Bytes, FleetError> {
+        let response = self.send_to_hub(route, request, hub, headers::for_hub(&request.headers)).await?;
+        let body = response.into_body().collect().await.map_err(|error| truncated_response(hub, &error))?;
         Ok(body.to_bytes())
     }
 }
 
-fn broken(hub: &str, error: &dyn std::fmt::Display) -> Refusal {
-    Refusal::new(Code::ServiceUnavailable, format!("{hub} did not end its answer: {error}"))
+fn truncated_response(hub: &str, error: &dyn std::fmt::Display) -> GatewayError {
+    GatewayError::new(
+        HubErrorCode::ServiceUnavailable,
+        format!("the response from {hub} was cut off: {error}"),
+    )
 }
 
-/// An answer that was made here.
-fn made(body: String) -> Response<Payload> {
-    let mut response = Response::new(Payload::whole(Bytes::from(body)));
+fn json_response(body: String) -> Response<Payload> {
+    let mut response = Response::new(Payload::buffered(Bytes::from(body)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
     response
 }

@@ -1,5 +1,5 @@
-//! Queries of devices: the rows of one hub after those of another. What counts or orders rows is refused, as each hub would do
-//! so for itself.
+//! Device queries. The result is the concatenation of each hub's rows. Queries that aggregate or order rows
+//! are rejected, because each hub would evaluate them separately.
 
 use std::iter::Peekable;
 use std::str::CharIndices;
@@ -10,158 +10,160 @@ use http::{HeaderName, HeaderValue, Response};
 use http_body_util::BodyExt as _;
 use serde::Deserialize;
 
-use super::continuation::Place;
-use super::{Unmerged, broken};
+use super::continuation::QueryCursor;
+use super::{FleetError, truncated_response};
 use crate::body::Payload;
-use crate::device::{Request, passed_on};
-use crate::front::Front;
+use crate::device::{BufferedRequest, relay_response};
+use crate::error::{GatewayError, HubErrorCode};
 use crate::headers;
-use crate::refusal::{Code, Refusal};
+use crate::proxy::Proxy;
 use crate::route::Route;
 
-/// Header in which a place in the answer travels, both ways.
+/// Carries the continuation token in both requests and responses.
 const CONTINUATION: HeaderName = HeaderName::from_static("x-ms-continuation");
-/// Functions that make one row of many.
 const AGGREGATES: [&str; 5] = ["count", "sum", "avg", "min", "max"];
-/// What rows may be selected from.
+/// Collections allowed after `FROM`.
 const SOURCES: [&str; 2] = ["devices", "devices.modules"];
 
 #[derive(Deserialize)]
-struct Body {
+struct QueryBody {
     query: String,
 }
 
-impl Front {
-    /// One page: of the first hub that has rows, from the place that the caller names.
+impl Proxy {
+    /// Returns the next non-empty page, starting at the caller's continuation token.
     pub(super) async fn query(
         &self,
         route: &Route,
-        request: &Request,
+        request: &BufferedRequest,
         hubs: &[String],
-    ) -> Result<Response<Payload>, Unmerged> {
-        let invalid = |told: String| Refusal::new(Code::ArgumentInvalid, told);
-        let body: Body = serde_json::from_slice(&request.body)
-            .map_err(|_| invalid(r#"a query is sent as {"query": "SELECT …"}"#.to_owned()))?;
-        mergeable(&body.query).map_err(|problem| invalid(problem.to_owned()))?;
-        let mut place = match request.headers.get(CONTINUATION) {
-            None => hubs.first().map(|hub| Place { hub: hub.clone(), from: None }),
+    ) -> Result<Response<Payload>, FleetError> {
+        let invalid = |message: String| GatewayError::new(HubErrorCode::ArgumentInvalid, message);
+        let body: QueryBody = serde_json::from_slice(&request.body)
+            .map_err(|_| invalid(r#"expected a body of the form {"query": "SELECT …"}"#.to_owned()))?;
+        check_mergeable(&body.query).map_err(|problem| invalid(problem.to_owned()))?;
+        let mut cursor = match request.headers.get(CONTINUATION) {
+            None => hubs.first().map(|hub| QueryCursor { hub: hub.clone(), from: None }),
             Some(token) => {
-                let place = Place::read(token.to_str().unwrap_or_default(), &body.query);
-                Some(place.map_err(|problem| invalid(format!("{CONTINUATION} {problem}")))?)
+                let cursor = QueryCursor::decode(token.to_str().unwrap_or_default(), &body.query);
+                Some(cursor.map_err(|problem| invalid(format!("{CONTINUATION} {problem}")))?)
             }
         };
-        while let Some(at) = place {
-            if !hubs.contains(&at.hub) {
-                let told = format!(
-                    "{CONTINUATION} names {}, which is gone or offline; begin the query anew",
-                    at.hub
+        while let Some(current) = cursor {
+            if !hubs.contains(&current.hub) {
+                let message = format!(
+                    "{CONTINUATION} refers to {}, which was removed or is offline; restart the query",
+                    current.hub
                 );
-                return Err(invalid(told).into());
+                return Err(invalid(message).into());
             }
-            let mut sent = headers::onward(&request.headers);
-            sent.remove(CONTINUATION);
-            if let Some(from) = at.from.as_deref().and_then(|from| HeaderValue::from_str(from).ok()) {
-                sent.insert(CONTINUATION, from);
+            let mut hub_headers = headers::for_hub(&request.headers);
+            hub_headers.remove(CONTINUATION);
+            if let Some(from) = current.from.as_deref().and_then(|from| HeaderValue::from_str(from).ok()) {
+                hub_headers.insert(CONTINUATION, from);
             }
-            let mut answer = self.ask(route, request, &at.hub, sent).await?;
-            let from = answer.headers_mut().remove(CONTINUATION);
+            let mut response = self.send_to_hub(route, request, &current.hub, hub_headers).await?;
+            let from = response.headers_mut().remove(CONTINUATION);
             let from =
                 from.and_then(|from| from.to_str().map(str::to_owned).ok()).filter(|from| !from.is_empty());
             let next = match from {
-                Some(from) => Some(Place { hub: at.hub.clone(), from: Some(from) }),
-                None => {
-                    hubs.iter().find(|hub| **hub > at.hub).map(|hub| Place { hub: hub.clone(), from: None })
-                }
+                Some(from) => Some(QueryCursor { hub: current.hub.clone(), from: Some(from) }),
+                None => hubs
+                    .iter()
+                    .find(|hub| **hub > current.hub)
+                    .map(|hub| QueryCursor { hub: hub.clone(), from: None }),
             };
-            let (begun, is_empty) = begin(&mut answer, &at.hub).await?;
+            let (prefix, is_empty) = peek_page(&mut response, &current.hub).await?;
             if is_empty && next.is_some() {
-                // Callers stop at a page without rows, whatever it says of further ones.
-                place = next;
+                // Callers stop at an empty page, even if it has a continuation token.
+                cursor = next;
                 continue;
             }
-            let mut answer = passed_on(answer).map(|payload| match payload {
-                Payload::Relayed { rest, .. } => Payload::Relayed { begun, rest },
-                whole @ Payload::Whole(_) => whole,
+            let mut response = relay_response(response).map(|payload| match payload {
+                Payload::Relayed { rest, .. } => Payload::Relayed { prefix, rest },
+                buffered @ Payload::Buffered(_) => buffered,
             });
             if let Some(next) = next {
-                let token = next.write(&body.query).and_then(|token| HeaderValue::from_str(&token).ok());
+                let token = next.encode(&body.query).and_then(|token| HeaderValue::from_str(&token).ok());
                 let too_long = || {
-                    Refusal::new(
-                        Code::ServerError,
-                        format!("{} goes on from a place too long to tell", at.hub),
+                    GatewayError::new(
+                        HubErrorCode::ServerError,
+                        format!("{} returned a continuation token that is too long", current.hub),
                     )
                 };
-                answer.headers_mut().insert(CONTINUATION, token.ok_or_else(too_long)?);
+                response.headers_mut().insert(CONTINUATION, token.ok_or_else(too_long)?);
             }
-            return Ok(answer);
+            return Ok(response);
         }
-        Err(Refusal::new(Code::ServiceUnavailable, "the directory has no hub that is in use").into())
+        Err(GatewayError::new(HubErrorCode::ServiceUnavailable, "the directory has no online hub").into())
     }
 }
 
-/// Reads the beginning of a page, and whether that is all of it and holds no row.
-async fn begin(answer: &mut Response<RelayedBody>, hub: &str) -> Result<(Option<Bytes>, bool), Refusal> {
-    let mut begun = None;
-    while let Some(frame) = answer.body_mut().frame().await {
-        let frame = frame.map_err(|error| broken(hub, &error))?;
+/// Reads the start of a page. Returns the bytes read and whether the page is empty.
+async fn peek_page(
+    response: &mut Response<RelayedBody>,
+    hub: &str,
+) -> Result<(Option<Bytes>, bool), GatewayError> {
+    let mut prefix = None;
+    while let Some(frame) = response.body_mut().frame().await {
+        let frame = frame.map_err(|error| truncated_response(hub, &error))?;
         let Ok(data) = frame.into_data() else { continue };
-        if begun.is_none() && data.trim_ascii() == b"[]" {
-            begun = Some(data);
+        if prefix.is_none() && data.trim_ascii() == b"[]" {
+            prefix = Some(data);
             continue;
         }
-        // More than an empty list; the two pieces are short, or the second one is the first.
-        let whole = match begun {
-            Some(begun) => Bytes::from([begun, data].concat()),
+        // The page is not just `[]`. Return everything that was read.
+        let buffered = match prefix {
+            Some(prefix) => Bytes::from([prefix, data].concat()),
             None => data,
         };
-        return Ok((Some(whole), false));
+        return Ok((Some(buffered), false));
     }
-    Ok((begun, true))
+    Ok((prefix, true))
 }
 
-/// Whether the rows of each hub, one after the other, are the rows of all.
-///
-/// # Errors
-/// A sentence that says what is in the way, and what to do.
-fn mergeable(query: &str) -> Result<(), &'static str> {
-    let words: Vec<String> = Words { text: query, rest: query.char_indices().peekable() }.collect();
-    let at = |no: usize| words.get(no).map(String::as_str).unwrap_or_default();
-    for no in 0..words.len() {
-        match (at(no), at(no + 1)) {
+/// Checks that concatenating each hub's rows gives the correct result. The error is a message for the caller.
+fn check_mergeable(query: &str) -> Result<(), &'static str> {
+    let tokens: Vec<String> = QueryTokens { text: query, rest: query.char_indices().peekable() }.collect();
+    let token = |index: usize| tokens.get(index).map(String::as_str).unwrap_or_default();
+    for index in 0..tokens.len() {
+        match (token(index), token(index + 1)) {
             (name, "(") if AGGREGATES.contains(&name) => {
                 return Err(
-                    "the query aggregates rows, which each hub would do for itself; ask for the rows, or ask each hub",
+                    "the query aggregates rows, which is not supported across hubs; fetch the rows, or \
+                     query each hub",
                 );
             }
             ("group" | "order", "by") => {
                 return Err(
-                    "the query groups or orders rows, which each hub would do for itself; ask each hub",
+                    "the query groups or orders rows, which is not supported across hubs; query each hub",
                 );
             }
-            ("select", "top" | "distinct") if at(no + 2) != "from" && at(no + 2) != "," => {
+            ("select", "top" | "distinct") if token(index + 2) != "from" && token(index + 2) != "," => {
                 return Err(
-                    "the query takes some rows of each hub; ask for pages by x-ms-max-item-count instead",
+                    "TOP and DISTINCT are not supported across hubs; use x-ms-max-item-count to limit the \
+                     page size",
                 );
             }
             ("from", source) if !SOURCES.contains(&source) => {
                 return Err(
-                    "the query is about neither `devices` nor `devices.modules`; ask the hub that it is about",
+                    "only `devices` and `devices.modules` can be queried across hubs; query the hub directly",
                 );
             }
             _ => {}
         }
     }
-    // What is wrong with it otherwise a hub says best.
+    // The hubs report all other errors.
     Ok(())
 }
 
-/// The words and signs of a query, in lower case, without what stands in quotes.
-struct Words<'a> {
+/// Splits a query into lowercase words and symbols. Each string literal becomes `''`.
+struct QueryTokens<'a> {
     text: &'a str,
     rest: Peekable<CharIndices<'a>>,
 }
 
-impl Iterator for Words<'_> {
+impl Iterator for QueryTokens<'_> {
     type Item = String;
 
     fn next(&mut self) -> Option<String> {
@@ -170,10 +172,10 @@ impl Iterator for Words<'_> {
             let _closing = self.rest.find(|(_, char)| *char == first);
             return Some("''".to_owned());
         }
-        let is_of_word = |char: char| char.is_alphanumeric() || matches!(char, '_' | '$' | '.');
+        let is_word_char = |char: char| char.is_alphanumeric() || matches!(char, '_' | '$' | '.');
         let mut end = start + first.len_utf8();
-        if is_of_word(first) {
-            while let Some((at, char)) = self.rest.next_if(|(_, char)| is_of_word(*char)) {
+        if is_word_char(first) {
+            while let Some((at, char)) = self.rest.next_if(|(_, char)| is_word_char(*char)) {
                 end = at + char.len_utf8();
             }
         }
@@ -188,47 +190,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_put_together_and_what_is_made_of_them_is_not() {
-        for whole in [
+    fn only_plain_row_queries_are_mergeable() {
+        for query in [
             "SELECT * FROM devices",
             "select deviceId, tags.count from devices where tags.group = 'order by' and tags.n IN [1, 2]",
             "SELECT * FROM devices.modules WHERE properties.reported.max > 3",
             "SELECT top FROM devices",
             "SELECT * FROM devices WHERE startswith(deviceId, \"count(\")",
-            "nonsense that a hub refuses",
+            "invalid text that the hub rejects",
             "",
         ] {
-            assert_eq!(mergeable(whole), Ok(()), "{whole}");
+            assert_eq!(check_mergeable(query), Ok(()), "{query}");
         }
-        for (part, told) in [
+        for (query, expected) in [
             ("SELECT COUNT() AS n FROM devices", "aggregates"),
             ("SELECT tags.site, Avg ( tags.n ) FROM devices", "aggregates"),
             ("SELECT tags.site FROM devices GROUP  BY tags.site", "groups or orders"),
             ("SELECT * FROM devices order\nby deviceId", "groups or orders"),
-            ("SELECT TOP 5 * FROM devices", "some rows"),
-            ("SELECT * FROM devices.jobs", "neither"),
+            ("SELECT TOP 5 * FROM devices", "TOP and DISTINCT"),
+            ("SELECT * FROM devices.jobs", "only `devices`"),
         ] {
-            assert!(mergeable(part).unwrap_err().contains(told), "{part}");
+            assert!(check_mergeable(query).unwrap_err().contains(expected), "{query}");
         }
     }
 
     proptest! {
         #[test]
-        fn what_stands_in_quotes_decides_nothing(text in "[a-zA-Z(), ]{0,40}") {
-            prop_assert_eq!(mergeable(&format!("SELECT * FROM devices WHERE tags.a = '{text}' AND tags.b = 1")), Ok(()));
+        fn string_literals_are_ignored(text in "[a-zA-Z(), ]{0,40}") {
+            prop_assert_eq!(check_mergeable(&format!("SELECT * FROM devices WHERE tags.a = '{text}' AND tags.b = 1")), Ok(()));
         }
 
         #[test]
-        fn an_aggregate_is_found_wherever_it_stands(
+        fn aggregate_is_detected_at_any_position(
             before in "[a-z., ]{0,30}", name in "count|SUM|Avg|MIN|max", space in "[ \n]{0,3}",
         ) {
             let query = format!("SELECT {before} {name}{space}(x) FROM devices");
-            prop_assert!(mergeable(&query).is_err());
+            prop_assert!(check_mergeable(&query).is_err());
         }
 
         #[test]
-        fn no_query_makes_it_panic(text in "\\PC{0,120}") {
-            let _ = mergeable(&text);
+        fn check_never_panics(text in "\\PC{0,120}") {
+            let _ = check_mergeable(&text);
         }
     }
 }

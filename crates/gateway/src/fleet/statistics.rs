@@ -1,4 +1,4 @@
-//! How many devices there are: the sums over all hubs.
+//! Device and service statistics, summed over all hubs.
 
 use std::collections::BTreeMap;
 
@@ -6,47 +6,54 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::Response;
 use serde_json::Value;
 
-use super::{Unmerged, made};
+use super::{FleetError, json_response};
 use crate::body::Payload;
-use crate::device::Request;
-use crate::front::Front;
-use crate::refusal::{Code, Refusal};
+use crate::device::BufferedRequest;
+use crate::error::{GatewayError, HubErrorCode};
+use crate::proxy::Proxy;
 use crate::route::Route;
 
-/// Hubs asked at one time.
-const AT_ONCE: usize = 16;
+/// Maximum concurrent hub requests.
+const CONCURRENCY: usize = 16;
 
-type Counts = BTreeMap<String, u64>;
+type HubStatistics = BTreeMap<String, u64>;
 
-impl Front {
+impl Proxy {
     pub(super) async fn statistics(
         &self,
         route: &Route,
-        request: &Request,
+        request: &BufferedRequest,
         hubs: &[String],
-    ) -> Result<Response<Payload>, Unmerged> {
-        let counting: Vec<_> = hubs.iter().map(|hub| self.count(route, request, hub)).collect();
-        let counted = stream::iter(counting).buffer_unordered(AT_ONCE).try_collect::<Vec<Counts>>().await?;
-        let sums = sum(counted);
-        Ok(made(serde_json::to_string(&sums).unwrap_or_default()))
+    ) -> Result<Response<Payload>, FleetError> {
+        let requests: Vec<_> = hubs.iter().map(|hub| self.fetch_statistics(route, request, hub)).collect();
+        let per_hub =
+            stream::iter(requests).buffer_unordered(CONCURRENCY).try_collect::<Vec<HubStatistics>>().await?;
+        let sums = sum(per_hub);
+        Ok(json_response(serde_json::to_string(&sums).unwrap_or_default()))
     }
 
-    async fn count(&self, route: &Route, request: &Request, hub: &str) -> Result<Counts, Unmerged> {
-        let told = self.read(route, request, hub).await?;
-        let problem = || Refusal::new(Code::ServerError, format!("{hub} answered no statistics"));
-        Ok(counts(&told).ok_or_else(problem)?)
+    async fn fetch_statistics(
+        &self,
+        route: &Route,
+        request: &BufferedRequest,
+        hub: &str,
+    ) -> Result<HubStatistics, FleetError> {
+        let body = self.fetch_body(route, request, hub).await?;
+        let problem =
+            || GatewayError::new(HubErrorCode::ServerError, format!("{hub} returned invalid statistics"));
+        Ok(parse_statistics(&body).ok_or_else(problem)?)
     }
 }
 
-/// The numbers of a hub's statistics; what else there is has no sum.
-fn counts(told: &[u8]) -> Option<Counts> {
-    let told: BTreeMap<String, Value> = serde_json::from_slice(told).ok()?;
-    Some(told.into_iter().filter_map(|(name, value)| Some((name, value.as_u64()?))).collect())
+/// Keeps only the integer fields, because other fields cannot be summed.
+fn parse_statistics(body: &[u8]) -> Option<HubStatistics> {
+    let fields: BTreeMap<String, Value> = serde_json::from_slice(body).ok()?;
+    Some(fields.into_iter().filter_map(|(name, value)| Some((name, value.as_u64()?))).collect())
 }
 
-fn sum(counted: impl IntoIterator<Item = Counts>) -> Counts {
-    let mut sums = Counts::new();
-    for (name, count) in counted.into_iter().flatten() {
+fn sum(per_hub: impl IntoIterator<Item = HubStatistics>) -> HubStatistics {
+    let mut sums = HubStatistics::new();
+    for (name, count) in per_hub.into_iter().flatten() {
         let sum = sums.entry(name).or_default();
         *sum = sum.saturating_add(count);
     }
@@ -60,19 +67,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_numbers_count() {
-        let told = counts(br#"{"totalDeviceCount":7,"name":"x","share":0.5}"#).unwrap();
-        assert_eq!(told, Counts::from([("totalDeviceCount".to_owned(), 7)]));
-        assert_eq!(counts(b"[]"), None);
+    fn non_integer_fields_are_dropped() {
+        let parsed = parse_statistics(br#"{"totalDeviceCount":7,"name":"x","share":0.5}"#).unwrap();
+        assert_eq!(parsed, HubStatistics::from([("totalDeviceCount".to_owned(), 7)]));
+        assert_eq!(parse_statistics(b"[]"), None);
     }
 
     proptest! {
         #[test]
-        fn a_sum_is_the_same_in_any_order(hubs in proptest::collection::vec((0..1_000_000u64, 0..1_000_000u64), 0..20)) {
-            let told = |(all, on): &(u64, u64)| Counts::from([("all".to_owned(), *all), ("on".to_owned(), *on)]);
-            let forth = sum(hubs.iter().map(told));
-            prop_assert_eq!(&forth, &sum(hubs.iter().rev().map(told)));
-            prop_assert_eq!(forth.get("all").copied().unwrap_or(0), hubs.iter().map(|hub| hub.0).sum::<u64>());
+        fn sum_is_order_independent(hubs in proptest::collection::vec((0..1_000_000u64, 0..1_000_000u64), 0..20)) {
+            let statistics = |(all, on): &(u64, u64)| HubStatistics::from([("all".to_owned(), *all), ("on".to_owned(), *on)]);
+            let forward = sum(hubs.iter().map(statistics));
+            prop_assert_eq!(&forward, &sum(hubs.iter().rev().map(statistics)));
+            prop_assert_eq!(forward.get("all").copied().unwrap_or(0), hubs.iter().map(|hub| hub.0).sum::<u64>());
         }
     }
 }

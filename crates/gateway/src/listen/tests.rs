@@ -10,13 +10,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::*;
 
-/// How long a test waits for what has to come.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// A body without an end, and who hears that it is gone.
-struct Endless(#[expect(dead_code, reason = "it tells by being dropped")] oneshot::Sender<()>);
+/// An infinite body that signals when it is dropped.
+struct EndlessBody(#[expect(dead_code, reason = "dropping the sender is the signal")] oneshot::Sender<()>);
 
-impl Body for Endless {
+impl Body for EndlessBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -28,104 +27,104 @@ impl Body for Endless {
     }
 }
 
-type Answer = Response<Either<Full<Bytes>, Endless>>;
+type TestResponse = Response<Either<Full<Bytes>, EndlessBody>>;
 
-fn answer(status: StatusCode) -> Answer {
-    let mut answer = Response::new(Either::Left(Full::default()));
-    *answer.status_mut() = status;
-    answer
+fn empty_response(status: StatusCode) -> TestResponse {
+    let mut response = Response::new(Either::Left(Full::default()));
+    *response.status_mut() = status;
+    response
 }
 
-/// A connection whose calls are answered so.
-async fn connected<F>(
-    patience: Patience,
-    answer: impl Fn(Request<Incoming>) -> F + Send + 'static,
+/// Opens a connection that `handler` serves.
+async fn connect<F>(
+    timeouts: ConnectionTimeouts,
+    handler: impl Fn(Request<Incoming>) -> F + Send + 'static,
 ) -> TcpStream
 where
-    F: Future<Output = Answer> + Send + 'static,
+    F: Future<Output = TestResponse> + Send + 'static,
 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (accepted, _) = listener.accept().await.unwrap();
     tokio::spawn(async move {
         let (_stop, stopped) = watch::channel(false);
-        let _ = converse(accepted, None, patience, answer, stopped).await;
+        let _ = serve_connection(accepted, None, timeouts, handler, stopped).await;
     });
     stream
 }
 
 async fn call(stream: &mut TcpStream) -> String {
     stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-    answered(stream).await
+    read_response(stream).await
 }
 
-/// The next answer's head, as these have no body.
-async fn answered(stream: &mut TcpStream) -> String {
-    let mut told = Vec::new();
-    while !told.ends_with(b"\r\n\r\n") {
-        told.push(stream.read_u8().await.unwrap());
+/// Reads the head of the next response. The test responses have no body.
+async fn read_response(stream: &mut TcpStream) -> String {
+    let mut received = Vec::new();
+    while !received.ends_with(b"\r\n\r\n") {
+        received.push(stream.read_u8().await.unwrap());
     }
-    String::from_utf8(told).unwrap()
+    String::from_utf8(received).unwrap()
 }
 
 /// Waits until the other side has closed a connection.
-async fn closed(mut stream: TcpStream) {
-    let mut told = Vec::new();
-    let ended = tokio::time::timeout(WAIT_MAX, stream.read_to_end(&mut told)).await;
-    // It may be reset, where something of ours was not read.
-    let _ = ended.expect("the connection stays open");
+async fn wait_for_close(mut stream: TcpStream) {
+    let mut received = Vec::new();
+    let ended = tokio::time::timeout(WAIT_MAX, stream.read_to_end(&mut received)).await;
+    // A reset is fine. It happens if the server had unread data.
+    let _ = ended.expect("the connection should have been closed");
 }
 
 #[tokio::test]
-async fn a_connection_is_kept_for_those_who_may_call() {
-    let patience = Patience { with_strangers: Duration::from_secs(1), with_readers: WAIT_MAX };
-    let mut known = connected(patience, async |_| answer(StatusCode::NOT_FOUND)).await;
-    assert!(call(&mut known).await.starts_with("HTTP/1.1 404"));
-    let (begin, mut begun) = mpsc::channel::<()>(1);
+async fn only_unauthenticated_idle_connections_are_closed() {
+    let timeouts = ConnectionTimeouts { authentication: Duration::from_secs(1), write: WAIT_MAX };
+    let mut authenticated = connect(timeouts, async |_| empty_response(StatusCode::NOT_FOUND)).await;
+    assert!(call(&mut authenticated).await.starts_with("HTTP/1.1 404"));
+    let (begin, mut started) = mpsc::channel::<()>(1);
     let end = Arc::new(Semaphore::new(0));
     let ended = Arc::clone(&end);
-    let mut slow = connected(patience, move |_| {
+    let mut slow = connect(timeouts, move |_| {
         let (begin, ended) = (begin.clone(), Arc::clone(&ended));
         async move {
             begin.send(()).await.unwrap();
             ended.acquire().await.unwrap().forget();
-            answer(StatusCode::OK)
+            empty_response(StatusCode::OK)
         }
     })
     .await;
     slow.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-    begun.recv().await.unwrap();
+    started.recv().await.unwrap();
 
-    let silent = connected(patience, async |_| answer(StatusCode::OK)).await;
-    let mut halting = connected(patience, async |_| answer(StatusCode::OK)).await;
-    halting.write_all(b"GET / HTTP/1.1\r\nhost:").await.unwrap();
-    let mut refused = connected(patience, async |_| answer(StatusCode::UNAUTHORIZED)).await;
+    let silent = connect(timeouts, async |_| empty_response(StatusCode::OK)).await;
+    let mut stalled = connect(timeouts, async |_| empty_response(StatusCode::OK)).await;
+    stalled.write_all(b"GET / HTTP/1.1\r\nhost:").await.unwrap();
+    let mut refused = connect(timeouts, async |_| empty_response(StatusCode::UNAUTHORIZED)).await;
     assert!(call(&mut refused).await.starts_with("HTTP/1.1 401"));
-    for stranger in [silent, halting, refused] {
-        closed(stranger).await;
+    for anonymous in [silent, stalled, refused] {
+        wait_for_close(anonymous).await;
     }
-    // These had no less time.
-    assert!(call(&mut known).await.starts_with("HTTP/1.1 404"));
+    // These two connections are older than the closed ones.
+    assert!(call(&mut authenticated).await.starts_with("HTTP/1.1 404"));
     end.add_permits(1);
-    assert!(answered(&mut slow).await.starts_with("HTTP/1.1 200"));
+    assert!(read_response(&mut slow).await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
-async fn an_answer_that_nobody_takes_is_let_go() {
-    let patience = Patience { with_strangers: WAIT_MAX, with_readers: Duration::from_millis(100) };
-    let (body, gone) = oneshot::channel();
+async fn unread_response_is_dropped() {
+    let timeouts = ConnectionTimeouts { authentication: WAIT_MAX, write: Duration::from_millis(100) };
+    let (body, dropped) = oneshot::channel();
     let body = std::sync::Mutex::new(Some(body));
-    let mut stream = connected(patience, move |_| {
+    let mut stream = connect(timeouts, move |_| {
         let body = body.lock().unwrap().take();
         async move {
             match body {
-                Some(body) => Response::new(Either::Right(Endless(body))),
+                Some(body) => Response::new(Either::Right(EndlessBody(body))),
                 None => pending().await,
             }
         }
     })
     .await;
     stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-    let let_go = tokio::time::timeout(WAIT_MAX, gone).await;
-    assert!(let_go.expect("the answer is kept for a caller that does not read").is_err());
+    let result = tokio::time::timeout(WAIT_MAX, dropped).await;
+    assert!(result.expect("the unread response should have been dropped").is_err());
 }

@@ -1,4 +1,4 @@
-//! What operators and probes ask: `/metrics`, `/healthz` and `/readyz`, on a listener of their own.
+//! Serves `/metrics`, `/healthz` and `/readyz` on a separate listener.
 
 use std::sync::Arc;
 
@@ -10,39 +10,37 @@ use tokio::sync::watch;
 
 use crate::metrics::Metrics;
 
-/// What OpenMetrics text is called.
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Whether calls are answered now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Serving {
-    /// The directory has not answered yet.
-    NotYet,
-    Yes,
-    /// The gateway stops.
-    NoMore,
+pub(crate) enum Readiness {
+    /// The directory has not responded yet.
+    Starting,
+    Ready,
+    Stopping,
 }
 
-/// What the answers are made from.
 #[derive(Debug, Clone)]
-pub(crate) struct Observed {
+pub(crate) struct ProbeHandler {
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) serving: watch::Receiver<Serving>,
+    pub(crate) readiness: watch::Receiver<Readiness>,
 }
 
-impl Observed {
-    pub(crate) async fn answer(self, request: Request<Incoming>) -> Response<Full<Bytes>> {
+impl ProbeHandler {
+    pub(crate) async fn handle(self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
-            return text(StatusCode::METHOD_NOT_ALLOWED, "ask by GET\n");
+            return text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use GET\n");
         }
         match request.uri().path() {
             "/healthz" => text(StatusCode::OK, "alive\n"),
-            "/readyz" => match *self.serving.borrow() {
-                Serving::Yes => text(StatusCode::OK, "ready\n"),
-                Serving::NotYet => {
+            "/readyz" => match *self.readiness.borrow() {
+                Readiness::Ready => text(StatusCode::OK, "ready\n"),
+                Readiness::Starting => {
                     text(StatusCode::SERVICE_UNAVAILABLE, "not ready: the directory has not answered yet\n")
                 }
-                Serving::NoMore => text(StatusCode::SERVICE_UNAVAILABLE, "not ready: the gateway stops\n"),
+                Readiness::Stopping => {
+                    text(StatusCode::SERVICE_UNAVAILABLE, "not ready: the gateway is stopping\n")
+                }
             },
             "/metrics" => match self.metrics.text() {
                 Ok(metrics) => {
@@ -51,17 +49,17 @@ impl Observed {
                     response
                 }
                 Err(error) => {
-                    tracing::error!(%error, "metrics cannot be written");
-                    text(StatusCode::INTERNAL_SERVER_ERROR, "metrics cannot be written; see the log\n")
+                    tracing::error!(%error, "cannot encode metrics");
+                    text(StatusCode::INTERNAL_SERVER_ERROR, "cannot encode metrics; see the log\n")
                 }
             },
-            _ => text(StatusCode::NOT_FOUND, "there is nothing here; try /metrics, /healthz or /readyz\n"),
+            _ => text(StatusCode::NOT_FOUND, "not found; try /metrics, /healthz or /readyz\n"),
         }
     }
 }
 
-fn text(status: StatusCode, words: &'static str) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(Bytes::from_static(words.as_bytes())));
+fn text(status: StatusCode, body: &'static str) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(Bytes::from_static(body.as_bytes())));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response

@@ -1,4 +1,4 @@
-//! What the gateway itself refuses, in the words of a hub: SDKs read them, and nobody else's.
+//! Errors that the gateway generates. They use IoT Hub's format, which is the only one that SDKs parse.
 
 use std::time::Duration;
 
@@ -7,24 +7,22 @@ use http::header::{CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::json;
 
-/// Header with a hub's name of an error.
 const ERROR_CODE: HeaderName = HeaderName::from_static("iothub-errorcode");
-/// Header by which one call can be found again, in the gateway's log as well.
+/// Carries the tracking ID, which also appears in the gateway's log.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");
 
-/// A refusal of the gateway's own.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct Refusal {
-    pub(crate) code: Code,
-    /// What was wrong, and what to do.
+pub(crate) struct GatewayError {
+    pub(crate) code: HubErrorCode,
+    /// The problem and the next step.
     pub(crate) message: String,
     pub(crate) retry_after: Option<Duration>,
 }
 
-/// A hub's names of errors (IoT Hub REST API, common error codes), as far as the gateway uses them.
+/// The IoT Hub error codes that the gateway uses (IoT Hub REST API, common error codes).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Code {
+pub(crate) enum HubErrorCode {
     ArgumentInvalid,
     InvalidOperation,
     IotHubUnauthorizedAccess,
@@ -38,7 +36,7 @@ pub(crate) enum Code {
     GatewayTimeout,
 }
 
-impl Code {
+impl HubErrorCode {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::ArgumentInvalid | Self::InvalidOperation => StatusCode::BAD_REQUEST,
@@ -70,24 +68,23 @@ impl Code {
     }
 }
 
-impl Refusal {
-    pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
+impl GatewayError {
+    pub(crate) fn new(code: HubErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), retry_after: None }
     }
 
-    /// With the time after which the same call may go well.
-    pub(crate) fn after(self, retry_after: Duration) -> Self {
+    pub(crate) fn with_retry_after(self, retry_after: Duration) -> Self {
         Self { retry_after: Some(retry_after), ..self }
     }
 
-    /// The answer, with an ID that is logged beside the refusal where it is the gateway's own fault.
+    /// Builds the response and logs the error with the same tracking ID.
     pub(crate) fn into_response(self) -> Response<Bytes> {
         let id = format!("{:032x}", rand::random::<u128>());
         let (status, name) = (self.code.status(), self.code.name());
-        if self.code == Code::ServerError {
-            tracing::warn!(tracking_id = id, problem = self.message, "a call could not be served");
+        if self.code == HubErrorCode::ServerError {
+            tracing::warn!(tracking_id = id, problem = self.message, "call failed");
         } else {
-            tracing::debug!(tracking_id = id, code = name, problem = self.message, "a call was refused");
+            tracing::debug!(tracking_id = id, code = name, problem = self.message, "call was rejected");
         }
         let body = json!({
             "Message": format!("ErrorCode:{name};{}", self.message),
@@ -102,7 +99,7 @@ impl Refusal {
             headers.insert(REQUEST_ID, id);
         }
         if let Some(wait) = self.retry_after {
-            // Whole seconds, and none too few.
+            // Round up to whole seconds.
             let seconds = wait.as_secs() + u64::from(wait.subsec_nanos() > 0);
             headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
