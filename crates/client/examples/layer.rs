@@ -2,7 +2,8 @@
 #![allow(clippy::print_stdout, reason = "the example prints its result")]
 
 use berth_client::{
-    AtHub, Call, Client, ForDevice, HubFailure, Options, Resolver, ResolverOptions, Seen, WithDeviceLayer,
+    AtHub, Call, Client, ForDevice, HubFailure, HubFailureKind, Options, Resolver, ResolverOptions,
+    WithDeviceLayer,
 };
 use tower::{ServiceBuilder, ServiceExt, service_fn};
 
@@ -15,13 +16,13 @@ struct HttpError {
 }
 
 impl HubFailure for HttpError {
-    fn seen(&self) -> Seen {
+    fn seen(&self) -> HubFailureKind {
         match (self.status, self.code) {
-            (_, 404_001) => Seen::NotFound,
-            (_, 404_103) => Seen::Offline,
-            (429, _) => Seen::Throttled { retry_after: None },
-            (500.., _) => Seen::Unknown,
-            _ => Seen::Final,
+            (_, 404_001) => HubFailureKind::NotFound,
+            (_, 404_103) => HubFailureKind::Offline,
+            (429, _) => HubFailureKind::Throttled { retry_after: None },
+            (500.., _) => HubFailureKind::Unknown,
+            _ => HubFailureKind::Final,
         }
     }
 }

@@ -50,14 +50,22 @@ pub use call::Client;
 pub use device::ExportStream;
 pub use error::{EndpointError, Error};
 pub use import::{CHUNK_ROWS_MAX, CHUNKS_IN_FLIGHT_MAX, ImportTotals};
-pub use lookup::LookupLane;
+pub use lookup::LookupStream;
 pub use message::pack_ids;
 pub use migration::STAGE_CHUNK_IDS_MAX;
 pub use options::{Options, at_least, bounded, linearizable, local};
 pub use pages::{DevicePages, MemberPages};
 pub use resolver::{
-    AtHub, Call, DeviceError, DpsAccess, ForDevice, HubFailure, KNOWN_DEVICES_MAX, LastKnownFile,
-    LastKnownOptions, Moving, NoHub, RESOLVE_MANY_MAX, ResolveError, Resolved, Resolver, ResolverError,
-    ResolverOptions, ResolverStats, Seen, Source, WithDevice, WithDeviceLayer,
+    AtHub, Call, DeviceError, DpsAccess, ForDevice, HubFailure, HubFailureKind, KNOWN_DEVICES_MAX,
+    LastKnownFile, LastKnownOptions, Moving, NoHub, RESOLVE_MANY_MAX, ResolveError, Resolved, Resolver,
+    ResolverError, ResolverOptions, ResolverStats, Source, WithDevice, WithDeviceLayer,
 };
 pub use trace::in_trace;
+
+// A re-export, because a `#[deprecated]` type alias would break `use berth_client::Seen::*`.
+/// Deprecated name of [`HubFailureKind`].
+pub use resolver::HubFailureKind as Seen;
+
+/// Deprecated name of [`LookupStream`].
+#[deprecated(note = "renamed to `LookupStream`")]
+pub type LookupLane = LookupStream;

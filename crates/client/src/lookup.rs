@@ -79,7 +79,7 @@ impl Client {
 
     /// Opens a stream of tagged lookups to one node. The stream does not fail over: open a new one if it
     /// breaks.
-    pub async fn lookup_stream(&self) -> Result<LookupLane, Error> {
+    pub async fn lookup_stream(&self) -> Result<LookupStream, Error> {
         let node = self.nodes.any();
         let (requests, queue) = mpsc::channel(STREAM_QUEUE_MAX);
         // The receiver can be used only once, so the call makes a single attempt.
@@ -98,7 +98,7 @@ impl Client {
         };
         let (responses, node) =
             self.run(CallKind::OnceAt(&node), &(), call).await.map_err(CallError::into_error)?;
-        Ok(LookupLane { client: self.clone(), node, requests, responses })
+        Ok(LookupStream { client: self.clone(), node, requests, responses })
     }
 
     /// Returns the app endpoint of the stamp that serves a host or tenant. Fails with NOT_FOUND for an
@@ -117,21 +117,21 @@ impl Client {
 
 /// A stream of tagged lookups to one node. Responses can arrive in any order.
 #[derive(Debug)]
-pub struct LookupLane {
+pub struct LookupStream {
     client: Client,
     node: Arc<Node>,
     requests: mpsc::Sender<v1::LookupStreamRequest>,
     responses: Streaming<v1::LookupStreamResponse>,
 }
 
-impl LookupLane {
+impl LookupStream {
     /// Sends a lookup, waiting if 256 are already queued. Returns false if the stream has ended.
     pub async fn send(&self, tag: u64, lookup: v1::LookupRequest) -> bool {
         self.requests.send(v1::LookupStreamRequest { tag, lookup: Some(lookup) }).await.is_ok()
     }
 
     /// Returns a sender for use in another task. The stream ends after all senders are dropped and
-    /// [`LookupLane::finish`] is called.
+    /// [`LookupStream::finish`] is called.
     pub fn sender(&self) -> mpsc::Sender<v1::LookupStreamRequest> {
         self.requests.clone()
     }

@@ -7,7 +7,8 @@ use berth_azure::id::DeviceId;
 use berth_azure::{Relay, RelayedBody};
 use berth_client::v1::{GetRequest, MemberPhase, NegativeKind, ReconcileDeviceRequest, get_request};
 use berth_client::{
-    Call, DeviceError, Error, HubFailure as _, Moving, NoHub, ResolveError, Resolved, Resolver, Seen, Source,
+    Call, DeviceError, Error, HubFailure as _, HubFailureKind, Moving, NoHub, ResolveError, Resolved,
+    Resolver, Source,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -127,7 +128,7 @@ impl Proxy {
             }
             // The device may still exist. A 404 could make the app forget it or create a duplicate.
             Err(DeviceError::Failed { failure, at, again_after: Some(wait) })
-                if failure.seen() == Seen::NotFound =>
+                if failure.seen() == HubFailureKind::NotFound =>
             {
                 let message = format!(
                     "{} does not have the device, which may be moving to another hub; the call did not run",
@@ -149,7 +150,7 @@ impl Proxy {
                 };
                 let result = match hub_call.acquire_and_send(device.as_str(), &hub).await {
                     // A disabled device cannot register, so its identity may not have followed its mapping.
-                    Err(missing) if missing.seen() == Seen::NotFound => {
+                    Err(missing) if missing.seen() == HubFailureKind::NotFound => {
                         let hubs = self.online_hubs(deadline).await?;
                         let probe = device_probe(headers::for_hub(&request.headers));
                         let others = IdentitySearch { probe: &probe, hubs: &hubs };
@@ -256,7 +257,10 @@ impl HubCall<'_> {
             }
             _ => self.send_checked(&at.device_id, &at.hub).await,
         };
-        if matches!(result.as_ref().map_err(|failure| failure.seen()), Err(Seen::NotFound | Seen::Offline)) {
+        if matches!(
+            result.as_ref().map_err(|failure| failure.seen()),
+            Err(HubFailureKind::NotFound | HubFailureKind::Offline)
+        ) {
             self.was_missing.store(true, Ordering::Relaxed);
         }
         let mut response = result?;
@@ -317,7 +321,7 @@ impl HubCall<'_> {
         while let Some((other, found)) = probes.next().await {
             match found {
                 Ok(_) => return Err(already_exists(device, other)),
-                Err(failure) if failure.seen() == Seen::NotFound => {}
+                Err(failure) if failure.seen() == HubFailureKind::NotFound => {}
                 Err(failure) => {
                     check_error =
                         Some(HubError::CheckFailed { hub: other.clone(), failure: Box::new(failure) })

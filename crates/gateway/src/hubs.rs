@@ -9,7 +9,7 @@ use berth_azure::{
     AzureError, Client, CredentialLoader, CredentialRef, Endpoints, NotRelayed, Relay, RelayedBody, System,
     Transport, hub,
 };
-use berth_client::{HubFailure, Seen};
+use berth_client::{HubFailure, HubFailureKind};
 use http::header::RETRY_AFTER;
 use http::{Response, StatusCode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -179,12 +179,12 @@ impl HubError {
     /// Returns the value of the `outcome` metric label.
     pub(crate) fn outcome(&self) -> &'static str {
         match self.seen() {
-            Seen::NotFound => "not_found",
-            Seen::Offline => "offline",
-            Seen::Throttled { .. } => "throttled",
-            Seen::Unreached => "unreached",
-            Seen::Unknown => "unknown",
-            Seen::Final => "refused",
+            HubFailureKind::NotFound => "not_found",
+            HubFailureKind::Offline => "offline",
+            HubFailureKind::Throttled { .. } => "throttled",
+            HubFailureKind::Unreached => "unreached",
+            HubFailureKind::Unknown => "unknown",
+            HubFailureKind::Final => "refused",
         }
     }
 
@@ -197,7 +197,7 @@ impl HubError {
             other @ Self::AlreadyExists { .. } => {
                 return Err(GatewayError::new(HubErrorCode::DeviceAlreadyExists, other.to_string()));
             }
-            Self::CheckFailed { hub, failure } if failure.seen() == Seen::Final => {
+            Self::CheckFailed { hub, failure } if failure.seen() == HubFailureKind::Final => {
                 return failure.into_response(&hub);
             }
             other @ Self::CheckFailed { .. } => {
@@ -269,21 +269,21 @@ impl HubError {
 }
 
 impl HubFailure for HubError {
-    fn seen(&self) -> Seen {
+    fn seen(&self) -> HubFailureKind {
         let failure = match self {
             Self::Hub(failure) => failure,
-            Self::ModuleDeviceNotFound(_) => return Seen::NotFound,
+            Self::ModuleDeviceNotFound(_) => return HubFailureKind::NotFound,
             // Do not retry these. Repeating an identity search would spend every other hub's quota.
             Self::AlreadyExists { .. }
             | Self::NoCredential(_)
             | Self::CheckFailed { .. }
             | Self::Overloaded(_) => {
-                return Seen::Final;
+                return HubFailureKind::Final;
             }
         };
         match &failure.error {
-            AzureError::Deadline { in_flight: false, .. } => Seen::Unreached,
-            AzureError::Nonsense { .. } => Seen::Unknown,
+            AzureError::Deadline { in_flight: false, .. } => HubFailureKind::Unreached,
+            AzureError::Nonsense { .. } => HubFailureKind::Unknown,
             error => error.seen(),
         }
     }

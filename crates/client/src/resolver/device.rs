@@ -9,7 +9,7 @@ use berth_proto::v1::{self, DriftClass, HubObservation, ReportFinding};
 use tokio::time::Instant;
 
 use super::Resolver;
-use super::hub::{Call, DeviceError, HubFailure, Seen};
+use super::hub::{Call, DeviceError, HubFailure, HubFailureKind};
 use super::response::{self, NoHub, ResolveError, Resolved, Source};
 use super::rules::{self, RUNS_MAX, ReportOutcome, RetryAction, RetryHistory};
 use crate::backoff::Backoff;
@@ -65,7 +65,7 @@ impl Resolver {
             };
             let kind = failure.seen();
             tracing::debug!(device = device_id, hub = at.hub, seen = ?kind, runs, "hub operation failed");
-            offline_since = (kind == Seen::Offline).then(|| offline_since.unwrap_or(run_started));
+            offline_since = (kind == HubFailureKind::Offline).then(|| offline_since.unwrap_or(run_started));
             history.offline_for = offline_since.map(|since| since.elapsed()).unwrap_or_default();
             let (action, outcome) = match rules::action_for_error(kind, call.repeatable) {
                 Some(action) => (action, ReportOutcome::default()),
@@ -75,7 +75,9 @@ impl Resolver {
                 }
             };
             let again_after = rules::retry_hint(kind, &at, &outcome, action);
-            if let Some(hub) = outcome.previous_hub.filter(|_| !skip_previous_hub && kind == Seen::NotFound) {
+            if let Some(hub) =
+                outcome.previous_hub.filter(|_| !skip_previous_hub && kind == HubFailureKind::NotFound)
+            {
                 skip_previous_hub = true;
                 let remaining = deadline.saturating_duration_since(Instant::now());
                 let (stamp, hub_state) = (String::new(), v1::AcceptState::Unspecified);
@@ -163,9 +165,9 @@ impl Resolver {
     }
 
     /// Reports a hub failure to the cluster, which returns the mapping to use next.
-    async fn report_failure(&self, at: &Resolved, kind: Seen, deadline: Instant) -> ReportOutcome {
+    async fn report_failure(&self, at: &Resolved, kind: HubFailureKind, deadline: Instant) -> ReportOutcome {
         let observation =
-            if kind == Seen::NotFound { HubObservation::NotFound } else { HubObservation::Offline };
+            if kind == HubFailureKind::NotFound { HubObservation::NotFound } else { HubObservation::Offline };
         let request = v1::ReportRequest {
             device_id: at.device_id.clone(),
             hub: at.hub.clone(),
@@ -199,8 +201,8 @@ impl Resolver {
 
     /// Handles a failure that cannot be reported. If the hub did not find the device, drops the cached
     /// mapping.
-    fn invalidate_caches(&self, at: &Resolved, kind: Seen) -> ReportOutcome {
-        if kind == Seen::NotFound && at.source != Source::Linearizable {
+    fn invalidate_caches(&self, at: &Resolved, kind: HubFailureKind) -> ReportOutcome {
+        if kind == HubFailureKind::NotFound && at.source != Source::Linearizable {
             self.shared.cache.invalidate(at);
             self.shared.dps.invalidate(at);
         }

@@ -32,38 +32,40 @@ const DEVICE_NOT_FOUND: u32 = 404_001;
 /// A failure of an operation at a hub.
 pub trait HubFailure {
     /// Classifies the failure. The class determines whether the resolver retries.
-    fn seen(&self) -> Seen;
+    fn seen(&self) -> HubFailureKind;
 }
 
 impl HubFailure for AzureError {
-    fn seen(&self) -> Seen {
+    fn seen(&self) -> HubFailureKind {
         // An earlier request of the same call may have run, regardless of the last error.
         if self.told_by_azure().is_some_and(|response| response.perhaps_served) {
-            return Seen::Unknown;
+            return HubFailureKind::Unknown;
         }
         match self {
             Self::NotFound { missing: Missing::Device, .. } if self.code() == Some(DEVICE_NOT_FOUND) => {
-                Seen::NotFound
+                HubFailureKind::NotFound
             }
-            Self::NotOnline { .. } => Seen::Offline,
-            Self::Throttled { told: response } => Seen::Throttled { retry_after: response.retry_after },
+            Self::NotOnline { .. } => HubFailureKind::Offline,
+            Self::Throttled { told: response } => {
+                HubFailureKind::Throttled { retry_after: response.retry_after }
+            }
             Self::OverBudget { retry_after, perhaps_served: false, .. } => {
-                Seen::Throttled { retry_after: *retry_after }
+                HubFailureKind::Throttled { retry_after: *retry_after }
             }
-            Self::Connect { perhaps_served: false, .. } => Seen::Unreached,
+            Self::Connect { perhaps_served: false, .. } => HubFailureKind::Unreached,
             Self::OverBudget { .. }
             | Self::Connect { .. }
             | Self::Unavailable { .. }
             | Self::Broken { .. }
-            | Self::Deadline { .. } => Seen::Unknown,
-            _ => Seen::Final,
+            | Self::Deadline { .. } => HubFailureKind::Unknown,
+            _ => HubFailureKind::Final,
         }
     }
 }
 
 /// The class of a failed hub operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
+pub enum HubFailureKind {
     /// The hub does not have the device, or has it disabled (IoT Hub, 404001). Nothing ran.
     NotFound,
     /// The device is not connected (IoT Hub, 404103). Nothing ran.
@@ -131,7 +133,7 @@ mod tests {
             };
             AzureError::NotFound { missing: Missing::Device, told: Box::new(response) }.seen()
         };
-        assert_eq!(classify(Some(DEVICE_NOT_FOUND), "DeviceNotFound"), Seen::NotFound);
-        assert_eq!(classify(None, "SomethingNew"), Seen::Final);
+        assert_eq!(classify(Some(DEVICE_NOT_FOUND), "DeviceNotFound"), HubFailureKind::NotFound);
+        assert_eq!(classify(None, "SomethingNew"), HubFailureKind::Final);
     }
 }

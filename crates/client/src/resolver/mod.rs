@@ -31,7 +31,7 @@ use crate::error::Error;
 
 pub use cache::{KNOWN_DEVICES_MAX, LastKnownFile, LastKnownOptions};
 pub use dps::DpsAccess;
-pub use hub::{Call, DeviceError, HubFailure, Seen};
+pub use hub::{Call, DeviceError, HubFailure, HubFailureKind};
 pub use layer::{AtHub, ForDevice, WithDevice, WithDeviceLayer};
 pub use options::{ResolverError, ResolverOptions};
 pub use response::{Moving, NoHub, ResolveError, Resolved, Source};

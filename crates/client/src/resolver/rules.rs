@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_proto::v1::{MemberPhase, NegativeKind};
 
-use super::hub::Seen;
+use super::hub::HubFailureKind;
 use super::response::{NoHub, ResolveError, Resolved, Source};
 
 /// Maximum attempts of one operation. The delays grow, so this is enough for a long deadline.
@@ -63,19 +63,21 @@ pub(super) struct RetryHistory {
 }
 
 /// Decides from the error alone. Returns `None` if the failure must be reported to the cluster first.
-pub(super) fn action_for_error(kind: Seen, repeatable: bool) -> Option<RetryAction> {
+pub(super) fn action_for_error(kind: HubFailureKind, repeatable: bool) -> Option<RetryAction> {
     match kind {
-        Seen::NotFound | Seen::Offline => None,
-        Seen::Throttled { retry_after } => Some(RetryAction::BackOff(retry_after.unwrap_or_default())),
-        Seen::Unreached => Some(RetryAction::BackOff(Duration::ZERO)),
-        Seen::Unknown if repeatable => Some(RetryAction::BackOff(Duration::ZERO)),
-        Seen::Unknown | Seen::Final => Some(RetryAction::Stop),
+        HubFailureKind::NotFound | HubFailureKind::Offline => None,
+        HubFailureKind::Throttled { retry_after } => {
+            Some(RetryAction::BackOff(retry_after.unwrap_or_default()))
+        }
+        HubFailureKind::Unreached => Some(RetryAction::BackOff(Duration::ZERO)),
+        HubFailureKind::Unknown if repeatable => Some(RetryAction::BackOff(Duration::ZERO)),
+        HubFailureKind::Unknown | HubFailureKind::Final => Some(RetryAction::Stop),
     }
 }
 
 /// Decides after reporting that the device was not found or offline at `at`.
 pub(super) fn action_after_report(
-    kind: Seen,
+    kind: HubFailureKind,
     at: &Resolved,
     outcome: &ReportOutcome,
     history: RetryHistory,
@@ -87,7 +89,9 @@ pub(super) fn action_after_report(
             let wait = migration_delay(next, outcome.mapping_age).or_else(|| registration_delay(outcome));
             match wait.or_else(|| connection_delay(kind, next, outcome)) {
                 Some(wait) => RetryAction::RetryAfter(wait),
-                None if kind == Seen::NotFound && outcome.confirmed && is_first => RetryAction::RetryNow,
+                None if kind == HubFailureKind::NotFound && outcome.confirmed && is_first => {
+                    RetryAction::RetryNow
+                }
                 None => RetryAction::Stop,
             }
         }
@@ -100,11 +104,15 @@ pub(super) fn action_after_report(
         Some(Err(no_hub)) => assignment_delay(no_hub)
             .map_or(RetryAction::Stop, |wait| RetryAction::RetryAfter(wait.min(DEFAULT_DELAY))),
         // The next fallback source may have a better mapping.
-        None if kind == Seen::NotFound && is_first && has_another_source(at) => RetryAction::RetryNow,
+        None if kind == HubFailureKind::NotFound && is_first && has_another_source(at) => {
+            RetryAction::RetryNow
+        }
         None => migration_delay(at, None).map_or(RetryAction::Stop, RetryAction::RetryAfter),
     };
     match action {
-        RetryAction::RetryAfter(_) if kind == Seen::Offline && history.offline_for >= OFFLINE_WAIT_MAX => {
+        RetryAction::RetryAfter(_)
+            if kind == HubFailureKind::Offline && history.offline_for >= OFFLINE_WAIT_MAX =>
+        {
             RetryAction::Stop
         }
         action => action,
@@ -119,13 +127,13 @@ fn has_another_source(at: &Resolved) -> bool {
 /// Returns a retry delay for the caller if the last failure may be transient, and so does not prove that the
 /// device is gone.
 pub(super) fn retry_hint(
-    kind: Seen,
+    kind: HubFailureKind,
     at: &Resolved,
     outcome: &ReportOutcome,
     action: RetryAction,
 ) -> Option<Duration> {
     let is_inconclusive = || {
-        kind == Seen::NotFound
+        kind == HubFailureKind::NotFound
             && (at.source > Source::Linearizable
                 || outcome.next.is_none()
                 || outcome.is_unverified
@@ -179,8 +187,8 @@ fn registration_delay(outcome: &ReportOutcome) -> Option<Duration> {
 
 /// Returns a delay if the device finished a move recently and has yet to connect. A device that never moved
 /// does not qualify: its epoch still equals its revision.
-fn connection_delay(kind: Seen, next: &Resolved, outcome: &ReportOutcome) -> Option<Duration> {
-    let has_moved = kind == Seen::Offline && next.revision > next.epoch;
+fn connection_delay(kind: HubFailureKind, next: &Resolved, outcome: &ReportOutcome) -> Option<Duration> {
+    let has_moved = kind == HubFailureKind::Offline && next.revision > next.epoch;
     (has_moved && outcome.mapping_age.is_some_and(|changed| changed < MOVE_GRACE_PERIOD))
         .then_some(DEFAULT_DELAY)
 }
@@ -275,7 +283,7 @@ mod tests {
         fn same_hub_gets_at_most_one_immediate_retry(
             at in resolved(),
             outcome in outcome(),
-            kind in prop::sample::select(vec![Seen::NotFound, Seen::Offline]),
+            kind in prop::sample::select(vec![HubFailureKind::NotFound, HubFailureKind::Offline]),
         ) {
             let is_elsewhere = matches!(&outcome.next, Some(Ok(next)) if next.hub != at.hub);
             let waits_for_hub = matches!(&outcome.next, Some(Err(no_hub)) if assignment_delay(no_hub).is_some());
@@ -287,14 +295,14 @@ mod tests {
             }
             // Only a device that is moving, or just moved, causes a wait.
             let is_moving = at.moving.is_some() || matches!(&outcome.next, Some(Ok(next)) if next.moving.is_some());
-            let has_moved = kind == Seen::Offline
+            let has_moved = kind == HubFailureKind::Offline
                 && matches!(&outcome.next, Some(Ok(next)) if next.revision > next.epoch)
                 && outcome.mapping_age.is_some_and(|changed| changed < MOVE_GRACE_PERIOD);
             let is_expected = is_moving || has_moved || waits_for_hub || outcome.is_pending;
             prop_assert!(is_expected || !matches!(action, RetryAction::RetryAfter(_)));
             // A device that stays offline never causes a wait.
             let late = action_after_report(kind, &at, &outcome, RetryHistory { offline_for: OFFLINE_WAIT_MAX, ..history });
-            prop_assert!(kind != Seen::Offline || !matches!(late, RetryAction::RetryAfter(_)));
+            prop_assert!(kind != HubFailureKind::Offline || !matches!(late, RetryAction::RetryAfter(_)));
         }
     }
 
@@ -307,8 +315,9 @@ mod tests {
             is_pending,
             ..ReportOutcome::default()
         };
-        let action =
-            |outcome| action_after_report(Seen::NotFound, &mapping, &outcome, RetryHistory::default());
+        let action = |outcome| {
+            action_after_report(HubFailureKind::NotFound, &mapping, &outcome, RetryHistory::default())
+        };
         assert_eq!(action(outcome(5, true)), RetryAction::RetryAfter(DEFAULT_DELAY));
         assert_eq!(action(outcome(61, true)), RetryAction::Stop);
         assert_eq!(action(outcome(5, false)), RetryAction::Stop);
@@ -321,7 +330,7 @@ mod tests {
             let mapping_age = Some(Duration::from_secs(changed));
             let outcome =
                 ReportOutcome { next: Some(Ok(next.clone())), mapping_age, ..ReportOutcome::default() };
-            action_after_report(Seen::Offline, &mapping, &outcome, RetryHistory::default())
+            action_after_report(HubFailureKind::Offline, &mapping, &outcome, RetryHistory::default())
         };
         assert_eq!(action(&mapping, 5), RetryAction::RetryAfter(DEFAULT_DELAY));
         assert_eq!(action(&mapping, 61), RetryAction::Stop);
@@ -334,7 +343,7 @@ mod tests {
         let mapping = mapping_on(0, None, None, Source::Linearizable);
         let agreeing = || ReportOutcome { next: Some(Ok(mapping.clone())), ..ReportOutcome::default() };
         let is_conclusive = |at: &Resolved, outcome: &ReportOutcome| {
-            retry_hint(Seen::NotFound, at, outcome, RetryAction::Stop).is_none()
+            retry_hint(HubFailureKind::NotFound, at, outcome, RetryAction::Stop).is_none()
         };
         assert!(is_conclusive(&mapping, &agreeing()));
         assert!(!is_conclusive(&mapping_on(0, None, None, Source::LastKnown), &agreeing()));
@@ -342,20 +351,23 @@ mod tests {
         assert!(!is_conclusive(&mapping, &ReportOutcome { is_unverified: true, ..agreeing() }));
         assert!(!is_conclusive(&mapping, &ReportOutcome { is_disputed: true, ..agreeing() }));
         assert!(!is_conclusive(&mapping, &ReportOutcome { confirmed: true, ..agreeing() }));
-        assert!(retry_hint(Seen::Final, &mapping, &ReportOutcome::default(), RetryAction::Stop).is_none());
+        assert!(
+            retry_hint(HubFailureKind::Final, &mapping, &ReportOutcome::default(), RetryAction::Stop)
+                .is_none()
+        );
     }
 
     #[test]
     fn unknown_outcome_retries_only_if_repeatable() {
         for (kind, runs) in [
-            (Seen::Unknown, false),
-            (Seen::Final, false),
-            (Seen::Unreached, true),
-            (Seen::Throttled { retry_after: None }, true),
+            (HubFailureKind::Unknown, false),
+            (HubFailureKind::Final, false),
+            (HubFailureKind::Unreached, true),
+            (HubFailureKind::Throttled { retry_after: None }, true),
         ] {
             assert_eq!(action_for_error(kind, false) != Some(RetryAction::Stop), runs, "{kind:?}");
         }
-        assert_ne!(action_for_error(Seen::Unknown, true), Some(RetryAction::Stop));
-        assert_eq!(action_for_error(Seen::Final, true), Some(RetryAction::Stop));
+        assert_ne!(action_for_error(HubFailureKind::Unknown, true), Some(RetryAction::Stop));
+        assert_eq!(action_for_error(HubFailureKind::Final, true), Some(RetryAction::Stop));
     }
 }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use berth_client::{
-    AtHub, Call, DeviceError, ForDevice, HubFailure, Options, Resolved, Resolver, ResolverOptions, Seen,
-    Source, WithDeviceLayer, v1,
+    AtHub, Call, DeviceError, ForDevice, HubFailure, HubFailureKind, Options, Resolved, Resolver,
+    ResolverOptions, Source, WithDeviceLayer, v1,
 };
 use tower::{Layer, ServiceExt, service_fn};
 
@@ -14,10 +14,10 @@ use crate::test_bed::{TestBed, fast_fallback, fast_options};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("hub error: {0:?}")]
-struct MockHubError(Seen);
+struct MockHubError(HubFailureKind);
 
 impl HubFailure for MockHubError {
-    fn seen(&self) -> Seen {
+    fn seen(&self) -> HubFailureKind {
         self.0
     }
 }
@@ -27,12 +27,12 @@ const SHORT_CALL: Call = Call { deadline: Duration::from_secs(3), repeatable: fa
 /// Hubs that return scripted errors, then succeed.
 #[derive(Clone, Default)]
 struct MockHubs {
-    errors: Arc<Mutex<Vec<Seen>>>,
+    errors: Arc<Mutex<Vec<HubFailureKind>>>,
     called: Arc<Mutex<Vec<String>>>,
 }
 
 impl MockHubs {
-    fn with_errors(errors: impl IntoIterator<Item = Seen>) -> Self {
+    fn with_errors(errors: impl IntoIterator<Item = HubFailureKind>) -> Self {
         Self { errors: Arc::new(Mutex::new(errors.into_iter().collect())), ..Self::default() }
     }
 
@@ -53,7 +53,7 @@ async fn moved_device_is_reported_and_retried_at_new_hub() {
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
     let (resolver, hubs) =
-        (bed.resolver(ResolverOptions::default()), MockHubs::with_errors([Seen::NotFound]));
+        (bed.resolver(ResolverOptions::default()), MockHubs::with_errors([HubFailureKind::NotFound]));
     let result = resolver.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap();
     assert_eq!((result.as_str(), hubs.called()), ("hub-2", vec!["hub-1".to_owned(), "hub-2".to_owned()]));
     assert_eq!(bed.directory.reports.load(Ordering::SeqCst), 1);
@@ -64,9 +64,10 @@ async fn missing_device_is_retried_once() {
     let bed = TestBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let (resolver, hubs) =
-        (bed.resolver(ResolverOptions::default()), MockHubs::with_errors([Seen::NotFound; 50]));
+        (bed.resolver(ResolverOptions::default()), MockHubs::with_errors([HubFailureKind::NotFound; 50]));
     let failed = resolver.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap_err();
-    let DeviceError::Failed { failure: MockHubError(Seen::NotFound), at, again_after: Some(_) } = failed
+    let DeviceError::Failed { failure: MockHubError(HubFailureKind::NotFound), at, again_after: Some(_) } =
+        failed
     else {
         panic!("{failed:?}")
     };
@@ -86,7 +87,12 @@ async fn moving_device_is_awaited() {
     };
     bed.directory.put_moving("d-1", Some("hub-1"), Some(moving));
     let resolver = bed.resolver(ResolverOptions::default());
-    let hubs = MockHubs::with_errors([Seen::NotFound, Seen::NotFound, Seen::Offline, Seen::NotFound]);
+    let hubs = MockHubs::with_errors([
+        HubFailureKind::NotFound,
+        HubFailureKind::NotFound,
+        HubFailureKind::Offline,
+        HubFailureKind::NotFound,
+    ]);
     let started = Instant::now();
     let call = async |at| {
         let result = hubs.call(&at);
@@ -106,14 +112,14 @@ async fn retry_depends_on_error_kind_and_repeatable() {
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(ResolverOptions::default());
     for (kind, repeatable, runs) in [
-        (Seen::Unknown, false, 1),
-        (Seen::Unknown, true, 3),
-        (Seen::Final, true, 1),
-        (Seen::Offline, true, 1),
-        (Seen::Unreached, false, 3),
-        (Seen::Throttled { retry_after: None }, false, 3),
+        (HubFailureKind::Unknown, false, 1),
+        (HubFailureKind::Unknown, true, 3),
+        (HubFailureKind::Final, true, 1),
+        (HubFailureKind::Offline, true, 1),
+        (HubFailureKind::Unreached, false, 3),
+        (HubFailureKind::Throttled { retry_after: None }, false, 3),
         // The delay exceeds the deadline.
-        (Seen::Throttled { retry_after: Some(Duration::from_secs(60)) }, true, 1),
+        (HubFailureKind::Throttled { retry_after: Some(Duration::from_secs(60)) }, true, 1),
     ] {
         let hubs = MockHubs::with_errors([kind; 2]);
         let call = Call { repeatable, ..SHORT_CALL };
@@ -164,7 +170,7 @@ async fn throttled_hub_retries_stay_within_budget() {
             let call = Call { deadline: Duration::from_secs(1), repeatable: true, ..Call::default() };
             let operation = async |_| {
                 runs.fetch_add(1, Ordering::SeqCst);
-                Err::<(), _>(MockHubError(Seen::Throttled { retry_after: None }))
+                Err::<(), _>(MockHubError(HubFailureKind::Throttled { retry_after: None }))
             };
             resolver.with_device("d-1", call, operation).await.unwrap_err();
         });
@@ -185,7 +191,7 @@ async fn not_found_invalidates_cached_hub() {
     let resolver = bed.resolver(fast_fallback());
     resolver.resolve("d-1").await.unwrap();
     bed.links[0].cut().await;
-    let hubs = MockHubs::with_errors([Seen::NotFound; 9]);
+    let hubs = MockHubs::with_errors([HubFailureKind::NotFound; 9]);
     let call = Call { deadline: Duration::from_millis(800), repeatable: true, ..Call::default() };
     let failed = resolver.with_device("d-1", call, async |at| hubs.call(&at)).await.unwrap_err();
     assert!(
@@ -200,7 +206,8 @@ async fn stale_mapping_is_retried_once() {
     let bed = TestBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.set_quorum(false);
-    let (resolver, hubs) = (bed.resolver(fast_fallback()), MockHubs::with_errors([Seen::NotFound; 50]));
+    let (resolver, hubs) =
+        (bed.resolver(fast_fallback()), MockHubs::with_errors([HubFailureKind::NotFound; 50]));
     let call = Call { deadline: Duration::from_secs(1), repeatable: true, ..Call::default() };
     let failed = resolver.with_device("d-1", call, async |at| hubs.call(&at)).await.unwrap_err();
     assert!(
@@ -215,7 +222,7 @@ async fn layer_follows_moved_device() {
     let bed = TestBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
-    let hubs = MockHubs::with_errors([Seen::NotFound]);
+    let hubs = MockHubs::with_errors([HubFailureKind::NotFound]);
     let inner = service_fn(move |routed: AtHub<u32>| {
         let response = hubs.call(&routed.at).map(|hub| (hub, routed.request));
         async move { response }
@@ -230,7 +237,7 @@ async fn report_result_is_cached_for_all_clones() {
     let mut bed = TestBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
-    let (resolver, hubs) = (bed.resolver(fast_fallback()), MockHubs::with_errors([Seen::NotFound]));
+    let (resolver, hubs) = (bed.resolver(fast_fallback()), MockHubs::with_errors([HubFailureKind::NotFound]));
     let strict = resolver.with_last_resort(Source::Linearizable);
     strict.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap();
     bed.links[0].cut().await;

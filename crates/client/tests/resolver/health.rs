@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use berth_client::{
-    Call, HubFailure, NoHub, Options, ResolveError, ResolverOptions, Seen, Source, linearizable, local,
+    Call, HubFailure, HubFailureKind, NoHub, Options, ResolveError, ResolverOptions, Source, linearizable,
+    local,
 };
 use tokio::task::JoinSet;
 
@@ -14,8 +15,8 @@ use crate::test_bed::{TestBed, fast_fallback, fast_options};
 struct UnusedError;
 
 impl HubFailure for UnusedError {
-    fn seen(&self) -> Seen {
-        Seen::Final
+    fn seen(&self) -> HubFailureKind {
+        HubFailureKind::Final
     }
 }
 
