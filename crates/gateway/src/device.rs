@@ -7,14 +7,14 @@ use berth_azure::id::DeviceId;
 use berth_azure::{Relay, RelayedBody};
 use berth_client::v1::{GetRequest, MemberPhase, NegativeKind, ReconcileDeviceRequest, get_request};
 use berth_client::{
-    Call, DeviceError, Error, HubFailure as _, HubFailureKind, Moving, NoHub, ResolveError, Resolved,
-    Resolver, Source,
+    Call, DeviceError, HubFailure as _, HubFailureKind, Moving, NoHub, ResolveError, Resolved, Resolver,
+    Source,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http::header::IF_MATCH;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response};
 use parking_lot::Mutex;
 use serde::Deserialize;
 
@@ -22,7 +22,7 @@ use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::headers;
 use crate::hubs::{HubError, HubPermit};
-use crate::proxy::Proxy;
+use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, directory_unavailable, relay_response};
 use crate::route::{Operation, Route};
 
 /// Response header with the mapping's source and its age in seconds. Set only if the mapping was not
@@ -36,8 +36,6 @@ const DEFAULT_RESPONSE_TIMEOUT_S: u64 = 30;
 const METHOD_TIMEOUT_MAX_S: u64 = 300;
 /// Maximum `Retry-After` for a device that DPS is assigning.
 const ENROLLING_RETRY_AFTER: Duration = Duration::from_secs(3);
-/// `Retry-After` when the directory is unavailable. It outlasts an election.
-const DIRECTORY_RETRY_AFTER: Duration = Duration::from_secs(2);
 /// Maximum time that a response waits for the directory to learn that a device was enabled.
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -58,22 +56,6 @@ pub(crate) fn method_timeout(body: &[u8]) -> Duration {
     let seconds = |value: Option<u64>, default| value.unwrap_or(default).min(METHOD_TIMEOUT_MAX_S);
     let response = seconds(timeouts.response_timeout_in_seconds, DEFAULT_RESPONSE_TIMEOUT_S);
     Duration::from_secs(response + seconds(timeouts.connect_timeout_in_seconds, 0)) + METHOD_OVERHEAD
-}
-
-/// A request with its whole body, so that it can be sent to more than one hub.
-#[derive(Debug)]
-pub(crate) struct BufferedRequest {
-    pub(crate) method: Method,
-    pub(crate) uri: Uri,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Bytes,
-    pub(crate) deadline: Instant,
-}
-
-impl BufferedRequest {
-    pub(crate) fn remaining(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
-    }
 }
 
 impl Proxy {
@@ -372,13 +354,6 @@ fn already_exists(device: &str, hub: &str) -> HubError {
     HubError::AlreadyExists { device: device.to_owned(), hub: hub.to_owned() }
 }
 
-/// Converts a hub's response into a streamed response for the caller.
-pub(crate) fn relay_response(response: Response<RelayedBody>) -> Response<Payload> {
-    let (mut head, rest) = response.into_parts();
-    head.headers = headers::for_caller(&head.headers);
-    Response::from_parts(head, Payload::Relayed { prefix: None, rest })
-}
-
 fn no_hub_error(no_hub: &NoHub, creates: bool) -> GatewayError {
     let message = no_hub.to_string();
     match no_hub.kind {
@@ -403,12 +378,6 @@ fn no_hub_error(no_hub: &NoHub, creates: bool) -> GatewayError {
         // A hub returns the same code for a missing or disabled device.
         _ => GatewayError::new(HubErrorCode::DeviceNotFound, message),
     }
-}
-
-pub(crate) fn directory_unavailable(error: &Error) -> GatewayError {
-    tracing::debug!(%error, "directory call failed");
-    let message = "device directory unavailable; the call did not run";
-    GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(DIRECTORY_RETRY_AFTER)
 }
 
 #[cfg(test)]

@@ -7,6 +7,9 @@ use http::header::{CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::json;
 
+/// `Retry-After` for a call rejected at a concurrency limit. Permits free up quickly.
+pub(crate) const SHED_RETRY_AFTER: Duration = Duration::from_secs(1);
+
 const ERROR_CODE: HeaderName = HeaderName::from_static("iothub-errorcode");
 /// Carries the tracking ID, which also appears in the gateway's log.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");

@@ -6,7 +6,8 @@ use http::header::{
     PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 
-use crate::proxy::TIMEOUT_HEADER;
+/// Request header that overrides the configured timeout, in milliseconds.
+pub const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("berth-timeout-ms");
 
 /// Includes `Content-Length`, which is recomputed from the body that is sent.
 const HOP_BY_HOP: [HeaderName; 10] = [

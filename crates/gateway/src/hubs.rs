@@ -16,11 +16,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::body::Payload;
 use crate::config::{AzureConfig, GatewayLimits};
-use crate::error::{GatewayError, HubErrorCode};
+use crate::error::{GatewayError, HubErrorCode, SHED_RETRY_AFTER};
 use crate::headers;
-use crate::proxy::SHED_RETRY_AFTER;
 use crate::route::Operation;
-use crate::run::StartError;
+use crate::start_error::StartError;
 
 /// `Retry-After` when a hub could not be checked for an existing identity.
 const CHECK_RETRY_AFTER: Duration = Duration::from_secs(5);

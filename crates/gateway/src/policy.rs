@@ -7,38 +7,15 @@ use berth_azure::{CredentialError, KeySource, Presented, SharedKey};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use parking_lot::Mutex;
-use serde::Deserialize;
 
-use crate::entra::{self, Caller, TokenValidator};
+use crate::config::{Permission, PolicyConfig};
+use crate::entra::{self, TokenValidator};
 use crate::error::{GatewayError, HubErrorCode};
 
 /// A rotated key takes effect within this interval.
 const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// Clock skew tolerated for a signature's expiry.
 const SKEW: Duration = Duration::from_secs(60);
-
-/// A permission of a policy. No permission implies another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
-pub enum Permission {
-    /// Read identities and device statistics.
-    RegistryRead,
-    /// Change identities.
-    RegistryWrite,
-    /// Twins, queries and direct methods.
-    ServiceConnect,
-}
-
-/// A shared access policy.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PolicyConfig {
-    /// Appears as `skn` in signatures.
-    pub name: String,
-    pub permissions: Vec<Permission>,
-    /// The primary key, then an optional secondary key for rotation without downtime.
-    pub keys: Vec<KeySource>,
-    /// Callers that get these permissions with a Microsoft Entra ID access token.
-    pub callers: Vec<Caller>,
-}
 
 #[derive(Debug)]
 pub(crate) struct Authorizer {

@@ -1,185 +1,88 @@
-//! The request pipeline: routing, concurrency limit, authorization, timeout, body, and then forwarding.
+//! State and helpers shared by single-device calls (`device`) and fleet-wide reads (`fleet`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_client::{Resolver, in_trace};
+use berth_azure::RelayedBody;
+use berth_client::v1::{AcceptState, GetCapacityRequest, Usage};
+use berth_client::{Error, Resolver};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, Request, Response};
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use hyper::body::Incoming;
-use tokio::sync::Semaphore;
-use tracing::Instrument as _;
+use http::{HeaderMap, Method, Response, Uri};
 
-use crate::body::{Payload, ResponseBody};
-use crate::config::GatewayLimits;
-use crate::device::{self, method_timeout};
+use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
+use crate::headers;
 use crate::hubs::HubClients;
-use crate::metrics::{CallGuard, Metrics};
-use crate::policy::Authorizer;
-use crate::route::{Operation, Route, RouteTarget};
+use crate::metrics::Metrics;
 
-/// Request header that overrides the configured timeout, in milliseconds.
-pub const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("berth-timeout-ms");
+/// `Retry-After` when the directory is unavailable. It outlasts an election.
+pub(crate) const DIRECTORY_RETRY_AFTER: Duration = Duration::from_secs(2);
+/// The transport's limit on the number of hosts.
+const HUBS_MAX: usize = berth_azure::HOSTS_MAX;
 
-/// The longest direct method, plus overhead.
-const TIMEOUT_MAX_MS: u64 = 610_000;
-/// Bodies are buffered so that they can be resent. A direct method takes up to 128 KiB, and a twin less.
-const BODY_BYTES_MAX: usize = 256 * 1_024;
-const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// `Retry-After` for a call rejected at a concurrency limit. Permits free up quickly.
-pub(crate) const SHED_RETRY_AFTER: Duration = Duration::from_secs(1);
-
+/// Forwards authorized requests to hubs.
 #[derive(Debug)]
 pub(crate) struct Proxy {
-    pub(crate) policies: Authorizer,
-    pub(crate) limiter: CallLimiter,
     pub(crate) resolver: Resolver,
     /// Never uses a fallback source.
     pub(crate) strict_resolver: Resolver,
     pub(crate) hubs: HubClients,
     pub(crate) metrics: Arc<Metrics>,
-    /// The default call timeout.
-    pub(crate) timeout: Duration,
-}
-
-/// Separate permits per class of call, so that slow calls cannot starve reads. Direct methods and fleet reads
-/// run long. Writes block during a directory outage, while reads use the cache.
-#[derive(Debug)]
-pub(crate) struct CallLimiter {
-    reads: Arc<Semaphore>,
-    writes: Arc<Semaphore>,
-    methods: Arc<Semaphore>,
-    fleet: Arc<Semaphore>,
-}
-
-impl CallLimiter {
-    pub(crate) fn new(limits: &GatewayLimits) -> Self {
-        let semaphore = |count| Arc::new(Semaphore::new(count));
-        Self {
-            reads: semaphore(limits.calls),
-            writes: semaphore(limits.calls),
-            methods: semaphore(limits.methods),
-            fleet: semaphore(limits.fleet_reads),
-        }
-    }
-
-    fn for_route(&self, route: &Route) -> (&'static str, &Arc<Semaphore>) {
-        match (&route.target, route.operation) {
-            (RouteTarget::Fleet, _) => ("fleet_reads", &self.fleet),
-            (_, Operation::InvokeMethod) => ("methods", &self.methods),
-            (_, operation) if operation.is_read() => ("calls", &self.reads),
-            _ => ("calls", &self.writes),
-        }
-    }
 }
 
 impl Proxy {
-    pub(crate) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response<ResponseBody> {
-        let route = Route::parse(request.method(), request.uri().path());
-        let mut call = self.metrics.begin(route.as_ref().ok().map(|route| route.operation));
-        let result = match route {
-            Ok(route) => {
-                // The forwarded headers carry the trace context to the hub. `in_trace` carries it to the
-                // directory.
-                let trace = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
-                let trace = trace.map(str::to_owned);
-                let span = tracing::debug_span!("call", operation = route.operation.name(), trace);
-                let future = self.process(&mut call, &route, request).instrument(span);
-                in_trace(trace.as_deref(), future).await
+    /// Returns the sorted host names of all hubs, except those that are offline or in an offline stamp.
+    pub(crate) async fn online_hubs(&self, deadline: Instant) -> Result<Vec<String>, GatewayError> {
+        let (mut offline, mut hubs, mut page_token) = (BTreeSet::new(), Vec::new(), String::new());
+        loop {
+            let request = GetCapacityRequest { page_token, ..Default::default() };
+            let client =
+                self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
+            let page = client.get_capacity(request).await.map_err(|error| directory_unavailable(&error))?;
+            let is_offline = |usage: &Usage| usage.state() == AcceptState::Offline;
+            // All stamps come before the first hub.
+            offline.extend(page.stamps.into_iter().filter(is_offline).map(|stamp| stamp.name));
+            let in_use =
+                page.hubs.into_iter().filter(|hub| !is_offline(hub) && !offline.contains(&hub.stamp));
+            hubs.extend(in_use.map(|hub| hub.name));
+            if hubs.len() > HUBS_MAX {
+                let message = format!("there are more than {HUBS_MAX} hubs; call each hub directly");
+                return Err(GatewayError::new(HubErrorCode::ArgumentInvalid, message));
             }
-            Err(error) => Err(GatewayError::new(HubErrorCode::ArgumentInvalid, error.to_string())),
-        };
-        let response = result.unwrap_or_else(|error| error.into_response().map(Payload::buffered));
-        call.set_status(response.status());
-        response.map(|payload| ResponseBody::new(payload, call))
-    }
-
-    async fn process(
-        &self,
-        call: &mut CallGuard,
-        route: &Route,
-        request: Request<Incoming>,
-    ) -> Result<Response<Payload>, GatewayError> {
-        let started = Instant::now();
-        // Fetching signing keys can take seconds. An unauthenticated caller must not hold a permit that long.
-        let requested_timeout = parse_timeout(request.headers());
-        let key_timeout = requested_timeout.as_ref().ok().copied().flatten().unwrap_or(self.timeout);
-        // On a timeout, authorization uses the cached keys.
-        let _ = tokio::time::timeout(key_timeout, self.policies.prefetch_key(request.headers())).await;
-        let (limit, semaphore) = self.limiter.for_route(route);
-        let Ok(permit) = Arc::clone(semaphore).try_acquire_owned() else {
-            self.metrics.record_shed(limit);
-            let message =
-                format!("too many calls in progress (limits.{limit}); retry, or use another gateway");
-            return Err(GatewayError::new(HubErrorCode::ThrottlingException, message)
-                .with_retry_after(SHED_RETRY_AFTER));
-        };
-        call.hold_permit(permit);
-        self.policies.check(request.headers(), route.operation.permission(), &route.segments())?;
-        let requested_timeout = requested_timeout?;
-        let (head, body) = request.into_parts();
-        let body = read_body(body).await?;
-        let timeout = requested_timeout.unwrap_or_else(|| match route.operation {
-            Operation::InvokeMethod => self.timeout.max(method_timeout(&body)),
-            _ => self.timeout,
-        });
-        let request = device::BufferedRequest {
-            method: head.method,
-            uri: head.uri,
-            headers: head.headers,
-            body,
-            deadline: started + timeout,
-        };
-        match &route.target {
-            RouteTarget::Device { device, .. } => self.forward_device_call(route, device, request).await,
-            RouteTarget::Fleet => self.forward_fleet_read(route, request).await,
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(hubs);
+            }
         }
     }
 }
 
-fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, GatewayError> {
-    let Some(value) = headers.get(TIMEOUT_HEADER) else { return Ok(None) };
-    let ms = value.to_str().ok().and_then(|text| text.trim().parse::<u64>().ok());
-    match ms.filter(|ms| (1..=TIMEOUT_MAX_MS).contains(ms)) {
-        Some(ms) => Ok(Some(Duration::from_millis(ms))),
-        None => {
-            let message = format!("{TIMEOUT_HEADER} must be 1 to {TIMEOUT_MAX_MS} milliseconds");
-            Err(GatewayError::new(HubErrorCode::ArgumentInvalid, message))
-        }
+/// A request with its whole body, so that it can be sent to more than one hub.
+#[derive(Debug)]
+pub(crate) struct BufferedRequest {
+    pub(crate) method: Method,
+    pub(crate) uri: Uri,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Bytes,
+    pub(crate) deadline: Instant,
+}
+
+impl BufferedRequest {
+    pub(crate) fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
     }
 }
 
-async fn read_body(body: Incoming) -> Result<Bytes, GatewayError> {
-    match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            let message = format!("the body is larger than {BODY_BYTES_MAX} bytes");
-            Err(GatewayError::new(HubErrorCode::MessageTooLarge, message))
-        }
-        Ok(Err(_)) => Err(GatewayError::new(HubErrorCode::ArgumentInvalid, "the request body was cut off")),
-        Err(_) => {
-            let message = format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-            Err(GatewayError::new(HubErrorCode::ArgumentInvalid, message))
-        }
-    }
+/// Converts a hub's response into a streamed response for the caller.
+pub(crate) fn relay_response(response: Response<RelayedBody>) -> Response<Payload> {
+    let (mut head, rest) = response.into_parts();
+    head.headers = headers::for_caller(&head.headers);
+    Response::from_parts(head, Payload::Relayed { prefix: None, rest })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn timeout_header_is_parsed_and_range_checked() {
-        let parse = |text: &str| {
-            let headers = [(TIMEOUT_HEADER, text.parse().unwrap())].into_iter().collect();
-            parse_timeout(&headers).map_err(|error| error.code)
-        };
-        assert_eq!(parse_timeout(&HeaderMap::new()), Ok(None));
-        assert_eq!(parse(" 1500 "), Ok(Some(Duration::from_millis(1_500))));
-        for invalid in ["0", "-1", "1s", "", "99999999999999999999", "610001"] {
-            assert_eq!(parse(invalid), Err(HubErrorCode::ArgumentInvalid), "{invalid}");
-        }
-    }
+pub(crate) fn directory_unavailable(error: &Error) -> GatewayError {
+    tracing::debug!(%error, "directory call failed");
+    let message = "device directory unavailable; the call did not run";
+    GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(DIRECTORY_RETRY_AFTER)
 }

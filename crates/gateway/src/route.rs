@@ -4,7 +4,7 @@ use berth_azure::id::{DeviceId, ModuleId};
 use http::Method;
 use percent_encoding::percent_decode_str;
 
-use crate::policy::Permission;
+use crate::config::Permission;
 
 /// Fits two percent-encoded IDs of 128 characters and the rest of the path.
 const PATH_BYTES_MAX: usize = 1_024;

@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_azure::{CredentialError, EndpointError};
-use berth_client::{Client, Options, Resolver, ResolverError, ResolverOptions, Source, v1};
+use berth_client::{Client, Options, Resolver, ResolverOptions, Source, v1};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -13,13 +12,15 @@ use tokio::task::JoinHandle;
 
 use crate::config::Config;
 use crate::entra::TokenValidator;
+use crate::handler::{CallLimiter, RequestHandler};
 use crate::hubs::HubClients;
 use crate::listen::Listener;
 use crate::metrics::Metrics;
 use crate::policy::Authorizer;
 use crate::probes::{ProbeHandler, Readiness};
-use crate::proxy::{CallLimiter, Proxy};
-use crate::tls::{Certificate, TlsError};
+use crate::proxy::Proxy;
+use crate::start_error::StartError;
+use crate::tls::Certificate;
 
 /// Connection limit of the metrics and probe listener.
 const PROBE_CONNECTIONS_MAX: usize = 64;
@@ -27,26 +28,6 @@ const PROBE_CONNECTIONS_MAX: usize = 64;
 const DIRECTORY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks for hubs that have no credential.
 const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-
-/// An error from [`Gateway::start`](crate::Gateway::start).
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error("cannot listen on {address}: {source}; choose another address, or port 0 for a free one")]
-    Listen { address: SocketAddr, source: std::io::Error },
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// A hub credential, a policy key or the token signing key file is unusable.
-    #[error(transparent)]
-    Credential(#[from] CredentialError),
-    /// The Azure endpoint settings are invalid.
-    #[error(transparent)]
-    Endpoints(#[from] EndpointError),
-    /// The directory endpoints are invalid.
-    #[error(transparent)]
-    Directory(#[from] Box<berth_client::Error>),
-    #[error(transparent)]
-    Resolver(#[from] ResolverError),
-}
 
 /// The bound addresses of a gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,17 +95,9 @@ impl Gateway {
         let (stop, stopped) = watch::channel(false);
         let (stop_probes, probes_stopped) = watch::channel(false);
         let limiter = CallLimiter::new(&config.limits);
-        let proxy = Proxy {
-            policies,
-            limiter,
-            resolver,
-            strict_resolver,
-            hubs,
-            metrics: Arc::clone(&metrics),
-            timeout: config.timeout,
-        };
-        let proxy = Arc::new(proxy);
-        let credentials = AbortOnDrop::spawn(check_credentials(Arc::clone(&proxy), readiness.subscribe()));
+        let proxy = Proxy { resolver, strict_resolver, hubs, metrics: Arc::clone(&metrics) };
+        let handler = Arc::new(RequestHandler { policies, limiter, proxy, timeout: config.timeout });
+        let credentials = AbortOnDrop::spawn(check_credentials(Arc::clone(&handler), readiness.subscribe()));
         let listener = Listener {
             socket: calls.0,
             certificate: certificate.clone(),
@@ -132,7 +105,7 @@ impl Gateway {
             connections: metrics.connections.clone(),
         };
         let calls =
-            AbortOnDrop::spawn(listener.serve(stopped, move |request| Arc::clone(&proxy).handle(request)));
+            AbortOnDrop::spawn(listener.serve(stopped, move |request| Arc::clone(&handler).handle(request)));
         let probe_listener = Listener {
             socket: http.0,
             certificate: None,
@@ -208,13 +181,13 @@ async fn wait_for_directory(client: Client, readiness: watch::Sender<Readiness>)
 }
 
 /// Logs one warning for each hub that has no credential, including hubs that are added later.
-async fn check_credentials(proxy: Arc<Proxy>, mut readiness: watch::Receiver<Readiness>) {
+async fn check_credentials(handler: Arc<RequestHandler>, mut readiness: watch::Receiver<Readiness>) {
     // The sender outlives this task.
     let _ = readiness.wait_for(|readiness| *readiness == Readiness::Ready).await;
     let mut reported = Vec::new();
     loop {
-        if let Ok(mut hubs) = proxy.online_hubs(Instant::now() + proxy.timeout).await {
-            hubs.retain(|hub| !proxy.hubs.has_credential(hub));
+        if let Ok(mut hubs) = handler.proxy.online_hubs(Instant::now() + handler.timeout).await {
+            hubs.retain(|hub| !handler.proxy.hubs.has_credential(hub));
             for hub in hubs.iter().filter(|hub| !reported.contains(*hub)) {
                 tracing::warn!(%hub, "the hub has no credential, so calls to it will fail; add it to azure.hub_credentials");
             }

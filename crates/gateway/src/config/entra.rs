@@ -8,7 +8,7 @@ use http::Uri;
 use serde::Deserialize;
 use uuid::Uuid;
 
-use super::{Caller, ConfigError, EntraConfig, JwksLocation};
+use super::validated::{Caller, ConfigError, EntraConfig, JwksLocation};
 
 /// The token audience of the IoT Hub service API.
 const AUDIENCE: &str = "https://iothubs.azure.net";

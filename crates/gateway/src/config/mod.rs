@@ -3,89 +3,15 @@
 
 mod entra;
 mod settings;
+mod validated;
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::time::Duration;
-
-use berth_azure::id::HostName;
-use berth_azure::{Cloud, CredentialRef};
-
-pub use crate::entra::{Caller, EntraConfig, JwksLocation};
-pub use crate::policy::{Permission, PolicyConfig};
 pub use crate::tls::{TlsConfig, TlsError};
 pub use entra::EntraSettings;
 pub use settings::{AzureSettings, LimitSettings, PolicySettings, Settings, TlsSettings};
-
-/// The validated gateway configuration.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
-    /// Listen address for API calls. Port 0 picks a free port.
-    pub listen: SocketAddr,
-    /// Listen address for metrics and probes.
-    pub http_listen: SocketAddr,
-    /// Client addresses of directory nodes.
-    pub endpoints: Vec<String>,
-    /// Host names of the gateway. A caller's signature must be for one of them.
-    pub hosts: Vec<HostName>,
-    /// `None` serves plain HTTP.
-    pub tls: Option<TlsConfig>,
-    pub policies: Vec<PolicyConfig>,
-    /// `None` disables access tokens.
-    pub entra: Option<EntraConfig>,
-    /// Default call timeout. It includes waiting for a moving device.
-    pub timeout: Duration,
-    pub limits: GatewayLimits,
-    pub azure: AzureConfig,
-}
-
-/// Concurrency limits. A call over a limit gets an immediate 429.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GatewayLimits {
-    /// Single-device calls other than direct methods. The limit applies to reads and writes separately.
-    pub calls: usize,
-    /// Direct methods, each of which may take minutes.
-    pub methods: usize,
-    /// Queries, lists and statistics, which fan out to several hubs.
-    pub fleet_reads: usize,
-    /// Inbound connections.
-    pub connections: usize,
-    /// Size of each hub's two connection pools: one for direct methods and one for other calls.
-    pub connections_per_hub: usize,
-}
-
-/// Hub addresses and credentials.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AzureConfig {
-    pub cloud: Cloud,
-    /// A PEM file of certificate authorities to trust in addition to the public ones.
-    pub authority_file: Option<PathBuf>,
-    /// Address to dial for every host that is not in `addresses`.
-    pub all_at: Option<HostName>,
-    /// Address overrides by host.
-    pub addresses: BTreeMap<HostName, HostName>,
-    /// Use plain HTTP for the hosts in `addresses`.
-    pub plain_http: bool,
-    pub hub_credentials: BTreeMap<HostName, CredentialRef>,
-}
-
-/// An invalid setting.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("setting `{setting}` is `{value}`: {problem}")]
-pub struct ConfigError {
-    /// The key in the configuration file.
-    pub setting: &'static str,
-    /// The value, or a placeholder if it may be a misplaced secret.
-    pub value: String,
-    pub problem: String,
-}
-
-impl ConfigError {
-    fn new(setting: &'static str, value: impl ToString, problem: impl Into<String>) -> Self {
-        Self { setting, value: value.to_string(), problem: problem.into() }
-    }
-}
+pub use validated::{
+    AzureConfig, Caller, Config, ConfigError, EntraConfig, GatewayLimits, JwksLocation, Permission,
+    PolicyConfig,
+};
 
 impl Config {
     /// Merges the sources, applies defaults and validates the result. Earlier sources take precedence.

@@ -11,7 +11,8 @@ use berth_azure::{Cloud, CredentialRef, KeySource, OVERRIDES_MAX};
 use serde::Deserialize;
 
 use super::entra::{EntraSettings, parse_callers};
-use super::{AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig, TlsConfig};
+use super::validated::{AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig};
+use crate::tls::TlsConfig;
 
 /// Matches the limit of an IoT hub.
 const POLICIES_MAX: usize = 10;

@@ -1,3 +1,6 @@
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use super::*;
 
 fn config_with(edit: impl FnOnce(&mut Settings)) -> Result<Config, ConfigError> {

@@ -13,10 +13,9 @@ use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, KeyAlgorithm, PublicKeyUse};
 use tokio::sync::Mutex;
 
-use super::JwksLocation;
-use crate::config::AzureConfig;
+use crate::config::{AzureConfig, JwksLocation};
 use crate::metrics::Metrics;
-use crate::run::StartError;
+use crate::start_error::StartError;
 
 /// Microsoft publishes new keys well before it uses them. The periodic refresh also drops revoked keys.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);

@@ -4,62 +4,23 @@
 mod keys;
 mod verifier;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use berth_azure::id::HostName;
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::{Algorithm, Validation, decode, decode_header};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::config::AzureConfig;
+use crate::config::{AzureConfig, Caller, EntraConfig};
 use crate::error::{GatewayError, HubErrorCode};
 use crate::metrics::Metrics;
-use crate::run::StartError;
+use crate::start_error::StartError;
 use keys::KeyCache;
 
 /// A token with the maximum of 200 groups is about 12 kB.
 const TOKEN_BYTES_MAX: usize = 16 * 1_024;
 /// Clock skew tolerated for `exp` and `nbf`.
 const SKEW_S: u64 = 60;
-
-/// Defines which access tokens the gateway accepts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EntraConfig {
-    /// Accepted `iss` values.
-    pub issuers: Vec<String>,
-    /// Accepted `aud` values.
-    pub audiences: Vec<String>,
-    pub keys: JwksLocation,
-}
-
-/// Location of the JSON Web Key Set with the token signing keys.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JwksLocation {
-    /// A file that the operator keeps up to date.
-    File(PathBuf),
-    Url {
-        host: HostName,
-        /// Path and query.
-        path: String,
-        /// Use plain HTTP. Allowed only for loopback.
-        is_plain: bool,
-    },
-}
-
-/// Selects callers by the claims in their access tokens.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Caller {
-    /// An application acting as itself, by application ID.
-    Application(String),
-    /// A user, a managed identity or a service principal, by its object ID.
-    Object(String),
-    /// Any member of a group, by the group's object ID.
-    Group(String),
-    /// Any caller with this app role.
-    Role(String),
-}
 
 #[derive(Debug, Clone)]
 pub(crate) struct TokenValidator {

@@ -3,11 +3,10 @@
 use http::Response;
 use serde_json::value::RawValue;
 
-use super::{FleetError, json_response};
+use super::request::{FleetError, json_response};
 use crate::body::Payload;
-use crate::device::BufferedRequest;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::proxy::Proxy;
+use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::Route;
 
 /// Matches the limit of an IoT hub.

@@ -11,12 +11,11 @@ use http_body_util::BodyExt as _;
 use serde::Deserialize;
 
 use super::continuation::QueryCursor;
-use super::{FleetError, truncated_response};
+use super::request::{FleetError, truncated_response};
 use crate::body::Payload;
-use crate::device::{BufferedRequest, relay_response};
 use crate::error::{GatewayError, HubErrorCode};
 use crate::headers;
-use crate::proxy::Proxy;
+use crate::proxy::{BufferedRequest, Proxy, relay_response};
 use crate::route::Route;
 
 /// Carries the continuation token in both requests and responses.

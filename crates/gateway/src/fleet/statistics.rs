@@ -6,11 +6,10 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::Response;
 use serde_json::Value;
 
-use super::{FleetError, json_response};
+use super::request::{FleetError, json_response};
 use crate::body::Payload;
-use crate::device::BufferedRequest;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::proxy::Proxy;
+use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::Route;
 
 /// Maximum concurrent hub requests.

@@ -1,0 +1,179 @@
+//! The request pipeline: routing, concurrency limit, authorization, timeout, body, and then forwarding.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use berth_client::in_trace;
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use tokio::sync::Semaphore;
+use tracing::Instrument as _;
+
+use crate::body::{Payload, ResponseBody};
+use crate::config::GatewayLimits;
+use crate::device::method_timeout;
+use crate::error::{GatewayError, HubErrorCode, SHED_RETRY_AFTER};
+use crate::headers::TIMEOUT_HEADER;
+use crate::metrics::CallGuard;
+use crate::policy::Authorizer;
+use crate::proxy::{BufferedRequest, Proxy};
+use crate::route::{Operation, Route, RouteTarget};
+
+/// The longest direct method, plus overhead.
+const TIMEOUT_MAX_MS: u64 = 610_000;
+/// Bodies are buffered so that they can be resent. A direct method takes up to 128 KiB, and a twin less.
+const BODY_BYTES_MAX: usize = 256 * 1_024;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct RequestHandler {
+    pub(crate) policies: Authorizer,
+    pub(crate) limiter: CallLimiter,
+    pub(crate) proxy: Proxy,
+    /// The default call timeout.
+    pub(crate) timeout: Duration,
+}
+
+/// Separate permits per class of call, so that slow calls cannot starve reads. Direct methods and fleet reads
+/// run long. Writes block during a directory outage, while reads use the cache.
+#[derive(Debug)]
+pub(crate) struct CallLimiter {
+    reads: Arc<Semaphore>,
+    writes: Arc<Semaphore>,
+    methods: Arc<Semaphore>,
+    fleet: Arc<Semaphore>,
+}
+
+impl CallLimiter {
+    pub(crate) fn new(limits: &GatewayLimits) -> Self {
+        let semaphore = |count| Arc::new(Semaphore::new(count));
+        Self {
+            reads: semaphore(limits.calls),
+            writes: semaphore(limits.calls),
+            methods: semaphore(limits.methods),
+            fleet: semaphore(limits.fleet_reads),
+        }
+    }
+
+    fn for_route(&self, route: &Route) -> (&'static str, &Arc<Semaphore>) {
+        match (&route.target, route.operation) {
+            (RouteTarget::Fleet, _) => ("fleet_reads", &self.fleet),
+            (_, Operation::InvokeMethod) => ("methods", &self.methods),
+            (_, operation) if operation.is_read() => ("calls", &self.reads),
+            _ => ("calls", &self.writes),
+        }
+    }
+}
+
+impl RequestHandler {
+    pub(crate) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response<ResponseBody> {
+        let route = Route::parse(request.method(), request.uri().path());
+        let mut call = self.proxy.metrics.begin(route.as_ref().ok().map(|route| route.operation));
+        let result = match route {
+            Ok(route) => {
+                // The forwarded headers carry the trace context to the hub. `in_trace` carries it to the
+                // directory.
+                let trace = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
+                let trace = trace.map(str::to_owned);
+                let span = tracing::debug_span!("call", operation = route.operation.name(), trace);
+                let future = self.process(&mut call, &route, request).instrument(span);
+                in_trace(trace.as_deref(), future).await
+            }
+            Err(error) => Err(GatewayError::new(HubErrorCode::ArgumentInvalid, error.to_string())),
+        };
+        let response = result.unwrap_or_else(|error| error.into_response().map(Payload::buffered));
+        call.set_status(response.status());
+        response.map(|payload| ResponseBody::new(payload, call))
+    }
+
+    async fn process(
+        &self,
+        call: &mut CallGuard,
+        route: &Route,
+        request: Request<Incoming>,
+    ) -> Result<Response<Payload>, GatewayError> {
+        let started = Instant::now();
+        // Fetching signing keys can take seconds. An unauthenticated caller must not hold a permit that long.
+        let requested_timeout = parse_timeout(request.headers());
+        let key_timeout = requested_timeout.as_ref().ok().copied().flatten().unwrap_or(self.timeout);
+        // On a timeout, authorization uses the cached keys.
+        let _ = tokio::time::timeout(key_timeout, self.policies.prefetch_key(request.headers())).await;
+        let (limit, semaphore) = self.limiter.for_route(route);
+        let Ok(permit) = Arc::clone(semaphore).try_acquire_owned() else {
+            self.proxy.metrics.record_shed(limit);
+            let message =
+                format!("too many calls in progress (limits.{limit}); retry, or use another gateway");
+            return Err(GatewayError::new(HubErrorCode::ThrottlingException, message)
+                .with_retry_after(SHED_RETRY_AFTER));
+        };
+        call.hold_permit(permit);
+        self.policies.check(request.headers(), route.operation.permission(), &route.segments())?;
+        let requested_timeout = requested_timeout?;
+        let (head, body) = request.into_parts();
+        let body = read_body(body).await?;
+        let timeout = requested_timeout.unwrap_or_else(|| match route.operation {
+            Operation::InvokeMethod => self.timeout.max(method_timeout(&body)),
+            _ => self.timeout,
+        });
+        let request = BufferedRequest {
+            method: head.method,
+            uri: head.uri,
+            headers: head.headers,
+            body,
+            deadline: started + timeout,
+        };
+        match &route.target {
+            RouteTarget::Device { device, .. } => {
+                self.proxy.forward_device_call(route, device, request).await
+            }
+            RouteTarget::Fleet => self.proxy.forward_fleet_read(route, request).await,
+        }
+    }
+}
+
+fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, GatewayError> {
+    let Some(value) = headers.get(TIMEOUT_HEADER) else { return Ok(None) };
+    let ms = value.to_str().ok().and_then(|text| text.trim().parse::<u64>().ok());
+    match ms.filter(|ms| (1..=TIMEOUT_MAX_MS).contains(ms)) {
+        Some(ms) => Ok(Some(Duration::from_millis(ms))),
+        None => {
+            let message = format!("{TIMEOUT_HEADER} must be 1 to {TIMEOUT_MAX_MS} milliseconds");
+            Err(GatewayError::new(HubErrorCode::ArgumentInvalid, message))
+        }
+    }
+}
+
+async fn read_body(body: Incoming) -> Result<Bytes, GatewayError> {
+    match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect()).await {
+        Ok(Ok(body)) => Ok(body.to_bytes()),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => {
+            let message = format!("the body is larger than {BODY_BYTES_MAX} bytes");
+            Err(GatewayError::new(HubErrorCode::MessageTooLarge, message))
+        }
+        Ok(Err(_)) => Err(GatewayError::new(HubErrorCode::ArgumentInvalid, "the request body was cut off")),
+        Err(_) => {
+            let message = format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+            Err(GatewayError::new(HubErrorCode::ArgumentInvalid, message))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeout_header_is_parsed_and_range_checked() {
+        let parse = |text: &str| {
+            let headers = [(TIMEOUT_HEADER, text.parse().unwrap())].into_iter().collect();
+            parse_timeout(&headers).map_err(|error| error.code)
+        };
+        assert_eq!(parse_timeout(&HeaderMap::new()), Ok(None));
+        assert_eq!(parse(" 1500 "), Ok(Some(Duration::from_millis(1_500))));
+        for invalid in ["0", "-1", "1s", "", "99999999999999999999", "610001"] {
+            assert_eq!(parse(invalid), Err(HubErrorCode::ArgumentInvalid), "{invalid}");
+        }
+    }
+}
