@@ -221,7 +221,7 @@ impl ResolverState {
 }
 
 fn queue_timeout() -> Error {
-    let waiting_for = "earlier lookups in this process".to_owned();
+    let waiting_for = "waiting for earlier lookups".to_owned();
     let reason = Box::new(ApiError::DeadlineExceeded { waiting_for });
     Error::Refused { code: Code::DeadlineExceeded, reason }
 }
