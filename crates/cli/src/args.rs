@@ -1,4 +1,4 @@
-//! The command line as a whole; each command's own flags stand with the command.
+//! The command tree. Each command defines its flags in its own module.
 
 use std::ffi::OsString;
 
@@ -6,7 +6,7 @@ use berth_client::v1;
 use berth_commands::options::Common;
 use berth_commands::screen::Format;
 use berth_commands::topology::ObjectArgs;
-use berth_commands::{apply, cluster, device, export, import, lookup, migrate, place, reconcile, report};
+use berth_commands::{apply, cluster, device, export, import, lookup, migrate, placement, reconcile, report};
 #[cfg(feature = "lab")]
 use berth_lab::{bench, demo, emulator};
 use clap::parser::ValueSource;
@@ -38,8 +38,8 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Reads a command line, and the environment behind it.
-    pub(crate) fn read<I, T>(args: I) -> Result<Self, clap::Error>
+    /// Parses the arguments and the `BERTH_*` environment variables.
+    pub(crate) fn from_args<I, T>(args: I) -> Result<Self, clap::Error>
     where
         I: IntoIterator<Item = T>,
         T: Into<OsString> + Clone,
@@ -49,8 +49,8 @@ impl Cli {
             .map_err(|error| usage::improve(error, full_command()))?;
         let output_given = matches.value_source("output") == Some(ValueSource::CommandLine);
         let by_default = matches.value_source("endpoints") == Some(ValueSource::DefaultValue);
-        let read = Self::from_arg_matches_mut(&mut matches);
-        let mut cli = read.map_err(|error| error.format(&mut full_command()))?;
+        let parsed = Self::from_arg_matches_mut(&mut matches);
+        let mut cli = parsed.map_err(|error| error.format(&mut full_command()))?;
         cli.common.endpoints_given = !by_default;
         if cli.json && !output_given {
             cli.common.output = Format::Json;
@@ -66,28 +66,29 @@ pub fn full_command() -> clap::Command {
 }
 
 fn with_environment(mut command: clap::Command, prefix: &str) -> clap::Command {
-    if let Some(text) = command.get_after_help().map(|text| flowing(&text.to_string())) {
+    if let Some(text) = command.get_after_help().map(|text| unwrap_lines(&text.to_string())) {
         command = command.after_help(text);
     }
-    let prefix_of_flags = prefix.to_owned();
-    let command = command.mut_args(with_values).mut_args(move |arg| match arg.get_long() {
+    let flag_prefix = prefix.to_owned();
+    let command = command.mut_args(inline_possible_values).mut_args(move |arg| match arg.get_long() {
         Some(long) if arg.get_env().is_none() && !matches!(long, "help" | "version") => {
-            let variable = format!("{prefix_of_flags}_{}", words(long));
-            // clap wants names that live as long as the process; there are as many as there are flags. They are not told with
-            // each flag, since all are made alike.
+            let variable = format!("{flag_prefix}_{}", to_env_case(long));
+            // clap needs `'static` names. The leak is one string per flag. The help omits the variables,
+            // because they all follow one pattern.
             arg.env(&*Box::leak(variable.into_boxed_str())).hide_env(true)
         }
         _ => arg,
     });
     let prefix = prefix.to_owned();
     command.mut_subcommands(move |sub| {
-        let prefix = format!("{prefix}_{}", words(sub.get_name()));
+        let prefix = format!("{prefix}_{}", to_env_case(sub.get_name()));
         with_environment(sub, &prefix)
     })
 }
 
-/// Tells in the help itself what each value means: as a list of its own it would give every flag several lines.
-fn with_values(arg: clap::Arg) -> clap::Arg {
+/// Appends the possible values and their meanings to the help line. clap's own list takes several lines per
+/// flag.
+fn inline_possible_values(arg: clap::Arg) -> clap::Arg {
     let values = arg.get_possible_values();
     let (Some(help), true) = (arg.get_help(), values.iter().any(|value| value.get_help().is_some())) else {
         return arg;
@@ -95,38 +96,37 @@ fn with_values(arg: clap::Arg) -> clap::Arg {
     if arg.is_hide_possible_values_set() {
         return arg;
     }
-    let told = values.iter().map(|value| {
+    let descriptions = values.iter().map(|value| {
         let meaning = value.get_help().map(ToString::to_string).unwrap_or_default();
         let mut letters = meaning.trim_end_matches('.').chars();
         let first = letters.next().map(|c| c.to_ascii_lowercase());
         format!("{} ({})", value.get_name(), first.into_iter().chain(letters).collect::<String>())
     });
-    let help = format!("{help}: {}", told.collect::<Vec<_>>().join(", "));
+    let help = format!("{help}: {}", descriptions.collect::<Vec<_>>().join(", "));
     arg.help(help).hide_possible_values(true)
 }
 
-/// Lines put together that were broken only for the source: the terminal's width breaks them. What ends with a sentence or a
-/// colon, or is indented, keeps its line.
-fn flowing(text: &str) -> String {
-    let mut told = String::with_capacity(text.len());
+/// Joins hard-wrapped lines, so that clap can wrap them to the terminal width. Keeps line breaks after a
+/// period or colon, and around indented lines.
+fn unwrap_lines(text: &str) -> String {
+    let mut joined = String::with_capacity(text.len());
     let mut was_indented = false;
     for line in text.lines() {
         let is_indented = line.starts_with(' ');
-        let is_over = was_indented || is_indented || told.ends_with(['.', ':']);
-        if !told.is_empty() {
-            told.push(if is_over { '\n' } else { ' ' });
+        let keeps_break = was_indented || is_indented || joined.ends_with(['.', ':']);
+        if !joined.is_empty() {
+            joined.push(if keeps_break { '\n' } else { ' ' });
         }
-        told.push_str(line);
+        joined.push_str(line);
         was_indented = is_indented;
     }
-    told
+    joined
 }
 
-fn words(name: &str) -> String {
+fn to_env_case(name: &str) -> String {
     name.replace('-', "_").to_ascii_uppercase()
 }
 
-/// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a node (a single-node cluster by default)
@@ -173,9 +173,9 @@ pub(crate) enum Command {
     #[command(alias = "routes")]
     Route(ObjectArgs<v1::Route>),
     /// Show the usage, capacity and cost of stamps and hubs
-    Capacity(place::CapacityArgs),
+    Capacity(placement::CapacityArgs),
     /// Suggest a hub for new devices
-    Suggest(place::SuggestArgs),
+    Suggest(placement::SuggestArgs),
     /// Inspect the cluster and manage its nodes
     Cluster(cluster::ClusterArgs),
     /// Show the nodes and their health; short for `cluster status`
@@ -200,14 +200,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn command_tree_is_valid() {
         full_command().debug_assert();
     }
 
     #[test]
-    fn help_flows_as_the_terminal_is_wide() {
+    fn help_lines_are_unwrapped() {
         let text = "Broken for\nthe source. And\nagain.\nFormats:\n  csv  one\n  json two\nEnd";
-        assert_eq!(flowing(text), "Broken for the source. And again.\nFormats:\n  csv  one\n  json two\nEnd");
+        assert_eq!(
+            unwrap_lines(text),
+            "Broken for the source. And again.\nFormats:\n  csv  one\n  json two\nEnd"
+        );
     }
 
     #[test]

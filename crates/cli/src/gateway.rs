@@ -1,4 +1,4 @@
-//! `berth gateway`: serves apps until it is told to stop.
+//! `berth gateway`: runs the gateway until SIGTERM or SIGINT.
 
 mod token;
 
@@ -59,7 +59,7 @@ impl GatewayArgs {
 
     /// Returns the settings in order of precedence.
     fn settings(&self, common: &Common) -> Result<Vec<Settings>, Failure> {
-        let given = Settings {
+        let flags = Settings {
             listen: self.listen.clone(),
             http_listen: self.http_listen.clone(),
             endpoints: common.endpoints_given.then(|| common.endpoints.clone()),
@@ -71,7 +71,7 @@ impl GatewayArgs {
             },
             ..Settings::default()
         };
-        let mut sources = vec![given];
+        let mut sources = vec![flags];
         if let Some(file) = &self.config {
             sources.push(from_file(file).map_err(|error| Failure::usage(error.to_string()))?);
         }
@@ -96,6 +96,7 @@ pub(crate) async fn run(common: &Common, args: Box<GatewayArgs>, screen: &mut Sc
     tracing::info!(apps = %addresses.calls, http = %addresses.http, "the gateway runs");
     let ready = async {
         gateway.ready().await;
+        // Scripts wait for this exact message.
         tracing::info!("the gateway serves");
         notifier.ready();
         std::future::pending().await

@@ -1,8 +1,7 @@
-//! What do operators type?
+//! The `berth` command line: parses the arguments and dispatches to a command.
 //!
-//! The command line of Berth: `berth server` runs a node, everything else talks to a cluster through the client
-//! library. Results go to stdout as a table, JSON or JSON lines; progress and errors go to stderr, an error as one
-//! clear sentence. Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 not found, 4 unavailable.
+//! Results go to stdout as a table, JSON or JSON lines. Progress and errors go to stderr. The exit codes are
+//! defined in [`berth_commands::failure`].
 
 mod args;
 mod gateway;
@@ -18,21 +17,22 @@ use std::time::Duration;
 pub use args::full_command;
 use args::{Cli, Command};
 use berth_commands::failure::{self, EXIT_DONE, EXIT_USAGE, Failure};
-use berth_commands::screen::{self, Remarks, Screen};
+use berth_commands::screen::{self, Screen, StderrHandle};
 use berth_commands::{
-    apply, cluster, device, export, import, logging, lookup, migrate, place, reconcile, report, topology,
+    apply, cluster, device, export, import, logging, lookup, migrate, placement, reconcile, report, topology,
 };
 #[cfg(feature = "lab")]
 use berth_lab::{bench, demo, emulator};
 
-/// A node replaces thousands of pages a second on one thread while others read them; see Cargo.toml.
+/// A node replaces thousands of pages per second on one thread while other threads read them. See the
+/// workspace's Cargo.toml.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// How long a node that has stopped gives the rest of its tasks to end.
-const SERVER_END_WAIT: Duration = Duration::from_secs(1);
+/// Time that the remaining tasks of a stopped node get to finish.
+const SERVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs one command line, its first word being the program's name, on the process's own stdout and stderr.
+/// Runs a command with the process's stdout and stderr. The first argument is the program name.
 pub fn main_with<I, T>(args: I) -> ExitCode
 where
     I: IntoIterator<Item = T>,
@@ -41,24 +41,28 @@ where
     ExitCode::from(run_with(args, Box::new(std::io::stdout()), Box::new(std::io::stderr())))
 }
 
-/// Runs one command line with its results on `out`, and progress and errors on `err`; returns the exit code.
+/// Runs a command and returns its exit code. Writes results to `out`, and progress and errors to `err`.
 pub fn run_with<I, T>(args: I, out: Box<dyn Write + Send>, err: Box<dyn Write + Send>) -> u8
 where
     I: IntoIterator<Item = T>,
     T: Into<OsString> + Clone,
 {
-    perform(Cli::read(args), out, err)
+    execute(Cli::from_args(args), out, err)
 }
 
-/// Not generic, so that this crate holds the machine code of all commands; each program would have its own otherwise.
-fn perform(read: Result<Cli, clap::Error>, out: Box<dyn Write + Send>, mut err: Box<dyn Write + Send>) -> u8 {
-    let mut cli = match read {
+/// Not generic, so that the commands are compiled once in this crate instead of in each caller.
+fn execute(
+    parsed: Result<Cli, clap::Error>,
+    out: Box<dyn Write + Send>,
+    mut err: Box<dyn Write + Send>,
+) -> u8 {
+    let mut cli = match parsed {
         Ok(cli) => cli,
         Err(usage) => {
-            let (mut to, code) = if usage.use_stderr() { (err, EXIT_USAGE) } else { (out, EXIT_DONE) };
-            // Help that nobody reads any more is no failure.
-            let _ = write!(to, "{}", usage.render());
-            let _ = to.flush();
+            let (mut stream, code) = if usage.use_stderr() { (err, EXIT_USAGE) } else { (out, EXIT_DONE) };
+            // A closed pipe is not an error when printing help.
+            let _ = write!(stream, "{}", usage.render());
+            let _ = stream.flush();
             return code;
         }
     };
@@ -69,21 +73,22 @@ fn perform(read: Result<Cli, clap::Error>, out: Box<dyn Write + Send>, mut err: 
             return failure::EXIT_REFUSED;
         }
     };
-    // What a failed node still closes is logged, and the reason why it ended shall be the last word. Tasks of other
-    // commands may wait for a node, which shall not keep them from ending.
-    let end_wait = if matches!(cli.command, Command::Server(_)) { SERVER_END_WAIT } else { Duration::ZERO };
+    // A failed node logs while its tasks finish, and the fatal error must be the last line. Other commands
+    // exit immediately, because their tasks may be waiting for a node.
+    let shutdown_timeout =
+        if matches!(cli.command, Command::Server(_)) { SERVER_SHUTDOWN_TIMEOUT } else { Duration::ZERO };
     let is_service = match &cli.command {
         Command::Server(_) => true,
         Command::Gateway(args) => args.is_service(),
         _ => false,
     };
-    cli.common.remarks = Remarks::to(err);
+    cli.common.remarks = StderrHandle::new(err);
     let mut screen = Screen::new(cli.common.output, out, cli.common.remarks.clone());
     let result = runtime.block_on(dispatch(cli, &mut screen)).and_then(|code| {
         screen.flush()?;
         Ok(code)
     });
-    runtime.shutdown_timeout(end_wait);
+    runtime.shutdown_timeout(shutdown_timeout);
     match result {
         Ok(code) => code,
         Err(failure) => {
@@ -120,8 +125,8 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         Command::Hub(args) => topology::run(&common, args, screen).await,
         Command::Scope(args) => topology::run(&common, args, screen).await,
         Command::Route(args) => topology::run(&common, args, screen).await,
-        Command::Capacity(args) => place::capacity(&common, args, screen).await,
-        Command::Suggest(args) => place::suggest(&common, args, screen).await,
+        Command::Capacity(args) => placement::capacity(&common, args, screen).await,
+        Command::Suggest(args) => placement::suggest(&common, args, screen).await,
         Command::Cluster(args) => cluster::run(&common, args, screen).await,
         Command::Status => cluster::run(&common, cluster::ClusterArgs::STATUS, screen).await,
         #[cfg(feature = "lab")]

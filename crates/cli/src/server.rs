@@ -1,4 +1,4 @@
-//! `berth server`: runs a node until it is told to stop.
+//! `berth server`: runs a node until SIGTERM or SIGINT.
 
 use std::path::{Path, PathBuf};
 
@@ -54,7 +54,6 @@ pub(crate) struct ServerArgs {
 }
 
 impl ServerArgs {
-    /// Flags and environment as settings.
     fn settings(&self) -> Settings {
         Settings {
             data_dir: self.data_dir.clone(),
@@ -73,21 +72,21 @@ impl ServerArgs {
     }
 
     fn config(&self) -> Result<Config, Failure> {
-        let wrong = |error: berth_server::config::ConfigError| Failure::usage(error.to_string());
+        let usage_error = |error: berth_server::config::ConfigError| Failure::usage(error.to_string());
         let mut sources = vec![self.settings()];
         if let Some(file) = &self.config {
-            sources.push(Settings::from_file(file).map_err(wrong)?);
+            sources.push(Settings::from_file(file).map_err(usage_error)?);
         }
-        Config::from_settings(sources).map_err(wrong)
+        Config::from_settings(sources).map_err(usage_error)
     }
 }
 
 pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
     let config = args.config()?;
     berth_commands::logging::start().map_err(Failure::usage)?;
-    let refused = |error: &dyn std::fmt::Display| Failure::refused(error.to_string());
-    // Listened for from the start: a node that waits for its peers must be stoppable too.
-    let mut signals = Signals::new().map_err(|error| refused(&error))?;
+    let failure = |error: &dyn std::fmt::Display| Failure::refused(error.to_string());
+    // Install the handlers first, so that a node can be stopped while it waits for its peers.
+    let mut signals = Signals::new().map_err(|error| failure(&error))?;
     let notifier = Notifier::new(std::env::var_os("NOTIFY_SOCKET"));
     let data_dir = config.data_dir.display().to_string();
     if has_unrelated_files(&config.data_dir) {
@@ -97,7 +96,7 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
         );
     }
     let node = tokio::select! {
-        node = Node::start(config, Injected::default()) => node.map_err(|error| refused(&error))?,
+        node = Node::start(config, Injected::default()) => node.map_err(|error| failure(&error))?,
         name = signals.next() => {
             tracing::info!(signal = name, "stopping before the node had started");
             return Ok(EXIT_DONE);
@@ -106,7 +105,8 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
     let addresses = node.addresses();
     if ![addresses.client, addresses.peer].iter().all(|address| address.ip().is_loopback()) {
         tracing::warn!(
-            "whoever reaches this node's ports can read and change everything: there is no authentication yet"
+            "the node has no authentication; any client that can reach its ports can read and change all \
+             data"
         );
     }
     tracing::info!(
@@ -117,10 +117,11 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
         data_dir,
         "the node runs"
     );
-    let mut read = node.health().watch_read();
+    let mut read_health = node.health().watch_read();
     let ready = async {
         // The sender lives as long as the node.
-        let _ = read.wait_for(|serving| *serving == Serving::Yes).await;
+        let _ = read_health.wait_for(|serving| *serving == Serving::Yes).await;
+        // Scripts wait for this exact message.
         tracing::info!("the node serves");
         notifier.ready();
         std::future::pending::<()>().await;
@@ -134,12 +135,12 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
             tracing::info!("stopped");
             Ok(EXIT_DONE)
         }
-        ended = node.ended() => {
+        cause = node.ended() => {
             notifier.stopping();
-            let told = ended.to_string();
-            // What a failed disk holds is not to be written to again.
+            let message = cause.to_string();
+            // Halt without a graceful shutdown, which would write to a disk that may have failed.
             node.halt().await;
-            Err(Failure::refused(told))
+            Err(Failure::refused(message))
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct ManArgs {
 }
 
 pub(crate) fn completions(args: &CompletionsArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    // The generator panics where a write fails: it is given memory, and what fails later is told as ever.
+    // The generator panics if a write fails, so it writes to a buffer first.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut full_command(), "berth", &mut script);
     screen.raw().write_all(&script)?;
@@ -34,10 +34,10 @@ pub(crate) fn completions(args: &CompletionsArgs, screen: &mut Screen) -> Result
 }
 
 pub(crate) fn man(args: &ManArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    std::fs::create_dir_all(&args.out).map_err(|e| Failure::file("make the folder", &args.out, &e))?;
+    std::fs::create_dir_all(&args.out).map_err(|e| Failure::file("create the directory", &args.out, &e))?;
     clap_mangen::generate_to(full_command(), &args.out)
         .map_err(|e| Failure::file("write manual pages into", &args.out, &e))?;
-    screen.say(&format!("Manual pages are in {}.", args.out.display()))?;
+    screen.say(&format!("Wrote the manual pages to {}.", args.out.display()))?;
     Ok(EXIT_DONE)
 }
 

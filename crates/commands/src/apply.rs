@@ -1,4 +1,4 @@
-//! `berth apply`: the topology as a file describes it, in one revision.
+//! `berth apply`: applies a topology file in one revision.
 
 use std::path::PathBuf;
 
@@ -51,33 +51,33 @@ pub async fn run(common: &Common, args: ApplyArgs, screen: &mut Screen) -> Resul
         desired: Some(desired),
         prune: args.prune,
     };
-    let answer = common.client()?.apply(request).await?;
-    for warning in &answer.warnings {
-        screen.complain(&format!("warning: {}", present::told(warning)));
+    let response = common.client()?.apply(request).await?;
+    for warning in &response.warnings {
+        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
     }
     if screen.format != Format::Table {
         screen.one(&json!({
             "dry_run": args.dry_run,
-            "changes": answer.changes.iter().map(change).collect::<Value>(),
-            "warnings": present::warnings(&answer.warnings),
-            "header": present::header(answer.header.as_ref()),
+            "changes": response.changes.iter().map(change_json).collect::<Value>(),
+            "warnings": present::warnings(&response.warnings),
+            "header": present::header(response.header.as_ref()),
         }))?;
         return Ok(EXIT_DONE);
     }
-    for change in &answer.changes {
-        tell(change, screen)?;
+    for change in &response.changes {
+        print_change(change, screen)?;
     }
-    let revision = present::revision(answer.header.as_ref());
-    let count = answer.changes.len();
+    let revision = present::revision(response.header.as_ref());
+    let count = response.changes.len();
     screen.say(&match (count, args.dry_run) {
-        (0, _) => format!("Nothing to change; everything is as described at revision {revision}."),
+        (0, _) => format!("Nothing to change; the topology matches the file at revision {revision}."),
         (_, true) => format!("{count} objects would change. Nothing was written."),
         (_, false) => format!("{count} objects changed at revision {revision}."),
     })?;
     Ok(EXIT_DONE)
 }
 
-fn tell(change: &v1::TopologyChange, screen: &mut Screen) -> Result<(), Failure> {
+fn print_change(change: &v1::TopologyChange, screen: &mut Screen) -> Result<(), Failure> {
     let sign = match change.kind() {
         v1::ChangeKind::Create => '+',
         v1::ChangeKind::Delete => '-',
@@ -87,7 +87,7 @@ fn tell(change: &v1::TopologyChange, screen: &mut Screen) -> Result<(), Failure>
     screen.say(&format!("{sign} {kind} {}", change.name))?;
     if change.kind() != v1::ChangeKind::Delete {
         for field in &change.fields {
-            let (before, after) = (shown(&field.before), shown(&field.after));
+            let (before, after) = (or_unset(&field.before), or_unset(&field.after));
             screen.say(&match change.kind() {
                 v1::ChangeKind::Create => format!("    {} = {after}", field.field),
                 _ => format!("    {}: {before} -> {after}", field.field),
@@ -97,11 +97,11 @@ fn tell(change: &v1::TopologyChange, screen: &mut Screen) -> Result<(), Failure>
     Ok(())
 }
 
-fn shown(value: &str) -> &str {
+fn or_unset(value: &str) -> &str {
     if value.is_empty() { "(unset)" } else { value }
 }
 
-fn change(change: &v1::TopologyChange) -> Value {
+fn change_json(change: &v1::TopologyChange) -> Value {
     let field = |field: &v1::FieldChange| json!({ "field": field.field, "before": field.before, "after": field.after });
     json!({
         "kind": present::change(change.kind),

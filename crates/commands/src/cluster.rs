@@ -1,4 +1,4 @@
-//! `berth cluster`: what the cluster looks like, and who is in it.
+//! `berth cluster`: status, membership changes and replica digests.
 
 use berth_client::{ApiError, Client, Error, v1};
 use clap::{Args, Subcommand};
@@ -96,52 +96,54 @@ pub async fn run(common: &Common, args: ClusterArgs, screen: &mut Screen) -> Res
                 peer_address: add.peer_address.clone(),
                 client_address: add.client_address.unwrap_or_default(),
             };
-            let answer = client.add_learner(request).await.map_err(unreached)?;
-            let (id, address) = (answer.node_id, add.peer_address);
+            let response = client.add_learner(request).await.map_err(add_failure)?;
+            let (id, address) = (response.node_id, add.peer_address);
             // A node that only changed its address keeps its vote.
             let nodes = client.status(v1::StatusRequest {}).await.unwrap_or_default().nodes;
             let line = if nodes.iter().any(|node| node.id == id && node.voter) {
                 format!("node {id} at {address} is a voter")
             } else {
-                format!("node {id} at {address} follows now; `berth cluster promote {id}` gives it a vote")
+                format!(
+                    "node {id} at {address} is a learner; run `berth cluster promote {id}` to make it a voter"
+                )
             };
-            done(&line, json!({ "node_id": id, "peer_address": address }), screen)
+            print_result(&line, json!({ "node_id": id, "peer_address": address }), screen)
         }
         ClusterCommand::Promote(args) => {
             let node_id = node_id(&client, &args.node).await?;
             client.promote(v1::PromoteRequest { reason: args.reason, node_id }).await?;
-            done(&format!("node {node_id} votes now"), json!({ "node_id": node_id }), screen)
+            print_result(&format!("node {node_id} is now a voter"), json!({ "node_id": node_id }), screen)
         }
         ClusterCommand::Remove(args) => {
             let node_id = node_id(&client, &args.node).await?;
             client.remove_node(v1::RemoveNodeRequest { reason: args.reason, node_id }).await?;
-            done(&format!("node {node_id} is removed"), json!({ "node_id": node_id }), screen)
+            print_result(&format!("node {node_id} was removed"), json!({ "node_id": node_id }), screen)
         }
         ClusterCommand::Transfer(args) => {
             let node_id = match &args.node {
                 Some(node) => node_id(&client, node).await?,
                 None => 0,
             };
-            let answer =
+            let response =
                 client.transfer_leader(v1::TransferLeaderRequest { reason: args.reason, node_id }).await?;
-            let leader = answer.leader_id;
-            done(&format!("node {leader} leads now"), json!({ "leader_id": leader }), screen)
+            let leader = response.leader_id;
+            print_result(&format!("node {leader} is now the leader"), json!({ "leader_id": leader }), screen)
         }
         ClusterCommand::Digest(args) => digest(&client, args, screen).await,
     }
 }
 
-/// A node that does not answer is no refusal: the same may go well once it runs.
-fn unreached(error: Error) -> Failure {
-    let is_unreached = match error.api_error() {
+/// Reports an unreachable new node as unavailable, because a retry can succeed once the node runs.
+fn add_failure(error: Error) -> Failure {
+    let is_unreachable = match error.api_error() {
         Some(ApiError::MembershipRefused { problem }) => problem.starts_with("nobody answers"),
         _ => false,
     };
     let failure = Failure::from(error);
-    if is_unreached { Failure { code: EXIT_UNAVAILABLE, ..failure } } else { failure }
+    if is_unreachable { Failure { code: EXIT_UNAVAILABLE, ..failure } } else { failure }
 }
 
-fn done(line: &str, value: Value, screen: &mut Screen) -> Result<u8, Failure> {
+fn print_result(line: &str, value: Value, screen: &mut Screen) -> Result<u8, Failure> {
     screen.say(line)?;
     if screen.format != Format::Table {
         screen.one(&value)?;
@@ -149,7 +151,7 @@ fn done(line: &str, value: Value, screen: &mut Screen) -> Result<u8, Failure> {
     Ok(EXIT_DONE)
 }
 
-/// A node's ID, from its ID or its name.
+/// Resolves a node ID or name to the ID.
 async fn node_id(client: &Client, node: &str) -> Result<u64, Failure> {
     if let Ok(id) = node.parse() {
         return Ok(id);
@@ -158,7 +160,7 @@ async fn node_id(client: &Client, node: &str) -> Result<u64, Failure> {
     let found = status.nodes.iter().find(|known| known.name == node);
     found.map(|node| node.id).ok_or_else(|| Failure {
         code: crate::failure::EXIT_NOT_FOUND,
-        message: format!("no node is called `{node}`; `berth cluster status` lists them"),
+        message: format!("no node is named `{node}`; `berth cluster status` lists the nodes"),
     })
 }
 
@@ -196,8 +198,8 @@ async fn status(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
         return Ok(EXIT_DONE);
     }
     let leader = match status.leader_id {
-        0 => "nobody leads".to_owned(),
-        leader => format!("node {leader} leads"),
+        0 => "no leader".to_owned(),
+        leader => format!("node {leader} is the leader"),
     };
     screen.say(&format!(
         "Cluster {}: {} devices at revision {}, {leader} in term {}.",
@@ -207,25 +209,27 @@ async fn status(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
         status.term
     ))?;
     screen.say(&format!(
-        "Seen by node {}, version {}: log to {}, committed {}, applied {}, checkpoint {}; reads {}, writes {}.",
+        "Reported by node {}, version {}: last log index {}, committed {}, applied {}, checkpoint {}; \
+         reads {}, writes {}.",
         status.node_id,
         status.version,
         status.last_log_index,
         status.committed_index,
         status.applied_index,
         status.checkpoint_index,
-        served(status.serving_reads),
-        served(status.serving_writes),
+        availability(status.serving_reads),
+        availability(status.serving_writes),
     ))?;
     if (1..status.known_feature_level).contains(&status.feature_level) {
         screen.say(&format!(
-            "The cluster decides by feature level {} until all its nodes know a newer one; this node knows {}.",
+            "The cluster stays at feature level {} until all nodes support a newer one; this node \
+             supports {}.",
             status.feature_level, status.known_feature_level
         ))?;
     }
     let mib = |bytes: u64| bytes >> 20;
     screen.say(&format!(
-        "Its disk: pages {} MiB ({} MiB live), log {} MiB, {} MiB free.",
+        "Disk: pages {} MiB ({} MiB live), log {} MiB, {} MiB free.",
         mib(disk.pages_bytes),
         mib(disk.live_bytes),
         mib(disk.log_bytes),
@@ -237,18 +241,18 @@ async fn status(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
         Column("NAME", "/name"),
         Column("ROLE", "/role"),
         Column("VOTER", "/voter"),
-        Column("CLIENTS", "/client_address"),
-        Column("PEERS", "/peer_address"),
+        Column("CLIENT ADDRESS", "/client_address"),
+        Column("PEER ADDRESS", "/peer_address"),
         Column("MATCHED", "/matched_index"),
         Column("LAG", "/lag"),
-        Column("CONTACT MS", "/last_contact_ms"),
+        Column("LAST CONTACT (MS)", "/last_contact_ms"),
     ];
     screen.list(&columns, &nodes)?;
     Ok(EXIT_DONE)
 }
 
-fn served(is_served: bool) -> &'static str {
-    if is_served { "served" } else { "not served" }
+fn availability(is_available: bool) -> &'static str {
+    if is_available { "available" } else { "unavailable" }
 }
 
 fn node(node: &v1::Node) -> Value {
@@ -268,22 +272,22 @@ fn node(node: &v1::Node) -> Value {
 async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let status = client.status(v1::StatusRequest {}).await?;
     let request = v1::DigestRequest { consistency: Some(args.consistency), recount: args.recount };
-    let asked = status.nodes.iter().map(|node| {
+    let requests = status.nodes.iter().map(|node| {
         let request = request.clone();
         async move { (node, client.digest_of(&node.client_address, request).await) }
     });
-    let answers = futures_util::future::join_all(asked).await;
+    let results = futures_util::future::join_all(requests).await;
     let mut rows = Vec::new();
     let mut code = EXIT_DONE;
-    for (node, answer) in &answers {
-        rows.push(match answer {
-            Ok(answer) => json!({
+    for (node, response) in &results {
+        rows.push(match response {
+            Ok(response) => json!({
                 "id": node.id,
                 "name": node.name,
-                "applied_index": answer.applied_index,
-                "devices": answer.devices,
-                "digest": answer.digest,
-                "recount": answer.recount.as_ref().map(|recount| json!({
+                "applied_index": response.applied_index,
+                "devices": response.devices,
+                "digest": response.digest,
+                "recount": response.recount.as_ref().map(|recount| json!({
                     "agrees": recount.agrees,
                     "devices": recount.devices,
                     "digest": recount.digest,
@@ -296,15 +300,15 @@ async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Resul
             }
         });
     }
-    let answered: Vec<&v1::DigestResponse> =
-        answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).collect();
-    let differ = answered.iter().enumerate().any(|(at, one)| {
-        let later = answered.iter().skip(at + 1);
-        later.clone().any(|other| one.applied_index == other.applied_index && one.digest != other.digest)
+    let digests: Vec<&v1::DigestResponse> =
+        results.iter().filter_map(|(_, response)| response.as_ref().ok()).collect();
+    let differ = digests.iter().enumerate().any(|(index, first)| {
+        let later = digests.iter().skip(index + 1);
+        later.clone().any(|other| first.applied_index == other.applied_index && first.digest != other.digest)
     });
     let miscounted =
-        answered.iter().any(|answer| answer.recount.as_ref().is_some_and(|recount| !recount.agrees));
-    let is_comparable = answered.windows(2).all(|pair| pair[0].applied_index == pair[1].applied_index);
+        digests.iter().any(|response| response.recount.as_ref().is_some_and(|recount| !recount.agrees));
+    let is_comparable = digests.windows(2).all(|pair| pair[0].applied_index == pair[1].applied_index);
     if screen.format == Format::Table {
         let columns = [
             Column("NODE", "/id"),
@@ -312,7 +316,7 @@ async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Resul
             Column("APPLIED", "/applied_index"),
             Column("DEVICES", "/devices"),
             Column("DIGEST", "/digest"),
-            Column("RECOUNT AGREES", "/recount/agrees"),
+            Column("RECOUNT MATCHES", "/recount/agrees"),
             Column("", "/error"),
         ];
         screen.list(&columns, &rows)?;
@@ -327,7 +331,8 @@ async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Resul
         code = EXIT_REFUSED;
     } else if !is_comparable {
         screen.remark(
-            "The replicas are at different indexes, since writes go on; digests compare only at equal ones.",
+            "The replicas are at different indexes because of ongoing writes. Only digests at the same \
+             index were compared.",
         );
     }
     Ok(code)

@@ -17,7 +17,7 @@ use crate::screen::{Column, Format, Screen};
 
 pub use remove::Selection;
 
-/// Devices a page of a list, where no limit asks for fewer.
+/// Maximum number of devices per page.
 const PAGE_SIZE: u32 = 5_000;
 
 /// Flags of `berth device`.
@@ -161,7 +161,6 @@ pub(crate) struct FilterArgs {
 }
 
 impl FilterArgs {
-    /// The filter on the wire.
     pub(crate) fn into_filter(self) -> v1::DeviceFilter {
         v1::DeviceFilter {
             hub: self.hub.unwrap_or_default(),
@@ -183,9 +182,9 @@ const COLUMNS: [Column; 12] = [
     Column("REGISTRATION", "/registration_id"),
     Column("LABELS", "/labels"),
     Column("MIGRATION", "/move/migration"),
-    Column("MOVES FROM", "/move/from"),
-    Column("MOVES TO", "/move/to"),
-    Column("MOVE", "/move/phase"),
+    Column("SOURCE", "/move/from"),
+    Column("TARGET", "/move/to"),
+    Column("MOVE PHASE", "/move/phase"),
 ];
 
 pub async fn run(common: &Common, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -225,36 +224,36 @@ async fn assign(common: &Common, args: AssignArgs, screen: &mut Screen) -> Resul
         assignment: Some(assignment),
     };
     let client = common.client()?;
-    let answer = match args.if_exists && args.if_epoch.is_none() {
+    let response = match args.if_exists && args.if_epoch.is_none() {
         true => assign_existing(&client, &args.id, &request).await?,
         false => client.assign(request).await?,
     };
-    if answer.created && !args.if_absent && screen.format == Format::Table {
+    if response.created && !args.if_absent && screen.format == Format::Table {
         screen.complain(&format!(
             "warning: `{}` is a new device; use --if-exists to reject unknown IDs, or --create to skip this warning",
             args.id
         ));
     }
-    for warning in &answer.warnings {
-        screen.complain(&format!("warning: {}", present::told(warning)));
+    for warning in &response.warnings {
+        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
     }
-    let done = match (answer.created, answer.moved) {
+    let outcome = match (response.created, response.moved) {
         (true, _) => "created",
         (false, true) => "changed",
-        (false, false) => "kept its hub and status",
+        (false, false) => "hub and status unchanged",
     };
-    let would = if args.write.dry_run { "would be: " } else { "" };
-    let revision = present::revision(answer.header.as_ref());
-    screen.say(&format!("{}: {would}{done}, epoch {}, revision {revision}", args.id, answer.epoch))?;
+    let suffix = if args.write.dry_run { " (dry run)" } else { "" };
+    let revision = present::revision(response.header.as_ref());
+    screen.say(&format!("{}: {outcome}, epoch {}, revision {revision}{suffix}", args.id, response.epoch))?;
     if screen.format != Format::Table {
         screen.one(&json!({
             "device_id": args.id,
-            "epoch": answer.epoch,
-            "created": answer.created,
-            "moved": answer.moved,
+            "epoch": response.epoch,
+            "created": response.created,
+            "moved": response.moved,
             "dry_run": args.write.dry_run,
-            "warnings": present::warnings(&answer.warnings),
-            "header": present::header(answer.header.as_ref()),
+            "warnings": present::warnings(&response.warnings),
+            "header": present::header(response.header.as_ref()),
         }))?;
     }
     Ok(EXIT_DONE)
@@ -305,21 +304,22 @@ async fn get(common: &Common, args: GetArgs, screen: &mut Screen) -> Result<u8, 
     };
     let request = v1::GetRequest { device: Some(device), consistency: Some(args.read.consistency.clone()) };
     let client = common.client()?;
-    let answer = match client.get(request).await {
-        Ok(answer) => answer,
+    let response = match client.get(request).await {
+        Ok(response) => response,
         Err(error) => return Err(args.read.explain(&client, error).await),
     };
-    let mapping = answer.mapping.ok_or_else(|| Failure::refused("the answer has no mapping"))?;
+    let mapping =
+        response.mapping.ok_or_else(|| Failure::refused("invalid response: the mapping is missing"))?;
     let mut row = present::mapping(&mapping);
     if screen.format != Format::Table {
-        row["header"] = present::header(answer.header.as_ref());
+        row["header"] = present::header(response.header.as_ref());
     }
     screen.one(&row)?;
     Ok(EXIT_DONE)
 }
 
 async fn list(common: &Common, args: ListArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let remarks = screen.remarks();
+    let stderr = screen.remarks();
     let mut needs_hint = args.limit.is_none() && !args.ids_only && screen.format == Format::Table;
     let mut listing =
         Listing::new(&COLUMNS, args.limit.unwrap_or(0), screen).first_column_only(args.ids_only);
@@ -333,12 +333,12 @@ async fn list(common: &Common, args: ListArgs, screen: &mut Screen) -> Result<u8
         && let Some(page) = pages.next().await?
     {
         if page.devices.len() == PAGE_SIZE as usize && std::mem::take(&mut needs_hint) {
-            remarks.line(&format!(
+            stderr.line(&format!(
                 "berth: listing {PAGE_SIZE} or more devices; use --limit or a filter for fewer, or --ids-only"
             ));
         }
-        listing.put(&page.devices, present::mapping)?;
+        listing.add_page(&page.devices, present::mapping)?;
     }
-    listing.end()?;
+    listing.finish()?;
     Ok(EXIT_DONE)
 }

@@ -1,4 +1,4 @@
-//! `berth export`: all devices at one revision, several partitions at a time.
+//! `berth export`: writes all devices at one revision, reading several partitions concurrently.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -17,11 +17,11 @@ use crate::progress::Progress;
 use crate::screen::{Format, Screen};
 use crate::signals::Signals;
 
-/// Partitions that are streamed at the same time.
+/// Number of concurrent streams.
 const PARTITIONS: u32 = 4;
-/// Messages of up to 1,000 devices that wait to be written.
-const PARTS_WAITING: usize = 8;
-/// Bytes gathered before they go to the file.
+/// Maximum number of queued messages. Each holds up to 1,000 devices.
+const QUEUED_MESSAGES_MAX: usize = 8;
+/// Buffer size that triggers a write.
 const WRITE_BYTES: usize = 1 << 18;
 
 /// Flags of `berth export`.
@@ -51,14 +51,14 @@ enum ExportFormat {
 }
 
 impl ExportFormat {
-    /// The format that a file of this name has, or that results are asked for in.
-    fn that_fits(file: Option<&Path>, screen: Format) -> Self {
-        let ending = file.and_then(Path::extension).and_then(|ending| ending.to_str());
-        match ending.map(str::to_ascii_lowercase).as_deref() {
+    /// Infers the format from the file extension, or else from `--output`.
+    fn infer(file: Option<&Path>, output: Format) -> Self {
+        let extension = file.and_then(Path::extension).and_then(|extension| extension.to_str());
+        match extension.map(str::to_ascii_lowercase).as_deref() {
             Some("csv") => Self::Csv,
             Some("jsonl" | "ndjson" | "json") => Self::Jsonl,
-            _ if file.is_none() && screen == Format::Json => Self::Json,
-            _ if screen != Format::Table => Self::Jsonl,
+            _ if file.is_none() && output == Format::Json => Self::Json,
+            _ if output != Format::Table => Self::Jsonl,
             _ => Self::Csv,
         }
     }
@@ -67,9 +67,9 @@ impl ExportFormat {
 pub async fn run(common: &Common, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let mut signals = Signals::new()?;
     tokio::select! {
-        done = export(common, args, screen) => done,
-        // What was begun is removed with it.
-        signal = signals.next() => Err(Failure::refused(format!("the export was ended by {signal}"))),
+        result = export(common, args, screen) => result,
+        // Dropping the export removes its temporary file.
+        signal = signals.next() => Err(Failure::refused(format!("the export was interrupted by {signal}"))),
     }
 }
 
@@ -81,41 +81,41 @@ async fn export(common: &Common, args: ExportArgs, screen: &mut Screen) -> Resul
         filter: Some(args.filter.into_filter()),
         ..Default::default()
     };
-    let (parts, mut waiting) = mpsc::channel(PARTS_WAITING);
+    let (sender, mut receiver) = mpsc::channel(QUEUED_MESSAGES_MAX);
     let mut first = client.export(request).await?;
-    // The first message names the revision, which the other partitions are read at too.
-    let opening = first.next().await?;
-    let revision = opening.as_ref().map_or(0, |part| present::revision(part.header.as_ref()));
-    if let Some(opening) = opening {
-        // The queue is empty still, and its other end is here: this neither waits nor fails.
-        let _ = parts.send(Ok(opening)).await;
+    // The first message fixes the revision for all partitions.
+    let first_message = first.next().await?;
+    let revision = first_message.as_ref().map_or(0, |message| present::revision(message.header.as_ref()));
+    if let Some(first_message) = first_message {
+        // The queue is empty and the receiver is alive, so this cannot block or fail.
+        let _ = sender.send(Ok(first_message)).await;
     }
     for partition in 1..PARTITIONS {
-        tokio::spawn(forward(first.sibling(partition).await?, parts.clone()));
+        tokio::spawn(forward(first.sibling(partition).await?, sender.clone()));
     }
-    tokio::spawn(forward(first, parts));
+    tokio::spawn(forward(first, sender));
 
-    let to_file = args.out.filter(|path| path != Path::new("-"));
+    let out_path = args.out.filter(|path| path != Path::new("-"));
     let mut progress = Progress::new("devices exported", None);
     let mut devices = 0;
-    let format = args.format.unwrap_or_else(|| ExportFormat::that_fits(to_file.as_deref(), screen.format));
-    let mut sheet = Sheet::new(format)?;
-    let mut file = to_file.as_deref().map(Unfinished::create).transpose()?;
-    while let Some(part) = waiting.recv().await {
-        let part = part?;
-        for device in &part.devices {
-            sheet.write(device)?;
+    let format = args.format.unwrap_or_else(|| ExportFormat::infer(out_path.as_deref(), screen.format));
+    let mut encoder = ExportEncoder::new(format)?;
+    let mut file = out_path.as_deref().map(AtomicFile::create).transpose()?;
+    while let Some(message) = receiver.recv().await {
+        let message = message?;
+        for device in &message.devices {
+            encoder.write(device)?;
         }
-        devices += part.devices.len() as u64;
-        if sheet.bytes.len() >= WRITE_BYTES {
-            sheet.empty_into(file.as_mut(), screen)?;
+        devices += message.devices.len() as u64;
+        if encoder.bytes.len() >= WRITE_BYTES {
+            encoder.flush_to(file.as_mut(), screen)?;
         }
         progress.at(devices, screen);
     }
-    sheet.end();
-    sheet.empty_into(file.as_mut(), screen)?;
+    encoder.finish();
+    encoder.flush_to(file.as_mut(), screen)?;
     progress.finish();
-    if let (Some(file), Some(path)) = (file, &to_file) {
+    if let (Some(file), Some(path)) = (file, &out_path) {
         file.finish()?;
         let seconds = progress.seconds();
         screen.say(&format!(
@@ -134,27 +134,26 @@ async fn export(common: &Common, args: ExportArgs, screen: &mut Screen) -> Resul
     Ok(EXIT_DONE)
 }
 
-/// Passes a partition's messages on; ends with the first error.
-async fn forward(mut stream: ExportStream, parts: mpsc::Sender<Result<v1::ExportResponse, Error>>) {
+/// Forwards the messages of one partition, up to and including the first error.
+async fn forward(mut stream: ExportStream, sender: mpsc::Sender<Result<v1::ExportResponse, Error>>) {
     loop {
-        let part = match stream.next().await {
+        let message = match stream.next().await {
             Ok(None) => return,
-            Ok(Some(part)) => Ok(part),
+            Ok(Some(message)) => Ok(message),
             Err(error) => Err(error),
         };
-        let is_last = part.is_err();
-        if parts.send(part).await.is_err() || is_last {
+        let is_last = message.is_err();
+        if sender.send(message).await.is_err() || is_last {
             return;
         }
     }
 }
 
-/// Devices as bytes of a format.
-struct Sheet {
+struct ExportEncoder {
     format: ExportFormat,
     bytes: Vec<u8>,
-    /// What stands before the next device of an array.
-    before: &'static [u8],
+    /// Bytes that precede the next element of a JSON array.
+    separator: &'static [u8],
 }
 
 pub(crate) const CSV_HEADER: [&str; 10] = [
@@ -170,19 +169,19 @@ pub(crate) const CSV_HEADER: [&str; 10] = [
     "labels",
 ];
 
-impl Sheet {
+impl ExportEncoder {
     fn new(format: ExportFormat) -> Result<Self, Failure> {
-        let mut sheet = Self { format, bytes: Vec::with_capacity(WRITE_BYTES * 2), before: b"[\n" };
+        let mut encoder = Self { format, bytes: Vec::with_capacity(WRITE_BYTES * 2), separator: b"[\n" };
         if format == ExportFormat::Csv {
-            sheet.record(&CSV_HEADER)?;
+            encoder.record(&CSV_HEADER)?;
         }
-        Ok(sheet)
+        Ok(encoder)
     }
 
-    /// Ends what has an end.
-    fn end(&mut self) {
+    /// Closes a JSON array. The other formats have no trailer.
+    fn finish(&mut self) {
         if self.format == ExportFormat::Json {
-            let is_empty = self.before == b"[\n";
+            let is_empty = self.separator == b"[\n";
             self.bytes.extend_from_slice(if is_empty { b"[]\n" } else { b"\n]\n" });
         }
     }
@@ -190,7 +189,7 @@ impl Sheet {
     fn write(&mut self, device: &v1::Mapping) -> Result<(), Failure> {
         match self.format {
             ExportFormat::Json => {
-                self.bytes.extend_from_slice(std::mem::replace(&mut self.before, b",\n"));
+                self.bytes.extend_from_slice(std::mem::replace(&mut self.separator, b",\n"));
                 let written = serde_json::to_writer(&mut self.bytes, &present::mapping(device));
                 written.map_err(|error| std::io::Error::from(error).into())
             }
@@ -221,7 +220,7 @@ impl Sheet {
         written.and_then(|()| writer.flush()).map_err(Failure::from)
     }
 
-    fn empty_into(&mut self, file: Option<&mut Unfinished>, screen: &mut Screen) -> Result<(), Failure> {
+    fn flush_to(&mut self, file: Option<&mut AtomicFile>, screen: &mut Screen) -> Result<(), Failure> {
         match file {
             Some(file) => {
                 file.file.write_all(&self.bytes).map_err(|e| Failure::file("write", &file.path, &e))?;
@@ -233,43 +232,45 @@ impl Sheet {
     }
 }
 
-/// A file beside its final place, so that nobody takes half an export for a whole one. Removed unless finished.
-struct Unfinished {
+/// A temporary file that `finish` renames into place, so that readers never see a partial export. Dropping it
+/// earlier removes it.
+struct AtomicFile {
     file: std::fs::File,
     path: PathBuf,
-    /// Where it goes at last; none where it is there from the beginning.
-    place: Option<PathBuf>,
+    /// The final path. `None` if no rename is pending.
+    destination: Option<PathBuf>,
 }
 
-impl Unfinished {
-    /// A link leads to its file. What is there and is none, such as a pipe or a device, takes the bytes as they come.
+impl AtomicFile {
+    /// Follows symbolic links. Writes directly to a target that is not a regular file, such as a pipe.
     fn create(target: &Path) -> Result<Self, Failure> {
-        let place = target.canonicalize().unwrap_or_else(|_| target.to_path_buf());
-        if std::fs::metadata(&place).is_ok_and(|there| !there.is_file()) {
-            let file = std::fs::OpenOptions::new().write(true).open(&place);
+        let destination = target.canonicalize().unwrap_or_else(|_| target.to_path_buf());
+        if std::fs::metadata(&destination).is_ok_and(|metadata| !metadata.is_file()) {
+            let file = std::fs::OpenOptions::new().write(true).open(&destination);
             let file = file.map_err(|e| Failure::file("write to", target, &e))?;
-            return Ok(Self { file, path: place, place: None });
+            return Ok(Self { file, path: destination, destination: None });
         }
-        let mut name = place.as_os_str().to_owned();
+        let mut name = destination.as_os_str().to_owned();
         name.push(".unfinished");
         let path = PathBuf::from(name);
-        let file = std::fs::File::create(&path).map_err(|e| Failure::file("make", &path, &e))?;
-        Ok(Self { file, path, place: Some(place) })
+        let file = std::fs::File::create(&path).map_err(|e| Failure::file("create", &path, &e))?;
+        Ok(Self { file, path, destination: Some(destination) })
     }
 
     fn finish(mut self) -> Result<(), Failure> {
-        let Some(place) = &self.place else { return Ok(()) };
+        let Some(destination) = &self.destination else { return Ok(()) };
         self.file.sync_all().map_err(|e| Failure::file("write", &self.path, &e))?;
-        std::fs::rename(&self.path, place).map_err(|e| Failure::file("put the export at", place, &e))?;
-        self.place = None;
+        std::fs::rename(&self.path, destination)
+            .map_err(|e| Failure::file("move the export to", destination, &e))?;
+        self.destination = None;
         Ok(())
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
-        if self.place.is_some() {
-            // The failure that led here is told already.
+        if self.destination.is_some() {
+            // The caller reports the original error.
             let _ = std::fs::remove_file(&self.path);
         }
     }
@@ -280,23 +281,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_export_takes_the_place_of_files_alone() {
+    fn export_replaces_only_regular_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, link) = (dir.path().join("there.csv"), dir.path().join("latest.csv"));
+        let (file, link) = (dir.path().join("devices.csv"), dir.path().join("latest.csv"));
         std::fs::write(&file, "old").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         let write = |target: &Path| {
-            let mut export = Unfinished::create(target).unwrap();
+            let mut export = AtomicFile::create(target).unwrap();
             export.file.write_all(b"new").unwrap();
             export
         };
         drop(write(&link));
-        assert_eq!(std::fs::read(&file).unwrap(), b"old", "it was not finished");
+        assert_eq!(std::fs::read(&file).unwrap(), b"old", "an unfinished export keeps the old file");
         write(&link).finish().unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"new");
         assert!(link.is_symlink());
         write(Path::new("/dev/null")).finish().unwrap();
         assert!(!std::fs::metadata("/dev/null").unwrap().is_file());
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "nothing unfinished is left");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "no temporary file remains");
     }
 }

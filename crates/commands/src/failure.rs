@@ -1,24 +1,21 @@
-//! How a command ends: an exit code, and one clear sentence.
+//! Exit codes and the error type of all commands.
 
 use std::io;
 
 use berth_client::ApiError;
 use berth_proto::error::FieldViolation;
 
-/// Everything was done.
 pub const EXIT_DONE: u8 = 0;
-/// The cluster refused, or something failed.
+/// The cluster rejected the request, or the command failed.
 pub const EXIT_REFUSED: u8 = 1;
-/// The command line is wrong.
 pub const EXIT_USAGE: u8 = 2;
-/// What was asked for does not exist.
 pub const EXIT_NOT_FOUND: u8 = 3;
-/// Nobody could serve the call now.
+/// No node could serve the request.
 pub const EXIT_UNAVAILABLE: u8 = 4;
-/// All went as it should, but a figure that was measured misses what is expected of it, as on a busy machine.
+/// A benchmark ran correctly, but a result missed its target.
 pub const EXIT_MISSED: u8 = 5;
 
-/// Why a command did not do all it was asked to.
+/// An exit code and a one-line error message.
 #[derive(Debug)]
 pub struct Failure {
     pub code: u8,
@@ -34,11 +31,11 @@ impl Failure {
         Self { code: EXIT_USAGE, message: message.into() }
     }
 
-    pub fn file(what: &str, path: &std::path::Path, error: &io::Error) -> Self {
-        Self::refused(format!("cannot {what} `{}`: {error}", path.display()))
+    pub fn file(action: &str, path: &std::path::Path, error: &io::Error) -> Self {
+        Self::refused(format!("cannot {action} `{}`: {error}", path.display()))
     }
 
-    /// True where the reader of stdout is gone: there is nobody to tell, and nothing wrong.
+    /// Returns true if the reader closed stdout, which is not an error.
     pub fn is_silent(&self) -> bool {
         self.message.is_empty()
     }
@@ -53,8 +50,8 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Where the fields of a topology file stand on the wire.
-const DESIRED: &str = "desired.";
+/// Prefix of request fields that come from a topology file.
+const TOPOLOGY_FILE_PREFIX: &str = "desired.";
 
 impl From<berth_client::Error> for Failure {
     fn from(error: berth_client::Error) -> Self {
@@ -64,41 +61,43 @@ impl From<berth_client::Error> for Failure {
         };
         let code = match &error {
             berth_client::Error::Endpoint(_) => EXIT_USAGE,
-            // What a file says is no usage.
-            _ if malformed.is_some_and(|violation| !violation.field.starts_with(DESIRED)) => EXIT_USAGE,
+            // An invalid value in a file is not a usage error.
+            _ if malformed.is_some_and(|violation| !violation.field.starts_with(TOPOLOGY_FILE_PREFIX)) => {
+                EXIT_USAGE
+            }
             error if error.is_not_found() => EXIT_NOT_FOUND,
             error if error.is_unavailable() => EXIT_UNAVAILABLE,
             _ => EXIT_REFUSED,
         };
         let message = match (&error, malformed) {
-            (_, Some(violation)) => told(violation),
+            (_, Some(violation)) => describe_violation(violation),
             (berth_client::Error::Unavailable { tried, last, .. }, None) => format!(
-                "no node answers at {tried} ({last}); start one with `berth server`, or say with --endpoints or \
-                 BERTH_ENDPOINTS where they are"
+                "no node is available at {tried} ({last}); start one with `berth server`, or set \
+                 --endpoints or BERTH_ENDPOINTS"
             ),
             (error, None) => error.to_string(),
         };
-        // One line, whatever a server puts into its message.
+        // A server message can contain line breaks.
         let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
         Self { code, message }
     }
 }
 
-/// What is wrong with a value, without the path that its field has on the wire.
-fn told(violation: &FieldViolation) -> String {
+/// Describes an invalid value without its protobuf field path.
+fn describe_violation(violation: &FieldViolation) -> String {
     let problem = &violation.problem;
-    if let Some(place) = violation.field.strip_prefix(DESIRED) {
-        return format!("{place}: {problem}");
+    if let Some(path) = violation.field.strip_prefix(TOPOLOGY_FILE_PREFIX) {
+        return format!("{path}: {problem}");
     }
     let field = violation.field.rsplit('.').next().unwrap_or_default();
     let field = field.split('[').next().unwrap_or_default().replace('_', " ");
-    // What has a name and was named is the command's object.
+    // A violation on `name` describes the object of the command, not its name.
     let field = if field == "name" { "it".to_owned() } else { field };
     let field = field.strip_suffix(" id").map_or(field.clone(), |name| format!("{name} ID"));
-    let says_what = ["is ", "has ", "takes ", "must "].iter().any(|verb| problem.starts_with(verb));
-    match problem.starts_with('`') || says_what {
+    let starts_with_verb = ["is ", "has ", "takes ", "must "].iter().any(|verb| problem.starts_with(verb));
+    match problem.starts_with('`') || starts_with_verb {
         true => format!("{field} {problem}"),
-        // The value's own kind stands in front: device ID `a b` …
+        // The problem already names the field, as in "device ID `a b` has ...".
         false if problem.contains('`') => problem.clone(),
         false => format!("{field}: {problem}"),
     }
@@ -109,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_malformed_value_is_told_as_people_call_it() {
+    fn violation_omits_protobuf_path() {
         for (field, problem, expected) in [
             ("assignment.device_id", "device ID `a b` has ' '", "device ID `a b` has ' '"),
             ("request_id", "`foo` is not a UUID", "request ID `foo` is not a UUID"),
@@ -118,7 +117,7 @@ mod tests {
             ("start.import_id", "is missing", "import ID is missing"),
         ] {
             let violation = FieldViolation { field: field.to_owned(), problem: problem.to_owned() };
-            assert_eq!(told(&violation), expected);
+            assert_eq!(describe_violation(&violation), expected);
         }
     }
 }

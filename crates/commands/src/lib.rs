@@ -3,8 +3,8 @@
 //! The `berth` crate builds the command tree from this crate and `berth-lab`. This API is internal and unstable.
 
 pub mod apply;
-mod awaited;
 pub mod cluster;
+mod connect_notice;
 pub mod device;
 mod device_list;
 pub mod export;
@@ -16,7 +16,7 @@ pub mod lookup;
 pub mod migrate;
 pub mod options;
 pub mod parse;
-pub mod place;
+pub mod placement;
 pub mod present;
 pub mod progress;
 pub mod reconcile;

@@ -7,11 +7,11 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use crate::screen::stderr_is_terminal;
 
-/// The environment variable that sets what is logged, such as `info` or `berth_server=debug`.
+/// Holds the log filter, such as `info` or `berth_server=debug`.
 const FILTER_VARIABLE: &str = "BERTH_LOG";
-/// What is logged where nothing is set. openraft tells of every heartbeat that a dead peer misses: its warnings are
-/// kept for those who ask. Its API handle and heartbeat tasks log an error when a call races with an ordinary stop, so they
-/// are off. Raft's core still logs real failures.
+/// openraft warns about every heartbeat that a dead peer misses, so its warnings are off. Its API handle and
+/// heartbeat tasks log an error when a call races with a normal shutdown, so they are off entirely. Raft's
+/// core still logs real failures.
 const FILTER_DEFAULT: &str = "info,openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
     openraft_rt_tokio=error,chunked_wal=warn,raft_log=warn,sled=warn,h2=warn,hyper=warn";
 
@@ -37,10 +37,7 @@ const TARGETS: [&str; 18] = [
     "tower",
 ];
 
-/// Starts logging for the rest of the process. A second call changes nothing.
-///
-/// # Errors
-/// Fails if the filter in the environment has invalid syntax.
+/// Installs the global subscriber, unless one exists. Fails if `BERTH_LOG` has invalid syntax.
 pub fn start() -> Result<(), String> {
     let text = std::env::var(FILTER_VARIABLE).unwrap_or_default();
     let (directives, unknown) = normalize(&text);
@@ -50,7 +47,7 @@ pub fn start() -> Result<(), String> {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_span_events(FmtSpan::NONE);
-    // A test that runs commands in its own process may have started one before.
+    // An in-process test may have installed a subscriber already.
     let _ = if stderr_is_terminal() { log.try_init() } else { log.json().try_init() };
     for word in unknown {
         tracing::warn!(

@@ -1,4 +1,4 @@
-//! `berth lookup`: which hub devices are on now.
+//! `berth lookup`: shows the current hub of devices.
 
 use berth_client::{ApiError, Client, v1};
 use clap::Args;
@@ -12,11 +12,11 @@ use crate::options::{Common, ReadArgs};
 use crate::present;
 use crate::screen::{Column, Format, Screen};
 
-/// IDs of one batch: what a server takes at most.
+/// The server's limit of IDs per batch.
 const BATCH_MAX: usize = 10_000;
-/// Batches read ahead from stdin, so that reading and asking overlap.
+/// Maximum number of batches read ahead from stdin, so that reads and lookups overlap.
 const BATCHES_AHEAD: usize = 2;
-/// Lookups by registration ID at the same time: they have no batch.
+/// Maximum number of concurrent lookups by registration ID, which have no batch API.
 const REGISTRATIONS_IN_FLIGHT: usize = 32;
 
 /// Flags of `berth lookup`.
@@ -49,15 +49,15 @@ const COLUMNS: [Column; 10] = [
     Column("EPOCH", "/epoch"),
     Column("REVISION", "/revision"),
     Column("MIGRATION", "/move/migration"),
-    Column("MOVES FROM", "/move/from"),
-    Column("MOVES TO", "/move/to"),
-    Column("MOVE", "/move/phase"),
+    Column("SOURCE", "/move/from"),
+    Column("TARGET", "/move/to"),
+    Column("MOVE PHASE", "/move/phase"),
 ];
 
 pub async fn run(common: &Common, args: LookupArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     if let ([id], false) = (args.ids.as_slice(), args.stdin) {
-        let row = one(&client, &args, id, screen.format).await?;
+        let row = lookup_one(&client, &args, id, screen.format).await?;
         if screen.format == Format::Table {
             let rows = std::slice::from_ref(&row);
             screen.list(present::with_moves(&COLUMNS, rows), rows)?;
@@ -68,84 +68,88 @@ pub async fn run(common: &Common, args: LookupArgs, screen: &mut Screen) -> Resu
                 screen.complain(&format!("no hub for device `{id}`: its status is {status}"));
             }
         }
-        return Ok(verdict(std::slice::from_ref(&row)));
+        return Ok(exit_code(std::slice::from_ref(&row)));
     }
     if args.registration_id {
-        return all(&args, screen, async |ids| registrations(&client, &args, &ids).await).await;
+        return lookup_all(&args, screen, async |ids| lookup_registrations(&client, &args, &ids).await).await;
     }
-    all(&args, screen, async |ids| batch(&client, &args, ids).await).await
+    lookup_all(&args, screen, async |ids| lookup_batch(&client, &args, ids).await).await
 }
 
-/// Looks all up, batch by batch, and prints them as they come.
-async fn all(
+/// Looks up the arguments and then stdin in batches, and prints the results incrementally.
+async fn lookup_all(
     args: &LookupArgs,
     screen: &mut Screen,
     look_up: impl AsyncFn(Vec<String>) -> Result<Vec<Value>, Failure>,
 ) -> Result<u8, Failure> {
     let mut code = EXIT_DONE;
-    let remarks = screen.remarks();
+    let stderr = screen.remarks();
     let mut listing = Listing::new(&COLUMNS, 0, screen);
     for ids in args.ids.chunks(BATCH_MAX) {
         let rows = look_up(ids.to_vec()).await?;
-        code = worse(code, verdict(&rows));
-        listing.put(&rows, Value::clone)?;
+        code = worse_code(code, exit_code(&rows));
+        listing.add_page(&rows, Value::clone)?;
     }
     let warnings = Warnings::default();
-    let mut more = ids_from_stdin(args, warnings.clone());
-    while let Some(read) = more.recv().await {
-        let Read { ids, bad } = read?;
+    let mut batches = ids_from_stdin(args, warnings.clone());
+    while let Some(batch) = batches.recv().await {
+        let IdBatch { ids, bad } = batch?;
         for (line, problem) in bad {
-            remarks.line(&format!("line {line}: {problem}"));
-            code = worse(code, EXIT_REFUSED);
+            stderr.line(&format!("line {line}: {problem}"));
+            code = worse_code(code, EXIT_REFUSED);
         }
         if !ids.is_empty() {
             let rows = look_up(ids).await?;
-            code = worse(code, verdict(&rows));
-            listing.put(&rows, Value::clone)?;
+            code = worse_code(code, exit_code(&rows));
+            listing.add_page(&rows, Value::clone)?;
         }
     }
-    listing.end()?;
-    warnings.print(&remarks);
+    listing.finish()?;
+    warnings.print(&stderr);
     Ok(code)
 }
 
-async fn one(client: &Client, args: &LookupArgs, id: &str, format: Format) -> Result<Value, Failure> {
+async fn lookup_one(client: &Client, args: &LookupArgs, id: &str, format: Format) -> Result<Value, Failure> {
     let consistency = Some(args.read.consistency.clone());
-    let answer = if args.registration_id {
+    let response = if args.registration_id {
         client.lookup_registration(id, args.scope.as_deref().unwrap_or_default(), consistency).await
     } else {
         client.lookup(id, consistency).await
     };
-    let error = match answer {
-        Ok(answer) => return row_of(id, &answer),
+    let error = match response {
+        Ok(response) => return response_row(id, &response),
         Err(error) => error,
     };
-    // People read a sentence, programs the same value as where several are looked up.
-    let row = error.api_error().filter(|_| format != Format::Table).and_then(|told| row_of_refusal(id, told));
+    // Table output gets an error message. JSON output gets the same row as in a batch.
+    let row = error.api_error().filter(|_| format != Format::Table).and_then(|error| error_row(id, error));
     match row {
         Some(row) => Ok(row),
         None => Err(args.read.explain(client, error).await),
     }
 }
 
-fn row_of(id: &str, answer: &v1::LookupResponse) -> Result<Value, Failure> {
-    let mut row = match &answer.result {
+fn response_row(id: &str, response: &v1::LookupResponse) -> Result<Value, Failure> {
+    let mut row = match &response.result {
         Some(v1::lookup_response::Result::Found(found)) => present::found(id, found),
         Some(v1::lookup_response::Result::Negative(negative)) => present::negative(id, negative),
-        None => return Err(Failure::refused("the answer has neither a hub nor a reason for none")),
+        None => return Err(Failure::refused("invalid response: the lookup result is missing")),
     };
-    row["header"] = present::header(answer.header.as_ref());
+    row["header"] = present::header(response.header.as_ref());
     Ok(row)
 }
 
-async fn registrations(client: &Client, args: &LookupArgs, ids: &[String]) -> Result<Vec<Value>, Failure> {
+async fn lookup_registrations(
+    client: &Client,
+    args: &LookupArgs,
+    ids: &[String],
+) -> Result<Vec<Value>, Failure> {
     use futures_util::{StreamExt, TryStreamExt};
     let scope = args.scope.as_deref().unwrap_or_default();
     let lookups = ids.iter().map(|id| async move {
         let consistency = Some(args.read.consistency.clone());
         match client.lookup_registration(id, scope, consistency).await {
-            Ok(answer) => row_of(id, &answer),
-            Err(error) => match error.api_error().and_then(|told| row_of_refusal(id, told)) {
+            Ok(response) => response_row(id, &response),
+            Err(error) => match error.api_error().and_then(|error| error_row(id, error)) {
                 Some(row) => Ok(row),
                 None => Err(error.into()),
             },
@@ -154,15 +158,15 @@ async fn registrations(client: &Client, args: &LookupArgs, ids: &[String]) -> Re
     futures_util::stream::iter(lookups).buffered(REGISTRATIONS_IN_FLIGHT).try_collect().await
 }
 
-/// What is refused of one registration alone: the others have their answers all the same.
-fn row_of_refusal(id: &str, told: &ApiError) -> Option<Value> {
+/// Converts an error that concerns only one ID to a row, so that the other lookups can continue.
+fn error_row(id: &str, error: &ApiError) -> Option<Value> {
     let negative = |kind: v1::NegativeKind, epoch| v1::Negative {
         kind: kind.into(),
         confirmed: true,
         epoch,
         ..v1::Negative::default()
     };
-    match told {
+    match error {
         ApiError::RegistrationUnknown { .. } => {
             Some(present::negative(id, &negative(v1::NegativeKind::Unknown, 0)))
         }
@@ -171,75 +175,73 @@ fn row_of_refusal(id: &str, told: &ApiError) -> Option<Value> {
             "device_id": id,
             "hub": null,
             "status": "AMBIGUOUS",
-            "problem": told.to_string(),
+            "problem": error.to_string(),
         })),
         _ => None,
     }
 }
 
-async fn batch(client: &Client, args: &LookupArgs, ids: Vec<String>) -> Result<Vec<Value>, Failure> {
-    let asked = ids.clone();
+async fn lookup_batch(client: &Client, args: &LookupArgs, ids: Vec<String>) -> Result<Vec<Value>, Failure> {
+    let requested = ids.clone();
     let request = v1::BatchLookupRequest {
         consistency: Some(args.read.consistency.clone()),
         device_ids: ids,
         ..Default::default()
     };
-    let answer = match client.batch_lookup(request).await {
-        Ok(answer) => answer,
+    let response = match client.batch_lookup(request).await {
+        Ok(response) => response,
         Err(error) => return Err(args.read.explain(client, error).await),
     };
-    let mut negatives = answer.negatives.iter().map(|n| (n.index as usize, n.negative)).peekable();
-    let mut rows = Vec::with_capacity(asked.len());
-    for (at, id) in asked.iter().enumerate() {
-        let number = answer.hub_numbers.get(at).copied().unwrap_or(0) as usize;
-        let hub = number.checked_sub(1).and_then(|at| answer.hubs.get(at));
-        let move_number = answer.move_numbers.get(at).copied().unwrap_or(0) as usize;
-        let told = move_number.checked_sub(1).and_then(|at| answer.moves.get(at));
-        let negative = negatives.next_if(|(index, _)| *index == at).and_then(|(_, negative)| negative);
+    let mut negatives = response.negatives.iter().map(|n| (n.index as usize, n.negative)).peekable();
+    let mut rows = Vec::with_capacity(requested.len());
+    for (position, id) in requested.iter().enumerate() {
+        let number = response.hub_numbers.get(position).copied().unwrap_or(0) as usize;
+        let hub = number.checked_sub(1).and_then(|position| response.hubs.get(position));
+        let move_number = response.move_numbers.get(position).copied().unwrap_or(0) as usize;
+        let active_move = move_number.checked_sub(1).and_then(|position| response.moves.get(position));
+        let negative = negatives.next_if(|(index, _)| *index == position).and_then(|(_, negative)| negative);
         rows.push(match (hub, negative) {
             (Some(hub), _) => serde_json::json!({
                 "device_id": id,
                 "hub": hub.hub,
                 "stamp": hub.stamp,
                 "status": "ASSIGNED",
-                "epoch": answer.epochs.get(at),
-                "revision": answer.revisions.get(at),
+                "epoch": response.epochs.get(position),
+                "revision": response.revisions.get(position),
                 "hub_state": present::accept_state(hub.state),
-                "move": told.map(present::move_of),
+                "move": active_move.map(present::move_json),
             }),
             (None, Some(negative)) => present::negative(id, &negative),
             (None, None) => {
-                return Err(Failure::refused(format!("the answer says nothing of device `{id}`")));
+                return Err(Failure::refused(format!("invalid response: no result for device `{id}`")));
             }
         });
     }
     Ok(rows)
 }
 
-/// The exit code that these rows deserve.
-fn verdict(rows: &[Value]) -> u8 {
+fn exit_code(rows: &[Value]) -> u8 {
     let code = |row: &Value| match (&row["hub"], row["status"].as_str()) {
         (Value::Null, Some("UNKNOWN")) => EXIT_NOT_FOUND,
         (Value::Null, _) => EXIT_REFUSED,
         _ => EXIT_DONE,
     };
-    rows.iter().map(code).fold(EXIT_DONE, worse)
+    rows.iter().map(code).fold(EXIT_DONE, worse_code)
 }
 
-fn worse(a: u8, b: u8) -> u8 {
+fn worse_code(a: u8, b: u8) -> u8 {
     if a == EXIT_NOT_FOUND || b == EXIT_NOT_FOUND { EXIT_NOT_FOUND } else { a.max(b) }
 }
 
-/// Some lines of stdin.
 #[derive(Default)]
-struct Read {
+struct IdBatch {
     ids: Vec<String>,
-    /// Lines that have no legal ID, and why.
+    /// Line numbers and errors of invalid IDs.
     bad: Vec<(u64, String)>,
 }
 
-/// IDs from stdin in batches, read on a thread of their own; nothing where they are not asked for.
-fn ids_from_stdin(args: &LookupArgs, warnings: Warnings) -> mpsc::Receiver<Result<Read, Failure>> {
+/// Reads batches of IDs on a separate thread. The channel is empty without `--stdin`.
+fn ids_from_stdin(args: &LookupArgs, warnings: Warnings) -> mpsc::Receiver<Result<IdBatch, Failure>> {
     let (batches, receiver) = mpsc::channel(BATCHES_AHEAD);
     if args.stdin {
         let options = args.list.options(if args.registration_id {
@@ -260,21 +262,21 @@ fn ids_from_stdin(args: &LookupArgs, warnings: Warnings) -> mpsc::Receiver<Resul
 fn read_ids(
     options: Options,
     warnings: Warnings,
-    batches: &mpsc::Sender<Result<Read, Failure>>,
+    batches: &mpsc::Sender<Result<IdBatch, Failure>>,
 ) -> std::io::Result<()> {
     let mut list = DeviceList::open(Box::new(std::io::stdin()), options, warnings)?;
-    let mut read = Read::default();
+    let mut batch = IdBatch::default();
     while let Some((line, id)) = list.next_id()? {
         match id {
-            Ok(id) => read.ids.push(id),
-            Err(problem) => read.bad.push((line, problem)),
+            Ok(id) => batch.ids.push(id),
+            Err(problem) => batch.bad.push((line, problem)),
         }
-        let is_full = read.ids.len() + read.bad.len() == BATCH_MAX;
-        if is_full && batches.blocking_send(Ok(std::mem::take(&mut read))).is_err() {
+        let is_full = batch.ids.len() + batch.bad.len() == BATCH_MAX;
+        if is_full && batches.blocking_send(Ok(std::mem::take(&mut batch))).is_err() {
             return Ok(());
         }
     }
-    // Where nobody takes the last batch the command has failed already.
-    let _ = batches.blocking_send(Ok(read));
+    // A closed channel means that the command has already failed.
+    let _ = batches.blocking_send(Ok(batch));
     Ok(())
 }

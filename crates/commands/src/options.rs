@@ -7,14 +7,15 @@ use berth_proto::token::ReadToken;
 use clap::Args;
 
 use crate::failure::{EXIT_UNAVAILABLE, Failure};
-use crate::screen::{Format, Remarks};
-use crate::{awaited, parse, present};
+use crate::screen::{Format, StderrHandle};
+use crate::{connect_notice, parse, present};
 
-/// What the flags that every command takes stand under.
+/// Help heading of the global options.
 const HEADING: &str = "Connection and output";
 
 /// Global options.
 #[derive(Debug, Clone, Args)]
+// RENAME Common=GlobalArgs
 pub struct Common {
     /// Comma-separated client addresses of one or more nodes
     #[arg(
@@ -68,16 +69,16 @@ pub struct Common {
     pub actor: Option<String>,
     /// Destination of progress messages.
     #[arg(skip)]
-    pub remarks: Remarks,
+    // RENAME remarks=stderr
+    pub remarks: StderrHandle,
 }
 
 impl Common {
-    /// A client of these endpoints.
     pub fn client(&self) -> Result<Client, Error> {
         let actor = self.actor.clone().unwrap_or_else(user);
         let options = berth_client::Options { deadline: self.timeout, actor, ..Default::default() };
         let client = Client::connect(&self.endpoints, options)?;
-        awaited::tell(self.endpoints.clone(), self.timeout, self.remarks.clone());
+        connect_notice::spawn(self.endpoints.clone(), self.timeout, self.remarks.clone());
         Ok(client)
     }
 }
@@ -93,8 +94,8 @@ fn user() -> String {
     })
 }
 
-/// How long a node may take to say how far it is, where a read has failed already.
-const STATUS_WAIT: Duration = Duration::from_secs(1);
+/// Timeout of the status request that explains a failed read.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Flags shared by all reads.
 #[derive(Debug, Clone, Args)]
@@ -105,20 +106,21 @@ pub struct ReadArgs {
 }
 
 impl ReadArgs {
-    /// The failure of a read. Where the token that it goes by is ahead of the nodes, that is said.
+    /// Converts a read error. Reports if the read token is ahead of the cluster.
     pub async fn explain(&self, client: &Client, error: Error) -> Failure {
         let token = match &self.consistency.level {
             Some(v1::consistency::Level::AtLeast(token)) => ReadToken::decode(token).ok(),
             _ => None,
         };
-        let Some(wanted) = token.filter(|_| error.is_unavailable()).map(|token| token.revision.0) else {
+        let Some(required) = token.filter(|_| error.is_unavailable()).map(|token| token.revision.0) else {
             return error.into();
         };
-        match client.with_deadline(STATUS_WAIT).status(v1::StatusRequest {}).await {
-            Ok(status) if present::revision(status.header.as_ref()) < wanted => Failure {
+        match client.with_deadline(STATUS_TIMEOUT).status(v1::StatusRequest {}).await {
+            Ok(status) if present::revision(status.header.as_ref()) < required => Failure {
                 code: EXIT_UNAVAILABLE,
                 message: format!(
-                    "no node has reached revision {wanted} yet, which the token stands for: node {} is at {}",
+                    "no node has reached revision {required} yet, which the read token requires; node {} \
+                     is at {}",
                     status.node_id,
                     present::revision(status.header.as_ref())
                 ),

@@ -1,4 +1,4 @@
-//! Answers as JSON values, from which tables are drawn too.
+//! Converts API messages to JSON values. Tables are rendered from the same values.
 
 use berth_client::v1;
 use serde_json::{Map, Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use crate::parse::to_hex;
 use crate::screen::Column;
 
-/// The name of an enum's value without the prefix that its .proto file needs.
+/// Defines functions that return the name of an enum value without its protobuf prefix.
 macro_rules! names {
     ($($function:ident($kind:ident) strips $prefix:literal;)+) => {$(
         pub fn $function(number: i32) -> &'static str {
@@ -44,7 +44,6 @@ names! {
     plan_limit(PlanLimitKind) strips "PLAN_LIMIT_KIND_";
 }
 
-/// The header's fields, put into an object of their own.
 pub(crate) fn header(header: Option<&v1::ResponseHeader>) -> Value {
     let Some(header) = header else { return Value::Null };
     json!({
@@ -56,7 +55,6 @@ pub(crate) fn header(header: Option<&v1::ResponseHeader>) -> Value {
     })
 }
 
-/// The revision of an answer.
 pub fn revision(header: Option<&v1::ResponseHeader>) -> u64 {
     header.map_or(0, |header| header.revision)
 }
@@ -74,23 +72,22 @@ pub(crate) fn mapping(mapping: &v1::Mapping) -> Value {
     fields.insert("labels".into(), json!(mapping.labels));
     fields.insert("scope".into(), text(&mapping.scope));
     fields.insert("registration_id".into(), text(&mapping.registration_id));
-    fields.insert("move".into(), mapping.r#move.as_ref().map_or(Value::Null, move_of));
+    fields.insert("move".into(), mapping.r#move.as_ref().map_or(Value::Null, move_json));
     Value::Object(fields)
 }
 
-/// The move that a device is in.
-pub(crate) fn move_of(told: &v1::Move) -> Value {
+pub(crate) fn move_json(active: &v1::Move) -> Value {
     json!({
-        "migration": told.migration,
-        "from": told.from,
-        "to": told.to,
-        "phase": member_phase(told.phase),
-        "retry_after_ms": told.retry_after.as_ref().map(millis),
-        "returning": told.returning,
+        "migration": active.migration,
+        "from": active.from,
+        "to": active.to,
+        "phase": member_phase(active.phase),
+        "retry_after_ms": active.retry_after.as_ref().map(millis),
+        "returning": active.returning,
     })
 }
 
-/// Columns of a table of devices: those of moves come last, and only where a device is in one.
+/// Drops the trailing migration columns unless a row is in a migration.
 pub(crate) fn with_moves<'a>(columns: &'a [Column], rows: &[Value]) -> &'a [Column] {
     let is_move = |column: &Column| column.1.starts_with("/move/");
     match rows.iter().any(|row| row["move"].is_object()) {
@@ -118,7 +115,7 @@ pub(crate) fn found(device_id: &str, found: &v1::LookupResult) -> Value {
         "revision": found.revision,
         "hub_state": accept_state(found.hub_state),
         "evidence": evidence(found.evidence.as_ref()),
-        "move": found.r#move.as_ref().map(move_of),
+        "move": found.r#move.as_ref().map(move_json),
     })
 }
 
@@ -181,10 +178,9 @@ pub(crate) fn warnings(warnings: &[v1::CapacityWarning]) -> Value {
     warnings.iter().map(warning).collect()
 }
 
-/// Capacity warnings as sentences.
-pub(crate) fn told(warning: &v1::CapacityWarning) -> String {
+pub(crate) fn describe_warning(warning: &v1::CapacityWarning) -> String {
     let kind = object(warning.kind).to_ascii_lowercase();
-    format!("{kind} `{}` holds {} devices, past its limit of {}", warning.name, warning.used, warning.limit)
+    format!("{kind} `{}` holds {} devices, above its limit of {}", warning.name, warning.used, warning.limit)
 }
 
 pub(crate) fn stamp(stamp: &v1::Stamp) -> Value {
@@ -242,20 +238,21 @@ pub(crate) fn cost(cost: Option<&v1::Cost>) -> Value {
     })
 }
 
-/// Millionths as a decimal text, without zeros at its end; a text, so that no reader rounds it.
+/// Formats millionths as a decimal without trailing zeros. A string keeps JSON parsers from rounding it.
 pub(crate) fn amount(micros: u64) -> String {
     let (whole, fraction) = (micros / 1_000_000, micros % 1_000_000);
-    let told = format!("{whole}.{fraction:06}");
-    told.trim_end_matches('0').trim_end_matches('.').to_owned()
+    let decimal = format!("{whole}.{fraction:06}");
+    decimal.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Milliseconds of a duration on the wire; 0 where it is negative.
+/// Converts a duration to milliseconds. A negative duration gives 0.
 pub(crate) fn millis(duration: &prost_types::Duration) -> u64 {
     let seconds = u64::try_from(duration.seconds).unwrap_or(0);
     let nanos = u64::try_from(duration.nanos).unwrap_or(0);
     seconds.saturating_mul(1_000).saturating_add(nanos / 1_000_000)
 }
 
+/// Converts an empty string to `null`.
 pub(crate) fn text(text: &str) -> Value {
     if text.is_empty() { Value::Null } else { text.into() }
 }
@@ -265,15 +262,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_are_told_exactly() {
+    fn amounts_are_formatted_exactly() {
         assert_eq!(amount(20_000), "0.02");
         assert_eq!(amount(1_200_000_000), "1200");
         assert_eq!(amount(u64::MAX), "18446744073709.551615");
     }
 
     #[test]
-    fn a_mapping_is_told_without_prefixes_and_with_nulls_for_what_is_absent() {
-        let told = mapping(&v1::Mapping {
+    fn mapping_omits_prefixes_and_uses_null_for_absent_fields() {
+        let json = mapping(&v1::Mapping {
             device_id: "pump-17".into(),
             hub: "h1.example".into(),
             status: v1::MappingStatus::Assigned.into(),
@@ -285,9 +282,9 @@ mod tests {
             }),
             ..Default::default()
         });
-        assert_eq!(told["status"], "ASSIGNED");
-        assert_eq!(told["origin"], "IMPORTED");
-        assert_eq!(told["evidence"], json!({"source": "IMPORT", "time": "2023-11-14T22:13:20Z"}));
-        assert_eq!(told["scope"], Value::Null);
+        assert_eq!(json["status"], "ASSIGNED");
+        assert_eq!(json["origin"], "IMPORTED");
+        assert_eq!(json["evidence"], json!({"source": "IMPORT", "time": "2023-11-14T22:13:20Z"}));
+        assert_eq!(json["scope"], Value::Null);
     }
 }

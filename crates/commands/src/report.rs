@@ -1,4 +1,4 @@
-//! `berth report`: what was seen at a hub, and the mapping to use next.
+//! `berth report`: reports a hub's response for a device, and shows the mapping to use next.
 
 use berth_client::v1;
 use clap::{Args, ValueEnum};
@@ -23,11 +23,11 @@ pub struct ReportArgs {
     epoch: u64,
     /// Result of the call
     #[arg(long, value_enum)]
-    observed: Observed,
+    observed: Observation,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Observed {
+enum Observation {
     /// The device responded
     Ok,
     /// The device is unknown to the hub or disabled, error 404001
@@ -50,10 +50,10 @@ const COLUMNS: [Column; 7] = [
 
 pub async fn run(common: &Common, args: ReportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let observation = match args.observed {
-        Observed::Ok => v1::HubObservation::Ok,
-        Observed::NotFound => v1::HubObservation::NotFound,
-        Observed::Offline => v1::HubObservation::Offline,
-        Observed::Disabled => v1::HubObservation::Disabled,
+        Observation::Ok => v1::HubObservation::Ok,
+        Observation::NotFound => v1::HubObservation::NotFound,
+        Observation::Offline => v1::HubObservation::Offline,
+        Observation::Disabled => v1::HubObservation::Disabled,
     };
     let request = v1::ReportRequest {
         device_id: args.id.clone(),
@@ -61,8 +61,8 @@ pub async fn run(common: &Common, args: ReportArgs, screen: &mut Screen) -> Resu
         epoch: args.epoch,
         observation: observation.into(),
     };
-    let answer = common.client()?.report(request).await?;
-    let row = row_of(&args.id, &answer)?;
+    let response = common.client()?.report(request).await?;
+    let row = response_row(&args.id, &response)?;
     if screen.format == Format::Table {
         screen.list(&COLUMNS, std::slice::from_ref(&row))?;
     } else {
@@ -75,18 +75,17 @@ pub async fn run(common: &Common, args: ReportArgs, screen: &mut Screen) -> Resu
     })
 }
 
-fn row_of(id: &str, answer: &v1::ReportResponse) -> Result<Value, Failure> {
-    let mut row = match &answer.result {
+fn response_row(id: &str, response: &v1::ReportResponse) -> Result<Value, Failure> {
+    let mut row = match &response.result {
         Some(v1::report_response::Result::Found(found)) => present::found(id, found),
         Some(v1::report_response::Result::Negative(negative)) => present::negative(id, negative),
-        None => return Err(Failure::refused("the answer has neither a hub nor a reason for none")),
+        None => return Err(Failure::refused("invalid response: the report result is missing")),
     };
-    let some = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
-    row["finding"] = present::finding(answer.finding).into();
-    row["drift"] = if answer.drift == 0 { Value::Null } else { present::drift(answer.drift).into() };
-    row["other_hub"] = some(&answer.other_hub);
-    row["retry_after_ms"] = answer.retry_after.as_ref().map(present::millis).into();
-    row["problem"] = some(&answer.problem);
-    row["header"] = present::header(answer.header.as_ref());
+    row["finding"] = present::finding(response.finding).into();
+    row["drift"] = if response.drift == 0 { Value::Null } else { present::drift(response.drift).into() };
+    row["other_hub"] = present::text(&response.other_hub);
+    row["retry_after_ms"] = response.retry_after.as_ref().map(present::millis).into();
+    row["problem"] = present::text(&response.problem);
+    row["header"] = present::header(response.header.as_ref());
     Ok(row)
 }

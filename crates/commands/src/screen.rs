@@ -1,4 +1,4 @@
-//! Where results and remarks go.
+//! Command output: results on stdout, and diagnostics on stderr.
 
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Write};
@@ -23,60 +23,60 @@ pub enum Format {
 /// A column of a table: its heading, and the JSON pointer of its value in a row.
 pub struct Column(pub &'static str, pub &'static str);
 
-/// Where remarks go: whoever waits beside a command has some, too.
+/// A shared handle to the command's stderr, which background tasks can also use.
 #[derive(Clone)]
-pub struct Remarks(Arc<Mutex<Box<dyn Write + Send>>>);
+pub struct StderrHandle(Arc<Mutex<Box<dyn Write + Send>>>);
 
-impl Remarks {
-    pub fn to(stream: Box<dyn Write + Send>) -> Self {
+impl StderrHandle {
+    pub fn new(stream: Box<dyn Write + Send>) -> Self {
         Self(Arc::new(Mutex::new(stream)))
     }
 
-    /// Writes a line.
     pub fn line(&self, line: &str) {
-        // Where stderr is gone there is nowhere left to say so.
+        // A failed write to stderr cannot be reported.
         let _ = writeln!(self.0.lock(), "{line}");
     }
 }
 
-impl Default for Remarks {
+impl Default for StderrHandle {
     fn default() -> Self {
-        Self::to(Box::new(io::stderr()))
+        Self::new(Box::new(io::stderr()))
     }
 }
 
-impl fmt::Debug for Remarks {
+impl fmt::Debug for StderrHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Remarks")
     }
 }
 
-/// The two streams that a command writes to.
+/// The stdout and stderr of a command.
 pub struct Screen {
     pub format: Format,
     out: BufWriter<Box<dyn Write + Send>>,
-    err: Remarks,
+    err: StderrHandle,
     attached: serde_json::Map<String, Value>,
 }
 
 impl Screen {
-    pub fn new(format: Format, out: Box<dyn Write + Send>, err: Remarks) -> Self {
+    pub fn new(format: Format, out: Box<dyn Write + Send>, err: StderrHandle) -> Self {
         Self { format, out: BufWriter::new(out), err, attached: serde_json::Map::new() }
     }
 
-    /// Adds a field to the next JSON object that [`Screen::one`] prints.
+    /// Adds a field to the next JSON object that `print_object` prints.
     pub fn attach(&mut self, key: &str, value: Value) {
         self.attached.insert(key.to_owned(), value);
     }
 
-    /// Prints many things of one kind: rows of a table, one array, or a line each.
+    /// Prints rows as a table, a JSON array or JSON lines.
+    // RENAME list=print_list
     pub fn list(&mut self, columns: &[Column], rows: &[Value]) -> io::Result<()> {
         match self.format {
             Format::Json => {
                 serde_json::to_writer_pretty(&mut self.out, rows)?;
                 writeln!(self.out)
             }
-            Format::Jsonl => self.lines(rows),
+            Format::Jsonl => self.print_json_lines(rows),
             Format::Table => {
                 let mut table = Table::new();
                 table.load_style(presets::NOTHING).force_no_tty();
@@ -92,19 +92,20 @@ impl Screen {
         }
     }
 
-    /// Prints one element of an array that comes bit by bit; [`Screen::end_of_elements`] ends it.
-    pub fn element(&mut self, thing: &Value, is_first: bool) -> io::Result<()> {
-        let text = serde_json::to_string_pretty(thing)?.replace('\n', "\n  ");
+    /// Prints one element of a streamed JSON array. Call [`Screen::close_array`] after the last one.
+    pub fn print_element(&mut self, object: &Value, is_first: bool) -> io::Result<()> {
+        let text = serde_json::to_string_pretty(object)?.replace('\n', "\n  ");
         write!(self.out, "{}{text}", if is_first { "[\n  " } else { ",\n  " })
     }
 
-    pub fn end_of_elements(&mut self) -> io::Result<()> {
+    pub fn close_array(&mut self) -> io::Result<()> {
         writeln!(self.out, "\n]")
     }
 
-    /// Prints one thing: its fields under each other, or one object.
-    pub fn one(&mut self, thing: &Value) -> io::Result<()> {
-        match (self.format, thing.as_object()) {
+    /// Prints an object as JSON, or as one field per line in table mode.
+    // RENAME one=print_object
+    pub fn one(&mut self, object: &Value) -> io::Result<()> {
+        match (self.format, object.as_object()) {
             (Format::Table, Some(fields)) => {
                 let width = fields.keys().map(String::len).max().unwrap_or(0);
                 for (key, value) in fields {
@@ -121,15 +122,16 @@ impl Screen {
                 fields.append(&mut self.attached);
                 self.one(&fields.into())
             }
-            (Format::Jsonl, _) => self.lines(std::slice::from_ref(thing)),
+            (Format::Jsonl, _) => self.print_json_lines(std::slice::from_ref(object)),
             _ => {
-                serde_json::to_writer_pretty(&mut self.out, thing)?;
+                serde_json::to_writer_pretty(&mut self.out, object)?;
                 writeln!(self.out)
             }
         }
     }
 
-    /// Prints one line of text for people; nothing where JSON was asked for.
+    /// Prints a line on stdout, in table mode only.
+    // RENAME say=print_text
     pub fn say(&mut self, line: &str) -> io::Result<()> {
         match self.format {
             Format::Table => writeln!(self.out, "{line}"),
@@ -137,7 +139,7 @@ impl Screen {
         }
     }
 
-    fn lines(&mut self, rows: &[Value]) -> io::Result<()> {
+    fn print_json_lines(&mut self, rows: &[Value]) -> io::Result<()> {
         for row in rows {
             serde_json::to_writer(&mut self.out, row)?;
             writeln!(self.out)?;
@@ -145,22 +147,25 @@ impl Screen {
         Ok(())
     }
 
-    /// The results' stream itself, for what has a format of its own.
+    /// Returns stdout, for output that has its own format.
+    // RENAME raw=stdout
     pub fn raw(&mut self) -> &mut impl Write {
         &mut self.out
     }
 
-    /// Where remarks go, for whoever has some while the results are on their way.
-    pub fn remarks(&self) -> Remarks {
+    // RENAME remarks=stderr
+    pub fn remarks(&self) -> StderrHandle {
         self.err.clone()
     }
 
-    /// A remark beside the results.
+    /// Prints a line on stderr.
+    // RENAME remark=print_note
     pub fn remark(&mut self, line: &str) {
         self.err.line(line);
     }
 
-    /// An error, in one sentence.
+    /// Prints an error or warning on stderr, after the program name.
+    // RENAME complain=print_diagnostic
     pub fn complain(&mut self, message: &str) {
         self.remark(&format!("berth: {message}"));
     }
@@ -170,7 +175,6 @@ impl Screen {
     }
 }
 
-/// True where remarks go to a person's terminal.
 pub fn stderr_is_terminal() -> bool {
     io::stderr().is_terminal()
 }
@@ -185,7 +189,7 @@ fn field(name: &str, value: Option<&Value>) -> String {
     }
 }
 
-/// A JSON value as a table shows it.
+/// Formats a JSON value as a table cell.
 pub fn cell(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => String::new(),
@@ -209,9 +213,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Page(Arc<Mutex<Vec<u8>>>);
+    struct OutputBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Page {
+    impl Write for OutputBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -223,16 +227,17 @@ mod tests {
     }
 
     fn printed(format: Format, print: impl FnOnce(&mut Screen)) -> String {
-        let page = Page::default();
-        let mut screen = Screen::new(format, Box::new(page.clone()), Remarks::to(Box::new(io::sink())));
+        let buffer = OutputBuffer::default();
+        let mut screen =
+            Screen::new(format, Box::new(buffer.clone()), StderrHandle::new(Box::new(io::sink())));
         print(&mut screen);
         screen.flush().unwrap();
         drop(screen);
-        String::from_utf8(page.0.lock().unwrap().clone()).unwrap()
+        String::from_utf8(buffer.0.lock().unwrap().clone()).unwrap()
     }
 
     #[test]
-    fn a_list_is_a_table_an_array_or_lines() {
+    fn list_renders_as_table_array_or_lines() {
         let columns = [Column("NAME", "/name"), Column("DEVICES", "/use/devices")];
         let rows = [json!({"name": "a", "use": {"devices": 7}}), json!({"name": "bb"})];
         assert_eq!(
@@ -249,14 +254,14 @@ mod tests {
     }
 
     #[test]
-    fn remarks_for_people_stay_out_of_json() {
+    fn text_is_omitted_from_json_output() {
         assert_eq!(printed(Format::Json, |s| s.say("hello").unwrap()), "");
         assert_eq!(printed(Format::Table, |s| s.say("hello").unwrap()), "hello\n");
     }
 
     #[test]
-    fn one_thing_is_a_column_of_fields() {
-        let thing = json!({"hub": "h", "labels": {"ring": "1"}});
-        assert_eq!(printed(Format::Table, |s| s.one(&thing).unwrap()), "hub     h\nlabels  ring=1\n");
+    fn object_renders_one_field_per_line() {
+        let object = json!({"hub": "h", "labels": {"ring": "1"}});
+        assert_eq!(printed(Format::Table, |s| s.one(&object).unwrap()), "hub     h\nlabels  ring=1\n");
     }
 }

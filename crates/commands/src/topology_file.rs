@@ -86,17 +86,17 @@ struct LimitEntry(Option<u64>);
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CostEntry {
-    // All three are set together: one that was left out would be none.
+    // All three are required, because a cost is replaced as a whole.
     currency: String,
     fixed_per_month: Amount,
     per_device_month: Amount,
 }
 
-/// Money in millionths; a text such as "0.02" is exact, a number is taken as written.
+/// An amount of money in millionths, written as a string or a number.
 #[derive(Debug, Clone, Copy)]
 struct Amount(u64);
 
-/// Reads a file; `name` decides the format by its ending, and stands in errors.
+/// Parses `text`. The file name `name` selects the format and appears in errors.
 pub fn read(name: &str, text: &str) -> Result<v1::DesiredTopology, String> {
     let path = Path::new(name);
     let is_yaml = has_extension(path, &["yaml", "yml"]);
@@ -149,7 +149,7 @@ fn from_json(text: &str) -> Result<TopologyFile<LabelValue>, (Option<usize>, Str
 
 fn from_toml(text: &str) -> Result<TopologyFile<LabelValue>, (Option<usize>, String)> {
     toml::from_str(text).map_err(|error| {
-        let line = error.span().map(|span| line_of(text, span.start));
+        let line = error.span().map(|span| line_number(text, span.start));
         (line, one_line(error.message()))
     })
 }
@@ -160,14 +160,14 @@ fn from_yaml(text: &str) -> Result<TopologyFile<String>, (Option<usize>, String)
     }
     serde_yaml_ng::from_str(text).map_err(|error| {
         let line = error.location().map(|location| location.line());
-        let told = error.to_string();
-        let told = told.rsplit_once(" at line ").map_or(told.as_str(), |(told, _)| told);
-        (line, one_line(told))
+        let message = error.to_string();
+        let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(message, _)| message);
+        (line, one_line(message))
     })
 }
 
-fn line_of(text: &str, at: usize) -> usize {
-    text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1
+fn line_number(text: &str, offset: usize) -> usize {
+    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
 fn one_line(text: &str) -> String {
@@ -220,16 +220,16 @@ fn desired<L: Into<String>>(file: TopologyFile<L>) -> v1::DesiredTopology {
     }
 }
 
-fn state<'de, D: Deserializer<'de>>(from: D) -> Result<Option<v1::AcceptState>, D::Error> {
-    parse::accept_state(&String::deserialize(from)?).map(Some).map_err(D::Error::custom)
+fn state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<v1::AcceptState>, D::Error> {
+    parse::accept_state(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
-fn tier<'de, D: Deserializer<'de>>(from: D) -> Result<Option<v1::HubTier>, D::Error> {
-    parse::tier(&String::deserialize(from)?).map(Some).map_err(D::Error::custom)
+fn tier<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<v1::HubTier>, D::Error> {
+    parse::tier(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
-fn repair<'de, D: Deserializer<'de>>(from: D) -> Result<Option<v1::RepairRule>, D::Error> {
-    parse::repair(&String::deserialize(from)?).map(Some).map_err(D::Error::custom)
+fn repair<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<v1::RepairRule>, D::Error> {
+    parse::repair(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
 /// A label value in TOML or JSON. Floats are refused, because `1.10` would become `1.1`.
@@ -251,33 +251,33 @@ impl From<LabelValue> for String {
     }
 }
 
-/// A number or a text, as both formats know them.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Scalar {
-    Whole(u64),
+    Integer(u64),
     Number(f64),
     Text(String),
 }
 
 impl<'de> Deserialize<'de> for LimitEntry {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let wrong =
-            |told: String| D::Error::custom(format!("{told} is not a number of devices, nor \"unlimited\""));
-        match Scalar::deserialize(from).map_err(|_| wrong("the limit".to_owned()))? {
-            Scalar::Whole(devices) => Ok(Self(Some(devices))),
-            Scalar::Number(number) => Err(wrong(number.to_string())),
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let invalid =
+            |value: String| D::Error::custom(format!("{value} is not a number of devices or \"unlimited\""));
+        match Scalar::deserialize(deserializer).map_err(|_| invalid("the limit".to_owned()))? {
+            Scalar::Integer(devices) => Ok(Self(Some(devices))),
+            Scalar::Number(number) => Err(invalid(number.to_string())),
             Scalar::Text(text) => parse::limit(&text).map(|limit| Self(limit.0)).map_err(D::Error::custom),
         }
     }
 }
 
 impl<'de> Deserialize<'de> for Amount {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let scalar = Scalar::deserialize(from).map_err(|_| D::Error::custom("the amount is not a number"))?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let scalar =
+            Scalar::deserialize(deserializer).map_err(|_| D::Error::custom("the amount is not a number"))?;
         let text = match scalar {
-            Scalar::Whole(whole) => whole.to_string(),
-            // The shortest text that reads back as this number is the one that was written.
+            Scalar::Integer(integer) => integer.to_string(),
+            // `to_string` gives the shortest decimal that round-trips, which matches the input.
             Scalar::Number(number) => number.to_string(),
             Scalar::Text(text) => text,
         };
@@ -292,13 +292,13 @@ mod tests {
     const FILE: &str = include_str!("../../../deploy/topology.toml");
 
     #[test]
-    fn what_is_written_is_asked_for_and_what_is_left_out_is_untouched() {
+    fn omitted_fields_stay_unset() {
         let desired = read("t.toml", FILE).unwrap();
         let names: Vec<_> = desired.hubs.iter().map(|hub| hub.name.as_str()).collect();
         assert_eq!(
             names,
             ["test-1.azure-devices.net", "prod-1.azure-devices.net", "prod-2.azure-devices.net"],
-            "README.md goes by these"
+            "README.md uses these names"
         );
         assert_eq!(desired.stamps[0].state, None);
         let stamp = &desired.stamps[1];
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_says_the_same() {
+    fn yaml_is_parsed() {
         let yaml = "
 stamps:
   - name: prod-1
@@ -331,20 +331,20 @@ stamps:
     }
 
     #[test]
-    fn mistakes_are_told_with_file_and_line() {
-        let told = |name: &str, text: &str| read(name, text).unwrap_err();
-        let unknown = told("t.toml", "[[stamps]]\nname = \"a\"\ncapcity = { soft = 1 }\n");
+    fn errors_name_file_and_line() {
+        let error = |name: &str, text: &str| read(name, text).unwrap_err();
+        let unknown = error("t.toml", "[[stamps]]\nname = \"a\"\ncapcity = { soft = 1 }\n");
         assert!(unknown.starts_with("t.toml line 3: unknown field `capcity`"), "{unknown}");
-        let state = told("t.toml", "[[hubs]]\nname = \"a\"\nstate = \"asleep\"\n");
-        assert!(state.starts_with("t.toml line 3: `asleep` is no state"), "{state}");
-        let syntax = told("t.toml", "[[stamps]]\nname = \n");
+        let state = error("t.toml", "[[hubs]]\nname = \"a\"\nstate = \"asleep\"\n");
+        assert!(state.starts_with("t.toml line 3: `asleep` is not a state"), "{state}");
+        let syntax = error("t.toml", "[[stamps]]\nname = \n");
         assert!(syntax.starts_with("t.toml line 2: "), "{syntax}");
         assert!(!syntax.contains('\n'));
-        let nameless = told("t.toml", "[[stamps]]\nstate = \"active\"\n");
+        let nameless = error("t.toml", "[[stamps]]\nstate = \"active\"\n");
         assert!(nameless.contains("missing field `name`"), "{nameless}");
-        let limit = told("t.toml", "[[hubs]]\nname = \"a\"\ncapacity = { hard = \"lots\" }\n");
+        let limit = error("t.toml", "[[hubs]]\nname = \"a\"\ncapacity = { hard = \"lots\" }\n");
         assert!(limit.contains("`lots` is not a number of devices"), "{limit}");
-        let yaml = told("t.yaml", "stamps:\n  - name: a\n    stat: active\n");
+        let yaml = error("t.yaml", "stamps:\n  - name: a\n    stat: active\n");
         assert!(yaml.starts_with("t.yaml line "), "{yaml}");
         assert!(yaml.contains("unknown field `stat`"), "{yaml}");
     }
@@ -375,7 +375,7 @@ stamps:
     }
 
     #[test]
-    fn an_empty_file_asks_for_nothing() {
+    fn empty_file_gives_empty_topology() {
         assert_eq!(read("t.toml", "").unwrap(), v1::DesiredTopology::default());
         assert_eq!(read("t.yml", "\n").unwrap(), v1::DesiredTopology::default());
     }

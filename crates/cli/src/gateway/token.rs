@@ -44,7 +44,7 @@ pub(super) fn run(args: &TokenArgs, sources: Vec<Settings>, screen: &mut Screen)
     let config = Config::from_settings(sources).map_err(|error| Failure::usage(error.to_string()))?;
     let keys = config.policies.iter().filter_map(|policy| Some((policy.name.as_str(), policy.keys.first()?)));
     let mut matching =
-        keys.clone().filter(|(name, _)| args.policy.as_deref().is_none_or(|wanted| wanted == *name));
+        keys.clone().filter(|(name, _)| args.policy.as_deref().is_none_or(|requested| requested == *name));
     let (Some((policy, source)), None) = (matching.next(), matching.next()) else {
         let names = keys.map(|(name, _)| name).collect::<Vec<_>>().join(", ");
         return Err(Failure::usage(match &args.policy {

@@ -1,16 +1,16 @@
-//! The emulator's own commands, against one in a process of its own.
+//! Tests the `berth emulator` subcommands against an emulator process.
 
 use serde_json::Value;
 
-use super::{Ran, berth_at};
+use super::{CommandOutput, berth_at};
 
-/// An emulator in a process of its own; killed if a test fails.
-struct Emulated {
+/// Kills the process on drop.
+struct EmulatorProcess {
     process: std::process::Child,
-    at: Value,
+    addresses: Value,
 }
 
-impl Emulated {
+impl EmulatorProcess {
     fn start() -> Self {
         let mut process = std::process::Command::new(env!("CARGO_BIN_EXE_berth"))
             .args([
@@ -28,22 +28,22 @@ impl Emulated {
             .stderr(std::process::Stdio::null())
             .spawn()
             .unwrap();
-        let mut told = String::new();
-        std::io::BufRead::read_line(&mut std::io::BufReader::new(process.stdout.take().unwrap()), &mut told)
+        let mut line = String::new();
+        std::io::BufRead::read_line(&mut std::io::BufReader::new(process.stdout.take().unwrap()), &mut line)
             .unwrap();
-        Self { process, at: serde_json::from_str(&told).unwrap() }
+        Self { process, addresses: serde_json::from_str(&line).unwrap() }
     }
 
-    /// Runs a command that drives it.
-    fn tell(&self, words: &[&str]) -> Ran {
+    /// Runs a control subcommand.
+    fn control(&self, args: &[&str]) -> CommandOutput {
         let mut line = vec!["emulator"];
-        line.extend(words);
-        line.extend(["--control", self.at["http"].as_str().unwrap(), "--output", "json"]);
+        line.extend(args);
+        line.extend(["--control", self.addresses["http"].as_str().unwrap(), "--output", "json"]);
         berth_at("127.0.0.1:1", &line)
     }
 }
 
-impl Drop for Emulated {
+impl Drop for EmulatorProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -51,25 +51,25 @@ impl Drop for Emulated {
 }
 
 #[test]
-fn an_emulator_is_run_driven_and_ended() {
-    let mut emulated = Emulated::start();
-    assert!(emulated.at["hosts"].as_array().unwrap().contains(&"hub-a.azure-devices.net".into()));
+fn emulator_starts_accepts_commands_and_stops() {
+    let mut emulator = EmulatorProcess::start();
+    assert!(emulator.addresses["hosts"].as_array().unwrap().contains(&"hub-a.azure-devices.net".into()));
     let (dps, hub) = ("dps-a.azure-devices-provisioning.net", "hub-b.azure-devices.net");
-    let seeded = emulated.tell(&["seed", dps, hub, "25", "--prefix", "pump-"]);
+    let seeded = emulator.control(&["seed", dps, hub, "25", "--prefix", "pump-"]);
     assert_eq!(seeded.code, 0, "{}", seeded.err);
-    let status = emulated.tell(&["status"]);
+    let status = emulator.control(&["status"]);
     assert!(status.out.contains("25"), "{}", status.out);
-    assert_eq!(emulated.tell(&["outage", hub, "on"]).code, 0);
-    assert_eq!(emulated.tell(&["clear-faults"]).code, 0);
-    let unknown = emulated.tell(&["outage", "hub-z.azure-devices.net", "on"]);
+    assert_eq!(emulator.control(&["outage", hub, "on"]).code, 0);
+    assert_eq!(emulator.control(&["clear-faults"]).code, 0);
+    let unknown = emulator.control(&["outage", "hub-z.azure-devices.net", "on"]);
     assert_eq!((unknown.code, unknown.err.contains("hub-z.azure-devices.net")), (3, true), "{}", unknown.err);
     assert!(unknown.err.contains("hub-a.azure-devices.net") && !unknown.err.contains('{'), "{}", unknown.err);
-    let unknown = emulated.tell(&["fail-next", "nosuch", "429"]);
-    unknown.tells(3, &["`nosuch` is no operation", "dps.registration.get"]);
-    let bounds = emulated.tell(&["throttle", "on", "--factor", "0"]);
+    let unknown = emulator.control(&["fail-next", "nosuch", "429"]);
+    unknown.assert_exit(3, &["`nosuch` is no operation", "dps.registration.get"]);
+    let bounds = emulator.control(&["throttle", "on", "--factor", "0"]);
     assert_eq!((bounds.code, bounds.err.contains("factor")), (1, true), "{}", bounds.err);
-    let id = emulated.process.id().to_string();
+    let id = emulator.process.id().to_string();
     assert!(std::process::Command::new("kill").arg(id).status().unwrap().success());
-    assert!(emulated.process.wait().unwrap().success(), "it ends well when it is asked to end");
-    assert_eq!(emulated.tell(&["now"]).code, 4, "nobody answers any more");
+    assert!(emulator.process.wait().unwrap().success(), "SIGTERM causes a clean exit");
+    assert_eq!(emulator.control(&["now"]).code, 4, "the emulator has stopped");
 }

@@ -15,7 +15,7 @@ use berth_emulator::{Config, Emulator, Running, SystemRandomness, WallClock};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use super::{PATIENCE, Ran, berth_at};
+use super::{CommandOutput, TIMEOUT, berth_at};
 
 const CLIENT_ID: &str = "11111111-2222-3333-4444-555555555555";
 const UNKNOWN_ID: &str = "99999999-2222-3333-4444-555555555555";
@@ -106,9 +106,10 @@ impl Deployment {
         this.write("key", KEY);
         this.endpoint = this.spawn(&["server", "--peer-listen", "127.0.0.1:0"], SERVER, "clients");
         let topology = this.write("topology.toml", TOPOLOGY);
-        berth_at(&this.endpoint, &["apply", "-f", topology.to_str().unwrap()]).tells(0, &[]);
+        berth_at(&this.endpoint, &["apply", "-f", topology.to_str().unwrap()]).assert_exit(0, &[]);
         this.until("the device registers", || this.is_registered_at("a."));
-        this.run(&format!("device assign {DEVICE} --hub a.azure-devices.TLD --scope 0ne1")).tells(0, &[]);
+        this.run(&format!("device assign {DEVICE} --hub a.azure-devices.TLD --scope 0ne1"))
+            .assert_exit(0, &[]);
         this
     }
 
@@ -161,11 +162,11 @@ impl Deployment {
         hub::Service::new(client, host, Credential::connection_string(KeySource::File(file)).unwrap())
     }
 
-    fn run(&self, line: &str) -> Ran {
+    fn run(&self, line: &str) -> CommandOutput {
         let line = format!("{} --output json", line.replace("TLD", self.tld));
-        let ran = berth_at(&self.endpoint, &line.split(' ').collect::<Vec<_>>());
-        assert_no_secret(&format!("{}{}", ran.out, ran.err));
-        ran
+        let output = berth_at(&self.endpoint, &line.split(' ').collect::<Vec<_>>());
+        assert_no_secret(&format!("{}{}", output.out, output.err));
+        output
     }
 
     fn is_registered_at(&self, prefix: &str) -> bool {
@@ -183,9 +184,9 @@ impl Deployment {
         self.processes.iter().map(|(_, log)| read(log)).collect()
     }
 
-    fn until(&self, state: &str, holds: impl Fn() -> bool) {
-        let deadline = Instant::now() + PATIENCE;
-        while !holds() {
+    fn until(&self, state: &str, condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition() {
             if Instant::now() > deadline {
                 let logs = self.logs();
                 let lines = logs.lines().filter(|line| !line.contains("TRACE") && !line.contains("DEBUG"));
@@ -230,7 +231,7 @@ fn migrate_with(cloud: (&'static str, &'static str), credential: &str) {
     }
     let create = "migrate create --cut-over --automatic --all --to-hub b.azure-devices.TLD --nudge reprovision \
                   --traffic s/g/p/external/green=weight:7";
-    deployment.run(create).tells(0, &[]);
+    deployment.run(create).assert_exit(0, &[]);
     deployment.until("the device moves", || deployment.is_registered_at("b."));
     deployment.until("the endpoint changes", || deployment.successes("arm.endpoint.patch") > 0);
     assert!(read_device().is_enabled());
@@ -269,7 +270,7 @@ fn credential_errors_name_the_cause_and_recover() {
         (format!("--credential-ref managed-identity:{UNKNOWN_ID}"), "HTTP 400 unauthorized_client"),
         ("--service-host localhost".to_owned(), "tokens are sent only to"),
     ] {
-        deployment.run(&format!("scope update 0ne1 {change}")).tells(0, &[]);
+        deployment.run(&format!("scope update 0ne1 {change}")).assert_exit(0, &[]);
         deployment.until_reconcile_prints(error);
     }
     assert_no_secret(&deployment.logs());
@@ -305,15 +306,17 @@ fn migration_stays_within_the_registration_budget() {
     for no in 0..9 {
         deployment
             .run(&format!("device assign d{no:06} --hub a.azure-devices.TLD --scope 0ne1"))
-            .tells(0, &[]);
+            .assert_exit(0, &[]);
     }
     // This allows one registration per second after a burst of five, and 250 operations per second.
-    deployment.run("scope update 0ne1 --budget-percent 3").tells(0, &[]);
+    deployment.run("scope update 0ne1 --budget-percent 3").assert_exit(0, &[]);
     let start = Instant::now();
-    deployment.run("migrate create --cut-over --automatic --all --to-hub b.azure-devices.TLD").tells(0, &[]);
+    deployment
+        .run("migrate create --cut-over --automatic --all --to-hub b.azure-devices.TLD")
+        .assert_exit(0, &[]);
     deployment.until("all updates begin", || {
-        let begun = deployment.successes("dps.enrollment.attestation");
-        assert!(begun <= 5 + start.elapsed().as_secs(), "{begun} updates after {:?}", start.elapsed());
-        begun >= 10
+        let started = deployment.successes("dps.enrollment.attestation");
+        assert!(started <= 5 + start.elapsed().as_secs(), "{started} updates after {:?}", start.elapsed());
+        started >= 10
     });
 }

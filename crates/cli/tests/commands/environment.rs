@@ -7,16 +7,16 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use berth_azure::{Presented, Secret, SharedKey};
 use serde_json::Value;
 
-use super::migrate::stage_with;
-use super::{CANARY, PATIENCE, Stage};
+use super::migrate::bed_with_devices;
+use super::{CANARY, Stage, TIMEOUT};
 
 const LISTEN: &str = "--listen 127.0.0.1:0 --http-listen 127.0.0.1:0";
 const POLICY: &str = "permissions = [\"ServiceConnect\"]\nprimary_key = \"env:KEY\"\n";
 
-fn berth(stage: &Stage, line: &str) -> Command {
+fn berth(bed: &Stage, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_berth"));
-    command.args(line.split(' ')).current_dir(stage.folder.path());
-    command.env_clear().env("BERTH_ENDPOINTS", &stage.endpoint).env("KEY", CANARY);
+    command.args(line.split(' ')).current_dir(bed.dir.path());
+    command.env_clear().env("BERTH_ENDPOINTS", &bed.endpoint).env("KEY", CANARY);
     command
 }
 
@@ -39,15 +39,15 @@ fn log_until(command: &mut Command, text: &str) -> String {
         if log.contains(text) {
             return log;
         }
-        assert!(started.elapsed() < PATIENCE, "no `{text}` in: {log}");
+        assert!(started.elapsed() < TIMEOUT, "no `{text}` in: {log}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
 fn server_warns_about_log_level_and_shared_directory() {
-    let stage = Stage::new();
-    let mut server = berth(&stage, &format!("server --data-dir . --peer-listen 127.0.0.1:0 {LISTEN}"));
+    let bed = Stage::new();
+    let mut server = berth(&bed, &format!("server --data-dir . --peer-listen 127.0.0.1:0 {LISTEN}"));
     let log = log_until(server.env("BERTH_LOG", "verbose"), "the node serves");
     assert!(log.contains("`verbose`") && log.contains("is not empty"), "{log}");
     let log = log_until(server.env("BERTH_LOG", "info"), "the node runs");
@@ -56,25 +56,25 @@ fn server_warns_about_log_level_and_shared_directory() {
 
 #[test]
 fn fatal_error_is_json_even_with_logging_off() {
-    let stage = Stage::new();
-    let line = format!("server --peer-listen {} {LISTEN}", stage.endpoint);
-    let output = berth(&stage, &line).env("BERTH_LOG", "off").output().unwrap();
+    let bed = Stage::new();
+    let line = format!("server --peer-listen {} {LISTEN}", bed.endpoint);
+    let output = berth(&bed, &line).env("BERTH_LOG", "off").output().unwrap();
     let record: Value = serde_json::from_slice(&output.stderr).unwrap();
     assert_eq!((output.status.code(), record["level"].as_str()), (Some(1), Some("ERROR")));
-    assert!(record["fields"]["message"].as_str().unwrap().contains(&stage.endpoint), "{record}");
+    assert!(record["fields"]["message"].as_str().unwrap().contains(&bed.endpoint), "{record}");
 }
 
 #[test]
 fn usage_omits_flags_from_environment() {
-    let stage = Stage::new();
-    let error = String::from_utf8(berth(&stage, "lookup").output().unwrap().stderr).unwrap();
+    let bed = Stage::new();
+    let error = String::from_utf8(berth(&bed, "lookup").output().unwrap().stderr).unwrap();
     assert!(error.contains("Usage: berth lookup") && !error.contains("--endpoints"), "{error}");
 }
 
 #[test]
 fn actor_defaults_to_system_user() {
-    let stage = stage_with(1);
-    let output = berth(&stage, "migrate create d0 --to h2.example --json").output().unwrap();
+    let bed = bed_with_devices(1);
+    let output = berth(&bed, "migrate create d0 --to h2.example --json").output().unwrap();
     let migration: Value = serde_json::from_slice(&output.stdout).unwrap();
     let actor = migration["history"][0]["actor"].as_str().unwrap();
     let user = String::from_utf8(Command::new("id").arg("-un").output().unwrap().stdout).unwrap();
@@ -84,10 +84,10 @@ fn actor_defaults_to_system_user() {
 
 #[test]
 fn gateway_warns_about_hub_without_credential() {
-    let stage = Stage::with_topology();
+    let bed = Stage::with_topology();
     let azure = "[azure.hub_credentials]\n\"h1.example\" = \"env:HUB\"\n";
-    stage.file("gateway.toml", &format!("[policies.app]\n{POLICY}{azure}"));
-    let mut gateway = berth(&stage, &format!("gateway --config gateway.toml {LISTEN}"));
+    bed.file("gateway.toml", &format!("[policies.app]\n{POLICY}{azure}"));
+    let mut gateway = berth(&bed, &format!("gateway --config gateway.toml {LISTEN}"));
     gateway.env("HUB", format!("HostName=h1.example;SharedAccessKeyName=owner;SharedAccessKey={CANARY}"));
     let log = log_until(gateway.env("BERTH_LOG", "warning"), "h2.example");
     assert!(log.contains("no credential") && !log.contains("h1.example"), "{log}");
@@ -95,19 +95,18 @@ fn gateway_warns_about_hub_without_credential() {
 
 #[test]
 fn token_uses_selected_policy_host_and_lifetime() {
-    let stage = Stage::new();
-    stage.file(
+    let bed = Stage::new();
+    bed.file(
         "gateway.toml",
         &format!("hosts = [\"gw.example\"]\n[policies.a]\n{POLICY}[policies.b]\n{POLICY}"),
     );
-    let token = |flags: &str| {
-        berth(&stage, &format!("gateway token --config gateway.toml {flags}")).output().unwrap()
-    };
-    for (flags, fact) in [("--ttl 5m", "a, b"), ("--policy c", "`c`"), ("--policy a --ttl 0s", "8760h")] {
+    let token =
+        |flags: &str| berth(&bed, &format!("gateway token --config gateway.toml {flags}")).output().unwrap();
+    for (flags, fragment) in [("--ttl 5m", "a, b"), ("--policy c", "`c`"), ("--policy a --ttl 0s", "8760h")] {
         let output = token(flags);
         assert_eq!(output.status.code(), Some(2));
         assert!(
-            output.stdout.is_empty() && String::from_utf8_lossy(&output.stderr).contains(fact),
+            output.stdout.is_empty() && String::from_utf8_lossy(&output.stderr).contains(fragment),
             "{output:?}"
         );
     }

@@ -2,33 +2,33 @@
 
 use serde_json::{Value, json};
 
-use super::{CANARY, Ran, Settings, Stage};
+use super::{CANARY, CommandOutput, Settings, Stage};
 
 /// Writes a file as `>` does in Windows PowerShell.
-fn utf16_file(stage: &Stage, name: &str, text: &str) -> String {
-    let path = stage.file(name, "");
+fn utf16_file(bed: &Stage, name: &str, text: &str) -> String {
+    let path = bed.file(name, "");
     let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     std::fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
     path
 }
 
-fn import(stage: &Stage, records: &Value, flags: &[&str]) -> Ran {
-    let file = utf16_file(stage, "az.txt", &format!("{records:#}"));
-    let ran = stage.berth(&[&["import", &file], flags].concat());
-    assert!(!format!("{}{}", ran.out, ran.err).contains(&CANARY[..8]));
-    ran
+fn import(bed: &Stage, records: &Value, flags: &[&str]) -> CommandOutput {
+    let file = utf16_file(bed, "az.txt", &format!("{records:#}"));
+    let output = bed.berth(&[&["import", &file], flags].concat());
+    assert!(!format!("{}{}", output.out, output.err).contains(&CANARY[..8]));
+    output
 }
 
-fn fields(stage: &Stage, id: &str, names: &[&str]) -> Value {
-    let device = stage.json(&["device", "get", id]);
+fn fields(bed: &Stage, id: &str, names: &[&str]) -> Value {
+    let device = bed.json(&["device", "get", id]);
     names.iter().map(|name| device[name].clone()).collect()
 }
 
 #[test]
 fn dps_records_give_registration_ids_and_hubs() {
-    let stage = Stage::with_topology();
-    stage.json(&["scope", "create", "0ne1"]);
-    stage.json(&["device", "assign", "fan-3", "--hub", "h2.example", "--status", "disabled"]);
+    let bed = Stage::with_topology();
+    bed.json(&["scope", "create", "0ne1"]);
+    bed.json(&["device", "assign", "fan-3", "--hub", "h2.example", "--status", "disabled"]);
     let keys = json!({"symmetricKey": {"primaryKey": CANARY}});
     let state = json!({"assignedHub": "h2.example", "deviceId": "fan-1", "status": "assigned"});
     let records = json!([
@@ -37,20 +37,20 @@ fn dps_records_give_registration_ids_and_hubs() {
         {"assignedHub": "h2.example", "deviceId": "fan-3", "registrationId": "r3", "status": "assigned"},
         {"attestation": keys, "enrollmentGroupId": "fans"},
     ]);
-    import(&stage, &records, &[]).tells(1, &["--scope"]);
-    import(&stage, &records, &["--scope", "0ne1", "--hub", "h1.example"])
-        .tells(0, &["ignored --hub", "`r2`"]);
-    let get = |id| fields(&stage, id, &["registration_id", "hub", "status"]);
+    import(&bed, &records, &[]).assert_exit(1, &["--scope"]);
+    import(&bed, &records, &["--scope", "0ne1", "--hub", "h1.example"])
+        .assert_exit(0, &["ignored --hub", "`r2`"]);
+    let get = |id| fields(&bed, id, &["registration_id", "hub", "status"]);
     assert_eq!(get("fan-1"), json!(["r1", "h2.example", "ASSIGNED"]));
     assert_eq!(get("r2"), json!(["r2", null, "UNASSIGNED"]));
     assert_eq!(get("fan-3"), json!(["r3", "h2.example", "DISABLED"]));
-    assert_eq!(stage.json(&["cluster", "status"])["devices"], 3);
+    assert_eq!(bed.json(&["cluster", "status"])["devices"], 3);
 }
 
 #[test]
 fn edge_labels_keep_other_labels_and_survive_a_resume() {
-    let stage = Stage::with_topology();
-    stage.json(&["device", "assign", "gate", "--hub", "h2.example", "--label", "ring=1"]);
+    let bed = Stage::with_topology();
+    bed.json(&["device", "assign", "gate", "--hub", "h2.example", "--label", "ring=1"]);
     let scope = "ms-azure-iot-edge://gate-1";
     let twins = json!([
         {"deviceId": "gate", "etag": "AA==", "capabilities": {"iotEdge": true}, "deviceScope": scope},
@@ -58,13 +58,14 @@ fn edge_labels_keep_other_labels_and_survive_a_resume() {
         {"deviceId": "leaf", "capabilities": {"iotEdge": false}, "deviceScope": scope},
         {"deviceId": "plain", "parentScopes": []},
     ]);
-    import(&stage, &twins, &[]).tells(2, &["--hub"]);
-    let ran = import(&stage, &twins, &["--hub", "h1.example", "--output", "json"]);
-    ran.tells(0, &["from hub `h2.example` to `h1.example`", "`gate`"]);
-    let summary: Value = serde_json::from_str(&ran.out).unwrap();
+    import(&bed, &twins, &[]).assert_exit(2, &["--hub"]);
+    let output = import(&bed, &twins, &["--hub", "h1.example", "--output", "json"]);
+    output.assert_exit(0, &["from hub `h2.example` to `h1.example`", "`gate`"]);
+    let summary: Value = serde_json::from_str(&output.out).unwrap();
     let id = summary["import_id"].as_str().unwrap();
-    import(&stage, &twins, &["--hub", "h1.example", "--import-id", id, "--from-chunk", "1"]).tells(0, &[]);
-    let labels = |id| fields(&stage, id, &["labels"])[0].clone();
+    import(&bed, &twins, &["--hub", "h1.example", "--import-id", id, "--from-chunk", "1"])
+        .assert_exit(0, &[]);
+    let labels = |id| fields(&bed, id, &["labels"])[0].clone();
     assert_eq!(labels("gate"), json!({"iot-edge": "true", "ring": "1"}));
     assert_eq!(labels("inner"), json!({"iot-edge": "true", "iot-edge-child": "true"}));
     assert_eq!(labels("leaf"), json!({"iot-edge-child": "true"}));
@@ -73,70 +74,71 @@ fn edge_labels_keep_other_labels_and_survive_a_resume() {
 
 #[test]
 fn hub_state_export_gives_status_parent_and_tags() {
-    let stage = Stage::with_topology();
+    let bed = Stage::with_topology();
     let state = json!({"arm": {"resources": vec![CANARY; 200]}, "configurations": {}, "devices": {"leaf": {
         "identity": {"authentication": {"symmetricKey": {"primaryKey": CANARY}}, "status": "disabled"},
         "modules": {"m": {"identity": {}}},
         "parent": "gate",
         "twin": {"tags": {"ring": 2, "note": "x".repeat(64)}},
     }}});
-    import(&stage, &state, &["--hub", "h1.example", "--label-tag", "ring", "--label-tag", "note"])
-        .tells(0, &["`leaf` does not get the label `note`"]);
+    import(&bed, &state, &["--hub", "h1.example", "--label-tag", "ring", "--label-tag", "note"])
+        .assert_exit(0, &["`leaf` does not get the label `note`"]);
     let expected = json!(["DISABLED", {"iot-edge-child": "true", "ring": "2"}]);
-    assert_eq!(fields(&stage, "leaf", &["status", "labels"]), expected);
+    assert_eq!(fields(&bed, "leaf", &["status", "labels"]), expected);
 }
 
 #[test]
 fn records_that_are_not_devices_change_nothing() {
-    let stage = Stage::with_topology();
+    let bed = Stage::with_topology();
     let records = json!([
         {"id": "old", "status": "enabled", "importMode": "DeleteIfMatchETag"},
         {"id": "rollout", "content": {}, "targetCondition": "*", "importMode": "createOrUpdateIfMatchETag"},
         {"id": "gate", "moduleId": "$edgeHub"},
     ]);
-    let ran = import(&stage, &records, &["--hub", "h1.example"]);
+    let output = import(&bed, &records, &["--hub", "h1.example"]);
     for kind in ["deletions", "hub configurations", "modules"] {
-        assert!(ran.out.contains(&format!("1 lines are {kind}")), "{}{}", ran.out, ran.err);
+        assert!(output.out.contains(&format!("1 lines are {kind}")), "{}{}", output.out, output.err);
     }
-    import(&stage, &json!({"id": "a", "status": CANARY}), &["--hub", "h1.example"]).tells(1, &["status"]);
-    let empty = stage.file("devices.txt", "");
-    stage.berth(&["import", &empty, "--hub", "h1.example", "--label-tag", "ring"]).tells(0, &["is empty"]);
-    stage.refused(1, &["import", &empty], &["is empty"]);
-    assert_eq!(stage.json(&["device", "list"]), json!([]));
+    import(&bed, &json!({"id": "a", "status": CANARY}), &["--hub", "h1.example"]).assert_exit(1, &["status"]);
+    let empty = bed.file("devices.txt", "");
+    bed.berth(&["import", &empty, "--hub", "h1.example", "--label-tag", "ring"])
+        .assert_exit(0, &["is empty"]);
+    bed.assert_fails(1, &["import", &empty], &["is empty"]);
+    assert_eq!(bed.json(&["device", "list"]), json!([]));
 }
 
 #[test]
 fn exports_round_trip_and_serve_as_id_files() {
-    let stage = Stage::with_topology();
+    let bed = Stage::with_topology();
     let sheet = "Inventory;;\nDevice ID;Status;Owner\na,1;Enabled;me\n#2;Enabled;\ndevice_id;Enabled;\n";
-    let sheet = utf16_file(&stage, "sheet.csv", sheet);
-    stage.berth(&["import", &sheet, "--hub", "h1.example"]).tells(0, &["`Owner`", "title rows"]);
-    stage.json(&["device", "assign", "#2", "--hub", "h1.example", "--label", "note= \"é;\\| "]);
+    let sheet = utf16_file(&bed, "sheet.csv", sheet);
+    bed.berth(&["import", &sheet, "--hub", "h1.example"]).assert_exit(0, &["`Owner`", "title rows"]);
+    bed.json(&["device", "assign", "#2", "--hub", "h1.example", "--label", "note= \"é;\\| "]);
     for format in ["csv", "jsonl", "json"] {
-        let file = stage.file("export", "");
-        stage.json(&["export", "--out", &file, "--format", format]);
-        let summary = stage.json(&["import", &file]);
+        let file = bed.file("export", "");
+        bed.json(&["export", "--out", &file, "--format", format]);
+        let summary = bed.json(&["import", &file]);
         assert_eq!((&summary["unchanged"], &summary["warnings"]), (&json!(3), &json!([])), "{format}");
         let plan = ["migrate", "plan", "--cut-over", "--to-hub", "h2.example", "--ids-file", &file];
-        assert_eq!(stage.json(&plan)["members"], 3, "{format}");
+        assert_eq!(bed.json(&plan)["members"], 3, "{format}");
     }
 }
 
 #[test]
 fn topology_and_configuration_may_be_utf16() {
-    let stage = Stage::new();
-    stage.json(&["apply", "-f", &utf16_file(&stage, "T.JSON", r#"{"stamps": [{"name": "a"}]}"#)]);
-    assert_eq!(stage.json(&["stamp", "list"])[0]["name"], "a");
-    let file = utf16_file(&stage, "berth.toml", "listen = '127.0.0.1:1'\n");
+    let bed = Stage::new();
+    bed.json(&["apply", "-f", &utf16_file(&bed, "T.JSON", r#"{"stamps": [{"name": "a"}]}"#)]);
+    assert_eq!(bed.json(&["stamp", "list"])[0]["name"], "a");
+    let file = utf16_file(&bed, "berth.toml", "listen = '127.0.0.1:1'\n");
     let settings: Settings = berth_server::config::from_file(file.as_ref()).unwrap();
     assert_eq!(settings.listen.as_deref(), Some("127.0.0.1:1"));
 }
 
 #[test]
 fn pruning_with_an_empty_file_needs_confirmation() {
-    let stage = Stage::with_topology();
-    let file = stage.file("empty.toml", "# no objects\n");
-    stage.refused(1, &["apply", "--prune", "-f", &file], &["--allow-empty"]);
-    let applied = stage.json(&["apply", "--prune", "--allow-empty", "-f", &file]);
+    let bed = Stage::with_topology();
+    let file = bed.file("empty.toml", "# no objects\n");
+    bed.assert_fails(1, &["apply", "--prune", "-f", &file], &["--allow-empty"]);
+    let applied = bed.json(&["apply", "--prune", "--allow-empty", "-f", &file]);
     assert_eq!(applied["changes"].as_array().unwrap().len(), 3);
 }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::{PATIENCE, Page, Ran, Stage, berth_at};
+use super::{CommandOutput, OutputBuffer, Stage, TIMEOUT, berth_at};
 
 const MANUAL: &str = include_str!("../../../../docs/operations.md");
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/");
@@ -12,7 +12,7 @@ const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/");
 /// The manual's everyday commands, split into arguments.
 fn commands() -> Vec<Vec<String>> {
     let section = MANUAL.split("## Everyday commands").nth(1).unwrap().split("```").nth(1).unwrap();
-    let words = |line: &str| {
+    let args = |line: &str| {
         let line = line.split(" #").next().unwrap();
         // Text in quotes is one word.
         let parts = line.split('"').enumerate().flat_map(|(at, part)| match at % 2 {
@@ -21,13 +21,13 @@ fn commands() -> Vec<Vec<String>> {
         });
         parts.skip(1).collect()
     };
-    section.lines().filter(|line| line.starts_with("berth ")).map(words).collect()
+    section.lines().filter(|line| line.starts_with("berth ")).map(args).collect()
 }
 
 #[test]
 fn everyday_commands_work_in_order() {
-    let stage = Stage::new();
-    let devices = stage.folder.path().join("devices.jsonl").display().to_string();
+    let bed = Stage::new();
+    let devices = bed.dir.path().join("devices.jsonl").display().to_string();
     let commands = commands();
     assert!(commands.len() > 18, "{commands:?}");
     for command in commands {
@@ -35,54 +35,58 @@ fn everyday_commands_work_in_order() {
             .into_iter()
             .map(|word| word.replace("deploy/", DEPLOY).replace("devices.jsonl", &devices))
             .collect();
-        let words: Vec<&str> = command.iter().map(String::as_str).collect();
-        // Without credentials Azure cannot be compared with, and the sweep says so.
-        let due = u8::from(matches!(words[..], ["reconcile", "sweep", ..]));
-        let began = Instant::now();
-        let ran = loop {
-            let ran = stage.berth(&words);
-            // People type slower than devices without a provisioning service are settled.
-            let is_early = matches!(words[..], ["migrate", "complete", ..]);
-            if ran.code == due || !is_early || began.elapsed() > PATIENCE {
-                break ran;
+        let args: Vec<&str> = command.iter().map(String::as_str).collect();
+        // The sweep fails without Azure credentials.
+        let expected_code = u8::from(matches!(args[..], ["reconcile", "sweep", ..]));
+        let started = Instant::now();
+        let output = loop {
+            let output = bed.berth(&args);
+            // Members need a moment to settle. A person would not type this fast, so retry.
+            let is_early = matches!(args[..], ["migrate", "complete", ..]);
+            if output.code == expected_code || !is_early || started.elapsed() > TIMEOUT {
+                break output;
             }
         };
-        assert_eq!(ran.code, due, "{words:?}: {}{}", ran.out, ran.err);
+        assert_eq!(output.code, expected_code, "{args:?}: {}{}", output.out, output.err);
     }
-    stage.json(&["hub", "uncordon", "test-1.azure-devices.net"]);
-    let again = stage.json(&["import", &devices]);
-    assert_eq!((&again["bad"], again["lines"].as_u64()), (&json!(0), Some(20)), "an export is known as one");
+    bed.json(&["hub", "uncordon", "test-1.azure-devices.net"]);
+    let again = bed.json(&["import", &devices]);
+    assert_eq!(
+        (&again["bad"], again["lines"].as_u64()),
+        (&json!(0), Some(20)),
+        "the export format is detected"
+    );
 }
 
 #[test]
-fn an_import_tells_of_every_line_once() {
-    let stage = Stage::with_topology();
+fn import_counts_every_line_once() {
+    let bed = Stage::with_topology();
     let rows: String = (0..2_500).map(|no| format!("d{no}\n")).collect();
-    let file = stage.file("ids.csv", &format!("device_id\n{rows}"));
+    let file = bed.file("ids.csv", &format!("device_id\n{rows}"));
     let nowhere = ["import", &file, "--hub", "nowhere.example"];
-    stage.refused(3, &nowhere, &["hub `nowhere.example` is not known", "nothing is imported"]);
+    bed.assert_fails(3, &nowhere, &["hub `nowhere.example` is not known", "nothing was imported"]);
 
-    let file = stage.file("twice.csv", &format!("device_id\na\nb\na\n{rows}"));
-    let ran = stage.berth(&["import", &file, "--hub", "h1.example", "--output", "json"]);
-    assert_eq!(ran.code, 1);
-    assert!(ran.err.contains("line 4: device `a` stands on line 2 already"), "{}", ran.err);
-    let told: Value = serde_json::from_str(&ran.out).unwrap();
-    assert!(told["go_on"].as_str().unwrap().starts_with("--import-id "), "{told}");
+    let file = bed.file("twice.csv", &format!("device_id\na\nb\na\n{rows}"));
+    let output = bed.berth(&["import", &file, "--hub", "h1.example", "--output", "json"]);
+    assert_eq!(output.code, 1);
+    assert!(output.err.contains("line 4: device `a` is already listed on line 2"), "{}", output.err);
+    let result: Value = serde_json::from_str(&output.out).unwrap();
+    assert!(result["go_on"].as_str().unwrap().starts_with("--import-id "), "{result}");
     let counts = ["created", "moved", "touched", "unchanged", "skipped", "bad", "modules", "left_out"];
-    let all: u64 = counts.iter().map(|count| told[count].as_u64().unwrap()).sum();
-    assert_eq!((Some(all), &told["bad"]), (told["lines"].as_u64(), &json!(1)), "{told}");
+    let all: u64 = counts.iter().map(|count| result[count].as_u64().unwrap()).sum();
+    assert_eq!((Some(all), &result["bad"]), (result["lines"].as_u64(), &json!(1)), "{result}");
 
-    let file = stage.file("odd.txt", "serial\n17\n");
-    stage.refused(1, &["import", &file, "--hub", "h1.example"], &["unknown column `serial`", "--format"]);
-    let file = stage.file("hub.txt", "{\"id\":\"e1\",\"status\":\"enabled\"}\n");
-    stage.refused(2, &["import", &file], &["--hub"]);
-    assert_eq!(stage.json(&["import", &file, "--hub", "h1.example"])["created"], 1);
+    let file = bed.file("serials.txt", "serial\n17\n");
+    bed.assert_fails(1, &["import", &file, "--hub", "h1.example"], &["unknown column `serial`", "--format"]);
+    let file = bed.file("hub.txt", "{\"id\":\"e1\",\"status\":\"enabled\"}\n");
+    bed.assert_fails(2, &["import", &file], &["--hub"]);
+    assert_eq!(bed.json(&["import", &file, "--hub", "h1.example"])["created"], 1);
 }
 
 #[test]
-fn a_mistyped_value_is_wrong_usage_and_told_without_paths() {
-    let stage = Stage::with_topology();
-    for (words, fact) in [
+fn invalid_value_is_a_usage_error_without_field_path() {
+    let bed = Stage::with_topology();
+    for (args, fragment) in [
         (vec!["lookup", "bad id"], "berth: device ID `bad id` has"),
         (vec!["lookup", "d1", "bad id"], "berth: device ID `bad id` has"),
         (
@@ -92,66 +96,70 @@ fn a_mistyped_value_is_wrong_usage_and_told_without_paths() {
         (vec!["device", "assign", "bad id", "--hub", "h1.example"], "berth: device ID `bad id` has"),
         (vec!["hub", "create", "nodots", "--stamp", "prod-1"], "nodots.azure-devices.net"),
     ] {
-        stage.refused(2, &words, &[fact]);
+        bed.assert_fails(2, &args, &[fragment]);
     }
-    // The three figures replace each other as a whole.
-    stage.berth(&["stamp", "update", "prod-1", "--fixed-per-month", "1300"]).tells(2, &["--currency"]);
-    stage.refused(1, &["suggest", "--label", "no=such"], &["no stamp has label no=such"]);
-    assert_eq!(stage.berth(&["suggest", "--label", "no=such"]).out, "");
+    // The three cost flags must be used together.
+    bed.berth(&["stamp", "update", "prod-1", "--fixed-per-month", "1300"]).assert_exit(2, &["--currency"]);
+    bed.assert_fails(1, &["suggest", "--label", "no=such"], &["no stamp has label no=such"]);
+    assert_eq!(bed.berth(&["suggest", "--label", "no=such"]).out, "");
 }
 
 #[test]
-fn json_is_always_json() {
-    let stage = Stage::with_topology();
-    assert_eq!(stage.json(&["export"]), json!([]));
+fn json_output_is_valid_for_empty_and_failed_results() {
+    let bed = Stage::with_topology();
+    assert_eq!(bed.json(&["export"]), json!([]));
     for device in ["a", "b"] {
-        stage.json(&["device", "assign", device, "--hub", "h1.example"]);
+        bed.json(&["device", "assign", device, "--hub", "h1.example"]);
     }
-    let all = stage.json(&["export"]);
+    let all = bed.json(&["export"]);
     assert_eq!((all.as_array().unwrap().len(), &all[1]["hub"]), (2, &json!("h1.example")));
-    let unknown = stage.berth(&["lookup", "nope", "--output", "json"]);
-    let told: Value = serde_json::from_str(&unknown.out).unwrap();
-    assert_eq!((unknown.code, &told["status"], &told["hub"]), (3, &json!("UNKNOWN"), &Value::Null));
+    let unknown = bed.berth(&["lookup", "nope", "--output", "json"]);
+    let result: Value = serde_json::from_str(&unknown.out).unwrap();
+    assert_eq!((unknown.code, &result["status"], &result["hub"]), (3, &json!("UNKNOWN"), &Value::Null));
 }
 
 #[test]
-fn who_asked_stands_in_the_record() {
-    let stage = Stage::with_topology();
-    stage.json(&["device", "assign", "a", "--hub", "h1.example"]);
+fn actor_is_recorded_in_history() {
+    let bed = Stage::with_topology();
+    bed.json(&["device", "assign", "a", "--hub", "h1.example"]);
     let create = ["migrate", "create", "--cut-over", "--to-hub", "h2.example", "a", "--actor", "alice"];
-    let made = stage.json(&create);
-    let history = made["history"].as_array().unwrap();
-    assert!(!history.is_empty() && history.iter().all(|change| change["actor"] == "alice"), "{made}");
+    let created = bed.json(&create);
+    let history = created["history"].as_array().unwrap();
+    assert!(!history.is_empty() && history.iter().all(|change| change["actor"] == "alice"), "{created}");
 }
 
 #[test]
-fn whoever_waits_is_told_for_what() {
-    let nobody = "127.0.0.1:1";
-    let Ran { code, err, .. } = berth_at(nobody, &["lookup", "a", "--timeout", "2500ms"]);
+fn unavailable_errors_name_the_cause() {
+    let closed_port = "127.0.0.1:1";
+    let CommandOutput { code, err, .. } = berth_at(closed_port, &["lookup", "a", "--timeout", "2500ms"]);
     let lines: Vec<&str> = err.lines().collect();
     assert_eq!((code, lines.len()), (4, 2), "{err}");
-    assert!(lines[0].starts_with("Nobody answers at 127.0.0.1:1 yet"), "{err}");
+    assert!(lines[0].starts_with("Cannot connect to 127.0.0.1:1 yet"), "{err}");
     assert!(lines[1].contains("`berth server`") && lines[1].contains("BERTH_ENDPOINTS"), "{err}");
 
-    let stage = Stage::with_topology();
-    let token = stage.json(&["device", "assign", "a", "--hub", "h1.example"])["header"]["token"].clone();
+    let bed = Stage::with_topology();
+    let token = bed.json(&["device", "assign", "a", "--hub", "h1.example"])["header"]["token"].clone();
     let (cluster, revision) = token.as_str().unwrap().split_at(42);
     let ahead = u64::from_str_radix(revision, 16).unwrap() + 50;
     let level = format!("at-least:{cluster}{ahead:016x}");
-    let fact = format!("no node has reached revision {ahead} yet");
-    for words in [vec!["lookup", "a"], vec!["lookup", "a", "b"], vec!["device", "get", "a"]] {
-        let words = [words.as_slice(), &["--consistency", &level, "--timeout", "500ms"]].concat();
-        stage.refused(4, &words, &[&fact]);
+    let fragment = format!("no node has reached revision {ahead} yet");
+    for args in [vec!["lookup", "a"], vec!["lookup", "a", "b"], vec!["device", "get", "a"]] {
+        let args = [args.as_slice(), &["--consistency", &level, "--timeout", "500ms"]].concat();
+        bed.assert_fails(4, &args, &[&fragment]);
     }
-    stage.refused(4, &["cluster", "add", "--peer-address", nobody], &["nobody answers at 127.0.0.1:1"]);
+    bed.assert_fails(
+        4,
+        &["cluster", "add", "--peer-address", closed_port],
+        &["nobody answers at 127.0.0.1:1"],
+    );
 }
 
 #[test]
-fn help_tells_a_commands_own_flags_first() {
-    let page = Page::default();
+fn help_lists_command_flags_before_global_flags() {
+    let buffer = OutputBuffer::default();
     let code =
-        berth::run_with(["berth", "help", "import"], Box::new(page.clone()), Box::new(std::io::sink()));
-    let help = page.text();
+        berth::run_with(["berth", "help", "import"], Box::new(buffer.clone()), Box::new(std::io::sink()));
+    let help = buffer.text();
     assert_eq!(code, 0, "{help}");
     let (own, common) = help.split_once("Connection and output:").unwrap();
     assert!(own.contains("--on-error") && !own.contains("--endpoints"), "{own}");

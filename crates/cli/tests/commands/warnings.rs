@@ -2,21 +2,21 @@
 
 use serde_json::{Value, json};
 
-use super::migrate::stage_with;
+use super::migrate::bed_with_devices;
 
-fn words(line: &str) -> Vec<&str> {
+fn split_args(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
 #[test]
 fn plan_counts_edge_and_child_devices() {
-    let stage = stage_with(1);
+    let bed = bed_with_devices(1);
     let rows = "device_id,hub,labels\ngw,h1.example,iot-edge=true\nleaf,h1.example,iot-edge-child=true\n\
                 nested,h1.example,iot-edge=true;iot-edge-child=true\nplain,h1.example,iot-edge=false\n\
                 arrived,h2.example,iot-edge=true\n";
-    stage.json(&["import", &stage.file("edge.csv", rows)]);
+    bed.json(&["import", &bed.file("edge.csv", rows)]);
     for (population, edge, children) in [("--all", 2, 2), ("gw leaf plain arrived", 1, 1), ("d0", 0, 0)] {
-        let plan = stage.json(&words(&format!("migrate plan --to-hub h2.example {population}")));
+        let plan = bed.json(&split_args(&format!("migrate plan --to-hub h2.example {population}")));
         for (class, count, warning) in
             [("IOT_EDGE", edge, "module twins"), ("IOT_EDGE_CHILD", children, "parent relationships")]
         {
@@ -29,22 +29,22 @@ fn plan_counts_edge_and_child_devices() {
 
 #[test]
 fn evacuate_mentions_manual_failover() {
-    let stage = stage_with(1);
+    let bed = bed_with_devices(1);
     let line = "evacuate h1.example --to h2.example --reason drill";
     let dry_run = format!("{line} --dry-run");
-    assert!(stage.json(&words(&dry_run))["notes"].to_string().contains("manual IoT Hub failover"));
+    assert!(bed.json(&split_args(&dry_run))["notes"].to_string().contains("manual IoT Hub failover"));
     for line in [dry_run.as_str(), line] {
-        let ran = stage.berth(&words(line));
-        assert!(ran.out.contains("Note: a manual IoT Hub failover"), "{}{}", ran.out, ran.err);
+        let output = bed.berth(&split_args(line));
+        assert!(output.out.contains("Note: a manual IoT Hub failover"), "{}{}", output.out, output.err);
     }
 }
 
 #[test]
 fn commands_warn_above_one_million_devices_per_hub() {
-    let stage = stage_with(999_999);
+    let bed = bed_with_devices(999_999);
     let rows = "device_id,hub\na,h2.example\nb,h2.example\nc,h3.example\n";
-    stage.json(&["import", &stage.file("more.csv", rows)]);
-    let run = |line: &str| stage.json(&words(line));
+    bed.json(&["import", &bed.file("more.csv", rows)]);
+    let run = |line: &str| bed.json(&split_args(line));
     let warns = |result: Value, total: &str| {
         let expected =
             format!("hub `h1.example` would hold {total} devices, above Azure's limit of 1,000,000");
@@ -53,8 +53,8 @@ fn commands_warn_above_one_million_devices_per_hub() {
     assert_eq!(run("migrate create --to-hub h1.example --dry-run a")["warnings"], json!([]));
     warns(run("migrate plan --to-hub h1.example a b"), "1,000,001");
     warns(run("evacuate h2.example --to test-1 --reason drill --dry-run"), "1,000,001");
-    let ran = stage.berth(&words("migrate create --to-stamp test-1 --hub h2.example --dry-run"));
-    ran.tells(0, &["warning: hub `h1.example` would hold 1,000,001 devices"]);
+    let output = bed.berth(&split_args("migrate create --to-stamp test-1 --hub h2.example --dry-run"));
+    output.assert_exit(0, &["warning: hub `h1.example` would hold 1,000,001 devices"]);
     warns(run("migrate create --to-hub h1.example a b"), "1,000,001");
     // The reservations of that migration count too.
     warns(run("evacuate h3.example --to h1.example --reason drill"), "1,000,002");

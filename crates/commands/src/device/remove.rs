@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{FilterArgs, PAGE_SIZE, WriteArgs, at_epoch};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
-use crate::migrate::ids::{IdArgs, Ids};
+use crate::migrate::ids::{IdArgs, IdList};
 use crate::migrate::mappings;
 use crate::options::Common;
 use crate::present;
@@ -40,7 +40,7 @@ Identities and enrollments in Azure are not deleted."
 )]
 pub(super) struct RemoveArgs {
     #[command(flatten)]
-    named: IdArgs,
+    listed: IdArgs,
     #[command(flatten)]
     filter: FilterArgs,
     /// Fail unless the mapping is at this epoch (single device only)
@@ -58,7 +58,7 @@ pub(super) struct RemoveArgs {
 
 pub(super) async fn run(common: &Common, args: RemoveArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
-    if let Some(id) = args.named.single() {
+    if let Some(id) = args.listed.single() {
         return remove_one(&client, id, args.if_epoch, args.write, screen).await;
     }
     if args.if_epoch.is_some() || !args.write.request_id.is_empty() {
@@ -74,7 +74,7 @@ pub(super) async fn run(common: &Common, args: RemoveArgs, screen: &mut Screen) 
             return Err(Failure::usage(format!("--{flag} is empty; specify a name")));
         }
     }
-    let selection = match args.named.named()? {
+    let selection = match args.listed.into_list()? {
         Some(ids) => Selection::from_ids(&client, &ids, args.ignore_missing, screen).await?,
         None => Selection::from_filter(&client, args.filter.into_filter(), |_| true).await?,
     };
@@ -129,15 +129,15 @@ async fn remove_one(
         device_id: id.to_owned(),
         precondition: epoch.map(at_epoch),
     };
-    let answer = client.remove(request).await?;
-    let done = if write.dry_run { "would be removed" } else { "removed" };
-    screen.say(&format!("{id}: {done}, its last epoch was {}", answer.epoch))?;
+    let response = client.remove(request).await?;
+    let outcome = if write.dry_run { "would be removed" } else { "removed" };
+    screen.say(&format!("{id}: {outcome}, its last epoch was {}", response.epoch))?;
     if screen.format != Format::Table {
         screen.one(&json!({
             "device_id": id,
-            "epoch": answer.epoch,
+            "epoch": response.epoch,
             "dry_run": write.dry_run,
-            "header": present::header(answer.header.as_ref()),
+            "header": present::header(response.header.as_ref()),
         }))?;
     }
     Ok(EXIT_DONE)
@@ -185,14 +185,14 @@ impl Selection {
 
     async fn from_ids(
         client: &Client,
-        ids: &Ids,
+        ids: &IdList,
         ignore_missing: bool,
         screen: &mut Screen,
     ) -> Result<Self, Failure> {
         let mut invalid = 0_u64;
         let valid = ids.scan(|bad| {
             invalid += 1;
-            screen.remark(&format!("{}: {}", ids.place(bad.line), bad.problem));
+            screen.remark(&format!("{}: {}", ids.location(bad.line), bad.problem));
         })?;
         if invalid > 0 {
             return Err(Failure::refused(format!(
@@ -208,7 +208,7 @@ impl Selection {
             None => {
                 selection.missing += 1;
                 if !ignore_missing {
-                    screen.remark(&format!("{}: device `{id}` is not in the directory", ids.place(line)));
+                    screen.remark(&format!("{}: device `{id}` is not in the directory", ids.location(line)));
                 }
             }
         })

@@ -277,7 +277,7 @@ fn id_layout(
     warnings: &Warnings,
 ) -> Result<Layout, String> {
     let (is_import, literal) = (options.purpose == Purpose::Import, options.literal_flag());
-    let most =
+    let most_lines =
         |test: &dyn Fn(&Line) -> bool| lines.iter().filter(|line| test(line)).count() * 2 > lines.len();
     let no_header = |finding: &str| {
         let id = if options.purpose == Purpose::RegistrationIds { "registration_id" } else { "device_id" };
@@ -299,7 +299,7 @@ fn id_layout(
             let could_be_id = !is_import && padding.is_none() && line.is_id() && !has_hub_or_key(&text);
             split(&text, separator).len() > 1 && !is_rounded(&text) && !could_be_id
         };
-        if most(&is_row) {
+        if most_lines(&is_row) {
             return Err(no_header(&format!(
                 "the lines have fields separated by {:?}",
                 char::from(separator)
@@ -319,7 +319,7 @@ fn id_layout(
                 first.number
             ));
         }
-        if lines.len() > 2 && most(&|line| DeviceId::parse(unquote(&unpadded(line))).is_err()) {
+        if lines.len() > 2 && most_lines(&|line| DeviceId::parse(unquote(&unpadded(line))).is_err()) {
             return Err(no_header("most lines are neither IDs nor JSON"));
         }
     }

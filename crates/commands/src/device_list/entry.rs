@@ -13,7 +13,7 @@ pub(crate) enum Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    pub(super) fn of_id(id: Cow<'a, str>) -> Self {
+    pub(super) fn from_id(id: Cow<'a, str>) -> Self {
         Self::Device(Device { id, origin: Origin::IdList, ..Device::default() })
     }
 }
@@ -167,7 +167,7 @@ pub(crate) fn labels_text<'a>(labels: impl IntoIterator<Item = (&'a String, &'a 
 }
 
 /// Parses the output of [`labels_text`].
-pub(super) fn labels_of(text: &str) -> Result<Vec<(String, String)>, String> {
+pub(super) fn parse_labels(text: &str) -> Result<Vec<(String, String)>, String> {
     let mut labels = Vec::new();
     let (mut key, mut value) = (None::<String>, String::new());
     let mut chars = text.chars();
@@ -202,13 +202,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_survive_being_written_as_text() {
+    fn labels_round_trip_as_text() {
         let labels: BTreeMap<String, String> =
             [("a", "1"), ("b", "x;y=\\z"), ("c", "")].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
         let text = labels_text(&labels);
-        assert_eq!(labels_of(&text).unwrap().into_iter().collect::<BTreeMap<_, _>>(), labels);
-        assert!(labels_of("ring").is_err());
-        assert!(labels_of("ring=1;").is_err());
-        assert!(labels_of("ring=\\").is_err());
+        assert_eq!(parse_labels(&text).unwrap().into_iter().collect::<BTreeMap<_, _>>(), labels);
+        assert!(parse_labels("ring").is_err());
+        assert!(parse_labels("ring=1;").is_err());
+        assert!(parse_labels("ring=\\").is_err());
     }
 }

@@ -53,7 +53,7 @@ enum Key {
 }
 
 impl Key {
-    fn of(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         Self::exact(name).or_else(|| Self::exact(&normalize(name)))
     }
 
@@ -95,7 +95,7 @@ impl Key {
 }
 
 pub(super) fn is_id_field(name: &str) -> bool {
-    matches!(Key::of(name), Some(Key::Field(Field::Id | Field::DeviceId | Field::RegistrationId)))
+    matches!(Key::from_name(name), Some(Key::Field(Field::Id | Field::DeviceId | Field::RegistrationId)))
 }
 
 /// A string that borrows from the input unless it has escapes.
@@ -122,7 +122,7 @@ impl<'de> Visitor<'de> for &mut Object<'de> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some(Text(name)) = map.next_key()? {
-            match Key::of(&name) {
+            match Key::from_name(&name) {
                 Some(Key::Field(field)) => {
                     if self.fields[field as usize].replace(map.next_value()?).is_some() {
                         self.duplicate = Some(name);
@@ -228,7 +228,7 @@ pub(super) fn parse<'a>(
         && text.starts_with('"')
         && let Ok(Text(id)) = serde_json::from_str(text)
     {
-        return Ok(Entry::of_id(id));
+        return Ok(Entry::from_id(id));
     }
     let mut object = Object::default();
     object.read(text)?;

@@ -37,13 +37,13 @@ pub(crate) type NumberedLine<T> = (u64, Result<T, String>);
 
 /// A cursor over the entries of a device list.
 pub(crate) struct DeviceList {
-    source: Source,
+    source: EntryReader,
     options: Options,
     warnings: Warnings,
     is_blank: bool,
 }
 
-enum Source {
+enum EntryReader {
     Table(Box<Table>),
     Ids { lines: Lines, padding: Option<char> },
     JsonLines(Lines),
@@ -59,10 +59,10 @@ impl DeviceList {
         let (layout, first_line) = layout.map_err(|problem| io::Error::other(redact(&problem)))?;
         input.skip_to_line(first_line)?;
         let source = match layout {
-            Layout::Table(header) => Source::Table(Box::new(Table::new(input, header))),
-            Layout::Ids { padding } => Source::Ids { lines: Lines::new(input), padding },
-            Layout::JsonLines => Source::JsonLines(Lines::new(input)),
-            Layout::Document { is_wrapped } => Source::Document(Document::new(input, is_wrapped)),
+            Layout::Table(header) => EntryReader::Table(Box::new(Table::new(input, header))),
+            Layout::Ids { padding } => EntryReader::Ids { lines: Lines::new(input), padding },
+            Layout::JsonLines => EntryReader::JsonLines(Lines::new(input)),
+            Layout::Document { is_wrapped } => EntryReader::Document(Document::new(input, is_wrapped)),
         };
         Ok(Self { source, options, warnings, is_blank: sample.is_empty() })
     }
@@ -76,31 +76,31 @@ impl DeviceList {
     pub(crate) fn advance(&mut self) -> io::Result<Option<u64>> {
         let is_literal = self.options.format == Some(FileFormat::Ids);
         match &mut self.source {
-            Source::Table(table) => table.advance(&self.warnings),
-            Source::Ids { lines, .. } => {
+            EntryReader::Table(table) => table.advance(&self.warnings),
+            EntryReader::Ids { lines, .. } => {
                 lines.advance(&self.warnings, |line| !is_literal && detect::is_filler(line))
             }
-            Source::JsonLines(lines) => lines.advance(&self.warnings, detect::is_comment),
-            Source::Document(document) => document.advance(&self.warnings),
+            EntryReader::JsonLines(lines) => lines.advance(&self.warnings, detect::is_comment),
+            EntryReader::Document(document) => document.advance(&self.warnings),
         }
     }
 
     /// Parses the current entry. Pass errors through [`redact`] before printing them.
     pub(crate) fn entry(&self) -> Result<Entry<'_>, String> {
         match &self.source {
-            Source::Table(table) => table.entry(&self.options, &self.warnings),
-            Source::Ids { lines, padding } => {
+            EntryReader::Table(table) => table.entry(&self.options, &self.warnings),
+            EntryReader::Ids { lines, padding } => {
                 let id = unquote(lines.current()?.trim_end_matches(padding.as_slice()).trim_end());
                 if self.options.format != Some(FileFormat::Ids) {
                     entry::check_not_rounded(id, &self.options)?;
                     entry::check_single_value(id, &self.options)?;
                 }
-                Ok(Entry::of_id(id.into()))
+                Ok(Entry::from_id(id.into()))
             }
-            Source::JsonLines(lines) => {
+            EntryReader::JsonLines(lines) => {
                 json::parse(lines.current()?.trim_end_matches(','), None, &self.warnings)
             }
-            Source::Document(document) => document.entry(&self.warnings),
+            EntryReader::Document(document) => document.entry(&self.warnings),
         }
     }
 
@@ -108,7 +108,7 @@ impl DeviceList {
     pub(crate) fn next_id(&mut self) -> io::Result<Option<NumberedLine<String>>> {
         while let Some(line) = self.advance()? {
             let id = match self.entry() {
-                Ok(Entry::Device(device)) => self.id_of(device),
+                Ok(Entry::Device(device)) => self.validated_id(device),
                 // Skipping these would make `device remove` remove exactly the devices that the file keeps.
                 Ok(Entry::Skipped(Skip::Deletion)) => {
                     Err("the line has importMode `delete`, so the file is \
@@ -126,7 +126,7 @@ impl DeviceList {
         Ok(None)
     }
 
-    fn id_of(&self, device: Device<'_>) -> Result<String, String> {
+    fn validated_id(&self, device: Device<'_>) -> Result<String, String> {
         if self.options.purpose != Purpose::RegistrationIds {
             DeviceId::parse(&device.id).map_err(|e| e.to_string())?;
             return Ok(device.id.into_owned());

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 use csv::{ByteRecord, ReaderBuilder};
 
-use super::entry::{check_not_rounded, check_single_value, labels_of};
+use super::entry::{check_not_rounded, check_single_value, parse_labels};
 use super::header::{Column, Header};
 use super::{Device, Entry, LINE_BYTES_MAX, Options, Skip, Warnings, decode, detect, trim, unquote};
 use crate::text::{Input, count_lines};
@@ -156,7 +156,7 @@ impl Table {
                 Column::ImportMode => import_mode = text(),
                 Column::Labels => {
                     let text = if self.is_export { decode(bytes, warnings) } else { text() };
-                    device.labels.get_or_insert_default().extend(labels_of(text.trim_start())?);
+                    device.labels.get_or_insert_default().extend(parse_labels(text.trim_start())?);
                 }
                 Column::Label(key) => {
                     let (labels, value) = (device.labels.get_or_insert_default(), text());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::screen::Remarks;
+use crate::screen::StderrHandle;
 
 /// Maximum number of distinct warnings.
 const WARNINGS_MAX: usize = 100;
@@ -55,9 +55,9 @@ impl Warnings {
         self.0.lock().iter().map(message).collect()
     }
 
-    pub(crate) fn print(&self, remarks: &Remarks) {
+    pub(crate) fn print(&self, stderr: &StderrHandle) {
         for message in self.messages() {
-            remarks.line(&format!("berth: warning: {message}"));
+            stderr.line(&format!("berth: warning: {message}"));
         }
     }
 }

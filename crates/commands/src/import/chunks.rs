@@ -1,4 +1,4 @@
-//! From lines to chunks, and from the cluster's answers back to line numbers.
+//! Groups lines into chunks, and maps acknowledged rows back to line numbers.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -12,16 +12,16 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use super::labels::EdgeRole;
-use super::line::Line;
-use super::source::Source;
+use super::line::ImportLine;
+use super::source::ImportSource;
 use super::{ImportArgs, OnError};
 use crate::device_list::Skip;
 use crate::failure::Failure;
 
-/// Devices of earlier chunks that are kept in mind, lest one is written twice: a third of a gigabyte. A larger file is checked
-/// against its first so many.
-const DEVICES_KEPT_MAX: usize = 1 << 25;
-/// Bytes of rows after which a chunk is full; the server takes 2 MiB.
+/// Maximum number of devices tracked for duplicate detection (about 330 MB). Later devices are checked
+/// against these only.
+const TRACKED_DEVICES_MAX: usize = 1 << 25;
+/// Size at which a chunk is sent. The server accepts 2 MiB.
 const CHUNK_BYTES_FULL: usize = 3 << 19;
 /// Maximum encoded size of a label set. A chunk reserves it for each row that gets its labels later.
 const LABEL_SET_BYTES_MAX: usize = 1_100;
@@ -29,28 +29,23 @@ const LABEL_SET_BYTES_MAX: usize = 1_100;
 /// A line that was not imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BadLine {
-    /// Its number, from 1.
+    /// Line number, from 1.
     pub(super) line: u64,
-    /// Why.
     pub(super) problem: String,
 }
 
 impl BadLine {
-    /// As the result lists it.
     pub(super) fn to_json(&self) -> Value {
         json!({"line": self.line, "problem": self.problem})
     }
 }
 
-/// How reading ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReaderEnd {
-    /// The file is read.
+pub(super) enum ReadOutcome {
     Done,
-    /// A bad line ended it.
+    /// A bad line stopped the import.
     Stopped,
-    /// Nobody took the chunks any more.
-    NotTaken,
+    ReceiverClosed,
 }
 
 /// A chunk before the IoT Edge labels are added.
@@ -61,26 +56,26 @@ pub(super) struct Chunk {
     pub(super) edge_rows: Vec<(usize, EdgeRole)>,
 }
 
-/// Which lines went into which chunk, and how far everything is.
+/// The line numbers of unacknowledged chunks, and line counters.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct LineTracker {
     sent: Mutex<VecDeque<(u64, Vec<u64>)>>,
     lines_read: AtomicU64,
     skipped: [AtomicU64; Skip::ALL.len()],
-    passed_over: AtomicU64,
-    settled_lines: AtomicU64,
+    resume_skipped: AtomicU64,
+    acked_lines: AtomicU64,
 }
 
-impl Ledger {
-    fn enter(&self, chunk_no: u64, lines: Vec<u64>) {
+impl LineTracker {
+    fn record_sent(&self, chunk_no: u64, lines: Vec<u64>) {
         self.sent.lock().push_back((chunk_no, lines));
     }
 
-    /// A chunk is acknowledged: its lines, in the order of its rows.
-    pub(super) fn settle(&self, chunk_no: u64) -> Vec<u64> {
+    /// Removes an acknowledged chunk and returns its line numbers in row order.
+    pub(super) fn acknowledge(&self, chunk_no: u64) -> Vec<u64> {
         let mut sent = self.sent.lock();
         while let Some((no, lines)) = sent.pop_front() {
-            self.settled_lines.fetch_add(lines.len() as u64, Ordering::Relaxed);
+            self.acked_lines.fetch_add(lines.len() as u64, Ordering::Relaxed);
             if no == chunk_no {
                 return lines;
             }
@@ -88,17 +83,17 @@ impl Ledger {
         Vec::new()
     }
 
-    pub(super) fn settled_lines(&self) -> u64 {
-        self.settled_lines.load(Ordering::Relaxed)
+    pub(super) fn acked_lines(&self) -> u64 {
+        self.acked_lines.load(Ordering::Relaxed)
     }
 
     pub(super) fn lines_read(&self) -> u64 {
         self.lines_read.load(Ordering::Relaxed)
     }
 
-    /// Lines of chunks before the one that the import goes on from.
-    pub(super) fn passed_over(&self) -> u64 {
-        self.passed_over.load(Ordering::Relaxed)
+    /// Number of lines skipped because they precede `--from-chunk`.
+    pub(super) fn resume_skipped(&self) -> u64 {
+        self.resume_skipped.load(Ordering::Relaxed)
     }
 
     pub(super) fn skipped(&self, kind: Skip) -> u64 {
@@ -106,128 +101,128 @@ impl Ledger {
     }
 }
 
-/// Reads a file into chunks.
-pub(super) struct Reader {
-    source: Source,
-    ledger: Arc<Ledger>,
-    stops: bool,
+pub(super) struct ChunkReader {
+    source: ImportSource,
+    tracker: Arc<LineTracker>,
+    stop_on_error: bool,
     from_chunk: u64,
-    earlier: Earlier,
+    duplicates: DuplicateFilter,
 }
 
-/// Devices of chunks that are full, by a hash. What stands in one chunk twice the cluster tells, with both lines.
+/// Hashes of the device IDs in earlier chunks. The cluster detects duplicates within a chunk.
 #[derive(Default)]
-struct Earlier {
+struct DuplicateFilter {
     hasher: RandomState,
     devices: HashSet<u64>,
 }
 
-impl Earlier {
-    fn has(&self, hash: u64) -> bool {
+impl DuplicateFilter {
+    fn contains(&self, hash: u64) -> bool {
         self.devices.contains(&hash)
     }
 
-    fn take_in(&mut self, chunk: Vec<u64>) {
-        let room = DEVICES_KEPT_MAX.saturating_sub(self.devices.len());
-        self.devices.extend(chunk.into_iter().take(room));
+    fn extend(&mut self, chunk: Vec<u64>) {
+        let free = TRACKED_DEVICES_MAX.saturating_sub(self.devices.len());
+        self.devices.extend(chunk.into_iter().take(free));
     }
 }
 
-impl Reader {
-    pub(super) fn new(source: Source, args: &ImportArgs, ledger: Arc<Ledger>) -> Self {
-        let stops = args.on_error == OnError::Stop && !args.dry_run;
-        let (from_chunk, earlier) = (args.from_chunk.unwrap_or(1), Earlier::default());
-        Self { source, ledger, stops, from_chunk, earlier }
+impl ChunkReader {
+    pub(super) fn new(source: ImportSource, args: &ImportArgs, tracker: Arc<LineTracker>) -> Self {
+        let stop_on_error = args.on_error == OnError::Stop && !args.dry_run;
+        let (from_chunk, duplicates) = (args.from_chunk.unwrap_or(1), DuplicateFilter::default());
+        Self { source, tracker, stop_on_error, from_chunk, duplicates }
     }
 
-    /// Reads to the end, or to the first bad line where that ends the import.
+    /// Reads the whole file, or up to the first bad line if `stop_on_error` is set.
     pub(super) fn run(
         mut self,
         chunks: &mpsc::Sender<Chunk>,
-        bad: &mut dyn FnMut(BadLine),
-    ) -> Result<ReaderEnd, Failure> {
-        let mut chunk = Filling { chunk_no: 1, ..Default::default() };
+        on_bad_line: &mut dyn FnMut(BadLine),
+    ) -> Result<ReadOutcome, Failure> {
+        let mut chunk = ChunkBuilder { chunk_no: 1, ..Default::default() };
         loop {
             let next = self.source.next_line();
             let next = next.map_err(|e| Failure::refused(format!("cannot read the import file: {e}")))?;
             let Some((number, line)) = next else { break };
-            self.ledger.lines_read.fetch_add(1, Ordering::Relaxed);
-            match line.and_then(|line| self.once(line, &mut chunk)) {
-                Ok(Line::Skipped(kind)) => {
-                    self.ledger.skipped[kind as usize].fetch_add(1, Ordering::Relaxed);
+            self.tracker.lines_read.fetch_add(1, Ordering::Relaxed);
+            match line.and_then(|line| self.check_duplicate(line, &mut chunk)) {
+                Ok(ImportLine::Skipped(kind)) => {
+                    self.tracker.skipped[kind as usize].fetch_add(1, Ordering::Relaxed);
                 }
-                Ok(line) => chunk.put(number, line),
-                // What came before a chunk that is passed over was told the first time.
-                Err(_) if chunk.chunk_no < self.from_chunk && !self.stops => {
-                    self.ledger.passed_over.fetch_add(1, Ordering::Relaxed);
+                Ok(line) => chunk.push(number, line),
+                // The interrupted run already reported the bad lines of skipped chunks.
+                Err(_) if chunk.chunk_no < self.from_chunk && !self.stop_on_error => {
+                    self.tracker.resume_skipped.fetch_add(1, Ordering::Relaxed);
                 }
                 Err(problem) => {
-                    bad(BadLine { line: number, problem });
-                    if self.stops {
-                        return Ok(ReaderEnd::Stopped);
+                    on_bad_line(BadLine { line: number, problem });
+                    if self.stop_on_error {
+                        return Ok(ReadOutcome::Stopped);
                     }
                 }
             }
             if chunk.is_full() && !self.send(&mut chunk, chunks) {
-                return Ok(ReaderEnd::NotTaken);
+                return Ok(ReadOutcome::ReceiverClosed);
             }
         }
         let is_sent = chunk.is_empty() || self.send(&mut chunk, chunks);
-        Ok(if is_sent { ReaderEnd::Done } else { ReaderEnd::NotTaken })
+        Ok(if is_sent { ReadOutcome::Done } else { ReadOutcome::ReceiverClosed })
     }
 
-    /// Fails where a chunk before has the device: the later line would win without a word.
-    fn once(&self, line: Line, chunk: &mut Filling) -> Result<Line, String> {
+    /// Rejects a device that is in an earlier chunk. Otherwise the later line would silently overwrite it.
+    fn check_duplicate(&self, line: ImportLine, chunk: &mut ChunkBuilder) -> Result<ImportLine, String> {
         let device = match &line {
-            Line::Plain(id) => id.as_str(),
-            Line::Row(row, _) => row.device_id.as_str(),
-            Line::Skipped(_) => return Ok(line),
+            ImportLine::Plain(id) => id.as_str(),
+            ImportLine::Row(row, _) => row.device_id.as_str(),
+            ImportLine::Skipped(_) => return Ok(line),
         };
-        let hash = self.earlier.hasher.hash_one(device);
-        if self.earlier.has(hash) {
-            return Err(format!("device `{device}` stands further up already; leave one of the two out"));
+        let hash = self.duplicates.hasher.hash_one(device);
+        if self.duplicates.contains(hash) {
+            return Err(format!(
+                "device `{device}` is already listed on an earlier line; remove the duplicate"
+            ));
         }
         chunk.devices.push(hash);
         Ok(line)
     }
 
-    fn send(&mut self, chunk: &mut Filling, chunks: &mpsc::Sender<Chunk>) -> bool {
-        self.earlier.take_in(std::mem::take(&mut chunk.devices));
+    fn send(&mut self, chunk: &mut ChunkBuilder, chunks: &mpsc::Sender<Chunk>) -> bool {
+        self.duplicates.extend(std::mem::take(&mut chunk.devices));
         let (chunk_no, lines, message) = chunk.take();
         if chunk_no < self.from_chunk {
-            self.ledger.passed_over.fetch_add(lines.len() as u64, Ordering::Relaxed);
+            self.tracker.resume_skipped.fetch_add(lines.len() as u64, Ordering::Relaxed);
             return true;
         }
-        self.ledger.enter(chunk_no, lines);
+        self.tracker.record_sent(chunk_no, lines);
         chunks.blocking_send(message).is_ok()
     }
 }
 
-/// A chunk that is being filled.
 #[derive(Default)]
-struct Filling {
+struct ChunkBuilder {
     chunk_no: u64,
     rows: Vec<v1::DeviceAssignment>,
     row_lines: Vec<u64>,
     edge_rows: Vec<(usize, EdgeRole)>,
     packed: Vec<u8>,
     packed_lines: Vec<u64>,
-    /// Hashes of its devices.
+    /// Hashes of the device IDs.
     devices: Vec<u64>,
     bytes: usize,
 }
 
-impl Filling {
-    fn put(&mut self, number: u64, line: Line) {
+impl ChunkBuilder {
+    fn push(&mut self, number: u64, line: ImportLine) {
         match line {
-            Line::Plain(id) => {
+            ImportLine::Plain(id) => {
                 // A device ID has at most 128 bytes.
                 self.packed.push(u8::try_from(id.len()).unwrap_or(u8::MAX));
                 self.packed.extend_from_slice(id.as_bytes());
                 self.packed_lines.push(number);
                 self.bytes += id.len() + 1;
             }
-            Line::Row(row, role) => {
+            ImportLine::Row(row, role) => {
                 if role.has_labels() {
                     self.edge_rows.push((self.rows.len(), role));
                     self.bytes += LABEL_SET_BYTES_MAX;
@@ -236,7 +231,7 @@ impl Filling {
                 self.rows.push(*row);
                 self.row_lines.push(number);
             }
-            Line::Skipped(_) => {}
+            ImportLine::Skipped(_) => {}
         }
     }
 
@@ -248,7 +243,7 @@ impl Filling {
         self.row_lines.len() + self.packed_lines.len() >= CHUNK_ROWS_MAX || self.bytes >= CHUNK_BYTES_FULL
     }
 
-    /// The chunk's number, its lines in the order of its rows, and the chunk; the next one begins.
+    /// Returns the chunk number, the line numbers in row order and the chunk. Starts the next chunk.
     fn take(&mut self) -> (u64, Vec<u64>, Chunk) {
         let full = std::mem::take(self);
         self.chunk_no = full.chunk_no + 1;
@@ -270,22 +265,23 @@ mod tests {
 
     fn read_all(
         text: &str,
-        stops: bool,
+        stop_on_error: bool,
         from_chunk: u64,
-    ) -> (Vec<Chunk>, Vec<BadLine>, ReaderEnd, Arc<Ledger>) {
-        let ledger = Arc::new(Ledger::default());
+    ) -> (Vec<Chunk>, Vec<BadLine>, ReadOutcome, Arc<LineTracker>) {
+        let tracker = Arc::new(LineTracker::default());
         let file = tempfile::NamedTempFile::with_suffix(".jsonl").unwrap();
         std::fs::write(&file, text).unwrap();
         let args = ImportArgs { format: None, ..ImportArgs::of_csv(file.path().to_owned()) };
-        let source = Source::open(&args, &Warnings::default()).unwrap();
-        let earlier = Earlier::default();
-        let reader = Reader { source, ledger: Arc::clone(&ledger), stops, from_chunk, earlier };
+        let source = ImportSource::open(&args, &Warnings::default()).unwrap();
+        let duplicates = DuplicateFilter::default();
+        let reader =
+            ChunkReader { source, tracker: Arc::clone(&tracker), stop_on_error, from_chunk, duplicates };
         let (sender, mut receiver) = mpsc::channel(1_000);
         let mut bad = Vec::new();
         let end = reader.run(&sender, &mut |line| bad.push(line)).unwrap();
         drop(sender);
         let chunks = std::iter::from_fn(|| receiver.try_recv().ok()).collect();
-        (chunks, bad, end, ledger)
+        (chunks, bad, end, tracker)
     }
 
     fn lines(count: usize) -> String {
@@ -293,50 +289,50 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_bounded_numbered_and_know_their_lines() {
+    fn chunks_are_bounded_and_track_line_numbers() {
         let text = format!("\n{}", lines(CHUNK_ROWS_MAX + 5));
-        let (chunks, bad, end, ledger) = read_all(&text, true, 1);
+        let (chunks, bad, end, tracker) = read_all(&text, true, 1);
         assert!(bad.is_empty());
-        assert_eq!(end, ReaderEnd::Done);
+        assert_eq!(end, ReadOutcome::Done);
         assert_eq!(chunks.iter().map(|c| c.message.chunk_no).collect::<Vec<_>>(), [1, 2]);
-        assert_eq!(ledger.settle(1)[0], 2, "the blank first line is counted");
-        assert_eq!(ledger.settle(2).len(), 5);
-        assert_eq!(ledger.settled_lines(), CHUNK_ROWS_MAX as u64 + 5);
+        assert_eq!(tracker.acknowledge(1)[0], 2, "the blank first line is counted");
+        assert_eq!(tracker.acknowledge(2).len(), 5);
+        assert_eq!(tracker.acked_lines(), CHUNK_ROWS_MAX as u64 + 5);
     }
 
     #[test]
-    fn a_bad_line_stops_before_its_chunk_or_is_passed_over() {
-        let text = format!("{}nonsense\n{}", lines(3), lines(2));
+    fn bad_line_stops_before_its_chunk_or_is_skipped() {
+        let text = format!("{}invalid\n{}", lines(3), lines(2));
         let (chunks, bad, end, _) = read_all(&text, true, 1);
-        assert_eq!((chunks.len(), end), (0, ReaderEnd::Stopped));
+        assert_eq!((chunks.len(), end), (0, ReadOutcome::Stopped));
         assert_eq!(bad[0].line, 4);
-        let (chunks, bad, end, ledger) = read_all(&text, false, 1);
-        assert_eq!((chunks.len(), bad.len(), end), (1, 1, ReaderEnd::Done));
-        assert_eq!(ledger.settle(1), [1, 2, 3, 5, 6]);
+        let (chunks, bad, end, tracker) = read_all(&text, false, 1);
+        assert_eq!((chunks.len(), bad.len(), end), (1, 1, ReadOutcome::Done));
+        assert_eq!(tracker.acknowledge(1), [1, 2, 3, 5, 6]);
     }
 
     #[test]
-    fn going_on_sends_the_same_chunks_from_the_one_asked_for() {
+    fn resume_sends_identical_remaining_chunks() {
         let text = lines(3 * CHUNK_ROWS_MAX);
         let (all, ..) = read_all(&text, true, 1);
-        let (rest, _, _, ledger) = read_all(&text, true, 3);
+        let (rest, _, _, tracker) = read_all(&text, true, 3);
         assert_eq!(rest, all[2..]);
-        assert_eq!(ledger.passed_over(), 2 * CHUNK_ROWS_MAX as u64);
+        assert_eq!(tracker.resume_skipped(), 2 * CHUNK_ROWS_MAX as u64);
     }
 
     #[test]
-    fn a_device_of_an_earlier_chunk_is_a_bad_line() {
+    fn duplicate_of_earlier_chunk_is_rejected() {
         let text = format!("{}{}", lines(CHUNK_ROWS_MAX + 3), lines(1));
         let (chunks, bad, end, _) = read_all(&text, false, 1);
-        assert_eq!((chunks.len(), bad.len(), end), (2, 1, ReaderEnd::Done));
+        assert_eq!((chunks.len(), bad.len(), end), (2, 1, ReadOutcome::Done));
         assert_eq!(bad[0].line, CHUNK_ROWS_MAX as u64 + 4);
-        assert!(bad[0].problem.contains("`d0` stands further up"), "{}", bad[0].problem);
+        assert!(bad[0].problem.contains("`d0` is already listed"), "{}", bad[0].problem);
         let (chunks, _, end, _) = read_all(&text, true, 1);
-        assert_eq!((chunks.len(), end), (1, ReaderEnd::Stopped));
+        assert_eq!((chunks.len(), end), (1, ReadOutcome::Stopped));
     }
 
     #[test]
-    fn over_long_and_foreign_lines_are_bad_lines() {
+    fn oversized_line_is_rejected() {
         let text = format!("{}\n{}", "x".repeat(2 * LINE_BYTES_MAX + 7), lines(1));
         let (chunks, bad, ..) = read_all(&text, false, 1);
         assert_eq!((bad.len(), bad[0].line), (1, 1));

@@ -102,8 +102,8 @@ impl Comparison {
                     packed_device_ids: [&row_ids[..], &message.packed_device_ids[..]].concat().into(),
                     ..Default::default()
                 };
-                let found = client.batch_lookup(request).await?;
-                let arrivals = self.arrivals(&message, &found, &start.default_hub, updates);
+                let lookup = client.batch_lookup(request).await?;
+                let arrivals = self.arrivals(&message, &lookup, &start.default_hub, updates);
                 self.pending.lock().insert(message.chunk_no, arrivals);
             }
             if output.send(message).await.is_err() {
@@ -116,16 +116,16 @@ impl Comparison {
     fn arrivals(
         &self,
         chunk: &v1::ImportChunk,
-        found: &v1::BatchLookupResponse,
+        lookup: &v1::BatchLookupResponse,
         default_hub: &str,
         updates: bool,
     ) -> Vec<Arrival> {
         let default_hub = self.hub(default_hub);
-        let current: Vec<_> = found.hubs.iter().map(|hub| self.hub(&hub.hub)).collect();
+        let current: Vec<_> = lookup.hubs.iter().map(|hub| self.hub(&hub.hub)).collect();
         // A lookup does not name the hub of a disabled device, so such a device counts as staying.
         let has_no_hub = |row| {
-            let at = found.negatives.binary_search_by_key(&row, |negative| negative.index).ok();
-            at.and_then(|at| found.negatives[at].negative)
+            let at = lookup.negatives.binary_search_by_key(&row, |negative| negative.index).ok();
+            at.and_then(|at| lookup.negatives[at].negative)
                 .is_some_and(|n| n.kind() != v1::NegativeKind::Disabled)
         };
         let rows = chunk.rows.iter().map(|row| (row.device_id.as_str(), row.hub.as_str()));
@@ -133,8 +133,8 @@ impl Comparison {
         let mut arrivals = Vec::new();
         for (row, (id, hub)) in (0u32..).zip(rows.chain(packed)) {
             let Some(to) = (if hub.is_empty() { default_hub } else { self.hub(hub) }) else { continue };
-            let is_new = found.epochs.get(row as usize) == Some(&0);
-            let from = found
+            let is_new = lookup.epochs.get(row as usize) == Some(&0);
+            let from = lookup
                 .hub_numbers
                 .get(row as usize)
                 .and_then(|no| *current.get(no.checked_sub(1)? as usize)?);
@@ -237,7 +237,7 @@ mod tests {
     fn hub_limit_counts_only_accepted_arrivals() {
         let ids = pack_ids(["new", "refused", "resident", "moved"]);
         let chunk = v1::ImportChunk { chunk_no: 1, packed_device_ids: ids, ..Default::default() };
-        let found = v1::BatchLookupResponse {
+        let lookup = v1::BatchLookupResponse {
             hubs: ["a.x", "b.x"].map(|hub| v1::BatchHub { hub: hub.into(), ..Default::default() }).into(),
             hub_numbers: vec![0, 0, 1, 2],
             epochs: vec![0, 0, 5, 5],
@@ -249,7 +249,7 @@ mod tests {
             let hubs =
                 ["a.x", "b.x"].map(|name| v1::Usage { name: name.into(), devices, ..Default::default() });
             let comparison = Comparison::new(hubs.into(), None, Warnings::default());
-            comparison.pending.lock().insert(1, comparison.arrivals(&chunk, &found, "A.x", updates));
+            comparison.pending.lock().insert(1, comparison.arrivals(&chunk, &lookup, "A.x", updates));
             let errors = vec![v1::RowError { row: 1, ..Default::default() }];
             comparison.acknowledge(&v1::ImportResponse {
                 chunk_no: 1,

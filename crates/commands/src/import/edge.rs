@@ -129,6 +129,6 @@ async fn read(client: &Client, id: String) -> Result<v1::Mapping, Error> {
     let request = v1::GetRequest { device: Some(v1::get_request::Device::DeviceId(id)), consistency: None };
     match Box::pin(client.get(request)).await {
         Err(error) if error.is_not_found() => Ok(v1::Mapping::default()),
-        answer => Ok(answer?.mapping.unwrap_or_default()),
+        response => Ok(response?.mapping.unwrap_or_default()),
     }
 }

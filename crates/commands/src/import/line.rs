@@ -8,7 +8,7 @@ use crate::device_list::{Device, Entry, Origin, Skip, Warnings};
 
 /// A validated entry.
 #[derive(Debug, PartialEq)]
-pub(super) enum Line {
+pub(super) enum ImportLine {
     /// An enabled device on the default hub. It is sent in packed form.
     Plain(String),
     Row(Box<v1::DeviceAssignment>, EdgeRole),
@@ -26,10 +26,10 @@ pub(super) struct Converter {
 
 impl Converter {
     /// Applies the cluster's validation rules, so that a bad line is never sent.
-    pub(super) fn convert(&self, entry: Entry<'_>) -> Result<Line, String> {
+    pub(super) fn convert(&self, entry: Entry<'_>) -> Result<ImportLine, String> {
         let mut device = match entry {
             Entry::Device(device) => device,
-            Entry::Skipped(skip) => return Ok(Line::Skipped(skip)),
+            Entry::Skipped(skip) => return Ok(ImportLine::Skipped(skip)),
         };
         DeviceId::parse(&device.id).map_err(|e| e.to_string())?;
         self.check_hub(&device)?;
@@ -56,7 +56,7 @@ impl Converter {
             && !role.has_labels()
             && status == v1::MappingStatus::Assigned;
         if is_plain {
-            return Ok(Line::Plain(device.id.into_owned()));
+            return Ok(ImportLine::Plain(device.id.into_owned()));
         }
         if let Some(labels) = &device.labels {
             Labels::parse(labels.iter().map(|(key, value)| (key, value))).map_err(|e| e.to_string())?;
@@ -70,7 +70,7 @@ impl Converter {
             registration_id: device.registration_id.into_owned(),
             precondition: None,
         };
-        Ok(Line::Row(Box::new(row), role))
+        Ok(ImportLine::Row(Box::new(row), role))
     }
 
     fn check_hub(&self, device: &Device<'_>) -> Result<(), String> {
@@ -104,10 +104,13 @@ mod tests {
             let device = Device { id: id.into(), status: status.into(), ..Device::default() };
             Converter::default().convert(Entry::Device(device))
         };
-        assert_eq!(convert("d", "assigned"), Ok(Line::Plain("d".into())));
-        assert_eq!(convert("d", "Enabled"), Ok(Line::Plain("d".into())));
-        assert!(matches!(convert("d", "disabled"), Ok(Line::Row(..))));
-        assert!(matches!(convert("d", ""), Ok(Line::Row(..))), "an absent status must not enable a device");
+        assert_eq!(convert("d", "assigned"), Ok(ImportLine::Plain("d".into())));
+        assert_eq!(convert("d", "Enabled"), Ok(ImportLine::Plain("d".into())));
+        assert!(matches!(convert("d", "disabled"), Ok(ImportLine::Row(..))));
+        assert!(
+            matches!(convert("d", ""), Ok(ImportLine::Row(..))),
+            "an absent status must not enable a device"
+        );
         assert!(convert("d d", "").unwrap_err().contains("device ID `d d`"));
     }
 }

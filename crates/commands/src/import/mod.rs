@@ -1,6 +1,8 @@
-//! `berth import`: devices from a file. One thread reads and checks lines; chunks of them travel with a few in flight,
-//! each durable when it is acknowledged. The same file with the same flags makes the same chunks, so that an import
-//! that broke off can go on where it stopped.
+//! `berth import`: imports devices from a file.
+//!
+//! A blocking thread parses and validates lines. The client streams them in chunks, and each chunk is durable
+//! once it is acknowledged. The same file and flags always give the same chunks, so an interrupted import can
+//! resume at a chunk number.
 
 mod chunks;
 mod compare;
@@ -28,15 +30,15 @@ use crate::progress::{Progress, rate, whole};
 use crate::screen::{Format, Screen};
 use crate::signals::Signals;
 
-use chunks::{BadLine, Ledger, Reader, ReaderEnd};
+use chunks::{BadLine, ChunkReader, LineTracker, ReadOutcome};
 use compare::Comparison;
-use source::Source;
+use source::ImportSource;
 
-/// Chunks that are read ahead of the ones in flight.
+/// Maximum number of parsed chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 4;
-/// Bad lines that wait to be told; the thread that reads waits beyond that.
+/// Maximum number of bad lines waiting to be printed. The reader blocks when the queue is full.
 const BAD_LINES_AHEAD: usize = 1_000;
-/// Bad lines that the result lists. Each is told on stderr as it comes.
+/// Maximum number of bad lines in the JSON result. All of them are printed on stderr.
 const BAD_LINES_LISTED_MAX: usize = 1_000;
 
 /// Flags of `berth import`.
@@ -106,63 +108,67 @@ enum IfExists {
     Fail,
 }
 
-/// What an import did, beside the cluster's own counts.
+/// Client-side results of a running import.
 #[derive(Debug, Default)]
-struct Report {
+struct ImportState {
     bad: Vec<BadLine>,
     bad_count: u64,
-    /// Bad lines that the cluster counted without telling which.
-    untold: u64,
-    /// The line that ended the import.
+    /// Rows that the cluster rejected without identifying them.
+    unlisted: u64,
+    /// The line that stopped the import.
     stopped_at: Option<BadLine>,
     revision: u64,
     last_chunk: u64,
-    remarks: Vec<String>,
+    /// Lines waiting to be printed on stderr.
+    messages: Vec<String>,
     warnings: Vec<v1::CapacityWarning>,
 }
 
-impl Report {
+impl ImportState {
     fn acknowledge(
         &mut self,
         ack: &v1::ImportResponse,
-        ledger: &Ledger,
-        goes_on: bool,
+        tracker: &LineTracker,
+        continues_on_error: bool,
         progress: &mut Progress,
     ) {
-        let lines = ledger.settle(ack.chunk_no);
+        let lines = tracker.acknowledge(ack.chunk_no);
         for (n, row) in ack.errors.iter().enumerate() {
             let line = lines.get(row.row as usize).copied().unwrap_or(0);
-            let told = row.error.clone().map(|error| problem(error, &lines));
-            let bad = BadLine { line, problem: told.unwrap_or_else(|| "it was refused".to_owned()) };
-            // A bad line that the reading thread found stands further down: it reads ahead.
-            if !goes_on && n == 0 {
+            let message = row.error.clone().map(|error| describe_rejection(error, &lines));
+            let bad = BadLine {
+                line,
+                problem: message.unwrap_or_else(|| "the cluster rejected the line".to_owned()),
+            };
+            // The reader runs ahead, so this line precedes any bad line that the reader found.
+            if !continues_on_error && n == 0 {
                 self.stopped_at = Some(bad.clone());
             }
-            self.bad(bad);
+            self.record_bad_line(bad);
         }
-        let untold = ack.refused.saturating_sub(ack.errors.len() as u64);
-        self.bad_count += untold;
-        self.untold += untold;
+        let unlisted = ack.refused.saturating_sub(ack.errors.len() as u64);
+        self.bad_count += unlisted;
+        self.unlisted += unlisted;
         // A chunk that stopped the import was not written.
-        if ack.refused == 0 || goes_on {
+        if ack.refused == 0 || continues_on_error {
             self.last_chunk = ack.chunk_no;
         }
         self.revision = self.revision.max(present::revision(ack.header.as_ref()));
         self.warnings.clone_from(&ack.warnings);
-        self.remarks.extend(progress.note(ledger.settled_lines()));
+        self.messages.extend(progress.note(tracker.acked_lines()));
     }
 
-    /// A line that never went to the cluster. Where it ends the import, a chunk before it may have done so already.
-    fn bad_by_itself(&mut self, line: BadLine) {
+    /// Records a line that failed local validation. An earlier chunk may have stopped the import already.
+    fn record_invalid(&mut self, line: BadLine) {
         if self.stopped_at.is_none() {
             self.stopped_at = Some(line.clone());
         }
-        self.bad(line);
+        self.record_bad_line(line);
     }
 
-    fn bad(&mut self, line: BadLine) {
+    fn record_bad_line(&mut self, line: BadLine) {
         self.bad_count += 1;
-        self.remarks.push(format!("line {}: {}", line.line, line.problem));
+        self.messages.push(format!("line {}: {}", line.line, line.problem));
         if self.bad.len() < BAD_LINES_LISTED_MAX {
             self.bad.push(line);
         }
@@ -170,7 +176,8 @@ impl Report {
 }
 
 impl ImportArgs {
-    /// An import of an IoT hub's export file, with everything else as it is by default.
+    /// Default arguments for an IoT Hub device export.
+    // RENAME of_hub_export=from_hub_export
     pub fn of_hub_export(file: PathBuf, hub: String) -> Self {
         Self {
             file,
@@ -188,28 +195,29 @@ impl ImportArgs {
         }
     }
 
-    /// An import of a CSV file, with everything else as it is by default.
+    /// Default arguments for a CSV file.
+    // RENAME of_csv=from_csv
     pub fn of_csv(file: PathBuf) -> Self {
         Self { format: Some(FileFormat::Csv), hub: None, ..Self::of_hub_export(file, String::new()) }
     }
 
-    /// The same import with tags that become labels.
     pub fn with_label_tags(self, tags: &[&str]) -> Self {
         Self { label_tags: tags.iter().map(|tag| (*tag).to_owned()).collect(), ..self }
     }
 
-    fn goes_on(&self) -> bool {
-        // A dry run reports every line, whatever is done about it later.
+    fn continues_on_error(&self) -> bool {
+        // A dry run reports all bad lines, regardless of `--on-error`.
         self.dry_run || self.on_error == OnError::Continue
     }
 }
 
-/// Times between acknowledgements, for whoever wants to measure them.
+/// Intervals between chunk acknowledgements, for benchmarks.
 #[derive(Debug, Default, Clone)]
+// RENAME Acks=AckIntervals
 pub struct Acks(Arc<Mutex<(Option<Instant>, Vec<u64>)>>);
 
 impl Acks {
-    fn note(&self) {
+    fn record(&self) {
         let now = Instant::now();
         let mut acks = self.0.lock();
         if let Some(last) = acks.0.replace(now) {
@@ -217,7 +225,7 @@ impl Acks {
         }
     }
 
-    /// The times seen so far, in microseconds.
+    /// Removes and returns the recorded intervals, in microseconds.
     pub fn take(&self) -> Vec<u64> {
         std::mem::take(&mut self.0.lock().1)
     }
@@ -225,36 +233,37 @@ impl Acks {
 
 pub async fn run(common: &Common, args: ImportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let signals = Signals::new()?;
-    let summary = perform_until(Some(signals), common, &args, &Acks::default(), screen).await?;
-    tell(&summary, &args, screen)?;
+    let summary = import_interruptibly(Some(signals), common, &args, &Acks::default(), screen).await?;
+    print_summary(&summary, &args, screen)?;
     if summary["stopped"] == true {
         let (line, problem) = (&summary["stopped_at"]["line"], &summary["stopped_at"]["problem"]);
-        let goes_on = summary["go_on"].as_str().unwrap_or_default();
+        let resume_flags = summary["go_on"].as_str().unwrap_or_default();
         return Err(Failure::refused(format!(
-            "the import stopped at line {line}: {}; nothing of its chunk was written: mend the line and go on with \
-             `{goes_on}`, or use --on-error continue",
+            "the import stopped at line {line}: {}; its chunk was not written. Fix the line and resume \
+             with `{resume_flags}`, or use --on-error continue",
             problem.as_str().unwrap_or_default()
         )));
     }
     let bad = summary["bad"].as_u64().unwrap_or(0);
     if bad > BAD_LINES_LISTED_MAX as u64 && screen.format != Format::Table {
-        screen.remark(&format!("the result lists the first {BAD_LINES_LISTED_MAX} of {bad} bad lines"));
+        screen.remark(&format!("the result lists the first {BAD_LINES_LISTED_MAX} of {bad} rejected lines"));
     }
     Ok(if bad > 0 { EXIT_REFUSED } else { EXIT_DONE })
 }
 
-/// Imports, and tells what was done.
+/// Runs an import and returns its JSON summary.
+// RENAME perform=import_file
 pub async fn perform(
     common: &Common,
     args: &ImportArgs,
     acks: &Acks,
     screen: &mut Screen,
 ) -> Result<Value, Failure> {
-    perform_until(None, common, args, acks, screen).await
+    import_interruptibly(None, common, args, acks, screen).await
 }
 
-/// As [`perform`], and says how to go on where one of these signals ends it.
-async fn perform_until(
+/// Runs an import. If a signal interrupts it, the error names the flags that resume it.
+async fn import_interruptibly(
     signals: Option<Signals>,
     common: &Common,
     args: &ImportArgs,
@@ -263,95 +272,95 @@ async fn perform_until(
 ) -> Result<Value, Failure> {
     let client = common.client()?;
     let import_id = args.import_id.clone().unwrap_or_else(|| client.new_request_id());
-    let (ledger, report) = (Arc::new(Ledger::default()), Arc::new(Mutex::new(Report::default())));
+    let (tracker, state) = (Arc::new(LineTracker::default()), Arc::new(Mutex::new(ImportState::default())));
     let warnings = Warnings::default();
-    let source = Source::open(args, &warnings)?;
-    let start = start(args, &import_id, source.default_hub());
-    let reader = Reader::new(source, args, Arc::clone(&ledger));
+    let source = ImportSource::open(args, &warnings)?;
+    let start = start_message(args, &import_id, source.default_hub());
+    let reader = ChunkReader::new(source, args, Arc::clone(&tracker));
     check_hub(&client, args.hub.as_deref()).await?;
     let comparison = &Comparison::begin(&client, warnings.clone()).await?;
     let (sender, parsed) = mpsc::channel(CHUNKS_AHEAD);
     let (completed, chunks) = mpsc::channel(1);
     let comparing = Box::pin(comparison.run(&client, &start, parsed, completed));
-    let (found, mut bad_lines) = mpsc::channel(BAD_LINES_AHEAD);
+    let (bad_line_sender, mut bad_lines) = mpsc::channel(BAD_LINES_AHEAD);
     let reading = tokio::task::spawn_blocking(move || {
-        // Where nobody listens the whole command is over.
-        reader.run(&sender, &mut |line| drop(found.blocking_send(line)))
+        // The receiver is dropped only when the command ends.
+        reader.run(&sender, &mut |line| drop(bad_line_sender.blocking_send(line)))
     });
     let mut progress = Progress::new("lines imported", None);
-    let news = Arc::new(Notify::new());
-    let acknowledged = {
-        let (ledger, report, news) = (Arc::clone(&ledger), Arc::clone(&report), Arc::clone(&news));
-        let (progress, goes_on) = (&mut progress, args.goes_on());
+    let ack_received = Arc::new(Notify::new());
+    let on_ack = {
+        let (tracker, state, ack_received) =
+            (Arc::clone(&tracker), Arc::clone(&state), Arc::clone(&ack_received));
+        let (progress, continues_on_error) = (&mut progress, args.continues_on_error());
         move |ack: &v1::ImportResponse| {
-            acks.note();
+            acks.record();
             comparison.acknowledge(ack);
-            report.lock().acknowledge(ack, &ledger, goes_on, progress);
-            news.notify_one();
+            state.lock().acknowledge(ack, &tracker, continues_on_error, progress);
+            ack_received.notify_one();
         }
     };
     let importing = Box::pin(async {
         match &args.import_id {
-            Some(_) => client.resume_import(start.clone(), chunks, acknowledged).await,
-            None => client.import(start.clone(), chunks, acknowledged).await,
+            Some(_) => client.resume_import(start.clone(), chunks, on_ack).await,
+            None => client.import(start.clone(), chunks, on_ack).await,
         }
     });
     let both = async {
         let (imported, compared) = tokio::join!(importing, comparing);
         (imported.and_then(|totals| compared.map(|()| totals)), reading.await)
     };
-    let ended = watch(both, &mut bad_lines, &news, &report, signals, screen).await;
+    let result = drive(both, &mut bad_lines, &ack_received, &state, signals, screen).await;
     progress.finish();
-    if matches!(ended, Ok((Ok(_), _))) {
+    if matches!(result, Ok((Ok(_), _))) {
         Box::pin(comparison.finish(&client, &start)).await;
     }
     warnings.print(&screen.remarks());
-    let from = report.lock().last_chunk.max(args.from_chunk.map_or(0, |from| from - 1)) + 1;
-    let go_on = format!("--import-id {import_id} --from-chunk {from}");
-    let (outcome, end) = match ended {
-        Ok(ended) => ended,
-        Err(_) if args.dry_run => return Err(Failure::refused("the check was ended before the last line")),
+    let next_chunk = state.lock().last_chunk.max(args.from_chunk.map_or(0, |next_chunk| next_chunk - 1)) + 1;
+    let resume_flags = format!("--import-id {import_id} --from-chunk {next_chunk}");
+    let (outcome, end) = match result {
+        Ok(result) => result,
+        Err(_) if args.dry_run => return Err(Failure::refused("the dry run was interrupted")),
         Err(signal) => {
-            let problem = format!("the import was ended by {signal}; go on with `{go_on}`");
+            let problem = format!("the import was interrupted by {signal}; resume with `{resume_flags}`");
             return Err(Failure::refused(problem));
         }
     };
-    let end = end.map_err(|e| Failure::refused(format!("the reading thread broke off: {e}")))?;
-    let report = std::mem::take(&mut *report.lock());
-    if report.untold > 0 {
-        screen
-            .complain(&format!("{} more lines were refused; the cluster does not say which", report.untold));
+    let end = end.map_err(|e| Failure::refused(format!("the reader thread failed: {e}")))?;
+    let state = std::mem::take(&mut *state.lock());
+    if state.unlisted > 0 {
+        screen.complain(&format!("the cluster rejected {} more lines without listing them", state.unlisted));
     }
-    for warning in &report.warnings {
-        screen.complain(&format!("warning: {}", present::told(warning)));
+    for warning in &state.warnings {
+        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
     }
 
-    let broken_off = |failure: Failure, go_on: &str| match failure.is_silent() || args.dry_run {
+    let with_resume_hint = |failure: Failure, resume_flags: &str| match failure.is_silent() || args.dry_run {
         true => failure,
-        false => Failure { message: format!("{}; go on with {go_on}", failure.message), ..failure },
+        false => Failure { message: format!("{}; resume with {resume_flags}", failure.message), ..failure },
     };
     let totals = outcome.map_err(|error| {
-        let go_on = match &error {
-            // A long import goes through several IDs; what is in doubt has the last of them.
+        let resume_flags = match &error {
+            // A long import rotates its ID. The chunk with the unknown outcome used the latest one.
             Error::OutcomeUnknown { request_id, .. } => {
-                format!("`--import-id {request_id} --from-chunk {from}`")
+                format!("`--import-id {request_id} --from-chunk {next_chunk}`")
             }
-            expired if is_forgotten(expired) => {
-                format!("`--from-chunk {from}`, which writes the chunk once more if it was written")
+            expired if is_id_expired(expired) => {
+                format!("`--from-chunk {next_chunk}`, which may write that chunk a second time")
             }
-            _ => format!("`{go_on}`"),
+            _ => format!("`{resume_flags}`"),
         };
-        broken_off(error.into(), &go_on)
+        with_resume_hint(error.into(), &resume_flags)
     })?;
-    let end = end.map_err(|failure| broken_off(failure, &format!("`{go_on}`")))?;
-    let stopped = totals.stopped || end == ReaderEnd::Stopped;
+    let end = end.map_err(|failure| with_resume_hint(failure, &format!("`{resume_flags}`")))?;
+    let stopped = totals.stopped || end == ReadOutcome::Stopped;
     let seconds = progress.seconds();
-    let lines = ledger.lines_read();
+    let lines = tracker.lines_read();
     let written = totals.created + totals.moved + totals.touched + totals.unchanged + totals.skipped;
-    // Where the import stopped, lines had been read ahead, or stood in one chunk with the bad one.
-    let passed_over = ledger.passed_over();
-    let not_devices: u64 = Skip::ALL.into_iter().map(|kind| ledger.skipped(kind)).sum();
-    let left_out = lines.saturating_sub(written + report.bad_count + not_devices + passed_over);
+    // After a stop, these lines were read ahead or were in the same chunk as the bad line.
+    let resume_skipped = tracker.resume_skipped();
+    let not_devices: u64 = Skip::ALL.into_iter().map(|kind| tracker.skipped(kind)).sum();
+    let unwritten = lines.saturating_sub(written + state.bad_count + not_devices + resume_skipped);
     let mut summary = json!({
         "import_id": import_id,
         "dry_run": args.dry_run,
@@ -361,47 +370,47 @@ async fn perform_until(
         "touched": totals.touched,
         "unchanged": totals.unchanged,
         "skipped": totals.skipped,
-        "bad": report.bad_count,
-        "left_out": left_out,
-        "passed_over": passed_over,
+        "bad": state.bad_count,
+        "left_out": unwritten,
+        "passed_over": resume_skipped,
         "warnings": warnings.messages(),
         "chunks": totals.chunks,
         "stopped": stopped,
-        "stopped_at": report.stopped_at.as_ref().filter(|_| stopped).map(BadLine::to_json),
-        "go_on": go_on,
-        "revision": report.revision,
+        "stopped_at": state.stopped_at.as_ref().filter(|_| stopped).map(BadLine::to_json),
+        "go_on": resume_flags,
+        "revision": state.revision,
         "seconds": (seconds * 1_000.0).round() / 1_000.0,
-        "lines_per_second": whole(rate(lines - passed_over, seconds)),
-        "bad_lines": report.bad.iter().map(BadLine::to_json).collect::<Value>(),
+        "lines_per_second": whole(rate(lines - resume_skipped, seconds)),
+        "bad_lines": state.bad.iter().map(BadLine::to_json).collect::<Value>(),
     });
     for kind in Skip::ALL {
-        summary[kind.key()] = ledger.skipped(kind).into();
+        summary[kind.key()] = tracker.skipped(kind).into();
     }
     Ok(summary)
 }
 
-/// Says once, and before any line is sent, that the hub of all lines is not there.
+/// Fails early if `--hub` does not exist, instead of rejecting every line.
 async fn check_hub(client: &Client, hub: Option<&str>) -> Result<(), Failure> {
     let Some(name) = hub else { return Ok(()) };
-    let asked = v1::GetHubRequest { name: name.to_owned(), ..Default::default() };
-    match client.get_hub(asked).await {
+    let request = v1::GetHubRequest { name: name.to_owned(), ..Default::default() };
+    match client.get_hub(request).await {
         Err(error) if error.is_not_found() => Err(Failure {
             code: EXIT_NOT_FOUND,
             message: format!(
-                "hub `{name}` is not known, so nothing is imported; `berth hub list` shows those there are, and `berth apply` \
-                 or `berth hub create` adds one"
+                "hub `{name}` is not known, so nothing was imported; check `berth hub list`, or add the \
+                 hub with `berth apply` or `berth hub create`"
             ),
         }),
-        answer => answer.map(drop).map_err(Failure::from),
+        response => response.map(drop).map_err(Failure::from),
     }
 }
 
-/// Why a row was refused, in terms of the file.
-fn problem(error: v1::ItemError, lines: &[u64]) -> String {
+/// Describes a rejected row in terms of line numbers and flags.
+fn describe_rejection(error: v1::ItemError, lines: &[u64]) -> String {
     match ApiError::from(error) {
         ApiError::Rejected(Rejection::DuplicateInBatch { device, first }) => {
             let first = lines.get(first as usize).copied().unwrap_or(0);
-            format!("device `{device}` stands on line {first} already; leave one of the two out")
+            format!("device `{device}` is already listed on line {first}; remove the duplicate")
         }
         ApiError::Rejected(Rejection::ScopeRequired { device }) => {
             format!(
@@ -412,8 +421,8 @@ fn problem(error: v1::ItemError, lines: &[u64]) -> String {
     }
 }
 
-fn start(args: &ImportArgs, import_id: &str, default_hub: &str) -> v1::ImportStart {
-    let on_error = if args.goes_on() { v1::OnError::Continue } else { v1::OnError::Stop };
+fn start_message(args: &ImportArgs, import_id: &str, default_hub: &str) -> v1::ImportStart {
+    let on_error = if args.continues_on_error() { v1::OnError::Continue } else { v1::OnError::Stop };
     let if_exists = match args.if_exists {
         IfExists::Update => v1::IfExists::Update,
         IfExists::Skip => v1::IfExists::Skip,
@@ -430,12 +439,13 @@ fn start(args: &ImportArgs, import_id: &str, default_hub: &str) -> v1::ImportSta
     }
 }
 
-/// Waits for the import, and passes remarks on as they come up. An error is the signal that came before its end.
-async fn watch<T>(
+/// Drives the import and prints its messages as they arrive. Returns the signal name as the error if
+/// interrupted.
+async fn drive<T>(
     importing: impl Future<Output = T>,
     bad_lines: &mut mpsc::Receiver<BadLine>,
-    news: &Notify,
-    report: &Mutex<Report>,
+    ack_received: &Notify,
+    state: &Mutex<ImportState>,
     mut signals: Option<Signals>,
     screen: &mut Screen,
 ) -> Result<T, &'static str> {
@@ -452,44 +462,39 @@ async fn watch<T>(
             outcome = &mut importing => Some(outcome),
             signal = &mut signal => return Err(signal),
             Some(line) = bad_lines.recv() => {
-                report.lock().bad_by_itself(line);
+                state.lock().record_invalid(line);
                 None
             }
-            () = news.notified() => None,
+            () = ack_received.notified() => None,
         };
         if outcome.is_some() {
-            // The thread that reads has ended by then.
+            // The reader has finished, so this drains the queue.
             while let Ok(line) = bad_lines.try_recv() {
-                report.lock().bad_by_itself(line);
+                state.lock().record_invalid(line);
             }
         }
-        let mut remarks = std::mem::take(&mut report.lock().remarks);
-        tell_remarks(&mut remarks, screen);
+        let messages = std::mem::take(&mut state.lock().messages);
+        messages.iter().for_each(|message| screen.remark(message));
         if let Some(outcome) = outcome {
             return Ok(outcome);
         }
     }
 }
 
-/// True where the cluster cannot tell any more whether a chunk was written.
-fn is_forgotten(error: &Error) -> bool {
+/// Returns true if the cluster no longer knows whether the chunk was written.
+fn is_id_expired(error: &Error) -> bool {
     matches!(error.api_error(), Some(ApiError::Rejected(Rejection::RequestIdExpired { .. })))
 }
 
-fn tell_remarks(remarks: &mut Vec<String>, screen: &mut Screen) {
-    for remark in remarks.drain(..) {
-        screen.remark(&remark);
-    }
-}
-
-fn tell(summary: &Value, args: &ImportArgs, screen: &mut Screen) -> Result<(), Failure> {
+fn print_summary(summary: &Value, args: &ImportArgs, screen: &mut Screen) -> Result<(), Failure> {
     if screen.format != Format::Table {
         screen.one(summary)?;
         return Ok(());
     }
-    let did = if args.dry_run { "Checked" } else { "Read" };
+    let verb = if args.dry_run { "Checked" } else { "Read" };
     screen.say(&format!(
-        "{did} {} lines in {} s ({}/s): {} created, {} moved, {} touched, {} unchanged, {} skipped, {} bad.",
+        "{verb} {} lines in {} s ({}/s): {} created, {} moved, {} updated, {} unchanged, {} skipped, {} \
+         rejected.",
         summary["lines"],
         summary["seconds"],
         summary["lines_per_second"],
@@ -501,11 +506,13 @@ fn tell(summary: &Value, args: &ImportArgs, screen: &mut Screen) -> Result<(), F
         summary["bad"],
     ))?;
     if summary["passed_over"] != 0 {
-        screen
-            .say(&format!("{} lines of chunks before the first were passed over.", summary["passed_over"]))?;
+        screen.say(&format!("Skipped {} lines before --from-chunk.", summary["passed_over"]))?;
     }
     if summary["left_out"] != 0 {
-        screen.say(&format!("{} others were left out, since the import stopped.", summary["left_out"]))?;
+        screen.say(&format!(
+            "{} more lines were not imported because the import stopped.",
+            summary["left_out"]
+        ))?;
     }
     for kind in Skip::ALL {
         let count = &summary[kind.key()];

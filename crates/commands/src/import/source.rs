@@ -4,7 +4,7 @@ use std::io;
 
 use super::ImportArgs;
 use super::labels::LabelTag;
-use super::line::{Converter, Line};
+use super::line::{Converter, ImportLine};
 use crate::device_list::{
     DeviceList, Entry, FileFormat, NumberedLine, Options, Origin, Purpose, Warnings, redact,
 };
@@ -12,14 +12,14 @@ use crate::failure::Failure;
 use crate::text;
 
 /// The validated lines of an import file.
-pub(super) struct Source {
+pub(super) struct ImportSource {
     list: DeviceList,
     converter: Converter,
     /// The line of the first entry, which `open` has read but `next_line` has not returned.
     peeked: Option<u64>,
 }
 
-impl Source {
+impl ImportSource {
     pub(super) fn open(args: &ImportArgs, warnings: &Warnings) -> Result<Self, Failure> {
         let tags: Result<Vec<_>, _> = args.label_tags.iter().map(|tag| LabelTag::parse(tag)).collect();
         let tags = tags.map_err(Failure::usage)?;
@@ -69,7 +69,7 @@ impl Source {
         self.converter.default_hub.as_deref().unwrap_or_default()
     }
 
-    pub(super) fn next_line(&mut self) -> io::Result<Option<NumberedLine<Line>>> {
+    pub(super) fn next_line(&mut self) -> io::Result<Option<NumberedLine<ImportLine>>> {
         let number = match self.peeked.take() {
             None => self.list.advance()?,
             peeked => peeked,

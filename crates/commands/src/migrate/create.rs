@@ -1,4 +1,4 @@
-//! `berth migrate create`: what a migration is to do, and, where its devices are named, staging them at once.
+//! `berth migrate create`: creates a migration. Listed devices are also staged and sealed.
 
 use berth_client::{Client, v1};
 use clap::{ArgGroup, Args};
@@ -6,10 +6,10 @@ use v1::migration_place::Place;
 use v1::migration_spec::Population;
 use v1::wave_size::Size;
 
-use super::ids::{IdArgs, Ids};
+use super::ids::{IdArgs, IdList};
 use super::ramp::RampArgs;
 use super::stage::{OnError, Staging};
-use super::{evacuate, hub_limit, traffic, verbs};
+use super::{actions, evacuate, hub_limit, traffic};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::parse;
@@ -48,7 +48,7 @@ pub(super) struct CreateArgs {
 )]
 pub(super) struct SpecArgs {
     #[command(flatten)]
-    named: IdArgs,
+    listed: IdArgs,
     #[command(flatten)]
     selector: SelectorArgs,
     #[command(flatten)]
@@ -64,7 +64,7 @@ pub(super) struct SpecArgs {
     /// (repeatable)
     #[arg(long = "route", value_name = "KEY")]
     routes: Vec<String>,
-    #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::step)]
+    #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::parse_step)]
     traffic: Vec<v1::TrafficStep>,
     /// Cordon the source hub or stamp when the migration is created
     #[arg(long)]
@@ -128,19 +128,19 @@ struct ModeArgs {
     cut_over: bool,
     /// Update the enrollments first, and switch each mapping when its device arrives at the target (default)
     #[arg(long)]
-    #[allow(dead_code, reason = "said or not, it is what happens without --cut-over")]
+    #[allow(dead_code, reason = "handover is the default, so the flag has no effect")]
     handover: bool,
 }
 
 pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let (write, on_error, dry_run) = (args.write.clone(), args.on_error, args.write.dry_run);
-    let (request, named) = args.into_request(client).await?;
-    if let Some(ids) = named.as_ref().filter(|_| dry_run || on_error == OnError::Stop) {
-        check(ids, dry_run, screen)?;
+    let (request, listed) = args.into_request(client).await?;
+    if let Some(ids) = listed.as_ref().filter(|_| dry_run || on_error == OnError::Stop) {
+        validate_ids(ids, dry_run, screen)?;
     }
-    let warnings = hub_limit::check(client, request.spec.clone(), named.as_ref()).await?;
+    let warnings = hub_limit::check(client, request.spec.clone(), listed.as_ref()).await?;
     // A retry under the same request ID would find its devices in its own migration.
-    if let (Some(ids), Some(spec)) = (&named, &request.spec)
+    if let (Some(ids), Some(spec)) = (&listed, &request.spec)
         && !dry_run
         && on_error == OnError::Stop
         && write.request_id.is_empty()
@@ -148,66 +148,66 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
         let staging = Staging { client, name: "the migration", ids, on_error, write: &write, is_new: true };
         staging.preflight(spec, screen).await?;
     }
-    let answer = client.create_migration(request).await?;
+    let response = client.create_migration(request).await?;
     hub_limit::report(warnings, screen);
-    let (header, migration) = (answer.header.as_ref(), answer.migration.as_ref());
-    match (migration, named) {
-        // Asked once more under its request ID, a creation is told as it was; what it has made may be gone since.
+    let (header, migration) = (response.header.as_ref(), response.migration.as_ref());
+    match (migration, listed) {
+        // A retry with the same request ID returns the first outcome, but that migration may have been
+        // deleted.
         (None, _) if !dry_run => Err(Failure::refused(
-            "what was written down under this request ID is gone again, since its devices were refused or somebody had it \
-             forgotten: leave --request-id out, or give another",
+            "the migration created with this request ID no longer exists, because its devices were \
+             rejected or it was deleted; omit --request-id or use a new one",
         )),
-        (Some(migration), Some(ids)) if takes_members(migration) => {
+        (Some(migration), Some(ids)) if accepts_members(migration) => {
             let (name, is_new) = (migration.name.as_str(), migration.population == 0);
             let staging = Staging { client, name, ids: &ids, on_error, write: &write, is_new };
             staging.run(true, screen).await
         }
         (migration, _) => {
             let name = migration.map_or("the migration", |migration| &migration.name);
-            verbs::told(name, "written down", dry_run, header, migration, screen)
+            actions::print_result(name, actions::CREATED, dry_run, header, migration, screen)
         }
     }
 }
 
-/// Whether devices can be staged in a migration.
-fn takes_members(migration: &v1::Migration) -> bool {
+fn accepts_members(migration: &v1::Migration) -> bool {
     matches!(migration.phase(), v1::MigrationPhase::Planned | v1::MigrationPhase::Staging)
 }
 
-/// Refuses malformed IDs before anything is written.
-fn check(ids: &Ids, dry_run: bool, screen: &mut Screen) -> Result<(), Failure> {
-    let mut bad = 0_u64;
-    let good = ids.scan(|line| {
-        bad += 1;
-        screen.remark(&format!("{}: {}", ids.place(line.line), line.problem));
+/// Rejects malformed IDs before anything is written.
+fn validate_ids(ids: &IdList, dry_run: bool, screen: &mut Screen) -> Result<(), Failure> {
+    let mut invalid = 0_u64;
+    let valid = ids.scan(|line| {
+        invalid += 1;
+        screen.remark(&format!("{}: {}", ids.location(line.line), line.problem));
     })?;
-    let told = ids.told();
-    if bad > 0 {
+    let source = ids.source_name();
+    if invalid > 0 {
         return Err(Failure::refused(format!(
-            "{bad} of {} lines of {told} are no device IDs; nothing is written: mend them, or pass them over with --on-error \
-             continue",
-            bad + good
+            "{invalid} of {} lines in {source} are not valid device IDs, so nothing was written; fix \
+             them, or skip them with --on-error continue",
+            invalid + valid
         )));
     }
-    if good == 0 {
-        return Err(Failure::refused(format!("{told} names no device; write one ID a line")));
+    if valid == 0 {
+        return Err(Failure::refused(format!("{source} lists no devices; write one ID per line")));
     }
     if dry_run {
         screen.remark(&format!(
-            "{good} device IDs of {told} are well-formed; whether they can be moved is seen once the migration is written down \
-             (`berth migrate stage --dry-run`)"
+            "{valid} device IDs in {source} are well-formed; use `berth migrate plan` to check that the \
+             devices can be moved"
         ));
     }
     Ok(())
 }
 
 impl CreateArgs {
-    /// What the cluster is asked for, and the devices that are named beside it.
+    /// Returns the request and the listed devices, if any.
     async fn into_request(
         self,
         client: &Client,
-    ) -> Result<(v1::CreateMigrationRequest, Option<Ids>), Failure> {
-        let (spec, named) = self.spec.into_spec(client).await?;
+    ) -> Result<(v1::CreateMigrationRequest, Option<IdList>), Failure> {
+        let (spec, listed) = self.spec.into_spec(client).await?;
         let request = v1::CreateMigrationRequest {
             request_id: self.write.request_id,
             reason: self.write.reason,
@@ -216,24 +216,24 @@ impl CreateArgs {
             spec: Some(spec),
             plan_token: self.plan,
         };
-        Ok((request, named))
+        Ok((request, listed))
     }
 }
 
 impl SpecArgs {
-    /// What the migration is to do, and the devices that are named beside it.
+    /// Returns the specification and the listed devices, if any.
     pub(super) async fn into_spec(
         mut self,
         client: &Client,
-    ) -> Result<(v1::MigrationSpec, Option<Ids>), Failure> {
+    ) -> Result<(v1::MigrationSpec, Option<IdList>), Failure> {
         if let Some(source) = &self.selector.from {
-            match evacuate::find(client, source).await? {
+            match evacuate::resolve_place(client, source).await? {
                 Place::Hub(hub) => self.selector.hub = Some(hub),
                 Place::Stamp(stamp) => self.selector.stamp = Some(stamp),
             }
         }
-        let named = self.named.named()?;
-        let population = match named {
+        let listed = self.listed.into_list()?;
+        let population = match listed {
             Some(_) => Population::Listed(v1::ListedPopulation {}),
             None => Population::Selector(self.selector.into_selector()?),
         };
@@ -242,7 +242,7 @@ impl SpecArgs {
             false => v1::MigrationMode::Handover,
         };
         let target = match &self.target.to {
-            Some(name) => Some(evacuate::find(client, name).await?),
+            Some(name) => Some(evacuate::resolve_place(client, name).await?),
             None => self.target.to_hub.map(Place::Hub).or(self.target.to_stamp.map(Place::Stamp)),
         };
         let spec = v1::MigrationSpec {
@@ -257,27 +257,27 @@ impl SpecArgs {
             automatic: self.automatic,
             ramp: self.ramp.into_message()?,
         };
-        Ok((spec, named))
+        Ok((spec, listed))
     }
 }
 
 impl SelectorArgs {
     fn into_selector(self) -> Result<v1::DeviceSelector, Failure> {
-        let is_narrow = self.hub.is_some()
+        let has_filter = self.hub.is_some()
             || self.stamp.is_some()
             || self.scope.is_some()
             || !self.labels.is_empty()
             || self.status.is_some();
-        match (is_narrow, self.all) {
+        match (has_filter, self.all) {
             (false, false) => {
                 return Err(Failure::usage(
-                    "--percent alone is of every device there is; say --all too, or narrow it down with --hub, --stamp, \
+                    "--percent alone samples all devices; confirm with --all, or add --hub, --stamp, \
                      --scope, --label or --status",
                 ));
             }
             (true, true) => {
                 return Err(Failure::usage(
-                    "--all means every device there is, and another flag narrows them down; leave one of the two out",
+                    "--all selects every device and cannot be combined with a filter; remove one of them",
                 ));
             }
             _ => {}
@@ -294,12 +294,12 @@ impl SelectorArgs {
     }
 }
 
-/// The last wave takes what is left, said or not.
+/// Appends a `rest` wave unless the list is empty or already ends with one.
 fn with_rest(mut waves: Vec<v1::WaveSize>) -> Result<Vec<v1::WaveSize>, Failure> {
     let is_rest = |wave: &v1::WaveSize| matches!(wave.size, Some(Size::Rest(_)));
     match waves.iter().position(is_rest) {
-        Some(at) if at + 1 < waves.len() => {
-            let problem = "--wave rest leaves nothing to the waves after it; it comes last, or is left out";
+        Some(index) if index + 1 < waves.len() => {
+            let problem = "--wave rest takes all remaining members, so it must be the last wave";
             return Err(Failure::usage(problem));
         }
         None if !waves.is_empty() => waves.push(v1::WaveSize { size: Some(Size::Rest(v1::WaveRest {})) }),
@@ -313,12 +313,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_last_wave_takes_the_rest_once() {
+    fn rest_wave_is_appended_once() {
         let read = |texts: &[&str]| with_rest(texts.iter().map(|text| parse::wave(text).unwrap()).collect());
         let waves = |texts: &[&str]| read(texts).unwrap();
         assert_eq!(waves(&["100", "5%"]), waves(&["100", "5%", "rest"]));
         assert_eq!(waves(&["100", "5%"]).len(), 3);
-        assert_eq!(waves(&[]), [], "one wave of all is what the cluster makes of none");
+        assert_eq!(waves(&[]), [], "the cluster defaults to a single wave");
         assert!(read(&["rest", "5%"]).unwrap_err().message.contains("--wave rest"));
     }
 }

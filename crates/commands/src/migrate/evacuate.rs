@@ -1,4 +1,4 @@
-//! `berth evacuate`: everything away from a hub or stamp, with one command.
+//! `berth evacuate`: moves all devices off a hub or stamp.
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
@@ -6,7 +6,7 @@ use clap::Args;
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
 
-use super::{hub_limit, plan, traffic, verbs, watch};
+use super::{actions, hub_limit, plan, traffic, watch};
 use crate::failure::{EXIT_NOT_FOUND, Failure};
 use crate::options::Common;
 use crate::screen::{Format, Screen};
@@ -41,7 +41,7 @@ pub struct EvacuateArgs {
     /// Route to switch to the target stamp in the same revision (repeatable)
     #[arg(long = "route", value_name = "KEY")]
     routes: Vec<String>,
-    #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::step)]
+    #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::parse_step)]
     traffic: Vec<v1::TrafficStep>,
     /// Display name of the migration
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -59,8 +59,8 @@ pub struct EvacuateArgs {
 
 pub async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
-    let source = find(&client, &args.source).await?;
-    let target = find(&client, &args.to).await?;
+    let source = resolve_place(&client, &args.source).await?;
+    let target = resolve_place(&client, &args.to).await?;
     let request = v1::EvacuateRequest {
         request_id: args.request_id,
         reason: args.reason,
@@ -78,12 +78,15 @@ pub async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen) -> Re
         true => Vec::new(),
         false => hub_limit::check(&client, Some(spec(&request)), None).await?,
     };
-    let answer = client.evacuate(request).await.map_err(refused)?;
+    let response = client.evacuate(request).await.map_err(with_overcommit_hint)?;
     screen.attach("notes", vec![FAILOVER_NOTE].into());
     let note = format!("Note: {FAILOVER_NOTE}");
     if let Some(spec) = planned {
-        screen.say(&format!("{} would be closed to newcomers and emptied at one revision:", args.source))?;
-        // Where a hub is lost nobody waits for a look at enrollments.
+        screen.say(&format!(
+            "{} would be cordoned, and all its devices would be cut over in one revision:",
+            args.source
+        ))?;
+        // Enrollments are not sampled, because that would delay the plan during an outage.
         let start = v1::PlanMigrationStart {
             spec: Some(spec),
             consistency: berth_client::linearizable(),
@@ -94,43 +97,44 @@ pub async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen) -> Re
         return Ok(code);
     }
     hub_limit::report(warnings, screen);
-    let (header, migration) = (answer.header.as_ref(), answer.migration.as_ref());
+    let (header, migration) = (response.header.as_ref(), response.migration.as_ref());
     let name = match migration {
         Some(migration) => migration.name.clone(),
         None => args.source.clone(),
     };
     if args.watch {
         if screen.format == Format::Table {
-            screen.remark(&format!("{} is evacuated by {name}", args.source));
+            screen.remark(&format!("Evacuating {} with {name}", args.source));
             screen.remark(&note);
         }
         return watch::run(&client, name, screen).await;
     }
-    let code = verbs::told(&name, "an evacuation, written down", false, header, migration, screen)?;
-    // Where nobody was there it is over already.
-    let ended = migration.filter(|told| told.phase() == v1::MigrationPhase::Completed);
-    if let Some(last) = ended.and_then(|told| told.history.last()) {
+    let code = actions::print_result(&name, actions::EVACUATING, false, header, migration, screen)?;
+    // The evacuation of an empty source completes immediately.
+    let ended = migration.filter(|migration| migration.phase() == v1::MigrationPhase::Completed);
+    if let Some(last) = ended.and_then(|migration| migration.history.last()) {
         screen.say(&last.reason)?;
     }
     screen.say(&note)?;
     Ok(code)
 }
 
-/// Why it was refused; where that is for lack of room, with the way past it.
-fn refused(error: Error) -> Failure {
+/// Suggests `--overcommit` if the target is full.
+fn with_overcommit_hint(error: Error) -> Failure {
     let is_full = matches!(error.api_error(), Some(ApiError::Rejected(Rejection::Full { .. })));
     let failure = Failure::from(error);
     match is_full {
-        true => {
-            Failure { message: format!("{}, or go beyond it with --overcommit", failure.message), ..failure }
-        }
+        true => Failure {
+            message: format!("{}, or exceed the limit with --overcommit", failure.message),
+            ..failure
+        },
         false => failure,
     }
 }
 
-/// What an evacuation does, as a migration that can be planned.
-fn spec(asked: &v1::EvacuateRequest) -> v1::MigrationSpec {
-    let selector = match asked.source.as_ref().and_then(|source| source.place.clone()) {
+/// Builds the equivalent migration specification, for planning.
+fn spec(request: &v1::EvacuateRequest) -> v1::MigrationSpec {
+    let selector = match request.source.as_ref().and_then(|source| source.place.clone()) {
         Some(Place::Hub(hub)) => v1::DeviceSelector { hub, ..Default::default() },
         Some(Place::Stamp(stamp)) => v1::DeviceSelector { stamp, ..Default::default() },
         None => v1::DeviceSelector::default(),
@@ -138,46 +142,46 @@ fn spec(asked: &v1::EvacuateRequest) -> v1::MigrationSpec {
     v1::MigrationSpec {
         mode: v1::MigrationMode::CutOver.into(),
         population: Some(Population::Selector(selector)),
-        target: asked.target.clone(),
-        routes: asked.routes.clone(),
-        traffic: asked.traffic.clone(),
+        target: request.target.clone(),
+        routes: request.routes.clone(),
+        traffic: request.traffic.clone(),
         cordon_source: true,
-        overcommit: asked.overcommit,
+        overcommit: request.overcommit,
         automatic: true,
         ..Default::default()
     }
 }
 
-/// Finds out whether a name is a hub's or a stamp's.
-pub(super) async fn find(client: &Client, name: &str) -> Result<Place, Failure> {
+/// Resolves a name to a hub or a stamp.
+pub(super) async fn resolve_place(client: &Client, name: &str) -> Result<Place, Failure> {
     if let Some(hub) = name.strip_prefix("hub:") {
         return Ok(Place::Hub(hub.to_owned()));
     }
     if let Some(stamp) = name.strip_prefix("stamp:") {
         return Ok(Place::Stamp(stamp.to_owned()));
     }
-    let asked = v1::GetHubRequest { name: name.to_owned(), ..Default::default() };
-    let is_hub = is_there(client.get_hub(asked).await)?;
-    let asked = v1::GetStampRequest { name: name.to_owned(), ..Default::default() };
-    let is_stamp = is_there(client.get_stamp(asked).await)?;
+    let request = v1::GetHubRequest { name: name.to_owned(), ..Default::default() };
+    let is_hub = exists(client.get_hub(request).await)?;
+    let request = v1::GetStampRequest { name: name.to_owned(), ..Default::default() };
+    let is_stamp = exists(client.get_stamp(request).await)?;
     match (is_hub, is_stamp) {
         (true, false) => Ok(Place::Hub(name.to_owned())),
         (false, true) => Ok(Place::Stamp(name.to_owned())),
-        (true, true) => Err(Failure::usage(format!(
-            "`{name}` is both a hub and a stamp; write hub:{name} or stamp:{name}"
-        ))),
+        (true, true) => {
+            Err(Failure::usage(format!("`{name}` is both a hub and a stamp; use hub:{name} or stamp:{name}")))
+        }
         (false, false) => Err(Failure {
             code: EXIT_NOT_FOUND,
             message: format!(
-                "there is no hub or stamp `{name}`; `berth hub list` and `berth stamp list` show those there are"
+                "there is no hub or stamp `{name}`; check `berth hub list` and `berth stamp list`"
             ),
         }),
     }
 }
 
-/// Whether an object was found. A name that is malformed for its kind is none of that kind.
-fn is_there<T>(answer: Result<T, Error>) -> Result<bool, Error> {
-    match answer {
+/// A name that is invalid for the requested kind counts as not found.
+fn exists<T>(result: Result<T, Error>) -> Result<bool, Error> {
+    match result {
         Ok(_) => Ok(true),
         Err(error) if error.is_not_found() => Ok(false),
         Err(Error::Refused { code: tonic::Code::InvalidArgument, .. }) => Ok(false),

@@ -4,7 +4,7 @@ use berth_client::{Client, Error, v1};
 use berth_core::limits::HUB_DEVICES_MAX;
 use berth_core::plan::hub_limit_warning;
 
-use super::ids::Ids;
+use super::ids::IdList;
 use super::plan;
 use crate::failure::Failure;
 use crate::screen::Screen;
@@ -13,19 +13,19 @@ use crate::screen::Screen;
 pub(super) async fn check(
     client: &Client,
     spec: Option<v1::MigrationSpec>,
-    ids: Option<&Ids>,
+    ids: Option<&IdList>,
 ) -> Result<Vec<String>, Failure> {
     // A plan scans the directory, so skip it if the whole fleet fits on one hub.
     if used_capacity(client).await? <= HUB_DEVICES_MAX {
         return Ok(Vec::new());
     }
     let start = v1::PlanMigrationStart { spec, ..Default::default() };
-    let seats = match plan::request(client, start, ids).await {
+    let reservations = match plan::request(client, start, ids).await {
         Ok((response, _)) => response.plan.unwrap_or_default().seats,
         // A failed plan must not block an evacuation.
         Err(error) => return Ok(vec![format!("could not check Azure's device limit per hub: {error}")]),
     };
-    let hubs = seats.iter().filter(|seats| seats.kind() == v1::TopologyKind::Hub);
+    let hubs = reservations.iter().filter(|entry| entry.kind() == v1::TopologyKind::Hub);
     Ok(hubs.filter_map(|hub| hub_limit_warning(&hub.name, hub.devices + hub.reserved, hub.needed)).collect())
 }
 

@@ -12,13 +12,13 @@ use tokio::sync::mpsc;
 
 use crate::device_list::{DeviceList, IdListArgs, NumberedLine, Purpose, Warnings};
 use crate::failure::Failure;
-use crate::screen::Remarks;
+use crate::screen::StderrHandle;
 use crate::text::open;
 
-/// Stretches of lines, with others in between that name no device, whose places are kept: 16 bytes each.
-const STRETCHES_MAX: usize = 1_000_000;
+/// Maximum number of runs of consecutive lines in a [`LineIndex`]. Each takes 16 bytes.
+const RUNS_MAX: usize = 1_000_000;
 
-/// Flags that name devices.
+/// Flags that list devices.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct IdArgs {
     /// Device IDs
@@ -37,25 +37,25 @@ impl IdArgs {
         self.ids.first().filter(|_| self.ids.len() == 1).map(String::as_str)
     }
 
-    /// The devices that are named, where any are.
-    pub(crate) fn named(self) -> Result<Option<Ids>, Failure> {
+    /// Returns `None` if no IDs and no file were specified.
+    pub(crate) fn into_list(self) -> Result<Option<IdList>, Failure> {
         match self.ids_file {
-            Some(path) => Ids::of_file(path, self.list).map(Some),
+            Some(path) => IdList::from_file(path, self.list).map(Some),
             None if self.ids.is_empty() => Ok(None),
-            None => Ok(Some(Ids { source: Source::Words(self.ids) })),
+            None => Ok(Some(IdList { source: IdSource::Arguments(self.ids) })),
         }
     }
 }
 
-/// Devices that are named.
+/// A list of device IDs that can be read several times.
 #[derive(Debug, Clone)]
-pub(crate) struct Ids {
-    source: Source,
+pub(crate) struct IdList {
+    source: IdSource,
 }
 
 #[derive(Debug, Clone)]
-enum Source {
-    Words(Vec<String>),
+enum IdSource {
+    Arguments(Vec<String>),
     File(Arc<ListFile>),
 }
 
@@ -84,8 +84,8 @@ impl ListFile {
     }
 }
 
-impl Ids {
-    fn of_file(path: PathBuf, args: IdListArgs) -> Result<Self, Failure> {
+impl IdList {
+    fn from_file(path: PathBuf, args: IdListArgs) -> Result<Self, Failure> {
         let mut spool = None;
         if path == Path::new("-") || !path.is_file() {
             let failed = |e| Failure::file("read", &path, &e);
@@ -95,126 +95,126 @@ impl Ids {
         let file = ListFile { path, spool, args, warn: Once::new() };
         // Refuse an ambiguous file before the command writes anything.
         file.open(Warnings::default())?;
-        Ok(Self { source: Source::File(Arc::new(file)) })
+        Ok(Self { source: IdSource::File(Arc::new(file)) })
     }
 
-    /// What people call all of them.
-    pub(super) fn told(&self) -> String {
+    /// Names the list in messages.
+    pub(super) fn source_name(&self) -> String {
         match &self.source {
-            Source::Words(_) => "the IDs named".to_owned(),
-            Source::File(file) if file.path == Path::new("-") => "stdin".to_owned(),
-            Source::File(file) => file.path.display().to_string(),
+            IdSource::Arguments(_) => "the arguments".to_owned(),
+            IdSource::File(file) if file.path == Path::new("-") => "stdin".to_owned(),
+            IdSource::File(file) => file.path.display().to_string(),
         }
     }
 
-    /// What people call the one at this line.
-    pub(crate) fn place(&self, line: u64) -> String {
+    /// Names a line or an argument in messages.
+    pub(crate) fn location(&self, line: u64) -> String {
         match &self.source {
-            Source::Words(_) => format!("ID {line}"),
-            _ => format!("{} line {line}", self.told()),
+            IdSource::Arguments(_) => format!("ID {line}"),
+            _ => format!("{} line {line}", self.source_name()),
         }
     }
 
-    /// What names them again, at the end of a command line.
-    pub(super) fn again(&self) -> String {
+    /// Returns the arguments that repeat this list at the end of a suggested command.
+    pub(super) fn to_arguments(&self) -> String {
         match &self.source {
-            Source::Words(ids) => {
-                let words = ids.iter().map(|id| quoted(id)).collect::<Vec<_>>().join(" ");
-                // An ID may begin as a flag does.
+            IdSource::Arguments(ids) => {
+                let words = ids.iter().map(|id| shell_quote(id)).collect::<Vec<_>>().join(" ");
+                // An ID can start with a dash.
                 if ids.iter().any(|id| id.starts_with('-')) { format!("-- {words}") } else { words }
             }
-            Source::File(file) => {
+            IdSource::File(file) => {
                 let mut words = file.args.to_words();
                 words.extend(["--ids-file".to_owned(), file.path.display().to_string()]);
-                words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+                words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
             }
         }
     }
 
-    /// Calls `each` for every line until it says that there is no use in more.
+    /// Calls `visit` for each line until it returns false.
     fn walk(
         &self,
-        mut each: impl FnMut(NumberedLine<String>) -> Result<bool, Failure>,
+        mut visit: impl FnMut(NumberedLine<String>) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
-        let failed = |e| Failure::refused(format!("cannot read {}: {e}", self.told()));
+        let failed = |e| Failure::refused(format!("cannot read {}: {e}", self.source_name()));
         let file = match &self.source {
-            Source::Words(ids) => {
+            IdSource::Arguments(ids) => {
                 for (line, id) in (1..).zip(ids) {
-                    if !each((line, checked(id)))? {
+                    if !visit((line, validate_id(id)))? {
                         break;
                     }
                 }
                 return Ok(());
             }
-            Source::File(file) => file,
+            IdSource::File(file) => file,
         };
         let warnings = Warnings::default();
         let mut list = file.open(warnings.clone())?;
         while let Some(line) = list.next_id().map_err(failed)? {
-            if !each(line)? {
+            if !visit(line)? {
                 break;
             }
         }
-        file.warn.call_once(|| warnings.print(&Remarks::default()));
+        file.warn.call_once(|| warnings.print(&StderrHandle::default()));
         Ok(())
     }
 
-    /// Reads all of them, calls `bad` for each that is malformed, and counts the others.
-    pub(crate) fn scan(&self, mut bad: impl FnMut(BadLine)) -> Result<u64, Failure> {
-        let mut good = 0;
+    /// Returns the number of valid IDs, and calls `on_invalid` for the others.
+    pub(crate) fn scan(&self, mut on_invalid: impl FnMut(RejectedLine)) -> Result<u64, Failure> {
+        let mut valid = 0;
         self.walk(|(line, id)| {
             match id {
-                Ok(_) => good += 1,
-                Err(problem) => bad(BadLine { line, problem }),
+                Ok(_) => valid += 1,
+                Err(problem) => on_invalid(RejectedLine { line, problem }),
             }
             Ok(true)
         })?;
-        Ok(good)
+        Ok(valid)
     }
 
-    /// Sends all of them in chunks, notes where each stands, and calls `bad` for each that is malformed. Ends early where
-    /// nobody takes the chunks any more.
+    /// Sends the valid IDs in chunks, records their line numbers, and calls `on_invalid` for the others.
+    /// Stops if the channel closes.
     pub(super) fn send(
         &self,
         chunks: &mpsc::Sender<v1::StageMigrationChunk>,
-        places: &Places,
-        mut bad: impl FnMut(BadLine),
+        line_index: &LineIndex,
+        mut on_invalid: impl FnMut(RejectedLine),
     ) -> Result<(), Failure> {
         let (mut packed, mut count) = (Vec::new(), 0);
-        let mut is_taken = true;
-        let full = |packed: &mut Vec<u8>| {
+        let mut is_open = true;
+        let flush = |packed: &mut Vec<u8>| {
             let chunk = v1::StageMigrationChunk { packed_device_ids: std::mem::take(packed).into() };
             chunks.blocking_send(chunk).is_ok()
         };
         self.walk(|(line, id)| {
             match id {
                 Ok(id) => {
-                    places.note(line).map_err(|problem| {
-                        Failure::refused(format!("cannot read {}: {problem}", self.told()))
+                    line_index.record(line).map_err(|problem| {
+                        Failure::refused(format!("cannot read {}: {problem}", self.source_name()))
                     })?;
                     // A device ID has at most 128 bytes.
                     packed.push(u8::try_from(id.len()).unwrap_or(u8::MAX));
                     packed.extend_from_slice(id.as_bytes());
                     count += 1;
                 }
-                Err(problem) => bad(BadLine { line, problem }),
+                Err(problem) => on_invalid(RejectedLine { line, problem }),
             }
             if count == STAGE_CHUNK_IDS_MAX {
                 count = 0;
-                is_taken = full(&mut packed);
+                is_open = flush(&mut packed);
             }
-            Ok(is_taken)
+            Ok(is_open)
         })?;
-        if is_taken && !packed.is_empty() {
-            // Where nobody takes the last chunk the staging has ended already, and says why.
-            full(&mut packed);
+        if is_open && !packed.is_empty() {
+            // If the channel is closed, the receiver reports the error.
+            flush(&mut packed);
         }
         Ok(())
     }
 }
 
-/// A word as a shell reads it back.
-pub(super) fn quoted(word: &str) -> String {
+/// Quotes a word for a POSIX shell, if necessary.
+pub(super) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-:/=%@,+".contains(c);
     match !word.is_empty() && word.chars().all(is_plain) {
         true => word.to_owned(),
@@ -222,60 +222,65 @@ pub(super) fn quoted(word: &str) -> String {
     }
 }
 
-fn checked(id: &str) -> Result<String, String> {
+fn validate_id(id: &str) -> Result<String, String> {
     DeviceId::parse(id).map_err(|error| error.to_string())?;
     Ok(id.to_owned())
 }
 
-/// A line that names no device, or one that was refused.
+/// A line with a malformed ID or a rejected device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct BadLine {
-    /// Its number, from 1.
+pub(crate) struct RejectedLine {
+    /// Line number, from 1.
     pub(crate) line: u64,
-    /// Why.
     pub(crate) problem: String,
 }
 
-/// From which line each device came, by its position among all that were sent.
+/// Maps the ordinal of each sent device to its line number.
 #[derive(Debug, Default)]
-pub(super) struct Places(Mutex<Stretches>);
+pub(super) struct LineIndex(Mutex<LineRuns>);
 
 #[derive(Debug, Default)]
-struct Stretches {
-    /// Position and line at which each stretch of adjacent lines begins.
-    begins: Vec<(u64, u64)>,
+struct LineRuns {
+    /// The ordinal and line number at which each run of consecutive lines starts.
+    starts: Vec<(u64, u64)>,
     next: u64,
 }
 
-impl Places {
-    /// The next device stands in this line.
-    fn note(&self, line: u64) -> Result<(), String> {
-        let mut stretches = self.0.lock();
-        let at = stretches.next;
-        let goes_on = stretches.begins.last().is_some_and(|(from, began)| at - from == line - began);
-        if !goes_on {
-            if stretches.begins.len() == STRETCHES_MAX {
+impl LineIndex {
+    /// Records the line number of the next device.
+    fn record(&self, line: u64) -> Result<(), String> {
+        let mut runs = self.0.lock();
+        let ordinal = runs.next;
+        let extends_run = runs
+            .starts
+            .last()
+            .is_some_and(|(first_ordinal, first_line)| ordinal - first_ordinal == line - first_line);
+        if !extends_run {
+            if runs.starts.len() == RUNS_MAX {
                 return Err(format!(
-                    "line {line}: more than {STRETCHES_MAX} times lines that name no device lie between those that do; take them out"
+                    "line {line}: the list has more than {RUNS_MAX} gaps between device lines; remove \
+                     blank and invalid lines"
                 ));
             }
-            stretches.begins.push((at, line));
+            runs.starts.push((ordinal, line));
         }
-        stretches.next = at + 1;
+        runs.next = ordinal + 1;
         Ok(())
     }
 
-    /// The line of the device at this position; 0 where none was sent.
+    /// Returns the line number of a device, or 0 if the ordinal was not sent.
     pub(super) fn line(&self, ordinal: u64) -> u64 {
-        let stretches = self.0.lock();
-        let after = stretches.begins.partition_point(|(from, _)| *from <= ordinal);
-        match after.checked_sub(1).and_then(|at| stretches.begins.get(at)) {
-            Some((from, began)) if ordinal < stretches.next => began + (ordinal - from),
+        let runs = self.0.lock();
+        let after = runs.starts.partition_point(|(first_ordinal, _)| *first_ordinal <= ordinal);
+        match after.checked_sub(1).and_then(|at| runs.starts.get(at)) {
+            Some((first_ordinal, first_line)) if ordinal < runs.next => {
+                first_line + (ordinal - first_ordinal)
+            }
             _ => 0,
         }
     }
 
-    /// How many devices were sent.
+    /// Number of devices sent.
     pub(super) fn sent(&self) -> u64 {
         self.0.lock().next
     }
@@ -288,10 +293,10 @@ mod tests {
 
     use super::*;
 
-    fn sent(ids: &Ids) -> (Vec<usize>, Vec<BadLine>, Places) {
+    fn sent(ids: &IdList) -> (Vec<usize>, Vec<RejectedLine>, LineIndex) {
         let (sender, mut receiver) = mpsc::channel(1_000);
-        let (places, mut bad) = (Places::default(), Vec::new());
-        ids.send(&sender, &places, |line| bad.push(line)).unwrap();
+        let (line_index, mut bad) = (LineIndex::default(), Vec::new());
+        ids.send(&sender, &line_index, |line| bad.push(line)).unwrap();
         drop(sender);
         let count = |chunk: v1::StageMigrationChunk| {
             let (bytes, mut at, mut count) = (chunk.packed_device_ids, 0, 0);
@@ -302,25 +307,25 @@ mod tests {
             count
         };
         let chunks = std::iter::from_fn(|| receiver.try_recv().ok()).map(count).collect();
-        (chunks, bad, places)
+        (chunks, bad, line_index)
     }
 
     #[test]
-    fn a_file_comes_in_bounded_chunks_that_know_their_lines() {
+    fn file_is_chunked_with_line_numbers() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         write!(file, "\u{feff}d1\r\n\n  d2\nbad id\n").unwrap();
         for no in 0..STAGE_CHUNK_IDS_MAX {
             writeln!(file, "e{no}").unwrap();
         }
-        let ids = Ids::of_file(file.path().to_owned(), IdListArgs::default()).unwrap();
-        let (chunks, bad, places) = sent(&ids);
+        let ids = IdList::from_file(file.path().to_owned(), IdListArgs::default()).unwrap();
+        let (chunks, bad, line_index) = sent(&ids);
         assert_eq!(chunks, [STAGE_CHUNK_IDS_MAX, 2]);
         assert_eq!((bad.len(), bad[0].line), (1, 4));
         assert!(bad[0].problem.contains("`bad id`"), "{bad:?}");
-        assert_eq!([0, 1, 2, 3, 2_001].map(|at| places.line(at)), [1, 3, 5, 6, 2_004]);
-        assert_eq!((places.line(2_002), places.sent()), (0, 2_002), "none was sent there");
+        assert_eq!([0, 1, 2, 3, 2_001].map(|at| line_index.line(at)), [1, 3, 5, 6, 2_004]);
+        assert_eq!((line_index.line(2_002), line_index.sent()), (0, 2_002), "this ordinal was not sent");
         assert_eq!(ids.scan(|_| ()).unwrap(), 2_002);
-        assert!(ids.place(7).ends_with(" line 7"));
+        assert!(ids.location(7).ends_with(" line 7"));
     }
 
     #[test]
@@ -328,21 +333,22 @@ mod tests {
         let (reader, mut writer) = std::io::pipe().unwrap();
         writer.write_all(b"a\nb\n").unwrap();
         drop(writer);
-        let ids =
-            Ids::of_file(format!("/dev/fd/{}", reader.as_raw_fd()).into(), IdListArgs::default()).unwrap();
+        let ids = IdList::from_file(format!("/dev/fd/{}", reader.as_raw_fd()).into(), IdListArgs::default())
+            .unwrap();
         assert_eq!((ids.scan(|_| ()).unwrap(), sent(&ids).0), (2, vec![2]));
     }
 
     #[test]
-    fn words_are_numbered_too() {
-        let ids = Ids { source: Source::Words(vec!["a".into(), "a\nb".into(), "c".into()]) };
-        let (chunks, bad, places) = sent(&ids);
-        assert_eq!((chunks, bad[0].line, places.line(1)), (vec![2], 2, 3));
-        assert_eq!(ids.place(3), "ID 3");
-        let again = |ids: &[&str]| {
-            Ids { source: Source::Words(ids.iter().map(|id| (*id).to_owned()).collect()) }.again()
+    fn arguments_are_numbered_and_quoted() {
+        let ids = IdList { source: IdSource::Arguments(vec!["a".into(), "a\nb".into(), "c".into()]) };
+        let (chunks, bad, line_index) = sent(&ids);
+        assert_eq!((chunks, bad[0].line, line_index.line(1)), (vec![2], 2, 3));
+        assert_eq!(ids.location(3), "ID 3");
+        let to_arguments = |ids: &[&str]| {
+            IdList { source: IdSource::Arguments(ids.iter().map(|id| (*id).to_owned()).collect()) }
+                .to_arguments()
         };
-        assert_eq!(again(&["d-1", "it's#2"]), r"d-1 'it'\''s#2'");
-        assert_eq!(again(&["a", "-b"]), "-- a -b");
+        assert_eq!(to_arguments(&["d-1", "it's#2"]), r"d-1 'it'\''s#2'");
+        assert_eq!(to_arguments(&["a", "-b"]), "-- a -b");
     }
 }

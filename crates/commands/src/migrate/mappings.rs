@@ -6,7 +6,7 @@ use berth_client::{Client, v1};
 use futures_util::StreamExt;
 use tokio::sync::mpsc;
 
-use super::ids::{Ids, Places};
+use super::ids::{IdList, LineIndex};
 use crate::failure::Failure;
 
 /// Maximum number of concurrent reads.
@@ -15,14 +15,14 @@ const IN_FLIGHT: usize = 128;
 /// Calls `visit` with the line number, ID and mapping of each well-formed ID, in input order.
 pub(crate) async fn for_each(
     client: &Client,
-    ids: &Ids,
+    ids: &IdList,
     mut visit: impl FnMut(u64, String, Option<v1::Mapping>),
 ) -> Result<(), Failure> {
-    let places = Arc::new(Places::default());
+    let line_index = Arc::new(LineIndex::default());
     let (sender, mut chunks) = mpsc::channel(1);
     let reader = {
-        let (ids, places) = (ids.clone(), Arc::clone(&places));
-        tokio::task::spawn_blocking(move || ids.send(&sender, &places, |_| ()))
+        let (ids, line_index) = (ids.clone(), Arc::clone(&line_index));
+        tokio::task::spawn_blocking(move || ids.send(&sender, &line_index, |_| ()))
     };
     let mut ordinal = 0;
     while let Some(chunk) = chunks.recv().await {
@@ -35,11 +35,11 @@ pub(crate) async fn for_each(
                 Err(error) if error.is_not_found() => None,
                 Err(error) => return Err(error.into()),
             };
-            visit(places.line(ordinal), id, mapping);
+            visit(line_index.line(ordinal), id, mapping);
             ordinal += 1;
         }
     }
-    reader.await.map_err(|error| Failure::refused(format!("cannot read {}: {error}", ids.told())))?
+    reader.await.map_err(|error| Failure::refused(format!("cannot read {}: {error}", ids.source_name())))?
 }
 
 /// Splits length-prefixed IDs.

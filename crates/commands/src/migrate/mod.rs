@@ -1,18 +1,18 @@
-//! `berth migrate` and `berth evacuate`: populations of devices on their way from hub to hub.
+//! `berth migrate` and `berth evacuate`: move groups of devices between hubs.
 
+mod actions;
 mod create;
 mod evacuate;
 mod hub_limit;
 pub(crate) mod ids;
-mod look;
+mod inspect;
 pub(crate) mod mappings;
 mod next;
 mod plan;
 mod ramp;
+mod render;
 mod stage;
-mod tell;
 mod traffic;
-mod verbs;
 mod waiting;
 mod watch;
 
@@ -41,30 +41,30 @@ enum MigrateCommand {
     /// Add members and reserve capacity for them at the target
     Stage(stage::StageArgs),
     /// Finalize the member list
-    Seal(verbs::StepArgs),
+    Seal(actions::StepArgs),
     /// Start the first wave
-    Start(verbs::StartArgs),
+    Start(actions::StartArgs),
     /// Start the next wave
-    Release(verbs::ReleaseArgs),
+    Release(actions::ReleaseArgs),
     /// Pause a migration; no new moves start until it is resumed
-    Pause(verbs::StepArgs),
+    Pause(actions::StepArgs),
     /// Resume a paused migration
-    Resume(verbs::StepArgs),
+    Resume(actions::StepArgs),
     /// Cancel a migration that has not started, and release its members
-    Cancel(verbs::StepArgs),
+    Cancel(actions::StepArgs),
     /// Return the members to their source hubs
-    Rollback(verbs::RollBackArgs),
+    Rollback(actions::RollBackArgs),
     /// Complete a migration irreversibly, or end a rollback that cannot return all members
-    Complete(verbs::CompleteArgs),
+    Complete(actions::CompleteArgs),
     /// Delete a finished migration, its member list and its history
-    Forget(verbs::StepArgs),
+    Forget(actions::StepArgs),
     /// List migrations
-    List(look::ListArgs),
+    List(inspect::ListArgs),
     /// Show a migration's progress and possible next steps
     #[command(aliases = ["get", "show"])]
-    Status(look::StatusArgs),
+    Status(inspect::StatusArgs),
     /// List members with their phase or outcome
-    Members(look::MembersArgs),
+    Members(inspect::MembersArgs),
     /// Show progress until the migration ends, pauses or only awaits automatic completion
     #[command(after_help = "\
 Exit codes: 0 if all members moved, 1 if the migration is paused, rolled back or cancelled.")]
@@ -85,18 +85,18 @@ pub async fn run(common: &Common, args: MigrateArgs, screen: &mut Screen) -> Res
         MigrateCommand::Plan(args) => plan::run(&client, *args, screen).await,
         MigrateCommand::Create(args) => create::run(&client, *args, screen).await,
         MigrateCommand::Stage(args) => stage::run(&client, args, screen).await,
-        MigrateCommand::Seal(args) => verbs::seal(&client, args, screen).await,
-        MigrateCommand::Start(args) => verbs::start(&client, args, screen).await,
-        MigrateCommand::Release(args) => verbs::release(&client, args, screen).await,
-        MigrateCommand::Pause(args) => verbs::pause(&client, args, screen).await,
-        MigrateCommand::Resume(args) => verbs::resume(&client, args, screen).await,
-        MigrateCommand::Cancel(args) => verbs::cancel(&client, args, screen).await,
-        MigrateCommand::Rollback(args) => verbs::roll_back(&client, args, screen).await,
-        MigrateCommand::Complete(args) => verbs::complete(&client, args, screen).await,
-        MigrateCommand::Forget(args) => verbs::forget(&client, args, screen).await,
-        MigrateCommand::List(args) => look::list(&client, args, screen).await,
-        MigrateCommand::Status(args) => look::status(&client, args, screen).await,
-        MigrateCommand::Members(args) => look::members(&client, args, screen).await,
+        MigrateCommand::Seal(args) => actions::seal(&client, args, screen).await,
+        MigrateCommand::Start(args) => actions::start(&client, args, screen).await,
+        MigrateCommand::Release(args) => actions::release(&client, args, screen).await,
+        MigrateCommand::Pause(args) => actions::pause(&client, args, screen).await,
+        MigrateCommand::Resume(args) => actions::resume(&client, args, screen).await,
+        MigrateCommand::Cancel(args) => actions::cancel(&client, args, screen).await,
+        MigrateCommand::Rollback(args) => actions::roll_back(&client, args, screen).await,
+        MigrateCommand::Complete(args) => actions::complete(&client, args, screen).await,
+        MigrateCommand::Forget(args) => actions::forget(&client, args, screen).await,
+        MigrateCommand::List(args) => inspect::list(&client, args, screen).await,
+        MigrateCommand::Status(args) => inspect::status(&client, args, screen).await,
+        MigrateCommand::Members(args) => inspect::members(&client, args, screen).await,
         MigrateCommand::Watch(args) => watch::run(&client, args.name, screen).await,
     }
 }

@@ -1,88 +1,92 @@
-//! What may come next: command lines that fit its phase, the one to take first of all.
+//! Suggests the next commands for a migration.
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
 use v1::migration_spec::Population;
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
-use super::tell::{is_listed, number, wave_members};
-use super::verbs;
+use super::actions;
+use super::render::{is_listed, number, wave_members};
 use crate::failure::Failure;
 use crate::screen::Screen;
 
-/// So much of a wave is waited for, as an automatic handover does by default.
+/// Share of a wave that must arrive before the next wave is the first suggestion. Matches the default of
+/// `--ready`.
 const READY_PERCENT: u128 = 95;
 
-/// What may be done with a migration now, as command lines.
-pub(super) fn steps(told: &v1::Migration) -> Vec<String> {
-    let watch = moves_by_itself(told).then(|| format!("berth migrate watch {}", number(&told.name)));
-    let verbs = told.next_steps.iter().filter_map(|verb| command(told, Verb::try_from(*verb).ok()?));
-    watch.into_iter().chain(verbs).chain(reopening(told)).collect()
+/// Returns the commands that apply now, the recommended one first.
+pub(super) fn steps(migration: &v1::Migration) -> Vec<String> {
+    let watch = is_progressing(migration).then(|| format!("berth migrate watch {}", number(&migration.name)));
+    let verbs =
+        migration.next_steps.iter().filter_map(|verb| command(migration, Verb::try_from(*verb).ok()?));
+    watch.into_iter().chain(verbs).chain(uncordon_step(migration)).collect()
 }
 
-/// Whether there is something to wait for, before anybody should do more.
-pub(super) fn moves_by_itself(told: &v1::Migration) -> bool {
-    let is_automatic = told.spec.as_ref().is_some_and(|spec| spec.automatic);
-    match told.phase() {
-        Phase::Planned => is_automatic && !is_listed(told),
+/// Returns true if the leader has work in progress that the operator should wait for.
+pub(super) fn is_progressing(migration: &v1::Migration) -> bool {
+    let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
+    match migration.phase() {
+        Phase::Planned => is_automatic && !is_listed(migration),
         Phase::Staged => is_automatic,
-        Phase::Staging => !is_listed(told),
+        Phase::Staging => !is_listed(migration),
         Phase::Moving => {
-            let is_last = told.waves.iter().all(|wave| wave.released);
+            let is_last = migration.waves.iter().all(|wave| wave.released);
             is_automatic
-                || is_last && left(told) > 0
-                || told.waves.iter().any(|wave| wave.released && !is_there(wave))
+                || is_last && unsettled_members(migration) > 0
+                || migration.waves.iter().any(|wave| wave.released && !is_wave_ready(wave))
         }
-        Phase::Settling => left(told) > 0,
+        Phase::Settling => unsettled_members(migration) > 0,
         Phase::Completing | Phase::Cancelling | Phase::RollingBack => true,
         _ => false,
     }
 }
 
-/// Whether so many of a wave are at the target that the next one may begin: some devices never come.
-fn is_there(wave: &v1::MigrationWave) -> bool {
-    let (all, there) = wave_members(wave);
-    u128::from(there) * 100 >= u128::from(all) * READY_PERCENT
+/// Does not require all members, because some devices never register again.
+fn is_wave_ready(wave: &v1::MigrationWave) -> bool {
+    let (total, arrived) = wave_members(wave);
+    u128::from(arrived) * 100 >= u128::from(total) * READY_PERCENT
 }
 
 fn unsettled(counts: &v1::MemberCounts) -> u64 {
     counts.staged.saturating_add(counts.instructed).saturating_add(counts.arrived)
 }
 
-/// Members of which Azure does not agree yet.
-pub(super) fn left(told: &v1::Migration) -> u64 {
-    told.members.as_ref().map_or(0, unsettled)
+/// Number of members that have not settled.
+pub(super) fn unsettled_members(migration: &v1::Migration) -> u64 {
+    migration.members.as_ref().map_or(0, unsettled)
 }
 
-fn command(told: &v1::Migration, verb: Verb) -> Option<String> {
-    let number = number(&told.name);
+fn command(migration: &v1::Migration, verb: Verb) -> Option<String> {
+    let number = number(&migration.name);
     let verb = match verb {
         Verb::Unspecified => return None,
-        Verb::Stage if is_listed(told) => {
+        Verb::Stage if is_listed(migration) => {
             return Some(format!("berth migrate stage {number} --ids-file FILE"));
         }
         Verb::Stage => "stage",
         Verb::Seal => "seal",
-        // Where it is refused because of members that nobody can send on, it is for people to accept that.
+        // `--accept-no-lever` is never suggested here. The operator must choose it.
         Verb::Start => "start",
         Verb::Pause => "pause",
         Verb::Resume => "resume",
         Verb::Cancel => "cancel",
         Verb::RollBack => "rollback",
-        // It would be refused, or give up members that are on their way: see `giving_up`.
-        Verb::Complete if told.phase() == Phase::RollingBack || left(told) > 0 => return None,
+        // Completion would fail or abandon pending members. See `straggler_hint`.
+        Verb::Complete if migration.phase() == Phase::RollingBack || unsettled_members(migration) > 0 => {
+            return None;
+        }
         Verb::Complete => "complete",
-        // Its list of members is what there is to go back by.
-        Verb::Forget if told.phase() == Phase::Completed => return None,
+        // Reversing a completed migration requires its member list.
+        Verb::Forget if migration.phase() == Phase::Completed => return None,
         Verb::Forget => "forget",
         Verb::Release => "release",
     };
     Some(format!("berth migrate {verb} {number}"))
 }
 
-/// What the migration had closed takes devices again only when somebody says so.
-fn reopening(told: &v1::Migration) -> Option<String> {
-    uncordon_command(told).filter(|_| matches!(told.phase(), Phase::RolledBack | Phase::Cancelled))
+/// A rollback or cancellation leaves the source cordoned.
+fn uncordon_step(migration: &v1::Migration) -> Option<String> {
+    uncordon_command(migration).filter(|_| matches!(migration.phase(), Phase::RolledBack | Phase::Cancelled))
 }
 
 /// Returns the command that uncordons the source, if the migration cordoned it.
@@ -105,116 +109,121 @@ pub(super) fn warn_of_cordon(migration: Option<&v1::Migration>, screen: &mut Scr
     }
 }
 
-/// How many members a migration waits for, and how it ends without them; none where it waits for nobody.
-fn without_them(told: &v1::Migration) -> Option<(u64, String)> {
-    let counts = told.members.unwrap_or_default();
-    let is_cut_over = told.spec.as_ref().is_some_and(|spec| spec.mode() == v1::MigrationMode::CutOver);
-    let waited_for = match told.phase() {
-        // Who was not told to leave has nowhere to return from.
+/// Returns the number of pending members and a hint on how to complete without them.
+fn pending_with_hint(migration: &v1::Migration) -> Option<(u64, String)> {
+    let counts = migration.members.unwrap_or_default();
+    let is_cut_over = migration.spec.as_ref().is_some_and(|spec| spec.mode() == v1::MigrationMode::CutOver);
+    let pending = match migration.phase() {
+        // A member that was never instructed does not need to return.
         Phase::RollingBack if !is_cut_over => {
             counts.instructed.saturating_add(counts.arrived).saturating_add(counts.settled)
         }
-        Phase::RollingBack => left(told).saturating_add(counts.settled),
-        _ => left(told),
+        Phase::RollingBack => unsettled_members(migration).saturating_add(counts.settled),
+        _ => unsettled_members(migration),
     };
-    ending_without(told, waited_for)
+    completion_hint(migration, pending)
 }
 
-/// How a migration ends without so many members; none where that is nobody, or it cannot end now.
-fn ending_without(told: &v1::Migration, waited_for: u64) -> Option<(u64, String)> {
-    let can = told.next_steps.contains(&Verb::Complete.into()) && waited_for > 0;
-    let number = number(&told.name);
-    can.then(|| {
-        let way = format!(
-            "`berth migrate complete {number} --stragglers {waited_for}` gives them up, and ends it for good"
+/// Returns `None` if no member is pending or the migration cannot be completed now.
+fn completion_hint(migration: &v1::Migration, pending: u64) -> Option<(u64, String)> {
+    let can_complete = migration.next_steps.contains(&Verb::Complete.into()) && pending > 0;
+    let number = number(&migration.name);
+    can_complete.then(|| {
+        let hint = format!(
+            "`berth migrate complete {number} --stragglers {pending}` ends the migration without them, \
+             which cannot be undone"
         );
-        (waited_for, way)
+        (pending, hint)
     })
 }
 
-/// The same as a sentence for whoever looks at the migration.
-pub(super) fn giving_up(told: &v1::Migration) -> Option<String> {
-    let what = match told.phase() {
+/// Describes the pending members for `migrate status`.
+pub(super) fn straggler_hint(migration: &v1::Migration) -> Option<String> {
+    let state = match migration.phase() {
         Phase::RollingBack => "have not returned yet",
-        _ => "have not been seen at their target by Azure yet",
+        _ => "are not confirmed at their target by Azure yet",
     };
-    without_them(told).map(|(members, way)| format!("{members} members {what}; {way}"))
+    pending_with_hint(migration).map(|(members, hint)| format!("{members} members {state}; {hint}"))
 }
 
-/// Tells people what may come next.
-pub(super) fn say(told: &v1::Migration, screen: &mut Screen) -> Result<(), Failure> {
-    let steps = steps(told);
+pub(super) fn print(migration: &v1::Migration, screen: &mut Screen) -> Result<(), Failure> {
+    let steps = steps(migration);
     if !steps.is_empty() {
         screen.say(&format!("Next: {}", steps.join(" | ")))?;
     }
     Ok(())
 }
 
-/// What a command line does, said behind it.
+/// Describes a suggested command.
 fn purpose(step: &str) -> &'static str {
     match step.split(' ').nth(2) {
-        Some("watch") => "follows it",
-        Some("stage") => "chooses its members",
-        Some("seal") => "says that its population is complete",
-        Some("start") => "begins with its first wave",
-        Some("release") => "begins with the next wave",
-        Some("pause") => "holds it",
-        Some("resume") => "goes on with it",
-        Some("cancel") => "lets its members go",
-        Some("rollback") => "brings its members back",
-        Some("complete") => "ends it",
-        _ => "comes next",
+        Some("watch") => "shows its progress",
+        Some("stage") => "adds its members",
+        Some("seal") => "finalizes its member list",
+        Some("start") => "starts the first wave",
+        Some("release") => "starts the next wave",
+        Some("pause") => "pauses it",
+        Some("resume") => "resumes it",
+        Some("cancel") => "cancels it",
+        Some("rollback") => "returns its members to their source hubs",
+        Some("completes it") => "ends it",
+        _ => "is the next step",
     }
 }
 
-/// The failure of a verb; where it was the wrong one for now, with the one to take.
+/// Converts the error of an action. Suggests another command if the migration's state caused the error.
 pub(super) async fn explain(client: &Client, name: &str, error: Error) -> Failure {
-    let is_untimely = matches!(
+    let is_state_error = matches!(
         error.api_error(),
         Some(ApiError::Rejected(
             Rejection::WrongPhase { .. } | Rejection::Stragglers { .. } | Rejection::NoLever { .. }
         ))
     );
-    let (mut goes_back, mut missing) = (false, None);
+    let (mut is_undo, mut straggler_count) = (false, None);
     match error.api_error() {
         Some(ApiError::Rejected(Rejection::WrongPhase { verb, .. })) => {
-            goes_back = verb == "cancelled" || verb == "rolled back";
+            is_undo = verb == "cancelled" || verb == "rolled back";
         }
-        Some(ApiError::Rejected(Rejection::Stragglers { stragglers, .. })) => missing = Some(*stragglers),
+        Some(ApiError::Rejected(Rejection::Stragglers { stragglers, .. })) => {
+            straggler_count = Some(*stragglers)
+        }
         _ => {}
     }
-    let lacks_lever = matches!(error.api_error(), Some(ApiError::Rejected(Rejection::NoLever { .. })));
+    let is_no_lever = matches!(error.api_error(), Some(ApiError::Rejected(Rejection::NoLever { .. })));
     let failure = Failure::from(error);
-    if !is_untimely {
+    if !is_state_error {
         return failure;
     }
-    if lacks_lever {
-        let way = format!("`berth migrate start {} --accept-no-lever` does that", number(name));
-        return Failure { message: format!("{}; {way}", failure.message), ..failure };
+    if is_no_lever {
+        let hint = format!("`berth migrate start {} --accept-no-lever` starts it anyway", number(name));
+        return Failure { message: format!("{}; {hint}", failure.message), ..failure };
     }
-    // Where it cannot be read now, the refusal is all there is to tell.
-    let Ok(migration) = verbs::read(client, name).await else { return failure };
-    match missing.and_then(|members| ending_without(&migration, members)) {
-        Some((_, way)) => Failure { message: format!("{}; {way}", failure.message), ..failure },
-        None if goes_back && migration.phase() == Phase::Completed => {
-            let way = format!("`berth migrate members {}` lists whom a new one can bring back", number(name));
-            Failure { message: format!("{}; {way}", failure.message), ..failure }
+    // The hint is optional, so a failed read is ignored.
+    let Ok(migration) = actions::read(client, name).await else { return failure };
+    match straggler_count.and_then(|members| completion_hint(&migration, members)) {
+        Some((_, hint)) => Failure { message: format!("{}; {hint}", failure.message), ..failure },
+        None if is_undo && migration.phase() == Phase::Completed => {
+            let hint = format!(
+                "`berth migrate members {}` lists the devices to move back with a new migration",
+                number(name)
+            );
+            Failure { message: format!("{}; {hint}", failure.message), ..failure }
         }
-        None => advise(&migration, goes_back, failure),
+        None => advise(&migration, is_undo, failure),
     }
 }
 
-/// Puts behind a failure what may be done instead.
-pub(super) fn advise(migration: &v1::Migration, goes_back: bool, failure: Failure) -> Failure {
-    let wanted: &[&str] = match goes_back {
+/// Appends a suggested command to a failure. `is_undo` means that the user tried to cancel or roll back.
+pub(super) fn advise(migration: &v1::Migration, is_undo: bool, failure: Failure) -> Failure {
+    let preferred: &[&str] = match is_undo {
         true => &["cancel", "rollback"],
         false => &["stage", "seal", "start", "release", "resume", "complete"],
     };
     let steps = steps(migration);
-    let of = |verbs: &[&str]| {
+    let find_step = |verbs: &[&str]| {
         steps.iter().find(|step| verbs.iter().any(|verb| step.starts_with(&format!("berth migrate {verb} "))))
     };
-    let step = of(wanted).or_else(|| of(&["watch"]));
+    let step = find_step(preferred).or_else(|| find_step(&["watch"]));
     match step {
         Some(step) => {
             Failure { message: format!("{}; `{step}` {}", failure.message, purpose(step)), ..failure }
@@ -227,7 +236,7 @@ pub(super) fn advise(migration: &v1::Migration, goes_back: bool, failure: Failur
 mod tests {
     use super::*;
 
-    fn migration(phase: Phase, verbs: &[Verb]) -> v1::Migration {
+    fn migration_in(phase: Phase, verbs: &[Verb]) -> v1::Migration {
         v1::Migration {
             name: "migrations/17".to_owned(),
             phase: phase.into(),
@@ -239,60 +248,59 @@ mod tests {
     #[test]
     fn steps_are_command_lines() {
         let listed = Population::Listed(v1::ListedPopulation {});
-        let mut told = migration(Phase::Planned, &[Verb::Stage, Verb::RollBack, Verb::Unspecified]);
-        told.next_steps.push(9_999);
-        told.spec = Some(v1::MigrationSpec { population: Some(listed), ..Default::default() });
+        let mut migration = migration_in(Phase::Planned, &[Verb::Stage, Verb::RollBack, Verb::Unspecified]);
+        migration.next_steps.push(9_999);
+        migration.spec = Some(v1::MigrationSpec { population: Some(listed), ..Default::default() });
         assert_eq!(
-            steps(&told),
+            steps(&migration),
             ["berth migrate stage 17 --ids-file FILE", "berth migrate rollback 17"],
-            "what this version does not know is left out"
+            "unknown verbs are omitted"
         );
-        told.without_lever = 3;
-        told.next_steps.push(Verb::Start.into());
-        assert_eq!(
-            steps(&told)[2],
-            "berth migrate start 17",
-            "what it would be refused for is for people to accept"
-        );
-        told.spec = None;
-        assert_eq!(steps(&told)[0], "berth migrate stage 17");
+        migration.without_lever = 3;
+        migration.next_steps.push(Verb::Start.into());
+        assert_eq!(steps(&migration)[2], "berth migrate start 17", "--accept-no-lever is not suggested");
+        migration.spec = None;
+        assert_eq!(steps(&migration)[0], "berth migrate stage 17");
     }
 
     #[test]
-    fn whoever_has_to_wait_is_told_to_watch_and_not_to_go_on() {
+    fn pending_members_suggest_watch_first() {
         let wave = |released, staged, settled| v1::MigrationWave {
             released,
             members: Some(v1::MemberCounts { staged, settled, ..Default::default() }),
             ..Default::default()
         };
-        let mut told = migration(Phase::Moving, &[Verb::Release, Verb::Pause]);
-        told.waves = vec![wave(true, 1, 0), wave(false, 9, 0)];
-        assert_eq!(steps(&told)[..2], ["berth migrate watch 17", "berth migrate release 17"]);
-        told.waves = vec![wave(true, 0, 1), wave(false, 9, 0)];
-        assert_eq!(steps(&told)[0], "berth migrate release 17", "the canary is there");
+        let mut migration = migration_in(Phase::Moving, &[Verb::Release, Verb::Pause]);
+        migration.waves = vec![wave(true, 1, 0), wave(false, 9, 0)];
+        assert_eq!(steps(&migration)[..2], ["berth migrate watch 17", "berth migrate release 17"]);
+        migration.waves = vec![wave(true, 0, 1), wave(false, 9, 0)];
+        assert_eq!(steps(&migration)[0], "the first wave has arrived", "the canary is there");
 
-        let mut told = migration(Phase::Settling, &[Verb::Complete, Verb::RollBack]);
-        told.members = Some(v1::MemberCounts { arrived: 3, ..Default::default() });
-        assert_eq!(steps(&told), ["berth migrate watch 17", "berth migrate rollback 17"]);
-        assert!(giving_up(&told).unwrap().contains("`berth migrate complete 17 --stragglers 3`"));
-        told.members = Some(v1::MemberCounts { settled: 3, ..Default::default() });
-        assert_eq!((steps(&told)[0].as_str(), giving_up(&told)), ("berth migrate complete 17", None));
-        told.phase = Phase::RollingBack.into();
-        assert_eq!(steps(&told)[0], "berth migrate watch 17");
-        assert!(!steps(&told).iter().any(|step| step.contains("complete")));
+        let mut migration = migration_in(Phase::Settling, &[Verb::Complete, Verb::RollBack]);
+        migration.members = Some(v1::MemberCounts { arrived: 3, ..Default::default() });
+        assert_eq!(steps(&migration), ["berth migrate watch 17", "berth migrate rollback 17"]);
+        assert!(straggler_hint(&migration).unwrap().contains("`berth migrate complete 17 --stragglers 3`"));
+        migration.members = Some(v1::MemberCounts { settled: 3, ..Default::default() });
+        assert_eq!(
+            (steps(&migration)[0].as_str(), straggler_hint(&migration)),
+            ("berth migrate complete 17", None)
+        );
+        migration.phase = Phase::RollingBack.into();
+        assert_eq!(steps(&migration)[0], "berth migrate watch 17");
+        assert!(!steps(&migration).iter().any(|step| step.contains("complete")));
     }
 
     #[test]
-    fn what_an_evacuation_closed_is_opened_again() {
+    fn rolled_back_evacuation_suggests_uncordon() {
         let selector = v1::DeviceSelector { hub: "h1.example".to_owned(), ..Default::default() };
-        let mut told = migration(Phase::RolledBack, &[Verb::Forget]);
-        told.spec = Some(v1::MigrationSpec {
+        let mut migration = migration_in(Phase::RolledBack, &[Verb::Forget]);
+        migration.spec = Some(v1::MigrationSpec {
             population: Some(Population::Selector(selector)),
             cordon_source: true,
             ..Default::default()
         });
-        assert_eq!(steps(&told), ["berth migrate forget 17", "berth hub uncordon h1.example"]);
-        told.phase = Phase::Completed.into();
-        assert!(steps(&told).is_empty(), "its members are listed as long as it is kept");
+        assert_eq!(steps(&migration), ["berth migrate forget 17", "berth hub uncordon h1.example"]);
+        migration.phase = Phase::Completed.into();
+        assert!(steps(&migration).is_empty(), "forget is not suggested for a completed migration");
     }
 }

@@ -1,4 +1,4 @@
-//! `berth migrate plan`: what a migration would do and take, before anything is written.
+//! `berth migrate plan`: previews a migration without writing anything.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,30 +12,30 @@ use v1::migration_place::Place;
 use v1::migration_spec::Population;
 
 use super::create::SpecArgs;
-use super::ids::{Ids, Places, quoted};
-use super::{ramp, tell, traffic};
+use super::ids::{IdList, LineIndex, shell_quote};
+use super::{ramp, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::ReadArgs;
 use crate::present;
 use crate::screen::{Column, Format, Screen, cell};
 
-/// Chunks that are read ahead of those that wait to be sent.
+/// Maximum number of chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 2;
-/// Most enrollments that are read for a plan.
+/// Maximum number of enrollments that a plan samples.
 const ENROLLMENTS_MAX: u32 = 50;
 
 const WAVE_COLUMNS: [Column; 3] =
-    [Column("WAVE", "/wave"), Column("DEVICES", "/devices"), Column("TAKES", "/takes")];
+    [Column("WAVE", "/wave"), Column("DEVICES", "/devices"), Column("DURATION", "/takes")];
 
-const SEAT_COLUMNS: [Column; 8] = [
-    Column("SEATS AT", "/name"),
+const RESERVATION_COLUMNS: [Column; 8] = [
+    Column("RESERVE AT", "/name"),
     Column("KIND", "/kind"),
     Column("NEEDED", "/needed"),
     Column("FREE", "/free"),
     Column("DEVICES", "/devices"),
     Column("RESERVED", "/reserved"),
-    Column("SOFT", "/capacity/soft"),
-    Column("HARD", "/capacity/hard"),
+    Column("SOFT LIMIT", "/capacity/soft"),
+    Column("HARD LIMIT", "/capacity/hard"),
 ];
 
 const PAIR_COLUMNS: [Column; 3] =
@@ -44,16 +44,16 @@ const PAIR_COLUMNS: [Column; 3] =
 const CONFLICT_COLUMNS: [Column; 4] = [
     Column("CONFLICT", "/class"),
     Column("DEVICES", "/devices"),
-    Column("MEMBERS", "/are_members"),
-    Column("SUCH AS", "/such_as"),
+    Column("INCLUDED", "/included"),
+    Column("EXAMPLES", "/examples"),
 ];
 
 const LIMIT_COLUMNS: [Column; 5] = [
     Column("LIMIT", "/kind"),
-    Column("AT", "/at"),
+    Column("RESOURCE", "/at"),
     Column("UNITS", "/units"),
-    Column("A MINUTE", "/per_minute"),
-    Column("TAKES", "/takes"),
+    Column("PER MINUTE", "/per_minute"),
+    Column("DURATION", "/takes"),
 ];
 
 /// Flags of `berth migrate plan`.
@@ -72,181 +72,184 @@ pub(super) struct PlanArgs {
 }
 
 pub(super) async fn run(client: &Client, args: PlanArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let (spec, named) = args.spec.into_spec(client).await?;
-    if let Some(ids) = &named {
-        check(ids, screen)?;
+    let (spec, listed) = args.spec.into_spec(client).await?;
+    if let Some(ids) = &listed {
+        validate_ids(ids, screen)?;
     }
-    let next = |plan: &v1::MigrationPlan, token: &str| command_line(&spec, named.as_ref(), plan, token);
+    let next = |plan: &v1::MigrationPlan, token: &str| command_line(&spec, listed.as_ref(), plan, token);
     let start = v1::PlanMigrationStart {
         spec: Some(spec.clone()),
         consistency: Some(args.read.consistency),
         enrollments_max: args.enrollments,
         ..Default::default()
     };
-    report(client, start, named.as_ref(), next, screen).await
+    report(client, start, listed.as_ref(), next, screen).await
 }
 
 /// Requests a plan. Also returns the line numbers of the listed devices.
 pub(super) async fn request(
     client: &Client,
     start: v1::PlanMigrationStart,
-    named: Option<&Ids>,
-) -> Result<(v1::PlanMigrationResponse, Arc<Places>), Error> {
-    // Where another node is asked the devices are read again, and stand where they stood.
-    let places = Mutex::new(Arc::<Places>::default());
+    listed: Option<&IdList>,
+) -> Result<(v1::PlanMigrationResponse, Arc<LineIndex>), Error> {
+    // A retry on another node reads the list again and rebuilds the index.
+    let line_index = Mutex::new(Arc::<LineIndex>::default());
     let readers = Mutex::new(Vec::new());
     let chunks = || {
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-        if let Some(ids) = named.cloned() {
-            let stand = Arc::<Places>::default();
-            *places.lock() = Arc::clone(&stand);
-            // A line that became malformed since they were checked is passed over, and a file that went away ends the list:
-            // the plan tells how many devices it is of.
-            readers.lock().push(tokio::task::spawn_blocking(move || ids.send(&sender, &stand, |_| ())));
+        if let Some(ids) = listed.cloned() {
+            let index = Arc::<LineIndex>::default();
+            *line_index.lock() = Arc::clone(&index);
+            // Read errors are ignored, because the list was validated earlier. If the file has changed since
+            // then, the plan's population shows how many devices were sent.
+            readers.lock().push(tokio::task::spawn_blocking(move || ids.send(&sender, &index, |_| ())));
         }
         chunks
     };
-    let answer = client.plan_migration(start, chunks).await;
+    let response = client.plan_migration(start, chunks).await;
     // Passes over piped input share a file offset, so this one must end before the next starts.
     futures_util::future::join_all(readers.into_inner()).await;
-    Ok((answer?, places.into_inner()))
+    Ok((response?, line_index.into_inner()))
 }
 
-/// Has a migration planned, and tells what comes of it; `next` is the command line that does it.
+/// Requests and prints a plan. `next` builds the command that creates the migration.
 pub(super) async fn report(
     client: &Client,
     start: v1::PlanMigrationStart,
-    named: Option<&Ids>,
+    listed: Option<&IdList>,
     next: impl FnOnce(&v1::MigrationPlan, &str) -> Option<String>,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     let mode = start.spec.as_ref().map_or(v1::MigrationMode::Unspecified, v1::MigrationSpec::mode);
-    let (answer, places) = request(client, start, named).await?;
-    let plan = answer.plan.ok_or_else(|| Failure::refused("the answer tells of no plan"))?;
-    let places = named.map(|_| places);
-    let next = next(&plan, &answer.plan_token);
-    let mut row = told(&plan, places.as_deref());
+    let (response, line_index) = request(client, start, listed).await?;
+    let plan = response.plan.ok_or_else(|| Failure::refused("invalid response: the plan is missing"))?;
+    let line_index = listed.map(|_| line_index);
+    let next = next(&plan, &response.plan_token);
+    let mut row = plan_json(&plan, line_index.as_deref());
     if !plan.costs.is_empty() {
-        let silent = without_cost(client, &plan).await?;
-        if !silent.is_empty() {
-            // A difference of which one side is missing would mislead.
+        let unpriced = stamps_without_cost(client, &plan).await?;
+        if !unpriced.is_empty() {
+            // A cost difference with one side missing would be misleading.
             row["costs"] = json!([]);
         }
-        row["without_cost"] = silent.into();
+        row["without_cost"] = unpriced.into();
     }
-    row["plan_token"] = present::text(&answer.plan_token);
+    row["plan_token"] = present::text(&response.plan_token);
     row["next_steps"] = next.iter().cloned().collect();
-    row["header"] = present::header(answer.header.as_ref());
+    row["header"] = present::header(response.header.as_ref());
     if screen.format == Format::Table {
-        draw(mode, &row, screen)?;
+        print_plan(mode, &row, screen)?;
     } else {
         screen.one(&row)?;
     }
     Ok(if plan.obstacles.is_empty() { EXIT_DONE } else { EXIT_REFUSED })
 }
 
-/// What binds a migration that is under way, in a few words; none where nothing does, or no plan is to be had.
-pub(super) async fn binding(client: &Client, name: &str) -> Option<String> {
+/// Describes the tightest rate limit of a running migration. Returns `None` if there is none or planning
+/// fails.
+pub(super) async fn bottleneck(client: &Client, name: &str) -> Option<String> {
     let start = v1::PlanMigrationStart { migration: name.to_owned(), ..Default::default() };
-    let answer = client.plan_migration(start, || mpsc::channel(1).1).await.ok()?;
-    answer.plan?.limits.first().map(bound)
+    let response = client.plan_migration(start, || mpsc::channel(1).1).await.ok()?;
+    response.plan?.limits.first().map(describe_limit)
 }
 
-pub(super) fn bound(limit: &v1::PlannedLimit) -> String {
+pub(super) fn describe_limit(limit: &v1::PlannedLimit) -> String {
     use v1::planned_limit::Place::{Hub, Scope};
-    let at = match &limit.place {
+    let resource = match &limit.place {
         Some(Scope(name) | Hub(name)) => format!(" of {name}"),
         None => String::new(),
     };
-    format!("{}{at} binds: {} a minute", present::plan_limit(limit.kind), limit.per_minute)
+    format!("limited by {}{resource} to {} per minute", present::plan_limit(limit.kind), limit.per_minute)
 }
 
-/// Stamps that devices come from or go to, and of which nobody said what they cost: no difference can be told then.
-async fn without_cost(client: &Client, plan: &v1::MigrationPlan) -> Result<Vec<String>, Failure> {
+/// Returns the source and target stamps that have no cost configured.
+async fn stamps_without_cost(client: &Client, plan: &v1::MigrationPlan) -> Result<Vec<String>, Failure> {
     let mut request = v1::GetCapacityRequest::default();
     let hubs: BTreeSet<&str> =
         plan.pairs.iter().flat_map(|pair| [pair.from.as_str(), pair.to.as_str()]).collect();
-    let (mut concerned, mut silent) = (BTreeSet::new(), BTreeSet::new());
+    let (mut involved, mut unpriced) = (BTreeSet::new(), BTreeSet::new());
     loop {
         let page = client.get_capacity(request.clone()).await?;
-        let ours = page.hubs.into_iter().filter(|hub| hubs.contains(hub.name.as_str()));
-        concerned.extend(ours.map(|hub| hub.stamp));
-        let is_silent =
+        let involved_hubs = page.hubs.into_iter().filter(|hub| hubs.contains(hub.name.as_str()));
+        involved.extend(involved_hubs.map(|hub| hub.stamp));
+        let is_unpriced =
             |stamp: &v1::Usage| stamp.cost.as_ref().is_none_or(|cost| *cost == v1::Cost::default());
-        silent.extend(page.stamps.into_iter().filter(is_silent).map(|stamp| stamp.name));
+        unpriced.extend(page.stamps.into_iter().filter(is_unpriced).map(|stamp| stamp.name));
         if page.next_page_token.is_empty() {
-            return Ok(concerned.intersection(&silent).cloned().collect());
+            return Ok(involved.intersection(&unpriced).cloned().collect());
         }
         request.page_token = page.next_page_token;
     }
 }
 
-/// Refuses malformed IDs before the cluster is asked.
-fn check(ids: &Ids, screen: &mut Screen) -> Result<(), Failure> {
-    let mut bad = 0_u64;
-    let good = ids.scan(|line| {
-        bad += 1;
-        screen.remark(&format!("{}: {}", ids.place(line.line), line.problem));
+/// Rejects malformed IDs before the request is sent.
+fn validate_ids(ids: &IdList, screen: &mut Screen) -> Result<(), Failure> {
+    let mut invalid = 0_u64;
+    let valid = ids.scan(|line| {
+        invalid += 1;
+        screen.remark(&format!("{}: {}", ids.location(line.line), line.problem));
     })?;
-    if bad > 0 {
-        let (all, told) = (bad + good, ids.told());
-        let problem = format!("{bad} of {all} lines of {told} are no device IDs; mend them, then plan again");
+    if invalid > 0 {
+        let (total, source) = (invalid + valid, ids.source_name());
+        let problem = format!(
+            "{invalid} of {total} lines in {source} are not valid device IDs; fix them and plan again"
+        );
         return Err(Failure::refused(problem));
     }
     Ok(())
 }
 
-/// A plan as a JSON value; listed devices with their lines.
-fn told(plan: &v1::MigrationPlan, places: Option<&Places>) -> Value {
-    let takes = |takes: Option<&prost_types::Duration>| takes.map_or(0, present::millis);
+/// Converts a plan to JSON. Samples of listed devices include their line numbers.
+fn plan_json(plan: &v1::MigrationPlan, line_index: Option<&LineIndex>) -> Value {
+    let millis = |duration: Option<&prost_types::Duration>| duration.map_or(0, present::millis);
     let sample = |device: &v1::PlannedDevice| {
-        let line = places.map(|places| places.line(device.ordinal)).filter(|line| *line > 0);
+        let line = line_index.map(|line_index| line_index.line(device.ordinal)).filter(|line| *line > 0);
         json!({ "device_id": device.device_id, "line": line })
     };
-    let conflict = |told: &v1::PlanConflict| {
+    let conflict = |conflict: &v1::PlanConflict| {
         json!({
-            "class": present::plan_conflict(told.class),
-            "devices": told.devices,
-            "excludes": told.excludes,
-            "found": (told.found > 0).then_some(told.found),
-            "samples": told.samples.iter().map(sample).collect::<Vec<_>>(),
+            "class": present::plan_conflict(conflict.class),
+            "devices": conflict.devices,
+            "excludes": conflict.excludes,
+            "found": (conflict.found > 0).then_some(conflict.found),
+            "samples": conflict.samples.iter().map(sample).collect::<Vec<_>>(),
         })
     };
-    let read = |told: &v1::PlannedEnrollments| {
+    let enrollments = |sample: &v1::PlannedEnrollments| {
         json!({
-            "members": told.members,
-            "read": told.read,
-            "trouble": present::text(&told.trouble),
-            "hubs_read": told.hubs_read,
-            "messages": if told.hubs_read == 0 { Value::Null } else { told.messages.into() },
+            "members": sample.members,
+            "read": sample.read,
+            "trouble": present::text(&sample.trouble),
+            "hubs_read": sample.hubs_read,
+            "messages": if sample.hubs_read == 0 { Value::Null } else { sample.messages.into() },
         })
     };
-    let pair = |told: &v1::PlannedPair| json!({ "from": told.from, "to": told.to, "devices": told.devices });
+    let pair = |pair: &v1::PlannedPair| json!({ "from": pair.from, "to": pair.to, "devices": pair.devices });
     let waves = plan.waves.iter().enumerate().map(
-        |(at, told)| json!({ "wave": at, "devices": told.devices, "takes_ms": takes(told.takes.as_ref()) }),
+        |(index, wave)| json!({ "wave": index, "devices": wave.devices, "takes_ms": millis(wave.takes.as_ref()) }),
     );
-    let limit = |told: &v1::PlannedLimit| {
-        let (scope, hub) = match &told.place {
+    let limit = |limit: &v1::PlannedLimit| {
+        let (scope, hub) = match &limit.place {
             Some(v1::planned_limit::Place::Scope(name)) => (Some(name), None),
             Some(v1::planned_limit::Place::Hub(name)) => (None, Some(name)),
             None => (None, None),
         };
         json!({
-            "kind": present::plan_limit(told.kind),
+            "kind": present::plan_limit(limit.kind),
             "scope": scope,
             "hub": hub,
-            "per_minute": told.per_minute,
-            "units": told.units,
-            "takes_ms": takes(told.takes.as_ref()),
-            "arithmetic": told.arithmetic,
+            "per_minute": limit.per_minute,
+            "units": limit.units,
+            "takes_ms": millis(limit.takes.as_ref()),
+            "arithmetic": limit.arithmetic,
         })
     };
-    let cost = |told: &v1::PlannedCost| json!({ "currency": present::text(&told.currency), "per_month": signed(told.micros_per_month) });
-    let turned = |told: &v1::PlannedTraffic| {
+    let cost = |cost: &v1::PlannedCost| json!({ "currency": present::text(&cost.currency), "per_month": signed(cost.micros_per_month) });
+    let traffic_step = |planned: &v1::PlannedTraffic| {
         json!({
-            "step": told.step.as_ref().map(traffic::step_told),
-            "written": told.step.as_ref().map(traffic::written),
-            "ttl_ms": told.ttl.as_ref().map(present::millis),
+            "step": planned.step.as_ref().map(traffic::step_json),
+            "written": planned.step.as_ref().map(traffic::format_step),
+            "ttl_ms": planned.ttl.as_ref().map(present::millis),
         })
     };
     let obstacle = |error: &v1::ItemError| ApiError::from(error.clone()).to_string();
@@ -254,73 +257,68 @@ fn told(plan: &v1::MigrationPlan, places: Option<&Places>) -> Value {
         "population": plan.population,
         "members": plan.members,
         "conflicts": plan.conflicts.iter().map(conflict).collect::<Vec<_>>(),
-        "enrollments": plan.enrollments.as_ref().map(read),
+        "enrollments": plan.enrollments.as_ref().map(enrollments),
         "pairs": plan.pairs.iter().map(pair).collect::<Vec<_>>(),
-        "seats": plan.seats.iter().map(seats).collect::<Vec<_>>(),
+        "seats": plan.seats.iter().map(reservation_json).collect::<Vec<_>>(),
         "waves": waves.collect::<Vec<_>>(),
         "limits": plan.limits.iter().map(limit).collect::<Vec<_>>(),
-        "takes_ms": takes(plan.takes.as_ref()),
+        "takes_ms": millis(plan.takes.as_ref()),
         "costs": plan.costs.iter().map(cost).collect::<Vec<_>>(),
-        "traffic": plan.traffic.iter().map(turned).collect::<Vec<_>>(),
+        "traffic": plan.traffic.iter().map(traffic_step).collect::<Vec<_>>(),
         "warnings": plan.warnings,
         "obstacles": plan.obstacles.iter().map(obstacle).collect::<Vec<_>>(),
     })
 }
 
-fn seats(told: &v1::PlannedSeats) -> Value {
+fn reservation_json(reservation: &v1::PlannedSeats) -> Value {
     json!({
-        "kind": present::object(told.kind),
-        "name": told.name,
-        "needed": told.needed,
-        "free": told.free,
-        "devices": told.devices,
-        "reserved": told.reserved,
-        "capacity": present::capacity(told.capacity.as_ref()),
-        "over_soft": told.over_soft,
+        "kind": present::object(reservation.kind),
+        "name": reservation.name,
+        "needed": reservation.needed,
+        "free": reservation.free,
+        "devices": reservation.devices,
+        "reserved": reservation.reserved,
+        "capacity": present::capacity(reservation.capacity.as_ref()),
+        "over_soft": reservation.over_soft,
     })
 }
 
-/// Millionths as a decimal text with their sign.
+/// Formats millionths as a signed decimal.
 fn signed(micros: i64) -> String {
     let sign = if micros < 0 { "-" } else { "+" };
     format!("{sign}{}", present::amount(micros.unsigned_abs()))
 }
 
-/// How many enrollments the figures go by that only the provisioning service could tell; empty where none was asked for.
-fn enrollments(told: &Value) -> String {
-    let trouble = match cell(told.get("trouble")) {
-        trouble if trouble.is_empty() => trouble,
-        trouble => format!("; {trouble}"),
+/// Describes the enrollment sample. Returns an empty string if there is none.
+fn describe_enrollments(sample: &Value) -> String {
+    let error = match cell(sample.get("trouble")) {
+        error if error.is_empty() => error,
+        error => format!("; {error}"),
     };
-    match told.is_null() {
+    match sample.is_null() {
         true => String::new(),
-        false => format!(
-            "{} of {} enrollments were read{trouble}",
-            cell(told.get("read")),
-            cell(told.get("members"))
-        ),
+        false => format!("{} of {} sampled{error}", cell(sample.get("read")), cell(sample.get("members"))),
     }
 }
 
-/// How many messages wait on the hubs that members leave; empty where no hub has told.
-fn messages(told: &Value) -> String {
-    let about = if told["hubs_read"].as_u64() < told["members"].as_u64() { "about " } else { "" };
-    match cell(told.get("messages")) {
+/// Describes the messages queued on the source hubs. Returns an empty string if no hub responded.
+fn describe_messages(sample: &Value) -> String {
+    let about = if sample["hubs_read"].as_u64() < sample["members"].as_u64() { "about " } else { "" };
+    match cell(sample.get("messages")) {
         messages if messages.is_empty() => messages,
         messages => format!(
-            "{about}{messages} wait for devices and stay behind on their hubs, by {} of them",
-            cell(told.get("hubs_read"))
+            "{about}{messages} queued messages stay on the source hubs ({} devices sampled)",
+            cell(sample.get("hubs_read"))
         ),
     }
 }
 
-/// Milliseconds as people read them.
-fn time(ms: &Value) -> String {
-    span(ms.as_u64().unwrap_or(0).div_ceil(1_000))
+fn format_millis(ms: &Value) -> String {
+    format_seconds(ms.as_u64().unwrap_or(0).div_ceil(1_000))
 }
 
-/// Seconds as people read them: in the two greatest units.
-pub(super) fn span(seconds: u64) -> String {
+/// Formats a duration in its two largest units.
+pub(super) fn format_seconds(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds} s"),
@@ -330,72 +328,74 @@ pub(super) fn span(seconds: u64) -> String {
     }
 }
 
-/// Draws a plan for people.
-fn draw(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Result<(), Failure> {
+fn print_plan(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Result<(), Failure> {
     let rows = |name: &str| row[name].as_array().cloned().unwrap_or_default();
     let costs = rows("costs").into_iter().map(|cost| {
         format!("{} {}", cell(cost.get("per_month")), cell(cost.get("currency"))).trim_end().to_owned()
-            + " a month"
+            + " per month"
     });
     let costs = match cell(row.get("without_cost")) {
         stamps if stamps.is_empty() => costs.collect::<Vec<_>>().join(", "),
-        stamps => format!("unknown: nobody has said what {stamps} costs"),
+        stamps => format!("unknown: no cost is configured for {stamps}"),
     };
     let is_cut_over = mode == v1::MigrationMode::CutOver;
-    let takes = match is_cut_over {
-        true => format!("lookups change at one revision a wave; Azure follows in {}", time(&row["takes_ms"])),
-        false => time(&row["takes_ms"]),
+    let duration = match is_cut_over {
+        true => format!(
+            "each wave switches lookups in one revision; updating Azure takes {}",
+            format_millis(&row["takes_ms"])
+        ),
+        false => format_millis(&row["takes_ms"]),
     };
-    for (word, value) in [
+    for (label, value) in [
         ("revision", row["header"]["revision"].clone()),
         ("mode", present::migration_mode(mode as i32).into()),
         ("population", row["population"].clone()),
         ("members", row["members"].clone()),
-        ("enrolled", enrollments(&row["enrollments"]).into()),
-        ("messages", messages(&row["enrollments"]).into()),
-        ("takes", takes.into()),
+        ("enrollments", describe_enrollments(&row["enrollments"]).into()),
+        ("messages", describe_messages(&row["enrollments"]).into()),
+        ("duration", duration.into()),
         ("cost", costs.into()),
     ] {
         let value = cell(Some(&value));
         if !value.is_empty() {
-            screen.say(&format!("{word:10}  {value}"))?;
+            screen.say(&format!("{label:11}  {value}"))?;
         }
     }
     let with_time = |mut row: Value| {
-        row["takes"] = time(&row["takes_ms"]).into();
+        row["takes"] = format_millis(&row["takes_ms"]).into();
         row
     };
-    for told in rows("traffic") {
-        let ttl = match told["ttl_ms"].is_null() {
-            true => "it is not known for how long DNS remembers".to_owned(),
-            false => format!("DNS remembers for {}", time(&told["ttl_ms"])),
+    for step in rows("traffic") {
+        let ttl = match step["ttl_ms"].is_null() {
+            true => "DNS TTL unknown".to_owned(),
+            false => format!("DNS TTL {}", format_millis(&step["ttl_ms"])),
         };
-        screen.say(&format!("{:10}  {}; {ttl}", "traffic", cell(told.get("written"))))?;
+        screen.say(&format!("{:11}  {}; {ttl}", "traffic", cell(step.get("written"))))?;
     }
-    table(&WAVE_COLUMNS, rows("waves").into_iter().map(with_time).collect(), screen)?;
-    table(&PAIR_COLUMNS, rows("pairs"), screen)?;
+    print_table(&WAVE_COLUMNS, rows("waves").into_iter().map(with_time).collect(), screen)?;
+    print_table(&PAIR_COLUMNS, rows("pairs"), screen)?;
     let unlimited = |mut row: Value| {
         if row["free"].is_null() {
             row["free"] = "unlimited".into();
         }
         row
     };
-    table(&SEAT_COLUMNS, rows("seats").into_iter().map(unlimited).collect(), screen)?;
-    let is_part = row["enrollments"]["read"].as_u64() < row["enrollments"]["members"].as_u64();
+    print_table(&RESERVATION_COLUMNS, rows("seats").into_iter().map(unlimited).collect(), screen)?;
+    let is_sampled = row["enrollments"]["read"].as_u64() < row["enrollments"]["members"].as_u64();
     let with_samples = |mut row: Value| {
-        if is_part && !row["found"].is_null() {
+        if is_sampled && !row["found"].is_null() {
             row["devices"] = format!("about {}", cell(row.get("devices"))).into();
         }
-        row["are_members"] = if row["excludes"] == true { "no" } else { "yes" }.into();
+        row["included"] = if row["excludes"] == true { "no" } else { "yes" }.into();
         let samples = row["samples"].as_array().cloned().unwrap_or_default();
-        let named = samples.iter().map(|sample| match sample["line"].as_u64() {
+        let examples = samples.iter().map(|sample| match sample["line"].as_u64() {
             Some(line) => format!("{} (line {line})", cell(sample.get("device_id"))),
             None => cell(sample.get("device_id")),
         });
-        row["such_as"] = named.collect::<Vec<_>>().join(", ").into();
+        row["examples"] = examples.collect::<Vec<_>>().join(", ").into();
         row
     };
-    table(&CONFLICT_COLUMNS, rows("conflicts").into_iter().map(with_samples).collect(), screen)?;
+    print_table(&CONFLICT_COLUMNS, rows("conflicts").into_iter().map(with_samples).collect(), screen)?;
     let limits = rows("limits").into_iter().map(|mut row| {
         row["at"] = match (&row["hub"], &row["scope"]) {
             (Value::Null, Value::Null) => "the migration".into(),
@@ -405,18 +405,22 @@ fn draw(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Result<(),
         with_time(row)
     });
     let limits: Vec<Value> = limits.collect();
-    table(&LIMIT_COLUMNS, limits.clone(), screen)?;
-    if let Some(binding) = limits.first() {
+    print_table(&LIMIT_COLUMNS, limits.clone(), screen)?;
+    if let Some(bottleneck) = limits.first() {
         screen.say("")?;
-        screen.say(&format!("{} at {} binds:", cell(binding.get("kind")), cell(binding.get("at"))))?;
-        for line in binding["arithmetic"].as_array().into_iter().flatten() {
+        screen.say(&format!(
+            "Bottleneck: {} at {}",
+            cell(bottleneck.get("kind")),
+            cell(bottleneck.get("at"))
+        ))?;
+        for line in bottleneck["arithmetic"].as_array().into_iter().flatten() {
             screen.say(&format!("  {}", cell(Some(line))))?;
         }
     }
     screen.say("")?;
-    for (what, word) in [("warnings", "Warning"), ("obstacles", "Obstacle")] {
-        for line in rows(what) {
-            screen.say(&format!("{word}: {}", cell(Some(&line))))?;
+    for (key, label) in [("warnings", "Warning"), ("obstacles", "Obstacle")] {
+        for line in rows(key) {
+            screen.say(&format!("{label}: {}", cell(Some(&line))))?;
         }
     }
     for line in rows("next_steps") {
@@ -425,8 +429,8 @@ fn draw(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Result<(),
     Ok(())
 }
 
-/// Rows under their headings, with an empty line above; nothing where there are none.
-fn table(columns: &[Column], rows: Vec<Value>, screen: &mut Screen) -> Result<(), Failure> {
+/// Prints a blank line and a table, unless there are no rows.
+fn print_table(columns: &[Column], rows: Vec<Value>, screen: &mut Screen) -> Result<(), Failure> {
     if rows.is_empty() {
         return Ok(());
     }
@@ -435,10 +439,10 @@ fn table(columns: &[Column], rows: Vec<Value>, screen: &mut Screen) -> Result<()
     Ok(())
 }
 
-/// The command line that writes the migration down as it was planned; none where something stands in its way.
+/// Builds the `migrate create` command for a plan. Returns `None` if the plan has obstacles.
 fn command_line(
     spec: &v1::MigrationSpec,
-    ids: Option<&Ids>,
+    ids: Option<&IdList>,
     plan: &v1::MigrationPlan,
     token: &str,
 ) -> Option<String> {
@@ -450,7 +454,7 @@ fn command_line(
         .push(if spec.mode() == v1::MigrationMode::CutOver { "--cut-over" } else { "--handover" }.to_owned());
     let mut flag = |flag: &str, value: &str| {
         if !value.is_empty() {
-            words.push(format!("{flag} {}", quoted(value)));
+            words.push(format!("{flag} {}", shell_quote(value)));
         }
     };
     if let Some(Population::Selector(selector)) = &spec.population {
@@ -465,7 +469,7 @@ fn command_line(
             flag("--status", &present::status(selector.status).to_ascii_lowercase());
         }
         if selector.basis_points != 0 {
-            flag("--percent", &tell::percent(selector.basis_points));
+            flag("--percent", &render::percent(selector.basis_points));
         }
     }
     match spec.target.as_ref().and_then(|target| target.place.as_ref()) {
@@ -473,15 +477,15 @@ fn command_line(
         Some(Place::Stamp(name)) => flag("--to-stamp", name),
         None => {}
     }
-    spec.waves.iter().for_each(|size| flag("--wave", &tell::size(size)));
+    spec.waves.iter().for_each(|size| flag("--wave", &render::size(size)));
     spec.routes.iter().for_each(|key| flag("--route", key));
-    spec.traffic.iter().for_each(|step| flag("--traffic", &traffic::written(step)));
+    spec.traffic.iter().for_each(|step| flag("--traffic", &traffic::format_step(step)));
     flag("--plan", token);
     if let Some(ramp) = &spec.ramp {
         ramp::flags(ramp).iter().for_each(|(name, value)| flag(name, value));
     }
     let is_all = matches!(&spec.population, Some(Population::Selector(selector)) if selector.everything);
-    let refuses = plan
+    let has_rejections = plan
         .conflicts
         .iter()
         .any(|conflict| conflict.excludes && conflict.class() != v1::PlanConflictClass::Repeated);
@@ -494,13 +498,13 @@ fn command_line(
             "--abort-rolls-back",
             spec.ramp.as_ref().and_then(|ramp| ramp.abort).is_some_and(|rule| rule.roll_back),
         ),
-        ("--on-error continue", ids.is_some() && refuses),
+        ("--on-error continue", ids.is_some() && has_rejections),
     ] {
         if is_set {
             words.push(word.to_owned());
         }
     }
-    words.extend(ids.map(Ids::again));
+    words.extend(ids.map(IdList::to_arguments));
     Some(words.join(" "))
 }
 
@@ -509,23 +513,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_costs_and_words_are_told_as_people_write_them() {
-        for (ms, told) in [
+    fn durations_costs_and_shell_words_are_formatted() {
+        for (ms, expected) in [
             (0, "0 s"),
             (999, "1 s"),
             (61_000, "1 min 1 s"),
             (3_660_000, "1 h 1 min"),
             (90_000_000, "1 d 1 h"),
         ] {
-            assert_eq!(time(&json!(ms)), told);
+            assert_eq!(format_millis(&json!(ms)), expected);
         }
         assert_eq!((signed(-1_500_000), signed(0)), ("-1.5".to_owned(), "+0".to_owned()));
-        assert_eq!(quoted("h-1.example"), "h-1.example");
-        assert_eq!(quoted("it's so"), r"'it'\''s so'");
+        assert_eq!(shell_quote("h-1.example"), "h-1.example");
+        assert_eq!(shell_quote("it's so"), r"'it'\''s so'");
     }
 
     #[test]
-    fn the_next_step_is_the_migration_that_was_planned() {
+    fn suggested_command_matches_the_plan() {
         let selector = v1::DeviceSelector {
             hub: "h1.example".to_owned(),
             labels: [("ring".to_owned(), "2 b".to_owned())].into(),

@@ -1,4 +1,4 @@
-//! How fast a migration goes, when it goes on by itself, and when it stops by itself.
+//! Flags that control a migration's rate, wave readiness, abort rules and nudges.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use berth_client::v1;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::tell;
+use super::render;
 use crate::failure::Failure;
 use crate::{parse, present};
 
@@ -47,8 +47,7 @@ impl RampArgs {
         }
         let has_rule = self.abort_failed.is_some() || self.abort_late.is_some();
         if self.abort_rolls_back && !has_rule {
-            let problem =
-                "--abort-rolls-back says what follows, but not upon what; add --abort-failed or --abort-late";
+            let problem = "--abort-rolls-back needs a threshold; add --abort-failed or --abort-late";
             return Err(Failure::usage(problem));
         }
         let late_after = self.late_after.map(|after| {
@@ -71,10 +70,10 @@ impl RampArgs {
     }
 }
 
-/// The flags with values by which a ramp is said again.
+/// Returns the flags that reproduce a ramp. Unset flags have an empty value.
 pub(super) fn flags(ramp: &v1::MigrationRamp) -> Vec<(&'static str, String)> {
     let rule = ramp.abort.unwrap_or_default();
-    let percent = |parts: Option<u32>| parts.map_or_else(String::new, tell::percent);
+    let percent = |basis_points: Option<u32>| basis_points.map_or_else(String::new, render::percent);
     let rate = if ramp.devices_per_minute == 0 { String::new() } else { ramp.devices_per_minute.to_string() };
     let late_after = rule.late_after.map_or_else(String::new, |after| format!("{}s", after.seconds));
     vec![
@@ -88,10 +87,10 @@ pub(super) fn flags(ramp: &v1::MigrationRamp) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// A ramp as JSON, by the names of its flags. What was not asked for is null.
-pub(super) fn told(ramp: &v1::MigrationRamp) -> Value {
+/// Converts a ramp to JSON, keyed by flag name. Unset values are null.
+pub(super) fn to_json(ramp: &v1::MigrationRamp) -> Value {
     let rule = ramp.abort.unwrap_or_default();
-    let percent = |parts: Option<u32>| parts.map(tell::percent);
+    let percent = |basis_points: Option<u32>| basis_points.map(render::percent);
     json!({
         "rate": Some(ramp.devices_per_minute).filter(|rate| *rate > 0),
         "ready": percent(ramp.ready_basis_points),
@@ -111,21 +110,21 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct TestArgs {
         #[command(flatten)]
         ramp: RampArgs,
     }
 
     #[test]
-    fn a_ramp_is_said_again_by_its_flags() {
-        let read = |words: &[String]| Line::parse_from(words).ramp.into_message().unwrap().unwrap();
+    fn ramp_round_trips_through_flags() {
+        let read = |words: &[String]| TestArgs::parse_from(words).ramp.into_message().unwrap().unwrap();
         for nudge in ["--nudge reboot", "--nudge-property berth"] {
-            let said =
+            let line =
                 format!("x --rate 9 --ready 0% --abort-failed 5% --abort-late 0.5% --late-after 30m {nudge}");
-            let ramp = read(&said.split(' ').map(str::to_owned).collect::<Vec<_>>());
-            let again = flags(&ramp).into_iter().filter(|(_, value)| !value.is_empty());
-            let again = again.flat_map(|(name, value)| [name.to_owned(), value]);
-            assert_eq!(read(&std::iter::once("x".to_owned()).chain(again).collect::<Vec<_>>()), ramp);
+            let ramp = read(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+            let rebuilt = flags(&ramp).into_iter().filter(|(_, value)| !value.is_empty());
+            let rebuilt = rebuilt.flat_map(|(name, value)| [name.to_owned(), value]);
+            assert_eq!(read(&std::iter::once("x".to_owned()).chain(rebuilt).collect::<Vec<_>>()), ramp);
         }
     }
 }

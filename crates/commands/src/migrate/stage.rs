@@ -1,5 +1,6 @@
-//! `berth migrate stage`: who is in. Devices that are named are checked as a whole before the first of them becomes a
-//! member, unless the refused ones may be passed over.
+//! `berth migrate stage`: adds members to a migration.
+//!
+//! With `--on-error stop`, a dry run validates all listed devices before any is staged.
 
 mod preflight;
 
@@ -13,29 +14,28 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 
-use super::ids::{BadLine, IdArgs, Ids, Places};
-use super::{NameArgs, next, tell, verbs};
+use super::ids::{IdArgs, IdList, LineIndex, RejectedLine};
+use super::{NameArgs, actions, next, render};
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::present;
 use crate::progress::{Progress, rate, whole};
 use crate::screen::{Format, Screen};
 
-/// Chunks that are read ahead of those that wait to be sent.
+/// Maximum number of chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 2;
-/// Malformed lines that wait to be told; the thread that reads waits beyond that.
+/// Maximum number of malformed lines waiting to be printed. The reader blocks when the queue is full.
 const BAD_LINES_AHEAD: usize = 1_000;
-/// Refused lines that the result lists. Each is told on stderr as it comes.
+/// Maximum number of rejected lines in the JSON result. All of them are printed on stderr.
 const BAD_LINES_LISTED_MAX: usize = 1_000;
-/// Streams that are tried, where one breaks that had begun.
-const STREAMS_MAX: u32 = 5;
-/// Between two of them: about as long as an election takes.
-const STREAM_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum number of attempts if a started stream breaks.
+const ATTEMPTS_MAX: u32 = 5;
+/// About the duration of an election.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a command waits for members that are chosen by whoever leads: for some millions of them.
-const CHOSEN_WITHIN: Duration = Duration::from_secs(10);
-/// Between two looks at that.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Maximum wait for the leader to select members. It is enough for a few million.
+const SELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Flags of `berth migrate stage`.
 #[derive(Debug, Args)]
@@ -48,7 +48,7 @@ pub(super) struct StageArgs {
     #[command(flatten)]
     migration: NameArgs,
     #[command(flatten)]
-    named: IdArgs,
+    listed: IdArgs,
     /// Action if a listed device is rejected
     #[arg(long, default_value = "stop")]
     on_error: OnError,
@@ -69,27 +69,32 @@ pub(super) enum OnError {
 }
 
 pub(super) async fn run(client: &Client, args: StageArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let named = args.named.named()?;
-    let migration = verbs::read(client, &args.migration.name).await?;
-    let (name, number) = (migration.name.as_str(), tell::number(&migration.name));
-    match (tell::is_listed(&migration), named) {
+    let listed = args.listed.into_list()?;
+    let migration = actions::read(client, &args.migration.name).await?;
+    let (name, number) = (migration.name.as_str(), render::number(&migration.name));
+    match (render::is_listed(&migration), listed) {
         (true, Some(ids)) => {
             let (on_error, write) = (args.on_error, &args.write);
             let staging = Staging { client, name, ids: &ids, on_error, write, is_new: false };
             staging.run(args.seal, screen).await
         }
-        (false, None) => open(client, name, &args.write, screen).await,
+        (false, None) => stage_selected(client, name, &args.write, screen).await,
         (true, None) => Err(Failure::usage(format!(
-            "migration {number} is of devices that are named: name them, or a file of them with --ids-file"
+            "migration {number} takes a list of devices; pass their IDs or --ids-file"
         ))),
         (false, Some(_)) => Err(Failure::usage(format!(
-            "migration {number} selects its devices by itself: stage it without IDs"
+            "migration {number} selects its devices with selectors; stage it without IDs"
         ))),
     }
 }
 
-/// Has whoever leads choose the members.
-async fn open(client: &Client, name: &str, write: &WriteArgs, screen: &mut Screen) -> Result<u8, Failure> {
+/// Asks the leader to select the members, and waits briefly for it to finish.
+async fn stage_selected(
+    client: &Client,
+    name: &str,
+    write: &WriteArgs,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     let start = v1::StageMigrationStart {
         request_id: write.request_id.clone(),
         reason: write.reason.clone(),
@@ -97,18 +102,18 @@ async fn open(client: &Client, name: &str, write: &WriteArgs, screen: &mut Scree
         name: name.to_owned(),
         ..Default::default()
     };
-    let (_, none) = mpsc::channel(1);
-    let answer = client.stage_migration(start, none, |_| ()).await?;
-    let (header, mut migration) = (answer.header.as_ref(), answer.migration);
+    let (_, no_chunks) = mpsc::channel(1);
+    let response = client.stage_migration(start, no_chunks, |_| ()).await?;
+    let (header, mut migration) = (response.header.as_ref(), response.migration);
     let is_staging = |migration: &v1::Migration| {
         matches!(migration.phase(), v1::MigrationPhase::Planned | v1::MigrationPhase::Staging)
     };
-    // Whoever types the next command shall not be told that it is too early.
-    let until = Instant::now() + CHOSEN_WITHIN;
-    while !write.dry_run && migration.as_ref().is_some_and(is_staging) && Instant::now() < until {
-        tokio::time::sleep(LOOK_EVERY).await;
-        // It was taken, whoever answers now.
-        let Ok(read) = verbs::read(client, name).await else { break };
+    // Wait, so that a `migrate start` right after this command succeeds.
+    let deadline = Instant::now() + SELECTION_TIMEOUT;
+    while !write.dry_run && migration.as_ref().is_some_and(is_staging) && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // The request was accepted, so a failed read is not an error.
+        let Ok(read) = actions::read(client, name).await else { break };
         migration = Some(read);
     }
     if let Some(stopped) = migration.as_ref().filter(|_| !write.dry_run)
@@ -117,115 +122,127 @@ async fn open(client: &Client, name: &str, write: &WriteArgs, screen: &mut Scree
             v1::MigrationPhase::Paused | v1::MigrationPhase::Cancelling | v1::MigrationPhase::Cancelled
         )
     {
-        let why = stopped.history.last().map_or("", |change| change.reason.as_str());
+        let reason = stopped.history.last().map_or("", |change| change.reason.as_str());
         let phase = present::migration_phase(stopped.phase);
-        return Err(Failure::refused(format!("{name} is {phase}, and not staged: {why}")));
+        return Err(Failure::refused(format!("{name} was not staged and is {phase}: {reason}")));
     }
-    let is_chosen = write.dry_run || !migration.as_ref().is_some_and(is_staging);
-    let done = if is_chosen { "staged" } else { "its members are being chosen" };
-    verbs::told(name, done, write.dry_run, header, migration.as_ref(), screen)
+    let is_staged = write.dry_run || !migration.as_ref().is_some_and(is_staging);
+    let done = if is_staged { "staged" } else { actions::SELECTING };
+    actions::print_result(name, done, write.dry_run, header, migration.as_ref(), screen)
 }
 
-/// A staging of devices that are named.
+/// Stages a list of devices.
 pub(super) struct Staging<'a> {
     pub(super) client: &'a Client,
     /// Resource name of the migration.
     pub(super) name: &'a str,
-    pub(super) ids: &'a Ids,
+    pub(super) ids: &'a IdList,
     pub(super) on_error: OnError,
     pub(super) write: &'a WriteArgs,
-    /// The migration was written down for these devices alone: where they are refused it goes again.
+    /// This command created the migration, and deletes it if the list is rejected.
     pub(super) is_new: bool,
 }
 
-/// What came of one pass over the devices.
+/// The result of sending the list once.
 #[derive(Debug, Default)]
-struct Passed {
+struct StageSummary {
     sent: u64,
     received: u64,
     taken: u64,
     members_before: u64,
-    /// Refused by the cluster, without those that were named twice.
+    /// Devices rejected by the cluster, excluding duplicates.
     refused: u64,
     malformed: u64,
-    /// Named once more than needed.
+    /// Duplicate IDs.
     repeated: u64,
-    told: u64,
-    listed: Vec<BadLine>,
-    remarks: Vec<String>,
+    /// Rejections that the cluster reported individually.
+    reported: u64,
+    bad_lines: Vec<RejectedLine>,
+    /// Lines waiting to be printed on stderr.
+    messages: Vec<String>,
     warnings: Vec<v1::CapacityWarning>,
     header: Option<v1::ResponseHeader>,
     seconds: f64,
 }
 
-impl Passed {
-    fn bad(&self) -> u64 {
+impl StageSummary {
+    fn rejected(&self) -> u64 {
         self.refused + self.malformed
     }
 
-    fn note(&mut self, ids: &Ids, line: BadLine) {
-        self.remarks.push(format!("{}: {}", ids.place(line.line), line.problem));
-        if self.listed.len() < BAD_LINES_LISTED_MAX {
-            self.listed.push(line);
+    fn record_bad_line(&mut self, ids: &IdList, line: RejectedLine) {
+        self.messages.push(format!("{}: {}", ids.location(line.line), line.problem));
+        if self.bad_lines.len() < BAD_LINES_LISTED_MAX {
+            self.bad_lines.push(line);
         }
     }
 
-    fn answered(&mut self, staging: &Staging<'_>, places: &Places, answer: &v1::StageMigrationResponse) {
-        for device in &answer.errors {
+    fn record_response(
+        &mut self,
+        staging: &Staging<'_>,
+        line_index: &LineIndex,
+        response: &v1::StageMigrationResponse,
+    ) {
+        for device in &response.errors {
             let error = device.error.clone().map(ApiError::from);
             if error.as_ref().is_some_and(|error| staging.is_repeat(error)) {
                 self.repeated += 1;
                 continue;
             }
-            let problem = error.map_or_else(|| "it was refused".to_owned(), |error| error.to_string());
-            self.told += 1;
-            self.note(staging.ids, BadLine { line: places.line(device.ordinal), problem });
+            let problem =
+                error.map_or_else(|| "the cluster rejected the device".to_owned(), |error| error.to_string());
+            self.reported += 1;
+            self.record_bad_line(
+                staging.ids,
+                RejectedLine { line: line_index.line(device.ordinal), problem },
+            );
         }
-        self.received = answer.received;
-        self.taken = answer.taken;
-        self.members_before = answer.members_before;
-        self.refused = answer.refused.saturating_sub(self.repeated);
-        self.warnings.clone_from(&answer.warnings);
-        self.header.clone_from(&answer.header);
+        self.received = response.received;
+        self.taken = response.taken;
+        self.members_before = response.members_before;
+        self.refused = response.refused.saturating_sub(self.repeated);
+        self.warnings.clone_from(&response.warnings);
+        self.header.clone_from(&response.header);
     }
 }
 
 impl Staging<'_> {
-    /// Stages all of them, and seals the population where that is asked for; tells what was done.
-    pub(super) async fn run(&self, seals: bool, screen: &mut Screen) -> Result<u8, Failure> {
-        let (number, told) = (tell::number(self.name), self.ids.told());
-        let stops = self.on_error == OnError::Stop;
-        let mut passed = Passed::default();
-        if stops || self.write.dry_run {
-            passed = match self.pass(true, screen).await {
-                Ok(passed) => passed,
-                Err(failure) => return Err(self.withdrawn(failure).await),
+    /// Stages the devices, optionally seals the migration, and prints a summary.
+    pub(super) async fn run(&self, seal: bool, screen: &mut Screen) -> Result<u8, Failure> {
+        let (number, source) = (render::number(self.name), self.ids.source_name());
+        let stop_on_error = self.on_error == OnError::Stop;
+        let mut summary = StageSummary::default();
+        if stop_on_error || self.write.dry_run {
+            summary = match self.stream_with_retry(true, screen).await {
+                Ok(summary) => summary,
+                Err(failure) => return Err(self.delete_if_new(failure).await),
             };
-            if passed.sent + passed.malformed == 0 {
-                let failure = Failure::refused(format!("{told} names no device; write one ID a line"));
-                return Err(self.withdrawn(failure).await);
+            if summary.sent + summary.malformed == 0 {
+                let failure = Failure::refused(format!("{source} lists no devices; write one ID per line"));
+                return Err(self.delete_if_new(failure).await);
             }
         }
-        let is_refused = stops && passed.bad() > 0;
-        if self.write.dry_run || is_refused {
-            self.tell(&passed, None, screen)?;
-            if !is_refused {
-                return Ok(if passed.bad() > 0 { EXIT_REFUSED } else { EXIT_DONE });
+        let is_rejected = stop_on_error && summary.rejected() > 0;
+        if self.write.dry_run || is_rejected {
+            self.print_summary(&summary, None, screen)?;
+            if !is_rejected {
+                return Ok(if summary.rejected() > 0 { EXIT_REFUSED } else { EXIT_DONE });
             }
-            let (bad, all) = (passed.bad(), passed.sent + passed.malformed);
+            let (rejected, total) = (summary.rejected(), summary.sent + summary.malformed);
             if self.is_new {
-                return Err(self.withdrawn(self.rejected_list(&passed)).await);
+                return Err(self.delete_if_new(self.rejected_list(&summary)).await);
             }
             return Err(Failure::refused(format!(
-                "{bad} of {all} devices of {told} are refused, so none is staged; mend it and use `berth migrate stage \
-                 {number} --seal {}`, or pass them over with --on-error continue",
-                self.ids.again()
+                "{rejected} of {total} devices in {source} were rejected, so none was staged; fix the \
+                 list and run `berth migrate stage {number} --seal {}`, or skip them with --on-error \
+                 continue",
+                self.ids.to_arguments()
             )));
         }
-        let passed = self.pass(false, screen).await?;
-        let is_whole = !stops || passed.bad() == 0;
-        let mut migration = verbs::read(self.client, self.name).await?;
-        if seals && is_whole {
+        let summary = self.stream_with_retry(false, screen).await?;
+        let is_complete = !stop_on_error || summary.rejected() == 0;
+        let mut migration = actions::read(self.client, self.name).await?;
+        if seal && is_complete {
             let request = v1::SealMigrationRequest {
                 reason: self.write.reason.clone(),
                 name: self.name.to_owned(),
@@ -234,47 +251,48 @@ impl Staging<'_> {
             let sealed = self.client.seal_migration(request).await?;
             migration = sealed.migration.unwrap_or(migration);
         }
-        self.tell(&passed, Some(&migration), screen)?;
-        if !is_whole {
-            let bad = passed.bad();
+        self.print_summary(&summary, Some(&migration), screen)?;
+        if !is_complete {
+            let rejected = summary.rejected();
             return Err(Failure::refused(format!(
-                "{bad} devices of {told} changed between the check and the staging and are refused; the others are members, \
-                 and the population is not sealed: go on with `berth migrate seal {number}`, or let them go with `berth \
-                 migrate cancel {number}`"
+                "{rejected} devices in {source} changed after validation and were rejected; the others \
+                 are staged, but the migration is not sealed. Run `berth migrate seal {number}` to \
+                 continue, or `berth migrate cancel {number}`"
             )));
         }
-        Ok(if passed.bad() > 0 { EXIT_REFUSED } else { EXIT_DONE })
+        Ok(if summary.rejected() > 0 { EXIT_REFUSED } else { EXIT_DONE })
     }
 
-    fn rejected_list(&self, passed: &Passed) -> Failure {
+    fn rejected_list(&self, summary: &StageSummary) -> Failure {
         Failure::refused(format!(
-            "{} of {} devices of {} are refused, so nothing is written; correct them, or skip them with --on-error continue",
-            passed.bad(),
-            passed.sent + passed.malformed,
-            self.ids.told()
+            "{} of {} devices in {} were rejected, so nothing was written; fix them, or skip them with \
+             --on-error continue",
+            summary.rejected(),
+            summary.sent + summary.malformed,
+            self.ids.source_name()
         ))
     }
 
-    /// Takes back a migration that was written down for devices that are refused, and says where that fails.
-    async fn withdrawn(&self, failure: Failure) -> Failure {
+    /// Deletes the migration if this command created it. A cleanup error is appended to `failure`.
+    async fn delete_if_new(&self, failure: Failure) -> Failure {
         if !self.is_new || self.write.dry_run {
             return failure;
         }
-        let (name, reason) = (self.name.to_owned(), "its devices are refused".to_owned());
+        let (name, reason) = (self.name.to_owned(), "its devices were rejected".to_owned());
         let cancel =
             v1::CancelMigrationRequest { name: name.clone(), reason: reason.clone(), ..Default::default() };
         let forget = v1::ForgetMigrationRequest { name, reason, ..Default::default() };
-        let taken_back = async {
+        let delete = async {
             self.client.cancel_migration(cancel).await?;
             self.client.forget_migration(forget).await.map(drop)
         };
-        match taken_back.await {
+        match delete.await {
             Ok(()) => failure,
             Err(error) => {
-                let number = tell::number(self.name);
+                let number = render::number(self.name);
                 let message = format!(
-                    "{}; migration {number}, which has no members, could not be taken back ({error}): `berth migrate cancel \
-                     {number}` does that",
+                    "{}; the empty migration {number} could not be deleted ({error}); run `berth migrate \
+                     cancel {number}`",
                     failure.message
                 );
                 Failure { message, ..failure }
@@ -282,93 +300,93 @@ impl Staging<'_> {
         }
     }
 
-    /// Sends all of them once; once more as a whole where the stream breaks.
-    async fn pass(&self, dry_run: bool, screen: &mut Screen) -> Result<Passed, Failure> {
-        let mut streams = 0;
+    /// Sends the list. If the stream breaks, sends the whole list again.
+    async fn stream_with_retry(&self, dry_run: bool, screen: &mut Screen) -> Result<StageSummary, Failure> {
+        let mut attempts = 0;
         loop {
-            streams += 1;
-            let (passed, outcome) = self.stream(dry_run, screen).await?;
+            attempts += 1;
+            let (summary, outcome) = self.stream(dry_run, screen).await?;
             let error = match outcome {
                 Ok(_) => {
-                    let untold = passed.refused.saturating_sub(passed.told);
-                    if untold > 0 {
+                    let unlisted = summary.refused.saturating_sub(summary.reported);
+                    if unlisted > 0 {
                         screen.complain(&format!(
-                            "{untold} more devices were refused; the cluster does not say which"
+                            "the cluster rejected {unlisted} more devices without listing them"
                         ));
                     }
-                    for warning in &passed.warnings {
-                        screen.complain(&format!("warning: {}", present::told(warning)));
+                    for warning in &summary.warnings {
+                        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
                     }
-                    return Ok(passed);
+                    return Ok(summary);
                 }
                 Err(error) => error,
             };
-            let had_begun = passed.received > 0 && matches!(error, Error::Refused { .. });
-            if !(had_begun && error.is_unavailable() && streams < STREAMS_MAX) {
-                return Err(self.broken_off(error, passed.taken, dry_run).await);
+            let had_started = summary.received > 0 && matches!(error, Error::Refused { .. });
+            if !(had_started && error.is_unavailable() && attempts < ATTEMPTS_MAX) {
+                return Err(self.with_recovery_hint(error, summary.taken, dry_run).await);
             }
-            screen.complain(&format!("the staging broke off ({error}) and is sent again as a whole"));
-            tokio::time::sleep(STREAM_PAUSE).await;
+            screen.complain(&format!("staging was interrupted ({error}); sending the list again"));
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// A failure in the middle says what there is of it.
-    async fn broken_off(&self, error: Error, taken: u64, dry_run: bool) -> Failure {
+    /// Adds the number of staged devices and the recovery commands to an error.
+    async fn with_recovery_hint(&self, error: Error, taken: u64, dry_run: bool) -> Failure {
         let failure = Failure::from(error);
         if dry_run {
             return failure;
         }
-        // The last answer may be from before the last of them were taken.
-        let (taken, more) = match verbs::read(self.client, self.name).await {
-            Ok(told) if told.phase() == v1::MigrationPhase::Staging => (told.population, ""),
-            // It cannot be read now, or takes no devices any more, and has refused these.
+        // The cluster may have staged more devices after its last response.
+        let (taken, more) = match actions::read(self.client, self.name).await {
+            Ok(migration) if migration.phase() == v1::MigrationPhase::Staging => (migration.population, ""),
+            // The migration is unreadable or no longer staging, so only a lower bound is known.
             _ => (taken, " or more"),
         };
         if taken == 0 {
             return failure;
         }
-        let (number, ids) = (tell::number(self.name), self.ids.again());
+        let (number, ids) = (render::number(self.name), self.ids.to_arguments());
         let message = format!(
-            "{}; {taken}{more} devices are members by now: stage the whole again with `berth migrate stage {number} \
-             --seal {ids}`, or let them go with `berth migrate cancel {number}`",
+            "{}; {taken}{more} devices are already staged. Retry with `berth migrate stage {number} \
+             --seal {ids}`, or run `berth migrate cancel {number}`",
             failure.message
         );
         Failure { message, ..failure }
     }
 
-    /// One stream with all of them; refused ones are told as they become known.
+    /// Sends the list in one stream, and prints rejected lines as they arrive.
     async fn stream(
         &self,
         dry_run: bool,
         screen: &mut Screen,
-    ) -> Result<(Passed, Result<v1::StageMigrationResponse, Error>), Failure> {
-        let places = Arc::new(Places::default());
+    ) -> Result<(StageSummary, Result<v1::StageMigrationResponse, Error>), Failure> {
+        let line_index = Arc::new(LineIndex::default());
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-        let (found, mut malformed) = mpsc::channel(BAD_LINES_AHEAD);
+        let (malformed_sender, mut malformed) = mpsc::channel(BAD_LINES_AHEAD);
         let reading = {
-            let (ids, places) = (self.ids.clone(), Arc::clone(&places));
-            // Where nobody listens the whole command is over.
+            let (ids, line_index) = (self.ids.clone(), Arc::clone(&line_index));
+            // The receiver is dropped only when the command ends.
             tokio::task::spawn_blocking(move || {
-                ids.send(&sender, &places, |line| drop(found.blocking_send(line)))
+                ids.send(&sender, &line_index, |line| drop(malformed_sender.blocking_send(line)))
             })
         };
-        let (passed, news) = (Mutex::new(Passed::default()), Notify::new());
-        let what = if dry_run { "devices checked" } else { "devices staged" };
-        let mut progress = Progress::new(what, None);
+        let (summary, response_received) = (Mutex::new(StageSummary::default()), Notify::new());
+        let label = if dry_run { "devices checked" } else { "devices staged" };
+        let mut progress = Progress::new(label, None);
         let start = v1::StageMigrationStart {
             reason: self.write.reason.clone(),
             validate_only: dry_run,
             name: self.name.to_owned(),
-            // What stops a staging is known before it begins; devices that changed since then are told one by one.
+            // `run` implements `--on-error stop` with a dry run. Later rejections are reported individually.
             on_error: v1::OnError::Continue.into(),
             ..Default::default()
         };
         let outcome = {
-            let staging = self.client.stage_migration(start, chunks, |answer| {
-                let mut passed = passed.lock();
-                passed.answered(self, &places, answer);
-                passed.remarks.extend(progress.note(answer.received));
-                news.notify_one();
+            let staging = self.client.stage_migration(start, chunks, |response| {
+                let mut summary = summary.lock();
+                summary.record_response(self, &line_index, response);
+                summary.messages.extend(progress.note(response.received));
+                response_received.notify_one();
             });
             let both = async { (staging.await, reading.await) };
             let mut both = std::pin::pin!(both);
@@ -376,20 +394,20 @@ impl Staging<'_> {
                 let outcome = tokio::select! {
                     outcome = &mut both => Some(outcome),
                     Some(line) = malformed.recv() => {
-                        self.note_malformed(&passed, line);
+                        self.record_malformed(&summary, line);
                         None
                     }
-                    () = news.notified() => None,
+                    () = response_received.notified() => None,
                 };
                 if outcome.is_some() {
-                    // The thread that reads has ended by then.
+                    // The reader has finished, so this drains the queue.
                     while let Ok(line) = malformed.try_recv() {
-                        self.note_malformed(&passed, line);
+                        self.record_malformed(&summary, line);
                     }
                 }
-                let remarks = std::mem::take(&mut passed.lock().remarks);
-                for remark in remarks {
-                    screen.remark(&remark);
+                let messages = std::mem::take(&mut summary.lock().messages);
+                for message in messages {
+                    screen.remark(&message);
                 }
                 if let Some(outcome) = outcome {
                     break outcome;
@@ -398,72 +416,73 @@ impl Staging<'_> {
         };
         progress.finish();
         let (staged, read) = outcome;
-        let read = read.map_err(|e| Failure::refused(format!("the reading thread broke off: {e}")))?;
-        let mut passed = passed.into_inner();
-        passed.sent = places.sent();
-        passed.seconds = progress.seconds();
+        let read = read.map_err(|e| Failure::refused(format!("the reader thread failed: {e}")))?;
+        let mut summary = summary.into_inner();
+        summary.sent = line_index.sent();
+        summary.seconds = progress.seconds();
         if staged.is_ok() {
             read?;
         }
-        Ok((passed, staged))
+        Ok((summary, staged))
     }
 
-    fn note_malformed(&self, passed: &Mutex<Passed>, line: BadLine) {
-        let mut passed = passed.lock();
-        passed.malformed += 1;
-        passed.note(self.ids, line);
+    fn record_malformed(&self, summary: &Mutex<StageSummary>, line: RejectedLine) {
+        let mut summary = summary.lock();
+        summary.malformed += 1;
+        summary.record_bad_line(self.ids, line);
     }
 
-    /// Whether a device is refused only because it was named before.
+    /// Returns true if the device was rejected only as a duplicate.
     fn is_repeat(&self, error: &ApiError) -> bool {
         match error {
             ApiError::Rejected(Rejection::DuplicateInBatch { .. }) => true,
             ApiError::Rejected(Rejection::InMigration { migration, .. }) => {
-                migration.to_string() == tell::number(self.name)
+                migration.to_string() == render::number(self.name)
             }
             _ => false,
         }
     }
 
-    fn tell(
+    fn print_summary(
         &self,
-        passed: &Passed,
+        summary: &StageSummary,
         migration: Option<&v1::Migration>,
         screen: &mut Screen,
     ) -> Result<(), Failure> {
-        let members_before = passed.members_before + passed.repeated;
-        let (taken, bad) = (passed.taken, passed.bad());
+        let members_before = summary.members_before + summary.repeated;
+        let (taken, rejected) = (summary.taken, summary.rejected());
         if screen.format == Format::Table && self.is_new && migration.is_none() {
-            // The refusal says all there is to say of what is gone by then.
+            // No migration remains, so the error message is enough.
             return Ok(());
         }
         if screen.format == Format::Table {
-            let would = if migration.is_none() { "would become" } else { "became" };
+            let verb = if migration.is_none() { "would stage" } else { "staged" };
             screen.say(&format!(
-                "{}: {taken} devices of {} {would} members, {members_before} were members or named before, {bad} refused",
+                "{}: {verb} {taken} devices from {}; {members_before} duplicate or already staged, \
+                 {rejected} rejected",
                 self.name,
-                self.ids.told()
+                self.ids.source_name()
             ))?;
             if let Some(migration) = migration {
                 let phase = present::migration_phase(migration.phase);
-                screen.say(&format!("{}: it is {phase} at revision {}", self.name, migration.revision))?;
-                next::say(migration, screen)?;
+                screen.say(&format!("{}: phase {phase} at revision {}", self.name, migration.revision))?;
+                next::print(migration, screen)?;
             }
             return Ok(());
         }
-        let mut row = migration.map_or_else(|| json!({ "name": self.name }), tell::migration);
-        let line = |line: &BadLine| json!({ "line": line.line, "problem": line.problem });
+        let mut row = migration.map_or_else(|| json!({ "name": self.name }), render::migration_json);
+        let line = |line: &RejectedLine| json!({ "line": line.line, "problem": line.problem });
         row["staging"] = json!({
-            "devices": passed.sent + passed.malformed,
+            "devices": summary.sent + summary.malformed,
             "taken": taken,
             "members_before": members_before,
-            "refused": bad,
-            "refused_lines": passed.listed.iter().map(line).collect::<Value>(),
-            "seconds": (passed.seconds * 1_000.0).round() / 1_000.0,
-            "devices_per_second": whole(rate(passed.received, passed.seconds)),
+            "refused": rejected,
+            "refused_lines": summary.bad_lines.iter().map(line).collect::<Value>(),
+            "seconds": (summary.seconds * 1_000.0).round() / 1_000.0,
+            "devices_per_second": whole(rate(summary.received, summary.seconds)),
         });
         row["dry_run"] = migration.is_none().into();
-        row["header"] = present::header(passed.header.as_ref());
+        row["header"] = present::header(summary.header.as_ref());
         screen.one(&row)?;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Endpoints of Traffic Manager that turn with a migration: how they are written, and how they are told.
+//! Parses and formats the Traffic Manager changes of a migration.
 
 use berth_client::v1;
 use serde_json::{Value, json};
@@ -11,16 +11,17 @@ Traffic Manager endpoint to change after the last cut-over wave, or when a hando
 ENDPOINT is SUBSCRIPTION/GROUP/PROFILE/KIND/NAME, where KIND is azure, external or nested. \
 CHANGE is weight:N (1 to 1000), on, off, or a combination such as weight:500,on";
 
-/// Reads an endpoint and what it becomes: `SUBSCRIPTION/GROUP/PROFILE/KIND/ENDPOINT=weight:500,on`.
-pub(super) fn step(text: &str) -> Result<v1::TrafficStep, String> {
-    let wrong = || {
+/// Parses `SUBSCRIPTION/GROUP/PROFILE/KIND/ENDPOINT=weight:500,on`.
+pub(super) fn parse_step(text: &str) -> Result<v1::TrafficStep, String> {
+    let invalid = || {
         format!(
-            "`{text}` is no endpoint; write SUBSCRIPTION/GROUP/PROFILE/KIND/ENDPOINT=weight:500, =on or =off"
+            "`{text}` is not an endpoint change; use SUBSCRIPTION/GROUP/PROFILE/KIND/ENDPOINT=weight:500, \
+             =on or =off"
         )
     };
-    let (place, change) = text.split_once('=').ok_or_else(wrong)?;
-    let parts: Vec<&str> = place.split('/').collect();
-    let [subscription, resource_group, profile, kind, endpoint] = parts[..] else { return Err(wrong()) };
+    let (path, change) = text.split_once('=').ok_or_else(invalid)?;
+    let parts: Vec<&str> = path.split('/').collect();
+    let [subscription, resource_group, profile, kind, endpoint] = parts[..] else { return Err(invalid()) };
     for name in [subscription, resource_group, profile, endpoint] {
         berth_core::ArmName::parse(name).map_err(|error| error.to_string())?;
     }
@@ -28,7 +29,7 @@ pub(super) fn step(text: &str) -> Result<v1::TrafficStep, String> {
         "azure" => v1::TrafficEndpointKind::Azure,
         "external" => v1::TrafficEndpointKind::External,
         "nested" => v1::TrafficEndpointKind::Nested,
-        _ => return Err(format!("`{kind}` is no kind of endpoint; write azure, external or nested")),
+        _ => return Err(format!("`{kind}` is not an endpoint kind; use azure, external or nested")),
     };
     let mut step = v1::TrafficStep {
         subscription: subscription.to_owned(),
@@ -42,21 +43,22 @@ pub(super) fn step(text: &str) -> Result<v1::TrafficStep, String> {
     for word in change.split(',') {
         let is_new = match word.strip_prefix("weight:") {
             Some(weight) => {
-                let legal = weight.parse().ok().filter(|weight| (1..=1_000).contains(weight));
-                let weight = legal
-                    .ok_or_else(|| format!("`{word}` is no weight; write weight:1 to weight:1000, or off"))?;
+                let valid = weight.parse().ok().filter(|weight| (1..=1_000).contains(weight));
+                let weight = valid.ok_or_else(|| {
+                    format!("`{word}` is not a valid weight; use weight:1 to weight:1000, or off")
+                })?;
                 step.weight.replace(weight).is_none()
             }
-            None => step.enabled.replace(switch(word).ok_or_else(wrong)?).is_none(),
+            None => step.enabled.replace(parse_switch(word).ok_or_else(invalid)?).is_none(),
         };
         if !is_new {
-            return Err(format!("`{text}` says twice what the endpoint becomes"));
+            return Err(format!("`{text}` sets the weight or the state twice; remove one"));
         }
     }
     Ok(step)
 }
 
-fn switch(word: &str) -> Option<bool> {
+fn parse_switch(word: &str) -> Option<bool> {
     match word {
         "on" => Some(true),
         "off" => Some(false),
@@ -64,8 +66,8 @@ fn switch(word: &str) -> Option<bool> {
     }
 }
 
-/// An endpoint and what it becomes, as it is written.
-pub(super) fn written(step: &v1::TrafficStep) -> String {
+/// Formats a step in the syntax of `--traffic`.
+pub(super) fn format_step(step: &v1::TrafficStep) -> String {
     let v1::TrafficStep { subscription, resource_group, profile, endpoint, .. } = step;
     let kind = kind(step);
     let change = change(step.weight, step.enabled, ":");
@@ -76,13 +78,12 @@ fn kind(step: &v1::TrafficStep) -> String {
     present::traffic_kind(step.kind).to_ascii_lowercase()
 }
 
-fn change(weight: Option<u32>, enabled: Option<bool>, between: &str) -> Vec<String> {
+fn change(weight: Option<u32>, enabled: Option<bool>, separator: &str) -> Vec<String> {
     let switch = enabled.map(|enabled| if enabled { "on" } else { "off" }.to_owned());
-    weight.map(|weight| format!("weight{between}{weight}")).into_iter().chain(switch).collect()
+    weight.map(|weight| format!("weight{separator}{weight}")).into_iter().chain(switch).collect()
 }
 
-/// The endpoint of a step as a JSON value.
-pub(super) fn step_told(step: &v1::TrafficStep) -> Value {
+pub(super) fn step_json(step: &v1::TrafficStep) -> Value {
     json!({
         "subscription": step.subscription,
         "resource_group": step.resource_group,
@@ -94,8 +95,7 @@ pub(super) fn step_told(step: &v1::TrafficStep) -> Value {
     })
 }
 
-/// Where an endpoint stands, as a JSON value.
-pub(super) fn told(traffic: &v1::MigrationTraffic) -> Value {
+pub(super) fn to_json(traffic: &v1::MigrationTraffic) -> Value {
     let before = |before: &v1::TrafficBefore| {
         json!({
             "weight": before.weight,
@@ -104,7 +104,7 @@ pub(super) fn told(traffic: &v1::MigrationTraffic) -> Value {
         })
     };
     json!({
-        "step": traffic.step.as_ref().map(step_told),
+        "step": traffic.step.as_ref().map(step_json),
         "stage": stage(traffic),
         "before": traffic.before.as_ref().map(before),
         "time": traffic.time.as_ref().map(ToString::to_string),
@@ -117,11 +117,11 @@ fn stage(traffic: &v1::MigrationTraffic) -> &'static str {
     present::traffic_stage(traffic.stage)
 }
 
-/// Where an endpoint stands, in a line.
+/// Describes the state of an endpoint change in one line.
 pub(super) fn line(traffic: &v1::MigrationTraffic) -> String {
     let step = traffic.step.clone().unwrap_or_default();
-    let becomes = change(step.weight, step.enabled, " ").join(", ");
-    let mut line = format!("{}/{}: {becomes}: {}", step.profile, step.endpoint, stage(traffic));
+    let desired = change(step.weight, step.enabled, " ").join(", ");
+    let mut line = format!("{}/{}: {desired}: {}", step.profile, step.endpoint, stage(traffic));
     if let Some(time) = &traffic.time {
         line.push_str(&format!(" at {time}"));
     }
@@ -129,7 +129,7 @@ pub(super) fn line(traffic: &v1::MigrationTraffic) -> String {
         line.push_str(&format!(", waits for DNS until {until} plus azure.traffic_margin_seconds"));
     }
     if let Some(before) = &traffic.before {
-        line.push_str(&format!(", before it was {}", change(before.weight, before.enabled, " ").join(", ")));
+        line.push_str(&format!(", previously {}", change(before.weight, before.enabled, " ").join(", ")));
     }
     if !traffic.trouble.is_empty() {
         line.push_str(&format!("; {}", traffic.trouble));
@@ -142,36 +142,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_read_as_they_are_written() {
+    fn steps_round_trip_and_errors_name_the_cause() {
         for text in [
             "sub/group/fleet/external/green=weight:500",
             "sub/group/fleet/azure/green=off",
             "0a-b/my(group)/fleet/nested/g.1=weight:1,on",
         ] {
-            assert_eq!(written(&step(text).unwrap()), text);
+            assert_eq!(format_step(&parse_step(text).unwrap()), text);
         }
-        for (wrong, problem) in [
-            ("", "write SUBSCRIPTION"),
-            ("sub/group/fleet/green=on", "write SUBSCRIPTION"),
-            ("sub/group/fleet/external/green", "write SUBSCRIPTION"),
-            ("sub/group/fleet/external/green=", "write SUBSCRIPTION"),
-            ("sub/group/fleet/external/green=maybe", "write SUBSCRIPTION"),
+        for (invalid, problem) in [
+            ("", "use SUBSCRIPTION"),
+            ("sub/group/fleet/green=on", "use SUBSCRIPTION"),
+            ("sub/group/fleet/external/green", "use SUBSCRIPTION"),
+            ("sub/group/fleet/external/green=", "use SUBSCRIPTION"),
+            ("sub/group/fleet/external/green=maybe", "use SUBSCRIPTION"),
             ("sub/group/fleet/other/green=on", "azure, external or nested"),
             ("sub/group/fl eet/external/green=on", "allowed are"),
             ("sub/group/fleet/external/green=weight:0", "weight:1 to weight:1000"),
             ("sub/group/fleet/external/green=weight:1001", "weight:1 to weight:1000"),
-            ("sub/group/fleet/external/green=on,off", "says twice"),
+            ("sub/group/fleet/external/green=on,off", "twice"),
         ] {
-            let told = step(wrong).unwrap_err();
-            assert!(told.contains(problem), "{told}");
+            let error = parse_step(invalid).unwrap_err();
+            assert!(error.contains(problem), "{error}");
         }
     }
 
     #[test]
-    fn a_line_tells_what_before_when_and_what_stands_against_it() {
+    fn line_shows_times_previous_state_and_error() {
         let time = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
         let mut traffic = v1::MigrationTraffic {
-            step: step("sub/group/fleet/external/green=weight:500").ok(),
+            step: parse_step("sub/group/fleet/external/green=weight:500").ok(),
             stage: v1::TrafficStage::Done.into(),
             before: Some(v1::TrafficBefore { weight: Some(5), enabled: Some(true), ttl: None }),
             time: time(0),
@@ -181,15 +181,15 @@ mod tests {
         assert_eq!(
             line(&traffic),
             "fleet/green: weight 500: DONE at 1970-01-01T00:00:00Z, waits for DNS until 1970-01-01T00:01:00Z plus \
-             azure.traffic_margin_seconds, before it was \
+             azure.traffic_margin_seconds, previously \
              weight 5, on"
         );
         traffic.stage = v1::TrafficStage::Intended.into();
         (traffic.time, traffic.waits_until) = (None, None);
-        traffic.trouble = "Azure may not be asked".to_owned();
+        traffic.trouble = "no credential".to_owned();
         assert_eq!(
             line(&traffic),
-            "fleet/green: weight 500: INTENDED, before it was weight 5, on; Azure may not be asked"
+            "fleet/green: weight 500: INTENDED, previously weight 5, on; no credential"
         );
     }
 }

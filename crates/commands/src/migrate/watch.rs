@@ -1,4 +1,4 @@
-//! `berth migrate watch`: how far a migration is, look by look, until it has ended or is paused.
+//! `berth migrate watch`: polls a migration and shows its progress until it ends or pauses.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -6,72 +6,72 @@ use std::time::{Duration, Instant};
 use berth_client::{Client, v1};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-use super::{next, plan, tell, traffic, verbs};
+use super::{actions, next, plan, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::present;
 use crate::progress::{rate, whole};
 use crate::screen::{Format, Screen, stderr_is_terminal};
 
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Looks at a migration that has nothing left to do, after which nobody waits for its end.
-const REST_LOOKS: u32 = 5;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of polls after which the command stops waiting for automatic completion.
+const IDLE_POLLS_MAX: u32 = 5;
 /// Looks that a rate is taken over.
 const LOOKS_KEPT: usize = 15;
 /// Between two plain lines, where nothing but figures changed.
 const LINE_EVERY: Duration = Duration::from_secs(2);
 
-/// Follows a migration to its end, or to a pause, and tells it then.
 pub(super) async fn run(client: &Client, name: String, screen: &mut Screen) -> Result<u8, Failure> {
-    let mut view = View::new();
-    let mut looks_at_rest = 0;
+    let mut view = WatchView::new();
+    let mut idle_polls = 0;
     let migration = loop {
-        let migration = verbs::read(client, &name).await?;
-        // What is left to do for Azure is known once it moves, and what binds it hardly changes then.
-        if is_bound(&migration) && !view.knows_limit {
-            view.knows_limit = true;
-            view.limit = plan::binding(client, &name).await;
+        let migration = actions::read(client, &name).await?;
+        // The bottleneck is known once members move, and it rarely changes afterwards.
+        if is_rate_limited(&migration) && !view.limit_fetched {
+            view.limit_fetched = true;
+            view.limit = plan::bottleneck(client, &name).await;
         }
-        view.look(&migration, Instant::now(), screen);
-        looks_at_rest = if is_at_rest(&migration) { looks_at_rest + 1 } else { 0 };
-        if is_over(&migration) || looks_at_rest == REST_LOOKS {
+        view.update(&migration, Instant::now(), screen);
+        idle_polls = if awaits_auto_completion(&migration) { idle_polls + 1 } else { 0 };
+        if has_stopped(&migration) || idle_polls == IDLE_POLLS_MAX {
             break migration;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     view.clear();
     if screen.format == Format::Table {
-        tell::draw(&migration, &[], screen)?;
+        render::print_status(&migration, &[], screen)?;
     } else {
-        screen.one(&tell::migration(&migration))?;
+        screen.one(&render::migration_json(&migration))?;
     }
-    let is_done = migration.phase() == v1::MigrationPhase::Completed || is_at_rest(&migration);
+    let is_done = migration.phase() == v1::MigrationPhase::Completed || awaits_auto_completion(&migration);
     Ok(if is_done { EXIT_DONE } else { EXIT_REFUSED })
 }
 
-/// Whether all is done but the end itself, which whoever leads may put off so that there is a way back.
-fn is_at_rest(migration: &v1::Migration) -> bool {
+/// Returns true if only automatic completion remains. The leader defers it to leave time for a rollback.
+fn awaits_auto_completion(migration: &v1::Migration) -> bool {
     let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
-    is_automatic && migration.phase() == v1::MigrationPhase::Settling && next::left(migration) == 0
+    is_automatic
+        && migration.phase() == v1::MigrationPhase::Settling
+        && next::unsettled_members(migration) == 0
 }
 
-fn is_over(migration: &v1::Migration) -> bool {
+fn has_stopped(migration: &v1::Migration) -> bool {
     use v1::MigrationPhase::{Cancelled, Completed, Paused, RolledBack};
     matches!(migration.phase(), Paused | Completed | RolledBack | Cancelled)
 }
 
-/// What is counted in a phase: its word, how much there is, and how much there will be, where that is known.
-fn work(migration: &v1::Migration) -> (&'static str, u64, Option<u64>) {
+/// Returns the label, count and total (if known) that measure progress in the current phase.
+fn phase_progress(migration: &v1::Migration) -> (&'static str, u64, Option<u64>) {
     use v1::MigrationPhase as Phase;
-    let told = migration.outcomes.unwrap_or_default();
-    let left: u64 = [
-        told.settled,
-        told.stragglers,
-        told.diverted,
-        told.changed_elsewhere,
-        told.removed,
-        told.cancelled,
-        told.rolled_back,
+    let outcomes = migration.outcomes.unwrap_or_default();
+    let finalized: u64 = [
+        outcomes.settled,
+        outcomes.stragglers,
+        outcomes.diverted,
+        outcomes.changed_elsewhere,
+        outcomes.removed,
+        outcomes.cancelled,
+        outcomes.rolled_back,
     ]
     .into_iter()
     .fold(0, u64::saturating_add);
@@ -83,27 +83,27 @@ fn work(migration: &v1::Migration) -> (&'static str, u64, Option<u64>) {
     match phase {
         Phase::Planned | Phase::Staging | Phase::Staged => ("members staged", migration.population, None),
         Phase::Moving | Phase::Settling => {
-            ("members settled or gone", left.saturating_add(settled), Some(migration.population))
+            ("members done", finalized.saturating_add(settled), Some(migration.population))
         }
-        _ => ("members let go", left, Some(migration.population)),
+        _ => ("members finalized", finalized, Some(migration.population)),
     }
 }
 
-/// What the migration waits for a person to do; none where it goes on by itself.
-fn waits_for(migration: &v1::Migration) -> Option<String> {
+/// Returns the command that the migration is waiting for, if it needs an operator.
+fn awaited_command(migration: &v1::Migration) -> Option<String> {
     use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
     let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
-    let wanted = match migration.phase() {
-        Phase::Planned if !is_automatic || tell::is_listed(migration) => "stage",
-        Phase::Staging if tell::is_listed(migration) => "seal",
+    let verb = match migration.phase() {
+        Phase::Planned if !is_automatic || render::is_listed(migration) => "stage",
+        Phase::Staging if render::is_listed(migration) => "seal",
         Phase::Staged if !is_automatic => "start",
-        Phase::Moving if next::moves_by_itself(migration) => return None,
+        Phase::Moving if next::is_progressing(migration) => return None,
         Phase::Moving if migration.next_steps.contains(&Verb::Release.into()) => "release",
-        Phase::Settling if !is_automatic && next::left(migration) == 0 => "complete",
+        Phase::Settling if !is_automatic && next::unsettled_members(migration) == 0 => "complete",
         _ => return None,
     };
-    let is_wanted = |line: &String| line.starts_with(&format!("berth migrate {wanted} "));
-    next::steps(migration).into_iter().find(is_wanted)
+    let has_verb = |line: &String| line.starts_with(&format!("berth migrate {verb} "));
+    next::steps(migration).into_iter().find(has_verb)
 }
 
 /// How fast something goes, from successive looks at how much of it there is.
@@ -140,38 +140,38 @@ impl Rate {
     }
 }
 
-/// What was shown last.
-struct View {
-    bars: Option<Bars>,
+/// The display state between polls.
+struct WatchView {
+    bars: Option<WaveBars>,
     rate: Rate,
     phase: i32,
-    waited_for: Option<String>,
+    last_awaited: Option<String>,
     line_at: Option<Instant>,
-    /// What binds it, once that was asked for.
+    /// Description of the bottleneck.
     limit: Option<String>,
-    knows_limit: bool,
+    limit_fetched: bool,
 }
 
-impl View {
+impl WatchView {
     fn new() -> Self {
         Self {
-            bars: stderr_is_terminal().then(Bars::new),
+            bars: stderr_is_terminal().then(WaveBars::new),
             rate: Rate::default(),
             phase: 0,
-            waited_for: None,
+            last_awaited: None,
             line_at: None,
             limit: None,
-            knows_limit: false,
+            limit_fetched: false,
         }
     }
 
-    fn look(&mut self, migration: &v1::Migration, now: Instant, screen: &mut Screen) {
+    fn update(&mut self, migration: &v1::Migration, now: Instant, screen: &mut Screen) {
         if migration.phase != self.phase {
             self.rate = Rate::default();
         }
-        self.rate.look(now, work(migration).1);
+        self.rate.look(now, phase_progress(migration).1);
         let mut line = line(migration, &self.rate);
-        if let Some(limit) = self.limit.as_ref().filter(|_| is_bound(migration)) {
+        if let Some(limit) = self.limit.as_ref().filter(|_| is_rate_limited(migration)) {
             line.push_str(&format!("; {limit}"));
         }
         let is_due = self.line_at.is_none_or(|at| now.duration_since(at) >= LINE_EVERY);
@@ -184,15 +184,15 @@ impl View {
             None => {}
         }
         self.phase = migration.phase;
-        let waits_for = waits_for(migration);
-        if let Some(command) = waits_for.as_ref().filter(|_| waits_for != self.waited_for) {
-            let told = format!("{} waits for `{command}`", migration.name);
+        let awaited_command = awaited_command(migration);
+        if let Some(command) = awaited_command.as_ref().filter(|_| awaited_command != self.last_awaited) {
+            let message = format!("{} is waiting for `{command}`", migration.name);
             match &self.bars {
-                Some(bars) => bars.say(&told),
-                None => screen.remark(&told),
+                Some(bars) => bars.println(&message),
+                None => screen.remark(&message),
             }
         }
-        self.waited_for = waits_for;
+        self.last_awaited = awaited_command;
     }
 
     fn clear(&self) {
@@ -202,15 +202,14 @@ impl View {
     }
 }
 
-/// A migration in one line.
 fn line(migration: &v1::Migration, rate: &Rate) -> String {
-    let (what, count, total) = work(migration);
+    let (label, count, total) = phase_progress(migration);
     let of = total.map_or_else(String::new, |total| format!(" of {total}"));
-    let mut line = format!("{}: {count}{of} {what}", present::migration_phase(migration.phase));
+    let mut line = format!("{}: {count}{of} {label}", present::migration_phase(migration.phase));
     if let Some(per_second) = rate.per_second() {
         line.push_str(&format!(", {}/s", whole(per_second)));
         if let Some(left) = total.and_then(|total| rate.left(total)).filter(|left| !left.is_zero()) {
-            line.push_str(&format!(", {} left", plan::span(left.as_secs() + 1)));
+            line.push_str(&format!(", {} left", plan::format_seconds(left.as_secs() + 1)));
         }
     }
     let waves: Vec<String> = migration
@@ -218,31 +217,31 @@ fn line(migration: &v1::Migration, rate: &Rate) -> String {
         .iter()
         .enumerate()
         .filter(|(_, wave)| wave.released)
-        .map(|(at, wave)| {
-            let (all, done) = tell::wave_members(wave);
-            format!("wave {at}: {done} of {all} at the target")
+        .map(|(index, wave)| {
+            let (total, done) = render::wave_members(wave);
+            format!("wave {index}: {done} of {total} at the target")
         })
         .collect();
-    if !waves.is_empty() && has_moved(migration) {
+    if !waves.is_empty() && shows_arrivals(migration) {
         line.push_str(&format!("; {}", waves.join(", ")));
     }
     let instructed = migration.members.unwrap_or_default().instructed;
-    if instructed > 0 && is_bound(migration) {
+    if instructed > 0 && is_rate_limited(migration) {
         line.push_str(&format!("; waiting for {instructed} devices to re-register with DPS"));
     }
     if rate.per_second() == Some(0.0)
-        && let Some(remark) = remark(migration)
+        && let Some(latest_note) = latest_note(migration)
     {
-        line.push_str(&format!("; {remark}"));
+        line.push_str(&format!("; {latest_note}"));
     }
-    for told in &migration.traffic {
-        line.push_str(&format!("; {}", traffic::line(told)));
+    for endpoint in &migration.traffic {
+        line.push_str(&format!("; {}", traffic::line(endpoint)));
     }
     line
 }
 
-/// What was last remarked in the phase that it is in: whoever leads says there why nothing moves.
-fn remark(migration: &v1::Migration) -> Option<&str> {
+/// Returns the latest history note in the current phase. The leader records there why members are blocked.
+fn latest_note(migration: &v1::Migration) -> Option<&str> {
     match migration.history.as_slice() {
         [.., before, last] if before.phase == last.phase && last.phase == migration.phase => {
             Some(&last.reason)
@@ -251,26 +250,26 @@ fn remark(migration: &v1::Migration) -> Option<&str> {
     }
 }
 
-/// Whether Azure's limits are what it waits for.
-fn is_bound(migration: &v1::Migration) -> bool {
+/// Returns true if progress depends on Azure's rate limits.
+fn is_rate_limited(migration: &v1::Migration) -> bool {
     use v1::MigrationPhase::{Moving, Settling};
-    matches!(migration.phase(), Moving | Settling) && next::left(migration) > 0
+    matches!(migration.phase(), Moving | Settling) && next::unsettled_members(migration) > 0
 }
 
-/// Whether members may be at the target: what a released wave holds says nothing of it once they return.
-fn has_moved(migration: &v1::Migration) -> bool {
+/// Returns true in phases where the arrival counts of waves are meaningful. They are not during a rollback.
+fn shows_arrivals(migration: &v1::Migration) -> bool {
     use v1::MigrationPhase::{Moving, Paused, Settling};
     matches!(migration.phase(), Moving | Settling | Paused)
 }
 
-/// A line and a bar per wave on a terminal.
-struct Bars {
+/// A status line and one bar per wave, for a terminal.
+struct WaveBars {
     all: MultiProgress,
     head: ProgressBar,
     waves: Vec<ProgressBar>,
 }
 
-impl Bars {
+impl WaveBars {
     fn new() -> Self {
         let all = MultiProgress::with_draw_target(ProgressDrawTarget::stderr());
         let head = all.add(ProgressBar::no_length().with_style(style("{msg}")));
@@ -286,15 +285,15 @@ impl Bars {
             self.waves.push(self.all.add(bar.with_prefix(format!("wave {}", self.waves.len()))));
         }
         for (bar, wave) in self.waves.iter().zip(&migration.waves) {
-            let (all, done) = tell::wave_members(wave);
-            bar.set_length(all);
+            let (total, done) = render::wave_members(wave);
+            bar.set_length(total);
             bar.set_position(done);
             bar.set_message(if wave.released { "at the target" } else { "not released" });
         }
     }
 
-    fn say(&self, line: &str) {
-        // Where the terminal is gone there is nowhere left to say so.
+    fn println(&self, line: &str) {
+        // A failed write to stderr cannot be reported.
         let _ = self.all.println(line);
     }
 
@@ -358,32 +357,32 @@ mod tests {
     }
 
     #[test]
-    fn a_line_tells_phase_figures_rate_and_waves() {
+    fn line_shows_phase_counts_rate_and_waves() {
         let mut rate = Rate::default();
         rate.look(at(0), 0);
         rate.look(at(1), 50);
         assert_eq!(
             line(&moving(false, false), &rate),
-            "MOVING: 50 of 300 members settled or gone, 50/s, 6 s left; wave 0: 40 of 40 at the target"
+            "MOVING: 50 of 300 members done, 50/s, 6 s left; wave 0: 40 of 40 at the target"
         );
     }
 
     #[test]
-    fn what_binds_is_told_while_somebody_is_on_the_way() {
+    fn bottleneck_is_shown_while_members_move() {
         let limit = v1::PlannedLimit {
             kind: v1::PlanLimitKind::ScopeShare.into(),
             place: Some(v1::planned_limit::Place::Scope("0ne1".to_owned())),
             per_minute: 600,
             ..Default::default()
         };
-        assert_eq!(plan::bound(&limit), "SCOPE_SHARE of 0ne1 binds: 600 a minute");
-        assert!(is_bound(&moving(false, true)));
+        assert_eq!(plan::describe_limit(&limit), "limited by SCOPE_SHARE of 0ne1 to 600 per minute");
+        assert!(is_rate_limited(&moving(false, true)));
         let paused = v1::Migration { phase: v1::MigrationPhase::Paused.into(), ..moving(false, true) };
-        assert!(!is_bound(&paused));
+        assert!(!is_rate_limited(&paused));
     }
 
     #[test]
-    fn what_stands_still_tells_why_where_that_was_remarked() {
+    fn stalled_migration_shows_latest_note() {
         let change = |reason: &str| v1::MigrationPhaseChange {
             phase: v1::MigrationPhase::Moving.into(),
             reason: reason.to_owned(),
@@ -404,13 +403,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_told_by_the_figures_of_what_it_interrupts() {
+    fn paused_migration_shows_interrupted_phase() {
         let mut paused = moving(false, false);
         paused.phase = v1::MigrationPhase::Paused.into();
         paused.paused_in = v1::MigrationPhase::Moving.into();
         assert_eq!(
             line(&paused, &Rate::default()),
-            "PAUSED: 50 of 300 members settled or gone; wave 0: 40 of 40 at the target"
+            "PAUSED: 50 of 300 members done; wave 0: 40 of 40 at the target"
         );
         paused.paused_in = v1::MigrationPhase::Staging.into();
         paused.waves.clear();
@@ -418,15 +417,15 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_person_says_so() {
-        assert_eq!(waits_for(&moving(false, false)).as_deref(), Some("berth migrate release 17"));
-        assert_eq!(waits_for(&moving(false, true)), None);
-        assert_eq!(waits_for(&moving(true, false)), None);
+    fn manual_migration_names_the_awaited_command() {
+        assert_eq!(awaited_command(&moving(false, false)).as_deref(), Some("berth migrate release 17"));
+        assert_eq!(awaited_command(&moving(false, true)), None);
+        assert_eq!(awaited_command(&moving(true, false)), None);
         let mut settling = moving(false, true);
         settling.phase = v1::MigrationPhase::Settling.into();
         settling.next_steps = vec![v1::MigrationVerb::Complete.into()];
-        assert_eq!(waits_for(&settling), None, "Azure has to agree first");
+        assert_eq!(awaited_command(&settling), None, "members must settle first");
         settling.members = Some(v1::MemberCounts { settled: 290, ..Default::default() });
-        assert_eq!(waits_for(&settling).as_deref(), Some("berth migrate complete 17"));
+        assert_eq!(awaited_command(&settling).as_deref(), Some("berth migrate complete 17"));
     }
 }

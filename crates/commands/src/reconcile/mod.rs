@@ -1,4 +1,4 @@
-//! `berth reconcile`: where the directory and Azure disagree, and what is done about it.
+//! `berth reconcile`: finds and resolves differences between the directory and Azure.
 
 mod sweep;
 
@@ -13,7 +13,7 @@ use crate::parse;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
 
-/// Rows a page of a list, where no limit asks for fewer.
+/// Maximum number of rows per page.
 const PAGE_SIZE: u32 = 1_000;
 
 /// Flags of `berth reconcile`.
@@ -64,14 +64,14 @@ struct ResolveArgs {
     /// Device ID
     id: String,
     #[command(flatten)]
-    how: HowArgs,
+    resolution: ResolutionArgs,
     #[command(flatten)]
     write: WriteArgs,
 }
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct HowArgs {
+struct ResolutionArgs {
     /// Update the directory to match Azure
     #[arg(long)]
     adopt: bool,
@@ -106,10 +106,10 @@ const DEVICE_COLUMNS: [Column; 7] = [
 const DRIFT_COLUMNS: [Column; 8] = [
     Column("DEVICE", "/device_id"),
     Column("CLASS", "/class"),
-    Column("OUR HUB", "/ours/hub"),
-    Column("OUR STATUS", "/ours/status"),
-    Column("THEIR HUB", "/theirs/hub"),
-    Column("THEIR STATUS", "/theirs/status"),
+    Column("BERTH HUB", "/ours/hub"),
+    Column("BERTH STATUS", "/ours/status"),
+    Column("AZURE HUB", "/theirs/hub"),
+    Column("AZURE STATUS", "/theirs/status"),
     Column("SINCE", "/since"),
     Column("SCOPE", "/scope"),
 ];
@@ -119,8 +119,8 @@ const BUDGET_COLUMNS: [Column; 7] = [
     Column("NAME", "/name"),
     Column("SHARE %", "/share_percent"),
     Column("PER MINUTE", "/per_minute"),
-    Column("LEFT", "/left"),
-    Column("CLOSED UNTIL", "/closed_until"),
+    Column("REMAINING", "/left"),
+    Column("THROTTLED UNTIL", "/closed_until"),
     Column("READ-THROUGH", "/read_through_per_minute"),
 ];
 
@@ -136,26 +136,26 @@ pub async fn run(common: &Common, args: ReconcileArgs, screen: &mut Screen) -> R
 
 async fn device(common: &Common, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let request = v1::ReconcileDeviceRequest { device_id: args.id.clone() };
-    let answer = common.client()?.reconcile_device(request).await?;
-    let negative = answer.negative;
+    let response = common.client()?.reconcile_device(request).await?;
+    let negative = response.negative;
     let row = json!({
         "device_id": args.id,
-        "finding": present::finding(answer.finding),
+        "finding": present::finding(response.finding),
         "negative": if negative == 0 { Value::Null } else { present::negative_kind(negative).into() },
-        "mapping": answer.mapping.as_ref().map(present::mapping),
-        "drift": answer.drift.as_ref().map(present::drift_record),
-        "others": answer.others.iter().map(present::drift_record).collect::<Vec<_>>(),
-        "problem": if answer.problem.is_empty() { Value::Null } else { answer.problem.clone().into() },
-        "again_after_ms": answer.again_after.as_ref().map(present::millis),
-        "header": present::header(answer.header.as_ref()),
+        "mapping": response.mapping.as_ref().map(present::mapping),
+        "drift": response.drift.as_ref().map(present::drift_record),
+        "others": response.others.iter().map(present::drift_record).collect::<Vec<_>>(),
+        "problem": if response.problem.is_empty() { Value::Null } else { response.problem.clone().into() },
+        "again_after_ms": response.again_after.as_ref().map(present::millis),
+        "header": present::header(response.header.as_ref()),
     });
     if screen.format == Format::Table {
         screen.list(&DEVICE_COLUMNS, std::slice::from_ref(&row))?;
     } else {
         screen.one(&row)?;
     }
-    let has_hub = answer.mapping.is_some_and(|mapping| mapping.status() == v1::MappingStatus::Assigned);
-    Ok(match v1::ReportFinding::try_from(answer.finding).unwrap_or_default() {
+    let has_hub = response.mapping.is_some_and(|mapping| mapping.status() == v1::MappingStatus::Assigned);
+    Ok(match v1::ReportFinding::try_from(response.finding).unwrap_or_default() {
         v1::ReportFinding::Drift | v1::ReportFinding::Negative | v1::ReportFinding::NotVerified => {
             EXIT_REFUSED
         }
@@ -173,15 +173,15 @@ async fn drift(common: &Common, args: DriftArgs, screen: &mut Screen) -> Result<
     };
     let mut rows: Vec<Value> = Vec::new();
     loop {
-        let left = limit - rows.len() as u64;
-        request.page_size = u32::try_from(left).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
+        let remaining = limit - rows.len() as u64;
+        request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = client.list_drift(request.clone()).await?;
         rows.extend(page.drifts.iter().map(present::drift_record));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() || rows.len() as u64 >= limit {
             if page.dropped > 0 {
                 let dropped = page.dropped;
-                screen.complain(&format!("warning: the list was full, {dropped} others are no longer in it"));
+                screen.complain(&format!("warning: the drift list overflowed and dropped {dropped} records"));
             }
             screen.list(&DRIFT_COLUMNS, &rows)?;
             if rows.is_empty() && screen.format == Format::Table {
@@ -198,7 +198,7 @@ async fn drift(common: &Common, args: DriftArgs, screen: &mut Screen) -> Result<
 }
 
 async fn resolve(common: &Common, args: ResolveArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let how = match (args.how.adopt, args.how.enforce) {
+    let resolution = match (args.resolution.adopt, args.resolution.enforce) {
         (true, _) => v1::DriftResolution::Adopt,
         (false, true) => v1::DriftResolution::Enforce,
         (false, false) => v1::DriftResolution::Dismiss,
@@ -208,30 +208,28 @@ async fn resolve(common: &Common, args: ResolveArgs, screen: &mut Screen) -> Res
         reason: args.write.reason,
         validate_only: args.write.dry_run,
         device_id: args.id.clone(),
-        how: how.into(),
+        how: resolution.into(),
     };
-    let answer = common.client()?.resolve_drift(request).await?;
-    for warning in &answer.warnings {
-        screen.complain(&format!("warning: {}", present::told(warning)));
+    let response = common.client()?.resolve_drift(request).await?;
+    for warning in &response.warnings {
+        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
     }
-    let done = match answer.end() {
-        v1::DriftEnd::Adopted => "the directory takes Azure's side",
-        v1::DriftEnd::Enforced => {
-            "the enrollment names the directory's hub; the device has to register again"
-        }
-        v1::DriftEnd::Settled => "Azure and the directory agree by now",
-        v1::DriftEnd::Dismissed | v1::DriftEnd::Unspecified => "no longer listed",
+    let outcome = match response.end() {
+        v1::DriftEnd::Adopted => "directory updated to match Azure",
+        v1::DriftEnd::Enforced => "enrollment updated to match the directory; the device must register again",
+        v1::DriftEnd::Settled => "Azure and the directory already match",
+        v1::DriftEnd::Dismissed | v1::DriftEnd::Unspecified => "drift record dismissed",
     };
-    let would = if args.write.dry_run { "would be: " } else { "" };
-    screen.say(&format!("{}: {would}{done}, epoch {}", args.id, answer.epoch))?;
+    let suffix = if args.write.dry_run { " (dry run)" } else { "" };
+    screen.say(&format!("{}: {outcome}, epoch {}{suffix}", args.id, response.epoch))?;
     if screen.format != Format::Table {
         screen.one(&json!({
             "device_id": args.id,
-            "end": present::drift_end(answer.end),
-            "epoch": if answer.epoch == 0 { Value::Null } else { answer.epoch.into() },
+            "end": present::drift_end(response.end),
+            "epoch": if response.epoch == 0 { Value::Null } else { response.epoch.into() },
             "dry_run": args.write.dry_run,
-            "warnings": present::warnings(&answer.warnings),
-            "header": present::header(answer.header.as_ref()),
+            "warnings": present::warnings(&response.warnings),
+            "header": present::header(response.header.as_ref()),
         }))?;
     }
     Ok(EXIT_DONE)

@@ -1,4 +1,4 @@
-//! `berth reconcile sweep`: starts a sweep, says what it would cost, watches it, or calls it off.
+//! `berth reconcile sweep`: starts, estimates, watches or cancels a sweep.
 
 use std::time::Duration;
 
@@ -11,8 +11,7 @@ use crate::options::Common;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
 
-/// Between two looks at a sweep that is watched.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Flags of `berth reconcile sweep`.
 #[derive(Debug, Args)]
@@ -53,15 +52,16 @@ const PLAN_COLUMNS: [Column; 5] = [
 
 pub(super) async fn run(common: &Common, args: SweepArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
-    let begun = |sweep: Option<v1::Sweep>| {
-        let message = "the leader has begun no sweep".to_owned();
+    let require = |sweep: Option<v1::Sweep>| {
+        let message =
+            "the current leader has started no sweep; start one with `berth reconcile sweep`".to_owned();
         sweep.ok_or(Failure { code: EXIT_NOT_FOUND, message })
     };
     let mut sweep = match (args.status, args.cancel) {
-        (true, _) => begun(client.sweep().await?.sweep)?,
+        (true, _) => require(client.sweep().await?.sweep)?,
         (false, true) => {
             let request = v1::CancelSweepRequest { reason: args.reason, number: 0 };
-            begun(client.cancel_sweep(request).await?.sweep)?
+            require(client.cancel_sweep(request).await?.sweep)?
         }
         (false, false) => {
             let request = v1::StartSweepRequest {
@@ -71,19 +71,19 @@ pub(super) async fn run(common: &Common, args: SweepArgs, screen: &mut Screen) -
                 hub: args.hub.unwrap_or_default(),
                 ..Default::default()
             };
-            let answer = client.start_sweep(request).await?;
+            let response = client.start_sweep(request).await?;
             if args.dry_run {
-                return tell_plan(&answer, screen);
+                return print_plan(&response, screen);
             }
-            answer.sweep.ok_or_else(|| Failure::refused("the answer tells of no sweep"))?
+            response.sweep.ok_or_else(|| Failure::refused("invalid response: the sweep is missing"))?
         }
     };
     if args.watch {
         sweep = watch(&client, sweep, screen).await?;
     }
     match screen.format {
-        Format::Table => told(&sweep).iter().try_for_each(|line| screen.say(line))?,
-        Format::Json | Format::Jsonl => screen.one(&row_of(&sweep))?,
+        Format::Table => summary_lines(&sweep).iter().try_for_each(|line| screen.say(line))?,
+        Format::Json | Format::Jsonl => screen.one(&sweep_json(&sweep))?,
     }
     Ok(match sweep.state() {
         v1::SweepState::Incomplete | v1::SweepState::Interrupted if args.watch => EXIT_REFUSED,
@@ -92,20 +92,22 @@ pub(super) async fn run(common: &Common, args: SweepArgs, screen: &mut Screen) -
     })
 }
 
-fn tell_plan(answer: &v1::StartSweepResponse, screen: &mut Screen) -> Result<u8, Failure> {
-    let rows: Vec<Value> = answer.plan.iter().map(place).collect();
-    let seconds = answer.takes.as_ref().map(present::millis).unwrap_or_default() / 1_000;
+fn print_plan(response: &v1::StartSweepResponse, screen: &mut Screen) -> Result<u8, Failure> {
+    let rows: Vec<Value> = response.plan.iter().map(plan_row).collect();
+    let seconds = response.takes.as_ref().map(present::millis).unwrap_or_default() / 1_000;
     if screen.format == Format::Table {
         screen.list(&PLAN_COLUMNS, &rows)?;
-        screen
-            .say(&format!("{} calls, at least {seconds} s; what is odd is verified on top", answer.calls))?;
+        screen.say(&format!(
+            "Estimate: {} calls and at least {seconds} s. Each mismatch needs extra calls.",
+            response.calls
+        ))?;
     } else {
-        screen.one(&json!({ "calls": answer.calls, "seconds": seconds, "plan": rows }))?;
+        screen.one(&json!({ "calls": response.calls, "seconds": seconds, "plan": rows }))?;
     }
     Ok(EXIT_DONE)
 }
 
-fn place(place: &v1::PlannedPlace) -> Value {
+fn plan_row(place: &v1::PlannedPlace) -> Value {
     let (kind, name) = match &place.place {
         Some(v1::planned_place::Place::Hub(name)) => ("HUB", name.as_str()),
         Some(v1::planned_place::Place::Scope(name)) => ("SCOPE", name.as_str()),
@@ -120,7 +122,8 @@ fn place(place: &v1::PlannedPlace) -> Value {
     })
 }
 
-/// Waits for the end of a sweep. One that another leader began since is not taken for it.
+/// Polls until the sweep ends. The start time distinguishes it from another leader's sweep with the same
+/// number.
 async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Result<v1::Sweep, Failure> {
     let (number, began) = (sweep.number, sweep.began);
     let mut last = String::new();
@@ -137,20 +140,20 @@ async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Re
             screen.remark(&line);
             last = line;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         match client.sweep().await?.sweep {
-            Some(told) if (told.number, told.began) == (number, began) => sweep = told,
-            // The leader changed, and its sweep ended with it.
+            Some(current) if (current.number, current.began) == (number, began) => sweep = current,
+            // A sweep does not survive a leader change.
             _ => sweep.state = v1::SweepState::Interrupted.into(),
         }
     }
     Ok(sweep)
 }
 
-/// A sweep as people read it: what is zero is left out.
-fn told(sweep: &v1::Sweep) -> Vec<String> {
+/// Describes a sweep in sentences. Omits counters that are zero.
+fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
     let time = |time: Option<&prost_types::Timestamp>| time.map_or_else(String::new, ToString::to_string);
-    let of = match (sweep.scope.as_str(), sweep.hub.as_str()) {
+    let filter = match (sweep.scope.as_str(), sweep.hub.as_str()) {
         ("", "") => String::new(),
         (scope, "") => format!(" of scope {scope}"),
         (_, hub) => format!(" of hub {hub}"),
@@ -158,53 +161,53 @@ fn told(sweep: &v1::Sweep) -> Vec<String> {
     let state = present::sweep_state(sweep.state);
     let mut lines = vec![match &sweep.ended {
         Some(_) => format!(
-            "Sweep {}{of} is {state}: from {} to {}.",
+            "Sweep {}{filter} is {state}: started {}, ended {}.",
             sweep.number,
             time(sweep.began.as_ref()),
             time(sweep.ended.as_ref())
         ),
         None => format!(
-            "Sweep {}{of} is {state} since {}, some {} s are left.",
+            "Sweep {}{filter} is {state}: started {}, about {} s left.",
             sweep.number,
             time(sweep.began.as_ref()),
             sweep.left.as_ref().map(present::millis).unwrap_or_default() / 1_000
         ),
     }];
     lines.push(format!(
-        "Azure listed {} entries on {} of about {} pages; {} devices were verified one by one.",
+        "Azure listed {} entries on {} of about {} pages; {} devices were verified individually.",
         sweep.rows, sweep.pages, sweep.pages_expected, sweep.verified
     ));
-    let counted = |counts: &[(u64, &str)]| {
-        let there = counts.iter().filter(|(count, _)| *count > 0);
-        there.map(|(count, what)| format!("{count} {what}")).collect::<Vec<_>>().join(", ")
+    let list_nonzero = |counts: &[(u64, &str)]| {
+        let nonzero = counts.iter().filter(|(count, _)| *count > 0);
+        nonzero.map(|(count, label)| format!("{count} {label}")).collect::<Vec<_>>().join(", ")
     };
     let found: Vec<_> = sweep.found.iter().map(|found| (found.count, present::drift(found.class))).collect();
-    let changed = counted(&[
-        (sweep.repaired, "mappings follow Azure"),
-        (sweep.enforced, "enrollments follow the directory"),
-        (sweep.adopted, "devices were taken in"),
-        (sweep.released, "placements were released"),
+    let changed = list_nonzero(&[
+        (sweep.repaired, "mappings updated to match Azure"),
+        (sweep.enforced, "enrollments updated to match the directory"),
+        (sweep.adopted, "devices added"),
+        (sweep.released, "expired placements released"),
     ]);
-    let open = counted(&[
-        (sweep.waiting, "devices wait to be verified"),
+    let unresolved = list_nonzero(&[
+        (sweep.waiting, "devices await verification"),
         (sweep.unverified, "devices could not be verified"),
-        (sweep.odd_rows, "entries could not be read"),
-        (sweep.distrusted_listings, "listings were not trusted"),
+        (sweep.odd_rows, "entries could not be parsed"),
+        (sweep.distrusted_listings, "listings were incomplete"),
     ]);
-    match counted(&found) {
-        none if none.is_empty() => lines.push("Nothing is known to disagree.".to_owned()),
-        found => lines.push(format!("In disagreement: {found}; `berth reconcile drift` lists them.")),
+    match list_nonzero(&found) {
+        none if none.is_empty() => lines.push("No unresolved drift was found.".to_owned()),
+        found => lines.push(format!("Drift: {found}; `berth reconcile drift` lists them.")),
     }
-    for (word, told) in [("Changed", changed), ("Left open", open)] {
-        if !told.is_empty() {
-            lines.push(format!("{word}: {told}."));
+    for (heading, list) in [("Changed", changed), ("Unresolved", unresolved)] {
+        if !list.is_empty() {
+            lines.push(format!("{heading}: {list}."));
         }
     }
     lines.extend(sweep.problems.iter().map(|problem| format!("Problem: {problem}")));
     lines
 }
 
-fn row_of(sweep: &v1::Sweep) -> Value {
+fn sweep_json(sweep: &v1::Sweep) -> Value {
     let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
     let found = sweep.found.iter().map(|found| (present::drift(found.class).to_owned(), found.count.into()));
     json!({
@@ -239,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sweep_is_a_few_sentences() {
+    fn summary_omits_zero_counters() {
         let sweep = v1::Sweep {
             number: 3,
             state: v1::SweepState::Incomplete.into(),
@@ -250,13 +253,13 @@ mod tests {
             problems: vec!["h1 has no credential".to_owned(), "h2 has none".to_owned()],
             ..Default::default()
         };
-        let lines = told(&sweep);
+        let lines = summary_lines(&sweep);
         assert!(lines[0].starts_with("Sweep 3 is INCOMPLETE"), "{lines:?}");
         assert_eq!(
             lines[2..],
             [
-                "In disagreement: 2 WRONG_HUB; `berth reconcile drift` lists them.",
-                "Changed: 1 enrollments follow the directory.",
+                "Drift: 2 WRONG_HUB; `berth reconcile drift` lists them.",
+                "Changed: 1 enrollments updated to match the directory.",
                 "Problem: h1 has no credential",
                 "Problem: h2 has none",
             ]

@@ -1,39 +1,42 @@
-//! Which calls serve which kind of object.
+//! A common interface to the RPCs for stamps, hubs, scopes and routes.
 
 use berth_client::{Client, Error, v1};
 use prost_types::FieldMask;
 
-use super::flags::ListOfStamp;
+use super::flags::StampFilterArgs;
 use crate::device::WriteArgs;
 
-/// Objects a page of a list.
 const PAGE_SIZE: u32 = 1_000;
 
-/// A page of objects, and the token of the next one; it is empty after the last.
-pub type Page<K> = Result<(Vec<K>, String), Error>;
-/// What a change answers: the object, unless it is gone.
-pub type Answer<K> = (Option<v1::ResponseHeader>, Option<K>);
-/// A change, done or refused.
-pub type Done<K> = Result<Answer<K>, Error>;
+/// A page of objects and the next page token, which is empty after the last page.
+pub type PageResult<K> = Result<(Vec<K>, String), Error>;
+/// The header and the object. A deletion returns no object.
+pub type WriteResponse<K> = (Option<v1::ResponseHeader>, Option<K>);
+pub type WriteResult<K> = Result<WriteResponse<K>, Error>;
 
-/// The calls that serve a kind of object. Their messages have the same fields, but no type in common.
+/// The RPCs for one kind of object. The messages of all kinds have the same fields, but different types.
 ///
-/// `at` is the revision that the object's last change has to be; 0 is any.
+/// A write fails unless the object was last changed at `revision`. 0 disables the check.
 #[allow(async_fn_in_trait, reason = "no caller needs a Send bound")]
-pub trait Calls: Sized {
-    /// The name or key that tells the object apart.
+pub trait ObjectApi: Sized {
+    /// The object's name or key.
     fn name(&self) -> &str;
 
-    async fn page(client: &Client, list: &ListOfStamp, page_token: String) -> Page<Self>;
-    async fn get(client: &Client, name: String, how: v1::Consistency) -> Result<Option<Self>, Error>;
-    async fn create(client: &Client, object: Self, write: &WriteArgs) -> Done<Self>;
-    async fn update(client: &Client, object: Self, mask: FieldMask, at: u64, write: &WriteArgs)
-    -> Done<Self>;
-    async fn delete(client: &Client, name: String, at: u64, write: &WriteArgs) -> Done<Self>;
+    async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult<Self>;
+    async fn get(client: &Client, name: String, consistency: v1::Consistency) -> Result<Option<Self>, Error>;
+    async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self>;
+    async fn update(
+        client: &Client,
+        object: Self,
+        mask: FieldMask,
+        revision: u64,
+        write: &WriteArgs,
+    ) -> WriteResult<Self>;
+    async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult<Self>;
 }
 
-/// The request of a change: what every change says of itself, and its own fields.
-macro_rules! change {
+/// Builds a write request from the shared flags and the given fields.
+macro_rules! write_request {
     ($request:ident, $write:ident, $($field:ident: $value:expr),+) => {
         v1::$request {
             request_id: $write.request_id.clone(),
@@ -44,58 +47,57 @@ macro_rules! change {
     };
 }
 
-/// A row names a type of object, the field that it has in messages, the field that tells such objects apart, and its
-/// calls with their requests. Behind the request of a list stands in braces what limits it, and then the field with
-/// the objects that were found.
+/// Implements [`ObjectApi`]. Each entry names the type, its field in messages, its key field, and its RPCs
+/// with their request types. The list RPC also names its filter field, in braces, and its result field.
 macro_rules! calls {
     ($(
         $object:ident in $field:ident by $key:ident:
         $get:ident($get_request:ident),
-        $list:ident($list_request:ident $({ $limit:ident })?) -> $objects:ident,
+        $list:ident($list_request:ident $({ $filter:ident })?) -> $objects:ident,
         $create:ident($create_request:ident),
         $update:ident($update_request:ident),
         $delete:ident($delete_request:ident);
     )+) => {$(
-        impl Calls for v1::$object {
+        impl ObjectApi for v1::$object {
             fn name(&self) -> &str {
                 &self.$key
             }
 
-            async fn page(client: &Client, list: &ListOfStamp, page_token: String) -> Page<Self> {
+            async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult<Self> {
                 let request = v1::$list_request {
                     page_size: PAGE_SIZE,
                     page_token,
                     consistency: Some(list.read.consistency.clone()),
-                    $($limit: list.$limit.clone().unwrap_or_default(),)?
+                    $($filter: list.$filter.clone().unwrap_or_default(),)?
                 };
                 let page = client.$list(request).await?;
                 Ok((page.$objects, page.next_page_token))
             }
 
-            async fn get(client: &Client, name: String, how: v1::Consistency) -> Result<Option<Self>, Error> {
-                let request = v1::$get_request { $key: name, consistency: Some(how) };
+            async fn get(client: &Client, name: String, consistency: v1::Consistency) -> Result<Option<Self>, Error> {
+                let request = v1::$get_request { $key: name, consistency: Some(consistency) };
                 Ok(client.$get(request).await?.$field)
             }
 
-            async fn create(client: &Client, object: Self, write: &WriteArgs) -> Done<Self> {
-                let request = change!($create_request, write, $field: Some(object));
-                let answer = client.$create(request).await?;
-                Ok((answer.header, answer.$field))
+            async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self> {
+                let request = write_request!($create_request, write, $field: Some(object));
+                let response = client.$create(request).await?;
+                Ok((response.header, response.$field))
             }
 
             async fn update(
-                client: &Client, object: Self, mask: FieldMask, at: u64, write: &WriteArgs,
-            ) -> Done<Self> {
-                let request = change!(
+                client: &Client, object: Self, mask: FieldMask, revision: u64, write: &WriteArgs,
+            ) -> WriteResult<Self> {
+                let request = write_request!(
                     $update_request, write,
-                    $field: Some(object), update_mask: Some(mask), expected_revision: at
+                    $field: Some(object), update_mask: Some(mask), expected_revision: revision
                 );
-                let answer = client.$update(request).await?;
-                Ok((answer.header, answer.$field))
+                let response = client.$update(request).await?;
+                Ok((response.header, response.$field))
             }
 
-            async fn delete(client: &Client, name: String, at: u64, write: &WriteArgs) -> Done<Self> {
-                let request = change!($delete_request, write, $key: name, expected_revision: at);
+            async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult<Self> {
+                let request = write_request!($delete_request, write, $key: name, expected_revision: revision);
                 Ok((client.$delete(request).await?.header, None))
             }
         }

@@ -1,4 +1,4 @@
-//! Flags that several kinds of objects take.
+//! Flags shared by the topology commands.
 
 use berth_client::v1;
 use clap::Args;
@@ -7,21 +7,21 @@ use crate::device::WriteArgs;
 use crate::options::ReadArgs;
 use crate::parse::{self, Limit};
 
-/// An object as flags describe it.
-pub struct Described<K> {
+/// An object built from flags.
+pub struct ObjectInput<K> {
     pub(super) object: K,
-    /// The fields that were given.
-    pub(super) given: Vec<&'static str>,
+    /// The update mask: the fields that the user specified.
+    pub(super) paths: Vec<&'static str>,
     pub(super) write: WriteArgs,
 }
 
-/// The names of those fields that were given.
-pub(super) fn given<const N: usize>(fields: [(&'static str, bool); N]) -> Vec<&'static str> {
+/// Returns the names of the specified fields.
+pub(super) fn mask_paths<const N: usize>(fields: [(&'static str, bool); N]) -> Vec<&'static str> {
     fields.into_iter().filter_map(|(field, is_given)| is_given.then_some(field)).collect()
 }
 
 #[derive(Debug, Args)]
-pub struct ListOfStamp {
+pub struct StampFilterArgs {
     /// Only objects in this stamp
     #[arg(long)]
     pub(super) stamp: Option<String>,
@@ -29,7 +29,7 @@ pub struct ListOfStamp {
     pub(super) read: ReadArgs,
 }
 
-impl From<ReadArgs> for ListOfStamp {
+impl From<ReadArgs> for StampFilterArgs {
     fn from(read: ReadArgs) -> Self {
         Self { stamp: None, read }
     }
@@ -79,7 +79,7 @@ pub struct CapacityFields {
 }
 
 impl CapacityFields {
-    /// The capacity, where any of it was given.
+    /// Returns `None` if neither limit was specified.
     pub(super) fn capacity(&self) -> Option<v1::Capacity> {
         let limit = |limit: Option<Limit>| limit.and_then(|limit| limit.0);
         let is_given = self.soft.is_some() || self.hard.is_some();

@@ -4,8 +4,8 @@ use berth_client::{Client, v1};
 use clap::Args;
 use serde_json::Value;
 
-use super::Kind;
-use super::flags::{CapacityFields, Described, ListOfStamp, given};
+use super::TopologyObject;
+use super::flags::{CapacityFields, ObjectInput, StampFilterArgs, mask_paths};
 use super::state::{self, StateCommand};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
@@ -40,9 +40,9 @@ pub struct NewHub {
     stamp: String,
 }
 
-impl From<HubFields> for Described<v1::Hub> {
+impl From<HubFields> for ObjectInput<v1::Hub> {
     fn from(fields: HubFields) -> Self {
-        let given = given([
+        let paths = mask_paths([
             ("capacity.soft", fields.capacity.soft.is_some()),
             ("capacity.hard", fields.capacity.hard.is_some()),
             ("state", fields.state.is_some()),
@@ -58,42 +58,42 @@ impl From<HubFields> for Described<v1::Hub> {
             units: fields.units.unwrap_or_default(),
             revision: 0,
         };
-        Self { object, given, write: fields.write }
+        Self { object, paths, write: fields.write }
     }
 }
 
-impl From<NewHub> for Described<v1::Hub> {
+impl From<NewHub> for ObjectInput<v1::Hub> {
     fn from(new: NewHub) -> Self {
-        let mut described = Self::from(new.fields);
-        described.object.stamp = new.stamp;
-        described
+        let mut input = Self::from(new.fields);
+        input.object.stamp = new.stamp;
+        input
     }
 }
 
-impl Kind for v1::Hub {
-    const WORD: &'static str = "hub";
-    const UPDATES: &'static str = "Update the specified fields of a hub";
-    const DELETES: &'static str = "Delete an unused hub";
+impl TopologyObject for v1::Hub {
+    const NOUN: &'static str = "hub";
+    const UPDATE_HELP: &'static str = "Update the specified fields of a hub";
+    const DELETE_HELP: &'static str = "Delete an unused hub";
     const COLUMNS: &'static [Column] = &[
         Column("HUB", "/name"),
         Column("STAMP", "/stamp"),
         Column("STATE", "/state"),
-        Column("SOFT", "/capacity/soft"),
-        Column("HARD", "/capacity/hard"),
+        Column("SOFT LIMIT", "/capacity/soft"),
+        Column("HARD LIMIT", "/capacity/hard"),
         Column("TIER", "/tier"),
         Column("UNITS", "/units"),
     ];
 
-    type List = ListOfStamp;
+    type List = StampFilterArgs;
     type New = NewHub;
     type Fields = HubFields;
-    type More = StateCommand;
+    type Extra = StateCommand;
 
-    fn shown(&self) -> Value {
+    fn to_json(&self) -> Value {
         present::hub(self)
     }
 
-    async fn more(client: &Client, more: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
-        state::set::<Self>(client, more, v1::set_state_request::Target::Hub, screen).await
+    async fn run_extra(client: &Client, command: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
+        state::set::<Self>(client, command, v1::set_state_request::Target::Hub, screen).await
     }
 }

@@ -1,7 +1,7 @@
-//! `berth stamp`, `hub`, `scope` and `route`: the objects of the topology one by one.
+//! `berth stamp`, `hub`, `scope` and `route`.
 //!
-//! A [`Kind`] says what is particular to one of them: its words, flags and columns. How its commands run is here, once
-//! for all; which calls serve it is a row of the table in `calls`.
+//! The commands are generic over [`TopologyObject`], which supplies the help, flags and columns of each kind.
+//! The `calls` module supplies the RPCs.
 
 mod calls;
 mod flags;
@@ -22,64 +22,62 @@ use crate::failure::{EXIT_DONE, Failure};
 use crate::options::Common;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
-use calls::{Answer, Calls};
-use flags::{DeleteArgs, Described, GetArgs, ListOfStamp, UpdateArgs};
+use calls::{ObjectApi, WriteResponse};
+use flags::{DeleteArgs, GetArgs, ObjectInput, StampFilterArgs, UpdateArgs};
 
-/// A kind of object: what its commands are called, take and show.
+/// The command-line interface of one kind of object.
 #[allow(async_fn_in_trait, reason = "no caller needs a Send bound")]
-pub trait Kind: Calls + Debug {
-    /// Its name in commands, sentences and JSON.
-    const WORD: &'static str;
-    /// What its objects are told apart by.
+pub trait TopologyObject: ObjectApi + Debug {
+    /// The name of the kind in commands, messages and JSON.
+    const NOUN: &'static str;
+    /// The name of the key field.
     const KEY: &'static str = "name";
-    /// What an update does, for help.
-    const UPDATES: &'static str;
-    /// What a deletion does, for help.
-    const DELETES: &'static str;
-    /// Its table.
+    const UPDATE_HELP: &'static str;
+    const DELETE_HELP: &'static str;
     const COLUMNS: &'static [Column];
 
-    /// Flags of a list.
-    type List: Args + Debug + Into<ListOfStamp>;
-    /// Flags of a creation.
-    type New: Args + Debug + Into<Described<Self>>;
-    /// Flags of an update, as far as they describe the object.
-    type Fields: Args + Debug + Into<Described<Self>>;
-    /// Commands that only this kind has.
-    type More: Subcommand + Debug;
+    /// Flags of `list`.
+    type List: Args + Debug + Into<StampFilterArgs>;
+    /// Flags of `create`.
+    type New: Args + Debug + Into<ObjectInput<Self>>;
+    /// Flags of `update` that set fields.
+    type Fields: Args + Debug + Into<ObjectInput<Self>>;
+    /// Subcommands specific to this kind.
+    type Extra: Subcommand + Debug;
 
-    /// The object as it is printed.
-    fn shown(&self) -> Value;
+    fn to_json(&self) -> Value;
 
-    /// Runs a command that only this kind has.
-    async fn more(client: &Client, more: Self::More, screen: &mut Screen) -> Result<(), Failure>;
+    async fn run_extra(client: &Client, command: Self::Extra, screen: &mut Screen) -> Result<(), Failure>;
 }
 
 /// Subcommands for one kind of topology object.
 #[derive(Debug, Args)]
-pub struct ObjectArgs<K: Kind> {
+pub struct ObjectArgs<K: TopologyObject> {
     #[command(subcommand)]
     command: ObjectCommand<K>,
 }
 
 #[derive(Debug, Subcommand)]
-enum ObjectCommand<K: Kind> {
-    #[command(about = format!("List {}s by {}", K::WORD, K::KEY))]
+enum ObjectCommand<K: TopologyObject> {
+    #[command(about = format!("List {}s by {}", K::NOUN, K::KEY))]
     List(K::List),
-    #[command(about = format!("Show a {}", K::WORD))]
+    #[command(about = format!("Show a {}", K::NOUN))]
     Get(GetArgs),
-    #[command(about = format!("Create a {}", K::WORD))]
+    #[command(about = format!("Create a {}", K::NOUN))]
     Create(K::New),
-    #[command(about = K::UPDATES)]
+    #[command(about = K::UPDATE_HELP)]
     Update(UpdateArgs<K::Fields>),
-    #[command(about = K::DELETES)]
+    #[command(about = K::DELETE_HELP)]
     Delete(DeleteArgs),
     #[command(flatten)]
-    More(K::More),
+    Extra(K::Extra),
 }
 
-/// Runs a command on objects of one kind.
-pub async fn run<K: Kind>(common: &Common, args: ObjectArgs<K>, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run<K: TopologyObject>(
+    common: &Common,
+    args: ObjectArgs<K>,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     let client = common.client()?;
     match args.command {
         ObjectCommand::List(list) => {
@@ -88,36 +86,36 @@ pub async fn run<K: Kind>(common: &Common, args: ObjectArgs<K>, screen: &mut Scr
         }
         ObjectCommand::Get(get) => {
             let object = K::get(&client, get.name, get.read.consistency).await?;
-            screen.one(&object.as_ref().map(K::shown).unwrap_or_default())?;
+            screen.one(&object.as_ref().map(K::to_json).unwrap_or_default())?;
         }
         ObjectCommand::Create(new) => {
-            let Described { object, write, .. } = new.into();
+            let ObjectInput { object, write, .. } = new.into();
             let name = object.name().to_owned();
-            let answer = K::create(&client, object, &write).await?;
-            told(&name, "created", &write, answer, screen)?;
+            let response = K::create(&client, object, &write).await?;
+            print_result(&name, "created", &write, response, screen)?;
         }
         ObjectCommand::Update(update) => {
-            let Described { object, given, write } = update.fields.into();
+            let ObjectInput { object, paths, write } = update.fields.into();
             let name = object.name().to_owned();
-            let answer =
-                K::update(&client, object, mask::<K>(given)?, update.expected.if_revision, &write).await?;
-            told(&name, "changed", &write, answer, screen)?;
+            let response =
+                K::update(&client, object, mask::<K>(paths)?, update.expected.if_revision, &write).await?;
+            print_result(&name, "changed", &write, response, screen)?;
         }
         ObjectCommand::Delete(DeleteArgs { name, expected, write }) => {
-            let answer = K::delete(&client, name.clone(), expected.if_revision, &write).await?;
-            told(&name, "deleted", &write, answer, screen)?;
+            let response = K::delete(&client, name.clone(), expected.if_revision, &write).await?;
+            print_result(&name, "deleted", &write, response, screen)?;
         }
-        ObjectCommand::More(more) => K::more(&client, more, screen).await?,
+        ObjectCommand::Extra(command) => K::run_extra(&client, command, screen).await?,
     }
     Ok(EXIT_DONE)
 }
 
-async fn all_pages<K: Kind>(client: &Client, list: ListOfStamp) -> Result<Vec<Value>, Failure> {
+async fn all_pages<K: TopologyObject>(client: &Client, list: StampFilterArgs) -> Result<Vec<Value>, Failure> {
     let mut rows = Vec::new();
     let mut page_token = String::new();
     loop {
-        let (objects, next) = K::page(client, &list, page_token).await?;
-        rows.extend(objects.iter().map(K::shown));
+        let (objects, next) = K::list_page(client, &list, page_token).await?;
+        rows.extend(objects.iter().map(K::to_json));
         if next.is_empty() {
             return Ok(rows);
         }
@@ -125,31 +123,31 @@ async fn all_pages<K: Kind>(client: &Client, list: ListOfStamp) -> Result<Vec<Va
     }
 }
 
-/// The mask of an update; an update of nothing is a mistake in the command.
-fn mask<K: Kind>(given: Vec<&'static str>) -> Result<prost_types::FieldMask, Failure> {
-    if given.is_empty() {
-        let kind = K::WORD;
+/// Builds the update mask. An empty mask is a usage error.
+fn mask<K: TopologyObject>(paths: Vec<&'static str>) -> Result<prost_types::FieldMask, Failure> {
+    if paths.is_empty() {
+        let kind = K::NOUN;
         return Err(Failure::usage(format!(
             "nothing to change; `berth {kind} update --help` lists the fields"
         )));
     }
-    Ok(prost_types::FieldMask { paths: given.into_iter().map(str::to_owned).collect() })
+    Ok(prost_types::FieldMask { paths: paths.into_iter().map(str::to_owned).collect() })
 }
 
-/// Says what was done to an object, and shows it where it is still there.
-fn told<K: Kind>(
+/// Prints the outcome of a write. JSON output includes the object unless it was deleted.
+fn print_result<K: TopologyObject>(
     name: &str,
-    done: &str,
+    outcome: &str,
     write: &WriteArgs,
-    (header, object): Answer<K>,
+    (header, object): WriteResponse<K>,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
-    let kind = K::WORD;
+    let kind = K::NOUN;
     let revision = present::revision(header.as_ref());
     let would = if write.dry_run { "would be " } else { "" };
-    screen.say(&format!("{kind} {name}: {would}{done} (revision {revision})"))?;
+    screen.say(&format!("{kind} {name}: {would}{outcome} (revision {revision})"))?;
     if screen.format != Format::Table {
-        let object = object.as_ref().map_or_else(|| json!({ "name": name, "done": done }), K::shown);
+        let object = object.as_ref().map_or_else(|| json!({ "name": name, "done": outcome }), K::to_json);
         screen.one(
             &json!({ kind: object, "dry_run": write.dry_run, "header": present::header(header.as_ref()) }),
         )?;

@@ -4,8 +4,8 @@ use berth_client::{Client, v1};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::Kind;
-use super::flags::{Described, GetArgs, ListOfStamp};
+use super::TopologyObject;
+use super::flags::{GetArgs, ObjectInput, StampFilterArgs};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::present;
@@ -14,7 +14,7 @@ use crate::screen::{Column, Screen};
 #[derive(Debug, Subcommand)]
 pub enum RouteCommand {
     /// Look up the stamp and application endpoint of a host or tenant
-    // Beside `get` in the list of commands: both answer a key.
+    // Listed next to `get` in the help, because both take a key.
     #[command(display_order = 1)]
     Lookup(GetArgs),
 }
@@ -30,39 +30,39 @@ pub struct RouteFields {
     write: WriteArgs,
 }
 
-impl From<RouteFields> for Described<v1::Route> {
+impl From<RouteFields> for ObjectInput<v1::Route> {
     fn from(fields: RouteFields) -> Self {
         let object = v1::Route { key: fields.key, stamp: fields.stamp, revision: 0 };
-        Self { object, given: vec!["stamp"], write: fields.write }
+        Self { object, paths: vec!["stamp"], write: fields.write }
     }
 }
 
-impl Kind for v1::Route {
-    const WORD: &'static str = "route";
+impl TopologyObject for v1::Route {
+    const NOUN: &'static str = "route";
     const KEY: &'static str = "key";
-    const UPDATES: &'static str = "Point a route at another stamp";
-    const DELETES: &'static str = "Delete a route";
+    const UPDATE_HELP: &'static str = "Point a route at another stamp";
+    const DELETE_HELP: &'static str = "Delete a route";
     const COLUMNS: &'static [Column] =
         &[Column("KEY", "/key"), Column("STAMP", "/stamp"), Column("REVISION", "/revision")];
 
-    type List = ListOfStamp;
+    type List = StampFilterArgs;
     type New = RouteFields;
     type Fields = RouteFields;
-    type More = RouteCommand;
+    type Extra = RouteCommand;
 
-    fn shown(&self) -> Value {
+    fn to_json(&self) -> Value {
         present::route(self)
     }
 
-    async fn more(client: &Client, more: RouteCommand, screen: &mut Screen) -> Result<(), Failure> {
-        let RouteCommand::Lookup(get) = more;
-        let answer = client.lookup_route(&get.name, Some(get.read.consistency)).await?;
+    async fn run_extra(client: &Client, command: RouteCommand, screen: &mut Screen) -> Result<(), Failure> {
+        let RouteCommand::Lookup(get) = command;
+        let response = client.lookup_route(&get.name, Some(get.read.consistency)).await?;
         screen.one(&json!({
-            "key": answer.key,
-            "stamp": answer.stamp,
-            "app_endpoint": answer.app_endpoint,
-            "state": present::accept_state(answer.state),
-            "revision": answer.revision,
+            "key": response.key,
+            "stamp": response.stamp,
+            "app_endpoint": response.app_endpoint,
+            "state": present::accept_state(response.state),
+            "revision": response.revision,
         }))?;
         Ok(())
     }

@@ -6,8 +6,8 @@ use berth_client::{Client, v1};
 use clap::Args;
 use serde_json::Value;
 
-use super::Kind;
-use super::flags::{Described, given};
+use super::TopologyObject;
+use super::flags::{ObjectInput, mask_paths};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
@@ -41,9 +41,9 @@ pub struct ScopeFields {
     write: WriteArgs,
 }
 
-impl From<ScopeFields> for Described<v1::Scope> {
+impl From<ScopeFields> for ObjectInput<v1::Scope> {
     fn from(fields: ScopeFields) -> Self {
-        let given = given([
+        let paths = mask_paths([
             ("service_host", fields.service_host.is_some()),
             ("credential_ref", fields.credential_ref.is_some()),
             ("linked_hubs", !fields.linked_hubs.is_empty()),
@@ -61,14 +61,14 @@ impl From<ScopeFields> for Described<v1::Scope> {
             read_through: fields.read_through.unwrap_or_default(),
             revision: 0,
         };
-        Self { object, given, write: fields.write }
+        Self { object, paths, write: fields.write }
     }
 }
 
-impl Kind for v1::Scope {
-    const WORD: &'static str = "scope";
-    const UPDATES: &'static str = "Update the specified fields of a scope";
-    const DELETES: &'static str = "Delete a scope that no device refers to";
+impl TopologyObject for v1::Scope {
+    const NOUN: &'static str = "scope";
+    const UPDATE_HELP: &'static str = "Update the specified fields of a scope";
+    const DELETE_HELP: &'static str = "Delete a scope that no device refers to";
     const COLUMNS: &'static [Column] = &[
         Column("SCOPE", "/name"),
         Column("SERVICE HOST", "/service_host"),
@@ -80,13 +80,13 @@ impl Kind for v1::Scope {
     type List = ReadArgs;
     type New = ScopeFields;
     type Fields = ScopeFields;
-    type More = Infallible;
+    type Extra = Infallible;
 
-    fn shown(&self) -> Value {
+    fn to_json(&self) -> Value {
         present::scope(self)
     }
 
-    async fn more(_: &Client, more: Infallible, _: &mut Screen) -> Result<(), Failure> {
-        match more {}
+    async fn run_extra(_: &Client, command: Infallible, _: &mut Screen) -> Result<(), Failure> {
+        match command {}
     }
 }

@@ -4,8 +4,8 @@ use berth_client::{Client, v1};
 use clap::Args;
 use serde_json::Value;
 
-use super::Kind;
-use super::flags::{CapacityFields, Described, given};
+use super::TopologyObject;
+use super::flags::{CapacityFields, ObjectInput, mask_paths};
 use super::state::{self, StateCommand};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
@@ -41,9 +41,9 @@ pub struct StampFields {
     write: WriteArgs,
 }
 
-impl From<StampFields> for Described<v1::Stamp> {
+impl From<StampFields> for ObjectInput<v1::Stamp> {
     fn from(fields: StampFields) -> Self {
-        let given = given([
+        let paths = mask_paths([
             ("capacity.soft", fields.capacity.soft.is_some()),
             ("capacity.hard", fields.capacity.hard.is_some()),
             ("state", fields.state.is_some()),
@@ -64,19 +64,19 @@ impl From<StampFields> for Described<v1::Stamp> {
             }),
             revision: 0,
         };
-        Self { object, given, write: fields.write }
+        Self { object, paths, write: fields.write }
     }
 }
 
-impl Kind for v1::Stamp {
-    const WORD: &'static str = "stamp";
-    const UPDATES: &'static str = "Update the specified fields of a stamp";
-    const DELETES: &'static str = "Delete an unused stamp";
+impl TopologyObject for v1::Stamp {
+    const NOUN: &'static str = "stamp";
+    const UPDATE_HELP: &'static str = "Update the specified fields of a stamp";
+    const DELETE_HELP: &'static str = "Delete an unused stamp";
     const COLUMNS: &'static [Column] = &[
         Column("STAMP", "/name"),
         Column("STATE", "/state"),
-        Column("SOFT", "/capacity/soft"),
-        Column("HARD", "/capacity/hard"),
+        Column("SOFT LIMIT", "/capacity/soft"),
+        Column("HARD LIMIT", "/capacity/hard"),
         Column("LABELS", "/labels"),
         Column("APP ENDPOINT", "/app_endpoint"),
     ];
@@ -84,13 +84,13 @@ impl Kind for v1::Stamp {
     type List = ReadArgs;
     type New = StampFields;
     type Fields = StampFields;
-    type More = StateCommand;
+    type Extra = StateCommand;
 
-    fn shown(&self) -> Value {
+    fn to_json(&self) -> Value {
         present::stamp(self)
     }
 
-    async fn more(client: &Client, more: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
-        state::set::<Self>(client, more, v1::set_state_request::Target::Stamp, screen).await
+    async fn run_extra(client: &Client, command: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
+        state::set::<Self>(client, command, v1::set_state_request::Target::Stamp, screen).await
     }
 }

@@ -1,10 +1,10 @@
-//! Whether a stamp or hub takes devices.
+//! The `cordon`, `uncordon`, `drain` and `offline` subcommands of stamps and hubs.
 
 use berth_client::{Client, v1};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::Kind;
+use super::TopologyObject;
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::present;
@@ -30,8 +30,8 @@ pub struct StateArgs {
     write: WriteArgs,
 }
 
-/// Sets the state of the stamp or hub that `target` makes of a name.
-pub(super) async fn set<K: Kind>(
+/// Sets the state. `target` wraps the name as a stamp or a hub.
+pub(super) async fn set<K: TopologyObject>(
     client: &Client,
     command: StateCommand,
     target: impl FnOnce(String) -> v1::set_state_request::Target,
@@ -50,17 +50,17 @@ pub(super) async fn set<K: Kind>(
         target: Some(target(args.name.clone())),
         state: state.into(),
     };
-    let answer = client.set_state(request).await?;
-    let state = present::accept_state(answer.state);
-    let before = if answer.changed { "now" } else { "already" };
-    screen.say(&format!("{} {}: {before} {state}", K::WORD, args.name))?;
+    let response = client.set_state(request).await?;
+    let state = present::accept_state(response.state);
+    let adverb = if response.changed { "now" } else { "already" };
+    screen.say(&format!("{} {}: {adverb} {state}", K::NOUN, args.name))?;
     if screen.format != Format::Table {
         screen.one(&json!({
             "name": args.name,
             "state": state,
-            "changed": answer.changed,
+            "changed": response.changed,
             "dry_run": args.write.dry_run,
-            "header": present::header(answer.header.as_ref()),
+            "header": present::header(response.header.as_ref()),
         }))?;
     }
     Ok(())

@@ -9,10 +9,10 @@ use berth_core::{HubName, Rejection};
 use v1::PlanConflictClass::{AtTarget, InMigration, NoHub, Unknown};
 use v1::migration_place::Place;
 
-use super::{Passed, Staging};
+use super::{StageSummary, Staging};
 use crate::failure::Failure;
-use crate::migrate::ids::BadLine;
-use crate::migrate::{mappings, plan, tell};
+use crate::migrate::ids::RejectedLine;
+use crate::migrate::{mappings, plan, render};
 use crate::screen::Screen;
 
 impl Staging<'_> {
@@ -40,13 +40,14 @@ impl Staging<'_> {
             return obstacle.map_or(Ok(()), |error| Err(Failure::refused(error.to_string())));
         }
         // A plan has only a few samples per conflict. Read every device to report all rejected lines.
-        let mut summary = Passed { header: response.header, taken: plan.members, ..Passed::default() };
+        let mut summary =
+            StageSummary { header: response.header, taken: plan.members, ..StageSummary::default() };
         mappings::for_each(self.client, self.ids, |line, id, mapping| {
             summary.sent += 1;
-            if let Some(problem) = problem(id, mapping, spec) {
+            if let Some(problem) = rejection_reason(id, mapping, spec) {
                 summary.refused += 1;
-                summary.note(self.ids, BadLine { line, problem });
-                summary.remarks.drain(..).for_each(|remark| screen.remark(&remark));
+                summary.record_bad_line(self.ids, RejectedLine { line, problem });
+                summary.messages.drain(..).for_each(|message| screen.remark(&message));
             }
         })
         .await?;
@@ -58,16 +59,20 @@ impl Staging<'_> {
         summary.repeated = repeated.map_or(0, |conflict| conflict.devices);
         summary.received = summary.sent;
         summary.seconds = started.elapsed().as_secs_f64();
-        self.tell(&summary, None, screen)?;
+        self.print_summary(&summary, None, screen)?;
         Err(self.rejected_list(&summary))
     }
 }
 
 /// Returns the reason why a device cannot join the migration, if any.
-fn problem(device: String, mapping: Option<v1::Mapping>, spec: &v1::MigrationSpec) -> Option<String> {
+fn rejection_reason(
+    device: String,
+    mapping: Option<v1::Mapping>,
+    spec: &v1::MigrationSpec,
+) -> Option<String> {
     let Some(mapping) = mapping else { return Some(Rejection::DeviceUnknown { device }.to_string()) };
     if let Some(active) = &mapping.r#move {
-        let number = tell::number(&active.migration);
+        let number = render::number(&active.migration);
         return Some(format!(
             "device `{device}` is in migration {number} already; wait for it to end or cancel it"
         ));

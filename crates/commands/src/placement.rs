@@ -1,4 +1,4 @@
-//! `berth capacity` and `berth suggest`: how full everything is, and where new devices would go.
+//! `berth capacity` and `berth suggest`: capacity usage and placement of new devices.
 
 use berth_client::{Client, v1};
 use clap::Args;
@@ -45,7 +45,7 @@ pub async fn capacity(common: &Common, args: CapacityArgs, screen: &mut Screen) 
     };
     let client = common.client()?;
     let (mut stamps, mut hubs) = (Vec::<Value>::new(), Vec::<Value>::new());
-    let answer = loop {
+    let response = loop {
         let page = client.get_capacity(request.clone()).await?;
         stamps.extend(page.stamps.iter().map(usage));
         hubs.extend(page.hubs.iter().map(usage));
@@ -58,7 +58,7 @@ pub async fn capacity(common: &Common, args: CapacityArgs, screen: &mut Screen) 
         screen.one(&json!({
             "stamps": stamps,
             "hubs": hubs,
-            "header": present::header(answer.header.as_ref()),
+            "header": present::header(response.header.as_ref()),
         }))?;
         return Ok(EXIT_DONE);
     }
@@ -68,8 +68,8 @@ pub async fn capacity(common: &Common, args: CapacityArgs, screen: &mut Screen) 
             Column("STATE", "/state"),
             Column("DEVICES", "/devices"),
             Column("RESERVED", "/reserved"),
-            Column("SOFT", "/capacity/soft"),
-            Column("HARD", "/capacity/hard"),
+            Column("SOFT LIMIT", "/capacity/soft"),
+            Column("HARD LIMIT", "/capacity/hard"),
             Column("HEADROOM", "/headroom"),
             Column("COST/MONTH", "/total_per_month"),
             Column("PER DEVICE", "/per_device_month"),
@@ -85,8 +85,8 @@ pub async fn capacity(common: &Common, args: CapacityArgs, screen: &mut Screen) 
             Column("STATE", "/state"),
             Column("DEVICES", "/devices"),
             Column("RESERVED", "/reserved"),
-            Column("SOFT", "/capacity/soft"),
-            Column("HARD", "/capacity/hard"),
+            Column("SOFT LIMIT", "/capacity/soft"),
+            Column("HARD LIMIT", "/capacity/hard"),
             Column("HEADROOM", "/headroom"),
         ],
         &hubs,
@@ -123,21 +123,21 @@ pub async fn suggest(common: &Common, args: SuggestArgs, screen: &mut Screen) ->
         scope: args.scope.unwrap_or_default(),
         consistency: Some(args.read.consistency),
     };
-    let answer = client.suggest_placement(request).await?;
+    let response = client.suggest_placement(request).await?;
     let placement = |p: &v1::Placement| json!({ "hub": p.hub, "stamp": p.stamp, "headroom": p.headroom, "over_soft": p.over_soft });
-    let placements: Vec<Value> = answer.placements.iter().map(placement).collect();
+    let placements: Vec<Value> = response.placements.iter().map(placement).collect();
     if screen.format == Format::Table {
         let columns = [
             Column("HUB", "/hub"),
             Column("STAMP", "/stamp"),
             Column("HEADROOM", "/headroom"),
-            Column("OVER SOFT", "/over_soft"),
+            Column("OVER SOFT LIMIT", "/over_soft"),
         ];
         if !placements.is_empty() {
             screen.list(&columns, &placements)?;
         }
     } else {
-        let header = present::header(answer.header.as_ref());
+        let header = present::header(response.header.as_ref());
         screen.one(&json!({ "placements": placements, "header": header }))?;
     }
     if placements.is_empty() {
@@ -146,13 +146,13 @@ pub async fn suggest(common: &Common, args: SuggestArgs, screen: &mut Screen) ->
         }
         let devices = args.devices;
         let problem =
-            format!("no hub has room for {devices} devices; raise capacities, uncordon hubs, or add hubs");
+            format!("no hub has capacity for {devices} devices; raise the limits, uncordon hubs or add hubs");
         return Err(Failure::refused(problem));
     }
     Ok(EXIT_DONE)
 }
 
-/// Says so where no stamp has all of these labels: then it is no question of room.
+/// Returns an error message if no stamp has all of the labels. Capacity is not the problem in that case.
 async fn missing_labels(client: &Client, labels: &[(String, String)]) -> Result<Option<String>, Failure> {
     if labels.is_empty() {
         return Ok(None);
@@ -160,15 +160,16 @@ async fn missing_labels(client: &Client, labels: &[(String, String)]) -> Result<
     let mut request = v1::ListStampsRequest::default();
     loop {
         let page = client.list_stamps(request.clone()).await?;
-        let fits = |stamp: &v1::Stamp| labels.iter().all(|(key, value)| stamp.labels.get(key) == Some(value));
-        if page.stamps.iter().any(fits) {
+        let has_labels =
+            |stamp: &v1::Stamp| labels.iter().all(|(key, value)| stamp.labels.get(key) == Some(value));
+        if page.stamps.iter().any(has_labels) {
             return Ok(None);
         }
         if page.next_page_token.is_empty() {
-            let word = if labels.len() == 1 { "label" } else { "all of the labels" };
-            let told =
+            let noun = if labels.len() == 1 { "label" } else { "all of the labels" };
+            let list =
                 labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ");
-            let problem = format!("no stamp has {word} {told}; `berth stamp list` shows those there are");
+            let problem = format!("no stamp has {noun} {list}; check `berth stamp list`");
             return Ok(Some(problem));
         }
         request.page_token = page.next_page_token;

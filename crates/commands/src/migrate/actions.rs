@@ -1,14 +1,23 @@
-//! The verbs: what takes a migration a step further.
+//! Commands that change the phase of a migration, such as `start`, `pause` and `rollback`.
 
 use berth_client::{Client, Error, v1};
 use clap::Args;
 use serde_json::json;
 
-use super::{NameArgs, next, tell};
+use super::{NameArgs, next, render};
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::present;
 use crate::screen::{Format, Screen};
+
+// Values of the JSON field `done` whose table text differs. See `describe_done`.
+pub(super) const CREATED: &str = "written down";
+pub(super) const EVACUATING: &str = "an evacuation, written down";
+pub(super) const SELECTING: &str = "its members are being chosen";
+const CANCELLING: &str = "cancelled, and ends once DPS names the hubs of its members again";
+const ROLLING_BACK: &str = "on its way back";
+const ENDING_ROLLBACK: &str = "its rollback may end with stragglers";
+const FORGOTTEN: &str = "forgotten";
 
 /// Flags shared by the commands that change a migration.
 #[derive(Debug, Args)]
@@ -60,7 +69,7 @@ pub(super) struct CompleteArgs {
     stragglers: u64,
 }
 
-/// Fills the fields that the requests of all verbs have.
+/// Builds a request from the shared flags and the given fields.
 macro_rules! step {
     ($request:ident, $step:ident $(, $field:ident: $value:expr)*) => {
         v1::$request {
@@ -74,44 +83,44 @@ macro_rules! step {
     };
 }
 
-/// A verb that takes nothing but what every verb takes.
-macro_rules! plain {
+/// Defines commands that take only the shared flags.
+macro_rules! simple_actions {
     ($($verb:ident: $call:ident($request:ident), $done:literal;)+) => {$(
         pub(super) async fn $verb(
             client: &Client,
             step: StepArgs,
             screen: &mut Screen,
         ) -> Result<u8, Failure> {
-            let answer = client.$call(step!($request, step)).await;
-            let answer = understood(client, &step, answer).await?;
-            tell(&step, $done, answer.header.as_ref(), answer.migration.as_ref(), screen)
+            let response = client.$call(step!($request, step)).await;
+            let response = with_hint(client, &step, response).await?;
+            print_step(&step, $done, response.header.as_ref(), response.migration.as_ref(), screen)
         }
     )+};
 }
 
-plain! {
+simple_actions! {
     seal: seal_migration(SealMigrationRequest), "sealed";
     pause: pause_migration(PauseMigrationRequest), "paused";
     resume: resume_migration(ResumeMigrationRequest), "resumed";
 }
 
 pub(super) async fn cancel(client: &Client, step: StepArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let answer = client.cancel_migration(step!(CancelMigrationRequest, step)).await;
-    let answer = understood(client, &step, answer).await?;
-    next::warn_of_cordon(answer.migration.as_ref(), screen);
-    let is_returning = |told: &v1::Migration| told.phase() == v1::MigrationPhase::RollingBack;
-    let done = match answer.migration.as_ref().is_some_and(is_returning) {
-        true => "cancelled, and ends once DPS names the hubs of its members again",
+    let response = client.cancel_migration(step!(CancelMigrationRequest, step)).await;
+    let response = with_hint(client, &step, response).await?;
+    next::warn_of_cordon(response.migration.as_ref(), screen);
+    let is_returning = |migration: &v1::Migration| migration.phase() == v1::MigrationPhase::RollingBack;
+    let done = match response.migration.as_ref().is_some_and(is_returning) {
+        true => CANCELLING,
         false => "cancelled",
     };
-    tell(&step, done, answer.header.as_ref(), answer.migration.as_ref(), screen)
+    print_step(&step, done, response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
 pub(super) async fn start(client: &Client, args: StartArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let step = args.step;
     let request = step!(StartMigrationRequest, step, accept_no_lever: args.accept_no_lever);
-    let answer = understood(client, &step, client.start_migration(request).await).await?;
-    tell(&step, "started", answer.header.as_ref(), answer.migration.as_ref(), screen)
+    let response = with_hint(client, &step, client.start_migration(request).await).await?;
+    print_step(&step, "started", response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
 pub(super) async fn release(client: &Client, args: ReleaseArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -120,29 +129,28 @@ pub(super) async fn release(client: &Client, args: ReleaseArgs, screen: &mut Scr
         Some(wave) => wave,
         None => next_wave(client, &step).await?,
     };
-    let answer = client.release_wave(step!(ReleaseWaveRequest, step, wave: wave)).await;
-    let answer = understood(client, &step, answer).await?;
+    let response = client.release_wave(step!(ReleaseWaveRequest, step, wave: wave)).await;
+    let response = with_hint(client, &step, response).await?;
     if step.write.dry_run && screen.format == Format::Table {
         let migration = read(client, &step.migration.name).await?;
-        let of = migration.waves.get(usize::try_from(wave).unwrap_or(usize::MAX));
-        let devices = of.map_or(0, |of| tell::wave_members(of).0);
-        screen
-            .say(&format!("{}: wave {wave} with its {devices} devices would be released", migration.name))?;
+        let entry = migration.waves.get(usize::try_from(wave).unwrap_or(usize::MAX));
+        let devices = entry.map_or(0, |entry| render::wave_members(entry).0);
+        screen.say(&format!("{}: wave {wave} ({devices} devices) would be released", migration.name))?;
         return Ok(EXIT_DONE);
     }
     let done = format!("wave {wave} released");
-    tell(&step, &done, answer.header.as_ref(), answer.migration.as_ref(), screen)
+    print_step(&step, &done, response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
-/// The first wave that is not on its way. Where somebody else releases it meanwhile, the request comes out of turn.
+/// Returns the first unreleased wave. If another caller releases it first, the cluster rejects our request.
 async fn next_wave(client: &Client, step: &StepArgs) -> Result<u32, Failure> {
     let migration = read(client, &step.migration.name).await?;
     let released = migration.waves.iter().take_while(|wave| wave.released).count();
     if released == migration.waves.len() {
         let phase = present::migration_phase(migration.phase);
         let failure = Failure::refused(format!(
-            "migration {} is {phase}: all its {released} waves are released already",
-            tell::number(&migration.name)
+            "migration {} is {phase}: all {released} waves are already released",
+            render::number(&migration.name)
         ));
         return Err(next::advise(&migration, false, failure));
     }
@@ -155,10 +163,10 @@ pub(super) async fn roll_back(
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     let step = args.step;
-    let answer = client.roll_back_migration(step!(RollBackMigrationRequest, step, at_once: args.now)).await;
-    let answer = understood(client, &step, answer).await?;
-    next::warn_of_cordon(answer.migration.as_ref(), screen);
-    tell(&step, "on its way back", answer.header.as_ref(), answer.migration.as_ref(), screen)
+    let response = client.roll_back_migration(step!(RollBackMigrationRequest, step, at_once: args.now)).await;
+    let response = with_hint(client, &step, response).await?;
+    next::warn_of_cordon(response.migration.as_ref(), screen);
+    print_step(&step, ROLLING_BACK, response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
 pub(super) async fn complete(
@@ -168,48 +176,61 @@ pub(super) async fn complete(
 ) -> Result<u8, Failure> {
     let step = args.step;
     let request = step!(CompleteMigrationRequest, step, stragglers_max: args.stragglers);
-    let answer = understood(client, &step, client.complete_migration(request).await).await?;
-    let is_returning = |told: &v1::Migration| told.phase() == v1::MigrationPhase::RollingBack;
-    let done = match answer.migration.as_ref().is_some_and(is_returning) {
-        true => "its rollback may end with stragglers",
+    let response = with_hint(client, &step, client.complete_migration(request).await).await?;
+    let is_returning = |migration: &v1::Migration| migration.phase() == v1::MigrationPhase::RollingBack;
+    let done = match response.migration.as_ref().is_some_and(is_returning) {
+        true => ENDING_ROLLBACK,
         false => "completed",
     };
-    tell(&step, done, answer.header.as_ref(), answer.migration.as_ref(), screen)
+    print_step(&step, done, response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
 pub(super) async fn forget(client: &Client, step: StepArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let answer = client.forget_migration(step!(ForgetMigrationRequest, step)).await;
-    let answer = understood(client, &step, answer).await?;
-    tell(&step, "forgotten", answer.header.as_ref(), None, screen)
+    let response = client.forget_migration(step!(ForgetMigrationRequest, step)).await;
+    let response = with_hint(client, &step, response).await?;
+    print_step(&step, FORGOTTEN, response.header.as_ref(), None, screen)
 }
 
-/// An answer, or a failure that says what could be done instead.
-async fn understood<T>(client: &Client, step: &StepArgs, answer: Result<T, Error>) -> Result<T, Failure> {
-    match answer {
-        Ok(answer) => Ok(answer),
+/// Adds a suggested command to an error.
+async fn with_hint<T>(client: &Client, step: &StepArgs, result: Result<T, Error>) -> Result<T, Failure> {
+    match result {
+        Ok(response) => Ok(response),
         Err(error) => Err(next::explain(client, &step.migration.name, error).await),
     }
 }
 
-/// Reads a migration.
 pub(super) async fn read(client: &Client, name: &str) -> Result<v1::Migration, Failure> {
     let request = v1::GetMigrationRequest { name: name.to_owned(), ..Default::default() };
-    let answer = client.migration(request).await?;
-    answer.migration.ok_or_else(|| Failure::refused("the answer tells of no migration"))
+    let response = client.migration(request).await?;
+    response.migration.ok_or_else(|| Failure::refused("invalid response: the migration is missing"))
 }
 
-fn tell(
+fn print_step(
     step: &StepArgs,
     done: &str,
     header: Option<&v1::ResponseHeader>,
     migration: Option<&v1::Migration>,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
-    told(&step.migration.name, done, step.write.dry_run, header, migration, screen)
+    print_result(&step.migration.name, done, step.write.dry_run, header, migration, screen)
 }
 
-/// Tells what was done with a migration, and what may come next.
-pub(super) fn told(
+/// Returns the table text for a value of the JSON field `done`. Scripts depend on those values, so they are fixed.
+fn describe_done(done: &str) -> &str {
+    match done {
+        CREATED => "created",
+        EVACUATING => "evacuation started",
+        SELECTING => "the leader is still selecting members",
+        CANCELLING => "cancelled; restoring the DPS enrollments",
+        ROLLING_BACK => "rolling back",
+        ENDING_ROLLBACK => "ending the rollback with stragglers",
+        FORGOTTEN => "deleted",
+        other => other,
+    }
+}
+
+/// Prints the outcome of an action and the next steps.
+pub(super) fn print_result(
     name: &str,
     done: &str,
     dry_run: bool,
@@ -218,18 +239,19 @@ pub(super) fn told(
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     if screen.format == Format::Table {
+        let done = describe_done(done);
         match migration {
             _ if dry_run => screen.say(&format!("{name}: would be {done}"))?,
             Some(migration) => {
                 let phase = present::migration_phase(migration.phase);
-                screen.say(&format!("{name}: {done}; it is {phase} at revision {}", migration.revision))?;
-                next::say(migration, screen)?;
+                screen.say(&format!("{name}: {done}; phase {phase} at revision {}", migration.revision))?;
+                next::print(migration, screen)?;
             }
             None => screen.say(&format!("{name}: {done}"))?,
         }
         return Ok(EXIT_DONE);
     }
-    let mut row = migration.map_or_else(|| json!({ "name": name }), tell::migration);
+    let mut row = migration.map_or_else(|| json!({ "name": name }), render::migration_json);
     row["done"] = done.into();
     row["dry_run"] = dry_run.into();
     row["header"] = present::header(header);

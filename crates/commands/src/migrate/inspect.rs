@@ -1,10 +1,10 @@
-//! Looking at migrations: one, all of them, the members of one.
+//! `berth migrate status`, `list` and `members`.
 
 use berth_client::{Client, v1};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::{NameArgs, tell, waiting};
+use super::{NameArgs, render, waiting};
 use crate::failure::{EXIT_DONE, Failure};
 use crate::listing::Listing;
 use crate::options::ReadArgs;
@@ -12,9 +12,7 @@ use crate::parse;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
 
-/// Migrations a page of a list.
 const PAGE_SIZE: u32 = 100;
-/// Members a page of a list, where no limit asks for fewer.
 const MEMBERS_PAGE_SIZE: u32 = 5_000;
 
 #[derive(Debug, Args)]
@@ -60,7 +58,7 @@ pub(super) struct MembersArgs {
 
 const COLUMNS: [Column; 8] = [
     Column("MIGRATION", "/name"),
-    Column("CALLED", "/display_name"),
+    Column("NAME", "/display_name"),
     Column("PHASE", "/phase"),
     Column("MODE", "/spec/mode"),
     Column("TO", "/spec/target"),
@@ -79,7 +77,7 @@ const MEMBER_COLUMNS: [Column; 10] = [
     Column("REASON", "/reason"),
     Column("HUB", "/hub"),
     Column("EPOCH", "/epoch"),
-    Column("HINDERED BY", "/hindrance"),
+    Column("BLOCKED BY", "/hindrance"),
 ];
 
 pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -87,16 +85,17 @@ pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Scree
         name: args.migration.name,
         consistency: Some(args.read.consistency.clone()),
     };
-    let answer = client.migration(request).await?;
-    let migration = answer.migration.ok_or_else(|| Failure::refused("the answer tells of no migration"))?;
+    let response = client.migration(request).await?;
+    let migration =
+        response.migration.ok_or_else(|| Failure::refused("invalid response: the migration is missing"))?;
     let waiting = waiting::reasons(client, &migration, args.read.consistency).await;
     if screen.format == Format::Table {
-        tell::draw(&migration, &waiting, screen)?;
+        render::print_status(&migration, &waiting, screen)?;
         return Ok(EXIT_DONE);
     }
-    let mut row = tell::migration(&migration);
+    let mut row = render::migration_json(&migration);
     row["waiting"] = waiting.into();
-    row["header"] = present::header(answer.header.as_ref());
+    row["header"] = present::header(response.header.as_ref());
     screen.one(&row)?;
     Ok(EXIT_DONE)
 }
@@ -109,15 +108,15 @@ pub(super) async fn list(client: &Client, args: ListArgs, screen: &mut Screen) -
         consistency: Some(args.read.consistency),
         ..Default::default()
     };
-    // At most 4,096 migrations are kept.
+    // The cluster stores at most 4,096 migrations, which bounds this list.
     let mut rows: Vec<Value> = Vec::new();
     loop {
-        let left = limit - rows.len() as u64;
-        request.page_size = u32::try_from(left).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
+        let remaining = limit - rows.len() as u64;
+        request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = client.migrations(request.clone()).await?;
-        rows.extend(page.migrations.iter().map(|told| {
-            let mut row = tell::migration(told);
-            let since = told.history.last().and_then(|change| change.time.as_ref());
+        rows.extend(page.migrations.iter().map(|migration| {
+            let mut row = render::migration_json(migration);
+            let since = migration.history.last().and_then(|change| change.time.as_ref());
             row["since"] = since.map(ToString::to_string).into();
             row
         }));
@@ -142,26 +141,26 @@ pub(super) async fn members(client: &Client, args: MembersArgs, screen: &mut Scr
     while !listing.is_full()
         && let Some(page) = pages.next().await?
     {
-        listing.put(&page.members, member)?;
+        listing.add_page(&page.members, member_json)?;
     }
-    listing.end()?;
+    listing.finish()?;
     Ok(EXIT_DONE)
 }
 
-fn member(told: &v1::MigrationMember) -> Value {
+fn member_json(member: &v1::MigrationMember) -> Value {
     json!({
-        "device_id": told.device_id,
-        "wave": told.wave,
-        "from": told.from,
-        "to": told.to,
-        "phase": if told.phase == 0 { Value::Null } else { present::member_phase(told.phase).into() },
-        "outcome": if told.outcome == 0 { Value::Null } else { present::member_outcome(told.outcome).into() },
-        "reason": match told.straggler_reason {
+        "device_id": member.device_id,
+        "wave": member.wave,
+        "from": member.from,
+        "to": member.to,
+        "phase": if member.phase == 0 { Value::Null } else { present::member_phase(member.phase).into() },
+        "outcome": if member.outcome == 0 { Value::Null } else { present::member_outcome(member.outcome).into() },
+        "reason": match member.straggler_reason {
             0 => Value::Null,
             reason => present::straggler_reason(reason).into(),
         },
-        "hub": present::text(&told.hub),
-        "epoch": if told.epoch == 0 { Value::Null } else { told.epoch.into() },
-        "hindrance": present::text(&told.hindrance),
+        "hub": present::text(&member.hub),
+        "epoch": if member.epoch == 0 { Value::Null } else { member.epoch.into() },
+        "hindrance": present::text(&member.hindrance),
     })
 }
