@@ -301,6 +301,7 @@ fn staging_is_all_or_nothing_unless_errors_are_skipped() {
         assert!(output.err.contains(fragment), "no `{fragment}` in: {}", output.err);
     }
     let result = parse_json(&output);
+    assert_eq!(result.get("name"), Some(&Value::Null), "no migration was created");
     assert_eq!((&result["staging"]["refused"], &result["dry_run"]), (&json!(2), &json!(true)), "{result}");
     let mut lines: Vec<_> = result["staging"]["refused_lines"]
         .as_array()

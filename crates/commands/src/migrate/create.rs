@@ -145,7 +145,7 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
         && on_error == OnError::Stop
         && write.request_id.is_empty()
     {
-        let staging = Staging { client, name: "the migration", ids, on_error, write: &write, is_new: true };
+        let staging = Staging { client, name: "", ids, on_error, write: &write, is_new: true };
         staging.preflight(spec, screen).await?;
     }
     let response = client.create_migration(request).await?;

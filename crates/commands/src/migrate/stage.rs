@@ -134,7 +134,7 @@ async fn stage_selected(
 /// Stages a list of devices.
 pub(super) struct Staging<'a> {
     pub(super) client: &'a Client,
-    /// Resource name of the migration.
+    /// Resource name of the migration. Empty during the preflight, when the migration does not exist yet.
     pub(super) name: &'a str,
     pub(super) ids: &'a IdList,
     pub(super) on_error: OnError,
@@ -470,7 +470,8 @@ impl Staging<'_> {
             }
             return Ok(());
         }
-        let mut row = migration.map_or_else(|| json!({ "name": self.name }), render::migration_json);
+        let mut row =
+            migration.map_or_else(|| json!({ "name": present::text(self.name) }), render::migration_json);
         let line = |line: &RejectedLine| json!({ "line": line.line, "problem": line.problem });
         row["staging"] = json!({
             "devices": summary.sent + summary.malformed,
