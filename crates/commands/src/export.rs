@@ -1,5 +1,6 @@
 //! `berth export`: writes all devices at one revision, reading several partitions concurrently.
 
+use std::borrow::Cow;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -33,6 +34,10 @@ pub struct ExportArgs {
     /// File format; defaults to the file extension (.json means jsonl), then --output, then csv
     #[arg(long)]
     format: Option<ExportFormat>,
+    /// Put ' before CSV cells that start with =, +, - or @, so that spreadsheets treat them as text; do not
+    /// import the result
+    #[arg(long)]
+    escape_formulas: bool,
     #[command(flatten)]
     filter: FilterArgs,
     #[command(flatten)]
@@ -99,7 +104,7 @@ async fn export(common: &Common, args: ExportArgs, screen: &mut Screen) -> Resul
     let mut progress = Progress::new("devices exported", None);
     let mut devices = 0;
     let format = args.format.unwrap_or_else(|| ExportFormat::infer(out_path.as_deref(), screen.format));
-    let mut encoder = ExportEncoder::new(format)?;
+    let mut encoder = ExportEncoder::new(format, args.escape_formulas)?;
     let mut file = out_path.as_deref().map(AtomicFile::create).transpose()?;
     while let Some(message) = receiver.recv().await {
         let message = message?;
@@ -151,6 +156,7 @@ async fn forward(mut stream: ExportStream, sender: mpsc::Sender<Result<v1::Expor
 
 struct ExportEncoder {
     format: ExportFormat,
+    escape_formulas: bool,
     bytes: Vec<u8>,
     /// Bytes that precede the next element of a JSON array.
     separator: &'static [u8],
@@ -170,8 +176,9 @@ pub(crate) const CSV_HEADER: [&str; 10] = [
 ];
 
 impl ExportEncoder {
-    fn new(format: ExportFormat) -> Result<Self, Failure> {
-        let mut encoder = Self { format, bytes: Vec::with_capacity(WRITE_BYTES * 2), separator: b"[\n" };
+    fn new(format: ExportFormat, escape_formulas: bool) -> Result<Self, Failure> {
+        let mut encoder =
+            Self { format, escape_formulas, bytes: Vec::with_capacity(WRITE_BYTES * 2), separator: b"[\n" };
         if format == ExportFormat::Csv {
             encoder.record(&CSV_HEADER)?;
         }
@@ -215,8 +222,14 @@ impl ExportEncoder {
     }
 
     fn record(&mut self, fields: &[&str]) -> Result<(), Failure> {
+        let cells = fields.iter().map(|field| match field.as_bytes() {
+            cell @ [b'=' | b'+' | b'-' | b'@', ..] if self.escape_formulas => {
+                Cow::Owned([b"'", cell].concat())
+            }
+            cell => Cow::Borrowed(cell),
+        });
         let mut writer = csv::Writer::from_writer(&mut self.bytes);
-        let written = writer.write_record(fields).map_err(std::io::Error::other);
+        let written = writer.write_record(cells).map_err(std::io::Error::other);
         written.and_then(|()| writer.flush()).map_err(Failure::from)
     }
 

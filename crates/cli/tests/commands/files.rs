@@ -142,3 +142,20 @@ fn pruning_with_an_empty_file_needs_confirmation() {
     let applied = bed.json(&["apply", "--prune", "--allow-empty", "-f", &file]);
     assert_eq!(applied["changes"].as_array().unwrap().len(), 3);
 }
+
+#[test]
+fn csv_export_escapes_formulas_only_on_request() {
+    let bed = Stage::with_topology();
+    let ids = ["=1+1", "+1", "-1", "@a"];
+    let rows = ids.map(|id| format!("{id},-k=v\n")).concat();
+    let file = bed.file("devices.csv", &format!("device_id,labels\n{rows}a=b,k=-1\n"));
+    bed.json(&["import", &file, "--hub", "h1.example"]);
+    let (plain, escaped) = (bed.berth(&["export"]).out, bed.berth(&["export", "--escape-formulas"]).out);
+    for id in ids {
+        assert!(plain.contains(&format!("\n{id},")), "{plain}");
+        assert!(escaped.contains(&format!("\n'{id},")), "{escaped}");
+    }
+    assert_eq!((escaped.matches(",'-k=v").count(), escaped.matches('\'').count()), (4, 8), "{escaped}");
+    assert!(!plain.contains('\''), "{plain}");
+    assert!(!bed.json(&["export", "--escape-formulas"]).to_string().contains('\''));
+}
