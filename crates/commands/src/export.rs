@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use berth_client::{Error, ExportStream, v1};
+use berth_client::{Client, Error, ExportStream, v1};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -24,6 +25,8 @@ const PARTITIONS: u32 = 4;
 const QUEUED_MESSAGES_MAX: usize = 8;
 /// Buffer size that triggers a write.
 const WRITE_BYTES: usize = 1 << 18;
+/// Timeout of each request that estimates the total for the progress display.
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Flags of `berth export`.
 #[derive(Debug, Args)]
@@ -80,10 +83,11 @@ pub async fn run(common: &Common, args: ExportArgs, screen: &mut Screen) -> Resu
 
 async fn export(common: &Common, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
+    let filter = args.filter.into_filter();
     let request = v1::ExportRequest {
         consistency: Some(args.read.consistency),
         partitions: PARTITIONS,
-        filter: Some(args.filter.into_filter()),
+        filter: Some(filter.clone()),
         ..Default::default()
     };
     let (sender, mut receiver) = mpsc::channel(QUEUED_MESSAGES_MAX);
@@ -102,6 +106,7 @@ async fn export(common: &Common, args: ExportArgs, screen: &mut Screen) -> Resul
 
     let out_path = args.out.filter(|path| path != Path::new("-"));
     let mut progress = Progress::new("devices exported", None);
+    progress.estimate_total(estimate_devices(&client, filter).await);
     let mut devices = 0;
     let format = args.format.unwrap_or_else(|| ExportFormat::infer(out_path.as_deref(), screen.format));
     let mut encoder = ExportEncoder::new(format, args.escape_formulas)?;
@@ -137,6 +142,33 @@ async fn export(common: &Common, args: ExportArgs, screen: &mut Screen) -> Resul
         }
     }
     Ok(EXIT_DONE)
+}
+
+/// Reads the number of matching devices from one node's counters. Scopes, labels and statuses have no counters.
+async fn estimate_devices(client: &Client, filter: v1::DeviceFilter) -> Option<u64> {
+    if !(filter.scope.is_empty() && filter.labels.is_empty() && filter.statuses.is_empty()) {
+        return None;
+    }
+    let client = client.with_deadline(ESTIMATE_TIMEOUT);
+    if filter.hub.is_empty() && filter.stamp.is_empty() {
+        return Some(client.status(v1::StatusRequest {}).await.ok()?.devices);
+    }
+    let mut request = v1::GetCapacityRequest {
+        stamp: filter.stamp,
+        consistency: berth_client::local(),
+        ..Default::default()
+    };
+    loop {
+        let page = client.get_capacity(request.clone()).await.ok()?;
+        let usage = match filter.hub.as_str() {
+            "" => page.stamps.first(),
+            name => page.hubs.iter().find(|hub| hub.name.eq_ignore_ascii_case(name)),
+        };
+        if usage.is_some() || page.next_page_token.is_empty() {
+            return usage.map(|usage| usage.devices);
+        }
+        request.page_token = page.next_page_token;
+    }
 }
 
 /// Forwards the messages of one partition, up to and including the first error.

@@ -203,7 +203,7 @@ impl Selection {
             return Err(too_many());
         }
         let mut selection = Self::default();
-        mappings::for_each(client, ids, |line, id, mapping| match mapping {
+        mappings::for_each(client, ids, screen, |line, id, mapping, screen| match mapping {
             Some(mapping) => selection.add(mapping),
             None => {
                 selection.missing += 1;

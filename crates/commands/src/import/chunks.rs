@@ -87,6 +87,10 @@ impl LineTracker {
         self.acked_lines.load(Ordering::Relaxed)
     }
 
+    pub(super) fn unacked_lines(&self) -> u64 {
+        self.sent.lock().iter().map(|(_, lines)| lines.len() as u64).sum()
+    }
+
     pub(super) fn lines_read(&self) -> u64 {
         self.lines_read.load(Ordering::Relaxed)
     }

@@ -125,13 +125,7 @@ struct ImportState {
 }
 
 impl ImportState {
-    fn acknowledge(
-        &mut self,
-        ack: &v1::ImportResponse,
-        tracker: &LineTracker,
-        continues_on_error: bool,
-        progress: &mut Progress,
-    ) {
+    fn acknowledge(&mut self, ack: &v1::ImportResponse, tracker: &LineTracker, continues_on_error: bool) {
         let lines = tracker.acknowledge(ack.chunk_no);
         for (n, row) in ack.errors.iter().enumerate() {
             let line = lines.get(row.row as usize).copied().unwrap_or(0);
@@ -155,7 +149,6 @@ impl ImportState {
         }
         self.revision = self.revision.max(present::revision(ack.header.as_ref()));
         self.warnings.clone_from(&ack.warnings);
-        self.messages.extend(progress.note(tracker.acked_lines()));
     }
 
     /// Records a line that failed local validation. An earlier chunk may have stopped the import already.
@@ -276,6 +269,7 @@ async fn import_interruptibly(
     let warnings = Warnings::default();
     let source = ImportSource::open(args, &warnings)?;
     let start = start_message(args, &import_id, source.default_hub());
+    let position = source.position.clone();
     let reader = ChunkReader::new(source, args, Arc::clone(&tracker));
     check_hub(&client, args.hub.as_deref()).await?;
     let comparison = &Comparison::begin(&client, warnings.clone()).await?;
@@ -287,16 +281,15 @@ async fn import_interruptibly(
         // The receiver is dropped only when the command ends.
         reader.run(&sender, &mut |line| drop(bad_line_sender.blocking_send(line)))
     });
-    let mut progress = Progress::new("lines imported", None);
+    let mut progress = Progress::new(if args.dry_run { "lines checked" } else { "lines imported" }, None);
     let ack_received = Arc::new(Notify::new());
     let on_ack = {
         let (tracker, state, ack_received) =
             (Arc::clone(&tracker), Arc::clone(&state), Arc::clone(&ack_received));
-        let (progress, continues_on_error) = (&mut progress, args.continues_on_error());
         move |ack: &v1::ImportResponse| {
             acks.record();
             comparison.acknowledge(ack);
-            state.lock().acknowledge(ack, &tracker, continues_on_error, progress);
+            state.lock().acknowledge(ack, &tracker, args.continues_on_error());
             ack_received.notify_one();
         }
     };
@@ -310,7 +303,12 @@ async fn import_interruptibly(
         let (imported, compared) = tokio::join!(importing, comparing);
         (imported.and_then(|totals| compared.map(|()| totals)), reading.await)
     };
-    let result = drive(both, &mut bad_lines, &ack_received, &state, signals, screen).await;
+    let show_progress = |screen: &mut Screen| {
+        let (done, unread) = (tracker.acked_lines(), position.lines_left(tracker.lines_read()));
+        progress.estimate_total(unread.map(|unread| done + tracker.unacked_lines() + unread));
+        progress.at(done, screen);
+    };
+    let result = drive(both, &mut bad_lines, &ack_received, &state, signals, show_progress, screen).await;
     progress.finish();
     if matches!(result, Ok((Ok(_), _))) {
         Box::pin(comparison.finish(&client, &start)).await;
@@ -447,6 +445,7 @@ async fn drive<T>(
     ack_received: &Notify,
     state: &Mutex<ImportState>,
     mut signals: Option<Signals>,
+    mut show_progress: impl FnMut(&mut Screen),
     screen: &mut Screen,
 ) -> Result<T, &'static str> {
     let signal = async {
@@ -478,6 +477,7 @@ async fn drive<T>(
         if let Some(outcome) = outcome {
             return Ok(outcome);
         }
+        show_progress(screen);
     }
 }
 

@@ -1,6 +1,8 @@
 //! Opens the import file and checks it against the flags.
 
-use std::io;
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::ImportArgs;
 use super::labels::LabelTag;
@@ -11,8 +13,38 @@ use crate::device_list::{
 use crate::failure::Failure;
 use crate::text;
 
+/// The size of the import file, and the number of bytes read from it.
+#[derive(Clone)]
+pub(super) struct FilePosition {
+    /// `None` for stdin and pipes.
+    size: Option<u64>,
+    offset: Arc<AtomicU64>,
+}
+
+impl FilePosition {
+    /// Estimates the number of unread lines from the average line length so far.
+    pub(super) fn lines_left(&self, lines_read: u64) -> Option<u64> {
+        let offset = self.offset.load(Ordering::Relaxed);
+        self.size?.saturating_sub(offset).checked_mul(lines_read)?.checked_div(offset)
+    }
+}
+
+struct CountingReader {
+    file: Box<dyn Read + Send>,
+    offset: Arc<AtomicU64>,
+}
+
+impl Read for CountingReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.file.read(buffer)?;
+        self.offset.fetch_add(len as u64, Ordering::Relaxed);
+        Ok(len)
+    }
+}
+
 /// The validated lines of an import file.
 pub(super) struct ImportSource {
+    pub(super) position: FilePosition,
     list: DeviceList,
     converter: Converter,
     /// The line of the first entry, which `open` has read but `next_line` has not returned.
@@ -28,7 +60,10 @@ impl ImportSource {
         let format = args.format.or(is_json.then_some(FileFormat::Jsonl));
         let options = Options { purpose: Purpose::Import, format, args: args.list.clone() };
         let failed = |error| Failure::file("read", path, &error);
-        let mut list = DeviceList::open(text::open(path)?, options, warnings.clone()).map_err(failed)?;
+        let metadata = path.metadata().ok().filter(std::fs::Metadata::is_file);
+        let position = FilePosition { size: metadata.map(|metadata| metadata.len()), offset: Arc::default() };
+        let file = CountingReader { file: text::open(path)?, offset: Arc::clone(&position.offset) };
+        let mut list = DeviceList::open(Box::new(file), options, warnings.clone()).map_err(failed)?;
         let peeked = list.advance().map_err(failed)?;
         let mut default_hub = args.hub.clone();
         if peeked.is_none() {
@@ -61,7 +96,12 @@ impl ImportSource {
                 warnings.once("ignored --hub: DPS records name their assigned hub");
             }
         }
-        Ok(Self { list, converter: Converter { tags, default_hub, warnings: warnings.clone() }, peeked })
+        Ok(Self {
+            position,
+            list,
+            converter: Converter { tags, default_hub, warnings: warnings.clone() },
+            peeked,
+        })
     }
 
     /// The hub for rows that name none, or an empty string.

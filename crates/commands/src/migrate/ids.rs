@@ -2,7 +2,7 @@
 
 use std::io::{Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, OnceLock};
 
 use berth_client::{STAGE_CHUNK_IDS_MAX, v1};
 use berth_core::DeviceId;
@@ -67,6 +67,8 @@ struct ListFile {
     args: IdListArgs,
     /// Prints the warnings after the first pass only.
     warn: Once,
+    /// Number of valid IDs, known after the first scan.
+    count: OnceLock<u64>,
 }
 
 impl ListFile {
@@ -92,7 +94,7 @@ impl IdList {
             std::io::copy(&mut open(&path)?, spool.insert(tempfile::tempfile().map_err(failed)?))
                 .map_err(failed)?;
         }
-        let file = ListFile { path, spool, args, warn: Once::new() };
+        let file = ListFile { path, spool, args, warn: Once::new(), count: OnceLock::new() };
         // Refuse an ambiguous file before the command writes anything.
         file.open(Warnings::default())?;
         Ok(Self { source: IdSource::File(Arc::new(file)) })
@@ -169,7 +171,19 @@ impl IdList {
             }
             Ok(true)
         })?;
+        if let IdSource::File(file) = &self.source {
+            file.count.get_or_init(|| valid);
+        }
         Ok(valid)
+    }
+
+    /// Returns the number of valid IDs, or `None` if the list is unreadable. Scans the list if necessary.
+    pub(super) fn count(&self) -> Option<u64> {
+        let cached = match &self.source {
+            IdSource::File(file) => file.count.get().copied(),
+            IdSource::Arguments(_) => None,
+        };
+        cached.or_else(|| self.scan(|_| ()).ok())
     }
 
     /// Sends the valid IDs in chunks, records their line numbers, and calls `on_invalid` for the others.

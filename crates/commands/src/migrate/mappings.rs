@@ -8,6 +8,8 @@ use tokio::sync::mpsc;
 
 use super::ids::{IdList, LineIndex};
 use crate::failure::Failure;
+use crate::progress::Progress;
+use crate::screen::Screen;
 
 /// Maximum number of concurrent reads.
 const IN_FLIGHT: usize = 128;
@@ -16,8 +18,10 @@ const IN_FLIGHT: usize = 128;
 pub(crate) async fn for_each(
     client: &Client,
     ids: &IdList,
-    mut visit: impl FnMut(u64, String, Option<v1::Mapping>),
+    screen: &mut Screen,
+    mut visit: impl FnMut(u64, String, Option<v1::Mapping>, &mut Screen),
 ) -> Result<(), Failure> {
+    let mut progress = Progress::new("devices checked", ids.count());
     let line_index = Arc::new(LineIndex::default());
     let (sender, mut chunks) = mpsc::channel(1);
     let reader = {
@@ -35,10 +39,12 @@ pub(crate) async fn for_each(
                 Err(error) if error.is_not_found() => None,
                 Err(error) => return Err(error.into()),
             };
-            visit(line_index.line(ordinal), id, mapping);
+            visit(line_index.line(ordinal), id, mapping, screen);
             ordinal += 1;
+            progress.at(ordinal, screen);
         }
     }
+    progress.finish();
     reader.await.map_err(|error| Failure::refused(format!("cannot read {}: {error}", ids.source_name())))?
 }
 

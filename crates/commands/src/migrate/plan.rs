@@ -17,6 +17,7 @@ use super::{ramp, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::ReadArgs;
 use crate::present;
+use crate::progress::format_seconds;
 use crate::screen::{Column, Format, Screen, cell};
 
 /// Maximum number of chunks waiting to be sent.
@@ -315,17 +316,6 @@ fn describe_messages(sample: &Value) -> String {
 
 fn format_millis(ms: &Value) -> String {
     format_seconds(ms.as_u64().unwrap_or(0).div_ceil(1_000))
-}
-
-/// Formats a duration in its two largest units.
-pub(super) fn format_seconds(seconds: u64) -> String {
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
-    match (days, hours, minutes) {
-        (0, 0, 0) => format!("{seconds} s"),
-        (0, 0, minutes) => format!("{minutes} min {} s", seconds % 60),
-        (0, hours, minutes) => format!("{hours} h {minutes} min"),
-        (days, hours, _) => format!("{days} d {hours} h"),
-    }
 }
 
 fn print_plan(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Result<(), Failure> {

@@ -110,12 +110,15 @@ async fn stage_selected(
     };
     // Wait, so that a `migrate start` right after this command succeeds.
     let deadline = Instant::now() + SELECTION_TIMEOUT;
+    let mut progress = Progress::new("devices staged", None);
     while !write.dry_run && migration.as_ref().is_some_and(is_staging) && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
         // The request was accepted, so a failed read is not an error.
         let Ok(read) = actions::read(client, name).await else { break };
+        progress.at(read.population, screen);
         migration = Some(read);
     }
+    progress.finish();
     if let Some(stopped) = migration.as_ref().filter(|_| !write.dry_run)
         && matches!(
             stopped.phase(),
@@ -360,6 +363,8 @@ impl Staging<'_> {
         dry_run: bool,
         screen: &mut Screen,
     ) -> Result<(StageSummary, Result<v1::StageMigrationResponse, Error>), Failure> {
+        // Count first: passes over piped input share a file offset, so they must not overlap.
+        let total = self.ids.count();
         let line_index = Arc::new(LineIndex::default());
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let (malformed_sender, mut malformed) = mpsc::channel(BAD_LINES_AHEAD);
@@ -372,7 +377,7 @@ impl Staging<'_> {
         };
         let (summary, response_received) = (Mutex::new(StageSummary::default()), Notify::new());
         let label = if dry_run { "devices checked" } else { "devices staged" };
-        let mut progress = Progress::new(label, None);
+        let mut progress = Progress::new(label, total);
         let start = v1::StageMigrationStart {
             reason: self.write.reason.clone(),
             validate_only: dry_run,
@@ -383,9 +388,7 @@ impl Staging<'_> {
         };
         let outcome = {
             let staging = self.client.stage_migration(start, chunks, |response| {
-                let mut summary = summary.lock();
-                summary.record_response(self, &line_index, response);
-                summary.messages.extend(progress.note(response.received));
+                summary.lock().record_response(self, &line_index, response);
                 response_received.notify_one();
             });
             let both = async { (staging.await, reading.await) };
@@ -412,6 +415,7 @@ impl Staging<'_> {
                 if let Some(outcome) = outcome {
                     break outcome;
                 }
+                progress.at(summary.lock().received, screen);
             }
         };
         progress.finish();

@@ -1,24 +1,19 @@
 //! `berth migrate watch`: polls a migration and shows its progress until it ends or pauses.
 
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
-use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
 use super::{actions, next, plan, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::present;
-use crate::progress::{rate, whole};
+use crate::progress::{LineThrottle, ProgressMeter, bar_style};
 use crate::screen::{Format, Screen, stderr_is_terminal};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls after which the command stops waiting for automatic completion.
 const IDLE_POLLS_MAX: u32 = 5;
-/// Looks that a rate is taken over.
-const LOOKS_KEPT: usize = 15;
-/// Between two plain lines, where nothing but figures changed.
-const LINE_EVERY: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(client: &Client, name: String, screen: &mut Screen) -> Result<u8, Failure> {
     let mut view = WatchView::new();
@@ -106,47 +101,13 @@ fn awaited_command(migration: &v1::Migration) -> Option<String> {
     next::steps(migration).into_iter().find(has_verb)
 }
 
-/// How fast something goes, from successive looks at how much of it there is.
-#[derive(Default)]
-struct Rate {
-    looks: VecDeque<(Instant, u64)>,
-}
-
-impl Rate {
-    fn look(&mut self, at: Instant, count: u64) {
-        // What is counted changes with the phase; a lower figure is a new count.
-        if self.looks.back().is_some_and(|(_, last)| *last > count) {
-            self.looks.clear();
-        }
-        if self.looks.len() == LOOKS_KEPT {
-            self.looks.pop_front();
-        }
-        self.looks.push_back((at, count));
-    }
-
-    /// So many a second; none before the second look.
-    fn per_second(&self) -> Option<f64> {
-        let ((began, first), (now, last)) = (self.looks.front()?, self.looks.back()?);
-        let seconds = now.duration_since(*began).as_secs_f64();
-        (self.looks.len() > 1 && seconds > 0.0).then(|| rate(last - first, seconds))
-    }
-
-    /// How long the rest takes at that rate; none where nothing moves.
-    #[allow(clippy::cast_precision_loss)]
-    fn left(&self, total: u64) -> Option<Duration> {
-        let (_, count) = self.looks.back()?;
-        let per_second = self.per_second().filter(|rate| *rate > 0.0)?;
-        Duration::try_from_secs_f64(total.saturating_sub(*count) as f64 / per_second).ok()
-    }
-}
-
 /// The display state between polls.
 struct WatchView {
     bars: Option<WaveBars>,
-    rate: Rate,
+    meter: ProgressMeter,
     phase: i32,
     last_awaited: Option<String>,
-    line_at: Option<Instant>,
+    throttle: LineThrottle,
     /// Description of the bottleneck.
     limit: Option<String>,
     limit_fetched: bool,
@@ -156,31 +117,28 @@ impl WatchView {
     fn new() -> Self {
         Self {
             bars: stderr_is_terminal().then(WaveBars::new),
-            rate: Rate::default(),
+            meter: ProgressMeter::default(),
             phase: 0,
             last_awaited: None,
-            line_at: None,
+            throttle: LineThrottle::default(),
             limit: None,
             limit_fetched: false,
         }
     }
 
     fn update(&mut self, migration: &v1::Migration, now: Instant, screen: &mut Screen) {
+        let (label, done, total) = phase_progress(migration);
         if migration.phase != self.phase {
-            self.rate = Rate::default();
+            self.meter = ProgressMeter::new(label, total);
         }
-        self.rate.look(now, phase_progress(migration).1);
-        let mut line = line(migration, &self.rate);
+        self.meter.record(now, done);
+        let mut line = line(migration, &self.meter);
         if let Some(limit) = self.limit.as_ref().filter(|_| is_rate_limited(migration)) {
             line.push_str(&format!("; {limit}"));
         }
-        let is_due = self.line_at.is_none_or(|at| now.duration_since(at) >= LINE_EVERY);
         match &mut self.bars {
             Some(bars) => bars.show(migration, &line),
-            None if is_due || migration.phase != self.phase => {
-                self.line_at = Some(now);
-                screen.remark(&line);
-            }
+            None if self.throttle.allow(now, screen.format) => screen.remark(&line),
             None => {}
         }
         self.phase = migration.phase;
@@ -202,16 +160,8 @@ impl WatchView {
     }
 }
 
-fn line(migration: &v1::Migration, rate: &Rate) -> String {
-    let (label, count, total) = phase_progress(migration);
-    let of = total.map_or_else(String::new, |total| format!(" of {total}"));
-    let mut line = format!("{}: {count}{of} {label}", present::migration_phase(migration.phase));
-    if let Some(per_second) = rate.per_second() {
-        line.push_str(&format!(", {}/s", whole(per_second)));
-        if let Some(left) = total.and_then(|total| rate.left(total)).filter(|left| !left.is_zero()) {
-            line.push_str(&format!(", {} left", plan::format_seconds(left.as_secs() + 1)));
-        }
-    }
+fn line(migration: &v1::Migration, meter: &ProgressMeter) -> String {
+    let mut line = format!("{}: {}", present::migration_phase(migration.phase), meter.describe());
     let waves: Vec<String> = migration
         .waves
         .iter()
@@ -229,7 +179,7 @@ fn line(migration: &v1::Migration, rate: &Rate) -> String {
     if instructed > 0 && is_rate_limited(migration) {
         line.push_str(&format!("; waiting for {instructed} devices to re-register with DPS"));
     }
-    if rate.per_second() == Some(0.0)
+    if meter.per_second() == Some(0.0)
         && let Some(latest_note) = latest_note(migration)
     {
         line.push_str(&format!("; {latest_note}"));
@@ -272,7 +222,7 @@ struct WaveBars {
 impl WaveBars {
     fn new() -> Self {
         let all = MultiProgress::with_draw_target(ProgressDrawTarget::stderr());
-        let head = all.add(ProgressBar::no_length().with_style(style("{msg}")));
+        let head = all.add(ProgressBar::no_length().with_style(bar_style("{msg}")));
         Self { all, head, waves: Vec::new() }
     }
 
@@ -280,8 +230,8 @@ impl WaveBars {
         self.head.set_message(format!("{} {line}", migration.name));
         // There are at most 64 waves.
         while self.waves.len() < migration.waves.len() {
-            let bar =
-                ProgressBar::new(0).with_style(style("{prefix:>8} {bar:32} {human_pos}/{human_len} {msg}"));
+            let bar = ProgressBar::new(0)
+                .with_style(bar_style("{prefix:>8} {bar:32} {human_pos}/{human_len} {msg}"));
             self.waves.push(self.all.add(bar.with_prefix(format!("wave {}", self.waves.len()))));
         }
         for (bar, wave) in self.waves.iter().zip(&migration.waves) {
@@ -302,35 +252,19 @@ impl WaveBars {
     }
 }
 
-fn style(template: &str) -> ProgressStyle {
-    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Instant {
-        // Rates are of differences only.
-        static BEGAN: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
-        *BEGAN.get_or_init(Instant::now) + Duration::from_secs(seconds)
-    }
-
-    #[test]
-    fn a_rate_is_of_the_latest_looks() {
-        let mut rate = Rate::default();
-        assert_eq!((rate.per_second(), rate.left(10)), (None, None));
-        rate.look(at(0), 100);
-        assert_eq!(rate.per_second(), None, "one look has no rate");
-        rate.look(at(2), 300);
-        assert_eq!((rate.per_second(), rate.left(1_300)), (Some(100.0), Some(Duration::from_secs(10))));
-        for second in 3..=40 {
-            rate.look(at(second), 300);
+    /// Formats the status line. `previous` is the count one second earlier.
+    fn line_after(migration: &v1::Migration, previous: Option<u64>) -> String {
+        let (label, done, total) = phase_progress(migration);
+        let (mut meter, start) = (ProgressMeter::new(label, total), Instant::now());
+        if let Some(previous) = previous {
+            meter.record(start, previous);
         }
-        assert_eq!((rate.per_second(), rate.left(1_300)), (Some(0.0), None), "what stands still has no end");
-        assert_eq!(rate.looks.len(), LOOKS_KEPT);
-        rate.look(at(41), 5);
-        assert_eq!(rate.per_second(), None, "a lower figure is a new count");
+        meter.record(start + Duration::from_secs(1), done);
+        line(migration, &meter)
     }
 
     fn moving(automatic: bool, released: bool) -> v1::Migration {
@@ -358,11 +292,8 @@ mod tests {
 
     #[test]
     fn line_shows_phase_counts_rate_and_waves() {
-        let mut rate = Rate::default();
-        rate.look(at(0), 0);
-        rate.look(at(1), 50);
         assert_eq!(
-            line(&moving(false, false), &rate),
+            line_after(&moving(false, false), Some(0)),
             "MOVING: 50 of 300 members done, 50/s, 6 s left; wave 0: 40 of 40 at the target"
         );
     }
@@ -388,17 +319,14 @@ mod tests {
             reason: reason.to_owned(),
             ..Default::default()
         };
-        let mut rate = Rate::default();
-        rate.look(at(0), 50);
-        rate.look(at(1), 50);
         let mut migration = moving(false, false);
         migration.history = vec![change("because")];
-        assert!(!line(&migration, &rate).contains("because"));
+        assert!(!line_after(&migration, Some(50)).contains("because"));
         migration.history.push(change("scope 0ne1 has no credential"));
         assert!(
-            line(&migration, &rate).ends_with("; scope 0ne1 has no credential"),
+            line_after(&migration, Some(50)).ends_with("; scope 0ne1 has no credential"),
             "{}",
-            line(&migration, &rate)
+            line_after(&migration, Some(50))
         );
     }
 
@@ -408,12 +336,12 @@ mod tests {
         paused.phase = v1::MigrationPhase::Paused.into();
         paused.paused_in = v1::MigrationPhase::Moving.into();
         assert_eq!(
-            line(&paused, &Rate::default()),
+            line_after(&paused, None),
             "PAUSED: 50 of 300 members done; wave 0: 40 of 40 at the target"
         );
         paused.paused_in = v1::MigrationPhase::Staging.into();
         paused.waves.clear();
-        assert_eq!(line(&paused, &Rate::default()), "PAUSED: 300 members staged");
+        assert_eq!(line_after(&paused, None), "PAUSED: 300 members staged");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::options::Common;
 use crate::present;
+use crate::progress::Progress;
 use crate::screen::{Column, Format, Screen};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -126,20 +127,14 @@ fn plan_row(place: &v1::PlannedPlace) -> Value {
 /// number.
 async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Result<v1::Sweep, Failure> {
     let (number, began) = (sweep.number, sweep.began);
-    let mut last = String::new();
+    let mut progress = Progress::new("pages read", None);
     while sweep.state() == v1::SweepState::Running {
-        let line = format!(
-            "{}: {} of about {} pages, {} verified, {} in disagreement",
-            present::sweep_phase(sweep.phase),
-            sweep.pages,
-            sweep.pages_expected,
-            sweep.verified,
-            sweep.found.iter().map(|found| found.count).sum::<u64>(),
-        );
-        if line != last {
-            screen.remark(&line);
-            last = line;
-        }
+        let phase = present::sweep_phase(sweep.phase);
+        let drift: u64 = sweep.found.iter().map(|class| class.count).sum();
+        let suffix = format!("; {phase}, {} devices verified, {drift} with drift", sweep.verified);
+        progress.estimate_total(Some(sweep.pages_expected));
+        progress.set_time_left(sweep.left.and_then(|left| left.try_into().ok()));
+        progress.update_with_suffix(sweep.pages, &suffix, screen);
         tokio::time::sleep(POLL_INTERVAL).await;
         match client.sweep().await?.sweep {
             Some(current) if (current.number, current.began) == (number, began) => sweep = current,
@@ -147,6 +142,7 @@ async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Re
             _ => sweep.state = v1::SweepState::Interrupted.into(),
         }
     }
+    progress.finish();
     Ok(sweep)
 }
 

@@ -42,7 +42,7 @@ impl Staging<'_> {
         // A plan has only a few samples per conflict. Read every device to report all rejected lines.
         let mut summary =
             StageSummary { header: response.header, taken: plan.members, ..StageSummary::default() };
-        mappings::for_each(self.client, self.ids, |line, id, mapping| {
+        mappings::for_each(self.client, self.ids, screen, |line, id, mapping, screen| {
             summary.sent += 1;
             if let Some(problem) = rejection_reason(id, mapping, spec) {
                 summary.refused += 1;
