@@ -17,7 +17,7 @@ use std::time::Duration;
 pub use args::full_command;
 use args::{Cli, Command};
 use berth_commands::failure::{self, EXIT_DONE, EXIT_USAGE, Failure};
-use berth_commands::screen::{self, Screen, StderrHandle};
+use berth_commands::screen::{self, Remarks, Screen};
 use berth_commands::{
     apply, cluster, device, export, import, logging, lookup, migrate, placement, reconcile, report, topology,
 };
@@ -82,7 +82,7 @@ fn execute(
         Command::Gateway(args) => args.is_service(),
         _ => false,
     };
-    cli.common.remarks = StderrHandle::new(err);
+    cli.common.remarks = Remarks::new(err);
     let mut screen = Screen::new(cli.common.output, out, cli.common.remarks.clone());
     let result = runtime.block_on(dispatch(cli, &mut screen)).and_then(|code| {
         screen.flush()?;

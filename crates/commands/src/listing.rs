@@ -93,7 +93,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::screen::StderrHandle;
+    use crate::screen::Remarks;
 
     const COLUMNS: [Column; 1] = [Column("N", "/n")];
 
@@ -111,7 +111,7 @@ mod tests {
             }
         }
         let buffer = OutputBuffer::default();
-        let mut screen = Screen::new(format, Box::new(buffer.clone()), StderrHandle::default());
+        let mut screen = Screen::new(format, Box::new(buffer.clone()), Remarks::default());
         let mut listing = Listing::new(&COLUMNS, 0, &mut screen);
         for rows in (0..count).collect::<Vec<_>>().chunks(3) {
             listing.add_page(rows, |n| json!({ "n": n, "labels": { "a": [] } })).unwrap();

@@ -7,7 +7,7 @@ use berth_proto::token::ReadToken;
 use clap::Args;
 
 use crate::failure::{EXIT_UNAVAILABLE, Failure};
-use crate::screen::{Format, StderrHandle};
+use crate::screen::{Format, Remarks};
 use crate::{connect_notice, parse, present};
 
 /// Help heading of the global options.
@@ -70,7 +70,7 @@ pub struct Common {
     /// Destination of progress messages.
     #[arg(skip)]
     // RENAME remarks=stderr
-    pub remarks: StderrHandle,
+    pub remarks: Remarks,
 }
 
 impl Common {

@@ -25,9 +25,10 @@ pub struct Column(pub &'static str, pub &'static str);
 
 /// A shared handle to the command's stderr, which background tasks can also use.
 #[derive(Clone)]
-pub struct StderrHandle(Arc<Mutex<Box<dyn Write + Send>>>);
+// RENAME Remarks=StderrHandle
+pub struct Remarks(Arc<Mutex<Box<dyn Write + Send>>>);
 
-impl StderrHandle {
+impl Remarks {
     pub fn new(stream: Box<dyn Write + Send>) -> Self {
         Self(Arc::new(Mutex::new(stream)))
     }
@@ -38,15 +39,15 @@ impl StderrHandle {
     }
 }
 
-impl Default for StderrHandle {
+impl Default for Remarks {
     fn default() -> Self {
         Self::new(Box::new(io::stderr()))
     }
 }
 
-impl fmt::Debug for StderrHandle {
+impl fmt::Debug for Remarks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Remarks")
+        f.write_str("StderrHandle")
     }
 }
 
@@ -54,12 +55,12 @@ impl fmt::Debug for StderrHandle {
 pub struct Screen {
     pub format: Format,
     out: BufWriter<Box<dyn Write + Send>>,
-    err: StderrHandle,
+    err: Remarks,
     attached: serde_json::Map<String, Value>,
 }
 
 impl Screen {
-    pub fn new(format: Format, out: Box<dyn Write + Send>, err: StderrHandle) -> Self {
+    pub fn new(format: Format, out: Box<dyn Write + Send>, err: Remarks) -> Self {
         Self { format, out: BufWriter::new(out), err, attached: serde_json::Map::new() }
     }
 
@@ -154,7 +155,7 @@ impl Screen {
     }
 
     // RENAME remarks=stderr
-    pub fn remarks(&self) -> StderrHandle {
+    pub fn remarks(&self) -> Remarks {
         self.err.clone()
     }
 
@@ -228,8 +229,7 @@ mod tests {
 
     fn printed(format: Format, print: impl FnOnce(&mut Screen)) -> String {
         let buffer = OutputBuffer::default();
-        let mut screen =
-            Screen::new(format, Box::new(buffer.clone()), StderrHandle::new(Box::new(io::sink())));
+        let mut screen = Screen::new(format, Box::new(buffer.clone()), Remarks::new(Box::new(io::sink())));
         print(&mut screen);
         screen.flush().unwrap();
         drop(screen);
