@@ -166,7 +166,7 @@ fn purpose(step: &str) -> &'static str {
         Some("resume") => "resumes it",
         Some("cancel") => "cancels it",
         Some("rollback") => "returns its members to their source hubs",
-        Some("completes it") => "ends it",
+        Some("complete") => "completes it",
         _ => "is the next step",
     }
 }
