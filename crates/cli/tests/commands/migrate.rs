@@ -535,9 +535,9 @@ fn invalid_migration_requests_are_rejected() {
         &create_args(&["h2.example", "--label", "ring=1", "--cordon-source"]),
         &["neither a hub nor a stamp"],
     );
-    bed.assert_fails(1, &with(&["h2.example", "--rate", "100"]), &["a cut-over, which has no rate"]);
+    bed.assert_fails(1, &with(&["h2.example", "--rate", "100"]), &["a cut-over has no rate"]);
     bed.assert_fails(2, &handover(&["--abort-rolls-back"]), &["--abort-failed or --abort-late"]);
-    bed.assert_fails(1, &handover(&["--nudge", "two words"]), &["1 to 64 plain characters"]);
+    bed.assert_fails(1, &handover(&["--nudge", "two words"]), &["1 to 64 printable ASCII characters"]);
     bed.assert_fails(1, &handover(&["--abort-late", "5%", "--late-after", "999h"]), &["1 to 2592000 s"]);
     bed.assert_fails(2, &create_args(&["h2.example", "--percent", "5"]), &["--all"]);
     bed.assert_fails(2, &with(&["h2.example", "--all"]), &["remove one of them"]);

@@ -45,9 +45,9 @@ fn plan_reports_estimates_and_writes_nothing() {
         "WAVE  DEVICES",
         "RESERVE AT",
         "Bottleneck: HUB_CONNECTIONS at h2.example",
-        "  300 devices connect here anew = 300 connections",
-        "Warning: messages to devices",
-        "Warning: `h1.example` still takes newcomers",
+        "  300 devices connect to this hub = 300 connections",
+        "Warning: queued cloud-to-device messages",
+        "Warning: `h1.example` still accepts new devices",
     ] {
         assert!(report.out.contains(fragment), "{fragment}: {}", report.out);
     }
@@ -105,7 +105,7 @@ fn plan_with_obstacle_exits_with_error() {
     let args = ["migrate", "plan", "--cut-over", "--to-hub", "h2.example", "--hub", "h1.example"];
     let report = bed.berth(&args);
     assert_eq!(report.code, 1, "{}", report.err);
-    assert!(report.out.contains("Obstacle: hub `h2.example` is full: 30 more seats asked"), "{}", report.out);
+    assert!(report.out.contains("Obstacle: hub `h2.example` is full: 30 more requested"), "{}", report.out);
     assert!(!report.out.contains("Next:"), "{}", report.out);
     bed.assert_fails(
         3,
