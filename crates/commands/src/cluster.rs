@@ -136,6 +136,7 @@ pub async fn run(common: &Common, args: ClusterArgs, screen: &mut Screen) -> Res
 /// Reports an unreachable new node as unavailable, because a retry can succeed once the node runs.
 fn add_failure(error: Error) -> Failure {
     let is_unreachable = match error.api_error() {
+        // Nodes identify this case only by its text.
         Some(ApiError::MembershipRefused { problem }) => problem.starts_with("nobody answers"),
         _ => false,
     };
