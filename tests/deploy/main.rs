@@ -1,4 +1,4 @@
-//! The example files in `deploy/` are true: the configuration parses, says the defaults, and leaves nothing out.
+//! Checks that the examples in `deploy/` parse, show the real defaults and list every setting.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod formats;
@@ -15,22 +15,22 @@ const COMPOSE: &str = include_str!("../../deploy/compose.yaml");
 const DOCKERFILE: &str = include_str!("../../deploy/Dockerfile");
 
 #[test]
-fn the_example_configuration_says_the_defaults() {
+fn example_config_matches_defaults() {
     let example = Settings::from_toml(EXAMPLE).expect("the example parses");
-    let told = Config::from_settings([example]).expect("the example is allowed");
-    let default = Config::from_settings([]).expect("no settings at all are allowed");
-    assert_eq!(told, default);
+    let config = Config::from_settings([example]).expect("the example is valid");
+    let default = Config::from_settings([]).expect("the defaults are valid");
+    assert_eq!(config, default);
 }
 
 #[test]
-fn the_example_configuration_leaves_no_setting_out() {
+fn example_config_lists_every_setting() {
     let settings = Settings::from_toml(&uncommented(EXAMPLE)).expect("the whole example parses");
-    let shown = format!("{settings:?}");
-    assert!(!shown.contains("None"), "the example leaves settings out: {shown}");
+    let debug = format!("{settings:?}");
+    assert!(!debug.contains("None"), "the example omits settings: {debug}");
 }
 
 #[test]
-fn the_emulated_azure_is_that_of_the_example_topology() {
+fn emulator_config_matches_example_topology() {
     let emulator = berth_emulator::Config::from_toml(EMULATOR).expect("the emulator's file parses");
     let node =
         Config::from_settings([Settings::from_toml(EMULATED).expect("the node's file parses")]).unwrap();
@@ -41,7 +41,8 @@ fn the_emulated_azure_is_that_of_the_example_topology() {
     assert!(TOPOLOGY.contains(&emulator.dps[0].id_scope) && TOPOLOGY.contains(&emulator.dps[0].host));
 }
 
-/// Settings without a default stand behind a #, without a space after it.
+/// Enables the settings that have no default. The examples write them as `#name = value`, without a space
+/// after `#`.
 fn uncommented(example: &str) -> String {
     example
         .lines()
@@ -53,42 +54,44 @@ fn uncommented(example: &str) -> String {
 }
 
 #[test]
-fn the_gateway_s_example_says_the_defaults_and_leaves_no_setting_out() {
+fn gateway_example_is_complete_and_matches_defaults() {
     let example: berth_gateway::Settings = from_toml(GATEWAY).expect("the example parses");
     let policies = example.policies.clone();
-    let told = berth_gateway::Config::from_settings([example]).expect("the example is allowed");
-    let least = berth_gateway::Settings { policies, ..Default::default() };
-    assert_eq!(told, berth_gateway::Config::from_settings([least]).expect("policies are all that is needed"));
-    let whole: berth_gateway::Settings = from_toml(&uncommented(GATEWAY)).expect("the whole example parses");
-    let shown = format!("{whole:?}");
-    assert!(!shown.contains("None"), "the example leaves settings out: {shown}");
+    let config = berth_gateway::Config::from_settings([example]).expect("the example is valid");
+    let minimal = berth_gateway::Settings { policies, ..Default::default() };
+    assert_eq!(
+        config,
+        berth_gateway::Config::from_settings([minimal]).expect("policies are all that is needed")
+    );
+    let complete: berth_gateway::Settings =
+        from_toml(&uncommented(GATEWAY)).expect("the whole example parses");
+    let debug = format!("{complete:?}");
+    assert!(!debug.contains("None"), "the example omits settings: {debug}");
 }
 
 #[test]
-fn the_image_and_the_unit_name_what_the_binary_knows() {
-    // Flags and variables that the files use exist, so that a renamed flag is noticed here.
-    let help = berth_flags();
+fn deployment_files_use_existing_flags_and_variables() {
+    let help = server_help();
     for line in COMPOSE.lines().map(str::trim).filter_map(|line| line.strip_prefix("- --")) {
         let flag = line.split('=').next().unwrap();
         assert!(
             help.contains(&format!("--{flag}")),
-            "`--{flag}` of compose.yaml is no flag of `berth server`"
+            "`--{flag}` of compose.yaml is not a flag of `berth server`"
         );
     }
     let variables = COMPOSE.lines().chain(DOCKERFILE.lines()).flat_map(|line| {
         line.split(|c: char| !c.is_ascii_uppercase() && c != '_').filter(|word| word.starts_with("BERTH_"))
     });
     for variable in variables {
-        assert!(help.contains(variable), "`{variable}` is no variable of `berth server`");
+        assert!(help.contains(variable), "`{variable}` is not a variable of `berth server`");
     }
     let command = UNIT.lines().find_map(|line| line.strip_prefix("ExecStart=")).expect("a command");
     for flag in command.split(' ').filter(|word| word.starts_with("--")) {
-        assert!(help.contains(flag), "`{flag}` of berth.service is no flag of `berth server`");
+        assert!(help.contains(flag), "`{flag}` of berth.service is not a flag of `berth server`");
     }
 }
 
-/// What `berth server --help` says.
-fn berth_flags() -> String {
+fn server_help() -> String {
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_berth_under_test"))
         .args(["server", "--help"])
         .output()

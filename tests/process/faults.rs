@@ -1,36 +1,34 @@
-//! Nodes that are paused, cut off and left behind: lookups are never stale, and service comes back.
+//! Pauses and graceful restarts. Lookups must never be stale, and the cluster must recover.
 
 use berth_tests::history::assert_linearizable;
 use berth_tests::load::{Caller, HUBS, Load, read_at};
-use berth_tests::process::{Cluster, Health, Tuning, eventually};
+use berth_tests::process::{Cluster, ClusterOptions, Health, eventually};
 
 use crate::common::{self, binary, seed};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// How often a node is sent away and asked on its return.
-const ABSENCES: u32 = 25;
-/// How many pauses the load runs through.
+const ROUNDS: u32 = 25;
 const PAUSES: u32 = 10;
-/// What others write right before a node goes on, at least.
+/// Minimum writes that a node misses just before it resumes.
 const WRITES_MISSED: u64 = 20;
 
-/// A follower is stopped, the world moves on, and the lookup that waits for it is the first thing it sees on its
-/// return. Without the read index it would answer from the past.
+/// A paused follower misses a write and finds a lookup queued when it resumes. Without the read index, it
+/// would return stale data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lookups_of_a_node_that_was_away_are_not_stale() {
-    let cluster = Cluster::start(binary(), 3, Tuning::default());
-    cluster.all_ready().await;
+async fn resumed_follower_serves_no_stale_lookup() {
+    let cluster = Cluster::start(binary(), 3, ClusterOptions::default());
+    cluster.wait_all_ready().await;
     let caller = Caller::new(&cluster.endpoints());
     caller.create_hubs(HUBS).await;
     let mut last = common::write(&cluster, &caller, &[(0, 0)]).await;
-    for nth in 1..=ABSENCES {
+    for round in 1..=ROUNDS {
         let leader = cluster.leader().await;
-        let follower = (leader + 1 + nth as usize % 2) % 3;
-        // Its connection is there before it is paused: the lookup waits in its socket.
+        let follower = (leader + 1 + round as usize % 2) % 3;
+        // Connect before the pause, so that the lookup waits in the follower's socket.
         assert!(eventually(|| caller.look_up(follower, &[0], read_at::linearizable())).await.is_some());
         cluster.pause(follower);
-        last = common::write(&cluster, &caller, &[(0, nth % HUBS)]).await.max(last);
+        last = common::write(&cluster, &caller, &[(0, round % HUBS)]).await.max(last);
         let waiting = {
             let caller = Caller::new(&cluster.endpoints());
             tokio::spawn(async move { caller.look_up(follower, &[0], read_at::linearizable()).await })
@@ -38,66 +36,67 @@ async fn lookups_of_a_node_that_was_away_are_not_stale() {
         let direct = caller.look_up(follower, &[0], read_at::linearizable());
         let (waited, direct) = {
             let resume = async {
-                common::moment(&mut StdRng::seed_from_u64(u64::from(nth)), 5..60).await;
+                common::random_sleep(&mut StdRng::seed_from_u64(u64::from(round)), 5..60).await;
                 cluster.resume(follower);
             };
             let (direct, ()) = tokio::join!(direct, resume);
             (waiting.await.expect("the lookup does not panic"), direct)
         };
-        for (at, seen) in [waited, direct].into_iter().flatten() {
+        for (revision, seen) in [waited, direct].into_iter().flatten() {
             let seen = seen[0].expect("the device exists");
             assert!(
-                at >= last && seen.revision >= last && seen.hub == nth % HUBS,
-                "absence {nth}: revision {last} was acknowledged before, the lookup shows {seen:?} at {at}"
+                revision >= last && seen.revision >= last && seen.hub == round % HUBS,
+                "round {round}: revision {last} was acknowledged before, the lookup shows {seen:?} at \
+                 {revision}"
             );
         }
     }
 }
 
-/// Leaders and followers are paused for up to two seconds under load, and go on only when others have written: lookups that
-/// wait at them are answered before they have caught up, unless they ask how far the leader is.
+/// Pauses leaders and followers under load until they have missed writes. Their queued lookups must wait for
+/// the read index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn histories_with_pauses_are_linearizable() {
     let seed = seed();
     let mut random = StdRng::seed_from_u64(seed);
-    let cluster = Cluster::start(binary(), 3, Tuning::default());
-    cluster.all_ready().await;
+    let cluster = Cluster::start(binary(), 3, ClusterOptions::default());
+    cluster.wait_all_ready().await;
     let load = Load::start(cluster.endpoints(), seed).await;
-    for nth in 0..PAUSES {
+    for round in 0..PAUSES {
         let leader = cluster.leader().await;
-        let victim = if nth % 2 == 0 { leader } else { (leader + random.random_range(1..3)) % 3 };
+        let victim = if round % 2 == 0 { leader } else { (leader + random.random_range(1..3)) % 3 };
         let (accepted, lookups) = (load.accepted(), load.lookups());
         cluster.pause(victim);
-        common::moment(&mut random, 100..2_000).await;
-        let passed_by = load.accepted();
+        common::random_sleep(&mut random, 100..2_000).await;
+        let baseline = load.accepted();
         let written = eventually(|| {
-            let done = load.accepted() >= passed_by + WRITES_MISSED;
+            let done = load.accepted() >= baseline + WRITES_MISSED;
             async move { done.then_some(()) }
         });
-        assert!(written.await.is_some(), "two of three do not go on, seed {seed}\n{}", cluster.logs());
+        assert!(written.await.is_some(), "the majority made no progress, seed {seed}\n{}", cluster.logs());
         cluster.resume(victim);
-        let enough = eventually(|| {
+        let progress = eventually(|| {
             let done = load.accepted() >= accepted + 50 && load.lookups() >= lookups + 500;
             async move { done.then_some(()) }
         });
         assert!(
-            enough.await.is_some(),
-            "the load stands still after pause {nth}, seed {seed}\n{}",
+            progress.await.is_some(),
+            "the load stalled after pause {round}, seed {seed}\n{}",
             cluster.logs()
         );
     }
     let history = load.finish().await;
-    cluster.all_ready().await;
-    cluster.equal_digests().await;
+    cluster.wait_all_ready().await;
+    cluster.assert_equal_digests().await;
     println!("{PAUSES} pauses: {:?}", assert_linearizable(&history, seed));
 }
 
-/// A node that ends in good order gives leadership away first and comes back with all it had.
+/// On SIGTERM, a leader transfers leadership and exits without errors or data loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_end_in_good_order_one_after_the_other_under_load() {
+async fn graceful_leader_restarts_lose_no_writes() {
     let seed = seed();
-    let mut cluster = Cluster::start(binary(), 3, Tuning::default());
-    cluster.all_ready().await;
+    let mut cluster = Cluster::start(binary(), 3, ClusterOptions::default());
+    cluster.wait_all_ready().await;
     let load = Load::start(cluster.endpoints(), seed).await;
     for _ in 0..4 {
         let leader = cluster.leader().await;
@@ -105,9 +104,9 @@ async fn nodes_end_in_good_order_one_after_the_other_under_load() {
         assert!(status.success(), "{status}\n{}", cluster.log(leader));
         assert!(!cluster.log(leader).contains("\"ERROR\""), "{}", cluster.log(leader));
         cluster.spawn(leader);
-        cluster.ready(leader, Health::Read).await;
+        cluster.wait_ready(leader, Health::Read).await;
     }
     let history = load.finish().await;
-    cluster.equal_digests().await;
+    cluster.assert_equal_digests().await;
     assert_linearizable(&history, seed);
 }

@@ -7,7 +7,7 @@ use berth_proto::convert::{LEADER_KEY, pack_ids};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
-use berth_tests::process::{Cluster, PATIENCE, Tuning, eventually};
+use berth_tests::process::{Cluster, ClusterOptions, PATIENCE, eventually};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request};
@@ -20,9 +20,14 @@ const HUB: &str = "hub.example";
 async fn start(environment: &[(&str, &str)]) -> (Cluster, usize, usize) {
     let environment = environment.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
     // Long timers keep the leader stable on a busy machine.
-    let tables = "[raft]\nheartbeat_ms = 300\nelection_min_ms = 1500\nelection_max_ms = 2500\n".to_owned();
-    let cluster = Cluster::start(binary(), 3, Tuning { environment, tables, ..Tuning::default() });
-    cluster.all_ready().await;
+    let extra_config =
+        "[raft]\nheartbeat_ms = 300\nelection_min_ms = 1500\nelection_max_ms = 2500\n".to_owned();
+    let cluster = Cluster::start(
+        binary(),
+        3,
+        ClusterOptions { environment, extra_config, ..ClusterOptions::default() },
+    );
+    cluster.wait_all_ready().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let desired = Some(v1::DesiredTopology {
@@ -74,7 +79,8 @@ async fn write_through_any_node_is_applied_once() {
         let mut request = Request::new(request.clone());
         // The client port ignores this header.
         request.metadata_mut().insert("berth-forwarded-for", "nonsense".parse().unwrap());
-        let response = DeviceServiceClient::new(cluster.patient_channel(node)).assign(request).await.unwrap();
+        let response =
+            DeviceServiceClient::new(cluster.long_timeout_channel(node)).assign(request).await.unwrap();
         assert_eq!(response.metadata().contains_key(LEADER_KEY), node != leader);
         assert!(response.get_ref().created);
         epochs.push(response.get_ref().epoch);
@@ -102,7 +108,7 @@ async fn one_follower_is_enough_if_the_leader_is_unreachable() {
 #[tokio::test]
 async fn lost_writes_have_an_unknown_outcome() {
     let (mut cluster, leader, follower) = start(&[]).await;
-    let mut devices = DeviceServiceClient::new(cluster.patient_channel(follower));
+    let mut devices = DeviceServiceClient::new(cluster.long_timeout_channel(follower));
     let (sender, messages) = mpsc::channel(1);
     let message = Some(v1::import_request::Message::Start(import_start()));
     sender.try_send(v1::ImportRequest { message }).unwrap();
@@ -121,16 +127,18 @@ async fn lost_writes_have_an_unknown_outcome() {
 #[tokio::test]
 async fn forwarding_can_be_disabled() {
     let (cluster, leader, follower) = start(&[("BERTH_FORWARD_TO_LEADER", "false")]).await;
-    let status =
-        DeviceServiceClient::new(cluster.patient_channel(follower)).assign(assign("d")).await.unwrap_err();
+    let status = DeviceServiceClient::new(cluster.long_timeout_channel(follower))
+        .assign(assign("d"))
+        .await
+        .unwrap_err();
     let ApiError::NotLeader { leader: Some(hint) } = ApiError::from(&status) else { panic!("{status:?}") };
     assert_eq!(hint.address, cluster.nodes()[leader].client.to_string());
 }
 
 #[tokio::test]
 async fn other_ports_refuse_clients_and_name_the_client_port() {
-    let cluster = Cluster::start(binary(), 1, Tuning::default());
-    cluster.all_ready().await;
+    let cluster = Cluster::start(binary(), 1, ClusterOptions::default());
+    cluster.wait_all_ready().await;
     let node = &cluster.nodes()[0];
     for (addr, name) in [(node.peer, "peer port"), (node.http, "HTTP port")] {
         let options = Options { attempts_max: 1, deadline: Duration::from_secs(60), ..Options::default() };

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use berth_proto::v1;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
-use berth_tests::load::{Answer, Caller};
-use berth_tests::process::{Cluster, Tuning, eventually};
+use berth_tests::load::{Caller, WriteAttempt};
+use berth_tests::process::{Cluster, ClusterOptions, eventually};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt, stream};
@@ -26,22 +26,23 @@ const BATCH_ASSIGN: &str = "v1.DeviceService/BatchAssign";
 const BATCH_LOOKUP: &str = "v1.LookupService/BatchLookup";
 
 async fn start() -> Cluster {
-    let cluster = Cluster::start(binary(), 1, Tuning::default());
-    cluster.all_ready().await;
+    let cluster = Cluster::start(binary(), 1, ClusterOptions::default());
+    cluster.wait_all_ready().await;
     Caller::new(&cluster.endpoints()).create_hubs(2).await;
     cluster
 }
 
 /// Checks that a new client is served at its first attempt, and that peak memory is within the limit.
 async fn assert_healthy(cluster: &Cluster, case: &str) {
-    let mut lookups = LookupServiceClient::new(cluster.patient_channel(0));
+    let mut lookups = LookupServiceClient::new(cluster.long_timeout_channel(0));
     let served = lookups.batch_lookup(batch(10)).await;
     let peak = cluster.peak_resident_bytes(0) >> 20;
     println!("{case}: peak {peak} MiB");
     assert!(peak < 512, "{case}: peak {peak} MiB");
     assert_eq!(served.unwrap().into_inner().epochs.len(), 10);
     let (caller, id) = (Caller::new(&cluster.endpoints()), uuid::Uuid::now_v7().to_string());
-    let write = || async { matches!(caller.write(0, &id, &[(1, 1)]).await, Answer::Done(_)).then_some(()) };
+    let write =
+        || async { matches!(caller.write(0, &id, &[(1, 1)]).await, WriteAttempt::Done(_)).then_some(()) };
     eventually(write).await.expect("the node accepts writes");
 }
 
@@ -179,5 +180,5 @@ async fn idle_connections_do_not_lock_out_their_address() {
     assert_eq!(code(node.peer, "internal.PeerService/Hello", vec![framed(&[])]).await, Some(Code::Ok));
     assert!(cluster.metric(0, "berth_connections_open").unwrap() <= 1_024);
     cluster.join();
-    cluster.all_ready().await;
+    cluster.wait_all_ready().await;
 }

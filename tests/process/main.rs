@@ -1,29 +1,30 @@
-//! Berth as its users meet it: real processes, real TCP, real disk.
+//! End-to-end tests with real processes, TCP and disks.
 //!
-//! | Part | What happens to the nodes |
+//! | Module | Scenario |
 //! |---|---|
-//! | `crash` | killed without warning, over and over, under load |
-//! | `aimed` | killed in the middle of a checkpoint, of an opening, of an install |
-//! | `faults` | paused, cut off, left behind |
-//! | `network` | partitioned, or connected by slow links |
-//! | `damage` | damaged on disk |
-//! | `moves` | the leader killed while populations are cut over |
-//! | `handover` | the leader killed while a population is handed over, beside an emulated Azure |
-//! | `membership` | joined, promoted, killed two of five, removed |
-//! | `forwarding` | called through a follower |
-//! | `limits` | overloaded by one client |
-//! | `restarts` | restarted in good order, one after another, under lookups of the client library |
-//! | `surroundings` | a port in use, a full disk, files that are not theirs, bad input |
+//! | `crash` | Repeated kills under load |
+//! | `targeted_kills` | Kills during a checkpoint, startup or snapshot install |
+//! | `faults` | Pauses and graceful restarts under load |
+//! | `network` | Partitions and slow links |
+//! | `damage` | Corrupt files |
+//! | `moves` | Leader kills during cut-overs |
+//! | `handover` | Leader kills during migrations against the Azure emulator |
+//! | `membership` | Adding, promoting and removing nodes |
+//! | `forwarding` | Calls through a follower |
+//! | `limits` | Overload from one client |
+//! | `restarts` | Rolling restarts during lookups through the client library |
+//! | `environment` | Ports in use, full disks and invalid files |
+//! | `getting_started` | The commands in docs/getting-started.md |
 //!
-//! `BERTH_KILLS=N` asks for more kills, `BERTH_SEED=S` for the choices of an earlier run, `BERTH_BINARY=PATH` for
-//! another program than the one that was built with these tests.
+//! `BERTH_KILLS` sets the number of kills, `BERTH_SEED` repeats the random choices of an earlier run, and
+//! `BERTH_BINARY` selects another binary.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a test tells its seed and its figures")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and measurements")]
 
-mod aimed;
 mod common;
 mod crash;
 mod damage;
+mod environment;
 mod faults;
 mod forwarding;
 mod getting_started;
@@ -33,4 +34,4 @@ mod membership;
 mod moves;
 mod network;
 mod restarts;
-mod surroundings;
+mod targeted_kills;

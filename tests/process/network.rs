@@ -6,24 +6,28 @@ use berth_proto::v1::cluster_service_client::ClusterServiceClient;
 use berth_proto::v1::{MigrationMode, MigrationPhase, TransferLeaderRequest};
 use berth_tests::azure::Azure;
 use berth_tests::load::{Caller, Load, read_at};
-use berth_tests::process::{Cluster, Health, Network, Tuning, eventually};
+use berth_tests::process::{Cluster, ClusterOptions, Health, Network, eventually};
 
 use crate::common::{self, binary, seed};
-use crate::crash::all_is_well;
-use crate::membership::change;
-use crate::surroundings::berth;
+use crate::crash::finish_and_verify;
+use crate::environment::berth;
+use crate::membership::cluster_command;
 use crate::{handover, moves};
 
 /// The slowest round trip that the default settings support.
 const SLOW: Duration = Duration::from_millis(150);
 const TIMER_WARNING: &str = "Raft timers are too short";
 
-async fn start(nodes: usize, round_trip: Duration, tables: &str) -> (Cluster, Network) {
+async fn start(nodes: usize, round_trip: Duration, extra_config: &str) -> (Cluster, Network) {
     let network = Network::default();
     network.delay_all(round_trip);
-    let tuning = Tuning { network: Some(network.clone()), tables: tables.to_owned(), ..Tuning::default() };
-    let cluster = Cluster::start(binary(), nodes, tuning);
-    cluster.all_ready().await;
+    let options = ClusterOptions {
+        network: Some(network.clone()),
+        extra_config: extra_config.to_owned(),
+        ..ClusterOptions::default()
+    };
+    let cluster = Cluster::start(binary(), nodes, options);
+    cluster.wait_all_ready().await;
     (cluster, network)
 }
 
@@ -76,7 +80,7 @@ async fn majority_serves_during_full_and_one_way_partitions() {
         network.heal();
         assert_serves(&cluster, &load, &[leader, a, b], "healed").await;
     }
-    all_is_well(&cluster, load, "full and one-way partitions", seed).await;
+    finish_and_verify(&cluster, load, "full and one-way partitions", seed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -100,7 +104,7 @@ async fn majority_serves_during_partial_partitions() {
     }
     assert_serves(&cluster, &load, &[bridge, a, b], "leader reaches one follower").await;
     network.heal();
-    all_is_well(&cluster, load, "partial partitions", seed).await;
+    finish_and_verify(&cluster, load, "partial partitions", seed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -110,14 +114,14 @@ async fn slow_cluster_bootstraps_serves_and_fails_over() {
     let load = Load::start(cluster.endpoints(), seed).await;
     assert_serves(&cluster, &load, &[0, 1, 2], "slow links").await;
     let [_, target, _] = roles(&cluster).await;
-    change(&cluster, &["transfer", &cluster.nodes()[target].name]).await;
+    cluster_command(&cluster, &["transfer", &cluster.nodes()[target].name]).await;
     assert_serves(&cluster, &load, &[0, 1, 2], "transferred").await;
 
     let [leader, a, b] = roles(&cluster).await;
     cluster.kill(leader);
     assert_serves(&cluster, &load, &[a, b], "leader killed").await;
     cluster.spawn(leader);
-    all_is_well(&cluster, load, "slow links", seed).await;
+    finish_and_verify(&cluster, load, "slow links", seed).await;
     assert!((0..3).all(|node| !cluster.log(node).contains(TIMER_WARNING)));
 }
 
@@ -132,20 +136,20 @@ async fn distant_node_joins_and_links_slow_down_under_load() {
     .await;
     (0..3).for_each(|node| network.delay(node, 3, SLOW));
     let distant = cluster.join();
-    cluster.ready(distant, Health::Read).await;
-    change(&cluster, &["promote", "n4"]).await;
-    change(&cluster, &["transfer", "n4"]).await;
-    change(&cluster, &["transfer", "n1"]).await;
+    cluster.wait_ready(distant, Health::Read).await;
+    cluster_command(&cluster, &["promote", "n4"]).await;
+    cluster_command(&cluster, &["transfer", "n4"]).await;
+    cluster_command(&cluster, &["transfer", "n1"]).await;
 
     network.delay_all(SLOW);
     network.delay(1, 2, Duration::from_millis(40));
     assert_serves(&cluster, &load, &[0, 1, 2, distant], "uneven links").await;
     cluster.kill(0);
     // The load knows only the first three nodes.
-    change(&cluster, &["transfer", "n2"]).await;
+    cluster_command(&cluster, &["transfer", "n2"]).await;
     assert_serves(&cluster, &load, &[1, 2, distant], "failover on uneven links").await;
     cluster.spawn(0);
-    all_is_well(&cluster, load, "uneven links", seed).await;
+    finish_and_verify(&cluster, load, "uneven links", seed).await;
 }
 
 /// A handover needs enrollment updates, which the fence allows only shortly after a quorum response.
@@ -153,16 +157,16 @@ async fn distant_node_joins_and_links_slow_down_under_load() {
 async fn handover_completes_over_slow_links() {
     const DEVICES: u64 = 20;
     let azure = Azure::start(&moves::HUBS.map(str::to_owned), DEVICES).await;
-    let (cluster, _) = start(3, SLOW, &azure.tables()).await;
+    let (cluster, _) = start(3, SLOW, &azure.node_config()).await;
     handover::populate(&cluster, &azure, DEVICES).await;
     handover::create(&cluster, MigrationMode::Handover, DEVICES).await;
     wait_until("handover completed", async || {
-        moves::look(&cluster, "migrations/1")
+        moves::get_migration(&cluster, "migrations/1")
             .await
             .is_some_and(|found| found.phase() == MigrationPhase::Completed)
     })
     .await;
-    azure.until(|status| status["hubs"][1]["connected"] == DEVICES).await;
+    azure.wait_until(|status| status["hubs"][1]["connected"] == DEVICES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -182,7 +186,7 @@ async fn cluster_recovers_when_transfer_target_is_lost() {
     // The target's responses still arrive after the block, so it passes the check but never gets the request.
     network.block(leader, target);
     network.cut(other, target);
-    let mut client = ClusterServiceClient::new(cluster.patient_channel(leader));
+    let mut client = ClusterServiceClient::new(cluster.long_timeout_channel(leader));
     let request = TransferLeaderRequest { node_id: target_id, ..Default::default() };
     println!(
         "transfer: {:?}",

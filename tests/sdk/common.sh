@@ -1,7 +1,7 @@
-# What both runners need: the SDKs, installed once, and the program that is tried. Sourced; `here` is this folder.
+# Sourced by the runners, with `here` set to this directory. Installs the SDKs once and locates the binary.
 #
-# BERTH_BINARY=PROGRAM     the `berth` that is tried (default: the one of the tests, built by cargo)
-# BERTH_SDKS=DIRECTORY     where the SDKs are installed to (default: berth-sdks in the user's cache)
+# BERTH_BINARY=PROGRAM     the binary to test (default: built by cargo)
+# BERTH_SDKS=DIRECTORY     where to install the SDKs (default: berth-sdks in the user's cache)
 sdks=${BERTH_SDKS:-${XDG_CACHE_HOME:-$HOME/.cache}/berth-sdks}
 mkdir -p "$sdks"
 
@@ -22,7 +22,7 @@ need_node() { install_node || { echo "the Node SDKs were not installed" && exit 
 
 need_berth() {
     [ -z "${BERTH_BINARY:-}" ] || return
-    # Built with the tests, so that no dependency is built anew.
+    # Build with the tests to reuse their compiled dependencies.
     cargo test -q --workspace --test commands --no-run --manifest-path "$here/../../Cargo.toml" || exit 2
     BERTH_BINARY=${CARGO_TARGET_DIR:-$here/../../target}/debug/berth
 }

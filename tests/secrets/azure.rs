@@ -1,5 +1,5 @@
-//! An Azure that answers by the name of the device, and shows back what it was shown: the signature of the caller stands
-//! in bodies, in headers, and in the place of IDs.
+//! A mock Azure that echoes the caller's signature in bodies, headers and IDs. The device ID selects the
+//! response.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,10 +10,10 @@ use base64::engine::general_purpose::STANDARD;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::needles::PIECE;
+use super::scanner::FRAGMENT_LEN;
 
-/// What is wrong with an answer: the beginning of the device's name says so.
-pub const WRONGS: [&str; 17] = [
+/// The faults that a device ID of the form `SERVICE-FAULT-HUB` can select.
+pub const FAULTS: [&str; 17] = [
     "e401json",
     "e401html",
     "e403json",
@@ -32,56 +32,55 @@ pub const WRONGS: [&str; 17] = [
     "eheader",
     "ecut",
 ];
-/// Throttled, with the signature in all its words. The place is left alone afterwards: it comes last.
+/// A 429 response. Use it last, because Berth then backs off from the service.
 pub const THROTTLED: &str = "e429json";
 
-pub struct Azure {
+pub struct EchoAzure {
     address: SocketAddr,
-    seen: Arc<Mutex<Seen>>,
+    log: Arc<Mutex<RequestLog>>,
 }
 
 #[derive(Default)]
-struct Seen {
-    /// Each as it was sent, and decoded.
+struct RequestLog {
+    /// Percent-decoded signatures.
     signatures: BTreeSet<String>,
-    /// Paths that were asked for.
-    asked: BTreeSet<String>,
+    /// Host and path of each request.
+    paths: BTreeSet<String>,
 }
 
-impl Azure {
+impl EchoAzure {
     pub async fn start(hubs: [&'static str; 4]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let seen = Arc::<Mutex<Seen>>::default();
-        let kept = Arc::clone(&seen);
+        let log = Arc::<Mutex<RequestLog>>::default();
+        let server_log = Arc::clone(&log);
         tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                tokio::spawn(serve(stream, hubs, Arc::clone(&kept)));
+                tokio::spawn(serve(stream, hubs, Arc::clone(&server_log)));
             }
         });
-        Self { address, seen }
+        Self { address, log }
     }
 
     pub fn address(&self) -> String {
         self.address.to_string()
     }
 
-    /// The signatures that were sent, as they were sent and as they are in base64.
+    /// Returns the received signatures in base64.
     pub fn signatures(&self) -> Vec<String> {
-        self.seen.lock().unwrap().signatures.iter().cloned().collect()
+        self.log.lock().unwrap().signatures.iter().cloned().collect()
     }
 
-    /// Whether anybody asked for a path with this in it.
-    pub fn was_asked(&self, part: &str) -> bool {
-        self.seen.lock().unwrap().asked.iter().any(|path| path.contains(part))
+    pub fn was_requested(&self, part: &str) -> bool {
+        self.log.lock().unwrap().paths.iter().any(|path| path.contains(part))
     }
 }
 
-async fn serve(mut stream: TcpStream, hubs: [&'static str; 4], seen: Arc<Mutex<Seen>>) {
+async fn serve(mut stream: TcpStream, hubs: [&'static str; 4], log: Arc<Mutex<RequestLog>>) {
     let mut request = Vec::new();
     let mut buffer = [0; 4_096];
-    // Reads alone are asked for, which have no body.
+    // The test causes only reads, which have no body.
     while !request.ends_with(b"\r\n\r\n") {
         match stream.read(&mut buffer).await {
             Ok(read) if read > 0 => request.extend_from_slice(&buffer[..read]),
@@ -101,29 +100,32 @@ async fn serve(mut stream: TcpStream, hubs: [&'static str; 4], seen: Arc<Mutex<S
         .unwrap_or_else(|| panic!("{path} is not signed"))
         .to_owned();
     {
-        let mut seen = seen.lock().unwrap();
-        seen.signatures.insert(signature.replace("%2B", "+").replace("%2F", "/").replace("%3D", "="));
-        seen.asked.insert(format!("{}{path}", header("host")));
+        let mut log = log.lock().unwrap();
+        log.signatures.insert(signature.replace("%2B", "+").replace("%2F", "/").replace("%3D", "="));
+        log.paths.insert(format!("{}{path}", header("host")));
     }
     let is_hub = header("host").starts_with("hub-");
     let id = path.split(['/', '?']).nth(2).unwrap_or_default().to_owned();
-    // `dps-…` goes wrong at DPS, `hub-…` at the hub.
-    let (place, wrong) = id.split_once('-').unwrap_or((&id, ""));
+    // `dps-…` fails at DPS, and `hub-…` fails at the hub.
+    let (service, fault) = id.split_once('-').unwrap_or((&id, ""));
     let echo = Echo { authorization: &authorization, signature: &signature, is_hub };
-    let goes_wrong = (place == "hub") == is_hub && place != "fine";
-    let answer = if goes_wrong { echo.wrong(wrong, &id) } else { right(&id, is_hub, hubs) };
-    let _ = stream.write_all(answer.as_bytes()).await;
+    let is_faulty = (service == "hub") == is_hub && service != "fine";
+    let response =
+        if is_faulty { echo.faulty_response(fault, &id) } else { valid_response(&id, is_hub, hubs) };
+    let _ = stream.write_all(response.as_bytes()).await;
     let _ = stream.shutdown().await;
 }
 
-/// What of a signature fits a host name. Berth tells host names in lower case, which is no longer a signature, but for those
-/// pieces that had no capital to lose: these are cut, as they would be found by chance.
+/// Builds a host name from a signature.
+///
+/// Berth prints host names in lower case, which destroys the signature. A long run without capitals would
+/// still match the scanner by chance, so such runs are split with a dot.
 fn host_name(signature: &str) -> String {
     let mut name = String::new();
     let mut without_capital = 0;
     for letter in signature.chars().filter(char::is_ascii_alphanumeric) {
         without_capital = if letter.is_ascii_uppercase() { 0 } else { without_capital + 1 };
-        if without_capital == PIECE {
+        if without_capital == FRAGMENT_LEN {
             name.push('.');
             without_capital = 1;
         }
@@ -132,17 +134,17 @@ fn host_name(signature: &str) -> String {
     name
 }
 
-fn answer(status: u16, kind: &str, headers: &str, body: &str) -> String {
+fn http_response(status: u16, content_type: &str, headers: &str, body: &str) -> String {
     let length = body.len();
     format!(
-        "HTTP/1.1 {status} Told\r\ncontent-type: {kind}\r\ncontent-length: {length}\r\nconnection: close\r\n{headers}\r\n{body}"
+        "HTTP/1.1 {status} Mock\r\ncontent-type: {content_type}\r\ncontent-length: {length}\r\nconnection: close\r\n{headers}\r\n{body}"
     )
 }
 
 const JSON: &str = "application/json; charset=utf-8";
 
-/// The device is on the hub whose number its name ends in.
-fn right(id: &str, is_hub: bool, hubs: [&str; 4]) -> String {
+/// The last digit of the device ID selects the hub.
+fn valid_response(id: &str, is_hub: bool, hubs: [&str; 4]) -> String {
     let hub = hubs[id.bytes().last().map_or(0, |digit| usize::from(digit - b'0'))];
     let body = match is_hub {
         true => format!(r#"{{"deviceId":"{id}","generationId":"1","etag":"MQ==","status":"enabled"}}"#),
@@ -150,7 +152,7 @@ fn right(id: &str, is_hub: bool, hubs: [&str; 4]) -> String {
             r#"{{"registrationId":"{id}","assignedHub":"{hub}","deviceId":"{id}","status":"assigned","substatus":"initialAssignment","lastUpdatedDateTimeUtc":"2026-01-01T00:00:01Z","etag":"MQ=="}}"#
         ),
     };
-    answer(200, JSON, "", &body)
+    http_response(200, JSON, "", &body)
 }
 
 struct Echo<'a> {
@@ -160,37 +162,40 @@ struct Echo<'a> {
 }
 
 impl Echo<'_> {
-    fn wrong(&self, wrong: &str, id: &str) -> String {
+    fn faulty_response(&self, fault: &str, id: &str) -> String {
         let Self { authorization, signature, .. } = self;
         let decoded = signature.replace("%2B", "+").replace("%2F", "/").replace("%3D", "=");
-        let kind = wrong.split('-').next().unwrap_or_default();
+        let kind = fault.split('-').next().unwrap_or_default();
         match kind {
-            "e401json" => answer(401, JSON, "", &self.error(401_002)),
-            "e403json" => answer(403, JSON, "", &self.error(403_000)),
-            "e409json" => answer(409, JSON, "", &self.error(409_201)),
-            "e429json" => answer(429, JSON, "retry-after: 1\r\n", &self.error(429_001)),
-            "e500json" => answer(500, JSON, "", &self.error(500_001)),
-            "e401html" => answer(401, "text/html", "", &format!("<html>{authorization}</html>")),
-            "e404text" => answer(404, "text/plain", "", authorization),
-            "e500text" => answer(500, "text/plain", "", &format!("{signature} {decoded}")),
-            "e200html" => answer(200, "text/html", "", &format!("{authorization}<html>")),
-            // What is told of the caller in the place of what was asked.
-            "e200text" => {
-                answer(200, JSON, "", &format!(r#"{{"status":"{decoded}","deviceId":"{authorization}"}}"#))
-            }
-            "e200half" => answer(
+            "e401json" => http_response(401, JSON, "", &self.error(401_002)),
+            "e403json" => http_response(403, JSON, "", &self.error(403_000)),
+            "e409json" => http_response(409, JSON, "", &self.error(409_201)),
+            "e429json" => http_response(429, JSON, "retry-after: 1\r\n", &self.error(429_001)),
+            "e500json" => http_response(500, JSON, "", &self.error(500_001)),
+            "e401html" => http_response(401, "text/html", "", &format!("<html>{authorization}</html>")),
+            "e404text" => http_response(404, "text/plain", "", authorization),
+            "e500text" => http_response(500, "text/plain", "", &format!("{signature} {decoded}")),
+            "e200html" => http_response(200, "text/html", "", &format!("{authorization}<html>")),
+            // Credentials in place of the requested fields.
+            "e200text" => http_response(
+                200,
+                JSON,
+                "",
+                &format!(r#"{{"status":"{decoded}","deviceId":"{authorization}"}}"#),
+            ),
+            "e200half" => http_response(
                 200,
                 JSON,
                 "",
                 &format!(r#"{{"registrationId":"{id}","deviceId":"{id}","etag":"{decoded}","#),
             ),
-            // Whatever of a signature fits a name.
+            // The characters of the signature that are valid in an ID.
             "e200name" => {
                 let name: String = decoded.chars().filter(char::is_ascii_alphanumeric).collect();
                 let body = format!(
                     r#"{{"registrationId":"{name}","deviceId":"{signature}","status":"assigned","assignedHub":"hub-file.azure-devices.net"}}"#
                 );
-                answer(200, JSON, "", &body)
+                http_response(200, JSON, "", &body)
             }
             "e200hub" => {
                 let name = host_name(&decoded);
@@ -198,26 +203,31 @@ impl Echo<'_> {
                     r#"{{"registrationId":"{id}","deviceId":"{}","status":"assigned","assignedHub":"{name}.example"}}"#,
                     if self.is_hub { signature } else { id }
                 );
-                answer(200, JSON, "", &body)
+                http_response(200, JSON, "", &body)
             }
             "e200device" => {
                 let body = format!(
                     r#"{{"registrationId":"{id}","deviceId":"{signature}","status":"assigned","assignedHub":"hub-file.azure-devices.net"}}"#
                 );
-                answer(200, JSON, "", &body)
+                http_response(200, JSON, "", &body)
             }
             "e200status" => {
                 let body = format!(r#"{{"registrationId":"{id}","deviceId":"{id}","status":"{decoded}"}}"#);
-                answer(200, JSON, "", &body)
+                http_response(200, JSON, "", &body)
             }
-            "e200kind" => answer(200, &format!("{decoded}; {signature}"), "", "{}"),
+            "e200kind" => http_response(200, &format!("{decoded}; {signature}"), "", "{}"),
             "eheader" => {
                 let headers = format!(
                     "x-ms-request-id: {authorization}\r\niothub-errorcode: {decoded}\r\nx-ms-error-code: {signature}\r\nretry-after: {decoded}\r\n"
                 );
-                answer(500, &format!("application/json; {authorization}"), &headers, &self.error(500_001))
+                http_response(
+                    500,
+                    &format!("application/json; {authorization}"),
+                    &headers,
+                    &self.error(500_001),
+                )
             }
-            // Fewer bytes than were announced.
+            // A body shorter than its content-length.
             _ => format!(
                 "HTTP/1.1 200 {decoded}\r\ncontent-type: {JSON}\r\ncontent-length: 9999\r\n\r\n{authorization}"
             ),

@@ -1,27 +1,29 @@
-//! Secrets stay where they are kept: a cluster is given keys of hubs and provisioning services and the secrets of its hook,
-//! each once right and once wrong, in files and in the environment, and an Azure that throws the signatures it was
-//! shown back in its answers, in every place that an answer has. Then all that the nodes said and wrote is searched.
+//! Checks that secrets do not leak.
+//!
+//! A cluster gets valid and invalid hub, DPS and hook secrets from files and environment variables. A mock
+//! Azure echoes signatures in every part of its responses. The test then scans the nodes' responses, logs and
+//! data files.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
-#![allow(clippy::print_stdout, reason = "a test tells its figures")]
+#![allow(clippy::print_stdout, reason = "tests print their measurements")]
 
 mod azure;
-mod needles;
-mod story;
+mod scanner;
+mod scenario;
 
 use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use berth_tests::process::{Cluster, Tuning, files_below, under_test};
+use berth_tests::process::{Cluster, ClusterOptions, binary_under_test, files_below};
 
-use azure::Azure;
-use needles::Needles;
-use story::Story;
+use azure::EchoAzure;
+use scanner::SecretScanner;
+use scenario::SecretsScenario;
 
 const DPS: &str = "dps-a.azure-devices-provisioning.net";
-/// Its credential is no connection string.
-const DPS_WRONG: &str = "dps-b.azure-devices-provisioning.net";
-/// The credential of the first is in a file, and of the second in the environment; those of the others are wrong.
+/// A DPS whose credential is for a different host.
+const DPS_INVALID: &str = "dps-b.azure-devices-provisioning.net";
+/// Hubs with valid and invalid credentials, from files and from the environment.
 const HUBS: [&str; 4] = [
     "hub-file.azure-devices.net",
     "hub-env.azure-devices.net",
@@ -29,31 +31,29 @@ const HUBS: [&str; 4] = [
     "hub-wrong-env.azure-devices.net",
 ];
 
-/// A node that writes down each step of each heartbeat is slow.
+/// Trace logging slows the nodes down, so they need longer timers.
 const SLOW_RAFT: &str = "[raft]\nheartbeat_ms = 250\nelection_min_ms = 1000\nelection_max_ms = 2000\n\n";
 
-/// What is planted.
-struct Secrets {
+struct PlantedSecrets {
     hubs: [String; 4],
     dps: [String; 2],
     hook: [String; 2],
-    /// Too short to be taken.
-    hook_wrong: String,
-    /// Put where the name of a secret belongs.
+    hook_too_short: String,
+    /// Used where a secret reference is expected.
     misplaced: String,
 }
 
-impl Secrets {
+impl PlantedSecrets {
     fn new() -> Self {
         let key = || STANDARD.encode(rand::random::<[u8; 32]>());
-        // A key that is none, and one that stands alone.
+        // The third key is invalid base64. The fourth is used without a connection string.
         let hubs = [key(), key(), format!("!{}", key()), key()];
-        let hook_wrong = STANDARD.encode(rand::random::<[u8; 9]>());
-        Self { hubs, dps: [key(), key()], hook: [key(), key()], hook_wrong, misplaced: key() }
+        let hook_too_short = STANDARD.encode(rand::random::<[u8; 9]>());
+        Self { hubs, dps: [key(), key()], hook: [key(), key()], hook_too_short, misplaced: key() }
     }
 
     fn all(&self) -> impl Iterator<Item = &String> {
-        let single = [&self.hook_wrong, &self.misplaced];
+        let single = [&self.hook_too_short, &self.misplaced];
         self.hubs.iter().chain(&self.dps).chain(&self.hook).chain(single)
     }
 }
@@ -63,25 +63,25 @@ fn connection_string(host: &str, key: &str) -> String {
 }
 
 fn binary() -> String {
-    under_test(env!("CARGO_BIN_EXE_berth_under_test"))
+    binary_under_test(env!("CARGO_BIN_EXE_berth_under_test"))
 }
 
-/// Table `[azure]` of each node, the files that it names, and the environment.
-fn configured(folder: &Path, azure: &str, secrets: &Secrets) -> Tuning {
+/// Writes the secret files and returns options that refer to them.
+fn cluster_options(dir: &Path, azure: &str, secrets: &PlantedSecrets) -> ClusterOptions {
     let file = |name: &str, text: String| {
-        let path = folder.join(name);
+        let path = dir.join(name);
         std::fs::write(&path, text).unwrap();
         format!("file:{}", path.display())
     };
     let hub_file = file("hub-file", connection_string(HUBS[0], &secrets.hubs[0]));
     let hub_wrong = file("hub-wrong", connection_string(HUBS[2], &secrets.hubs[2]));
     file("dps", connection_string(DPS, &secrets.dps[0]));
-    // Another host's: what is signed for one is not sent to another.
+    // A credential for one host must not sign requests to another.
     file("dps-wrong", connection_string("dps-other.azure-devices-provisioning.net", &secrets.dps[1]));
     let hook = file("hook", secrets.hook.join("\n"));
-    let hosts = [DPS, DPS_WRONG].iter().chain(&HUBS);
+    let hosts = [DPS, DPS_INVALID].iter().chain(&HUBS);
     let addresses: Vec<String> = hosts.map(|host| format!("{host:?} = {azure:?}")).collect();
-    let tables = format!(
+    let extra_config = format!(
         "{SLOW_RAFT}[azure]\nplain_http = true\nhook_secret = {hook:?}\naddresses = {{ {} }}\nhub_credentials = {{ {:?} = {hub_file:?}, \
          {:?} = \"env:PLANTED_HUB\", {:?} = {hub_wrong:?}, {:?} = \"env:PLANTED_WRONG\" }}\n",
         addresses.join(", "),
@@ -95,97 +95,98 @@ fn configured(folder: &Path, azure: &str, secrets: &Secrets) -> Tuning {
         ("PLANTED_HUB", connection_string(HUBS[1], &secrets.hubs[1])),
         ("PLANTED_WRONG", secrets.hubs[3].clone()),
     ];
-    Tuning {
+    ClusterOptions {
         environment: environment.map(|(name, value)| (name.to_owned(), value)).into(),
-        tables,
-        ..Tuning::default()
+        extra_config,
+        ..ClusterOptions::default()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn planted_secrets_are_found_nowhere() {
-    let folder = tempfile::tempdir().unwrap();
-    let secrets = Secrets::new();
-    let azure = Azure::start(HUBS).await;
-    let mut cluster = Cluster::start(binary(), 3, configured(folder.path(), &azure.address(), &secrets));
-    cluster.all_ready().await;
+async fn secrets_never_reach_responses_logs_or_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let secrets = PlantedSecrets::new();
+    let azure = EchoAzure::start(HUBS).await;
+    let mut cluster = Cluster::start(binary(), 3, cluster_options(dir.path(), &azure.address(), &secrets));
+    cluster.wait_all_ready().await;
 
-    let mut story = Story::new(&cluster, &azure, &secrets, folder.path());
-    story.play().await;
-    let said = story.said;
-    for at in 0..3 {
-        assert!(cluster.stop(at).success(), "{}", cluster.logs());
+    let mut scenario = SecretsScenario::new(&cluster, &azure, &secrets, dir.path());
+    scenario.run().await;
+    let responses = scenario.responses;
+    for index in 0..3 {
+        assert!(cluster.stop(index).success(), "{}", cluster.logs());
     }
 
-    let mut needles = Needles::default();
+    let mut scanner = SecretScanner::default();
     for secret in secrets.all() {
-        needles.add(secret);
+        scanner.add(secret);
     }
     let signatures = azure.signatures();
-    assert!(signatures.len() >= 3, "each credential that is right has signed: {signatures:?}");
+    assert!(signatures.len() >= 3, "expected a signature from each valid credential: {signatures:?}");
     for signature in &signatures {
-        needles.add(signature);
+        scanner.add(signature);
     }
-    // What is searched for is found where it is: in each form, and in pieces.
+    // Check the scanner itself.
     for secret in secrets.all().chain(&signatures) {
-        needles.check_bite(secret);
+        scanner.assert_detects(secret);
     }
 
     let mut bytes = 0;
-    let mut search = |place: &str, text: &[u8]| {
+    let mut search = |location: &str, text: &[u8]| {
         bytes += text.len();
-        if let Some(at) = needles.find(text) {
-            let around =
-                String::from_utf8_lossy(&text[at.saturating_sub(200)..text.len().min(at + 60)]).into_owned();
-            panic!("{place} tells a secret, after …{around}…");
+        if let Some(index) = scanner.find(text) {
+            let context =
+                String::from_utf8_lossy(&text[index.saturating_sub(200)..text.len().min(index + 60)])
+                    .into_owned();
+            panic!("{location} leaks a secret: …{context}…");
         }
     };
-    assert!(said.len() > 60, "{} answers", said.len());
-    for (question, answer) in &said {
-        search(&format!("the answer to {question}"), answer);
+    assert!(responses.len() > 60, "only {} responses", responses.len());
+    for (label, response) in &responses {
+        search(&format!("the response to {label}"), response);
     }
-    for at in 0..3 {
-        let log = cluster.log(at);
-        assert!(log.contains("TRACE") && log.len() > 10_000, "the log is at its finest");
-        search(&format!("the log of n{}", at + 1), log.as_bytes());
-        let files = files_below(&cluster.nodes()[at].data_dir);
+    for index in 0..3 {
+        let log = cluster.log(index);
+        assert!(log.contains("TRACE") && log.len() > 10_000, "expected a trace log");
+        search(&format!("the log of n{}", index + 1), log.as_bytes());
+        let files = files_below(&cluster.nodes()[index].data_dir);
         assert!(files.len() >= 5, "{files:?}");
         for file in files {
             search(&file.display().to_string(), &std::fs::read(&file).unwrap());
         }
     }
-    println!("{} answers, {} signatures, {} bytes searched", said.len(), signatures.len(), bytes);
+    println!("{} responses, {} signatures, {} bytes scanned", responses.len(), signatures.len(), bytes);
 }
 
-/// A secret that stands where its name belongs is refused at the start, and not repeated.
+/// A secret in place of a secret reference must prevent startup and must not appear in the error.
 #[test]
-fn a_misplaced_secret_is_not_repeated() {
-    let folder = tempfile::tempdir().unwrap();
-    let secrets = Secrets::new();
-    let mut needles = Needles::default();
-    needles.add(&secrets.misplaced);
-    let whole = connection_string(HUBS[0], &secrets.misplaced);
+fn misplaced_secret_is_not_printed() {
+    let dir = tempfile::tempdir().unwrap();
+    let secrets = PlantedSecrets::new();
+    let mut scanner = SecretScanner::default();
+    scanner.add(&secrets.misplaced);
+    let connection = connection_string(HUBS[0], &secrets.misplaced);
     for table in [
         format!("hook_secret = {:?}", secrets.misplaced),
-        format!("hub_credentials = {{ {:?} = {whole:?} }}", HUBS[0]),
-        format!("hub_credentials = {{ {whole:?} = \"env:HUB\" }}"),
-        format!("hub_credentials = {whole:?}"),
+        format!("hub_credentials = {{ {:?} = {connection:?} }}", HUBS[0]),
+        format!("hub_credentials = {{ {connection:?} = \"env:HUB\" }}"),
+        format!("hub_credentials = {connection:?}"),
         format!("hook_secrets = {:?}", secrets.misplaced),
         format!("hook_secret = [{:?}]", secrets.misplaced),
     ] {
-        let config = folder.path().join("berth.toml");
-        let data = folder.path().join("data");
+        let config = dir.path().join("berth.toml");
+        let data = dir.path().join("data");
         std::fs::write(&config, format!("data_dir = {data:?}\n[azure]\n{table}\n")).unwrap();
-        let ended = std::process::Command::new(binary())
+        let output = std::process::Command::new(binary())
             .args(["server", "--config"])
             .arg(&config)
             .env("BERTH_LOG", "trace")
             .output()
             .unwrap();
-        assert!(!ended.status.success(), "{ended:?}");
-        let told = [ended.stdout, ended.stderr].concat();
-        let kind = table.split(' ').next().unwrap_or_default();
-        assert!(needles.find(&told).is_none(), "a secret in the place of {kind} is repeated");
-        assert!(!told.is_empty() && !data.exists());
+        assert!(!output.status.success(), "{output:?}");
+        let printed = [output.stdout, output.stderr].concat();
+        let setting = table.split(' ').next().unwrap_or_default();
+        assert!(scanner.find(&printed).is_none(), "the secret in {setting} was printed");
+        assert!(!printed.is_empty() && !data.exists());
     }
 }

@@ -1,4 +1,4 @@
-//! An emulated Azure beside a cluster: hubs, one provisioning service, and devices that register where they are told to.
+//! An emulated Azure for cluster tests: several hubs, one DPS and simulated devices.
 
 use std::sync::Arc;
 
@@ -8,33 +8,32 @@ use tempfile::TempDir;
 
 use crate::process::eventually;
 
-/// The ID scope of the devices.
 pub const SCOPE: &str = "0ne00000001";
 const DPS: &str = "dps.azure-devices-provisioning.net";
-/// The key that documentation shows as an example.
+/// An example key, not a secret.
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-/// What the allocation hook is called with.
+/// The secret of the allocation hook.
 pub const HOOK_CODE: &str = "the-code-of-the-hook";
-/// By how much Azure's quotas are raised, so that devices come in seconds.
-const FACTOR: u32 = 1_000;
+/// Multiplier for Azure's quotas, so that devices register within seconds.
+const QUOTA_FACTOR: u32 = 1_000;
 
-/// Azure, and the files that hold what nodes need to ask it.
+/// The emulator and the credential files that nodes need to call it.
 pub struct Azure {
     running: Running,
-    folder: TempDir,
+    secrets_dir: TempDir,
     hubs: Vec<String>,
 }
 
-/// ID of one of its devices.
+/// Returns the ID of a simulated device.
 pub fn device(no: u64) -> String {
     format!("sim-{no:06}")
 }
 
 impl Azure {
-    /// These hubs, and devices that register at the first of them. Returns when all are connected.
+    /// Starts the emulator and waits until all devices are connected to the first hub.
     pub async fn start(hubs: &[String], devices: u64) -> Self {
         let policy = format!("primary_key = \"{KEY}\"\n");
-        let mut text = format!("listen_http = \"127.0.0.1:0\"\n[throttle]\nfactor = {FACTOR}.0\n");
+        let mut text = format!("listen_http = \"127.0.0.1:0\"\n[throttle]\nfactor = {QUOTA_FACTOR}.0\n");
         for hub in hubs {
             text +=
                 &format!("[[hubs]]\nhost = \"{hub}\"\n[[hubs.policies]]\nname = \"iothubowner\"\n{policy}");
@@ -49,76 +48,74 @@ impl Azure {
         let config = Config::from_toml(&text).unwrap();
         let running =
             Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await.unwrap();
-        let azure = Self { running, folder: tempfile::tempdir().unwrap(), hubs: hubs.to_vec() };
-        azure.until(|status| status["hubs"][0]["connected"] == devices).await;
+        let azure = Self { running, secrets_dir: tempfile::tempdir().unwrap(), hubs: hubs.to_vec() };
+        azure.wait_until(|status| status["hubs"][0]["connected"] == devices).await;
         azure
     }
 
-    /// The emulator itself.
     pub fn running(&self) -> &Running {
         &self.running
     }
 
-    /// Waits until its figures are so.
-    pub async fn until(&self, holds: impl Fn(&serde_json::Value) -> bool) {
-        let reached = eventually(|| async { holds(&self.status().await).then_some(()) });
+    /// Waits until the emulator's status meets `condition`.
+    pub async fn wait_until(&self, condition: impl Fn(&serde_json::Value) -> bool) {
+        let reached = eventually(|| async { condition(&self.status().await).then_some(()) });
         if reached.await.is_none() {
             panic!("{}", self.status().await);
         }
     }
 
-    /// Its figures.
     pub async fn status(&self) -> serde_json::Value {
         self.running.command(Command::Status).await.unwrap()
     }
 
-    /// The nodes' configuration of Azure.
-    pub fn tables(&self) -> String {
+    /// Writes the credential files and returns the `[azure]` table for the nodes.
+    pub fn node_config(&self) -> String {
         let address = self.running.http_address().unwrap();
-        let key = |host: &str, policy: &str| {
+        let write_credential = |host: &str, policy: &str| {
             let text = format!("HostName={host};SharedAccessKeyName={policy};SharedAccessKey={KEY}");
-            std::fs::write(self.folder.path().join(host), text).unwrap();
+            std::fs::write(self.secrets_dir.path().join(host), text).unwrap();
         };
-        key(DPS, "provisioningserviceowner");
-        self.hubs.iter().for_each(|hub| key(hub, "iothubowner"));
-        std::fs::write(self.folder.path().join("hook"), HOOK_CODE).unwrap();
-        let of_hubs: Vec<String> =
-            self.hubs.iter().map(|hub| format!("{hub:?} = {:?}", self.reference(hub))).collect();
+        write_credential(DPS, "provisioningserviceowner");
+        self.hubs.iter().for_each(|hub| write_credential(hub, "iothubowner"));
+        std::fs::write(self.secrets_dir.path().join("hook"), HOOK_CODE).unwrap();
+        let credentials: Vec<String> =
+            self.hubs.iter().map(|hub| format!("{hub:?} = {:?}", self.secret_ref(hub))).collect();
         let hosts = self.hubs.iter().map(String::as_str).chain([DPS]);
         let hosts: Vec<String> = hosts.map(|host| format!("{host:?} = \"{address}\"")).collect();
         format!(
-            "[azure]\nplain_http = true\nsweep_every = \"0\"\nquota_factor = {FACTOR}\nhook_secret = {:?}\n\
+            "[azure]\nplain_http = true\nsweep_every = \"0\"\nquota_factor = {QUOTA_FACTOR}\nhook_secret = {:?}\n\
              addresses = {{ {} }}\nhub_credentials = {{ {} }}\n",
-            self.reference("hook"),
+            self.secret_ref("hook"),
             hosts.join(", "),
-            of_hubs.join(", ")
+            credentials.join(", ")
         )
     }
 
-    /// Its provisioning service, as the topology has it.
+    /// Returns the topology entry for the emulated DPS.
     pub fn scope(&self) -> v1::DesiredScope {
         v1::DesiredScope {
             name: SCOPE.to_owned(),
             service_host: Some(DPS.to_owned()),
-            credential_ref: Some(self.reference(DPS)),
+            credential_ref: Some(self.secret_ref(DPS)),
             linked_hubs: Some(v1::DesiredLinkedHubs { hubs: self.hubs.clone() }),
             ..Default::default()
         }
     }
 
-    fn reference(&self, file: &str) -> String {
-        format!("file:{}", self.folder.path().join(file).display())
+    fn secret_ref(&self, file: &str) -> String {
+        format!("file:{}", self.secrets_dir.path().join(file).display())
     }
 
     /// Enrolls, registers and connects devices at these hubs, as an operator would.
     ///
     /// A device that is already there still needs its enrollment reset. It may have left a handover after its enrollment
     /// was updated, and Berth does not overwrite an enrollment that names a third hub.
-    pub async fn follow(&self, devices: Vec<(String, String)>) {
+    pub async fn place_devices(&self, devices: Vec<(String, String)>) {
         let assigned = self.running.assignments(SCOPE);
         for (device, hub) in devices {
-            let is_there = |held: &berth_emulator::Assignment| {
-                held.device_id == device && held.hub.as_deref() == Some(hub.as_str())
+            let is_on_hub = |assignment: &berth_emulator::Assignment| {
+                assignment.device_id == device && assignment.hub.as_deref() == Some(hub.as_str())
             };
             // The emulator refuses to place a device while it registers.
             let placed = eventually(|| async {
@@ -127,7 +124,7 @@ impl Azure {
                 self.running.command(place).await.ok()
             });
             assert!(placed.await.is_some(), "cannot place {device} on {hub}");
-            if !assigned.iter().any(is_there) {
+            if !assigned.iter().any(is_on_hub) {
                 self.running.command(Command::Connect { hub, device }).await.unwrap();
             }
         }

@@ -1,18 +1,17 @@
-//! Recorded histories of writes and lookups, and the check that they are linearizable.
+//! Histories of writes and lookups, and a linearizability checker for them.
 //!
-//! Each answer of the directory carries its own place in the total order: a write its revision, a lookup the revision
-//! it was read at. So no order has to be searched for; the claimed one is verified, in O(n log n):
-//! - *real time*: an operation that began after another was answered stands after it;
-//! - *values*: a lookup at revision r shows what the last change at or below r made of the device, with its epoch;
-//! - *sources*: every change that a lookup shows was asked for, a write of unknown outcome takes effect at most once
-//!   and as a whole, and no refused write takes effect;
-//! - *epochs*: each effective change adds exactly one, and a created device starts at its revision;
-//! - *moves*: a cut-over moves exactly those of its devices that nobody has changed since they were staged, and a rollback
-//!   exactly those that nobody has changed since the cut-over;
-//! - *others' changes*: where a device follows Azure, it goes where it may go, while it may.
+//! Every response carries a revision, which is its position in the total order. The checker therefore
+//! verifies the claimed order in O(n log n) and does not search for one. It checks these rules:
+//! - Real time: an operation that starts after another has returned is ordered after it.
+//! - Values: a lookup at revision r returns the hub and epoch of the last change at or below r.
+//! - Sources: every observed change was requested. A write with an unknown outcome applies atomically and at
+//!   most once. A refused write never applies.
+//! - Epochs: a new device's epoch is its revision, and each effective change adds one.
+//! - Migrations: a cut-over moves exactly the members that are unchanged since staging. A rollback moves
+//!   exactly the members that are unchanged since the cut-over.
+//! - External changes: Azure can move a device only as an [`OpKind::ExternalChange`] allows.
 //!
-//! The order is that of the whole directory, so what passes is linearizable per device, and a batch is one snapshot.
-//! This file names only `std`.
+//! The order covers the whole directory, so the check also proves that each batch reads one snapshot.
 
 mod check;
 mod report;
@@ -22,77 +21,69 @@ use std::fmt;
 
 pub use report::assert_linearizable;
 
-/// A device, by the number its test gives it.
+/// A device number, chosen by the test.
 pub type Device = u32;
-/// A hub, by the number its test gives it.
+/// A hub number, chosen by the test.
 pub type Hub = u32;
 
-/// In place of a hub: the device is there and has no hub to call.
+/// Sentinel: the device exists but has no hub.
 pub const NO_HUB: Hub = Hub::MAX;
-/// In a write, in place of a hub: the device is removed.
+/// Sentinel for writes: remove the device.
 pub const REMOVED: Hub = Hub::MAX - 1;
 
-/// One operation as its caller saw it.
+/// One operation, as observed by its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Op {
-    /// Nanoseconds from the start of the test until the call was sent.
+    /// Time of the request, relative to the start of the test.
     pub invoked_ns: u64,
-    /// Nanoseconds from the start of the test until the answer was there; `u64::MAX` where none came.
+    /// Time of the response, or `u64::MAX` if there was none.
     pub returned_ns: u64,
-    /// What was done and answered.
-    pub act: Act,
+    pub kind: OpKind,
 }
 
-/// What was done and answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Act {
-    /// Devices put on hubs, all at one revision.
+pub enum OpKind {
+    /// Assigns devices to hubs atomically.
     Write {
-        /// The devices and their new hubs; each device once.
+        /// Each device appears once.
         items: Vec<(Device, Hub)>,
-        /// Where set, only those devices change whose last change was at one of these revisions, the ends included.
-        only: Option<(u64, u64)>,
-        /// What came of it.
-        fate: Fate,
+        /// If set, the write affects only devices whose last change is in this inclusive range of revisions.
+        if_changed_in: Option<(u64, u64)>,
+        outcome: OpOutcome,
     },
-    /// Devices looked up, all at one revision.
+    /// Looks up devices at one revision.
     Read {
-        /// What was seen of each device; `None` is unknown to the directory.
-        items: Vec<(Device, Option<Seen>)>,
-        /// The revision of the answer.
+        /// `None` means that the device was not found.
+        items: Vec<(Device, Option<ObservedMapping>)>,
+        /// The revision of the response.
         at: u64,
-        /// True where the lookup was linearizable; others may be older, but must be true at their revision.
+        /// If false, the response may be stale. It must still be correct at its revision.
         linearizable: bool,
     },
-    /// Devices that may change without being written to: as they arrive at Azure, or as Azure is asked about them.
-    Leave {
-        /// The devices and where each may turn up, at any revision and as often as it does.
+    /// Allows devices to change without a recorded write, through a handover, a read-through or the
+    /// allocation hook.
+    ExternalChange {
+        /// The allowed assignments. Each may occur any number of times.
         items: Vec<(Device, Hub)>,
-        /// The last revision at which they may.
+        /// The last revision at which they are allowed.
         until: u64,
     },
 }
 
-/// What came of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum OpOutcome {
     /// Acknowledged at this revision.
-    Accepted {
-        /// The revision.
-        revision: u64,
-    },
-    /// Nobody knows: no answer, or one that leaves it open.
+    Accepted { revision: u64 },
+    /// The write may or may not take effect.
     Unknown,
-    /// Refused: without effect, now and later.
+    /// The write never takes effect.
     Refused,
 }
 
-/// What a lookup said of one device.
+/// The result of a lookup for one device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
-    /// Its hub.
+pub struct ObservedMapping {
     pub hub: Hub,
-    /// Its epoch.
     pub epoch: u64,
     /// Revision of its last change.
     pub revision: u64,
@@ -101,57 +92,42 @@ pub struct Seen {
 /// A proof that a history is not linearizable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Violation {
-    /// An operation stands before one that was answered before it began.
+    /// An operation is ordered before one that returned before it started.
     RealTime {
-        /// Its place in the order.
+        /// The revision of the operation.
         at: u64,
-        /// The lowest place it may have.
+        /// The highest revision returned before the operation started.
         floor: u64,
-        /// Nanoseconds from the start until it began.
         invoked_ns: u64,
-        /// True for a write.
         write: bool,
     },
     /// Two writes were acknowledged at one revision.
-    RevisionTwice {
-        /// The revision.
-        revision: u64,
-    },
+    DuplicateRevision { revision: u64 },
     /// A lookup shows a change from after the revision it claims.
-    FromTheFuture {
-        /// The device.
+    FutureChange {
         device: Device,
-        /// What was seen.
-        seen: Seen,
+        seen: ObservedMapping,
         /// The claimed revision.
         at: u64,
     },
-    /// A lookup shows a change that nobody asked for.
-    NotAsked {
-        /// The device.
-        device: Device,
-        /// What was seen.
-        seen: Seen,
-    },
-    /// Writes of unknown outcome took effect more often than they were sent, or not as a whole.
+    /// A lookup shows a change that no write requested.
+    UnrequestedChange { device: Device, seen: ObservedMapping },
+    /// A write with an unknown outcome was applied twice or in part.
     TooManyEffects {
-        /// The revision of a change without a write of its own.
+        /// The revision that no write accounts for.
         revision: u64,
     },
     /// A lookup misses the last change at or below its revision.
     Value {
-        /// The device.
         device: Device,
-        /// What was seen.
-        seen: Option<Seen>,
+        seen: Option<ObservedMapping>,
         /// The claimed revision.
         at: u64,
         /// Revision and hub of the last change known by then.
         expected: Option<(u64, Hub)>,
     },
-    /// An epoch fell, stood still over a change, grew without one, or differs between two lookups of one change.
+    /// An epoch does not match the number of changes.
     Epoch {
-        /// The device.
         device: Device,
         /// Revision and epoch of the earlier change.
         before: (u64, u64),
@@ -164,32 +140,34 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RealTime { at, floor, invoked_ns, write } => {
-                let (what, must) = if *write { ("write", "above") } else { ("lookup", "at or above") };
+                let (operation, relation) =
+                    if *write { ("write", "above") } else { ("lookup", "at or above") };
                 let ms = invoked_ns / 1_000_000;
                 write!(
                     f,
-                    "stale: a {what} begun at {ms} ms is at revision {at}, but must be {must} {floor}, \
-                     which was answered before it began"
+                    "stale: a {operation} started at {ms} ms is at revision {at}, but must be {relation} \
+                     {floor}, which was returned before it started"
                 )
             }
-            Self::RevisionTwice { revision } => {
+            Self::DuplicateRevision { revision } => {
                 write!(f, "two writes were acknowledged at revision {revision}")
             }
-            Self::FromTheFuture { device, seen, at } => {
+            Self::FutureChange { device, seen, at } => {
                 write!(
                     f,
                     "device {device}: a lookup at revision {at} shows a change of revision {}",
                     seen.revision
                 )
             }
-            Self::NotAsked { device, seen } => {
-                write!(f, "device {device}: nobody asked for hub {} at revision {}", seen.hub, seen.revision)
-            }
-            Self::TooManyEffects { revision } => {
+            Self::UnrequestedChange { device, seen } => {
                 write!(
                     f,
-                    "the change at revision {revision} has no write of its own: one took effect twice or in part"
+                    "device {device}: no write requested hub {} at revision {}",
+                    seen.hub, seen.revision
                 )
+            }
+            Self::TooManyEffects { revision } => {
+                write!(f, "no write accounts for revision {revision}: a write was applied twice or in part")
             }
             Self::Value { device, seen, at, expected } => {
                 write!(
@@ -208,24 +186,21 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What a checked history held.
+/// Operation counts of a valid history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Summary {
+pub struct HistorySummary {
     /// Acknowledged writes.
     pub accepted: usize,
     /// Writes of unknown outcome.
     pub unknown: usize,
-    /// Those of them that were seen to have taken effect.
+    /// Writes of unknown outcome whose effect a lookup showed.
     pub revealed: usize,
-    /// Lookups of one device each; a batch counts as many as it has.
+    /// A batch counts once for each of its devices.
     pub lookups: usize,
 }
 
-/// Checks a history; the order of `ops` does not matter.
-///
-/// # Errors
-/// The [`Violation`]s found, at most 20 of them.
-pub fn check(ops: &[Op]) -> Result<Summary, Vec<Violation>> {
+/// Checks a history and returns up to 20 violations. The order of `ops` does not matter.
+pub fn check(ops: &[Op]) -> Result<HistorySummary, Vec<Violation>> {
     check::run(ops)
 }
 

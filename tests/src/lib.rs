@@ -1,6 +1,7 @@
-//! What the tests of the whole share: arbitrary histories, the linearizability check, and real processes to try.
+//! Support for integration tests: proptest strategies, a process harness, a load generator and a
+//! linearizability checker.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a test tells its seed and its figures")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and measurements")]
 
 pub mod azure;
 pub mod history;

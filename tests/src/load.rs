@@ -1,12 +1,11 @@
-//! Concurrent writers and readers against real nodes, recording what they saw.
+//! A load generator: concurrent workers call real nodes and record a history.
 //!
-//! A write is repeated under its own request ID, on one node after another, until its fate is certain: that is what
-//! a careful caller does, and it tries the reply table at every failure. Only what is still open at the end stays
-//! unknown in the history.
+//! A worker retries each write with the same request ID until it knows the outcome. Every failure therefore
+//! tests request deduplication. Writes that are unresolved at the end are recorded as unknown.
 
-mod beside;
 mod caller;
-mod mover;
+mod cut_over;
+mod handover;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,49 +17,42 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use crate::azure::Azure;
-use crate::history::{Act, Device, Fate, Hub, Op, Seen};
+use crate::history::{Device, Hub, ObservedMapping, Op, OpKind, OpOutcome};
 use crate::process::{Cluster, PATIENCE, eventually};
-pub use beside::{Followed, hubs};
-pub use caller::{Answer, Caller, read_at};
+pub use caller::{Caller, WriteAttempt, read_at};
+pub use handover::{HandoverStats, hubs};
 
-/// Devices of a load. Few enough that writers and readers meet.
+/// Small, so that writers and readers often use the same device.
 const DEVICES: u32 = 240;
-/// The last of them are written by everybody, the others by one writer each.
-const SHARED: u32 = 24;
-/// Hubs of a load.
+/// The last devices have several writers. Each other device has one.
+const SHARED_DEVICES: u32 = 24;
 pub const HUBS: u32 = 6;
-/// Writers of one device at a time, writers of batches, and writers of shared devices.
+// Number of workers in each role.
 const WRITERS: u32 = 6;
 const BATCH_WRITERS: u32 = 2;
 const SHARED_WRITERS: u32 = 2;
-/// Readers of one device at a time, of batches, and of local state.
 const READERS: u32 = 8;
 const BATCH_READERS: u32 = 2;
 const LOCAL_READERS: u32 = 1;
-/// Callers that move populations, where a load has any.
-const MOVERS: u32 = 2;
-/// Callers that hand populations over, where there is an Azure beside the cluster, and the devices of each. They come after
-/// the others by number, and follow Azure.
-const HANDERS: u32 = 2;
-const HANDED: u32 = 12;
-/// All of them.
-pub const FOLLOWERS: u32 = HANDERS * HANDED;
-/// Devices of one batch.
+const CUT_OVER_WORKERS: u32 = 2;
+const HANDOVER_WORKERS: u32 = 2;
+/// Devices for each handover worker.
+const HANDOVER_DEVICES: u32 = 12;
+/// Devices that also exist in the emulator. Their numbers start at `DEVICES`.
+pub const AZURE_DEVICES: u32 = HANDOVER_WORKERS * HANDOVER_DEVICES;
 const BATCH: usize = 8;
-/// How long writes whose fate is open may go on after the end.
-const SETTLE: Duration = Duration::from_secs(20);
-/// After a failed call, so that a node that is away is not asked in a tight loop.
-const PAUSE: Duration = Duration::from_millis(8);
-/// Most operations one caller records: what a test's memory may hold.
+/// How long workers keep retrying after the load is stopped.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_millis(8);
+/// Maximum operations that one worker records. Bounds the test's memory.
 const OPS_MAX: usize = 400_000;
 
-/// A running load.
 pub struct Load {
-    callers: JoinSet<Vec<Op>>,
-    shared: Arc<Shared>,
+    workers: JoinSet<Vec<Op>>,
+    shared: Arc<LoadState>,
 }
 
-struct Shared {
+struct LoadState {
     started: Instant,
     stopped: AtomicBool,
     accepted: AtomicU64,
@@ -68,41 +60,41 @@ struct Shared {
     moves: AtomicU64,
     leader: AtomicUsize,
     endpoints: Vec<SocketAddr>,
-    beside: Option<beside::Beside>,
+    handover: Option<handover::HandoverState>,
 }
 
-impl Shared {
-    /// How many devices there are.
+impl LoadState {
     fn devices(&self) -> Device {
-        if self.beside.is_some() { DEVICES + FOLLOWERS } else { DEVICES }
+        if self.handover.is_some() { DEVICES + AZURE_DEVICES } else { DEVICES }
     }
 }
 
 impl Load {
-    /// Creates hubs and devices through `endpoints`, then starts writers and readers. All choices follow from `seed`.
+    /// Creates hubs and devices, then starts writers and readers. `seed` determines their random choices.
     pub async fn start(endpoints: Vec<SocketAddr>, seed: u64) -> Self {
-        Self::begin(endpoints, seed, 0, None).await
+        Self::start_workers(endpoints, seed, 0, None).await
     }
 
-    /// As [`Load::start`], and populations are cut over and rolled back meanwhile, whose devices others write to.
-    pub async fn start_with_moves(endpoints: Vec<SocketAddr>, seed: u64) -> Self {
-        Self::begin(endpoints, seed, MOVERS, None).await
+    /// Like [`Load::start`], with concurrent cut-overs and rollbacks of the same devices.
+    pub async fn start_with_cut_overs(endpoints: Vec<SocketAddr>, seed: u64) -> Self {
+        Self::start_workers(endpoints, seed, CUT_OVER_WORKERS, None).await
     }
 
-    /// As [`Load::start_with_moves`], and beside an Azure of [`FOLLOWERS`] devices on [`hubs`]. They are handed over, paused on
-    /// their way, called back, written to, removed and taken in again, while gateways report them and DPS asks where they belong.
-    pub async fn start_beside(cluster: &Cluster, azure: Arc<Azure>, seed: u64) -> Self {
-        let beside = beside::Beside::new(cluster, azure);
-        Self::begin(cluster.endpoints(), seed, MOVERS, Some(beside)).await
+    /// Like [`Load::start_with_cut_overs`], with handovers, reports and allocation hook calls.
+    ///
+    /// `azure` must have [`AZURE_DEVICES`] devices and the hubs from [`hubs`].
+    pub async fn start_with_handovers(cluster: &Cluster, azure: Arc<Azure>, seed: u64) -> Self {
+        let handover = handover::HandoverState::new(cluster, azure);
+        Self::start_workers(cluster.endpoints(), seed, CUT_OVER_WORKERS, Some(handover)).await
     }
 
-    async fn begin(
+    async fn start_workers(
         endpoints: Vec<SocketAddr>,
         seed: u64,
-        movers: u32,
-        beside: Option<beside::Beside>,
+        cut_over_workers: u32,
+        handover: Option<handover::HandoverState>,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LoadState {
             started: Instant::now(),
             stopped: AtomicBool::new(false),
             accepted: AtomicU64::new(0),
@@ -110,61 +102,61 @@ impl Load {
             moves: AtomicU64::new(0),
             leader: AtomicUsize::new(0),
             endpoints,
-            beside,
+            handover,
         });
-        let mut first = Client::new(&shared, seed, 0);
-        first.caller.create_hubs(HUBS).await;
+        let mut setup = LoadWorker::new(&shared, seed, 0);
+        setup.caller.create_hubs(HUBS).await;
         let all: Vec<Device> = (0..DEVICES).collect();
-        let created = first.write(all.iter().map(|device| (*device, device % HUBS)).collect()).await;
+        let created = setup.write(all.iter().map(|device| (*device, device % HUBS)).collect()).await;
         assert!(
-            matches!(created, Fate::Accepted { .. }),
+            matches!(created, OpOutcome::Accepted { .. }),
             "the devices of the load could not be created: {created:?}"
         );
-        // From then on a node that is behind shows its past, which the history tells of, and denies no device.
+        // Wait until every node has the devices, so that even a stale local lookup finds them.
         for node in 0..shared.endpoints.len() {
             let has_all = eventually(async || {
-                let (_, seen) = first.caller.look_up(node, &all, read_at::local()).await?;
+                let (_, seen) = setup.caller.look_up(node, &all, read_at::local()).await?;
                 seen.iter().all(Option::is_some).then_some(())
             });
-            assert!(has_all.await.is_some(), "node {} does not get the devices of the load", node + 1);
+            assert!(has_all.await.is_some(), "node {} did not replicate the devices", node + 1);
         }
-        if shared.beside.is_some() {
-            first.take_followers_in().await;
+        if shared.handover.is_some() {
+            setup.create_azure_devices().await;
         }
-        let mut callers = JoinSet::new();
-        let mut nth = 0;
-        let mut spawn = |callers: &mut JoinSet<Vec<Op>>, role: Role| {
-            nth += 1;
-            let client = Client::new(&shared, seed, nth);
-            callers.spawn(client.run(role));
+        let mut workers = JoinSet::new();
+        let mut index = 0;
+        let mut spawn = |workers: &mut JoinSet<Vec<Op>>, role: WorkerRole| {
+            index += 1;
+            let worker = LoadWorker::new(&shared, seed, index);
+            workers.spawn(worker.run(role));
         };
-        let own = (DEVICES - SHARED) / (WRITERS + BATCH_WRITERS);
+        let per_writer = (DEVICES - SHARED_DEVICES) / (WRITERS + BATCH_WRITERS);
         for writer in 0..WRITERS + BATCH_WRITERS {
-            let devices: Vec<Device> = (writer * own..(writer + 1) * own).collect();
+            let devices: Vec<Device> = (writer * per_writer..(writer + 1) * per_writer).collect();
             spawn(
-                &mut callers,
-                if writer < WRITERS { Role::Write(devices) } else { Role::BatchWrite(devices) },
+                &mut workers,
+                if writer < WRITERS { WorkerRole::Write(devices) } else { WorkerRole::BatchWrite(devices) },
             );
         }
         for _ in 0..SHARED_WRITERS {
-            spawn(&mut callers, Role::Write((DEVICES - SHARED..DEVICES).collect()));
+            spawn(&mut workers, WorkerRole::Write((DEVICES - SHARED_DEVICES..DEVICES).collect()));
         }
-        (0..READERS).for_each(|_| spawn(&mut callers, Role::Read { linearizable: true }));
-        (0..LOCAL_READERS).for_each(|_| spawn(&mut callers, Role::Read { linearizable: false }));
-        (0..movers).for_each(|_| spawn(&mut callers, Role::Move));
-        (0..BATCH_READERS).for_each(|_| spawn(&mut callers, Role::BatchRead));
-        if shared.beside.is_some() {
-            for hander in 0..HANDERS {
-                let first = DEVICES + hander * HANDED;
-                spawn(&mut callers, Role::HandOver((first..first + HANDED).collect()));
+        (0..READERS).for_each(|_| spawn(&mut workers, WorkerRole::Read { linearizable: true }));
+        (0..LOCAL_READERS).for_each(|_| spawn(&mut workers, WorkerRole::Read { linearizable: false }));
+        (0..cut_over_workers).for_each(|_| spawn(&mut workers, WorkerRole::CutOver));
+        (0..BATCH_READERS).for_each(|_| spawn(&mut workers, WorkerRole::BatchRead));
+        if shared.handover.is_some() {
+            for worker in 0..HANDOVER_WORKERS {
+                let first = DEVICES + worker * HANDOVER_DEVICES;
+                spawn(&mut workers, WorkerRole::HandOver((first..first + HANDOVER_DEVICES).collect()));
             }
-            for role in [Role::Report, Role::Register, Role::Follow] {
-                spawn(&mut callers, role);
+            for role in [WorkerRole::Report, WorkerRole::Register, WorkerRole::ReadAzureDevices] {
+                spawn(&mut workers, role);
             }
         }
-        let history = first.ops;
-        callers.spawn(async move { history });
-        Self { callers, shared }
+        let history = setup.ops;
+        workers.spawn(async move { history });
+        Self { workers, shared }
     }
 
     /// Writes acknowledged so far.
@@ -182,85 +174,83 @@ impl Load {
         self.shared.moves.load(Ordering::Relaxed)
     }
 
-    /// What has become of the devices that follow Azure.
-    pub fn followed(&self) -> Followed {
-        self.shared.beside.as_ref().map(beside::Beside::followed).unwrap_or_default()
+    pub fn handover_stats(&self) -> HandoverStats {
+        self.shared.handover.as_ref().map(handover::HandoverState::handover_stats).unwrap_or_default()
     }
 
-    /// Ends the load once every write's fate is certain, looks every device up once more through every node, and
-    /// gives the whole history.
+    /// Stops the workers, looks up every device on every node, and returns the history.
     pub async fn finish(mut self) -> Vec<Op> {
         self.shared.stopped.store(true, Ordering::Relaxed);
         let mut history = Vec::new();
-        while let Some(ops) = self.callers.join_next().await {
-            history.extend(ops.expect("a caller panicked"));
+        while let Some(ops) = self.workers.join_next().await {
+            history.extend(ops.expect("a worker panicked"));
         }
-        for at in 0..self.shared.endpoints.len() {
-            let mut last = Client::new(&self.shared, 0, 0);
+        for node in 0..self.shared.endpoints.len() {
+            let mut reader = LoadWorker::new(&self.shared, 0, 0);
             let deadline = Instant::now() + PATIENCE;
-            while last.ops.is_empty() {
-                assert!(Instant::now() < deadline, "node {} answers no lookup after the end", at + 1);
-                last.look_up(at, (0..self.shared.devices()).collect(), true).await;
+            while reader.ops.is_empty() {
+                assert!(Instant::now() < deadline, "node {} did not serve the final lookup", node + 1);
+                reader.look_up(node, (0..self.shared.devices()).collect(), true).await;
             }
-            history.extend(last.ops);
+            history.extend(reader.ops);
         }
         history
     }
 }
 
-enum Role {
+enum WorkerRole {
     Write(Vec<Device>),
     BatchWrite(Vec<Device>),
     Read { linearizable: bool },
     BatchRead,
-    Move,
+    CutOver,
     HandOver(Vec<Device>),
     Report,
     Register,
-    Follow,
+    ReadAzureDevices,
 }
 
-struct Client {
+struct LoadWorker {
     caller: Caller,
-    shared: Arc<Shared>,
+    shared: Arc<LoadState>,
     random: StdRng,
     ops: Vec<Op>,
 }
 
-impl Client {
-    fn new(shared: &Arc<Shared>, seed: u64, nth: u64) -> Self {
-        let random = StdRng::seed_from_u64(seed ^ nth.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+impl LoadWorker {
+    fn new(shared: &Arc<LoadState>, seed: u64, index: u64) -> Self {
+        let random = StdRng::seed_from_u64(seed ^ index.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         Self { caller: Caller::new(&shared.endpoints), shared: Arc::clone(shared), random, ops: Vec::new() }
     }
 
-    async fn run(mut self, role: Role) -> Vec<Op> {
+    async fn run(mut self, role: WorkerRole) -> Vec<Op> {
         while !self.shared.stopped.load(Ordering::Relaxed) && self.ops.len() < OPS_MAX {
             match &role {
-                Role::Write(devices) => {
+                WorkerRole::Write(devices) => {
                     let device = devices[self.random.random_range(0..devices.len())];
                     let hub = self.random.random_range(0..HUBS);
                     self.write(vec![(device, hub)]).await;
                 }
-                Role::BatchWrite(devices) => {
+                WorkerRole::BatchWrite(devices) => {
                     let from = self.random.random_range(0..=devices.len() - BATCH);
                     let hub = self.random.random_range(0..HUBS);
                     self.write(devices[from..from + BATCH].iter().map(|device| (*device, hub)).collect())
                         .await;
                 }
-                Role::Read { linearizable } => {
+                WorkerRole::Read { linearizable } => {
                     let device = self.random.random_range(0..DEVICES);
                     let node = self.random.random_range(0..self.shared.endpoints.len());
                     self.look_up(node, vec![device], *linearizable).await;
                 }
-                Role::Move => self.move_some().await,
-                Role::HandOver(devices) => self.hand_over(devices).await,
-                Role::Report => self.report_one().await,
-                Role::Register => self.register_one().await,
-                Role::Follow => {
+                WorkerRole::CutOver => self.run_cut_over().await,
+                WorkerRole::HandOver(devices) => self.run_handover(devices).await,
+                WorkerRole::Report => self.report_one().await,
+                WorkerRole::Register => self.register_one().await,
+                WorkerRole::ReadAzureDevices => {
                     let node = self.random.random_range(0..self.shared.endpoints.len());
-                    self.look_up(node, (DEVICES..DEVICES + FOLLOWERS).collect(), true).await;
+                    self.look_up(node, (DEVICES..DEVICES + AZURE_DEVICES).collect(), true).await;
                 }
-                Role::BatchRead => {
+                WorkerRole::BatchRead => {
                     let from = self.random.random_range(0..DEVICES - 32);
                     let node = self.random.random_range(0..self.shared.endpoints.len());
                     self.look_up(node, (from..from + 32).collect(), true).await;
@@ -274,48 +264,54 @@ impl Client {
         u64::try_from(self.shared.started.elapsed().as_nanos()).unwrap_or(u64::MAX - 1)
     }
 
-    /// Writes, repeating under one request ID until the fate is certain.
-    async fn write(&mut self, items: Vec<(Device, Hub)>) -> Fate {
+    /// Sends and records a write. Retries with the same request ID until the outcome is known.
+    async fn write(&mut self, items: Vec<(Device, Hub)>) -> OpOutcome {
         let request_id = uuid::Uuid::now_v7().to_string();
         let invoked_ns = self.now_ns();
         let mut deadline = None;
-        let mut sent = false;
-        let fate = loop {
+        let mut may_have_applied = false;
+        let outcome = loop {
             if self.shared.stopped.load(Ordering::Relaxed) {
-                let deadline = *deadline.get_or_insert_with(|| Instant::now() + SETTLE);
+                let deadline = *deadline.get_or_insert_with(|| Instant::now() + DRAIN_TIMEOUT);
                 if Instant::now() > deadline {
-                    break if sent { Fate::Unknown } else { Fate::Refused };
+                    break if may_have_applied { OpOutcome::Unknown } else { OpOutcome::Refused };
                 }
             }
             let node = self.shared.leader.load(Ordering::Relaxed) % self.shared.endpoints.len();
             match self.caller.write(node, &request_id, &items).await {
-                Answer::Done(revision) => break Fate::Accepted { revision },
-                Answer::Refused => break if sent { Fate::Unknown } else { Fate::Refused },
-                elsewhere => {
-                    sent |= matches!(elsewhere, Answer::Open);
-                    self.turn_to_another(node, &elsewhere).await;
+                WriteAttempt::Done(revision) => break OpOutcome::Accepted { revision },
+                WriteAttempt::Refused => {
+                    break if may_have_applied { OpOutcome::Unknown } else { OpOutcome::Refused };
+                }
+                attempt => {
+                    may_have_applied |= matches!(attempt, WriteAttempt::Unknown);
+                    self.switch_node(node, &attempt).await;
                 }
             }
         };
-        let returned_ns = if fate == Fate::Unknown { u64::MAX } else { self.now_ns() };
-        if matches!(fate, Fate::Accepted { .. }) {
+        let returned_ns = if outcome == OpOutcome::Unknown { u64::MAX } else { self.now_ns() };
+        if matches!(outcome, OpOutcome::Accepted { .. }) {
             self.shared.accepted.fetch_add(1, Ordering::Relaxed);
         }
-        self.ops.push(Op { invoked_ns, returned_ns, act: Act::Write { items, only: None, fate } });
-        fate
+        self.ops.push(Op {
+            invoked_ns,
+            returned_ns,
+            kind: OpKind::Write { items, if_changed_in: None, outcome },
+        });
+        outcome
     }
 
-    /// Asks whom the node named, or the next one a little later.
-    async fn turn_to_another(&self, node: usize, answer: &Answer) {
-        if let Answer::NotLeader(Some(leader)) = answer {
+    /// Follows the leader hint. Without a hint, selects the next node and waits briefly.
+    async fn switch_node(&self, node: usize, response: &WriteAttempt) {
+        if let WriteAttempt::NotLeader(Some(leader)) = response {
             self.shared.leader.store(*leader, Ordering::Relaxed);
             return;
         }
         self.next_leader(node);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 
-    /// Guesses the node after `node`, unless another caller knows better already.
+    /// Advances the leader guess, unless another worker has already changed it.
     fn next_leader(&self, node: usize) {
         let next = (node + 1) % self.shared.endpoints.len();
         let leader = &self.shared.leader;
@@ -326,14 +322,14 @@ impl Client {
         let invoked_ns = self.now_ns();
         let level = if linearizable { read_at::linearizable() } else { read_at::local() };
         let Some((at, items)) = self.caller.look_up(node, &devices, level).await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             return;
         };
         let returned_ns = self.now_ns();
         if linearizable {
             self.shared.lookups.fetch_add(1, Ordering::Relaxed);
         }
-        let items: Vec<(Device, Option<Seen>)> = devices.into_iter().zip(items).collect();
-        self.ops.push(Op { invoked_ns, returned_ns, act: Act::Read { items, at, linearizable } });
+        let items: Vec<(Device, Option<ObservedMapping>)> = devices.into_iter().zip(items).collect();
+        self.ops.push(Op { invoked_ns, returned_ns, kind: OpKind::Read { items, at, linearizable } });
     }
 }

@@ -1,8 +1,10 @@
-//! Arbitrary histories in which devices move: migrations among all else that happens to a directory.
+//! Proptest strategies for histories that mix migrations with other commands.
 //!
-//! A migration's steps fit only where it stands, so a history is a list of intentions, and [`intend`] makes a command of
-//! one when its turn comes. Some are made wrong on purpose.
-//! This file names only `berth_core`, `proptest` and `crate::strategies`, so that the core's own tests can include it.
+//! The valid steps of a migration depend on its state. A history is therefore a list of [`Intention`]s, and
+//! each is resolved to a command just before it is applied. Some commands are invalid on purpose.
+//!
+//! The tests of `berth-core` include this file by path. It may import only `berth_core`, `proptest` and
+//! `crate::strategies`.
 
 use berth_core::migration::{
     AbortRule, EndpointKind, EndpointSetting, Migration, MigrationSpec, Mode, Nudge, Phase, Population, Ramp,
@@ -21,17 +23,16 @@ use proptest::sample::{Index, select};
 
 use crate::strategies::{DEVICES, HUBS, ROUTES, STAMPS, assign, command, labels, named};
 
-/// Hubs that are there from the beginning.
-const HUBS_FIRST: [&str; 4] = [HUBS[0], HUBS[1], HUBS[2], HUBS[3]];
-/// Routes that are there from the beginning.
-const ROUTES_FIRST: [&str; 1] = [ROUTES[0]];
-/// Stamps that are there from the beginning.
-const STAMPS_FIRST: [&str; 2] = [STAMPS[0], STAMPS[1]];
+// The objects that `small_world` creates.
+const INITIAL_HUBS: [&str; 4] = [HUBS[0], HUBS[1], HUBS[2], HUBS[3]];
+const INITIAL_ROUTES: [&str; 1] = [ROUTES[0]];
+const INITIAL_STAMPS: [&str; 2] = [STAMPS[0], STAMPS[1]];
 
-/// A directory in which there is somebody to move: every device of the small world, spread over its hubs.
+/// Returns a command that spreads all test devices over the initial hubs.
+// RENAME inhabitants=initial_devices
 pub fn inhabitants() -> Command {
-    let everyone = DEVICES.iter().zip(HUBS_FIRST.iter().cycle());
-    let assigns = everyone.filter_map(|(device, hub)| {
+    let placements = DEVICES.iter().zip(INITIAL_HUBS.iter().cycle());
+    let assigns = placements.filter_map(|(device, hub)| {
         Some(Assign {
             device: DeviceId::parse(device).ok()?,
             hub: hub.parse().ok(),
@@ -47,28 +48,44 @@ pub fn inhabitants() -> Command {
     Command::BatchAssign(assigns.collect())
 }
 
-/// What somebody is about to do.
+/// A command template, resolved against the current directory.
 #[derive(Debug, Clone)]
-#[allow(missing_docs)]
 pub enum Intention {
-    /// Something that needs no look at the directory.
+    /// A command that does not depend on the state.
     Plain(Command),
-    /// Write a migration down.
     Create(Box<MigrationSpec>),
-    /// Take members into one.
-    Stage { which: Index, who: Vec<Index>, target: Index, mistake: Mistake },
-    /// Do what comes next in one.
-    Advance { which: Index, who: Vec<Index>, target: Index },
-    /// Do this with one.
-    Step { which: Index, verb: Asked, mistake: Mistake },
-    /// Note something of members of one.
-    Note { which: Index, who: Vec<Index>, event: MemberEvent, evidence: EvidenceSource, mistake: Mistake },
+    /// Stages a chunk of members.
+    Stage {
+        migration_index: Index,
+        device_indexes: Vec<Index>,
+        target: Index,
+        mistake: Mistake,
+    },
+    /// Takes a step that suits the migration's phase.
+    Advance {
+        migration_index: Index,
+        device_indexes: Vec<Index>,
+        target: Index,
+    },
+    /// Applies a verb regardless of the phase.
+    Step {
+        migration_index: Index,
+        verb: VerbKind,
+        mistake: Mistake,
+    },
+    /// Records an event for some members.
+    Note {
+        migration_index: Index,
+        device_indexes: Vec<Index>,
+        event: MemberEvent,
+        evidence: EvidenceSource,
+        mistake: Mistake,
+    },
 }
 
-/// A verb whose arguments are read off the migration.
+/// A verb without the arguments that depend on the migration's state.
 #[derive(Debug, Clone, Copy)]
-#[allow(missing_docs)]
-pub enum Asked {
+pub enum VerbKind {
     Open,
     Seal,
     Start,
@@ -85,17 +102,19 @@ pub enum Asked {
     Remark,
 }
 
-/// What is wrong with a step, where anything is.
+/// A deliberate error in a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub enum Mistake {
     None,
+    /// A wrong chunk number or epoch.
     Number,
+    /// A wrong expected revision.
     Etag,
+    /// A migration that does not exist.
     Unknown,
 }
 
-/// Intentions, of which about half are about migrations.
+/// Generates intentions, mostly for migrations.
 pub fn intention() -> impl Strategy<Value = Intention> {
     let index = any::<Index>;
     prop_oneof![
@@ -104,16 +123,16 @@ pub fn intention() -> impl Strategy<Value = Intention> {
         4 => prop_oneof![9 => spec().boxed(), 1 => evacuation().boxed()]
             .prop_map(|spec| Intention::Create(Box::new(spec))),
         5 => (index(), vec(index(), 1..6), index(), mistake())
-            .prop_map(|(which, who, target, mistake)| Intention::Stage { which, who, target, mistake }),
+            .prop_map(|(migration_index, device_indexes, target, mistake)| Intention::Stage { migration_index, device_indexes, target, mistake }),
         12 => (index(), vec(index(), 1..6), index())
-            .prop_map(|(which, who, target)| Intention::Advance { which, who, target }),
-        3 => (index(), asked(), mistake()).prop_map(|(which, verb, mistake)| Intention::Step { which, verb, mistake }),
+            .prop_map(|(migration_index, device_indexes, target)| Intention::Advance { migration_index, device_indexes, target }),
+        3 => (index(), verb_kind(), mistake()).prop_map(|(migration_index, verb, mistake)| Intention::Step { migration_index, verb, mistake }),
         5 => (index(), vec(index(), 1..6), event(), select(EvidenceSource::ALL), mistake())
-            .prop_map(|(which, who, event, evidence, mistake)| Intention::Note { which, who, event, evidence, mistake }),
+            .prop_map(|(migration_index, device_indexes, event, evidence, mistake)| Intention::Note { migration_index, device_indexes, event, evidence, mistake }),
     ]
 }
 
-/// How a handover goes, mostly as usual.
+/// Generates handover settings, mostly the defaults.
 pub fn ramp() -> impl Strategy<Value = Ramp> {
     let shares = (option::of(0..=SHARE_PARTS), option::of((0..=SHARE_PARTS, 0..100u32)), any::<bool>());
     let abort = option::of(shares).prop_map(|abort| {
@@ -123,12 +142,12 @@ pub fn ramp() -> impl Strategy<Value = Ramp> {
         true => Nudge::Method(name),
         false => Nudge::Property(name),
     });
-    let odd = (option::of(0..9u32), 0..=SHARE_PARTS, abort, option::of(nudge))
+    let custom = (option::of(0..9u32), 0..=SHARE_PARTS, abort, option::of(nudge))
         .prop_map(|(per_minute, ready_parts, abort, nudge)| Ramp { per_minute, ready_parts, abort, nudge });
-    prop_oneof![3 => Just(Ramp::default()), 1 => odd]
+    prop_oneof![3 => Just(Ramp::default()), 1 => custom]
 }
 
-/// Endpoints of Traffic Manager, mostly none; two migrations now and then name the same.
+/// Generates Traffic Manager steps, mostly none. Migrations sometimes share an endpoint.
 pub fn traffic() -> impl Strategy<Value = Vec<TrafficStep>> {
     let changes =
         [(Some(500), None), (None, Some(false)), (Some(1), Some(true)), (None, None), (Some(0), None)];
@@ -149,11 +168,11 @@ pub fn traffic() -> impl Strategy<Value = Vec<TrafficStep>> {
     prop_oneof![3 => Just(Vec::new()), 1 => vec(step, 1..3)]
 }
 
-/// A migration over the small world, mostly one that makes sense.
+/// Generates migration specs, mostly valid ones.
 pub fn spec() -> impl Strategy<Value = MigrationSpec> {
     let target = prop_oneof![
-        4 => named(&HUBS_FIRST).prop_map(Target::Hub),
-        4 => named(&STAMPS_FIRST).prop_map(Target::Stamp),
+        4 => named(&INITIAL_HUBS).prop_map(Target::Hub),
+        4 => named(&INITIAL_STAMPS).prop_map(Target::Stamp),
         1 => named(&HUBS).prop_map(Target::Hub),
     ];
     let waves = prop_oneof![
@@ -164,7 +183,7 @@ pub fn spec() -> impl Strategy<Value = MigrationSpec> {
     ];
     let mode = select(&[Mode::Handover, Mode::CutOver][..]);
     let flags = (prop::bool::weighted(0.1), prop::bool::weighted(0.15), any::<bool>());
-    let routes = vec(named::<RouteKey>(&ROUTES_FIRST), 0..2);
+    let routes = vec(named::<RouteKey>(&INITIAL_ROUTES), 0..2);
     (mode, population(), target, waves, (routes, traffic()), flags, ramp()).prop_map(
         |(mode, population, target, waves, lists, (cordons_source, overcommits, is_automatic), ramp)| {
             let (routes, traffic) = lists;
@@ -189,9 +208,8 @@ pub fn spec() -> impl Strategy<Value = MigrationSpec> {
     )
 }
 
-/// A migration that empties one of the hubs at once.
 fn evacuation() -> impl Strategy<Value = MigrationSpec> {
-    (named(&HUBS_FIRST), spec()).prop_map(|(hub, spec)| MigrationSpec {
+    (named(&INITIAL_HUBS), spec()).prop_map(|(hub, spec)| MigrationSpec {
         mode: Mode::CutOver,
         population: Population::Selected(Selector { hub: Some(hub), ..Selector::default() }),
         waves: vec![WaveSize::Rest],
@@ -204,8 +222,8 @@ fn evacuation() -> impl Strategy<Value = MigrationSpec> {
 
 fn population() -> impl Strategy<Value = Population> {
     let selector = (
-        option::weighted(0.6, named(&HUBS_FIRST)),
-        option::weighted(0.3, named(&STAMPS_FIRST)),
+        option::weighted(0.6, named(&INITIAL_HUBS)),
+        option::weighted(0.3, named(&INITIAL_STAMPS)),
         option::weighted(0.1, labels()),
         option::weighted(0.1, 1u16..10_000),
         any::<bool>(),
@@ -222,22 +240,22 @@ fn population() -> impl Strategy<Value = Population> {
     prop_oneof![3 => Just(Population::Listed), 2 => selector.prop_map(Population::Selected)]
 }
 
-fn asked() -> impl Strategy<Value = Asked> {
+fn verb_kind() -> impl Strategy<Value = VerbKind> {
     prop_oneof![
-        Just(Asked::Open),
-        Just(Asked::Seal),
-        Just(Asked::Start),
-        Just(Asked::Release),
-        Just(Asked::Pause),
-        Just(Asked::Resume),
-        Just(Asked::Cancel),
-        any::<bool>().prop_map(Asked::RollBack),
-        Just(Asked::Settle),
-        any::<bool>().prop_map(Asked::Complete),
-        any::<bool>().prop_map(Asked::Fold),
-        Just(Asked::Finish),
-        Just(Asked::Forget),
-        Just(Asked::Remark),
+        Just(VerbKind::Open),
+        Just(VerbKind::Seal),
+        Just(VerbKind::Start),
+        Just(VerbKind::Release),
+        Just(VerbKind::Pause),
+        Just(VerbKind::Resume),
+        Just(VerbKind::Cancel),
+        any::<bool>().prop_map(VerbKind::RollBack),
+        Just(VerbKind::Settle),
+        any::<bool>().prop_map(VerbKind::Complete),
+        any::<bool>().prop_map(VerbKind::Fold),
+        Just(VerbKind::Finish),
+        Just(VerbKind::Forget),
+        Just(VerbKind::Remark),
     ]
 }
 
@@ -261,47 +279,54 @@ fn event() -> impl Strategy<Value = MemberEvent> {
     ]
 }
 
-/// The command by which an intention would be carried out on this directory.
+/// Builds the command for an intention from the current state.
+// RENAME intend=resolve_intention
 pub fn intend(view: &impl View, intention: &Intention) -> Command {
     match intention {
         Intention::Plain(command) => command.clone(),
         Intention::Create(spec) => Command::CreateMigration(spec.clone()),
-        Intention::Stage { which, who, target, mistake } => {
-            let early = |m: &Migration| matches!(m.head.phase, Phase::Planned | Phase::Staging);
-            let migration = pick(view, which, early);
+        Intention::Stage { migration_index, device_indexes, target, mistake } => {
+            let can_stage = |m: &Migration| matches!(m.head.phase, Phase::Planned | Phase::Staging);
+            let migration = pick_migration(view, migration_index, can_stage);
             let chunk = migration.map_or(0, |m| m.head.chunks);
-            let staged = stage(view, migration, who, target, chunk + u32::from(*mistake == Mistake::Number));
+            let staged = stage(
+                view,
+                migration,
+                device_indexes,
+                target,
+                chunk + u32::from(*mistake == Mistake::Number),
+            );
             step(migration, *mistake, Verb::Stage(staged))
         }
-        Intention::Advance { which, who, target } => {
-            let migration = pick(view, which, |m| !m.head.phase.is_terminal());
+        Intention::Advance { migration_index, device_indexes, target } => {
+            let migration = pick_migration(view, migration_index, |m| !m.head.phase.is_terminal());
             let verb = match migration {
                 Some(m) if m.head.phase == Phase::Planned => {
-                    Verb::Stage(stage(view, migration, who, target, m.head.chunks))
+                    Verb::Stage(stage(view, migration, device_indexes, target, m.head.chunks))
                 }
-                Some(m) => match (event_of(m), note_of(m)) {
-                    (Some(event), _) => Verb::Note(everyone(view, event)),
+                Some(m) => match (next_event(m), note_of(m)) {
+                    (Some(event), _) => Verb::Note(event_for_all_devices(view, event)),
                     (None, Some(note)) => Verb::Traffic(note),
-                    (None, None) => verb_of(m, next_of(m)),
+                    (None, None) => build_verb(m, next_verb(m)),
                 },
                 None => Verb::Seal,
             };
             step(migration, Mistake::None, verb)
         }
-        Intention::Step { which, verb, mistake } => {
-            let migration = pick(view, which, |_| true);
+        Intention::Step { migration_index, verb, mistake } => {
+            let migration = pick_migration(view, migration_index, |_| true);
             let verb = match migration {
-                Some(migration) => verb_of(migration, *verb),
+                Some(migration) => build_verb(migration, *verb),
                 None => Verb::Start { accepts_no_lever: false },
             };
             step(migration, *mistake, verb)
         }
-        Intention::Note { which, who, event, evidence, mistake } => {
-            let migration = pick(view, which, |m| !m.head.phase.is_terminal());
-            let wrong = u64::from(*mistake == Mistake::Number);
-            let members = devices(who).into_iter().map(|device| {
+        Intention::Note { migration_index, device_indexes, event, evidence, mistake } => {
+            let migration = pick_migration(view, migration_index, |m| !m.head.phase.is_terminal());
+            let epoch_offset = u64::from(*mistake == Mistake::Number);
+            let members = devices(device_indexes).into_iter().map(|device| {
                 let epoch = view.device(&device).map_or(Epoch(7), |mapping| mapping.epoch);
-                (device, Epoch(epoch.0 + wrong))
+                (device, Epoch(epoch.0 + epoch_offset))
             });
             let notes = MemberNotes { event: *event, evidence: *evidence, members: members.collect() };
             step(migration, *mistake, Verb::Note(notes))
@@ -309,9 +334,17 @@ pub fn intend(view: &impl View, intention: &Intention) -> Command {
     }
 }
 
-fn pick<'v>(view: &'v impl View, which: &Index, fits: impl Fn(&Migration) -> bool) -> Option<&'v Migration> {
-    let fitting: Vec<&Migration> = view.migrations().iter().filter(|m| fits(m)).collect();
-    if fitting.is_empty() { view.migrations().iter().last() } else { Some(*which.get(&fitting)) }
+fn pick_migration<'v>(
+    view: &'v impl View,
+    migration_index: &Index,
+    filter: impl Fn(&Migration) -> bool,
+) -> Option<&'v Migration> {
+    let candidates: Vec<&Migration> = view.migrations().iter().filter(|m| filter(m)).collect();
+    if candidates.is_empty() {
+        view.migrations().iter().last()
+    } else {
+        Some(*migration_index.get(&candidates))
+    }
 }
 
 fn step(migration: Option<&Migration>, mistake: Mistake, verb: Verb) -> Command {
@@ -325,36 +358,36 @@ fn step(migration: Option<&Migration>, mistake: Mistake, verb: Verb) -> Command 
     Command::Migration(MigrationStep { migration, expected, verb })
 }
 
-fn devices(who: &[Index]) -> Vec<DeviceId> {
-    who.iter().filter_map(|index| DeviceId::parse(index.get::<&str>(&DEVICES)).ok()).collect()
+fn devices(device_indexes: &[Index]) -> Vec<DeviceId> {
+    device_indexes.iter().filter_map(|index| DeviceId::parse(index.get::<&str>(&DEVICES)).ok()).collect()
 }
 
-/// Of the devices, those that are on the hub of the first one.
+/// Builds a chunk from the selected devices that share the first one's hub.
 fn stage(
     view: &impl View,
     migration: Option<&Migration>,
-    who: &[Index],
+    device_indexes: &[Index],
     target: &Index,
     chunk: u32,
 ) -> StageChunk {
     let topology = view.topology();
-    let who = devices(who);
-    let source = who.iter().find_map(|device| view.device(device)?.hub);
+    let ids = devices(device_indexes);
+    let source = ids.iter().find_map(|device| view.device(device)?.hub);
     let hubs: Vec<_> = topology.hubs().collect();
-    let fitting: Vec<_> = hubs
+    let candidates: Vec<_> = hubs
         .iter()
         .filter(|hub| migration.is_some_and(|m| m.spec.target.includes(topology, hub.no)))
         .collect();
     let fallback = HUBS.first().and_then(|name| name.parse().ok());
-    let target = match fitting.is_empty() {
+    let target = match candidates.is_empty() {
         true => fallback.clone(),
-        false => Some(target.get(&fitting).name.clone()),
+        false => Some(target.get(&candidates).name.clone()),
     };
     let waves = migration.map_or(1, |m| m.waves.len());
-    let together = who.iter().filter(|device| view.device(device).and_then(|m| m.hub) == source);
-    let members = together
+    let on_source = ids.iter().filter(|device| view.device(device).and_then(|m| m.hub) == source);
+    let members = on_source
         .enumerate()
-        .map(|(at, device)| (device.clone(), WaveNo(u16::try_from(at % waves).unwrap_or_default())));
+        .map(|(index, device)| (device.clone(), WaveNo(u16::try_from(index % waves).unwrap_or_default())));
     let members = members.collect();
     let source = source.and_then(|no| topology.hub(no)).map(|hub| hub.name.clone());
     #[allow(clippy::expect_used, reason = "the names of the small world are legal")]
@@ -362,8 +395,8 @@ fn stage(
     StageChunk { chunk: ChunkNo(chunk), source: named(source), target: named(target), members }
 }
 
-/// What whoever leads would see next.
-fn event_of(migration: &Migration) -> Option<MemberEvent> {
+/// Picks a member event that the leader could record next. The revision serves as the random number.
+fn next_event(migration: &Migration) -> Option<MemberEvent> {
     let event = match migration.head.revision.0 % 6 {
         0 => MemberEvent::Told,
         1 => MemberEvent::Arrived,
@@ -374,74 +407,75 @@ fn event_of(migration: &Migration) -> Option<MemberEvent> {
     matches!(migration.head.phase, Phase::Moving | Phase::Settling).then_some(event)
 }
 
-/// What whoever leads would note of the next endpoint; now and then it notes nothing, or what is out of turn.
+/// Picks an event for the next Traffic Manager step. It is sometimes missing or out of order.
+// RENAME note_of=next_traffic_event
 pub fn note_of(migration: &Migration) -> Option<TrafficNote> {
     let chance = migration.head.revision.0;
     let now = if chance.is_multiple_of(11) { Timestamp(0) } else { Timestamp(u64::MAX) };
-    let (step, is_back) = match migration.traffic_due(now)? {
+    let (step, is_rollback) = match migration.traffic_due(now)? {
         TrafficDue::Turn(step) => (step, false),
         TrafficDue::Return(step) => (step, true),
         TrafficDue::Until(_) => return None,
     };
     let setting = EndpointSetting { weight: Some(5), is_enabled: Some(true) };
     let ttl_seconds = u32::try_from(chance % 6).unwrap_or(0);
-    let event = match (is_back, chance % 7) {
+    let event = match (is_rollback, chance % 7) {
         (_, 0) => return None,
-        (_, 1) => TrafficEvent::Failed("ARM is away".to_owned()),
+        (_, 1) => TrafficEvent::Failed("ARM is unavailable".to_owned()),
         (false, 2..=4) => TrafficEvent::Done,
         (false, _) => TrafficEvent::Intended(TrafficBefore { setting, ttl_seconds }),
-        (true, 2) => TrafficEvent::LeftAlone("somebody changed it".to_owned()),
+        (true, 2) => TrafficEvent::LeftAlone("changed externally".to_owned()),
         (true, 3..=4) => TrafficEvent::Returning,
         (true, _) => TrafficEvent::Returned,
     };
     Some(TrafficNote { step, event })
 }
 
-fn everyone(view: &impl View, event: MemberEvent) -> MemberNotes {
+fn event_for_all_devices(view: &impl View, event: MemberEvent) -> MemberNotes {
     let devices = DEVICES.iter().filter_map(|device| DeviceId::parse(device).ok());
     let members = devices.filter_map(|device| Some((device.clone(), view.device(&device)?.epoch)));
     MemberNotes { event, evidence: EvidenceSource::Dps, members: members.collect() }
 }
 
-/// What whoever leads would do next.
-fn next_of(migration: &Migration) -> Asked {
+/// Picks a verb that suits the migration's phase.
+fn next_verb(migration: &Migration) -> VerbKind {
     let head = &migration.head;
-    let now_and_then = |each: u64| head.revision.0.is_multiple_of(each);
-    let lingers = head.phase == Phase::RollingBack && !head.leaves_stragglers && now_and_then(7);
-    let let_go = |last| if head.folded < head.chunks { Asked::Fold(now_and_then(2)) } else { last };
+    let one_in = |n: u64| head.revision.0.is_multiple_of(n);
+    let abandons_rollback = head.phase == Phase::RollingBack && !head.leaves_stragglers && one_in(7);
+    let finalize_or = |last| if head.folded < head.chunks { VerbKind::Fold(one_in(2)) } else { last };
     match head.phase {
-        Phase::Moving | Phase::Settling if now_and_then(4) => Asked::RollBack(now_and_then(8)),
-        Phase::Planned | Phase::Staging => Asked::Seal,
-        // What others had DPS told of its members has to be taken back then.
-        Phase::Staged if migration.tally().told() > 0 && now_and_then(2) => Asked::Cancel,
-        Phase::Staged => Asked::Start,
-        Phase::Moving if usize::from(head.released) < migration.waves.len() => Asked::Release,
-        Phase::Moving => Asked::Settle,
-        Phase::Paused => Asked::Resume,
-        Phase::Settling => Asked::Complete(!now_and_then(3) && !now_and_then(2)),
-        Phase::RollingBack if lingers => Asked::Complete(true),
-        Phase::Completing | Phase::RollingBack | Phase::Cancelling => let_go(Asked::Finish),
-        Phase::Completed | Phase::RolledBack | Phase::Cancelled => Asked::Forget,
+        Phase::Moving | Phase::Settling if one_in(4) => VerbKind::RollBack(one_in(8)),
+        Phase::Planned | Phase::Staging => VerbKind::Seal,
+        // Covers a cancellation that must revert the enrollment updates of earlier migrations.
+        Phase::Staged if migration.tally().told() > 0 && one_in(2) => VerbKind::Cancel,
+        Phase::Staged => VerbKind::Start,
+        Phase::Moving if usize::from(head.released) < migration.waves.len() => VerbKind::Release,
+        Phase::Moving => VerbKind::Settle,
+        Phase::Paused => VerbKind::Resume,
+        Phase::Settling => VerbKind::Complete(!one_in(3) && !one_in(2)),
+        Phase::RollingBack if abandons_rollback => VerbKind::Complete(true),
+        Phase::Completing | Phase::RollingBack | Phase::Cancelling => finalize_or(VerbKind::Finish),
+        Phase::Completed | Phase::RolledBack | Phase::Cancelled => VerbKind::Forget,
     }
 }
 
-fn verb_of(migration: &Migration, asked: Asked) -> Verb {
-    match asked {
-        Asked::Open => Verb::Open,
-        Asked::Seal => Verb::Seal,
-        Asked::Start => Verb::Start { accepts_no_lever: !migration.head.revision.0.is_multiple_of(3) },
-        Asked::Release => Verb::Release(WaveNo(migration.head.released)),
-        Asked::Pause => Verb::Pause,
-        Asked::Resume => Verb::Resume,
-        Asked::Cancel => Verb::Cancel,
-        Asked::RollBack(at_once) => Verb::RollBack { at_once },
-        Asked::Settle => Verb::Settle,
-        Asked::Complete(all) => Verb::Complete { stragglers_max: if all { u64::MAX } else { 0 } },
-        Asked::Fold(leaves_stragglers) => {
+fn build_verb(migration: &Migration, kind: VerbKind) -> Verb {
+    match kind {
+        VerbKind::Open => Verb::Open,
+        VerbKind::Seal => Verb::Seal,
+        VerbKind::Start => Verb::Start { accepts_no_lever: !migration.head.revision.0.is_multiple_of(3) },
+        VerbKind::Release => Verb::Release(WaveNo(migration.head.released)),
+        VerbKind::Pause => Verb::Pause,
+        VerbKind::Resume => Verb::Resume,
+        VerbKind::Cancel => Verb::Cancel,
+        VerbKind::RollBack(at_once) => Verb::RollBack { at_once },
+        VerbKind::Settle => Verb::Settle,
+        VerbKind::Complete(all) => Verb::Complete { stragglers_max: if all { u64::MAX } else { 0 } },
+        VerbKind::Fold(leaves_stragglers) => {
             Verb::Fold { chunk: ChunkNo(migration.head.folded), leaves_stragglers }
         }
-        Asked::Finish => Verb::Finish,
-        Asked::Forget => Verb::Forget,
-        Asked::Remark => Verb::Remark,
+        VerbKind::Finish => Verb::Finish,
+        VerbKind::Forget => Verb::Forget,
+        VerbKind::Remark => Verb::Remark,
     }
 }

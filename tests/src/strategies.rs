@@ -1,8 +1,10 @@
-//! Arbitrary histories of commands over a small world, and hostile ones over no world at all.
+//! Proptest strategies for commands and histories.
 //!
-//! The world is small on purpose: a few stamps, hubs, scopes and devices, so that commands meet each other's traces.
-//! Names come in both letter cases and from both alphabets (hub and DPS), since that is where identity goes wrong.
-//! This file names only `berth_core` and `proptest`, so that the core's own tests can include it by its path.
+//! Most strategies use the *small world*: a few fixed stamps, hubs, scopes and devices, so that commands
+//! often interact. Its names include case variants, and device IDs that DPS does not allow, because these
+//! cause identity bugs. The `hostile_*` strategies generate any value that the decoders accept.
+//!
+//! The tests of `berth-core` include this file by path. It may import only `berth_core` and `proptest`.
 
 use berth_core::{
     Assign, Command, Cost, DeviceId, Epoch, EvidenceSource, Expect, HubName, HubPatch, Labels, ObjectPatch,
@@ -15,33 +17,32 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
-/// Stamps of the small world.
 pub const STAMPS: [&str; 3] = ["alpha", "beta", "Beta"];
-/// Hubs of the small world, by host name.
 pub const HUBS: [&str; 5] = ["h0.example.net", "h1.example.net", "H2.Example.net", "h3.example.net", "h4"];
-/// Scopes of the small world.
 pub const SCOPES: [&str; 3] = ["0ne001", "0ne002", "0NE001"];
-/// Routes of the small world.
 pub const ROUTES: [&str; 3] = ["app.example.net", "APP.example.net", "tenant/7"];
-/// Devices of the small world. Two differ only in letter case; two have no legal registration ID.
+/// Two IDs are case variants, and two are not valid registration IDs.
 pub const DEVICES: [&str; 10] = ["d0", "D0", "d1", "d2", "d3", "d4", "d5", "d6.", "d#7", "d8"];
-/// Registration IDs of the small world, some of which name devices in another case.
+/// Some of these equal a device ID or are a case variant of one.
 pub const REGISTRATIONS: [&str; 7] = ["r0", "R0", "d0", "D1", "r1", "R-2", "d8"];
-/// The leader's stamp of the first command, in milliseconds: some day of 2027.
+/// Timestamp of the first command, in January 2027.
+// RENAME NOW_FIRST=START_TIME
 pub const NOW_FIRST: Timestamp = Timestamp(1_800_000_000_000);
 /// Milliseconds between two commands of a history.
 const STEP_MS: u64 = 7;
 
-/// A proposal with the leader's stamp under which it is applied.
+/// A proposal and the timestamp that the leader gave it.
+// RENAME Stamped=TimedProposal
 pub type Stamped = (Proposal, Timestamp);
 
-/// Histories of up to `steps_max` commands after [`small_world`], with repeats, reused and far-off request IDs.
+/// Generates up to `steps_max` commands after [`small_world`]. Includes retries, and reused, old and future
+/// request IDs.
 pub fn histories(steps_max: usize) -> impl Strategy<Value = Vec<Stamped>> {
     let step = (command(), option::weighted(0.6, request()), option::weighted(0.12, any::<Index>()));
     vec(step, 0..=steps_max).prop_map(|steps| {
         let mut history = vec![(anonymous(Command::Topology(small_world())), NOW_FIRST)];
-        for (at, (command, request, repeat)) in (1u64..).zip(steps) {
-            let now = Timestamp(NOW_FIRST.0 + at * STEP_MS);
+        for (step_no, (command, request, repeat)) in (1u64..).zip(steps) {
+            let now = Timestamp(NOW_FIRST.0 + step_no * STEP_MS);
             let proposal = match repeat {
                 Some(index) => index.get(&history).0.clone(),
                 None => Proposal { request_id: request.map(|r| r.id(now)), ..anonymous(command) },
@@ -52,25 +53,25 @@ pub fn histories(steps_max: usize) -> impl Strategy<Value = Vec<Stamped>> {
     })
 }
 
-/// A command in an envelope without a request ID.
+/// Wraps a command in a proposal without a request ID.
 pub fn anonymous(command: Command) -> Proposal {
     let payload_hash = hash(&format!("{command:?}"));
     Proposal { request_id: None, payload_hash, actor: "test".into(), reason: "because".into(), command }
 }
 
-/// Two stamps, four hubs, two scopes and a route: what most commands of a history need to succeed.
+/// Creates two stamps, four hubs, two scopes and a route.
 pub fn small_world() -> TopologyEdit {
     let mut patches = Vec::new();
-    for (at, name) in STAMPS.iter().take(2).enumerate() {
+    for (index, name) in STAMPS.iter().take(2).enumerate() {
         let mut stamp = StampPatch::of(parsed(name));
-        stamp.capacity_hard = Some((at == 0).then_some(9));
+        stamp.capacity_hard = Some((index == 0).then_some(9));
         patches.push((Expect::Any, ObjectPatch::Stamp(stamp)));
     }
-    for (at, name) in HUBS.iter().take(4).enumerate() {
+    for (index, name) in HUBS.iter().take(4).enumerate() {
         let mut hub = HubPatch::of(parsed(name));
-        hub.stamp = Some(parsed(STAMPS[at % 2]));
-        hub.capacity_soft = Some((at < 2).then_some(2));
-        hub.capacity_hard = Some((at < 2).then_some(5));
+        hub.stamp = Some(parsed(STAMPS[index % 2]));
+        hub.capacity_soft = Some((index < 2).then_some(2));
+        hub.capacity_hard = Some((index < 2).then_some(5));
         patches.push((Expect::Any, ObjectPatch::Hub(hub)));
     }
     for name in SCOPES.iter().take(2) {
@@ -95,17 +96,17 @@ pub fn command() -> impl Strategy<Value = Command> {
 
 /// One assignment over the small world.
 pub fn assign() -> impl Strategy<Value = Assign> {
-    let who = (
+    let identity = (
         named(&DEVICES),
         option::weighted(0.25, named(&SCOPES)),
         option::weighted(0.2, named(&REGISTRATIONS)),
     );
-    let what = (
+    let values = (
         option::weighted(0.75, named(&HUBS)),
         option::weighted(0.2, status()),
         option::weighted(0.3, labels()),
     );
-    assign_of(who, what, precondition())
+    assign_from(identity, values, precondition())
 }
 
 /// One removal over the small world.
@@ -113,7 +114,7 @@ pub fn remove() -> impl Strategy<Value = Remove> {
     (named(&DEVICES), precondition()).prop_map(|(device, precondition)| Remove { device, precondition })
 }
 
-/// A topology edit over the small world: mostly one or two patches, now and then deletions and a prune.
+/// A topology edit with up to three patches, and sometimes deletions or a prune.
 pub fn edit() -> impl Strategy<Value = TopologyEdit> {
     let patches = vec((expect(), patch()), 0..4);
     let deletes = prop_oneof![3 => Just(Vec::new()), 2 => vec((expect(), object()), 1..3)];
@@ -130,16 +131,16 @@ pub fn labels() -> impl Strategy<Value = Labels> {
         .prop_map(|pairs| Labels::parse(pairs).unwrap_or_default())
 }
 
-/// Any proposal that the decoders could let through: every field at random, most of it nonsense.
+/// Any decodable proposal. Most are invalid.
 pub fn hostile_proposal() -> impl Strategy<Value = Proposal> {
     let envelope = (option::of(any::<[u8; 16]>()), any::<u128>(), ".{0,20}", ".{0,20}");
     (envelope, hostile_command()).prop_map(|((id, payload_hash, actor, reason), command)| {
-        let request_id = id.and_then(|bytes| RequestId::from_bytes(versioned(bytes)).ok());
+        let request_id = id.and_then(|bytes| RequestId::from_bytes(with_uuid_v7_bits(bytes)).ok());
         Proposal { request_id, payload_hash, actor, reason, command }
     })
 }
 
-/// Any command that the decoders could let through.
+/// Any decodable command.
 pub fn hostile_command() -> impl Strategy<Value = Command> {
     let batch = prop_oneof![
         9 => vec(hostile_assign(), 0..40),
@@ -155,19 +156,19 @@ pub fn hostile_command() -> impl Strategy<Value = Command> {
 }
 
 fn hostile_assign() -> impl Strategy<Value = Assign> {
-    let who = (hostile_device(), option::of(hostile_scope()), option::of(hostile_registration()));
-    let what = (option::of(hostile_hub()), option::of(status()), option::of(hostile_labels()));
-    assign_of(who, what, hostile_precondition())
+    let identity = (hostile_device(), option::of(hostile_scope()), option::of(hostile_registration()));
+    let values = (option::of(hostile_hub()), option::of(status()), option::of(hostile_labels()));
+    assign_from(identity, values, hostile_precondition())
 }
 
-/// Assignments of these parts, with any origin and evidence.
-fn assign_of(
-    who: impl Strategy<Value = (DeviceId, Option<ScopeName>, Option<RegistrationId>)>,
-    what: impl Strategy<Value = (Option<HubName>, Option<Status>, Option<Labels>)>,
+/// Combines field strategies into assignments with any origin and evidence.
+fn assign_from(
+    identity: impl Strategy<Value = (DeviceId, Option<ScopeName>, Option<RegistrationId>)>,
+    values: impl Strategy<Value = (Option<HubName>, Option<Status>, Option<Labels>)>,
     precondition: impl Strategy<Value = Precondition>,
 ) -> impl Strategy<Value = Assign> {
-    let how = (precondition, origin(), evidence());
-    (who, what, how).prop_map(
+    let metadata = (precondition, origin(), evidence());
+    (identity, values, metadata).prop_map(
         |((device, scope, registration), (hub, status, labels), (precondition, origin, evidence))| Assign {
             device,
             hub,
@@ -186,19 +187,19 @@ fn hostile_edit() -> impl Strategy<Value = TopologyEdit> {
     let stamp = stamp_fields(hostile_limit(), "\\PC{0,12}", any::<[u64; 2]>(), hostile_labels());
     let hub = hub_fields(hostile_stamp(), hostile_limit(), any::<u32>());
     let scope = scope_fields(hostile_hub(), "\\PC{0,12}", any::<u8>());
-    let patch = patch_of(
+    let patch = patch_from(
         (hostile_stamp(), stamp),
         (hostile_hub(), hub),
         (hostile_scope(), scope),
         (hostile_route(), option::of(hostile_stamp())),
     );
-    let object = object_of(hostile_stamp(), hostile_hub(), hostile_scope(), hostile_route());
+    let object = object_from(hostile_stamp(), hostile_hub(), hostile_scope(), hostile_route());
     let expect = || prop_oneof![expect(), any::<u64>().prop_map(|r| Expect::At(Revision(r)))];
     (vec((expect(), patch), 0..20), vec((expect(), object), 0..10), any::<bool>())
         .prop_map(|(patches, deletes, prune)| TopologyEdit { patches, deletes, prune })
 }
 
-/// Half of the hostile names are known ones, so that hostile commands reach past the first check.
+/// Half of the names exist, so that commands get past the first check.
 fn hostile_device() -> impl Strategy<Value = DeviceId> {
     prop_oneof![
         named(&DEVICES),
@@ -245,34 +246,35 @@ fn hostile_precondition() -> impl Strategy<Value = Precondition> {
     prop_oneof![precondition(), any::<u64>().prop_map(|e| Precondition::Epoch(Epoch(e)))]
 }
 
-/// A request ID that is about to be made: how far its time is from the leader's, and its random part.
+/// A request ID whose time is relative to the leader's clock.
 #[derive(Debug, Clone, Copy)]
-struct Request {
+struct RequestIdSpec {
     offset_ms: i64,
-    noise: u8,
+    random_byte: u8,
 }
 
-impl Request {
+impl RequestIdSpec {
     fn id(self, now: Timestamp) -> RequestId {
-        request_id(Timestamp(now.0.saturating_add_signed(self.offset_ms)), self.noise)
+        request_id(Timestamp(now.0.saturating_add_signed(self.offset_ms)), self.random_byte)
     }
 }
 
-fn request() -> impl Strategy<Value = Request> {
-    // Mostly about now; sometimes later than allowed, sometimes long ago.
+fn request() -> impl Strategy<Value = RequestIdSpec> {
+    // Mostly current, sometimes too far in the future, and sometimes old.
     let offset =
         prop_oneof![12 => -60i64..60, 1 => 9_900i64..10_100, 1 => 20_000i64..9_000_000, 1 => -90_000i64..-60];
-    (offset, 0u8..3).prop_map(|(offset_ms, noise)| Request { offset_ms, noise })
+    (offset, 0u8..3).prop_map(|(offset_ms, random_byte)| RequestIdSpec { offset_ms, random_byte })
 }
 
-/// A UUIDv7 made at `time`, its random part all `noise`.
-pub fn request_id(time: Timestamp, noise: u8) -> RequestId {
-    let mut bytes = [noise; 16];
+/// Returns a UUIDv7 for `time`, filled with `random_byte`.
+pub fn request_id(time: Timestamp, random_byte: u8) -> RequestId {
+    let mut bytes = [random_byte; 16];
     bytes[..6].copy_from_slice(&time.0.to_be_bytes()[2..]);
-    RequestId::from_bytes(versioned(bytes)).unwrap_or_else(|error| unreachable_id(&error.to_string()))
+    RequestId::from_bytes(with_uuid_v7_bits(bytes))
+        .unwrap_or_else(|error| panic_invalid_id(&error.to_string()))
 }
 
-fn versioned(mut bytes: [u8; 16]) -> [u8; 16] {
+fn with_uuid_v7_bits(mut bytes: [u8; 16]) -> [u8; 16] {
     bytes[6] = 0x70 | bytes[6] & 0x0f;
     bytes[8] = 0x80 | bytes[8] & 0x3f;
     bytes
@@ -280,7 +282,7 @@ fn versioned(mut bytes: [u8; 16]) -> [u8; 16] {
 
 fn patch() -> impl Strategy<Value = ObjectPatch> {
     let costs = any::<[u8; 2]>().prop_map(|c| c.map(u64::from));
-    patch_of(
+    patch_from(
         (named(&STAMPS), stamp_fields(0u64..12, "(https://app/)?", costs, labels())),
         (named(&HUBS), hub_fields(named(&STAMPS), 0u64..8, 0u32..210)),
         (named(&SCOPES), scope_fields(named(&HUBS), "(dps.example.net)?", 0u8..110)),
@@ -288,8 +290,8 @@ fn patch() -> impl Strategy<Value = ObjectPatch> {
     )
 }
 
-/// Patches of objects of these names, with these fields.
-fn patch_of(
+/// Combines name and field strategies into patches.
+fn patch_from(
     stamp: impl Strategy<Value = (StampName, StampPatch)>,
     hub: impl Strategy<Value = (HubName, HubPatch)>,
     scope: impl Strategy<Value = (ScopeName, ScopePatch)>,
@@ -313,7 +315,7 @@ fn stamp_fields(
         (select(&["", "EUR", "euro"][..]), cost).prop_map(|(currency, [fixed_micros, per_device_micros])| {
             Cost { currency: currency.to_owned(), fixed_micros, per_device_micros }
         });
-    let limits = (patched(limit.clone()), patched(limit));
+    let limits = (limit_patch(limit.clone()), limit_patch(limit));
     (
         option::of(place_state()),
         option::of(labels),
@@ -337,7 +339,7 @@ fn hub_fields(
     limit: impl Strategy<Value = u64> + Clone,
     units: impl Strategy<Value = u32>,
 ) -> impl Strategy<Value = HubPatch> {
-    let limits = (patched(limit.clone()), patched(limit));
+    let limits = (limit_patch(limit.clone()), limit_patch(limit));
     let scale = (option::weighted(0.2, select(Tier::ALL)), option::weighted(0.2, units));
     (option::weighted(0.5, stamp), option::of(place_state()), limits, scale).prop_map(
         |(stamp, state, (capacity_soft, capacity_hard), (tier, units))| HubPatch {
@@ -373,10 +375,10 @@ fn scope_fields(
 }
 
 fn object() -> impl Strategy<Value = ObjectRef> {
-    object_of(named(&STAMPS), named(&HUBS), named(&SCOPES), named(&ROUTES))
+    object_from(named(&STAMPS), named(&HUBS), named(&SCOPES), named(&ROUTES))
 }
 
-fn object_of(
+fn object_from(
     stamp: impl Strategy<Value = StampName>,
     hub: impl Strategy<Value = HubName>,
     scope: impl Strategy<Value = ScopeName>,
@@ -399,8 +401,8 @@ fn expect() -> impl Strategy<Value = Expect> {
     ]
 }
 
-/// A limit left alone, lifted, or set.
-fn patched(limit: impl Strategy<Value = u64>) -> impl Strategy<Value = Option<Option<u64>>> {
+/// Keeps, clears or sets a limit.
+fn limit_patch(limit: impl Strategy<Value = u64>) -> impl Strategy<Value = Option<Option<u64>>> {
     option::weighted(0.3, option::weighted(0.7, limit))
 }
 
@@ -432,7 +434,7 @@ fn repair() -> impl Strategy<Value = RepairRule> {
     prop_oneof![Just(RepairRule::Adopt), Just(RepairRule::Enforce)]
 }
 
-/// One of the small world's names, typed.
+/// Selects one of `texts` and parses it.
 pub fn named<T: std::str::FromStr + Clone + std::fmt::Debug>(
     texts: &'static [&'static str],
 ) -> impl Strategy<Value = T> + Clone {
@@ -440,14 +442,11 @@ pub fn named<T: std::str::FromStr + Clone + std::fmt::Debug>(
 }
 
 fn parsed<T: std::str::FromStr>(text: &str) -> T {
-    text.parse().unwrap_or_else(|_| unreachable_id(text))
+    text.parse().unwrap_or_else(|_| panic_invalid_id(text))
 }
 
-#[allow(
-    clippy::panic,
-    reason = "the names of this file are constants; an illegal one is a mistake in this file"
-)]
-fn unreachable_id(text: &str) -> ! {
+#[allow(clippy::panic, reason = "an invalid constant is a bug in this file")]
+fn panic_invalid_id(text: &str) -> ! {
     panic!("`{text}` is not a legal identifier")
 }
 

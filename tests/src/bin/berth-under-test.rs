@@ -1,4 +1,4 @@
-//! The binary that the process tests start: `berth` itself, built with the tests so that they can find it.
+//! The `berth` binary, built in this package so that Cargo passes its path to the tests.
 
 use std::process::ExitCode;
 

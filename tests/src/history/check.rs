@@ -1,203 +1,217 @@
-//! The check itself: floors by real time, then values device by device.
+//! The checker. It verifies real-time order first, then replays the events of each device.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::sources::{self, Revealed};
-use super::{Act, Device, Fate, Hub, Op, REMOVED, Seen, Summary, Violation};
+use super::sources::{self, RevealedChange};
+use super::{Device, HistorySummary, Hub, ObservedMapping, Op, OpKind, OpOutcome, REMOVED, Violation};
 
-/// Most violations that are reported; one is enough to fail.
 const VIOLATIONS_MAX: usize = 20;
 
-/// A write or a lookup of one device, at its place in the order.
+/// A write or lookup of one device.
 #[derive(Clone, Copy)]
-enum Fact {
-    /// A write to this hub; where revisions are told, only if the device's last change was at one of them.
+enum DeviceEvent {
+    /// The new hub and the `if_changed_in` condition.
     Write(Hub, Option<(u64, u64)>),
-    /// What a lookup showed.
-    Read(Option<Seen>),
+    Read(Option<ObservedMapping>),
 }
 
-pub(super) fn run(ops: &[Op]) -> Result<Summary, Vec<Violation>> {
-    let mut found = Vec::new();
-    let floors = Floors::new(ops);
-    let leave = Leave::new(ops, &floors);
-    let mut facts: BTreeMap<Device, Vec<(u64, Fact)>> = BTreeMap::new();
+pub(super) fn run(ops: &[Op]) -> Result<HistorySummary, Vec<Violation>> {
+    let mut violations = Vec::new();
+    let floors = RevisionFloors::new(ops);
+    let external = ExternalChanges::new(ops, &floors);
+    let mut events: BTreeMap<Device, Vec<(u64, DeviceEvent)>> = BTreeMap::new();
     let mut writes: BTreeMap<u64, &[(Device, Hub)]> = BTreeMap::new();
-    let mut summary = Summary::default();
+    let mut summary = HistorySummary::default();
     for op in ops {
         let floor = floors.at(op.invoked_ns);
         let invoked_ns = op.invoked_ns;
-        match &op.act {
-            Act::Write { items, only, fate: Fate::Accepted { revision } } => {
+        match &op.kind {
+            OpKind::Write { items, if_changed_in, outcome: OpOutcome::Accepted { revision } } => {
                 summary.accepted += 1;
                 if *revision <= floor {
-                    found.push(Violation::RealTime { at: *revision, floor, invoked_ns, write: true });
+                    violations.push(Violation::RealTime { at: *revision, floor, invoked_ns, write: true });
                 }
                 if writes.insert(*revision, items).is_some() {
-                    found.push(Violation::RevisionTwice { revision: *revision });
+                    violations.push(Violation::DuplicateRevision { revision: *revision });
                 }
                 for (device, hub) in items {
-                    facts.entry(*device).or_default().push((*revision, Fact::Write(*hub, *only)));
+                    events
+                        .entry(*device)
+                        .or_default()
+                        .push((*revision, DeviceEvent::Write(*hub, *if_changed_in)));
                 }
             }
-            Act::Write { fate: Fate::Unknown, .. } => summary.unknown += 1,
-            Act::Write { fate: Fate::Refused, .. } | Act::Leave { .. } => {}
-            Act::Read { items, at, linearizable } => {
+            OpKind::Write { outcome: OpOutcome::Unknown, .. } => summary.unknown += 1,
+            OpKind::Write { outcome: OpOutcome::Refused, .. } | OpKind::ExternalChange { .. } => {}
+            OpKind::Read { items, at, linearizable } => {
                 summary.lookups += items.len();
                 if *linearizable && *at < floor {
-                    found.push(Violation::RealTime { at: *at, floor, invoked_ns, write: false });
+                    violations.push(Violation::RealTime { at: *at, floor, invoked_ns, write: false });
                 }
                 for (device, seen) in items {
                     match seen.filter(|seen| seen.revision > *at) {
                         Some(seen) => {
-                            found.push(Violation::FromTheFuture { device: *device, seen, at: *at });
+                            violations.push(Violation::FutureChange { device: *device, seen, at: *at });
                         }
-                        None => facts.entry(*device).or_default().push((*at, Fact::Read(*seen))),
+                        None => events.entry(*device).or_default().push((*at, DeviceEvent::Read(*seen))),
                     }
                 }
             }
         }
     }
-    // Where devices may have changed and nobody saw it: above the first place, up to the second.
-    let mut loose = leave.spans();
-    // Nothing is known of devices that may have been removed.
-    let mut lost: BTreeSet<Device> = BTreeSet::new();
-    let (revealed, by_leave) = revealed(ops, &writes, &leave, &mut found);
-    for ((device, revision), hub) in by_leave {
-        facts.entry(device).or_default().push((revision, Fact::Write(hub, None)));
+    // Revision ranges `(from, until]` in which a device may have changed unobserved.
+    let mut uncertain_spans = external.spans();
+    // A removal with an unknown outcome excludes its device from the value check.
+    let mut maybe_removed: BTreeSet<Device> = BTreeSet::new();
+    let (revealed, external_changes) = find_revealed(ops, &writes, &external, &mut violations);
+    for ((device, revision), hub) in external_changes {
+        events.entry(device).or_default().push((revision, DeviceEvent::Write(hub, None)));
     }
     summary.revealed = revealed.len();
-    match sources::assign(ops, &revealed, |ns| floors.at(ns)) {
-        Err(revision) => found.push(Violation::TooManyEffects { revision }),
+    match sources::match_writes(ops, &revealed, |ns| floors.at(ns)) {
+        Err(revision) => violations.push(Violation::TooManyEffects { revision }),
         Ok(chosen) => {
-            let settled: BTreeSet<usize> =
+            let identified: BTreeSet<usize> =
                 chosen.iter().filter(|(_, certain)| *certain).map(|(write, _)| *write).collect();
-            for (at, op) in ops.iter().enumerate() {
-                if let Act::Write { items, fate: Fate::Unknown, .. } = &op.act
-                    && !settled.contains(&at)
+            for (index, op) in ops.iter().enumerate() {
+                if let OpKind::Write { items, outcome: OpOutcome::Unknown, .. } = &op.kind
+                    && !identified.contains(&index)
                 {
                     let floor = floors.at(op.invoked_ns);
                     for (device, hub) in items {
-                        loose.entry(*device).or_default().push((floor, u64::MAX));
+                        uncertain_spans.entry(*device).or_default().push((floor, u64::MAX));
                         if *hub == REMOVED {
-                            lost.insert(*device);
+                            maybe_removed.insert(*device);
                         }
                     }
                 }
             }
             for (change, (write, certain)) in revealed.iter().zip(chosen) {
-                let Act::Write { items, only, .. } = &ops[write].act else { continue };
+                let OpKind::Write { items, if_changed_in, .. } = &ops[write].kind else { continue };
                 for (device, hub) in items {
-                    // Where several writes could have been it, only what was seen is certain.
+                    // If several writes match, only the observed items are certain.
                     if certain || change.items.contains_key(device) {
-                        facts.entry(*device).or_default().push((change.revision, Fact::Write(*hub, *only)));
+                        events
+                            .entry(*device)
+                            .or_default()
+                            .push((change.revision, DeviceEvent::Write(*hub, *if_changed_in)));
                     }
                 }
             }
         }
     }
-    for (device, facts) in facts.iter_mut().filter(|(device, _)| !lost.contains(device)) {
-        // A write comes before a lookup at the same revision, which shows it.
-        facts.sort_by_key(|(at, fact)| (*at, matches!(fact, Fact::Read(_))));
-        follow(*device, facts, loose.get(device).map_or(&[], Vec::as_slice), &mut found);
+    for (device, events) in events.iter_mut().filter(|(device, _)| !maybe_removed.contains(device)) {
+        // A lookup includes the write at its own revision, so writes sort first.
+        events.sort_by_key(|(at, event)| (*at, matches!(event, DeviceEvent::Read(_))));
+        check_device(
+            *device,
+            events,
+            uncertain_spans.get(device).map_or(&[], Vec::as_slice),
+            &mut violations,
+        );
     }
-    if found.is_empty() {
+    if violations.is_empty() {
         return Ok(summary);
     }
-    found.truncate(VIOLATIONS_MAX);
-    Err(found)
+    violations.truncate(VIOLATIONS_MAX);
+    Err(violations)
 }
 
-/// For every moment, the highest place in the order that was answered before it.
-struct Floors {
-    /// Times of answers, ascending, each with the highest place up to then.
-    answered: Vec<(u64, u64)>,
+/// Maps a time to the highest revision returned before it.
+struct RevisionFloors {
+    /// Response times in ascending order, each with the highest revision so far.
+    responses: Vec<(u64, u64)>,
 }
 
-impl Floors {
+impl RevisionFloors {
     fn new(ops: &[Op]) -> Self {
-        let place = |op: &Op| match &op.act {
-            Act::Write { fate: Fate::Accepted { revision }, .. } => Some(*revision),
-            Act::Read { at, .. } => Some(*at),
-            Act::Write { .. } | Act::Leave { .. } => None,
+        let revision = |op: &Op| match &op.kind {
+            OpKind::Write { outcome: OpOutcome::Accepted { revision }, .. } => Some(*revision),
+            OpKind::Read { at, .. } => Some(*at),
+            OpKind::Write { .. } | OpKind::ExternalChange { .. } => None,
         };
-        let mut answered: Vec<(u64, u64)> =
-            ops.iter().filter_map(|op| Some((op.returned_ns, place(op)?))).collect();
-        answered.sort_unstable();
+        let mut responses: Vec<(u64, u64)> =
+            ops.iter().filter_map(|op| Some((op.returned_ns, revision(op)?))).collect();
+        responses.sort_unstable();
         let mut highest = 0;
-        for (_, place) in &mut answered {
-            highest = highest.max(*place);
-            *place = highest;
+        for (_, revision) in &mut responses {
+            highest = highest.max(*revision);
+            *revision = highest;
         }
-        Self { answered }
+        Self { responses }
     }
 
     fn at(&self, ns: u64) -> u64 {
-        let before = self.answered.partition_point(|(returned, _)| *returned < ns);
-        before.checked_sub(1).map_or(0, |last| self.answered[last].1)
+        let before = self.responses.partition_point(|(returned, _)| *returned < ns);
+        before.checked_sub(1).map_or(0, |last| self.responses[last].1)
     }
 }
 
-/// Where devices may change without being written to.
-struct Leave(BTreeMap<Device, Vec<Span>>);
+/// The changes that are allowed without a recorded write.
+struct ExternalChanges(BTreeMap<Device, Vec<AllowedChange>>);
 
-struct Span {
+struct AllowedChange {
     hub: Hub,
-    /// Above this place, up to the other.
+    /// Exclusive, while `until` is inclusive.
     from: u64,
     until: u64,
 }
 
-impl Leave {
-    fn new(ops: &[Op], floors: &Floors) -> Self {
-        let mut spans: BTreeMap<Device, Vec<Span>> = BTreeMap::new();
+impl ExternalChanges {
+    fn new(ops: &[Op], floors: &RevisionFloors) -> Self {
+        let mut spans: BTreeMap<Device, Vec<AllowedChange>> = BTreeMap::new();
         for op in ops {
-            let Act::Leave { items, until } = &op.act else { continue };
+            let OpKind::ExternalChange { items, until } = &op.kind else { continue };
             let from = floors.at(op.invoked_ns);
             for (device, hub) in items {
-                spans.entry(*device).or_default().push(Span { hub: *hub, from, until: *until });
+                spans.entry(*device).or_default().push(AllowedChange { hub: *hub, from, until: *until });
             }
         }
         Self(spans)
     }
 
-    fn has(&self, device: Device, seen: Seen) -> bool {
-        let fits =
-            |span: &Span| span.hub == seen.hub && (span.from + 1..=span.until).contains(&seen.revision);
+    fn allows(&self, device: Device, seen: ObservedMapping) -> bool {
+        let fits = |span: &AllowedChange| {
+            span.hub == seen.hub && (span.from + 1..=span.until).contains(&seen.revision)
+        };
         self.0.get(&device).is_some_and(|spans| spans.iter().any(fits))
     }
 
     fn spans(&self) -> BTreeMap<Device, Vec<(u64, u64)>> {
-        let of = |spans: &Vec<Span>| {
+        let ranges = |spans: &Vec<AllowedChange>| {
             let mut spans: Vec<_> = spans.iter().map(|span| (span.from, span.until)).collect();
             spans.dedup();
             spans
         };
-        self.0.iter().map(|(device, spans)| (*device, of(spans))).collect()
+        self.0.iter().map(|(device, spans)| (*device, ranges(spans))).collect()
     }
 }
 
-/// Changes that lookups showed and no acknowledged write accounts for: those that need a write, and those that do not.
-fn revealed(
+/// Finds observed changes that no acknowledged write accounts for.
+///
+/// Returns the changes that need a write of unknown outcome, and the allowed external changes.
+fn find_revealed(
     ops: &[Op],
     writes: &BTreeMap<u64, &[(Device, Hub)]>,
-    leave: &Leave,
-    found: &mut Vec<Violation>,
-) -> (Vec<Revealed>, BTreeMap<(Device, u64), Hub>) {
-    let mut changes: BTreeMap<u64, Revealed> = BTreeMap::new();
-    let mut by_leave: BTreeMap<(Device, u64), Hub> = BTreeMap::new();
+    external: &ExternalChanges,
+    violations: &mut Vec<Violation>,
+) -> (Vec<RevealedChange>, BTreeMap<(Device, u64), Hub>) {
+    let mut changes: BTreeMap<u64, RevealedChange> = BTreeMap::new();
+    let mut external_changes: BTreeMap<(Device, u64), Hub> = BTreeMap::new();
     for op in ops {
-        let Act::Read { items, .. } = &op.act else { continue };
+        let OpKind::Read { items, .. } = &op.kind else { continue };
         for (device, seen) in items.iter().filter_map(|(device, seen)| Some((*device, (*seen)?))) {
             let before = match writes.get(&seen.revision) {
                 Some(items) if items.contains(&(device, seen.hub)) => None,
                 Some(_) => {
-                    found.push(Violation::NotAsked { device, seen });
+                    violations.push(Violation::UnrequestedChange { device, seen });
                     None
                 }
-                None if leave.has(device, seen) => by_leave.insert((device, seen.revision), seen.hub),
+                None if external.allows(device, seen) => {
+                    external_changes.insert((device, seen.revision), seen.hub)
+                }
                 None => {
-                    let change = changes.entry(seen.revision).or_insert_with(|| Revealed {
+                    let change = changes.entry(seen.revision).or_insert_with(|| RevealedChange {
                         revision: seen.revision,
                         items: BTreeMap::new(),
                         first_returned_ns: op.returned_ns,
@@ -207,103 +221,112 @@ fn revealed(
                 }
             };
             if before.is_some_and(|hub| hub != seen.hub) {
-                found.push(Violation::NotAsked { device, seen });
+                violations.push(Violation::UnrequestedChange { device, seen });
             }
         }
     }
-    (changes.into_values().collect(), by_leave)
+    (changes.into_values().collect(), external_changes)
 }
 
-/// What is known of a device at one place of the order.
+/// The checker's model of a device at one revision.
 #[derive(Clone, Copy)]
-struct Known {
+struct ExpectedMapping {
     hub: Hub,
     /// Revision of its last change.
     revision: u64,
-    /// Another revision that its last change may have, where an unseen change may have come between.
-    or_revision: Option<u64>,
-    /// Its epoch, once a lookup told it or it follows from the one before.
+    /// A second valid value for `revision`, if an unobserved change may have occurred.
+    alt_revision: Option<u64>,
+    /// `None` until the epoch is observed or can be derived.
     epoch: Option<u64>,
-    /// It cannot be lower than this.
     epoch_min: u64,
 }
 
-impl Known {
-    /// What a lookup showed.
-    fn seen(seen: Seen) -> Self {
-        let Seen { hub, epoch, revision } = seen;
-        Self { hub, revision, or_revision: None, epoch: Some(epoch), epoch_min: epoch }
+impl ExpectedMapping {
+    fn from_lookup(seen: ObservedMapping) -> Self {
+        let ObservedMapping { hub, epoch, revision } = seen;
+        Self { hub, revision, alt_revision: None, epoch: Some(epoch), epoch_min: epoch }
     }
 
-    /// Whether the last change was at one of these revisions; none where that cannot be told.
-    fn changed_in(&self, (from, to): (u64, u64), loose: bool) -> Option<bool> {
+    /// Returns whether the last change is in the range, or `None` if that is unknown.
+    fn changed_in(&self, (from, to): (u64, u64), is_uncertain: bool) -> Option<bool> {
         let within = |revision: u64| (from..=to).contains(&revision);
-        let is_certain = self.or_revision.is_none_or(|other| within(other) == within(self.revision));
-        (is_certain && !loose).then(|| within(self.revision))
+        let is_certain = self.alt_revision.is_none_or(|other| within(other) == within(self.revision));
+        (is_certain && !is_uncertain).then(|| within(self.revision))
     }
 
-    /// After a write to `hub` at `at`. `loose`: unseen changes may have come between.
-    fn after(before: Option<Self>, hub: Hub, at: u64, loose: bool) -> Self {
-        let new = |epoch, epoch_min| Self { hub, revision: at, or_revision: None, epoch, epoch_min };
+    /// Applies a write at revision `at`. If `is_uncertain`, unobserved changes may precede it.
+    fn after(before: Option<Self>, hub: Hub, at: u64, is_uncertain: bool) -> Self {
+        let new = |epoch, epoch_min| Self { hub, revision: at, alt_revision: None, epoch, epoch_min };
         match before {
-            // To the hub it is on already: nothing changes, not even the revision.
-            Some(now) if now.hub == hub && !loose => now,
-            Some(now) if now.hub == hub => Self { or_revision: Some(at), epoch: None, ..now },
-            Some(now) => new(now.epoch.filter(|_| !loose).map(|e| e + 1), now.epoch_min + 1),
-            // A created device starts at its revision.
-            None if loose => new(None, 1),
+            // A write of the current hub changes nothing, not even the revision.
+            Some(current) if current.hub == hub && !is_uncertain => current,
+            Some(current) if current.hub == hub => Self { alt_revision: Some(at), epoch: None, ..current },
+            Some(current) => {
+                new(current.epoch.filter(|_| !is_uncertain).map(|e| e + 1), current.epoch_min + 1)
+            }
+            // A new device's epoch is its revision.
+            None if is_uncertain => new(None, 1),
             None => new(Some(at), at),
         }
     }
 }
 
-/// Follows one device through its facts in order. Unseen changes may have come between in the spans of `loose`.
-fn follow(device: Device, facts: &[(u64, Fact)], loose: &[(u64, u64)], found: &mut Vec<Violation>) {
-    let mut known: Option<Known> = None;
+/// Replays the sorted events of one device and compares each lookup with the model.
+fn check_device(
+    device: Device,
+    events: &[(u64, DeviceEvent)],
+    uncertain_spans: &[(u64, u64)],
+    violations: &mut Vec<Violation>,
+) {
+    let mut known: Option<ExpectedMapping> = None;
     let mut last = 0;
-    // Whether a move has reached the device depends on a change that nobody saw: the next lookup tells.
-    let mut is_lost = false;
-    for (at, fact) in facts {
-        let is_loose = loose.iter().any(|(from, until)| from < at && *until > last);
+    // Set if the effect of a conditional write is unknown. The next lookup then resets the model.
+    let mut needs_resync = false;
+    for (at, event) in events {
+        let is_uncertain = uncertain_spans.iter().any(|(from, until)| from < at && *until > last);
         last = *at;
-        let seen = match *fact {
-            Fact::Write(REMOVED, _) => {
+        let seen = match *event {
+            DeviceEvent::Write(REMOVED, _) => {
                 known = None;
                 continue;
             }
-            Fact::Write(hub, only) => {
-                match only.map(|revisions| known.and_then(|now| now.changed_in(revisions, is_loose))) {
-                    Some(None) if known.is_some() => is_lost = true,
+            DeviceEvent::Write(hub, if_changed_in) => {
+                match if_changed_in
+                    .map(|revisions| known.and_then(|current| current.changed_in(revisions, is_uncertain)))
+                {
+                    Some(None) if known.is_some() => needs_resync = true,
                     Some(None | Some(false)) => {}
-                    None | Some(Some(true)) => known = Some(Known::after(known, hub, *at, is_loose)),
+                    None | Some(Some(true)) => {
+                        known = Some(ExpectedMapping::after(known, hub, *at, is_uncertain))
+                    }
                 }
                 continue;
             }
-            Fact::Read(seen) => seen,
+            DeviceEvent::Read(seen) => seen,
         };
-        if std::mem::take(&mut is_lost) {
-            known = seen.map(Known::seen);
+        if std::mem::take(&mut needs_resync) {
+            known = seen.map(ExpectedMapping::from_lookup);
             continue;
         }
         let agrees = match (&known, seen) {
             (None, None) => true,
-            (Some(now), Some(seen)) => {
-                now.hub == seen.hub
-                    && (now.revision == seen.revision || now.or_revision == Some(seen.revision))
+            (Some(current), Some(seen)) => {
+                current.hub == seen.hub
+                    && (current.revision == seen.revision || current.alt_revision == Some(seen.revision))
             }
             _ => false,
         };
         if !agrees {
-            let expected = known.map(|now| (now.revision, now.hub));
-            found.push(Violation::Value { device, seen, at: *at, expected });
+            let expected = known.map(|current| (current.revision, current.hub));
+            violations.push(Violation::Value { device, seen, at: *at, expected });
             continue;
         }
-        let (Some(now), Some(seen)) = (&mut known, seen) else { continue };
-        if now.epoch.is_some_and(|epoch| epoch != seen.epoch) || seen.epoch < now.epoch_min {
-            let before = (now.revision, now.epoch.unwrap_or(now.epoch_min));
-            found.push(Violation::Epoch { device, before, after: (seen.revision, seen.epoch) });
+        let (Some(current), Some(seen)) = (&mut known, seen) else { continue };
+        if current.epoch.is_some_and(|epoch| epoch != seen.epoch) || seen.epoch < current.epoch_min {
+            let before = (current.revision, current.epoch.unwrap_or(current.epoch_min));
+            violations.push(Violation::Epoch { device, before, after: (seen.revision, seen.epoch) });
         }
-        (now.revision, now.or_revision) = (seen.revision, None);
-        (now.epoch, now.epoch_min) = (Some(seen.epoch), now.epoch_min.max(seen.epoch));
+        (current.revision, current.alt_revision) = (seen.revision, None);
+        (current.epoch, current.epoch_min) = (Some(seen.epoch), current.epoch_min.max(seen.epoch));
     }
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 
-use super::{Act, Device, Fate, Op, Summary, Violation, check};
+use super::{Device, HistorySummary, Op, OpKind, OpOutcome, Violation, check};
 
 /// Checks a history.
 ///
 /// # Panics
 /// If the history is not linearizable. The message holds the smallest violating part and the path of the full history.
-pub fn assert_linearizable(ops: &[Op], seed: u64) -> Summary {
+pub fn assert_linearizable(ops: &[Op], seed: u64) -> HistorySummary {
     let violations = match check(ops) {
         Ok(summary) => return summary,
         Err(violations) => violations,
@@ -69,8 +69,8 @@ pub(super) fn smallest_part(ops: &[Op], violation: &Violation) -> Vec<Op> {
 }
 
 fn revisions_written(ops: &[Op]) -> BTreeSet<u64> {
-    let revision = |op: &Op| match op.act {
-        Act::Write { fate: Fate::Accepted { revision }, .. } => Some(revision),
+    let revision = |op: &Op| match op.kind {
+        OpKind::Write { outcome: OpOutcome::Accepted { revision }, .. } => Some(revision),
         _ => None,
     };
     ops.iter().filter_map(revision).collect()
@@ -78,8 +78,8 @@ fn revisions_written(ops: &[Op]) -> BTreeSet<u64> {
 
 /// The device and revision of every change that a lookup shows.
 fn changes_seen(ops: &[Op]) -> impl Iterator<Item = (Device, u64)> {
-    let items = ops.iter().flat_map(|op| match &op.act {
-        Act::Read { items, .. } => items.as_slice(),
+    let items = ops.iter().flat_map(|op| match &op.kind {
+        OpKind::Read { items, .. } => items.as_slice(),
         _ => &[],
     });
     items.filter_map(|(device, seen)| Some((*device, (*seen)?.revision)))
@@ -87,14 +87,14 @@ fn changes_seen(ops: &[Op]) -> impl Iterator<Item = (Device, u64)> {
 
 fn device_of(ops: &[Op], violation: &Violation) -> Option<Device> {
     match violation {
-        Violation::FromTheFuture { device, .. }
-        | Violation::NotAsked { device, .. }
+        Violation::FutureChange { device, .. }
+        | Violation::UnrequestedChange { device, .. }
         | Violation::Value { device, .. }
         | Violation::Epoch { device, .. } => Some(*device),
         Violation::TooManyEffects { revision } => {
             changes_seen(ops).find(|(_, at)| at == revision).map(|(device, _)| device)
         }
-        Violation::RealTime { .. } | Violation::RevisionTwice { .. } => None,
+        Violation::RealTime { .. } | Violation::DuplicateRevision { .. } => None,
     }
 }
 
@@ -105,9 +105,9 @@ fn project(op: &Op, device: Device) -> Option<Op> {
         !items.is_empty()
     }
     let mut op = op.clone();
-    let is_relevant = match &mut op.act {
-        Act::Write { items, .. } | Act::Leave { items, .. } => retain(items, device),
-        Act::Read { items, .. } => retain(items, device),
+    let is_relevant = match &mut op.kind {
+        OpKind::Write { items, .. } | OpKind::ExternalChange { items, .. } => retain(items, device),
+        OpKind::Read { items, .. } => retain(items, device),
     };
     is_relevant.then_some(op)
 }

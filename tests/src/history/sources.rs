@@ -1,73 +1,71 @@
-//! Which writes of unknown outcome took effect, and where: an assignment of revealed revisions to writes.
+//! Matches observed changes to writes of unknown outcome.
 
 use std::collections::BTreeMap;
 
-use super::{Act, Device, Fate, Hub, Op};
+use super::{Device, Hub, Op, OpKind, OpOutcome};
 
-/// A revision that only lookups tell of, with what they showed of it.
-pub(super) struct Revealed {
-    /// The revision.
+/// A change that lookups showed but no acknowledged write accounts for.
+pub(super) struct RevealedChange {
     pub revision: u64,
-    /// Devices changed there, as far as seen.
+    /// The observed part of the change.
     pub items: BTreeMap<Device, Hub>,
-    /// When the first lookup that showed it was answered.
+    /// Response time of the first lookup that showed the change.
     pub first_returned_ns: u64,
 }
 
-/// Finds for each revealed revision a write of its own; gives the write's place in `ops`, and whether no other
-/// write could have been it.
+/// Matches each change to a distinct write.
 ///
-/// # Errors
-/// A revision for which there is none.
-pub(super) fn assign(
+/// Returns, for each change, the write's index in `ops` and whether it was the only candidate. Fails with the
+/// revision of a change that has no match.
+pub(super) fn match_writes(
     ops: &[Op],
-    revealed: &[Revealed],
+    revealed: &[RevealedChange],
     floor: impl Fn(u64) -> u64,
 ) -> Result<Vec<(usize, bool)>, u64> {
-    let open: Vec<usize> = (0..ops.len()).filter(|&at| is_open(&ops[at])).collect();
-    // Writes by an item they ask for, so that candidates need no walk over all writes.
+    let unknown: Vec<usize> = (0..ops.len()).filter(|&index| is_unknown_write(&ops[index])).collect();
+    // Index the writes by item to avoid a full scan for each change.
     let mut by_item: BTreeMap<(Device, Hub), Vec<usize>> = BTreeMap::new();
-    for &at in &open {
-        if let Act::Write { items, .. } = &ops[at].act {
-            items.iter().for_each(|item| by_item.entry(*item).or_default().push(at));
+    for &index in &unknown {
+        if let OpKind::Write { items, .. } = &ops[index].kind {
+            items.iter().for_each(|item| by_item.entry(*item).or_default().push(index));
         }
     }
     let candidates: Vec<Vec<usize>> = revealed
         .iter()
         .map(|change| {
             let Some((device, hub)) = change.items.iter().next() else { return Vec::new() };
-            let asked = by_item.get(&(*device, *hub)).map_or(&[][..], Vec::as_slice);
-            let fits = |at: &usize| {
-                let op = &ops[*at];
-                let Act::Write { items, .. } = &op.act else { return false };
+            let writes = by_item.get(&(*device, *hub)).map_or(&[][..], Vec::as_slice);
+            let fits = |index: &usize| {
+                let op = &ops[*index];
+                let OpKind::Write { items, .. } = &op.kind else { return false };
                 let covers = change.items.iter().all(|(d, h)| items.contains(&(*d, *h)));
                 covers && op.invoked_ns < change.first_returned_ns && floor(op.invoked_ns) < change.revision
             };
-            asked.iter().copied().filter(fits).collect()
+            writes.iter().copied().filter(fits).collect()
         })
         .collect();
-    // Kuhn's augmenting paths: few writes stay open, and each revision has few candidates.
+    // Bipartite matching with Kuhn's algorithm. The graph is small and sparse.
     let mut owner: BTreeMap<usize, usize> = BTreeMap::new();
-    for (at, change) in revealed.iter().enumerate() {
+    for (index, change) in revealed.iter().enumerate() {
         let mut tried = BTreeMap::new();
-        if !augment(at, &candidates, &mut owner, &mut tried) {
+        if !augment(index, &candidates, &mut owner, &mut tried) {
             return Err(change.revision);
         }
     }
     let mut chosen: Vec<(usize, bool)> = candidates.iter().map(|c| (0, c.len() == 1)).collect();
-    for (write, at) in owner {
-        chosen[at].0 = write;
+    for (write, index) in owner {
+        chosen[index].0 = write;
     }
     Ok(chosen)
 }
 
 fn augment(
-    at: usize,
+    index: usize,
     candidates: &[Vec<usize>],
     owner: &mut BTreeMap<usize, usize>,
     tried: &mut BTreeMap<usize, ()>,
 ) -> bool {
-    for &write in &candidates[at] {
+    for &write in &candidates[index] {
         if tried.insert(write, ()).is_some() {
             continue;
         }
@@ -76,13 +74,13 @@ fn augment(
             Some(other) => augment(other, candidates, owner, tried),
         };
         if free {
-            owner.insert(write, at);
+            owner.insert(write, index);
             return true;
         }
     }
     false
 }
 
-fn is_open(op: &Op) -> bool {
-    matches!(op.act, Act::Write { fate: Fate::Unknown, .. })
+fn is_unknown_write(op: &Op) -> bool {
+    matches!(op.kind, OpKind::Write { outcome: OpOutcome::Unknown, .. })
 }

@@ -1,4 +1,5 @@
-//! Single calls to single nodes: no retries, no redirects, so that a test sees what each node says.
+//! Calls to specific nodes. Writes and lookups are not retried or redirected, so tests see each node's
+//! response.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,37 +13,34 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::DEVICES;
 use crate::azure;
-use crate::history::{Device, Hub, NO_HUB, Seen};
+use crate::history::{Device, Hub, NO_HUB, ObservedMapping};
 use crate::process::eventually;
 
-/// One call takes at most this long: a paused node must not hold its callers for ever.
-const CALL: Duration = Duration::from_millis(900);
-/// A connection is there within this time or not at all.
-const CONNECT: Duration = Duration::from_millis(300);
+/// Short, so that a paused node does not block its callers.
+const CALL_TIMEOUT: Duration = Duration::from_millis(900);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// What became of a write, as one call tells it.
+/// The result of one attempt to write.
 #[derive(Debug)]
-pub enum Answer {
-    /// Done at this revision.
+pub enum WriteAttempt {
+    /// Applied at this revision.
     Done(u64),
-    /// Refused: this command has no effect.
+    /// Rejected without effect.
     Refused,
-    /// Not taken by this node; perhaps it knows who would.
+    /// This node cannot accept the write. Holds the leader's index, if known.
     NotLeader(Option<usize>),
-    /// It may have taken effect or not.
-    Open,
+    /// The write may or may not take effect.
+    Unknown,
 }
 
 /// Consistency levels.
 pub mod read_at {
     use berth_proto::v1::{Consistency, Linearizable, Local, consistency::Level};
 
-    /// As new as anything acknowledged before the call.
     pub fn linearizable() -> Consistency {
         Consistency { level: Some(Level::Linearizable(Linearizable {})) }
     }
 
-    /// Whatever the node has.
     pub fn local() -> Consistency {
         Consistency { level: Some(Level::Local(Local {})) }
     }
@@ -54,11 +52,10 @@ pub struct Caller {
     channels: Vec<Channel>,
 }
 
-/// The name of a device of the load.
 pub fn device_id(device: Device) -> String {
     match device.checked_sub(DEVICES) {
         None => format!("device-{device:04}"),
-        Some(follower) => azure::device(follower.into()),
+        Some(index) => azure::device(index.into()),
     }
 }
 
@@ -70,9 +67,8 @@ pub(super) fn hub_number(name: &str) -> Option<Hub> {
     name.strip_prefix("hub-")?.strip_suffix(".example.net")?.parse().ok()
 }
 
-/// What a node found of a device.
-pub(super) fn seen(found: &v1::LookupResult) -> Option<Seen> {
-    Some(Seen { hub: hub_number(&found.hub)?, epoch: found.epoch, revision: found.revision })
+pub(super) fn observed_mapping(found: &v1::LookupResult) -> Option<ObservedMapping> {
+    Some(ObservedMapping { hub: hub_number(&found.hub)?, epoch: found.epoch, revision: found.revision })
 }
 
 impl Caller {
@@ -80,12 +76,12 @@ impl Caller {
     pub fn new(endpoints: &[SocketAddr]) -> Self {
         let channel = |addr: &SocketAddr| {
             let endpoint = Endpoint::from_shared(format!("http://{addr}")).expect("an address is a URI");
-            endpoint.timeout(CALL).connect_timeout(CONNECT).tcp_nodelay(true).connect_lazy()
+            endpoint.timeout(CALL_TIMEOUT).connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true).connect_lazy()
         };
         Self { endpoints: endpoints.to_vec(), channels: endpoints.iter().map(channel).collect() }
     }
 
-    /// Creates one stamp with `count` hubs, through whichever node takes it.
+    /// Creates one stamp with `count` hubs.
     pub async fn create_hubs(&self, count: u32) {
         let stamp = v1::DesiredStamp { name: "load".to_owned(), ..Default::default() };
         let hubs = (0..count).map(|hub| v1::DesiredHub {
@@ -97,11 +93,11 @@ impl Caller {
             .await;
     }
 
-    /// Has a topology, through whichever node takes it.
+    /// Applies a topology. Tries the nodes in turn until one succeeds.
     pub(super) async fn apply(&self, desired: v1::DesiredTopology) {
         let request = v1::ApplyRequest {
             request_id: uuid::Uuid::now_v7().to_string(),
-            reason: "a place for the load".to_owned(),
+            reason: "load setup".to_owned(),
             desired: Some(desired),
             ..Default::default()
         };
@@ -112,11 +108,11 @@ impl Caller {
             let request = request.clone();
             async move { client.apply(request).await.ok() }
         });
-        assert!(done.await.is_some(), "no node takes the topology of the load");
+        assert!(done.await.is_some(), "no node accepted the topology");
     }
 
-    /// Puts devices on hubs: one by itself, several as a batch.
-    pub async fn write(&self, node: usize, request_id: &str, items: &[(Device, Hub)]) -> Answer {
+    /// Calls `Assign` for one item, or `BatchAssign` for several.
+    pub async fn write(&self, node: usize, request_id: &str, items: &[(Device, Hub)]) -> WriteAttempt {
         let mut client = DeviceServiceClient::new(self.channels[node].clone());
         let assignment = |(device, hub): &(Device, Hub)| v1::DeviceAssignment {
             device_id: device_id(*device),
@@ -124,84 +120,87 @@ impl Caller {
             ..Default::default()
         };
         let (request_id, reason) = (request_id.to_owned(), "load".to_owned());
-        let answered = if let [one] = items {
-            let assignment = Some(assignment(one));
+        let result = if let [single] = items {
+            let assignment = Some(assignment(single));
             let request = v1::AssignRequest { request_id, reason, assignment, ..Default::default() };
-            client.assign(request).await.map(|answer| answer.into_inner().header)
+            client.assign(request).await.map(|response| response.into_inner().header)
         } else {
             let items = items.iter().map(assignment).collect();
             let request = v1::BatchAssignRequest { request_id, reason, items, ..Default::default() };
-            client.batch_assign(request).await.map(|answer| answer.into_inner().header)
+            client.batch_assign(request).await.map(|response| response.into_inner().header)
         };
-        match answered {
-            Ok(header) => Answer::Done(header.map_or(0, |header| header.revision)),
-            Err(status) => self.failed(&status),
+        match result {
+            Ok(header) => WriteAttempt::Done(header.map_or(0, |header| header.revision)),
+            Err(status) => self.classify_error(&status),
         }
     }
 
-    /// What the failure of a write says of its fate.
-    pub(super) fn failed(&self, status: &tonic::Status) -> Answer {
+    pub(super) fn classify_error(&self, status: &tonic::Status) -> WriteAttempt {
         match ApiError::from(status) {
             ApiError::NotLeader { leader } => {
-                let known = leader.and_then(|hint| hint.address.parse::<SocketAddr>().ok());
-                Answer::NotLeader(known.and_then(|addr| self.endpoints.iter().position(|e| *e == addr)))
+                let address = leader.and_then(|hint| hint.address.parse::<SocketAddr>().ok());
+                WriteAttempt::NotLeader(
+                    address.and_then(|addr| self.endpoints.iter().position(|e| *e == addr)),
+                )
             }
             ApiError::NoQuorum { .. } | ApiError::NotServing { .. } | ApiError::Overloaded { .. } => {
-                Answer::NotLeader(None)
+                WriteAttempt::NotLeader(None)
             }
-            ApiError::Rejected(_) | ApiError::BatchRefused { .. } | ApiError::Invalid(_) => Answer::Refused,
-            _ => Answer::Open,
+            ApiError::Rejected(_) | ApiError::BatchRefused { .. } | ApiError::Invalid(_) => {
+                WriteAttempt::Refused
+            }
+            _ => WriteAttempt::Unknown,
         }
     }
 
-    /// The connection to a node.
     pub(super) fn channel(&self, node: usize) -> Channel {
         self.channels[node].clone()
     }
 
-    /// Looks devices up at one node: one by itself, several as a batch. `None` where the node gives no answer.
+    /// Calls `Lookup` for one device, or `BatchLookup` for several. Returns the revision and the results, or
+    /// `None` on failure.
     pub async fn look_up(
         &self,
         node: usize,
         devices: &[Device],
         consistency: v1::Consistency,
-    ) -> Option<(u64, Vec<Option<Seen>>)> {
+    ) -> Option<(u64, Vec<Option<ObservedMapping>>)> {
         let mut client = LookupServiceClient::new(self.channels[node].clone());
         let consistency = Some(consistency);
-        if let [one] = devices {
-            let device = Some(v1::lookup_request::Device::DeviceId(device_id(*one)));
-            let answer = match client.lookup(v1::LookupRequest { device, consistency }).await {
-                Ok(answer) => answer.into_inner(),
+        if let [single] = devices {
+            let device = Some(v1::lookup_request::Device::DeviceId(device_id(*single)));
+            let response = match client.lookup(v1::LookupRequest { device, consistency }).await {
+                Ok(response) => response.into_inner(),
                 Err(status) => match ApiError::from(&status) {
-                    // These have a hub from the start, and are never removed.
-                    lost @ ApiError::NoHub { .. } if *one < DEVICES => {
+                    // These devices always have a hub and are never removed.
+                    lost @ ApiError::NoHub { .. } if *single < DEVICES => {
                         panic!("node {} has lost a device: {lost}", node + 1)
                     }
                     _ => return None,
                 },
             };
-            let seen = match answer.result? {
-                v1::lookup_response::Result::Found(found) => Some(seen(&found)?),
-                // It does not tell since when the device has no hub.
+            let seen = match response.result? {
+                v1::lookup_response::Result::Found(found) => Some(observed_mapping(&found)?),
+                // This result has no revision of the last change, so the checker cannot use it.
                 v1::lookup_response::Result::Negative(negative) if negative.epoch != 0 => return None,
                 v1::lookup_response::Result::Negative(_) => None,
             };
-            return Some((answer.header?.revision, vec![seen]));
+            return Some((response.header?.revision, vec![seen]));
         }
         let device_ids = devices.iter().map(|device| device_id(*device)).collect();
         let request = v1::BatchLookupRequest { consistency, device_ids, ..Default::default() };
-        let answer = client.batch_lookup(request).await.ok()?.into_inner();
-        let rows = answer.hub_numbers.iter().zip(&answer.epochs).zip(&answer.revisions);
+        let response = client.batch_lookup(request).await.ok()?.into_inner();
+        let rows = response.hub_numbers.iter().zip(&response.epochs).zip(&response.revisions);
         let seen = |((number, epoch), revision): ((&u32, &u64), &u64)| {
             let hub = match number.checked_sub(1) {
-                Some(at) => hub_number(&answer.hubs.get(usize::try_from(at).ok()?)?.hub)?,
+                Some(at) => hub_number(&response.hubs.get(usize::try_from(at).ok()?)?.hub)?,
                 None if *revision == 0 => return None,
                 None => NO_HUB,
             };
-            Some(Seen { hub, epoch: *epoch, revision: *revision })
+            Some(ObservedMapping { hub, epoch: *epoch, revision: *revision })
         };
-        let seen: Vec<Option<Seen>> = rows.map(seen).collect();
-        assert_eq!(seen.len(), devices.len(), "a batch answers each ID");
-        Some((answer.header?.revision, seen))
+        let seen: Vec<Option<ObservedMapping>> = rows.map(seen).collect();
+        assert_eq!(seen.len(), devices.len(), "expected one result for each ID");
+        Some((response.header?.revision, seen))
     }
 }

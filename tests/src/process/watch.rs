@@ -1,4 +1,4 @@
-//! Waiting for states: health, leadership, equal digests.
+//! Polls nodes for health, leadership and digests.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,17 +14,16 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::{Cluster, PATIENCE};
 
-/// Between two looks at a state that is waited for.
-pub(super) const POLL: Duration = Duration::from_millis(15);
-/// One look at a node takes at most this long: it may be paused.
-const LOOK: Duration = Duration::from_millis(1_500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(15);
+/// Short, because the node may be paused.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// What a node can be healthy for.
+/// The gRPC health services of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    /// It answers lookups.
+    /// The node serves lookups.
     Read,
-    /// It takes writes: it leads, or knows who does.
+    /// The node accepts writes: it is the leader or knows the leader.
     Write,
 }
 
@@ -37,147 +36,145 @@ impl Health {
     }
 }
 
-/// Waits until `state` gives something; `None` after [`PATIENCE`].
-pub async fn eventually<T, F: Future<Output = Option<T>>>(mut state: impl FnMut() -> F) -> Option<T> {
+/// Polls `probe` until it returns a value. Returns `None` on timeout.
+pub async fn eventually<T, F: Future<Output = Option<T>>>(mut probe: impl FnMut() -> F) -> Option<T> {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        if let Some(reached) = state().await {
-            return Some(reached);
+        if let Some(value) = probe().await {
+            return Some(value);
         }
         if Instant::now() > deadline {
             return None;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Cluster {
-    /// A channel to one node, connected when first used. A call ends after a moment: the node may be paused.
-    pub fn channel(&self, at: usize) -> Channel {
-        self.channel_within(at, LOOK)
+    /// Returns a lazy channel with a short timeout.
+    pub fn channel(&self, index: usize) -> Channel {
+        self.channel_with_timeout(index, PROBE_TIMEOUT)
     }
 
-    /// The same for calls that have to be answered, however busy the node is.
-    pub fn patient_channel(&self, at: usize) -> Channel {
-        self.channel_within(at, PATIENCE)
+    /// Returns a lazy channel for calls that must succeed even on a busy node.
+    pub fn long_timeout_channel(&self, index: usize) -> Channel {
+        self.channel_with_timeout(index, PATIENCE)
     }
 
-    fn channel_within(&self, at: usize, longest: Duration) -> Channel {
-        let uri = format!("http://{}", self.nodes()[at].client);
+    fn channel_with_timeout(&self, index: usize, timeout: Duration) -> Channel {
+        let uri = format!("http://{}", self.nodes()[index].client);
         let endpoint = Endpoint::from_shared(uri).expect("an address is a URI");
-        endpoint.timeout(longest).connect_timeout(longest).connect_lazy()
+        endpoint.timeout(timeout).connect_timeout(timeout).connect_lazy()
     }
 
-    /// True where the node is there and healthy for `what`.
-    pub async fn healthy(&self, at: usize, what: Health) -> bool {
-        let request = HealthCheckRequest { service: what.service().to_owned() };
-        match HealthClient::new(self.channel(at)).check(request).await {
-            Ok(answer) => answer.into_inner().status() == ServingStatus::Serving,
+    pub async fn is_healthy(&self, index: usize, health: Health) -> bool {
+        let request = HealthCheckRequest { service: health.service().to_owned() };
+        match HealthClient::new(self.channel(index)).check(request).await {
+            Ok(response) => response.into_inner().status() == ServingStatus::Serving,
             Err(_) => false,
         }
     }
 
-    /// Waits until the node is healthy for `what`.
-    pub async fn ready(&self, at: usize, what: Health) {
-        let reached = eventually(|| async { self.healthy(at, what).await.then_some(()) }).await;
+    pub async fn wait_ready(&self, index: usize, health: Health) {
+        let value = eventually(|| async { self.is_healthy(index, health).await.then_some(()) }).await;
         assert!(
-            reached.is_some(),
-            "{} never became healthy for {what:?}\n{}",
-            self.nodes()[at].name,
+            value.is_some(),
+            "{} never became healthy for {health:?}\n{}",
+            self.nodes()[index].name,
             self.logs()
         );
     }
 
-    /// Waits until every node answers lookups and there is a leader that takes writes.
-    pub async fn all_ready(&self) {
-        for at in 0..self.nodes().len() {
-            self.ready(at, Health::Read).await;
+    /// Waits until every node serves lookups and a leader accepts writes.
+    pub async fn wait_all_ready(&self) {
+        for index in 0..self.nodes().len() {
+            self.wait_ready(index, Health::Read).await;
         }
         self.leader().await;
     }
 
-    /// What a node says of the cluster; `None` where it does not answer.
-    pub async fn status(&self, at: usize) -> Option<v1::StatusResponse> {
-        let mut client = ClusterServiceClient::new(self.channel(at));
+    /// Returns `None` if the call fails.
+    pub async fn status(&self, index: usize) -> Option<v1::StatusResponse> {
+        let mut client = ClusterServiceClient::new(self.channel(index));
         client.status(v1::StatusRequest {}).await.ok().map(tonic::Response::into_inner)
     }
 
-    /// A figure that a node tells at `/metrics`; `None` where it does not answer or has no such figure.
-    pub fn metric(&self, at: usize, name: &str) -> Option<u64> {
-        let mut stream = TcpStream::connect_timeout(&self.nodes()[at].http, LOOK).ok()?;
-        stream.set_read_timeout(Some(LOOK)).ok()?;
+    /// Reads a value from `/metrics`. Returns `None` if the request fails or the metric is missing.
+    pub fn metric(&self, index: usize, name: &str) -> Option<u64> {
+        let mut stream = TcpStream::connect_timeout(&self.nodes()[index].http, PROBE_TIMEOUT).ok()?;
+        stream.set_read_timeout(Some(PROBE_TIMEOUT)).ok()?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: berth\r\nConnection: close\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        let line = answer.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        let line = response.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
         line.trim().parse().ok()
     }
 
-    /// The node that leads by its own account and takes writes. Waits until there is one.
+    /// Waits for a node that reports itself as leader and accepts writes. Returns its index.
     pub async fn leader(&self) -> usize {
         let mut next = 0;
-        let found = eventually(|| {
-            let at = next % self.nodes().len();
+        let leader = eventually(|| {
+            let index = next % self.nodes().len();
             next += 1;
             async move {
-                let status = self.status(at).await?;
-                let leads =
+                let status = self.status(index).await?;
+                let is_leader =
                     status.leader_id == status.node_id && status.node_id != 0 && status.serving_writes;
-                leads.then_some(at)
+                is_leader.then_some(index)
             }
         })
         .await;
-        found.unwrap_or_else(|| panic!("no node leads\n{}", self.logs()))
+        leader.unwrap_or_else(|| panic!("no leader was elected\n{}", self.logs()))
     }
 
-    /// Waits until every node has applied the same entries, and gives the digest that all of them have.
-    pub async fn equal_digests(&self) -> String {
+    /// Waits until all nodes have the same applied index, then compares their digests. Returns the digest.
+    pub async fn assert_equal_digests(&self) -> String {
         let deadline = Instant::now() + PATIENCE;
-        let answers = loop {
-            let mut told = Vec::new();
-            for at in 0..self.nodes().len() {
-                told.push(self.digest(at, false).await);
+        let responses = loop {
+            let mut results = Vec::new();
+            for index in 0..self.nodes().len() {
+                results.push(self.digest(index, false).await);
             }
-            let indexes: Vec<_> = told.iter().flatten().map(|answer| answer.applied_index).collect();
-            if indexes.len() == told.len() && indexes.windows(2).all(|pair| pair[0] == pair[1]) {
-                break told.into_iter().flatten().collect::<Vec<_>>();
+            let indexes: Vec<_> = results.iter().flatten().map(|response| response.applied_index).collect();
+            if indexes.len() == results.len() && indexes.windows(2).all(|pair| pair[0] == pair[1]) {
+                break results.into_iter().flatten().collect::<Vec<_>>();
             }
             if Instant::now() > deadline {
                 let mut statuses = Vec::new();
-                for at in 0..self.nodes().len() {
-                    statuses.push(self.status(at).await);
+                for index in 0..self.nodes().len() {
+                    statuses.push(self.status(index).await);
                 }
-                panic!("the nodes never met at one index\n{told:?}\n{statuses:?}\n{}", self.logs());
+                panic!("the applied indexes did not converge\n{results:?}\n{statuses:?}\n{}", self.logs());
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
-        for (node, answer) in self.nodes().iter().zip(&answers) {
+        for (node, response) in self.nodes().iter().zip(&responses) {
             assert_eq!(
-                answer.digest, answers[0].digest,
+                response.digest, responses[0].digest,
                 "{} differs at index {}",
-                node.name, answer.applied_index
+                node.name, response.applied_index
             );
         }
-        answers[0].digest.clone()
+        responses[0].digest.clone()
     }
 
-    /// Asks a node to count its rows anew, and checks that all kept figures agree.
-    pub async fn recount(&self, at: usize) -> v1::DigestResponse {
-        let name = &self.nodes()[at].name;
-        let answer = eventually(|| async { self.digest(at, true).await.ok() }).await;
-        let answer = answer.unwrap_or_else(|| panic!("{name} gives no digest\n{}", self.logs()));
-        let recount = answer.recount.clone().unwrap_or_else(|| panic!("{name} did not recount"));
+    /// Makes a node recount its rows, and asserts that its stored counters match.
+    pub async fn recount(&self, index: usize) -> v1::DigestResponse {
+        let name = &self.nodes()[index].name;
+        let response = eventually(|| async { self.digest(index, true).await.ok() }).await;
+        let response = response.unwrap_or_else(|| panic!("{name} returned no digest\n{}", self.logs()));
+        let recount = response.recount.clone().unwrap_or_else(|| panic!("{name} did not recount"));
         assert!(recount.agrees, "{name}: {:?}", recount.disagreements);
-        answer
+        response
     }
 
-    async fn digest(&self, at: usize, recount: bool) -> Result<v1::DigestResponse, Status> {
+    async fn digest(&self, index: usize, recount: bool) -> Result<v1::DigestResponse, Status> {
         let level = v1::consistency::Level::Linearizable(v1::Linearizable {});
         let request =
             v1::DigestRequest { consistency: Some(v1::Consistency { level: Some(level) }), recount };
-        let mut client = ClusterServiceClient::new(self.channel(at));
+        let mut client = ClusterServiceClient::new(self.channel(index));
         client.digest(request).await.map(tonic::Response::into_inner)
     }
 }
 
-const _: () = assert!(POLL.as_millis() < PATIENCE.as_millis());
+const _: () = assert!(POLL_INTERVAL.as_millis() < PATIENCE.as_millis());
