@@ -1,4 +1,4 @@
-//! Time and chance, as they come in: nothing else of this crate asks the system for either.
+//! Injectable sources of time and randomness, so that tests can control both.
 
 use std::fmt;
 use std::future::Future;
@@ -13,45 +13,42 @@ use tokio::sync::watch;
 const MICROS_PER_SECOND: u64 = 1_000_000;
 const SECONDS_PER_DAY: u64 = 86_400;
 
-/// A point in time: microseconds since the Unix epoch. Zero means *never*, and prints as the services print it.
+/// Microseconds since the Unix epoch. Zero means "never".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Time(u64);
 
 impl Time {
-    /// What has never happened; printed as `0001-01-01T00:00:00Z`.
+    /// Displayed as `0001-01-01T00:00:00Z`, as in Azure's responses.
     pub const NEVER: Time = Time(0);
 
-    /// The time `micros` microseconds after the Unix epoch.
     pub const fn from_micros(micros: u64) -> Self {
         Self(micros)
     }
 
-    /// The time `seconds` seconds after the Unix epoch; the last time there is, past its end.
+    /// Saturates on overflow.
     pub const fn from_unix_seconds(seconds: u64) -> Self {
         Self(seconds.saturating_mul(MICROS_PER_SECOND))
     }
 
-    /// Microseconds since the Unix epoch.
     pub const fn micros(self) -> u64 {
         self.0
     }
 
-    /// Whole seconds since the Unix epoch.
     pub const fn unix_seconds(self) -> u64 {
         self.0 / MICROS_PER_SECOND
     }
 
-    /// This time and `by` later.
+    /// Saturates on overflow.
     pub fn plus(self, by: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(by.as_micros()).unwrap_or(u64::MAX)))
     }
 
-    /// This time and `by` earlier; never before the epoch.
+    /// Saturates at the epoch.
     pub fn minus(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(u64::try_from(by.as_micros()).unwrap_or(u64::MAX)))
     }
 
-    /// How long after `earlier` this is; zero where it is not after it.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
@@ -71,7 +68,7 @@ impl Time {
         (year_of_era + era * 400 + u64::from(month <= 2), month, day, seconds % SECONDS_PER_DAY)
     }
 
-    /// The form of HTTP's `Date` header (RFC 9110).
+    /// Formats the time for an HTTP `Date` header (RFC 9110).
     pub fn http_date(self) -> String {
         const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
         const MONTHS: [&str; 12] =
@@ -84,7 +81,7 @@ impl Time {
     }
 }
 
-/// ISO 8601 in UTC; a fraction has its trailing zeros cut, as DPS cuts them.
+/// ISO 8601 in UTC. Like DPS, it omits trailing zeros of the fraction.
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if *self == Time::NEVER {
@@ -102,36 +99,32 @@ impl fmt::Display for Time {
     }
 }
 
-/// What a wait returns.
-pub type Wait = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type WaitFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Where the emulator's time comes from. Implementations keep three promises: `now` never goes back; `wait_until`
-/// ends once `now` has reached the time, and soon after it; `advance` moves `now` at once, for all who wait.
+/// A monotonic clock that can be advanced.
 pub trait Clock: Send + Sync + 'static {
-    /// The time now.
     fn now(&self) -> Time;
 
-    /// Ends when `now` has reached `at`.
-    fn wait_until(&self, at: Time) -> Wait;
+    /// Completes as soon as `now` reaches `at`.
+    fn wait_until(&self, at: Time) -> WaitFuture;
 
-    /// Moves the clock forward by `by`.
+    /// Moves the clock forward immediately and wakes the waiters that become due.
     fn advance(&self, by: Duration);
 }
 
-/// The system's clock, which can be moved forward.
+/// The system clock, plus the sum of all advances.
 #[derive(Debug)]
 pub struct WallClock {
     started: Time,
-    since: Instant,
-    ahead: watch::Sender<Duration>,
+    start_instant: Instant,
+    offset: watch::Sender<Duration>,
 }
 
 impl WallClock {
-    /// A clock that shows the system's time.
     pub fn new() -> Self {
         let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let started = Time::from_micros(u64::try_from(started.as_micros()).unwrap_or(u64::MAX));
-        Self { started, since: Instant::now(), ahead: watch::Sender::new(Duration::ZERO) }
+        Self { started, start_instant: Instant::now(), offset: watch::Sender::new(Duration::ZERO) }
     }
 }
 
@@ -143,24 +136,24 @@ impl Default for WallClock {
 
 impl Clock for WallClock {
     fn now(&self) -> Time {
-        self.started.plus(self.since.elapsed()).plus(*self.ahead.borrow())
+        self.started.plus(self.start_instant.elapsed()).plus(*self.offset.borrow())
     }
 
-    fn wait_until(&self, at: Time) -> Wait {
-        let (started, since) = (self.started, self.since);
-        let mut ahead = self.ahead.subscribe();
+    fn wait_until(&self, at: Time) -> WaitFuture {
+        let (started, start_instant) = (self.started, self.start_instant);
+        let mut offset = self.offset.subscribe();
         Box::pin(async move {
             loop {
-                let moved = *ahead.borrow_and_update();
-                let left = at.since(started.plus(since.elapsed()).plus(moved));
-                if left.is_zero() {
+                let current_offset = *offset.borrow_and_update();
+                let remaining = at.since(started.plus(start_instant.elapsed()).plus(current_offset));
+                if remaining.is_zero() {
                     return;
                 }
                 tokio::select! {
-                    () = tokio::time::sleep(left) => {}
-                    changed = ahead.changed() => if changed.is_err() {
-                        // The clock is gone, and nobody can move it any more.
-                        tokio::time::sleep(left).await;
+                    () = tokio::time::sleep(remaining) => {}
+                    changed = offset.changed() => if changed.is_err() {
+                        // The clock was dropped, so the offset can no longer change.
+                        tokio::time::sleep(remaining).await;
                     }
                 }
             }
@@ -168,18 +161,17 @@ impl Clock for WallClock {
     }
 
     fn advance(&self, by: Duration) {
-        self.ahead.send_modify(|ahead| *ahead = ahead.saturating_add(by));
+        self.offset.send_modify(|offset| *offset = offset.saturating_add(by));
     }
 }
 
-/// A clock that stands still until it is moved.
+/// A clock that moves only when it is advanced.
 #[derive(Debug)]
 pub struct SteppedClock {
     now: watch::Sender<Time>,
 }
 
 impl SteppedClock {
-    /// A clock that stands at `at`.
     pub fn at(at: Time) -> Self {
         Self { now: watch::Sender::new(at) }
     }
@@ -190,11 +182,11 @@ impl Clock for SteppedClock {
         *self.now.borrow()
     }
 
-    fn wait_until(&self, at: Time) -> Wait {
+    fn wait_until(&self, at: Time) -> WaitFuture {
         let mut now = self.now.subscribe();
         Box::pin(async move {
-            // An error means that the clock is gone: nobody can reach the time any more, and nobody may wait for ever.
-            let _gone = now.wait_for(|now| *now >= at).await;
+            // An error means that the clock was dropped. Complete instead of waiting forever.
+            let _closed = now.wait_for(|now| *now >= at).await;
         })
     }
 
@@ -203,13 +195,11 @@ impl Clock for SteppedClock {
     }
 }
 
-/// Where keys, etags and tracking IDs come from.
+/// The source of keys, etags and tracking IDs.
 pub trait Randomness: Send + Sync + 'static {
-    /// Fills `bytes`.
     fn fill(&self, bytes: &mut [u8]);
 }
 
-/// The system's randomness.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct SystemRandomness;
 
@@ -219,12 +209,11 @@ impl Randomness for SystemRandomness {
     }
 }
 
-/// Randomness that a seed repeats (SplitMix64). Not for keys that anybody relies on.
+/// A reproducible generator (SplitMix64). It is not cryptographically secure.
 #[derive(Debug)]
 pub struct SeededRandomness(AtomicU64);
 
 impl SeededRandomness {
-    /// The sequence that `seed` begins.
     pub fn new(seed: u64) -> Self {
         Self(AtomicU64::new(seed))
     }
@@ -240,14 +229,14 @@ impl Randomness for SeededRandomness {
     }
 }
 
-/// One word into another, bijectively, with every bit depending on every bit (the finish of SplitMix64).
+/// The SplitMix64 finalizer: a bijection in which each output bit depends on every input bit.
 pub(crate) fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     word ^ (word >> 31)
 }
 
-/// A GUID of the given bytes.
+/// Formats `bytes` as a GUID.
 pub(crate) fn guid(bytes: [u8; 16]) -> String {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
@@ -258,17 +247,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_print_as_the_services_print_them() {
-        let shown = |micros| Time::from_micros(micros).to_string();
-        assert_eq!(shown(0), "0001-01-01T00:00:00Z");
-        assert_eq!(shown(1_684_537_845_125_600), "2023-05-19T23:10:45.1256Z");
-        assert_eq!(shown(1_684_537_845_000_000), "2023-05-19T23:10:45Z");
-        assert_eq!(shown(951_782_400_000_000), "2000-02-29T00:00:00Z");
+    fn time_formats_match_azure() {
+        let display = |micros| Time::from_micros(micros).to_string();
+        assert_eq!(display(0), "0001-01-01T00:00:00Z");
+        assert_eq!(display(1_684_537_845_125_600), "2023-05-19T23:10:45.1256Z");
+        assert_eq!(display(1_684_537_845_000_000), "2023-05-19T23:10:45Z");
+        assert_eq!(display(951_782_400_000_000), "2000-02-29T00:00:00Z");
         assert_eq!(Time::from_unix_seconds(1_684_537_845).http_date(), "Fri, 19 May 2023 23:10:45 GMT");
     }
 
     #[tokio::test]
-    async fn a_stepped_clock_ends_waits_by_being_moved() {
+    async fn stepped_clock_advance_wakes_waiters() {
         let clock = SteppedClock::at(Time::from_unix_seconds(100));
         let wait = clock.wait_until(Time::from_unix_seconds(160));
         clock.advance(Duration::from_secs(60));
@@ -277,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wall_clock_can_be_moved_ahead_of_those_who_wait() {
+    async fn wall_clock_advance_wakes_waiters() {
         let clock = WallClock::new();
         let wait = clock.wait_until(clock.now().plus(Duration::from_secs(100_000)));
         clock.advance(Duration::from_secs(100_001));
@@ -285,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_repeats_itself() {
+    fn same_seed_gives_same_bytes() {
         let draw = || {
             let mut bytes = [0; 20];
             SeededRandomness::new(7).fill(&mut bytes);

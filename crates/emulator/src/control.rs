@@ -1,5 +1,5 @@
-//! Driving the emulator: time, faults, devices. The control API takes these commands as JSON, and
-//! [`Running::command`](crate::Running::command) takes them in the process.
+//! Commands that control time, faults and devices. They arrive as JSON through the control API, or in process
+//! through [`RunningEmulator::command`](crate::RunningEmulator::command).
 
 use std::io;
 use std::sync::Arc;
@@ -12,122 +12,78 @@ use thiserror::Error;
 use crate::config::{Moving, host_name};
 use crate::devices::Behaviour;
 use crate::faults::{FAULTS_MAX, FailNext, OPERATIONS, is_operation};
-use crate::http::Service;
-use crate::world::{NotConnected, SEED_MAX, write_state};
+use crate::http::EmulatorService;
+use crate::world::{ConnectError, SEED_MAX, write_state};
 
-/// The furthest that one command moves the clock, or delays anything, in milliseconds: a year.
+/// Maximum duration in a command: one year.
 const MS_MAX: u64 = 366 * 86_400_000;
 
-/// One command. In JSON it is an object whose `command` names it, for example
-/// `{"command": "advance", "ms": 60000}`.
+/// A control command, for example `{"command": "advance", "ms": 60000}`. Variant and field names are part of
+/// the JSON API. The `hub` and `dps` fields hold host names, and `device` holds a device ID.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
     /// Moves the clock forward.
-    Advance {
-        /// By this many milliseconds.
-        ms: u64,
-    },
-    /// Tells the emulator's time.
+    Advance { ms: u64 },
+    /// Returns the emulator's time.
     Now,
-    /// Lets the next calls of an operation fail.
-    FailNext {
-        /// Which, how, and how often.
-        fault: FailNext,
-    },
-    /// Slows operations down.
+    /// Fails the next calls of an operation.
+    FailNext { fault: FailNext },
+    /// Delays operations. Zero removes the delay.
     Latency {
-        /// An operation, or the beginning of several: `dps`, `hub.twin`, `device`, `arm`.
+        /// An operation name or a prefix, such as `dps`, `hub.twin`, `device` or `arm`.
         operation: String,
-        /// By this many milliseconds; 0 ends it.
         ms: u64,
     },
-    /// Makes one service unreachable (503), or reachable again. A hub that is out loses its connections.
+    /// Starts (`out: true`) or ends an outage. The service returns 503, and a hub drops its connections.
     Outage {
         /// The host of a hub or a DPS instance, or `arm`.
         service: String,
-        /// Whether it is out.
         out: bool,
     },
-    /// Lets reads of one service tell what was so before a change, for a while after it.
+    /// Makes a service return stale data for `ms` after each change. Zero disables this.
     Lie {
         /// The host of a hub or a DPS instance.
         service: String,
-        /// For this many milliseconds; 0 ends it.
         ms: u64,
     },
     /// Sets how long a hub's queries lag behind its registry.
-    QueryLag {
-        /// The hub's host.
-        hub: String,
-        /// By this many milliseconds.
-        ms: u64,
-    },
+    QueryLag { hub: String, ms: u64 },
     /// Sets how long an assignment takes.
-    Assigning {
-        /// The DPS instance's host.
-        dps: String,
-        /// This many milliseconds.
-        ms: u64,
-    },
-    /// Sets where devices are while they move.
+    Assigning { dps: String, ms: u64 },
+    /// Sets which hub holds a device's identity during reprovisioning.
     Moving {
-        /// The DPS instance's host.
         dps: String,
-        /// Where.
         moving: Moving,
-        /// How long both hubs know a device, in milliseconds, where `moving` is `both`.
+        /// Time for which the old hub keeps a moved device, if `moving` is `both`.
         overlap_ms: u64,
     },
     /// Sets the throttles.
     Throttle {
-        /// Whether anything is throttled.
         enabled: bool,
-        /// What the documented figures are multiplied by.
+        /// Multiplier for Azure's documented limits.
         factor: f64,
     },
-    /// Sets how a device answers direct methods.
-    Behave {
-        /// The device's ID.
-        device: String,
-        /// How.
-        behaviour: Behaviour,
-    },
-    /// Connects a device to a hub, as if it had done so itself.
-    Connect {
-        /// The hub's host.
-        hub: String,
-        /// The device's ID.
-        device: String,
-    },
-    /// Cuts a device's connection.
-    Disconnect {
-        /// The hub's host.
-        hub: String,
-        /// The device's ID.
-        device: String,
-    },
-    /// Has messages wait for a device on its hub, as if somebody had sent them. The device never gets them.
+    /// Sets a device's response to direct methods.
+    Behave { device: String, behaviour: Behaviour },
+    /// Marks a device as connected to a hub.
+    Connect { hub: String, device: String },
+    /// Drops a device's connection.
+    Disconnect { hub: String, device: String },
+    /// Sets a device's count of queued cloud-to-device messages. They are never delivered.
     Queue {
-        /// The hub's host.
         hub: String,
-        /// The device's ID.
         device: String,
-        /// How many; a hub holds 50 at most for each device.
+        /// At most 50.
         messages: u8,
     },
-    /// Cuts all connections of a hub, which stays reachable.
-    DisconnectAll {
-        /// The hub's host.
-        hub: String,
-    },
-    /// Makes devices: individual enrollments, assigned to a hub as if each had registered. Counts against no quota.
+    /// Drops all connections of a hub. The hub stays available.
+    DisconnectAll { hub: String },
+    /// Creates individually enrolled devices that are already assigned to a linked hub. It is not throttled.
     Seed {
-        /// The DPS instance's host.
         dps: String,
-        /// The hub's host, which the instance must be linked to.
         hub: String,
-        /// Their IDs are this and a number of six digits.
+        /// Each device ID is this prefix and a six-digit number.
         prefix: String,
         /// Prefix of the registration IDs. Defaults to `prefix`.
         #[serde(default)]
@@ -135,79 +91,45 @@ pub enum Command {
         /// The first number. Default 0.
         #[serde(default)]
         first: u32,
-        /// How many: at most 200,000 at one time.
+        /// At most 200,000.
         count: u32,
     },
-    /// Moves a device to another hub at once, as if its enrollment had been changed and it had registered, and nobody
-    /// had seen either.
-    Place {
-        /// The DPS instance's host.
-        dps: String,
-        /// The device's registration ID.
-        registration_id: String,
-        /// The hub's host, which the instance must be linked to.
-        hub: String,
-    },
-    /// Ends all faults, outages, latencies and lies.
+    /// Moves a device to another linked hub immediately. This simulates a change made outside Berth.
+    Place { dps: String, registration_id: String, hub: String },
+    /// Clears all injected failures, outages, latencies and stale reads.
     ClearFaults,
-    /// Tells how many calls were answered, by operation and status.
+    /// Returns call counts by operation and status.
     Calls,
-    /// Tells how many enrollments, registrations, identities and connections there are, and how often enrollments were
-    /// replaced: all together, and the one that was most often.
+    /// Returns counts of enrollments, registrations, identities and connections. It includes the total number
+    /// of enrollment rewrites, and the maximum for any one enrollment.
     Status,
     /// Writes the state file.
     Save,
 }
 
-/// Why a command was not run. Nothing changed.
+/// A command failed.
 #[derive(Debug, Error)]
 pub enum CommandError {
-    /// A service or device that is not emulated.
-    #[error("`{name}` is no host or device of this emulator")]
-    Unknown {
-        /// As it was written.
-        name: String,
-    },
-    /// An operation that there is not.
-    #[error("`{name}` is no operation; there are {}", OPERATIONS.join(", "))]
-    UnknownOperation {
-        /// As it was written.
-        name: String,
-    },
-    /// A number out of its bounds.
-    #[error("`{field}` is out of bounds: write {bounds}")]
-    OutOfBounds {
-        /// Which.
-        field: &'static str,
-        /// What it may be.
-        bounds: String,
-    },
-    /// What DPS itself would refuse.
+    #[error("unknown host or device `{name}`")]
+    Unknown { name: String },
+    #[error("unknown operation `{name}`: use one of {}", OPERATIONS.join(", "))]
+    UnknownOperation { name: String },
+    #[error("`{field}` is out of bounds: use {bounds}")]
+    OutOfBounds { field: &'static str, bounds: String },
+    /// The emulated DPS rejected the change.
     #[error("{reason}")]
-    Refused {
-        /// Why.
-        reason: String,
-    },
-    /// Too many faults wait already.
-    #[error("{FAULTS_MAX} faults wait already: clear them first")]
+    Refused { reason: String },
+    #[error("too many pending faults (maximum {FAULTS_MAX}): clear them first")]
     TooMany,
-    /// A device that its hub did not let in.
-    #[error("the hub did not let `{device}` in: {reason}")]
-    NotConnected {
-        /// The device.
-        device: String,
-        /// Why.
-        reason: &'static str,
-    },
-    /// The state could not be written.
+    #[error("the hub rejected the connection of `{device}`: {reason}")]
+    NotConnected { device: String, reason: &'static str },
     #[error("the state could not be saved: {0}")]
     Save(#[source] io::Error),
-    /// There is no file to write it to.
     #[error("no `state_file` is configured")]
     NoStateFile,
 }
 
-/// Most messages that wait for a device (IoT Hub, cloud-to-device messages).
+/// Maximum queue length per device (IoT Hub, cloud-to-device messages).
 const QUEUED_MAX: u8 = 50;
 
 fn bounded_ms(field: &'static str, ms: u64) -> Result<Duration, CommandError> {
@@ -229,34 +151,33 @@ fn unknown(name: &str) -> CommandError {
 }
 
 impl Command {
-    /// Runs the command; what it tells.
-    pub(crate) async fn run(self, service: &Arc<Service>) -> Result<Value, CommandError> {
+    pub(crate) async fn run(self, service: &Arc<EmulatorService>) -> Result<Value, CommandError> {
         match self {
             Command::Advance { ms } => {
                 service.clock.advance(bounded_ms("ms", ms)?);
-                // What is due by now has happened when the command returns.
+                // `with_world` runs all events that are now due before the command returns.
                 Ok(service.with_world(|_, now| json!({ "now": now.to_string() })))
             }
             Command::Now => Ok(json!({ "now": service.clock.now().to_string() })),
             Command::Save => {
                 let path = service.state_file.clone().ok_or(CommandError::NoStateFile)?;
                 let service = Arc::clone(service);
-                // Off the workers: the disk may take its time. Other calls wait for the text, and not for the disk.
+                // Write on a blocking thread. The world is locked for serialization, but not for disk I/O.
                 let save = move || {
-                    // One at a time: two would write the same file.
-                    let _turn = service.saving.lock();
-                    write_state(&path, &service.with_world(|world, _| world.saved())?)
+                    // Concurrent saves would write the same temporary file.
+                    let _guard = service.saving.lock();
+                    write_state(&path, &service.with_world(|world, _| world.serialize_state())?)
                 };
                 let saved = tokio::task::spawn_blocking(save).await.map_err(io::Error::other);
                 saved.flatten().map_err(CommandError::Save)?;
                 Ok(Value::Null)
             }
             Command::Calls => {
-                let mut told = serde_json::Map::new();
+                let mut counts = serde_json::Map::new();
                 for ((operation, status), count) in service.calls() {
-                    told.insert(format!("{operation} {status}"), json!(count));
+                    counts.insert(format!("{operation} {status}"), json!(count));
                 }
-                Ok(Value::Object(told))
+                Ok(Value::Object(counts))
             }
             Command::Behave { device, behaviour } => match service.behaviours.set(&device, behaviour) {
                 true => Ok(Value::Null),
@@ -266,15 +187,15 @@ impl Command {
         }
     }
 
-    fn run_in_world(self, service: &Service) -> Result<Value, CommandError> {
+    fn run_in_world(self, service: &EmulatorService) -> Result<Value, CommandError> {
         service.with_world(|world, now| {
-            let lowered = |name: &str| host_name(name).ok_or_else(|| unknown(name));
-            let hub_no = |name: &str| {
-                let host = lowered(name)?;
-                world.hub_no(&host).ok_or_else(|| unknown(name))
+            let parse_host = |name: &str| host_name(name).ok_or_else(|| unknown(name));
+            let hub_index = |name: &str| {
+                let host = parse_host(name)?;
+                world.hub_index(&host).ok_or_else(|| unknown(name))
             };
-            let dps_no = |name: &str| {
-                let host = lowered(name)?;
+            let dps_index = |name: &str| {
+                let host = parse_host(name)?;
                 world.dps.iter().position(|dps| dps.host == host).ok_or_else(|| unknown(name))
             };
             match self {
@@ -295,40 +216,40 @@ impl Command {
                     set.then_some(Value::Null).ok_or(CommandError::TooMany)
                 }
                 Command::Outage { service, out } => {
-                    match (hub_no(&service), dps_no(&service)) {
-                        (Ok(no), _) => world.hubs[no].set_out(out, now),
-                        (_, Ok(no)) => {
-                            let host = world.dps[no].host.clone();
-                            world.faults.set_out(&host, out);
+                    match (hub_index(&service), dps_index(&service)) {
+                        (Ok(index), _) => world.hubs[index].set_down(out, now),
+                        (_, Ok(index)) => {
+                            let host = world.dps[index].host.clone();
+                            world.faults.set_down(&host, out);
                         }
-                        _ if service == "arm" => world.faults.set_out("arm", out),
+                        _ if service == "arm" => world.faults.set_down("arm", out),
                         _ => return Err(unknown(&service)),
                     }
                     Ok(Value::Null)
                 }
                 Command::Lie { service, ms } => {
-                    let lie = bounded_ms("ms", ms)?;
-                    match (hub_no(&service), dps_no(&service)) {
-                        (Ok(no), _) => world.hubs[no].set_lie(lie),
-                        (_, Ok(no)) => world.dps[no].set_lie(lie),
+                    let staleness = bounded_ms("ms", ms)?;
+                    match (hub_index(&service), dps_index(&service)) {
+                        (Ok(index), _) => world.hubs[index].set_staleness(staleness),
+                        (_, Ok(index)) => world.dps[index].set_staleness(staleness),
                         _ => return Err(unknown(&service)),
                     }
                     Ok(Value::Null)
                 }
                 Command::QueryLag { hub, ms } => {
-                    let no = hub_no(&hub)?;
-                    world.hubs[no].set_query_lag(bounded_ms("ms", ms)?);
+                    let index = hub_index(&hub)?;
+                    world.hubs[index].set_query_lag(bounded_ms("ms", ms)?);
                     Ok(Value::Null)
                 }
                 Command::Assigning { dps, ms } => {
-                    let no = dps_no(&dps)?;
-                    world.dps[no].assigning = bounded_ms("ms", ms)?;
+                    let index = dps_index(&dps)?;
+                    world.dps[index].assigning = bounded_ms("ms", ms)?;
                     Ok(Value::Null)
                 }
                 Command::Moving { dps, moving, overlap_ms } => {
-                    let (no, overlap) = (dps_no(&dps)?, bounded_ms("overlap_ms", overlap_ms)?);
-                    world.dps[no].moving = moving;
-                    world.dps[no].overlap = overlap;
+                    let (index, overlap) = (dps_index(&dps)?, bounded_ms("overlap_ms", overlap_ms)?);
+                    world.dps[index].moving = moving;
+                    world.dps[index].overlap = overlap;
                     Ok(Value::Null)
                 }
                 Command::Throttle { enabled, factor } => {
@@ -341,68 +262,72 @@ impl Command {
                     Ok(Value::Null)
                 }
                 Command::Connect { hub, device } => {
-                    let no = hub_no(&hub)?;
+                    let index = hub_index(&hub)?;
                     let throttle = world.throttle.clone();
-                    let reason = match world.hubs[no].connect(&device, &throttle, now) {
+                    let reason = match world.hubs[index].connect(&device, &throttle, now) {
                         Ok(()) => return Ok(Value::Null),
-                        Err(NotConnected::Out) => "it is out",
-                        Err(NotConnected::Unauthorized) => "the identity is absent or disabled",
-                        Err(NotConnected::Throttled(_)) => "too many connect at once",
+                        Err(ConnectError::HubDown) => "the hub is down",
+                        Err(ConnectError::Unauthorized) => "the identity is absent or disabled",
+                        Err(ConnectError::Throttled(_)) => "connections are throttled",
                     };
                     Err(CommandError::NotConnected { device, reason })
                 }
                 Command::Disconnect { hub, device } => {
-                    let no = hub_no(&hub)?;
-                    match world.hubs[no].disconnect(&device, now) {
+                    let index = hub_index(&hub)?;
+                    match world.hubs[index].disconnect(&device, now) {
                         true => Ok(Value::Null),
                         false => Err(unknown(&device)),
                     }
                 }
                 Command::Queue { hub, device, messages } => {
-                    let no = hub_no(&hub)?;
+                    let index = hub_index(&hub)?;
                     if messages > QUEUED_MAX {
                         let bounds = format!("0 to {QUEUED_MAX}");
                         return Err(CommandError::OutOfBounds { field: "messages", bounds });
                     }
-                    let identity = world.hubs[no].devices.get_mut(device.as_str());
+                    let identity = world.hubs[index].devices.get_mut(device.as_str());
                     identity.ok_or_else(|| unknown(&device))?.messages = messages;
                     Ok(Value::Null)
                 }
                 Command::Seed { dps, hub, prefix, registration_prefix, first, count } => {
-                    let no = dps_no(&dps)?;
-                    let host = lowered(&hub)?;
-                    let linked = world.dps[no].link_to(&host);
+                    let index = dps_index(&dps)?;
+                    let host = parse_host(&hub)?;
+                    let linked = world.dps[index].link_to(&host);
                     let linked = linked.ok_or_else(|| unknown(&hub))?;
                     let end = first.checked_add(count).filter(|end| *end <= 1_000_000 && count <= SEED_MAX);
                     let bounds = || format!("at most {SEED_MAX} at once, and 1000000 in all");
                     let end =
                         end.ok_or_else(|| CommandError::OutOfBounds { field: "count", bounds: bounds() })?;
-                    match world.seed(no, &linked, &prefix, registration_prefix.as_deref(), first..end, now) {
-                        Ok(made) => Ok(json!({ "made": made })),
-                        Err(refusal) => Err(CommandError::Refused { reason: refusal.message }),
+                    match world.seed(index, &linked, &prefix, registration_prefix.as_deref(), first..end, now)
+                    {
+                        Ok(created) => Ok(json!({ "made": created })),
+                        Err(error) => Err(CommandError::Refused { reason: error.message }),
                     }
                 }
                 Command::Place { dps, registration_id, hub } => {
-                    let (no, host) = (dps_no(&dps)?, lowered(&hub)?);
-                    match world.place(no, &registration_id, &host, now) {
+                    let (index, host) = (dps_index(&dps)?, parse_host(&hub)?);
+                    match world.place(index, &registration_id, &host, now) {
                         true => Ok(Value::Null),
                         false => Err(CommandError::Refused {
-                            reason: format!("`{registration_id}` has no assignment to be moved to `{hub}`"),
+                            reason: format!(
+                                "cannot move `{registration_id}` to `{hub}`: the device must be assigned and \
+                             the hub linked"
+                            ),
                         }),
                     }
                 }
                 Command::DisconnectAll { hub } => {
-                    let no = hub_no(&hub)?;
-                    Ok(json!({ "disconnected": world.hubs[no].disconnect_all(now) }))
+                    let index = hub_index(&hub)?;
+                    Ok(json!({ "disconnected": world.hubs[index].disconnect_all(now) }))
                 }
                 Command::ClearFaults => {
                     world.faults.clear();
                     for hub in &mut world.hubs {
-                        hub.out = false;
-                        hub.set_lie(Duration::ZERO);
+                        hub.is_down = false;
+                        hub.set_staleness(Duration::ZERO);
                     }
                     for dps in &mut world.dps {
-                        dps.set_lie(Duration::ZERO);
+                        dps.set_staleness(Duration::ZERO);
                     }
                     Ok(Value::Null)
                 }
@@ -430,13 +355,13 @@ impl Command {
                                 "host": hub.host,
                                 "devices": hub.devices.len(),
                                 "connected": hub.connected(),
-                                "out": hub.out,
+                                "out": hub.is_down,
                             })
                         })
                         .collect();
                     Ok(json!({ "now": now.to_string(), "dps": dps, "hubs": hubs }))
                 }
-                // Run by the caller.
+                // Handled by `run`.
                 Command::Advance { .. }
                 | Command::Now
                 | Command::Save

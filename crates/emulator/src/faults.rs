@@ -1,25 +1,25 @@
-//! Faults on demand: what fails next, what is slow, what is out.
+//! Fault injection: failures, latency and outages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Most faults that wait at one time. Past it the control API refuses another.
+/// Maximum number of pending failures, and of latency rules.
 pub(crate) const FAULTS_MAX: usize = 1_000;
 
-/// The next calls of an operation fail in one way.
+/// A failure to inject into the next calls of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FailNext {
-    /// An operation such as `dps.enrollment.put`, or the beginning of several: `dps`, `hub.twin`, `device`, `arm`.
+    /// An operation such as `dps.enrollment.put`, or a prefix such as `dps`, `hub.twin`, `device` or `arm`.
     pub operation: String,
-    /// Only calls of this host; all by default.
+    /// Restricts the failure to this host.
     #[serde(default)]
     pub host: Option<String>,
     /// The HTTP status.
     pub status: u16,
-    /// The number in the body. Default: the status and three zeros after it.
+    /// Error code in the body. Default: `status * 1000`.
     #[serde(default)]
     pub code: Option<u32>,
     /// The message in the body.
@@ -28,10 +28,10 @@ pub struct FailNext {
     /// `Retry-After`, in seconds; none by default.
     #[serde(default)]
     pub retry_after_s: Option<u64>,
-    /// A body that is no JSON of the service, sent as it is in place of the usual one.
+    /// Raw text that replaces the service's error body.
     #[serde(default)]
     pub body: Option<String>,
-    /// How many calls fail. Default 1.
+    /// Number of calls to fail. Default 1.
     #[serde(default = "one")]
     pub count: u32,
 }
@@ -40,16 +40,15 @@ fn one() -> u32 {
     1
 }
 
-/// All faults in force.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     fail_next: Vec<FailNext>,
     latency: BTreeMap<String, Duration>,
-    /// DPS instances by host, and `arm`, that are out. Hubs know it themselves.
-    out: std::collections::BTreeSet<String>,
+    /// DPS hosts that are down, and `arm` if ARM is down. Each hub has its own flag.
+    down_services: std::collections::BTreeSet<String>,
 }
 
-/// What calls are counted, slowed down and failed by.
+/// Operation names for faults and call counters.
 pub(crate) const OPERATIONS: [&str; 39] = [
     "arm.endpoint.delete",
     "arm.endpoint.get",
@@ -92,19 +91,19 @@ pub(crate) const OPERATIONS: [&str; 39] = [
     "hub.twin.put",
 ];
 
-/// Whether there is an operation of this name, or several that begin so.
-pub(crate) fn is_operation(named: &str) -> bool {
-    OPERATIONS.iter().any(|operation| matches(named, operation))
+/// Returns `true` if `pattern` matches at least one operation.
+pub(crate) fn is_operation(pattern: &str) -> bool {
+    OPERATIONS.iter().any(|operation| matches(pattern, operation))
 }
 
-/// Whether `named` is `operation`, or whole names at its beginning.
-fn matches(named: &str, operation: &str) -> bool {
-    let rest = operation.strip_prefix(named);
+/// Returns `true` if `pattern` equals `operation` or is a whole-segment prefix of it.
+fn matches(pattern: &str, operation: &str) -> bool {
+    let rest = operation.strip_prefix(pattern);
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 impl Faults {
-    /// Adds a fault; false where too many wait.
+    /// Queues a failure. Returns `false` if the queue is full.
     pub(crate) fn fail_next(&mut self, fault: FailNext) -> bool {
         let fits = self.fail_next.len() < FAULTS_MAX;
         if fits && fault.count > 0 {
@@ -113,25 +112,25 @@ impl Faults {
         fits
     }
 
-    /// Takes the fault that this call meets, the oldest first.
+    /// Consumes one use of the oldest failure that matches the call.
     pub(crate) fn take(&mut self, operation: &str, host: &str) -> Option<FailNext> {
-        let meets = |fault: &FailNext| {
+        let applies = |fault: &FailNext| {
             matches(&fault.operation, operation)
                 && fault
                     .host
                     .as_deref()
-                    .is_none_or(|told| crate::hosts::same_hub(&told.to_ascii_lowercase(), host))
+                    .is_none_or(|fault_host| crate::hosts::same_hub(&fault_host.to_ascii_lowercase(), host))
         };
-        let at = self.fail_next.iter().position(meets)?;
-        let met = self.fail_next[at].clone();
-        self.fail_next[at].count -= 1;
-        if self.fail_next[at].count == 0 {
-            self.fail_next.remove(at);
+        let index = self.fail_next.iter().position(applies)?;
+        let matched = self.fail_next[index].clone();
+        self.fail_next[index].count -= 1;
+        if self.fail_next[index].count == 0 {
+            self.fail_next.remove(index);
         }
-        Some(met)
+        Some(matched)
     }
 
-    /// Slows operations down, by name or beginning; false where too many are slow already.
+    /// Sets the latency for an operation or prefix. Returns `false` if the rule limit is reached.
     pub(crate) fn set_latency(&mut self, operation: &str, latency: Duration) -> bool {
         if latency.is_zero() {
             self.latency.remove(operation);
@@ -144,21 +143,21 @@ impl Faults {
         fits
     }
 
-    /// How long an operation takes longer: the longest that is asked for.
+    /// Returns the highest latency among the matching rules.
     pub(crate) fn latency(&self, operation: &str) -> Duration {
-        let met = self.latency.iter().filter(|(named, _)| matches(named, operation));
-        met.map(|(_, latency)| *latency).max().unwrap_or_default()
+        let matched = self.latency.iter().filter(|(pattern, _)| matches(pattern, operation));
+        matched.map(|(_, latency)| *latency).max().unwrap_or_default()
     }
 
-    pub(crate) fn set_out(&mut self, service: &str, out: bool) {
-        match out {
-            true => self.out.insert(service.to_owned()),
-            false => self.out.remove(service),
+    pub(crate) fn set_down(&mut self, service: &str, is_down: bool) {
+        match is_down {
+            true => self.down_services.insert(service.to_owned()),
+            false => self.down_services.remove(service),
         };
     }
 
-    pub(crate) fn is_out(&self, service: &str) -> bool {
-        self.out.contains(service)
+    pub(crate) fn is_down(&self, service: &str) -> bool {
+        self.down_services.contains(service)
     }
 
     pub(crate) fn clear(&mut self) {
@@ -171,27 +170,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operation_that_is_answered_can_be_named() {
+    fn operation_list_matches_handlers() {
         let sources = [
             include_str!("http/arm.rs"),
             include_str!("http/device.rs"),
             include_str!("http/dps_service.rs"),
             include_str!("http/hub.rs"),
         ];
-        let is_one = |word: &&str| {
+        let is_operation_name = |word: &&str| {
             ["arm.", "device.", "dps.", "hub."].iter().any(|start| word.starts_with(start))
                 && word.chars().all(|c| c.is_ascii_lowercase() || c == '.')
         };
-        let mut found: Vec<&str> =
-            sources.iter().flat_map(|source| source.split('"')).filter(is_one).collect();
-        found.sort_unstable();
-        found.dedup();
-        assert_eq!(found, OPERATIONS);
+        let mut names: Vec<&str> =
+            sources.iter().flat_map(|source| source.split('"')).filter(is_operation_name).collect();
+        names.sort_unstable();
+        names.dedup();
+        assert_eq!(names, OPERATIONS);
         assert!(is_operation("hub.twin") && is_operation("dps") && !is_operation("hub.tw"));
     }
 
     #[test]
-    fn a_fault_is_met_as_often_as_it_was_asked_for() {
+    fn fault_applies_count_times() {
         let mut faults = Faults::default();
         let fault = |operation: &str, count| FailNext {
             operation: operation.to_owned(),
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_latency_counts() {
+    fn highest_matching_latency_applies() {
         let mut faults = Faults::default();
         faults.set_latency("hub", Duration::from_secs(1));
         faults.set_latency("hub.twin", Duration::from_secs(2));

@@ -1,5 +1,5 @@
-//! An emulator of what Berth needs of Azure: the Device Provisioning Service (DPS) with its service and device APIs,
-//! IoT Hub's service API, and Traffic Manager over Azure Resource Manager.
+//! Emulates the Azure APIs that Berth uses: the service and device APIs of the Device Provisioning Service
+//! (DPS), the IoT Hub service API, and Traffic Manager through Azure Resource Manager (ARM).
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -14,47 +14,53 @@
 //! # }
 //! ```
 //!
-//! The emulator answers as the services answer, including their refusals, throttles and open questions. What is not
-//! known of Azure is a switch in [`Switches`], whose default is the stricter reading.
+//! Responses imitate Azure's, including errors and throttling. [`Switches`] selects the behaviour where
+//! Azure's is unknown. In comments, a reference such as "(DPS, limits)" names a page of Azure's
+//! documentation.
 //!
 //! # What is not emulated
 //!
-//! AMQP and MQTT; attestation by TPM and X.509 (such enrollments are stored, and no device registers by them); jobs,
-//! configurations and cloud-to-device messages; ARM beyond Traffic Manager profiles and their endpoints.
+//! - AMQP and MQTT.
+//! - TPM and X.509 attestation. Such enrollments are stored, but devices cannot register with them.
+//! - Jobs, configurations and cloud-to-device messages.
+//! - ARM resources other than Traffic Manager profiles and endpoints.
 //!
 //! # Control
 //!
-//! [`Running::command`] drives time, faults and devices. The same commands are served as
-//! `POST /_emulator/commands` where [`ControlConfig::enabled`] says so: the body is one [`Command`] as JSON, the
-//! answer `{"result": …}`.
+//! [`RunningEmulator::command`] controls time, faults and devices. If [`ControlConfig::enabled`] is set,
+//! `POST /_emulator/commands` accepts one [`Command`] as JSON and returns `{"result": …}`.
 //!
-//! Faults and counters know operations by these names, and several at once by their beginning, such as `dps` or
-//! `hub.twin`:
+//! Faults and call counters use these operation names. A fault can also name a prefix, such as `dps` or
+//! `hub.twin`.
 //!
 //! | Service | Operations |
 //! |---|---|
-//! | DPS, service API | `dps.enrollment.{get,put,delete,query,bulk,attestation}`, the same of `dps.group`, `dps.registration.{get,delete,query}` |
+//! | DPS, service API | `dps.enrollment.{get,put,delete,query,bulk,attestation}`, the same for `dps.group`, `dps.registration.{get,delete,query}` |
 //! | DPS, device API | `device.{register,poll,lookup}` |
 //! | IoT Hub | `hub.identity.{get,put,delete,list,modules,bulk}`, `hub.twin.{get,patch,put}`, `hub.query`, `hub.method`, `hub.statistics.{devices,service}`, `hub.purge` |
 //! | Traffic Manager | `arm.profile.{get,put,patch}`, `arm.endpoint.{get,put,patch,delete}` |
 //!
 //! # Fleets
 //!
-//! A [`FleetConfig`] simulates devices: each registers through the device API, as any other caller does, connects to
-//! the hub it was told, and comes back with the back-off of real devices when it is thrown off. A direct method named
-//! `reprovision` makes a device register anew; all others are answered by its [`Behaviour`].
+//! A [`FleetConfig`] defines simulated devices. Each registers through the device API, connects to its
+//! assigned hub, and reconnects with backoff. Its [`Behaviour`] determines the response to direct methods.
+//! The method `reprovision` makes it register again.
 //!
-//! # What is quicker than Azure
+//! # Differences from Azure
 //!
-//! Hubs are created with their throttles and quotas, and not with the delays of their insides: statistics are exact,
-//! `connectionState` changes at once, and queries lag only by [`HubConfig::query_lag_ms`]. A move of a device whose old
-//! hub is out fails where its data has to migrate, and otherwise leaves the old identity behind; the live service was
-//! never seen doing either.
+//! Hubs have Azure's rate limits, but not its internal delays. Statistics are exact, `connectionState`
+//! changes immediately, and queries lag only by [`HubConfig::query_lag_ms`].
 //!
-//! # Rooms
+//! By default, reprovisioning fails while the old hub is down. With [`Switches::migrate_needs_old_hub`] or
+//! [`Switches::reset_needs_old_hub`] off, it succeeds and leaves the old identity behind. Neither has been
+//! confirmed against Azure.
 //!
-//! `world` holds the state machines, and knows neither sockets nor clocks; `auth` knows signatures and rights; `http`
-//! finds the operation of a request and words its answer; `devices` are callers that live in the same process.
+//! # Modules
+//!
+//! - `world`: the state machines, without sockets or clocks.
+//! - `auth`: signatures, tokens and rights.
+//! - `http`: routing, request handlers and response formats.
+//! - `devices`: in-process simulated devices.
 
 mod auth;
 mod clock;
@@ -71,12 +77,15 @@ mod version;
 mod world;
 
 pub use auth::EntraConfig;
-pub use clock::{Clock, Randomness, SeededRandomness, SteppedClock, SystemRandomness, Time, Wait, WallClock};
+pub use clock::{
+    Clock, Randomness, SeededRandomness, SteppedClock, SystemRandomness, Time, WaitFuture, WallClock,
+};
 pub use config::{
-    Allocation, BackOffConfig, BearerConfig, BulkOverLimit, Config, ConfigError, ControlConfig, DpsConfig,
-    EndpointConfig, ErrorBody, FailedRegistration, FleetConfig, HubConfig, IdCase, InvalidReprovisionPolicy,
-    LinkedHub, MethodMissing, Moving, PolicyConfig, ProfileConfig, RegisterWhileAssigning, Right, Secret,
-    Switches, ThrottleConfig, Tier, WebhookConfig, WriteToMissing, WriteWithoutKeys,
+    AccessRight, Allocation, BackOffConfig, BearerConfig, BulkOverLimit, Config, ConfigError, ControlConfig,
+    DpsConfig, EndpointConfig, ErrorBody, FailedRegistration, FleetConfig, HubConfig, IdCase,
+    InvalidReprovisionPolicy, LinkedHub, MethodMissing, Moving, PolicyConfig, ProfileConfig,
+    RegisterWhileAssigning, Secret, Switches, ThrottleConfig, Tier, WebhookConfig, WriteToMissing,
+    WriteWithoutKeys,
 };
 pub use control::{Command, CommandError};
 pub use devices::Behaviour;

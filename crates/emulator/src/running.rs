@@ -1,4 +1,4 @@
-//! The life of an emulator: its start, its handle, its end.
+//! Startup, shutdown and the handle of a running emulator.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,84 +20,69 @@ use crate::config::{Config, ConfigError};
 use crate::control::{Command, CommandError};
 use crate::devices::{Behaviours, Fleets};
 use crate::hosts::certificate_names;
-use crate::http::{ARM_HOSTS, GLOBAL_DEVICE_HOST, Parts, Service, Tls, TlsError, serve};
+use crate::http::{ARM_HOSTS, EmulatorService, GLOBAL_DEVICE_HOST, ServiceParts, Tls, TlsError, serve};
 use crate::world::{LoadError, World};
 
-/// Why an emulator did not start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The configuration does not hold together.
-    #[error("the configuration is refused: {0}")]
+    #[error("invalid configuration: {0}")]
     Config(#[from] ConfigError),
-    /// An address is taken, or not this machine's.
-    #[error("{address} cannot be listened on: choose another, or port 0")]
-    Listen {
-        /// Which.
-        address: SocketAddr,
-        /// Why.
-        source: io::Error,
-    },
-    /// TLS could not be set up.
+    #[error("cannot listen on {address}: choose another address, or port 0")]
+    Listen { address: SocketAddr, source: io::Error },
     #[error("TLS could not be set up: {0}")]
     Tls(#[from] TlsError),
-    /// A file could not be read or written.
     #[error("{path} could not be read or written")]
-    File {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// The state file was refused.
+    File { path: PathBuf, source: io::Error },
     #[error("{0}")]
     State(#[from] LoadError),
 }
 
-/// The emulator, before it runs.
+/// The entry point. See [`Emulator::start`].
 #[derive(Debug)]
 pub struct Emulator;
 
-/// An emulator that runs until it is stopped; dropping it stops it too, without saving its state.
+/// Handle of a running emulator. Dropping it stops the emulator without saving its state.
+// RENAME Running=RunningEmulator
 pub struct Running {
-    service: Arc<Service>,
+    service: Arc<EmulatorService>,
     tasks: JoinSet<()>,
     https: SocketAddr,
     http: Option<SocketAddr>,
     ca_pem: String,
 }
 
-/// What DPS knows of one device.
+/// A device's registration state in DPS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assignment {
     /// The registration ID, as it was first stored.
     pub registration_id: String,
     /// The device ID in its hub.
     pub device_id: String,
-    /// The hub of its last assignment; none where none ended well.
+    /// The hub of the last successful assignment.
     pub hub: Option<String>,
-    /// `unassigned`, `assigning`, `assigned` or `failed`.
+    /// `unassigned`, `assigning`, `assigned` or `listen_error`.
     pub status: &'static str,
     /// When the record last changed.
     pub updated: Time,
 }
 
 impl Emulator {
-    /// Starts everything that `config` names. All time comes from `clock`, all keys, etags and IDs from `random`; the
-    /// certificates, which no test can foresee, come from the system's randomness.
+    /// Starts the configured services. `random` supplies keys, etags and IDs. Certificates always use system
+    /// randomness.
     pub async fn start(
         config: Config,
         clock: Arc<dyn Clock>,
         random: Arc<dyn Randomness>,
     ) -> Result<Running, StartError> {
         config.check()?;
-        let file = |path: &PathBuf, source| StartError::File { path: path.clone(), source };
+        let file_error = |path: &PathBuf, source| StartError::File { path: path.clone(), source };
         let trusted = match &config.webhook.ca_file {
             None => None,
-            Some(path) => Some(std::fs::read(path).map_err(|source| file(path, source))?),
+            Some(path) => Some(std::fs::read(path).map_err(|source| file_error(path, source))?),
         };
-        let tls = Tls::new(names(&config), trusted.as_deref())?;
+        let tls = Tls::new(server_names(&config), trusted.as_deref())?;
         if let Some(path) = &config.ca_file {
-            std::fs::write(path, &tls.ca_pem).map_err(|source| file(path, source))?;
+            std::fs::write(path, &tls.ca_pem).map_err(|source| file_error(path, source))?;
         }
         let mut world = World::new(&config, Arc::clone(&random));
         if let Some(path) = &config.state_file {
@@ -109,48 +94,48 @@ impl Emulator {
             Some(address) => Some(bind(address).await?),
         };
         let fleets = config.fleets.iter().map(|fleet| (fleet.prefix.clone(), fleet.behaviour));
-        let (words, heard) = match config.fleets.is_empty() {
+        let (device_events, receiver) = match config.fleets.is_empty() {
             true => (None, None),
             false => {
-                let (words, heard) = mpsc::unbounded_channel();
-                (Some(words), Some(heard))
+                let (device_events, receiver) = mpsc::unbounded_channel();
+                (Some(device_events), Some(receiver))
             }
         };
-        let service = Arc::new(Service::new(Parts {
+        let service = Arc::new(EmulatorService::new(ServiceParts {
             world,
             clock,
             random,
             bearers: Bearers::new(&config),
             behaviours: Behaviours::new(fleets.collect()),
-            words,
+            device_events,
             control: config.control.enabled.then(|| config.control.token.clone()),
             state_file: config.state_file.clone(),
             webhook_tls: tls.client,
             webhook_timeout: Duration::from_millis(config.webhook.timeout_ms),
         }));
         let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(&service).tick());
+        tasks.spawn(Arc::clone(&service).run_scheduler());
         tasks.spawn(serve(https, Some(TlsAcceptor::from(tls.server)), Arc::clone(&service)));
         let http = plain.as_ref().map(|(_, address)| *address);
         if let Some((listener, _)) = plain {
             tasks.spawn(serve(listener, None, Arc::clone(&service)));
         }
-        if let Some(heard) = heard {
-            tasks.spawn(Fleets::new(Arc::clone(&service), &config.fleets).run(heard));
+        if let Some(receiver) = receiver {
+            tasks.spawn(Fleets::new(Arc::clone(&service), &config.fleets).run(receiver));
         }
         Ok(Running { service, tasks, https: https_address, http, ca_pem: tls.ca_pem })
     }
 }
 
 async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
-    let failed = |source| StartError::Listen { address, source };
-    let listener = TcpListener::bind(address).await.map_err(failed)?;
-    let bound = listener.local_addr().map_err(failed)?;
+    let listen_error = |source| StartError::Listen { address, source };
+    let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+    let bound = listener.local_addr().map_err(listen_error)?;
     Ok((listener, bound))
 }
 
-/// The names that the certificate is for.
-fn names(config: &Config) -> Vec<String> {
+/// Returns all names for the server certificate.
+fn server_names(config: &Config) -> Vec<String> {
     let fixed =
         ["localhost", "127.0.0.1", "::1", GLOBAL_DEVICE_HOST].into_iter().chain(ARM_HOSTS).map(str::to_owned);
     let distrust = config.switches.distrust_national_classic_hosts;
@@ -159,74 +144,73 @@ fn names(config: &Config) -> Vec<String> {
         .iter()
         .flat_map(|hub| certificate_names(&hub.host.to_ascii_lowercase(), distrust))
         .collect();
-    let told = config.names.iter().chain(&hubs);
-    let told = told.chain(config.dps.iter().map(|dps| &dps.host)).map(|name| name.to_ascii_lowercase());
-    let mut names: Vec<String> = fixed.chain(told).collect();
+    let configured = config.names.iter().chain(&hubs);
+    let configured =
+        configured.chain(config.dps.iter().map(|dps| &dps.host)).map(|name| name.to_ascii_lowercase());
+    let mut names: Vec<String> = fixed.chain(configured).collect();
     names.sort_unstable();
     names.dedup();
     names
 }
 
 impl Running {
-    /// Where HTTPS is served.
     pub fn https_address(&self) -> SocketAddr {
         self.https
     }
 
-    /// Where plain HTTP is served, if it is.
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.http
     }
 
-    /// The authority to trust, as PEM.
+    /// The CA certificate that clients must trust.
     pub fn ca_pem(&self) -> &str {
         &self.ca_pem
     }
 
-    /// Drives time, faults and devices; what the command tells, as JSON.
+    /// Runs a control command and returns its result.
     pub async fn command(&self, command: Command) -> Result<Value, CommandError> {
         command.run(&self.service).await
     }
 
-    /// What DPS knows of each device that ever registered with an ID scope; nothing for an unknown one. For checks, it
-    /// sees past lies, lags and outages.
+    /// Returns all registrations of an ID scope, or none if it is unknown. Injected faults do not affect the
+    /// result.
     pub fn assignments(&self, id_scope: &str) -> Vec<Assignment> {
         self.service.with_world(|world, _| {
             let dps = world.dps.iter().find(|dps| dps.id_scope.eq_ignore_ascii_case(id_scope));
             let registrations = dps.into_iter().flat_map(|dps| dps.registrations.values());
             registrations
-                .map(|found| Assignment {
-                    registration_id: found.id.to_string(),
-                    device_id: found.device_id.to_string(),
-                    hub: found.hub.as_deref().map(str::to_owned),
-                    status: found.status(),
-                    updated: found.updated,
+                .map(|record| Assignment {
+                    registration_id: record.id.to_string(),
+                    device_id: record.device_id.to_string(),
+                    hub: record.hub.as_deref().map(str::to_owned),
+                    status: record.status(),
+                    updated: record.updated,
                 })
                 .collect()
         })
     }
 
-    /// The devices of a hub, each with whether it is enabled; none for an unknown hub. Sees past lies and lags too.
+    /// Returns the ID and enabled flag of each device, or none if the hub is unknown. Injected faults do not
+    /// affect the result.
     pub fn identities(&self, hub: &str) -> Vec<(String, bool)> {
         self.service.with_world(|world, _| {
-            let hub = world.hub_no(&hub.to_ascii_lowercase()).map(|no| &world.hubs[no]);
+            let hub = world.hub_index(&hub.to_ascii_lowercase()).map(|index| &world.hubs[index]);
             let devices = hub.into_iter().flat_map(|hub| &hub.devices);
             devices.map(|(id, identity)| (id.to_string(), identity.enabled)).collect()
         })
     }
 
-    /// How many calls were answered so far, by operation and status.
+    /// Returns call counts by operation and status.
     pub fn calls(&self) -> BTreeMap<(&'static str, u16), u64> {
         self.service.calls()
     }
 
     #[cfg(test)]
-    pub(crate) fn service(&self) -> &Arc<Service> {
+    pub(crate) fn service(&self) -> &Arc<EmulatorService> {
         &self.service
     }
 
-    /// Stops: connections are closed once their requests are answered, or after two seconds, and then the state is
-    /// saved where a file is configured.
+    /// Waits up to two seconds for running requests, then saves the state if a state file is configured.
     pub async fn stop(mut self) -> Result<(), CommandError> {
         self.service.stopping.cancel();
         while self.tasks.join_next().await.is_some() {}

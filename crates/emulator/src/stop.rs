@@ -1,25 +1,23 @@
-//! One word to all tasks: stop.
+//! The shutdown signal for all tasks.
 
 use tokio::sync::watch;
 
-/// Tells tasks to stop, and lets them wait for it.
 #[derive(Debug, Clone)]
-pub(crate) struct Stop(watch::Sender<bool>);
+pub(crate) struct StopSignal(watch::Sender<bool>);
 
-impl Stop {
+impl StopSignal {
     pub(crate) fn new() -> Self {
         Self(watch::Sender::new(false))
     }
 
-    /// Tells all.
     pub(crate) fn cancel(&self) {
         self.0.send_replace(true);
     }
 
-    /// Ends once it was told.
+    /// Completes once `cancel` has been called.
     pub(crate) async fn cancelled(&self) {
         // The sender lives in `self`, so the channel cannot close meanwhile.
-        let mut told = self.0.subscribe();
-        let _closed = told.wait_for(|stopped| *stopped).await;
+        let mut receiver = self.0.subscribe();
+        let _closed = receiver.wait_for(|stopped| *stopped).await;
     }
 }

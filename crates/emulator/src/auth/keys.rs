@@ -1,4 +1,4 @@
-//! Symmetric keys: base64 texts of 16 to 64 bytes.
+//! Symmetric keys: 16 to 64 bytes, encoded as base64.
 
 use std::fmt;
 use std::ops::Deref;
@@ -10,16 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::Randomness;
 
-/// Shortest key that a service takes, in bytes (IoT Hub, identity registry).
+/// Key length limits (IoT Hub, identity registry).
 const KEY_BYTES_MIN: usize = 16;
-
-/// Longest key that a service takes, in bytes (IoT Hub, identity registry).
 const KEY_BYTES_MAX: usize = 64;
 
-/// Bytes of a key that a service mints for itself.
-const MINTED_BYTES: usize = 64;
+const GENERATED_KEY_BYTES: usize = 64;
 
-/// The text of a device's key, which shows itself in answers and in the state file only.
+/// A base64 device key. It appears in responses and the state file, but never in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct DeviceKey(Box<str>);
@@ -44,20 +41,19 @@ impl From<String> for DeviceKey {
     }
 }
 
-/// The bytes of a key's text; none where it is no base64, or of a length that no service takes.
+/// Returns `None` if `text` is not base64 or the key has an invalid length.
 pub(crate) fn decode_key(text: &str) -> Option<Vec<u8>> {
     let bytes = STANDARD.decode(text).ok()?;
     (KEY_BYTES_MIN..=KEY_BYTES_MAX).contains(&bytes.len()).then_some(bytes)
 }
 
-/// A fresh key.
-pub(crate) fn mint_key(random: &dyn Randomness) -> DeviceKey {
-    let mut bytes = [0; MINTED_BYTES];
+pub(crate) fn generate_key(random: &dyn Randomness) -> DeviceKey {
+    let mut bytes = [0; GENERATED_KEY_BYTES];
     random.fill(&mut bytes);
     STANDARD.encode(bytes).into()
 }
 
-/// The key of one device of a symmetric-key enrollment group (DPS, symmetric key attestation: group enrollments).
+/// Derives a device's key from the key of its enrollment group (DPS, symmetric key attestation).
 pub(crate) fn derive_key(group_key: &[u8], registration_id: &str) -> Vec<u8> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, group_key);
     hmac::sign(&key, registration_id.as_bytes()).as_ref().to_vec()
@@ -68,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_derived_key_is_the_documented_one() {
+    fn derived_key_matches_test_vector() {
         let key: Vec<u8> = (0..32).collect();
         assert_eq!(
             STANDARD.encode(derive_key(&key, "dev-1")),
@@ -77,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_other_lengths_are_none() {
+    fn invalid_keys_are_rejected() {
         assert!(decode_key(&STANDARD.encode([1; 15])).is_none());
         assert!(decode_key(&STANDARD.encode([1; 65])).is_none());
         assert!(decode_key("no base64").is_none());

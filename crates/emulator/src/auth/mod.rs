@@ -1,4 +1,4 @@
-//! Who may do what: shared access signatures, shared access policies, and tokens of Microsoft Entra ID.
+//! Authentication and authorization: shared access signatures, policies and Microsoft Entra tokens.
 
 mod bearer;
 mod keys;
@@ -7,7 +7,7 @@ mod sas;
 
 pub use bearer::EntraConfig;
 pub(crate) use bearer::{Bearers, DPS_AUDIENCE, HUB_AUDIENCE};
-pub(crate) use keys::{DeviceKey, decode_key, derive_key, mint_key};
-pub(crate) use policy::{Policies, Policy};
-pub use policy::{Right, Secret};
-pub(crate) use sas::{Covers, SasToken, sign};
+pub(crate) use keys::{DeviceKey, decode_key, derive_key, generate_key};
+pub(crate) use policy::{AccessPolicy, Policies};
+pub use policy::{AccessRight, Secret};
+pub(crate) use sas::{SasResource, SasToken, sign};

@@ -1,4 +1,4 @@
-//! Shared access policies and what they permit.
+//! Shared access policies and their rights.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,13 +7,12 @@ use serde::Deserialize;
 
 use super::keys::decode_key;
 
-/// A text that never shows itself: a key or a token in a config file.
+/// A configured key or token, redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Hides `text`.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
@@ -35,14 +34,14 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// What a policy permits (DPS and IoT Hub, control access). Each stands for itself: none includes another.
+/// A permission of a shared access policy. No right implies another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-pub enum Right {
-    /// DPS: the service's own settings. Opens nothing that the emulator has.
+pub enum AccessRight {
+    /// DPS: change service settings. No emulated operation needs it.
     ServiceConfig,
     /// DPS: read enrollments and groups.
     EnrollmentRead,
-    /// DPS: write them, and read their keys.
+    /// DPS: write enrollments and groups, and read their keys.
     EnrollmentWrite,
     /// DPS: read registration records.
     RegistrationStatusRead,
@@ -50,26 +49,25 @@ pub enum Right {
     RegistrationStatusWrite,
     /// IoT Hub: read the identity registry.
     RegistryRead,
-    /// IoT Hub: write it.
+    /// IoT Hub: write the identity registry.
     RegistryWrite,
     /// IoT Hub: twins, queries, methods.
     ServiceConnect,
-    /// IoT Hub: connect as a device. Opens nothing that the emulator serves over HTTP.
+    /// IoT Hub: connect as a device. No emulated operation needs it.
     DeviceConnect,
 }
 
-/// One policy: keys that were decoded, and rights.
 #[derive(Clone)]
-pub(crate) struct Policy {
+pub(crate) struct AccessPolicy {
     keys: Vec<Vec<u8>>,
-    rights: Vec<Right>,
+    rights: Vec<AccessRight>,
 }
 
-impl Policy {
-    /// A policy of these keys; the text of the first that is none, otherwise.
+impl AccessPolicy {
+    /// Fails if any key is invalid.
     pub(crate) fn new<'a>(
         keys: impl IntoIterator<Item = &'a Secret>,
-        rights: Vec<Right>,
+        rights: Vec<AccessRight>,
     ) -> Result<Self, ()> {
         let keys: Option<Vec<_>> = keys.into_iter().map(|key| decode_key(key.expose())).collect();
         Ok(Self { keys: keys.ok_or(())?, rights })
@@ -79,21 +77,21 @@ impl Policy {
         self.keys.iter().map(Vec::as_slice)
     }
 
-    pub(crate) fn permits(&self, right: Right) -> bool {
+    pub(crate) fn permits(&self, right: AccessRight) -> bool {
         self.rights.contains(&right)
     }
 }
 
-/// The policies of one service, by name. Names compare as they are written.
+/// The policies of one service, by case-sensitive name.
 #[derive(Clone, Default)]
-pub(crate) struct Policies(BTreeMap<String, Policy>);
+pub(crate) struct Policies(BTreeMap<String, AccessPolicy>);
 
 impl Policies {
-    pub(crate) fn new(policies: BTreeMap<String, Policy>) -> Self {
+    pub(crate) fn new(policies: BTreeMap<String, AccessPolicy>) -> Self {
         Self(policies)
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&Policy> {
+    pub(crate) fn get(&self, name: &str) -> Option<&AccessPolicy> {
         self.0.get(name)
     }
 }
@@ -103,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_does_not_show_itself() {
+    fn debug_output_redacts_secret() {
         assert!(!format!("{:?}", Secret::new("hidden text")).contains("hidden"));
     }
 }

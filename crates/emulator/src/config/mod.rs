@@ -1,4 +1,4 @@
-//! The emulator's configuration: one TOML file, read once, checked before anything listens.
+//! The emulator's TOML configuration. It is read and validated once, at startup.
 
 mod check;
 mod switches;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use crate::auth::EntraConfig;
-pub use crate::auth::{Right, Secret};
+pub use crate::auth::{AccessRight, Secret};
 pub use check::ConfigError;
 pub(crate) use check::host_name;
 pub use switches::{
@@ -17,53 +17,47 @@ pub use switches::{
     RegisterWhileAssigning, Switches, WriteToMissing, WriteWithoutKeys,
 };
 
-/// Everything that is emulated, and where it listens.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Where HTTPS is served. Port 0 takes one from the system. Default 127.0.0.1:0.
+    /// HTTPS address. Port 0 selects a free port. Default 127.0.0.1:0.
     #[serde(default = "any_port")]
     pub listen: SocketAddr,
-    /// Where plain HTTP is served too; nowhere by default.
+    /// Optional plain HTTP address.
     #[serde(default)]
     pub listen_http: Option<SocketAddr>,
-    /// Where the PEM of the generated authority is written at the start; nowhere by default.
+    /// If set, the emulator writes its generated CA certificate to this PEM file at startup.
     #[serde(default)]
     pub ca_file: Option<PathBuf>,
-    /// More names for the certificate, beside all hosts below, `localhost` and 127.0.0.1.
+    /// Extra certificate names. All configured hosts, `localhost` and 127.0.0.1 are already included.
     #[serde(default)]
     pub names: Vec<String>,
-    /// State is read from this file at the start and written to it at the end. In memory only by default.
+    /// If set, the emulator loads its state from this file at startup and saves it at shutdown.
     #[serde(default)]
     pub state_file: Option<PathBuf>,
-    /// The control API.
     #[serde(default)]
     pub control: ControlConfig,
-    /// How fast is too fast.
     #[serde(default)]
     pub throttle: ThrottleConfig,
-    /// What is not known of Azure.
     #[serde(default)]
     pub switches: Switches,
-    /// How custom allocation webhooks are called.
     #[serde(default)]
     pub webhook: WebhookConfig,
-    /// Tokens that are taken as Microsoft Entra ID's.
     #[serde(default)]
     pub bearers: Vec<BearerConfig>,
     /// Token endpoints for managed and workload identities.
     #[serde(default)]
     pub entra: EntraConfig,
-    /// IoT hubs. The first also answers as `localhost`.
+    /// The first hub also serves requests for `localhost`.
     #[serde(default)]
     pub hubs: Vec<HubConfig>,
-    /// DPS instances. The first also answers as `localhost`.
+    /// The first instance also serves requests for `localhost`.
     #[serde(default)]
     pub dps: Vec<DpsConfig>,
     /// Traffic Manager profiles.
     #[serde(default)]
     pub profiles: Vec<ProfileConfig>,
-    /// Devices that the emulator itself simulates.
+    /// Simulated devices.
     #[serde(default)]
     pub fleets: Vec<FleetConfig>,
 }
@@ -72,9 +66,9 @@ pub struct Config {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ControlConfig {
-    /// Whether it is served. Default false.
+    /// Default false.
     pub enabled: bool,
-    /// The bearer token it asks for; none by default, for listeners that only this machine reaches.
+    /// Bearer token that callers must send. Leave it unset only on a loopback listener.
     pub token: Option<Secret>,
 }
 
@@ -82,13 +76,13 @@ pub struct ControlConfig {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ThrottleConfig {
-    /// Whether anything is throttled. Default true.
+    /// Default true.
     pub enabled: bool,
-    /// What the documented figures are multiplied by. Default 1.
+    /// Multiplier for Azure's documented limits. Default 1.
     pub factor: f64,
-    /// Whether a 429 of the DPS service API carries Retry-After. Not established; default false, the stricter.
+    /// Adds `Retry-After` to a 429 from the DPS service API. Azure's behaviour is unknown. Default false.
     pub service_retry_after: bool,
-    /// Whether a 429 of the device API carries Retry-After, as SDKs expect. Default true.
+    /// Adds `Retry-After` to a 429 from the device API, as SDKs expect. Default true.
     pub device_retry_after: bool,
 }
 
@@ -98,13 +92,13 @@ impl Default for ThrottleConfig {
     }
 }
 
-/// How custom allocation webhooks are called.
+/// Client settings for custom allocation webhooks.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct WebhookConfig {
-    /// How long an answer may take, in milliseconds. DPS's own figure is not established. Default 5,000.
+    /// Timeout of each attempt. The timeout of the real DPS is unknown. Default 5,000.
     pub timeout_ms: u64,
-    /// A PEM file of authorities to trust beside the emulator's own.
+    /// A PEM file of CAs to trust in addition to the emulator's own.
     pub ca_file: Option<PathBuf>,
 }
 
@@ -114,13 +108,12 @@ impl Default for WebhookConfig {
     }
 }
 
-/// A token that is taken as Microsoft Entra ID's, by hubs, the DPS service API and ARM.
+/// A token that hubs, the DPS service API and ARM accept as a Microsoft Entra token.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BearerConfig {
-    /// The token.
     pub token: Secret,
-    /// Whether it stands for a reader's role. Default false.
+    /// Grants only read access. Default false.
     #[serde(default)]
     pub read_only: bool,
     /// The only audience that accepts it, such as `https://iothubs.azure.net`. Default: any.
@@ -135,44 +128,42 @@ pub struct BearerConfig {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyConfig {
-    /// Its name, as `skn` tells it.
+    /// The value of `skn` in a token.
     pub name: String,
     /// Base64 of 16 to 64 bytes.
     pub primary_key: Secret,
-    /// The same; none by default.
+    /// Same format as `primary_key`.
     #[serde(default)]
     pub secondary_key: Option<Secret>,
-    /// What it permits. Default: all.
+    /// Default: all rights.
     #[serde(default)]
-    pub rights: Option<Vec<Right>>,
+    pub rights: Option<Vec<AccessRight>>,
 }
 
-/// One IoT hub.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HubConfig {
-    /// Its host name, for example `hub-a.azure-devices.net`. Compared lower-cased.
+    /// Case-insensitive host name, for example `hub-a.azure-devices.net`.
     pub host: String,
-    /// Its tier, which decides its throttles. Default S1.
+    /// Determines the rate limits, together with `units`. Default S1.
     #[serde(default)]
     pub tier: Tier,
-    /// Its units, which multiply them. Default 1.
+    /// Default 1.
     #[serde(default = "one")]
     pub units: u32,
-    /// How long its queries lag behind its registry, in milliseconds. Default 0; live hubs took about 1,400.
+    /// Delay before queries see a change. Default 0. Real hubs showed about 1,400.
     #[serde(default)]
     pub query_lag_ms: u64,
     /// Rejects shared access signatures on the service API. Default false.
     #[serde(default)]
     pub disable_local_auth: bool,
-    /// Its policies. Without any, only bearer tokens open it.
+    /// If empty, the hub accepts only bearer tokens.
     #[serde(default)]
     pub policies: Vec<PolicyConfig>,
 }
 
 /// Tier of an IoT hub (IoT Hub, quotas and throttling).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
-#[allow(missing_docs)]
 pub enum Tier {
     F1,
     B1,
@@ -184,36 +175,34 @@ pub enum Tier {
     S3,
 }
 
-/// One DPS instance.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DpsConfig {
-    /// Its ID scope, for example `0ne00000001`.
+    /// For example `0ne00000001`.
     pub id_scope: String,
-    /// The host of its service API, for example `dps-a.azure-devices-provisioning.net`. Compared lower-cased.
+    /// Case-insensitive host of the service API, for example `dps-a.azure-devices-provisioning.net`.
     pub host: String,
-    /// How enrollments that do not say otherwise choose a hub. Default hashed.
+    /// Policy for enrollments that do not set one. Default `hashed`.
     #[serde(default)]
     pub allocation: Allocation,
-    /// The hubs it may assign devices to.
     #[serde(default)]
     pub hubs: Vec<LinkedHub>,
     /// Rejects shared access signatures on the service API. Default false.
     #[serde(default)]
     pub disable_local_auth: bool,
-    /// Its policies. Without any, only bearer tokens open its service API.
+    /// If empty, the service API accepts only bearer tokens.
     #[serde(default)]
     pub policies: Vec<PolicyConfig>,
-    /// How long an assignment takes, in milliseconds. Default 1,000.
-    #[serde(default = "second_ms")]
+    /// Duration of an assignment. Default 1,000.
+    #[serde(default = "default_assigning_ms")]
     pub assigning_ms: u64,
-    /// What `Retry-After` of an operation under way says, in seconds. Default 3, as recorded.
-    #[serde(default = "three")]
+    /// `Retry-After` for a pending operation. Default 3, as recorded from Azure.
+    #[serde(default = "default_retry_after_s")]
     pub retry_after_s: u64,
-    /// Where a device is while it moves from hub to hub. Default neither: the old hub loses it first.
+    /// Default `neither`.
     #[serde(default)]
     pub moving: Moving,
-    /// How long, in milliseconds, both hubs know a device where `moving` is `both`, after its assignment. Default 0.
+    /// Time for which the old hub keeps a moved device, if `moving` is `both`. Default 0.
     #[serde(default)]
     pub overlap_ms: u64,
 }
@@ -224,15 +213,15 @@ pub struct DpsConfig {
 pub struct LinkedHub {
     /// The hub's classic or device host name. A hub can be linked once by each.
     pub host: String,
-    /// Its share of hashed allocation, 1 to 1,000. Default 1.
+    /// Weight for hashed allocation, 1 to 1,000. Default 1.
     #[serde(default = "one")]
     pub weight: u32,
-    /// How far it is from the devices, in milliseconds: geo-latency allocation takes the nearest. Default 0.
+    /// Geo-latency allocation chooses the hub with the lowest value. Default 0.
     #[serde(default)]
     pub latency_ms: u32,
 }
 
-/// How a hub is chosen (DPS REST API, `allocationPolicy`; custom stands in enrollments only).
+/// The `allocationPolicy` of a DPS instance. Only enrollments can use custom allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Allocation {
@@ -245,16 +234,17 @@ pub enum Allocation {
     Static,
 }
 
-/// Where a device is while DPS moves it.
+/// Determines which hub holds a device's identity during reprovisioning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "snake_case")]
+// RENAME Moving=MoveMode
 pub enum Moving {
-    /// The old hub loses it when the move begins, the new one gets it when it ends.
+    /// DPS deletes the old identity when the move starts and creates the new one when it ends.
     #[default]
     Neither,
-    /// One instant.
+    /// DPS deletes the old identity and creates the new one at the same instant.
     Atomic,
-    /// The old hub loses it only some time after the new one got it.
+    /// DPS deletes the old identity `overlap_ms` after it creates the new one.
     Both,
 }
 
@@ -262,19 +252,16 @@ pub enum Moving {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProfileConfig {
-    /// The subscription's ID.
     pub subscription: String,
-    /// The resource group.
     pub resource_group: String,
     /// The profile's name, and the first label of its DNS name.
     pub name: String,
-    /// How it spreads. Default Weighted.
-    #[serde(default = "weighted")]
+    /// Default `Weighted`.
+    #[serde(default = "default_routing_method")]
     pub routing_method: String,
-    /// Time to live of its answers, in seconds. Default 60.
-    #[serde(default = "sixty")]
+    /// DNS TTL in seconds. Default 60.
+    #[serde(default = "default_ttl")]
     pub ttl: u32,
-    /// Its endpoints.
     #[serde(default)]
     pub endpoints: Vec<EndpointConfig>,
 }
@@ -283,59 +270,56 @@ pub struct ProfileConfig {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndpointConfig {
-    /// Its name.
     pub name: String,
-    /// The host it stands for.
+    /// Host name that receives the traffic.
     pub target: String,
     /// 1 to 1,000. Default 1.
     #[serde(default = "one")]
     pub weight: u32,
-    /// Whether it is enabled. Default true.
-    #[serde(default = "yes")]
+    /// Default true.
+    #[serde(default = "default_enabled")]
     pub enabled: bool,
 }
 
-/// Devices that the emulator itself simulates.
+/// A group of simulated devices.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FleetConfig {
-    /// The ID scope they register with.
     pub id_scope: String,
-    /// How many: at most 1,000,000.
+    /// At most 1,000,000.
     pub devices: u32,
-    /// Their device IDs are this and a number of six digits. Default `sim-`.
-    #[serde(default = "sim")]
+    /// Each device ID is this prefix and a six-digit number. Default `sim-`.
+    #[serde(default = "default_prefix")]
     pub prefix: String,
     /// Prefix of the registration IDs. Defaults to `prefix`. Not allowed with `enrollment_group`.
     #[serde(default)]
     pub registration_prefix: Option<String>,
-    /// Their symmetric-key enrollment group, which is created at the start if it is not there. Without one, each has
-    /// an individual enrollment, which is created likewise.
+    /// Symmetric-key enrollment group. If unset, each device has an individual enrollment. The emulator
+    /// creates missing enrollments at startup.
     #[serde(default)]
     pub enrollment_group: Option<String>,
     /// The DPS API version that the devices register with. Use `2018-04-01` to simulate old SDKs.
     #[serde(default)]
     pub api_version: Option<String>,
-    /// How they answer direct methods. Default echo.
+    /// Response to direct methods. Default `echo`.
     #[serde(default)]
     pub behaviour: crate::devices::Behaviour,
-    /// How they come back.
     #[serde(default)]
     pub back_off: BackOffConfig,
 }
 
-/// How devices come back after a connection that was lost or a registration that failed: exponentially, with full
-/// jitter, as the device SDKs do.
+/// Retry delays after a lost connection or failed registration: exponential with full jitter, as in the
+/// device SDKs.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct BackOffConfig {
-    /// The starts of the fleet are spread over this time, in milliseconds. Default 60,000.
+    /// Devices start at random times within this interval. Default 60,000.
     pub start_spread_ms: u64,
-    /// The first wait, in milliseconds. Default 1,000.
+    /// Upper bound of the first delay. Default 1,000.
     pub first_ms: u64,
-    /// The longest wait, in milliseconds. Default 120,000.
+    /// Upper bound of any delay. Default 120,000.
     pub max_ms: u64,
-    /// How often a device tries its hub again before it asks DPS anew. Default 3.
+    /// Connection retries before a device registers with DPS again. Default 3.
     pub hub_attempts: u8,
 }
 
@@ -346,7 +330,7 @@ impl Default for BackOffConfig {
 }
 
 impl Config {
-    /// Reads and checks a TOML text. An unknown key is an error.
+    /// Parses and validates a configuration. Unknown fields are errors.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         let config: Self = toml::from_str(text).map_err(|error| ConfigError::Syntax {
             line: error
@@ -359,21 +343,21 @@ impl Config {
     }
 }
 
-/// What is wrong with a text, without any value of it: a value may be a key.
+/// Describes a parse error without quoting values, which may be secrets.
 fn syntax_problem(text: &str, error: &toml::de::Error) -> String {
     let message = error.message();
-    // These tell names of fields, and no value.
+    // These messages contain only field names.
     if ["unknown field", "missing field"].iter().any(|start| message.starts_with(start)) {
         return message.split_whitespace().collect::<Vec<_>>().join(" ");
     }
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let line = text[before.rfind('\n').map_or(0, |end| end + 1)..].lines().next().unwrap_or_default();
-    // The names of fields are small letters: a line inside of a longer text is not taken for one.
-    let named =
+    // Accept only snake case, so that a line of a multi-line value is not mistaken for a field name.
+    let is_field_name =
         |name: &&str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-    match line.split_once('=').map(|(name, _)| name.trim()).filter(named) {
-        Some(name) => format!("`{name}` holds what it may not: see the type and the words of this field"),
-        None => "this is not TOML, or a value of another type than its field has".to_owned(),
+    match line.split_once('=').map(|(name, _)| name.trim()).filter(is_field_name) {
+        Some(name) => format!("invalid value for `{name}`: check the field's type and allowed values"),
+        None => "invalid TOML, or a value of the wrong type".to_owned(),
     }
 }
 
@@ -385,26 +369,26 @@ fn one() -> u32 {
     1
 }
 
-fn three() -> u64 {
+fn default_retry_after_s() -> u64 {
     3
 }
 
-fn sixty() -> u32 {
+fn default_ttl() -> u32 {
     60
 }
 
-fn second_ms() -> u64 {
+fn default_assigning_ms() -> u64 {
     1_000
 }
 
-fn yes() -> bool {
+fn default_enabled() -> bool {
     true
 }
 
-fn weighted() -> String {
+fn default_routing_method() -> String {
     "Weighted".to_owned()
 }
 
-fn sim() -> String {
+fn default_prefix() -> String {
     "sim-".to_owned()
 }

@@ -1,51 +1,41 @@
-//! What is not known of Azure: each open question has a switch, and the default is the stricter reading, the one
-//! that a client can rely on less.
+//! Switches for Azure behaviour that is undocumented or unconfirmed. Unless noted, the default is the
+//! interpretation that gives clients fewer guarantees.
 
 use serde::Deserialize;
 
-/// The open questions.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Switches {
-    /// Whether refusals of the DPS service API with 401, 403, 412 and 429 carry the error body that its other
-    /// refusals carry. Default envelope: SDKs read it where it is there.
+    /// Applies to statuses 401, 403, 412 and 429 of the DPS service API. SDKs read the body if it is present.
     pub service_error_body: ErrorBody,
-    /// The number in the body of a DPS 412. Default 412001.
+    /// `errorCode` of a DPS 412.
     pub precondition_failed_code: u32,
-    /// The number in the body of a DPS 403. Default 403000.
+    /// `errorCode` of a DPS 403.
     pub forbidden_code: u32,
-    /// The number for an operation that is not known. Default 404203.
+    /// `errorCode` for an unknown operation ID.
     pub operation_not_found_code: u32,
-    /// The number for a bulk request of too many enrollments. Default 400205.
+    /// `errorCode` for an oversized bulk request.
     pub too_many_enrollments_code: u32,
-    /// A PUT with If-Match of an enrollment that does not exist. Default not found.
     pub write_to_missing: WriteToMissing,
-    /// A PUT of an existing symmetric-key enrollment without keys. Default: they are minted anew.
     pub write_without_keys: WriteWithoutKeys,
-    /// How DPS keeps the case of registration IDs. Default: as first stored.
     pub registration_id_case: IdCase,
-    /// A bulk request of more than ten enrollments. Default 400.
     pub bulk_over_limit: BulkOverLimit,
     /// Charges a bulk request one DPS operation per enrollment. Default false, as migration plans assume.
     pub bulk_counts_each_enrollment: bool,
     /// Charges device registrations to the operation limit too. Default false, as migration plans assume.
     pub registrations_count_as_operations: bool,
-    /// Rows of a query's page where none are asked for. Default 1,000.
+    /// Page size of a DPS query that does not set one.
     pub query_page_default: usize,
-    /// Most rows of a query's page. Default 1,000.
+    /// Maximum page size of a DPS query.
     pub query_page_max: usize,
-    /// What GET of a registration whose only attempts failed answers. Default not found.
     pub failed_registration: FailedRegistration,
-    /// Whether changing an enrollment's hubs makes its registration state read `unassigned` until the device registers
-    /// again. All evidence says no. Default false.
+    /// Reports a registration as `unassigned` after its enrollment's hubs change, until the device registers
+    /// again. All evidence suggests that Azure does not do this. Default false.
     pub state_follows_enrollment: bool,
-    /// The body of a direct method's 404001. Default nested.
     pub method_missing: MethodMissing,
-    /// Whether a signature over `https://host/` is taken as one over `host`. Default false.
+    /// Accepts a signature over `https://host/` as a signature over `host`. Default false.
     pub accept_scheme_in_resource: bool,
-    /// A register while an earlier one is under way. Default 409.
     pub register_while_assigning: RegisterWhileAssigning,
-    /// `updateHubAssignment` false with `migrateDeviceData` true, which no document lists. Default 400.
     pub invalid_reprovision_policy: InvalidReprovisionPolicy,
     /// Whether reprovisioning with data migration fails while the old hub is down. Default true.
     pub migrate_needs_old_hub: bool,
@@ -88,17 +78,16 @@ impl Default for Switches {
     }
 }
 
-/// The body of a refusal.
+/// The body of a DPS error response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorBody {
-    /// The usual one.
+    /// The standard JSON error body.
     Envelope,
-    /// None at all.
     Empty,
 }
 
-/// A conditional write to what is not there.
+/// Result of a PUT with `If-Match` for an enrollment that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteToMissing {
@@ -106,35 +95,33 @@ pub enum WriteToMissing {
     NotFound,
     /// 412.
     PreconditionFailed,
-    /// It is created.
     Create,
 }
 
-/// A write of a symmetric-key enrollment without keys.
+/// Result of a PUT that omits the keys of an existing symmetric-key enrollment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteWithoutKeys {
-    /// New keys: the device's own are lost.
+    /// Generates new keys, which invalidates the device's keys.
     Regenerate,
-    /// The stored keys stay.
+    /// Keeps the stored keys.
     Keep,
     /// 400.
     Refuse,
 }
 
-/// What becomes of a registration ID's case. IDs compare without it in each case.
+/// Letter case of stored registration IDs. Comparison is always case-insensitive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IdCase {
-    /// Echoed as first stored.
+    /// Keeps the case of the first write.
     Preserve,
-    /// Lower-cased.
     Lower,
-    /// Upper case is refused with 400004, as before 2021.
+    /// Rejects upper case with 400004, as DPS did before 2021.
     RefuseUpper,
 }
 
-/// A bulk request of more than ten enrollments.
+/// Status for a bulk request with more than ten enrollments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BulkOverLimit {
@@ -144,42 +131,42 @@ pub enum BulkOverLimit {
     PayloadTooLarge,
 }
 
-/// What GET of a failed registration answers.
+/// Result of a GET for a registration that has never succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailedRegistration {
     /// 404.
     NotFound,
-    /// A state that says so.
+    /// A registration state with status `failed`.
     State,
 }
 
-/// The body of a direct method's 404001.
+/// Error format of a direct method call to an unknown device (404001).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MethodMissing {
     /// JSON in `Message`, as for 404103.
     Nested,
-    /// `ErrorCode:DeviceNotFound;…` in `Message`, as registry and twin paths answer.
+    /// `ErrorCode:DeviceNotFound;…` in `Message`, as for registry and twin requests.
     Plain,
 }
 
-/// A register while an earlier one is under way.
+/// Result of a registration request while an earlier one is pending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RegisterWhileAssigning {
     /// 409203.
     Conflict,
-    /// The same operation again.
+    /// Returns the pending operation.
     SameOperation,
 }
 
-/// A re-provisioning policy that no document lists.
+/// Result of the undocumented policy `updateHubAssignment: false, migrateDeviceData: true`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum InvalidReprovisionPolicy {
     /// 400.
     BadRequest,
-    /// Taken as *never*.
+    /// Treats it as "never reprovision".
     Never,
 }

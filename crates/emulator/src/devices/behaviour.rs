@@ -1,62 +1,54 @@
-//! How simulated devices answer direct methods.
+//! Responses of simulated devices to direct methods.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Most devices that answer otherwise than their fleet.
-const EXCEPTIONS_MAX: usize = 1_000_000;
+const OVERRIDES_MAX: usize = 1_000_000;
 
-/// How a device that is connected answers direct methods.
+/// A connected device's response to direct methods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Behaviour {
-    /// At once, with status 200 and the payload it was sent.
+    /// Returns status 200 and the request's payload immediately.
     #[default]
     Echo,
-    /// The same, after a while.
-    Slow {
-        /// How long it takes, in milliseconds.
-        ms: u64,
-    },
-    /// At once, with this status and no payload.
-    Fails {
-        /// What the device says, not the hub.
-        status: i32,
-    },
-    /// Never.
+    /// Like `Echo`, but after a delay.
+    Slow { ms: u64 },
+    /// Returns this device-level status and no payload. The HTTP status is still 200.
+    Fails { status: i32 },
+    /// Never responds.
     Silent,
-    /// It has no callback for methods: to the hub it is not online.
+    /// Has no method callback, so the hub reports the device as offline.
     Offline,
 }
 
-/// How each device answers.
+/// The default behaviour of each fleet, and overrides for single devices.
 #[derive(Debug, Default)]
 pub(crate) struct Behaviours {
-    /// By the beginning of the device ID.
+    /// Keyed by device ID prefix.
     fleets: Vec<(String, Behaviour)>,
-    exceptions: Mutex<BTreeMap<Box<str>, Behaviour>>,
+    overrides: Mutex<BTreeMap<Box<str>, Behaviour>>,
 }
 
 impl Behaviours {
     pub(crate) fn new(fleets: Vec<(String, Behaviour)>) -> Self {
-        Self { fleets, exceptions: Mutex::default() }
+        Self { fleets, overrides: Mutex::default() }
     }
 
-    /// Sets how one device answers; false where too many are exceptions already.
+    /// Overrides one device's behaviour. Returns `false` if the override limit is reached.
     pub(crate) fn set(&self, device: &str, behaviour: Behaviour) -> bool {
-        let mut exceptions = self.exceptions.lock();
-        let fits = exceptions.len() < EXCEPTIONS_MAX || exceptions.contains_key(device);
+        let mut overrides = self.overrides.lock();
+        let fits = overrides.len() < OVERRIDES_MAX || overrides.contains_key(device);
         if fits {
-            exceptions.insert(device.into(), behaviour);
+            overrides.insert(device.into(), behaviour);
         }
         fits
     }
 
-    /// How one device answers.
-    pub(crate) fn of(&self, device: &str) -> Behaviour {
-        if let Some(behaviour) = self.exceptions.lock().get(device) {
+    pub(crate) fn for_device(&self, device: &str) -> Behaviour {
+        if let Some(behaviour) = self.overrides.lock().get(device) {
             return *behaviour;
         }
         let fleet = self.fleets.iter().find(|(prefix, _)| device.starts_with(prefix));

@@ -1,7 +1,8 @@
-//! Fleets: many devices that register through the device API, hold a connection, and come back when they lose it.
+//! Simulated devices that register through the device API, connect to their hub and reconnect when
+//! disconnected.
 //!
-//! One task moves them all, by one heap of times. A device is a few words: its ID follows from its number, and what it
-//! waits for is in the heap.
+//! One task drives all devices from a heap of timers. To save memory, a device's ID is derived from its
+//! index.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,191 +16,194 @@ use http::{HeaderMap, HeaderValue, Method, Uri};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use super::back_off::{below, wait};
-use super::{Word, signing};
+use super::back_off::{random_below, retry_delay};
+use super::{DeviceEvent, signing};
 use crate::clock::Time;
 use crate::config::{BackOffConfig, FleetConfig};
-use crate::http::{Answer, Call, GLOBAL_DEVICE_HOST, Service, Trace};
-use crate::world::{Key, Kind, NotConnected, World};
+use crate::http::{ApiRequest, ApiResponse, EmulatorService, GLOBAL_DEVICE_HOST, RequestTrace};
+use crate::world::{ConnectError, DpsKey, EnrollmentKind, World};
 
-/// The direct method that tells a simulated device to register anew; and the desired property, on each value of which it does
-/// so once. It reports the value that it has acted on.
+/// Name of the direct method and of the desired property that make a device register again. A device acts
+/// once on each value of the property, and reports that value.
 pub(crate) const REPROVISION: &str = "reprovision";
 
-/// Most calls of simulated devices under way at one time. Past it devices wait for each other.
+/// Maximum number of concurrent device steps.
 const CALLS_MAX: usize = 256;
 
-/// The api-version that simulated devices speak.
-const VERSION: &str = "2021-06-01";
+/// Default device API version.
+const API_VERSION_DEFAULT: &str = "2021-06-01";
 
-/// Wait before a poll where the service does not say, as Node's SDK waits.
+/// Poll interval if the response has no `Retry-After`. The Node SDK uses the same value.
 const POLL_DEFAULT: Duration = Duration::from_secs(2);
 
-/// What a device is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum DeviceState {
     Registering,
     Polling,
     Connecting,
     Connected,
 }
 
-/// One device.
 #[derive(Debug)]
-struct Device {
-    state: State,
-    /// Attempts that failed since the last that did not.
+struct SimulatedDevice {
+    state: DeviceState,
+    /// Consecutive failed attempts.
     attempts: u8,
-    /// The number of the hub that DPS named.
+    /// Index of the assigned hub.
     hub: u16,
-    /// Counts what the device was told to do: an older time in the heap is void.
-    turn: u32,
+    /// Incremented to invalidate the device's earlier timers and running steps.
+    generation: u32,
     operation: Option<Box<str>>,
 }
 
 struct Fleet {
-    dps_no: usize,
+    dps_index: usize,
     id_scope: String,
     prefix: String,
     registration_prefix: String,
     api_version: String,
-    group: Option<Key>,
+    group: Option<DpsKey>,
     back_off: BackOffConfig,
-    devices: Vec<Device>,
+    devices: Vec<SimulatedDevice>,
 }
 
-/// Which device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct No {
+struct DeviceIndex {
     fleet: u16,
     device: u32,
 }
 
-/// What became of a step.
-enum Done {
-    Answered(Answer),
+enum StepOutcome {
+    Response(ApiResponse),
     Connected,
-    /// And found in its twin that it is to register anew.
-    Told,
-    NotConnected(NotConnected),
-    /// It cannot even sign.
+    /// The device connected, and its twin requests reprovisioning.
+    ReprovisionRequested,
+    NotConnected(ConnectError),
+    /// The device has no key to sign its request with.
     Unenrolled,
 }
 
 /// All fleets of an emulator.
 pub(crate) struct Fleets {
-    service: Arc<Service>,
+    service: Arc<EmulatorService>,
     fleets: Vec<Fleet>,
-    due: BinaryHeap<Reverse<(Time, No, u32)>>,
+    due: BinaryHeap<Reverse<(Time, DeviceIndex, u32)>>,
 }
 
 impl Fleets {
-    /// Enrolls all fleets, where they are not yet enrolled, and spreads their starts.
-    pub(crate) fn new(service: Arc<Service>, configs: &[FleetConfig]) -> Self {
-        let mut made = Self { service, fleets: Vec::new(), due: BinaryHeap::new() };
+    /// Creates missing enrollments and schedules each device's start at a random time.
+    pub(crate) fn new(service: Arc<EmulatorService>, configs: &[FleetConfig]) -> Self {
+        let mut fleets = Self { service, fleets: Vec::new(), due: BinaryHeap::new() };
         for config in configs {
-            made.add(config);
+            fleets.add(config);
         }
-        made
+        fleets
     }
 
     fn add(&mut self, config: &FleetConfig) {
         let service = Arc::clone(&self.service);
-        let found = service.with_world(|world, now| {
-            let no = world.dps.iter().position(|dps| dps.id_scope.eq_ignore_ascii_case(&config.id_scope))?;
-            enroll(world, no, config, now);
-            Some((no, world.dps[no].id_scope.clone()))
+        let instance = service.with_world(|world, now| {
+            let index =
+                world.dps.iter().position(|dps| dps.id_scope.eq_ignore_ascii_case(&config.id_scope))?;
+            enroll(world, index, config, now);
+            Some((index, world.dps[index].id_scope.clone()))
         });
-        // The configuration was checked: there is such an instance.
-        let Some((dps_no, id_scope)) = found else { return };
-        let fleet_no = u16::try_from(self.fleets.len()).unwrap_or(u16::MAX);
+        // `Config::check` guarantees that the instance exists.
+        let Some((dps_index, id_scope)) = instance else { return };
+        let fleet_index = u16::try_from(self.fleets.len()).unwrap_or(u16::MAX);
         let (now, spread) = (service.clock.now(), config.back_off.start_spread_ms);
         for device in 0..config.devices {
-            let at = now.plus(Duration::from_millis(below(spread + 1, &*service.random)));
-            self.due.push(Reverse((at, No { fleet: fleet_no, device }, 0)));
+            let at = now.plus(Duration::from_millis(random_below(spread + 1, &*service.random)));
+            self.due.push(Reverse((at, DeviceIndex { fleet: fleet_index, device }, 0)));
         }
-        let new = || Device { state: State::Registering, attempts: 0, hub: 0, turn: 0, operation: None };
+        let new = || SimulatedDevice {
+            state: DeviceState::Registering,
+            attempts: 0,
+            hub: 0,
+            generation: 0,
+            operation: None,
+        };
         self.fleets.push(Fleet {
-            dps_no,
+            dps_index,
             id_scope,
             prefix: config.prefix.clone(),
             registration_prefix: registration_prefix(config).to_owned(),
-            api_version: config.api_version.as_deref().unwrap_or(VERSION).to_owned(),
-            group: config.enrollment_group.as_deref().map(Key::of),
+            api_version: config.api_version.as_deref().unwrap_or(API_VERSION_DEFAULT).to_owned(),
+            group: config.enrollment_group.as_deref().map(DpsKey::new),
             back_off: config.back_off.clone(),
             devices: (0..config.devices).map(|_| new()).collect(),
         });
     }
 
-    /// Moves the devices until the emulator stops.
-    pub(crate) async fn run(mut self, mut words: mpsc::UnboundedReceiver<Word>) {
+    /// Drives the devices until the emulator stops.
+    pub(crate) async fn run(mut self, mut device_events: mpsc::UnboundedReceiver<DeviceEvent>) {
         let mut steps = FuturesUnordered::new();
         let service = Arc::clone(&self.service);
         loop {
             let now = service.clock.now();
             while steps.len() < CALLS_MAX {
-                let Some(no) = self.next_due(now) else { break };
-                steps.push(self.step(no));
+                let Some(index) = self.next_due(now) else { break };
+                steps.push(self.step(index));
             }
             let next = self.due.peek().map(|Reverse((at, ..))| *at);
             let full = steps.len() >= CALLS_MAX;
-            let waits = async {
+            let timer = async {
                 match next {
                     Some(at) if !full => service.clock.wait_until(at).await,
                     _ => std::future::pending().await,
                 }
             };
             tokio::select! {
-                Some((no, turn, done)) = steps.next(), if !steps.is_empty() => self.take(no, turn, done),
-                Some(word) = words.recv() => self.hear(word),
-                () = waits => {}
+                Some((index, generation, outcome)) = steps.next(), if !steps.is_empty() => self.apply_outcome(index, generation, outcome),
+                Some(event) = device_events.recv() => self.handle_event(event),
+                () = timer => {}
                 () = service.stopping.cancelled() => return,
             }
         }
     }
 
-    fn device(&mut self, no: No) -> &mut Device {
-        &mut self.fleets[no.fleet as usize].devices[no.device as usize]
+    fn device(&mut self, index: DeviceIndex) -> &mut SimulatedDevice {
+        &mut self.fleets[index.fleet as usize].devices[index.device as usize]
     }
 
-    fn next_due(&mut self, now: Time) -> Option<No> {
-        while let Some(Reverse((at, no, turn))) = self.due.peek().copied() {
+    fn next_due(&mut self, now: Time) -> Option<DeviceIndex> {
+        while let Some(Reverse((at, index, generation))) = self.due.peek().copied() {
             if at > now {
                 return None;
             }
             self.due.pop();
-            if self.device(no).turn == turn {
-                return Some(no);
+            if self.device(index).generation == generation {
+                return Some(index);
             }
         }
         None
     }
 
-    /// Lets the device go on after `after`, and voids whatever it waited for.
-    fn again(&mut self, no: No, after: Duration) {
-        let at = self.service.clock.now().plus(after);
-        let device = self.device(no);
-        device.turn += 1;
-        let turn = device.turn;
-        self.due.push(Reverse((at, no, turn)));
+    /// Schedules the device's next step and invalidates any earlier one.
+    fn schedule(&mut self, index: DeviceIndex, delay: Duration) {
+        let at = self.service.clock.now().plus(delay);
+        let device = self.device(index);
+        device.generation += 1;
+        let generation = device.generation;
+        self.due.push(Reverse((at, index, generation)));
     }
 
-    fn back_off(&mut self, no: No) {
-        let attempts = self.device(no).attempts;
-        let after = wait(&self.fleets[no.fleet as usize].back_off, attempts, &*self.service.random);
-        self.device(no).attempts = attempts.saturating_add(1);
-        self.again(no, after);
+    fn back_off(&mut self, index: DeviceIndex) {
+        let attempts = self.device(index).attempts;
+        let delay = retry_delay(&self.fleets[index.fleet as usize].back_off, attempts, &*self.service.random);
+        self.device(index).attempts = attempts.saturating_add(1);
+        self.schedule(index, delay);
     }
 
-    /// What the device does now: a call of the device API, the way a real one's goes, or a connection to its hub.
-    fn step(&self, no: No) -> impl Future<Output = (No, u32, Done)> + use<> {
-        let fleet = &self.fleets[no.fleet as usize];
-        let device = &fleet.devices[no.device as usize];
-        let registration = id(&fleet.registration_prefix, no.device);
-        let id = id(&fleet.prefix, no.device);
-        let (state, turn, hub) = (device.state, device.turn, device.hub as usize);
+    /// Runs the device's next step: a device API request or a connection attempt.
+    fn step(&self, index: DeviceIndex) -> impl Future<Output = (DeviceIndex, u32, StepOutcome)> + use<> {
+        let fleet = &self.fleets[index.fleet as usize];
+        let device = &fleet.devices[index.device as usize];
+        let registration = format_id(&fleet.registration_prefix, index.device);
+        let id = format_id(&fleet.prefix, index.device);
+        let (state, generation, hub) = (device.state, device.generation, device.hub as usize);
         let path = match (state, &device.operation) {
-            (State::Polling, Some(operation)) => format!("operations/{operation}"),
+            (DeviceState::Polling, Some(operation)) => format!("operations/{operation}"),
             _ => "register".to_owned(),
         };
         let target = format!(
@@ -207,136 +211,144 @@ impl Fleets {
             fleet.id_scope, fleet.api_version
         );
         let service = Arc::clone(&self.service);
-        let (dps_no, group) = (fleet.dps_no, fleet.group.clone());
+        let (dps_index, group) = (fleet.dps_index, fleet.group.clone());
         async move {
-            let done = match state {
-                State::Connecting | State::Connected => service.with_world(|world, now| {
+            let outcome = match state {
+                DeviceState::Connecting | DeviceState::Connected => service.with_world(|world, now| {
                     let throttle = world.throttle.clone();
                     match world.hubs[hub].connect(&id, &throttle, now) {
-                        Ok(()) if world.hubs[hub].obey(&id, REPROVISION, now) => Done::Told,
-                        Ok(()) => Done::Connected,
-                        Err(problem) => Done::NotConnected(problem),
+                        Ok(()) if world.hubs[hub].acknowledge_desired(&id, REPROVISION, now) => {
+                            StepOutcome::ReprovisionRequested
+                        }
+                        Ok(()) => StepOutcome::Connected,
+                        Err(error) => StepOutcome::NotConnected(error),
                     }
                 }),
-                State::Registering | State::Polling => {
-                    let method = if state == State::Polling { Method::GET } else { Method::PUT };
-                    call(&service, method, &target, dps_no, group.as_ref(), &registration).await
+                DeviceState::Registering | DeviceState::Polling => {
+                    let method = if state == DeviceState::Polling { Method::GET } else { Method::PUT };
+                    send_request(&service, method, &target, dps_index, group.as_ref(), &registration).await
                 }
             };
-            (no, turn, done)
+            (index, generation, outcome)
         }
     }
 
-    /// Goes on by what a step brought.
-    fn take(&mut self, no: No, turn: u32, done: Done) {
-        if self.device(no).turn != turn {
-            // It was told something else meanwhile.
+    fn apply_outcome(&mut self, index: DeviceIndex, generation: u32, outcome: StepOutcome) {
+        if self.device(index).generation != generation {
+            // The device was rescheduled while the step ran.
             return;
         }
-        match done {
-            Done::Connected => {
-                let device = self.device(no);
-                device.state = State::Connected;
+        match outcome {
+            StepOutcome::Connected => {
+                let device = self.device(index);
+                device.state = DeviceState::Connected;
                 device.attempts = 0;
-                device.turn += 1;
+                device.generation += 1;
             }
-            Done::Told => self.begin_anew(no),
-            Done::NotConnected(problem) => {
-                let hub_attempts = self.fleets[no.fleet as usize].back_off.hub_attempts;
-                let device = self.device(no);
-                // Too many connections at once say nothing of where the device belongs.
+            StepOutcome::ReprovisionRequested => self.reprovision(index),
+            StepOutcome::NotConnected(error) => {
+                let hub_attempts = self.fleets[index.fleet as usize].back_off.hub_attempts;
+                let device = self.device(index);
+                // Throttling does not suggest that the device has the wrong hub.
                 let gives_up =
-                    device.attempts >= hub_attempts && !matches!(problem, NotConnected::Throttled(_));
+                    device.attempts >= hub_attempts && !matches!(error, ConnectError::Throttled(_));
                 if gives_up {
-                    device.state = State::Registering;
+                    device.state = DeviceState::Registering;
                     device.attempts = 0;
-                    return self.again(no, Duration::ZERO);
+                    return self.schedule(index, Duration::ZERO);
                 }
-                self.back_off(no);
+                self.back_off(index);
             }
-            Done::Unenrolled => self.back_off(no),
-            Done::Answered(answer) => self.take_answer(no, &answer),
+            StepOutcome::Unenrolled => self.back_off(index),
+            StepOutcome::Response(response) => self.apply_response(index, &response),
         }
     }
 
-    fn take_answer(&mut self, no: No, answer: &Answer) {
-        let told = answer.headers.iter().find(|(name, _)| *name == "retry-after");
-        let told = told.and_then(|(_, seconds)| seconds.parse().ok()).map(Duration::from_secs);
-        let body: Value = serde_json::from_slice(&answer.body).unwrap_or(Value::Null);
-        match answer.status {
+    fn apply_response(&mut self, index: DeviceIndex, response: &ApiResponse) {
+        let retry_after = response.headers.iter().find(|(name, _)| *name == "retry-after");
+        let retry_after = retry_after.and_then(|(_, seconds)| seconds.parse().ok()).map(Duration::from_secs);
+        let body: Value = serde_json::from_slice(&response.body).unwrap_or(Value::Null);
+        match response.status {
             202 => {
                 let operation = body.get("operationId").and_then(Value::as_str).map(Box::from);
-                let device = self.device(no);
-                device.state = State::Polling;
+                let device = self.device(index);
+                device.state = DeviceState::Polling;
                 device.operation = operation;
-                self.again(no, told.unwrap_or(POLL_DEFAULT));
+                self.schedule(index, retry_after.unwrap_or(POLL_DEFAULT));
             }
             200 => {
                 let hub = body["registrationState"]["assignedHub"].as_str().unwrap_or_default();
-                let hub_no = self.service.with_world(|world, _| world.hub_no(hub));
-                let hub_no =
-                    hub_no.filter(|_| body["status"] == "assigned").and_then(|no| u16::try_from(no).ok());
-                self.device(no).operation = None;
-                let Some(hub_no) = hub_no else {
-                    self.device(no).state = State::Registering;
-                    return self.back_off(no);
+                let hub_index = self.service.with_world(|world, _| world.hub_index(hub));
+                let hub_index = hub_index
+                    .filter(|_| body["status"] == "assigned")
+                    .and_then(|index| u16::try_from(index).ok());
+                self.device(index).operation = None;
+                let Some(hub_index) = hub_index else {
+                    self.device(index).state = DeviceState::Registering;
+                    return self.back_off(index);
                 };
-                let device = self.device(no);
-                device.hub = hub_no;
-                device.state = State::Connecting;
+                let device = self.device(index);
+                device.hub = hub_index;
+                device.state = DeviceState::Connecting;
                 device.attempts = 0;
-                self.again(no, Duration::ZERO);
+                self.schedule(index, Duration::ZERO);
             }
-            // A poll that came too early is made again; all else begins anew, after a while.
-            429 if self.device(no).state == State::Polling => self.again(no, told.unwrap_or(POLL_DEFAULT)),
+            // Retry a throttled poll. After any other error, back off and register again.
+            429 if self.device(index).state == DeviceState::Polling => {
+                self.schedule(index, retry_after.unwrap_or(POLL_DEFAULT))
+            }
             _ => {
-                self.device(no).state = State::Registering;
-                self.back_off(no);
+                self.device(index).state = DeviceState::Registering;
+                self.back_off(index);
             }
         }
     }
 
-    fn hear(&mut self, word: Word) {
-        let (Word::Thrown(id) | Word::Reprovision(id) | Word::Wanted(id)) = &word;
-        let Some(no) = self.no(id) else { return };
-        let is_connected = self.device(no).state == State::Connected;
-        match &word {
-            Word::Thrown(_) if is_connected => {
-                let device = self.device(no);
-                device.state = State::Connecting;
+    fn handle_event(&mut self, event: DeviceEvent) {
+        let (DeviceEvent::Disconnected(id) | DeviceEvent::Reprovision(id) | DeviceEvent::TwinUpdated(id)) =
+            &event;
+        let Some(index) = self.find_device(id) else { return };
+        let is_connected = self.device(index).state == DeviceState::Connected;
+        match &event {
+            DeviceEvent::Disconnected(_) if is_connected => {
+                let device = self.device(index);
+                device.state = DeviceState::Connecting;
                 device.attempts = 0;
-                self.back_off(no);
+                self.back_off(index);
             }
-            // It is on its way already, or finds it in its twin when it connects.
-            Word::Thrown(_) => {}
-            Word::Wanted(_) if !is_connected => {}
-            Word::Wanted(id) => {
-                let hub = self.device(no).hub as usize;
-                if self.service.with_world(|world, now| world.hubs[hub].obey(id, REPROVISION, now)) {
-                    self.begin_anew(no);
+            // The device is already reconnecting. It reads its twin once it is connected.
+            DeviceEvent::Disconnected(_) => {}
+            DeviceEvent::TwinUpdated(_) if !is_connected => {}
+            DeviceEvent::TwinUpdated(id) => {
+                let hub = self.device(index).hub as usize;
+                if self
+                    .service
+                    .with_world(|world, now| world.hubs[hub].acknowledge_desired(id, REPROVISION, now))
+                {
+                    self.reprovision(index);
                 }
             }
-            Word::Reprovision(_) => self.begin_anew(no),
+            DeviceEvent::Reprovision(_) => self.reprovision(index),
         }
     }
 
-    /// Has a device leave its hub and register.
-    fn begin_anew(&mut self, no: No) {
-        let id = id(&self.fleets[no.fleet as usize].prefix, no.device);
-        let device = self.device(no);
+    /// Disconnects the device and starts a new registration.
+    fn reprovision(&mut self, index: DeviceIndex) {
+        let id = format_id(&self.fleets[index.fleet as usize].prefix, index.device);
+        let device = self.device(index);
         let hub = device.hub as usize;
-        device.state = State::Registering;
+        device.state = DeviceState::Registering;
         device.attempts = 0;
-        self.again(no, Duration::ZERO);
+        self.schedule(index, Duration::ZERO);
         self.service.with_world(|world, now| world.hubs[hub].disconnect(&id, now));
     }
 
-    /// The device of an ID; none where it is no fleet's.
-    fn no(&self, id: &str) -> Option<No> {
-        self.fleets.iter().enumerate().find_map(|(no, fleet)| {
+    /// Returns `None` if the device is not part of a fleet.
+    fn find_device(&self, id: &str) -> Option<DeviceIndex> {
+        self.fleets.iter().enumerate().find_map(|(index, fleet)| {
             let device = id.strip_prefix(fleet.prefix.as_str())?.parse::<u32>().ok()?;
-            let fleet_no = u16::try_from(no).ok()?;
-            ((device as usize) < fleet.devices.len()).then_some(No { fleet: fleet_no, device })
+            let fleet_index = u16::try_from(index).ok()?;
+            ((device as usize) < fleet.devices.len()).then_some(DeviceIndex { fleet: fleet_index, device })
         })
     }
 }
@@ -345,60 +357,61 @@ fn registration_prefix(config: &FleetConfig) -> &str {
     config.registration_prefix.as_ref().unwrap_or(&config.prefix)
 }
 
-fn id(prefix: &str, device: u32) -> String {
+fn format_id(prefix: &str, device: u32) -> String {
     format!("{prefix}{device:06}")
 }
 
-/// Creates what the fleet registers by, as an operator would have: it counts against no quota.
-fn enroll(world: &mut World, dps_no: usize, config: &FleetConfig, now: Time) {
-    world.with_dps(dps_no, now, |dps, env| {
-        let mut put = |kind: Kind, id: &str, device_id: Option<String>| {
+/// Creates the fleet's enrollments without throttling.
+fn enroll(world: &mut World, dps_index: usize, config: &FleetConfig, now: Time) {
+    world.with_dps(dps_index, now, |dps, env| {
+        let mut put = |kind: EnrollmentKind, id: &str, device_id: Option<String>| {
             let body = json!({ kind.id_field(): id, "attestation": { "type": "symmetricKey" } });
             let mut body = body.as_object().cloned().unwrap_or_default();
             if let Some(device_id) = device_id.filter(|device_id| device_id != id) {
                 body.insert("deviceId".to_owned(), json!(device_id));
             }
-            // What is there already stays as it is.
-            if let Err(refusal) = dps.put(kind, id, body, None, env)
-                && refusal.status != 409
+            // A 409 means that the enrollment already exists.
+            if let Err(error) = dps.put(kind, id, body, None, env)
+                && error.status != 409
             {
-                tracing::warn!(id, refusal = %refusal.message, "a fleet was not enrolled");
+                tracing::warn!(id, refusal = %error.message, "failed to create a fleet enrollment");
             }
         };
         match &config.enrollment_group {
-            Some(group) => put(Kind::Group, group, None),
+            Some(group) => put(EnrollmentKind::Group, group, None),
             None => (0..config.devices).for_each(|device| {
                 put(
-                    Kind::Individual,
-                    &id(registration_prefix(config), device),
-                    Some(id(&config.prefix, device)),
+                    EnrollmentKind::Individual,
+                    &format_id(registration_prefix(config), device),
+                    Some(format_id(&config.prefix, device)),
                 );
             }),
         }
     });
 }
 
-async fn call(
-    service: &Arc<Service>,
+async fn send_request(
+    service: &Arc<EmulatorService>,
     method: Method,
     target: &str,
-    dps_no: usize,
-    group: Option<&Key>,
+    dps_index: usize,
+    group: Option<&DpsKey>,
     id: &str,
-) -> Done {
-    let signed = service.with_world(|world, now| signing::authorization(world, dps_no, group, id, now));
-    let Some(signed) = signed.and_then(|text| HeaderValue::try_from(text).ok()) else {
-        return Done::Unenrolled;
+) -> StepOutcome {
+    let authorization =
+        service.with_world(|world, now| signing::authorization(world, dps_index, group, id, now));
+    let Some(authorization) = authorization.and_then(|text| HeaderValue::try_from(text).ok()) else {
+        return StepOutcome::Unenrolled;
     };
     let mut headers = HeaderMap::new();
-    headers.insert(http::header::AUTHORIZATION, signed);
+    headers.insert(http::header::AUTHORIZATION, authorization);
     headers.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     headers.insert(http::header::HOST, HeaderValue::from_static(GLOBAL_DEVICE_HOST));
     let body = Bytes::from(json!({ "registrationId": id }).to_string());
-    let trace = Trace::new(&*service.random, service.clock.now());
-    let read = target.parse::<Uri>().ok().and_then(|uri| Call::new(method, &uri, headers, body));
-    match read {
-        Some(call) => Done::Answered(crate::http::answer(service, &call, &trace).await),
-        None => Done::Unenrolled,
+    let trace = RequestTrace::new(&*service.random, service.clock.now());
+    let parsed = target.parse::<Uri>().ok().and_then(|uri| ApiRequest::new(method, &uri, headers, body));
+    match parsed {
+        Some(request) => StepOutcome::Response(crate::http::handle(service, &request, &trace).await),
+        None => StepOutcome::Unenrolled,
     }
 }

@@ -1,4 +1,4 @@
-//! Simulated devices: how they answer, register, and come back.
+//! Simulated devices.
 
 mod back_off;
 mod behaviour;
@@ -9,13 +9,11 @@ pub use behaviour::Behaviour;
 pub(crate) use behaviour::Behaviours;
 pub(crate) use fleet::{Fleets, REPROVISION};
 
-/// Something that a simulated device hears of, beside the answers to its own calls.
+/// A notification for the simulated device with the given ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Word {
-    /// It lost its connection.
-    Thrown(Box<str>),
-    /// It is told to register anew.
+pub(crate) enum DeviceEvent {
+    Disconnected(Box<str>),
+    /// The `reprovision` direct method was called.
     Reprovision(Box<str>),
-    /// Its twin was written, and may want something of it.
-    Wanted(Box<str>),
+    TwinUpdated(Box<str>),
 }

@@ -1,60 +1,62 @@
-//! Whether a caller may do what it asks.
+//! Authorization of service API requests.
 
-use super::call::Call;
-use crate::auth::{Bearers, Covers, Policies, Right, SasToken};
+use super::request::ApiRequest;
+use crate::auth::{AccessRight, Bearers, Policies, SasResource, SasToken};
 use crate::clock::Time;
 
-/// What became of a caller's proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
-    /// It may.
+pub(crate) enum AccessDecision {
     Granted,
-    /// There is no proof.
+    /// The request has no `Authorization` header.
     Missing,
-    /// The proof does not hold.
+    /// The credential is invalid or expired.
     Unauthorized,
-    /// The caller is known, and lacks the right.
+    /// The credential is valid but lacks the required right.
     Forbidden,
 }
 
-/// What is asked, of whom.
-pub(crate) struct Asked<'a> {
+/// The credentials that a service accepts and the right that an operation needs.
+pub(crate) struct AccessRequirement<'a> {
     pub(crate) policies: &'a Policies,
     pub(crate) bearers: &'a Bearers,
     /// Required audience of a bearer token.
     pub(crate) audience: &'a str,
-    pub(crate) right: Right,
-    /// Whether a reader's role suffices.
-    pub(crate) reads: bool,
-    /// The service's own host; the caller's `Host` counts beside it.
+    pub(crate) right: AccessRight,
+    /// A read-only bearer token is sufficient.
+    pub(crate) is_read: bool,
+    /// The service's configured host. A token may also name the request's `Host`.
     pub(crate) host: &'a str,
-    pub(crate) scheme: bool,
+    pub(crate) allow_scheme: bool,
     pub(crate) now: Time,
 }
 
 /// Checks the `Authorization` header of a service call.
-pub(crate) fn check(call: &Call, asked: &Asked<'_>) -> Access {
-    let Some(header) = call.header("authorization") else { return Access::Missing };
+pub(crate) fn check(request: &ApiRequest, requirement: &AccessRequirement<'_>) -> AccessDecision {
+    let Some(header) = request.header("authorization") else { return AccessDecision::Missing };
     if header.starts_with("Bearer ") {
-        return match asked.bearers.read_only(header, asked.audience, asked.now) {
-            None => Access::Unauthorized,
-            Some(true) if !asked.reads => Access::Forbidden,
-            Some(_) => Access::Granted,
+        return match requirement.bearers.read_only(header, requirement.audience, requirement.now) {
+            None => AccessDecision::Unauthorized,
+            Some(true) if !requirement.is_read => AccessDecision::Forbidden,
+            Some(_) => AccessDecision::Granted,
         };
     }
-    let token = match SasToken::read(header) {
+    let token = match SasToken::parse(header) {
         Ok(token) => token,
         Err(error) => {
-            tracing::debug!(%error, host = asked.host, "no token in an Authorization header");
-            return Access::Unauthorized;
+            tracing::debug!(%error, host = requirement.host, "malformed Authorization header");
+            return AccessDecision::Unauthorized;
         }
     };
-    let policy = token.policy().and_then(|name| asked.policies.get(name));
-    let Some(policy) = policy else { return Access::Unauthorized };
-    let path: Vec<&str> = call.path.iter().map(String::as_str).collect();
-    let covers = Covers { roots: &[&call.host, asked.host], path: &path, scheme: asked.scheme };
-    if !token.is_signed_by(policy.keys()) || token.has_expired(asked.now) || !token.covers(covers) {
-        return Access::Unauthorized;
+    let policy = token.policy().and_then(|name| requirement.policies.get(name));
+    let Some(policy) = policy else { return AccessDecision::Unauthorized };
+    let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
+    let covers = SasResource {
+        roots: &[&request.host, requirement.host],
+        path: &path,
+        allow_scheme: requirement.allow_scheme,
+    };
+    if !token.is_signed_by(policy.keys()) || token.has_expired(requirement.now) || !token.covers(covers) {
+        return AccessDecision::Unauthorized;
     }
-    if policy.permits(asked.right) { Access::Granted } else { Access::Forbidden }
+    if policy.permits(requirement.right) { AccessDecision::Granted } else { AccessDecision::Forbidden }
 }

@@ -1,50 +1,49 @@
-//! The control API: `POST /_emulator/commands` with one [`Command`] as JSON, on any host; see the crate's
-//! documentation. Off unless the configuration says otherwise.
+//! The control API: `POST /_emulator/commands` on any host, with one [`Command`] as JSON. It is off by
+//! default.
 
 use std::sync::Arc;
 
 use http::Method;
 use serde_json::json;
 
-use super::Service;
-use super::answer::Answer;
-use super::call::Call;
-use super::listen::plain;
+use super::EmulatorService;
+use super::listen::plain_error;
+use super::request::ApiRequest;
+use super::response::ApiResponse;
 use crate::control::{Command, CommandError};
 
-/// Answers a call of the control API.
-pub(super) async fn answer(service: &Arc<Service>, call: &Call) -> Answer {
+pub(super) async fn handle(service: &Arc<EmulatorService>, request: &ApiRequest) -> ApiResponse {
     let Some(token) = &service.control else {
-        return plain(404, "The control API is off: set `control.enabled`.");
+        return plain_error(404, "The control API is off: set `control.enabled`.");
     };
     if let Some(token) = token {
-        let told = call.header("authorization").and_then(|header| header.strip_prefix("Bearer "));
-        if told != Some(token.expose()) {
-            return plain(401, "The control API asks for its bearer token.");
+        let bearer = request.header("authorization").and_then(|header| header.strip_prefix("Bearer "));
+        if bearer != Some(token.expose()) {
+            return plain_error(401, "Missing or invalid bearer token: send the value of `control.token`.");
         }
     }
-    if call.method != Method::POST
-        || call.path.get(1).map(String::as_str) != Some("commands")
-        || call.path.len() != 2
+    if request.method != Method::POST
+        || request.path.get(1).map(String::as_str) != Some("commands")
+        || request.path.len() != 2
     {
-        return plain(404, "The control API is POST /_emulator/commands.");
+        return plain_error(404, "The control API is POST /_emulator/commands.");
     }
-    let command: Command = match serde_json::from_slice(&call.body) {
+    let command: Command = match serde_json::from_slice(&request.body) {
         Ok(command) => command,
-        Err(error) => return plain(400, &format!("The body is no command: {error}")),
+        Err(error) => return plain_error(400, &format!("Invalid command: {error}")),
     };
     match command.run(service).await {
-        Ok(told) => Answer::json(200, &json!({ "result": told })),
+        Ok(result) => ApiResponse::json(200, &json!({ "result": result })),
         Err(error @ CommandError::Unknown { .. }) => {
             let hosts = service.with_world(|world, _| {
                 let hubs = world.hubs.iter().map(|hub| hub.host.to_string());
                 let dps = world.dps.iter().map(|dps| dps.host.clone());
                 hubs.chain(dps).collect::<Vec<String>>().join(", ")
             });
-            plain(404, &format!("{error}; its hosts are {hosts}"))
+            plain_error(404, &format!("{error}; configured hosts: {hosts}"))
         }
-        Err(error @ CommandError::UnknownOperation { .. }) => plain(404, &error.to_string()),
-        Err(error @ CommandError::Save(_)) => plain(500, &error.to_string()),
-        Err(error) => plain(400, &error.to_string()),
+        Err(error @ CommandError::UnknownOperation { .. }) => plain_error(404, &error.to_string()),
+        Err(error @ CommandError::Save(_)) => plain_error(500, &error.to_string()),
+        Err(error) => plain_error(400, &error.to_string()),
     }
 }

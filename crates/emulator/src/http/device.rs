@@ -5,162 +5,172 @@ use std::sync::Arc;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::answer::{Answer, Trace};
-use super::call::{Call, is_version_since};
 use super::dps_service::BODY_BYTES_MAX;
-use super::{Service, webhook};
-use crate::auth::{Covers, SasToken};
-use crate::world::{DpsMetered, DpsRefusal, Key, Registered, operation_id};
+use super::request::{ApiRequest, is_version_since};
+use super::response::{ApiResponse, RequestTrace};
+use super::{EmulatorService, webhook};
+use crate::auth::{SasResource, SasToken};
+use crate::world::{DpsApiError, DpsKey, DpsQuota, RegisterOutcome, operation_id};
 
 /// The oldest version of the device API.
 const VERSION_FIRST: &str = "2017-08-31";
 
-/// What a call asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Operation {
+pub(super) enum DeviceOperation {
     Register { id: String },
     Poll { id: String, operation: String },
     LookUp { id: String },
 }
 
-/// Reads path and method below an ID scope; the ID scope and the operation, or none where only the method is wrong.
-pub(super) fn route(call: &Call) -> Option<(String, Option<Operation>)> {
-    let path: Vec<&str> = call.path.iter().map(String::as_str).collect();
+/// Returns the ID scope and the operation. The operation is `None` if the path matches but the method does
+/// not.
+pub(super) fn route(request: &ApiRequest) -> Option<(String, Option<DeviceOperation>)> {
+    let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     let is = |text: &str, literal: &str| text.eq_ignore_ascii_case(literal);
     let (scope, id, rest) = match path.as_slice() {
         [scope, literal, id, rest @ ..] if is(literal, "registrations") => (*scope, (*id).to_owned(), rest),
         _ => return None,
     };
     let operation = match rest {
-        [] => (Method::POST, Operation::LookUp { id }),
-        [last] if is(last, "register") => (Method::PUT, Operation::Register { id }),
+        [] => (Method::POST, DeviceOperation::LookUp { id }),
+        [last] if is(last, "register") => (Method::PUT, DeviceOperation::Register { id }),
         [literal, operation] if is(literal, "operations") => {
-            (Method::GET, Operation::Poll { id, operation: (*operation).to_owned() })
+            (Method::GET, DeviceOperation::Poll { id, operation: (*operation).to_owned() })
         }
         _ => return None,
     };
     let (method, operation) = operation;
-    Some((scope.to_owned(), (call.method == method).then_some(operation)))
+    Some((scope.to_owned(), (request.method == method).then_some(operation)))
 }
 
-impl Operation {
+impl DeviceOperation {
     pub(super) fn name(&self) -> &'static str {
         match self {
-            Operation::Register { .. } => "device.register",
-            Operation::Poll { .. } => "device.poll",
-            Operation::LookUp { .. } => "device.lookup",
+            DeviceOperation::Register { .. } => "device.register",
+            DeviceOperation::Poll { .. } => "device.poll",
+            DeviceOperation::LookUp { .. } => "device.lookup",
         }
     }
 
     fn id(&self) -> &str {
         match self {
-            Operation::Register { id } | Operation::Poll { id, .. } | Operation::LookUp { id } => id,
+            DeviceOperation::Register { id }
+            | DeviceOperation::Poll { id, .. }
+            | DeviceOperation::LookUp { id } => id,
         }
     }
 }
 
-/// Answers a call of the device API of instance `dps_no`.
-pub(super) fn answer(
-    service: &Arc<Service>,
-    dps_no: usize,
-    operation: &Operation,
-    call: &Call,
-    trace: &Trace,
-) -> Answer {
-    act(service, dps_no, operation, call).unwrap_or_else(|refusal| Answer::dps_refusal(&refusal, trace))
+pub(super) fn handle(
+    service: &Arc<EmulatorService>,
+    dps_index: usize,
+    operation: &DeviceOperation,
+    request: &ApiRequest,
+    trace: &RequestTrace,
+) -> ApiResponse {
+    execute(service, dps_index, operation, request)
+        .unwrap_or_else(|error| ApiResponse::dps_error(&error, trace))
 }
 
-fn act(
-    service: &Arc<Service>,
-    dps_no: usize,
-    operation: &Operation,
-    call: &Call,
-) -> Result<Answer, DpsRefusal> {
-    let version = call.parameter("api-version").unwrap_or_default();
+fn execute(
+    service: &Arc<EmulatorService>,
+    dps_index: usize,
+    operation: &DeviceOperation,
+    request: &ApiRequest,
+) -> Result<ApiResponse, DpsApiError> {
+    let version = request.parameter("api-version").unwrap_or_default();
     if !is_version_since(version, VERSION_FIRST) {
-        return Err(DpsRefusal::new(400, 400_001, "The api-version is missing or not supported."));
+        return Err(DpsApiError::new(400, 400_001, "The api-version is missing or not supported."));
     }
     let id = operation.id();
-    let token = match call.header("authorization").map(SasToken::read) {
-        None => return Err(DpsRefusal::new(401, 401_000, "Unauthorized")),
-        Some(read) => read.map_err(|_| DpsRefusal::unauthorized())?,
+    let token = match request.header("authorization").map(SasToken::parse) {
+        None => return Err(DpsApiError::new(401, 401_000, "Unauthorized")),
+        Some(parsed) => parsed.map_err(|_| DpsApiError::unauthorized())?,
     };
-    if call.body.len() > BODY_BYTES_MAX {
-        return Err(DpsRefusal::new(413, 413_000, "The request body is too large."));
+    if request.body.len() > BODY_BYTES_MAX {
+        return Err(DpsApiError::new(413, 413_000, "The request body is too large."));
     }
-    // Whatever a poll carries is not read: an SDK sends `{}`.
-    if !matches!(operation, Operation::Poll { .. }) && !call.is_json() {
-        return Err(DpsRefusal::media_type());
+    // Ignore the body of a poll. One SDK sends `{}`.
+    if !matches!(operation, DeviceOperation::Poll { .. }) && !request.is_json() {
+        return Err(DpsApiError::media_type());
     }
-    // The time is the world's: that of the request may be earlier, and another has been here since.
-    let asked = service.with_world(|world, now| {
-        let scope = world.dps[dps_no].id_scope.clone();
+    // Use the time read under the lock. Another request may have advanced the world since this one arrived.
+    let result = service.with_world(|world, now| {
+        let scope = world.dps[dps_index].id_scope.clone();
         let path = ["registrations", id];
-        let covers = Covers { roots: &[&scope], path: &path, scheme: false };
+        let covers = SasResource { roots: &[&scope], path: &path, allow_scheme: false };
         if token.has_expired(now) || !token.covers(covers) {
-            return Err(DpsRefusal::unauthorized());
+            return Err(DpsApiError::unauthorized());
         }
         crate::world::check_id(id, &world.switches)?;
-        let key = Key::of(id);
+        let key = DpsKey::new(id);
         match operation {
-            Operation::Poll { .. } | Operation::LookUp { .. } => world.meter_poll(dps_no, &key, now)?,
-            Operation::Register { .. } => world.meter_dps(dps_no, DpsMetered::Register, now)?,
+            DeviceOperation::Poll { .. } | DeviceOperation::LookUp { .. } => {
+                world.charge_poll_quota(dps_index, &key, now)?
+            }
+            DeviceOperation::Register { .. } => world.charge_dps_quota(dps_index, DpsQuota::Register, now)?,
         }
-        let attested = world.attest(dps_no, id, |keys| token.is_signed_by(keys))?;
-        let retry_after = world.dps[dps_no].retry_after_s.to_string();
+        let attested = world.attest(dps_index, id, |keys| token.is_signed_by(keys))?;
+        let retry_after = world.dps[dps_index].retry_after_s.to_string();
         match operation {
-            Operation::Register { .. } => {
-                let payload = read_body(call, id)?;
-                let (registered, question) = world.register(dps_no, id, attested, payload, version, now)?;
-                let answer = match registered {
-                    Registered::Disabled => Answer::json(200, &disabled(id)),
-                    Registered::Assigning { operation } => {
-                        let location = format!("https://{}/{scope}/registrations/{id}/register", call.host);
+            DeviceOperation::Register { .. } => {
+                let payload = read_body(request, id)?;
+                let (outcome, webhook_request) =
+                    world.register(dps_index, id, attested, payload, version, now)?;
+                let response = match outcome {
+                    RegisterOutcome::Disabled => ApiResponse::json(200, &disabled_body(id)),
+                    RegisterOutcome::Assigning { operation } => {
+                        let location =
+                            format!("https://{}/{scope}/registrations/{id}/register", request.host);
                         let body = json!({ "operationId": operation, "status": "assigning" });
-                        Answer::json(202, &body).with("location", location).with("retry-after", retry_after)
+                        ApiResponse::json(202, &body)
+                            .with_header("location", location)
+                            .with_header("retry-after", retry_after)
                     }
                 };
-                Ok((answer, question))
+                Ok((response, webhook_request))
             }
-            Operation::Poll { operation, .. } => {
-                let registration = world.dps[dps_no].registrations.get(&key);
-                let registration = registration.filter(|found| operation_id(found.operation) == *operation);
+            DeviceOperation::Poll { operation, .. } => {
+                let registration = world.dps[dps_index].registrations.get(&key);
+                let registration = registration.filter(|record| operation_id(record.operation) == *operation);
                 let code = world.switches.operation_not_found_code;
                 let registration =
-                    registration.ok_or_else(|| DpsRefusal::new(404, code, "Operation not found."))?;
+                    registration.ok_or_else(|| DpsApiError::new(404, code, "Operation not found."))?;
                 let body = Value::Object(registration.operation_status());
                 match registration.status() {
-                    "assigning" => Ok((Answer::json(202, &body).with("retry-after", retry_after), None)),
-                    _ => Ok((Answer::json(200, &body), None)),
+                    "assigning" => {
+                        Ok((ApiResponse::json(202, &body).with_header("retry-after", retry_after), None))
+                    }
+                    _ => Ok((ApiResponse::json(200, &body), None)),
                 }
             }
-            Operation::LookUp { .. } => {
-                read_body(call, id)?;
-                let registration = world.dps[dps_no].registrations.get(&key);
-                let registration = registration.ok_or_else(DpsRefusal::registration_not_found)?;
-                Ok((Answer::json(200, &Value::Object(registration.result())), None))
+            DeviceOperation::LookUp { .. } => {
+                read_body(request, id)?;
+                let registration = world.dps[dps_index].registrations.get(&key);
+                let registration = registration.ok_or_else(DpsApiError::registration_not_found)?;
+                Ok((ApiResponse::json(200, &Value::Object(registration.result())), None))
             }
         }
     });
-    let (answer, question) = asked?;
-    if let Some(question) = question {
-        webhook::ask(service, question);
+    let (response, webhook_request) = result?;
+    if let Some(webhook_request) = webhook_request {
+        webhook::spawn_request(service, webhook_request);
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// The payload of a register or a look-up, whose body names the same device as its path.
-fn read_body(call: &Call, id: &str) -> Result<Option<Value>, DpsRefusal> {
-    let mut body = call.object_or_empty().map_err(|problem| DpsRefusal::argument(problem.0))?;
+/// Checks that the body and path name the same device, and returns the custom payload.
+fn read_body(request: &ApiRequest, id: &str) -> Result<Option<Value>, DpsApiError> {
+    let mut body = request.object_or_empty().map_err(|error| DpsApiError::argument(error.0))?;
     match body.get("registrationId") {
-        None | Some(Value::Null) => return Err(DpsRefusal::argument("`registrationId` is missing")),
-        Some(Value::String(told)) if told.eq_ignore_ascii_case(id) => {}
-        Some(_) => return Err(DpsRefusal::argument("The registration IDs of path and body differ.")),
+        None | Some(Value::Null) => return Err(DpsApiError::argument("`registrationId` is missing")),
+        Some(Value::String(body_id)) if body_id.eq_ignore_ascii_case(id) => {}
+        Some(_) => return Err(DpsApiError::argument("The registration IDs of path and body differ.")),
     }
     Ok(body.remove("payload").filter(|payload| !payload.is_null()))
 }
 
-fn disabled(id: &str) -> Value {
+fn disabled_body(id: &str) -> Value {
     json!({
         "operationId": "",
         "status": "disabled",

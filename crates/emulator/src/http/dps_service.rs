@@ -3,15 +3,15 @@
 use http::Method;
 use serde_json::Value;
 
-use super::Service;
-use super::access::{self, Access, Asked};
-use super::answer::{Answer, Trace};
-use super::call::{Call, is_version_since};
-use crate::auth::Right;
+use super::EmulatorService;
+use super::access::{self, AccessDecision, AccessRequirement};
+use super::request::{ApiRequest, is_version_since};
+use super::response::{ApiResponse, RequestTrace};
+use crate::auth::AccessRight;
 use crate::config::ErrorBody;
-use crate::world::{DpsMetered, DpsRefusal, Kind, Object};
+use crate::world::{DpsApiError, DpsQuota, EnrollmentKind, Object};
 
-/// The first api-version that is taken (DPS REST API, versions).
+/// The oldest supported API version (DPS REST API, versions).
 const VERSION_FIRST: &str = "2018-09-01";
 
 /// Enrollment fields that older API versions lack, each with the version that introduced it.
@@ -23,180 +23,188 @@ const VERSIONED_FIELDS: [(&str, &str); 5] = [
     ("certificatePolicyName", "2026-11-01"),
 ];
 
-/// Largest body, in bytes (DPS, limits: message size 96 KB).
+/// The DPS message size limit.
 pub(super) const BODY_BYTES_MAX: usize = 96 * 1_024;
 
-/// What a call asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Operation {
-    Get(Kind, String),
-    Put(Kind, String),
-    Delete(Kind, String),
-    Query(Kind),
-    Bulk(Kind),
-    Attestation(Kind, String),
+pub(super) enum DpsOperation {
+    Get(EnrollmentKind, String),
+    Put(EnrollmentKind, String),
+    Delete(EnrollmentKind, String),
+    Query(EnrollmentKind),
+    Bulk(EnrollmentKind),
+    Attestation(EnrollmentKind, String),
     GetRegistration(String),
     DeleteRegistration(String),
     QueryRegistrations(String),
 }
 
-/// What a path and a method stand for.
-pub(super) enum Routed {
-    To(Operation),
+pub(super) enum DpsRoute {
+    Matched(DpsOperation),
     WrongMethod,
-    Nowhere,
+    NotFound,
 }
 
-/// Reads path and method. Literals compare without case: SDKs differ.
-pub(super) fn route(call: &Call) -> Routed {
-    let path: Vec<&str> = call.path.iter().map(String::as_str).collect();
+/// Fixed path segments are case-insensitive, because SDKs differ.
+pub(super) fn route(request: &ApiRequest) -> DpsRoute {
+    let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     let is = |text: &str, literal: &str| text.eq_ignore_ascii_case(literal);
     let kind = match path.first() {
-        Some(first) if is(first, "enrollments") => Some(Kind::Individual),
-        Some(first) if is(first, "enrollmentGroups") => Some(Kind::Group),
+        Some(first) if is(first, "enrollments") => Some(EnrollmentKind::Individual),
+        Some(first) if is(first, "enrollmentGroups") => Some(EnrollmentKind::Group),
         Some(first) if is(first, "registrations") => None,
-        _ => return Routed::Nowhere,
+        _ => return DpsRoute::NotFound,
     };
-    let post = call.method == Method::POST;
-    let to = |operation| Routed::To(operation);
+    let post = request.method == Method::POST;
+    let matched = |operation| DpsRoute::Matched(operation);
     match (kind, &path[1..]) {
-        (Some(kind), []) if post => to(Operation::Bulk(kind)),
-        (Some(kind), [last]) if post && is(last, "query") => to(Operation::Query(kind)),
-        (Some(kind), [id]) => match call.method {
-            Method::GET => to(Operation::Get(kind, (*id).to_owned())),
-            Method::PUT => to(Operation::Put(kind, (*id).to_owned())),
-            Method::DELETE => to(Operation::Delete(kind, (*id).to_owned())),
-            _ => Routed::WrongMethod,
+        (Some(kind), []) if post => matched(DpsOperation::Bulk(kind)),
+        (Some(kind), [last]) if post && is(last, "query") => matched(DpsOperation::Query(kind)),
+        (Some(kind), [id]) => match request.method {
+            Method::GET => matched(DpsOperation::Get(kind, (*id).to_owned())),
+            Method::PUT => matched(DpsOperation::Put(kind, (*id).to_owned())),
+            Method::DELETE => matched(DpsOperation::Delete(kind, (*id).to_owned())),
+            _ => DpsRoute::WrongMethod,
         },
         (Some(kind), [id, last]) if is(last, "attestationmechanism") => match post {
-            true => to(Operation::Attestation(kind, (*id).to_owned())),
-            false => Routed::WrongMethod,
+            true => matched(DpsOperation::Attestation(kind, (*id).to_owned())),
+            false => DpsRoute::WrongMethod,
         },
-        (None, [id]) => match call.method {
-            Method::GET => to(Operation::GetRegistration((*id).to_owned())),
-            Method::DELETE => to(Operation::DeleteRegistration((*id).to_owned())),
-            _ => Routed::WrongMethod,
+        (None, [id]) => match request.method {
+            Method::GET => matched(DpsOperation::GetRegistration((*id).to_owned())),
+            Method::DELETE => matched(DpsOperation::DeleteRegistration((*id).to_owned())),
+            _ => DpsRoute::WrongMethod,
         },
         (None, [id, last]) if is(last, "query") => match post {
-            true => to(Operation::QueryRegistrations((*id).to_owned())),
-            false => Routed::WrongMethod,
+            true => matched(DpsOperation::QueryRegistrations((*id).to_owned())),
+            false => DpsRoute::WrongMethod,
         },
-        (_, []) => Routed::WrongMethod,
-        _ => Routed::Nowhere,
+        (_, []) => DpsRoute::WrongMethod,
+        _ => DpsRoute::NotFound,
     }
 }
 
-impl Operation {
-    /// The name that faults and counters know it by.
+impl DpsOperation {
+    /// The name used by faults and call counters.
     pub(super) fn name(&self) -> &'static str {
-        use Kind::{Group, Individual};
+        use EnrollmentKind::{Group, Individual};
         match self {
-            Operation::Get(Individual, _) => "dps.enrollment.get",
-            Operation::Get(Group, _) => "dps.group.get",
-            Operation::Put(Individual, _) => "dps.enrollment.put",
-            Operation::Put(Group, _) => "dps.group.put",
-            Operation::Delete(Individual, _) => "dps.enrollment.delete",
-            Operation::Delete(Group, _) => "dps.group.delete",
-            Operation::Query(Individual) => "dps.enrollment.query",
-            Operation::Query(Group) => "dps.group.query",
-            Operation::Bulk(Individual) => "dps.enrollment.bulk",
-            Operation::Bulk(Group) => "dps.group.bulk",
-            Operation::Attestation(Individual, _) => "dps.enrollment.attestation",
-            Operation::Attestation(Group, _) => "dps.group.attestation",
-            Operation::GetRegistration(_) => "dps.registration.get",
-            Operation::DeleteRegistration(_) => "dps.registration.delete",
-            Operation::QueryRegistrations(_) => "dps.registration.query",
+            DpsOperation::Get(Individual, _) => "dps.enrollment.get",
+            DpsOperation::Get(Group, _) => "dps.group.get",
+            DpsOperation::Put(Individual, _) => "dps.enrollment.put",
+            DpsOperation::Put(Group, _) => "dps.group.put",
+            DpsOperation::Delete(Individual, _) => "dps.enrollment.delete",
+            DpsOperation::Delete(Group, _) => "dps.group.delete",
+            DpsOperation::Query(Individual) => "dps.enrollment.query",
+            DpsOperation::Query(Group) => "dps.group.query",
+            DpsOperation::Bulk(Individual) => "dps.enrollment.bulk",
+            DpsOperation::Bulk(Group) => "dps.group.bulk",
+            DpsOperation::Attestation(Individual, _) => "dps.enrollment.attestation",
+            DpsOperation::Attestation(Group, _) => "dps.group.attestation",
+            DpsOperation::GetRegistration(_) => "dps.registration.get",
+            DpsOperation::DeleteRegistration(_) => "dps.registration.delete",
+            DpsOperation::QueryRegistrations(_) => "dps.registration.query",
         }
     }
 
-    fn right(&self) -> Right {
+    fn right(&self) -> AccessRight {
         match self {
-            Operation::Get(..) | Operation::Query(_) => Right::EnrollmentRead,
-            // Which right the attestation mechanism needs is not told; it tells keys, so the stricter is asked for.
-            Operation::Put(..) | Operation::Delete(..) | Operation::Bulk(_) | Operation::Attestation(..) => {
-                Right::EnrollmentWrite
+            DpsOperation::Get(..) | DpsOperation::Query(_) => AccessRight::EnrollmentRead,
+            // The right for reading the attestation is undocumented. It returns keys, so require write
+            // access.
+            DpsOperation::Put(..)
+            | DpsOperation::Delete(..)
+            | DpsOperation::Bulk(_)
+            | DpsOperation::Attestation(..) => AccessRight::EnrollmentWrite,
+            DpsOperation::GetRegistration(_) | DpsOperation::QueryRegistrations(_) => {
+                AccessRight::RegistrationStatusRead
             }
-            Operation::GetRegistration(_) | Operation::QueryRegistrations(_) => Right::RegistrationStatusRead,
-            Operation::DeleteRegistration(_) => Right::RegistrationStatusWrite,
+            DpsOperation::DeleteRegistration(_) => AccessRight::RegistrationStatusWrite,
         }
     }
 
-    /// Whether a body is read.
     fn has_body(&self) -> bool {
         matches!(
             self,
-            Operation::Put(..) | Operation::Query(_) | Operation::Bulk(_) | Operation::QueryRegistrations(_)
+            DpsOperation::Put(..)
+                | DpsOperation::Query(_)
+                | DpsOperation::Bulk(_)
+                | DpsOperation::QueryRegistrations(_)
         )
     }
 
-    fn reads(&self) -> bool {
-        matches!(self.right(), Right::EnrollmentRead | Right::RegistrationStatusRead)
+    fn is_read(&self) -> bool {
+        matches!(self.right(), AccessRight::EnrollmentRead | AccessRight::RegistrationStatusRead)
     }
 }
 
-/// Answers a call of the service API of instance `dps_no`.
-pub(super) fn answer(
-    service: &Service,
-    dps_no: usize,
-    operation: &Operation,
-    call: &Call,
-    trace: &Trace,
-) -> Answer {
-    match act(service, dps_no, operation, call) {
-        Ok(answer) => answer,
-        Err(refusal) => {
-            let unknown_body = matches!(refusal.status, 401 | 403 | 412 | 429);
-            let mut answer = Answer::dps_refusal(&refusal, trace);
-            if unknown_body && service.switches.service_error_body == ErrorBody::Empty {
-                answer.body.clear();
-                answer.headers.retain(|(name, _)| *name == "retry-after");
+pub(super) fn handle(
+    service: &EmulatorService,
+    dps_index: usize,
+    operation: &DpsOperation,
+    request: &ApiRequest,
+    trace: &RequestTrace,
+) -> ApiResponse {
+    match execute(service, dps_index, operation, request) {
+        Ok(response) => response,
+        Err(error) => {
+            let body_is_optional = matches!(error.status, 401 | 403 | 412 | 429);
+            let mut response = ApiResponse::dps_error(&error, trace);
+            if body_is_optional && service.switches.service_error_body == ErrorBody::Empty {
+                response.body.clear();
+                response.headers.retain(|(name, _)| *name == "retry-after");
             }
-            answer
+            response
         }
     }
 }
 
-fn act(service: &Service, dps_no: usize, operation: &Operation, call: &Call) -> Result<Answer, DpsRefusal> {
-    let version = call.parameter("api-version").unwrap_or_default();
+fn execute(
+    service: &EmulatorService,
+    dps_index: usize,
+    operation: &DpsOperation,
+    request: &ApiRequest,
+) -> Result<ApiResponse, DpsApiError> {
+    let version = request.parameter("api-version").unwrap_or_default();
     let is_too_new = service.switches.dps_api_version_max.as_deref().is_some_and(|max| version > max);
     if !is_version_since(version, VERSION_FIRST) || is_too_new {
-        return Err(DpsRefusal::new(400, 400_001, "The api-version is missing or not supported."));
+        return Err(DpsApiError::new(400, 400_001, "The api-version is missing or not supported."));
     }
     service.with_world(|world, now| {
-        let asked = Asked {
-            policies: &world.dps[dps_no].policies,
+        let requirement = AccessRequirement {
+            policies: &world.dps[dps_index].policies,
             bearers: &service.bearers,
             audience: crate::auth::DPS_AUDIENCE,
             right: operation.right(),
-            reads: operation.reads(),
-            host: &world.dps[dps_no].host,
-            scheme: world.switches.accept_scheme_in_resource,
+            is_read: operation.is_read(),
+            host: &world.dps[dps_index].host,
+            allow_scheme: world.switches.accept_scheme_in_resource,
             now,
         };
-        match access::check(call, &asked) {
-            Access::Granted => {}
-            Access::Missing => return Err(DpsRefusal::new(401, 401_000, "Unauthorized")),
-            Access::Unauthorized => return Err(DpsRefusal::unauthorized()),
-            Access::Forbidden => return Err(DpsRefusal::forbidden(&world.switches)),
+        match access::check(request, &requirement) {
+            AccessDecision::Granted => {}
+            AccessDecision::Missing => return Err(DpsApiError::new(401, 401_000, "Unauthorized")),
+            AccessDecision::Unauthorized => return Err(DpsApiError::unauthorized()),
+            AccessDecision::Forbidden => return Err(DpsApiError::forbidden(&world.switches)),
         }
         let operations = match operation {
-            Operation::Bulk(_) if world.switches.bulk_counts_each_enrollment => {
-                let body = call.json().unwrap_or_default();
+            DpsOperation::Bulk(_) if world.switches.bulk_counts_each_enrollment => {
+                let body = request.json().unwrap_or_default();
                 let items = body["enrollments"].as_array().or(body["enrollmentGroups"].as_array());
                 items.map_or(1, |items| items.len().max(1) as u64)
             }
             _ => 1,
         };
-        world.meter_dps(dps_no, DpsMetered::Service(operations), now)?;
-        if call.body.len() > BODY_BYTES_MAX {
-            return Err(DpsRefusal::new(413, 413_000, "The request body is too large."));
+        world.charge_dps_quota(dps_index, DpsQuota::Service(operations), now)?;
+        if request.body.len() > BODY_BYTES_MAX {
+            return Err(DpsApiError::new(413, 413_000, "The request body is too large."));
         }
-        if operation.has_body() && !call.is_json() {
-            return Err(DpsRefusal::media_type());
+        if operation.has_body() && !request.is_json() {
+            return Err(DpsApiError::media_type());
         }
-        world.with_dps(dps_no, now, |dps, env| {
-            let wrong = |problem: super::call::NoObject| DpsRefusal::argument(problem.0);
-            let object = |object| Ok(Answer::json(200, &Value::Object(object)));
+        world.with_dps(dps_index, now, |dps, env| {
+            let invalid = |error: super::request::InvalidBody| DpsApiError::argument(error.0);
+            let object = |object| Ok(ApiResponse::json(200, &Value::Object(object)));
             // An older version hides newer fields in reads and drops them in writes.
             let strip = |enrollment: &mut Object| {
                 for (field, since) in VERSIONED_FIELDS {
@@ -206,43 +214,43 @@ fn act(service: &Service, dps_no: usize, operation: &Operation, call: &Call) -> 
                 }
             };
             let query = || {
-                let body = call.object_or_empty().map_err(wrong)?;
-                Ok::<_, DpsRefusal>(body.get("query").and_then(Value::as_str).unwrap_or_default().to_owned())
+                let body = request.object_or_empty().map_err(invalid)?;
+                Ok::<_, DpsApiError>(body.get("query").and_then(Value::as_str).unwrap_or_default().to_owned())
             };
             match operation {
-                Operation::Get(kind, id) => {
+                DpsOperation::Get(kind, id) => {
                     let mut enrollment = dps.get(*kind, id, env)?;
                     strip(&mut enrollment);
                     object(enrollment)
                 }
-                Operation::Put(kind, id) => {
-                    let mut body = call.object().map_err(wrong)?;
+                DpsOperation::Put(kind, id) => {
+                    let mut body = request.object().map_err(invalid)?;
                     strip(&mut body);
-                    object(dps.put(*kind, id, body, call.if_match(), env)?)
+                    object(dps.put(*kind, id, body, request.if_match(), env)?)
                 }
-                Operation::Delete(kind, id) => {
-                    dps.delete(*kind, id, call.if_match(), env)?;
-                    Ok(Answer::empty(204))
+                DpsOperation::Delete(kind, id) => {
+                    dps.delete(*kind, id, request.if_match(), env)?;
+                    Ok(ApiResponse::empty(204))
                 }
-                Operation::Query(kind) => {
-                    let mut page = dps.query(*kind, &query()?, &call.page(), env)?;
+                DpsOperation::Query(kind) => {
+                    let mut page = dps.query(*kind, &query()?, &request.page(), env)?;
                     page.rows.iter_mut().filter_map(Value::as_object_mut).for_each(strip);
-                    Ok(Answer::page(page))
+                    Ok(ApiResponse::page(page))
                 }
-                Operation::Bulk(kind) => {
-                    let mut body = call.object().map_err(wrong)?;
+                DpsOperation::Bulk(kind) => {
+                    let mut body = request.object().map_err(invalid)?;
                     let items = body.get_mut(kind.bulk_field()).and_then(Value::as_array_mut);
                     items.into_iter().flatten().filter_map(Value::as_object_mut).for_each(strip);
                     object(dps.bulk(*kind, body, env)?)
                 }
-                Operation::Attestation(kind, id) => object(dps.attestation(*kind, id)?),
-                Operation::GetRegistration(id) => object(dps.get_registration(id, env)?),
-                Operation::DeleteRegistration(id) => {
-                    dps.delete_registration(id, call.if_match(), env)?;
-                    Ok(Answer::empty(204))
+                DpsOperation::Attestation(kind, id) => object(dps.attestation(*kind, id)?),
+                DpsOperation::GetRegistration(id) => object(dps.get_registration(id, env)?),
+                DpsOperation::DeleteRegistration(id) => {
+                    dps.delete_registration(id, request.if_match(), env)?;
+                    Ok(ApiResponse::empty(204))
                 }
-                Operation::QueryRegistrations(group) => {
-                    Ok(Answer::page(dps.query_registrations(group, &query()?, &call.page(), env)?))
+                DpsOperation::QueryRegistrations(group) => {
+                    Ok(ApiResponse::page(dps.query_registrations(group, &query()?, &request.page(), env)?))
                 }
             }
         })

@@ -6,246 +6,250 @@ use std::time::Duration;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::access::{self, Access, Asked};
-use super::answer::{Answer, Trace};
-use super::call::{Call, NoObject, is_version_since};
-use super::{Service, methods};
-use crate::auth::Right;
+use super::access::{self, AccessDecision, AccessRequirement};
+use super::request::{ApiRequest, InvalidBody, is_version_since};
+use super::response::{ApiResponse, RequestTrace};
+use super::{EmulatorService, methods};
+use crate::auth::AccessRight;
 use crate::clock::Time;
-use crate::devices::Word;
-use crate::world::{HubCode, HubRefusal, Metered, Object, Of, World};
+use crate::devices::DeviceEvent;
+use crate::world::{HubApiError, HubCode, HubQuota, IdentityRef, Object, World};
 
-/// The first api-version that the live service was seen to take.
+/// The oldest API version that a real hub is known to accept.
 const VERSION_FIRST: &str = "2018-06-30";
 
-/// Which device, or which of its modules.
+/// A device or one of its modules.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct IdentityId {
     pub(super) device: String,
     pub(super) module: Option<String>,
 }
 
-impl Target {
-    pub(super) fn of(&self) -> Of<'_> {
-        Of { device: &self.device, module: self.module.as_deref() }
+impl IdentityId {
+    pub(super) fn identity_ref(&self) -> IdentityRef<'_> {
+        IdentityRef { device: &self.device, module: self.module.as_deref() }
     }
 }
 
-/// What a call asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Operation {
-    Get(Target),
-    Put(Target),
-    Delete(Target),
+pub(super) enum HubOperation {
+    Get(IdentityId),
+    Put(IdentityId),
+    Delete(IdentityId),
     List,
     Modules(String),
     Bulk,
     Query,
-    Twin(Target),
-    PatchTwin(Target),
-    PutTwin(Target),
-    Method(Target),
+    Twin(IdentityId),
+    PatchTwin(IdentityId),
+    PutTwin(IdentityId),
+    Method(IdentityId),
     DeviceStatistics,
     ServiceStatistics,
     Purge(String),
 }
 
-/// Reads path and method.
-pub(super) fn route(call: &Call) -> Option<Operation> {
-    let path: Vec<&str> = call.path.iter().map(String::as_str).collect();
+pub(super) fn route(request: &ApiRequest) -> Option<HubOperation> {
+    let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     let is = |text: &str, literal: &str| text.eq_ignore_ascii_case(literal);
-    let device = |id: &str| Target { device: id.to_owned(), module: None };
-    let module = |id: &str, module: &str| Target { device: id.to_owned(), module: Some(module.to_owned()) };
-    let identity = |target: Target| match call.method {
-        Method::GET => Some(Operation::Get(target)),
-        Method::PUT => Some(Operation::Put(target)),
-        Method::DELETE => Some(Operation::Delete(target)),
+    let device = |id: &str| IdentityId { device: id.to_owned(), module: None };
+    let module =
+        |id: &str, module: &str| IdentityId { device: id.to_owned(), module: Some(module.to_owned()) };
+    let identity = |target: IdentityId| match request.method {
+        Method::GET => Some(HubOperation::Get(target)),
+        Method::PUT => Some(HubOperation::Put(target)),
+        Method::DELETE => Some(HubOperation::Delete(target)),
         _ => None,
     };
-    let twin = |target: Target| match call.method {
-        Method::GET => Some(Operation::Twin(target)),
-        Method::PATCH => Some(Operation::PatchTwin(target)),
-        Method::PUT => Some(Operation::PutTwin(target)),
+    let twin = |target: IdentityId| match request.method {
+        Method::GET => Some(HubOperation::Twin(target)),
+        Method::PATCH => Some(HubOperation::PatchTwin(target)),
+        Method::PUT => Some(HubOperation::PutTwin(target)),
         _ => None,
     };
-    let post = call.method == Method::POST;
+    let post = request.method == Method::POST;
     match path.as_slice() {
-        [a] if is(a, "devices") && call.method == Method::GET => Some(Operation::List),
-        [a] if is(a, "devices") && post => Some(Operation::Bulk),
-        [a, b] if is(a, "devices") && is(b, "query") && post => Some(Operation::Query),
+        [a] if is(a, "devices") && request.method == Method::GET => Some(HubOperation::List),
+        [a] if is(a, "devices") && post => Some(HubOperation::Bulk),
+        [a, b] if is(a, "devices") && is(b, "query") && post => Some(HubOperation::Query),
         [a, id] if is(a, "devices") => identity(device(id)),
-        [a, id, b] if is(a, "devices") && is(b, "modules") && call.method == Method::GET => {
-            Some(Operation::Modules((*id).to_owned()))
+        [a, id, b] if is(a, "devices") && is(b, "modules") && request.method == Method::GET => {
+            Some(HubOperation::Modules((*id).to_owned()))
         }
-        [a, id, b] if is(a, "devices") && is(b, "commands") && call.method == Method::DELETE => {
-            Some(Operation::Purge((*id).to_owned()))
+        [a, id, b] if is(a, "devices") && is(b, "commands") && request.method == Method::DELETE => {
+            Some(HubOperation::Purge((*id).to_owned()))
         }
         [a, id, b, m] if is(a, "devices") && is(b, "modules") => identity(module(id, m)),
         [a, id] if is(a, "twins") => twin(device(id)),
-        [a, id, b] if is(a, "twins") && is(b, "methods") && post => Some(Operation::Method(device(id))),
+        [a, id, b] if is(a, "twins") && is(b, "methods") && post => Some(HubOperation::Method(device(id))),
         [a, id, b, m] if is(a, "twins") && is(b, "modules") => twin(module(id, m)),
         [a, id, b, m, c] if is(a, "twins") && is(b, "modules") && is(c, "methods") && post => {
-            Some(Operation::Method(module(id, m)))
+            Some(HubOperation::Method(module(id, m)))
         }
-        [a, b] if is(a, "statistics") && call.method == Method::GET => match b {
-            b if is(b, "devices") => Some(Operation::DeviceStatistics),
-            b if is(b, "service") => Some(Operation::ServiceStatistics),
+        [a, b] if is(a, "statistics") && request.method == Method::GET => match b {
+            b if is(b, "devices") => Some(HubOperation::DeviceStatistics),
+            b if is(b, "service") => Some(HubOperation::ServiceStatistics),
             _ => None,
         },
         _ => None,
     }
 }
 
-impl Operation {
-    /// The name that faults and counters know it by.
+impl HubOperation {
+    /// The name used by faults and call counters.
     pub(super) fn name(&self) -> &'static str {
         match self {
-            Operation::Get(_) => "hub.identity.get",
-            Operation::Put(_) => "hub.identity.put",
-            Operation::Delete(_) => "hub.identity.delete",
-            Operation::List => "hub.identity.list",
-            Operation::Modules(_) => "hub.identity.modules",
-            Operation::Bulk => "hub.identity.bulk",
-            Operation::Query => "hub.query",
-            Operation::Twin(_) => "hub.twin.get",
-            Operation::PatchTwin(_) => "hub.twin.patch",
-            Operation::PutTwin(_) => "hub.twin.put",
-            Operation::Method(_) => "hub.method",
-            Operation::DeviceStatistics => "hub.statistics.devices",
-            Operation::ServiceStatistics => "hub.statistics.service",
-            Operation::Purge(_) => "hub.purge",
+            HubOperation::Get(_) => "hub.identity.get",
+            HubOperation::Put(_) => "hub.identity.put",
+            HubOperation::Delete(_) => "hub.identity.delete",
+            HubOperation::List => "hub.identity.list",
+            HubOperation::Modules(_) => "hub.identity.modules",
+            HubOperation::Bulk => "hub.identity.bulk",
+            HubOperation::Query => "hub.query",
+            HubOperation::Twin(_) => "hub.twin.get",
+            HubOperation::PatchTwin(_) => "hub.twin.patch",
+            HubOperation::PutTwin(_) => "hub.twin.put",
+            HubOperation::Method(_) => "hub.method",
+            HubOperation::DeviceStatistics => "hub.statistics.devices",
+            HubOperation::ServiceStatistics => "hub.statistics.service",
+            HubOperation::Purge(_) => "hub.purge",
         }
     }
 
-    fn right(&self) -> Right {
+    fn right(&self) -> AccessRight {
         match self {
-            Operation::Get(_) | Operation::List | Operation::Modules(_) | Operation::DeviceStatistics => {
-                Right::RegistryRead
-            }
-            Operation::Put(_) | Operation::Delete(_) | Operation::Bulk => Right::RegistryWrite,
-            _ => Right::ServiceConnect,
+            HubOperation::Get(_)
+            | HubOperation::List
+            | HubOperation::Modules(_)
+            | HubOperation::DeviceStatistics => AccessRight::RegistryRead,
+            HubOperation::Put(_) | HubOperation::Delete(_) | HubOperation::Bulk => AccessRight::RegistryWrite,
+            _ => AccessRight::ServiceConnect,
         }
     }
 
-    fn reads(&self) -> bool {
+    fn is_read(&self) -> bool {
         matches!(
             self,
-            Operation::Get(_)
-                | Operation::List
-                | Operation::Modules(_)
-                | Operation::Query
-                | Operation::Twin(_)
-                | Operation::DeviceStatistics
-                | Operation::ServiceStatistics
+            HubOperation::Get(_)
+                | HubOperation::List
+                | HubOperation::Modules(_)
+                | HubOperation::Query
+                | HubOperation::Twin(_)
+                | HubOperation::DeviceStatistics
+                | HubOperation::ServiceStatistics
         )
     }
 
-    /// What it counts as, and how often. A bulk request counts once: no document says that it counts its devices.
-    fn metered(&self, call: &Call) -> (Metered, u64) {
+    /// Returns the quota and the cost. A bulk request costs 1, because no per-device cost is documented.
+    fn quota_cost(&self, request: &ApiRequest) -> (HubQuota, u64) {
         match self {
-            Operation::Query => (Metered::Queries, 1),
-            Operation::Twin(_) => (Metered::TwinReads, 1),
-            Operation::PatchTwin(_) | Operation::PutTwin(_) => (Metered::TwinUpdates, 1),
-            Operation::Method(_) => (Metered::Methods, (call.body.len() as u64).div_ceil(4_096).max(1)),
-            _ => (Metered::Registry, 1),
+            HubOperation::Query => (HubQuota::Queries, 1),
+            HubOperation::Twin(_) => (HubQuota::TwinReads, 1),
+            HubOperation::PatchTwin(_) | HubOperation::PutTwin(_) => (HubQuota::TwinUpdates, 1),
+            HubOperation::Method(_) => {
+                (HubQuota::Methods, (request.body.len() as u64).div_ceil(4_096).max(1))
+            }
+            _ => (HubQuota::Registry, 1),
         }
     }
 }
 
-impl From<NoObject> for HubRefusal {
-    fn from(problem: NoObject) -> Self {
-        HubRefusal::new(HubCode::IotHubFormatError, problem.0)
+impl From<InvalidBody> for HubApiError {
+    fn from(error: InvalidBody) -> Self {
+        HubApiError::new(HubCode::IotHubFormatError, error.0)
     }
 }
 
-/// Answers a call of the hub `hub_no`. A call may be held back first, as bursts are.
-pub(super) async fn answer(
-    service: &Arc<Service>,
-    hub_no: usize,
-    operation: &Operation,
-    call: &Call,
-    trace: &Trace,
-) -> Answer {
-    let held = service.with_world(|world, now| admit(service, world, hub_no, operation, call, now));
-    let answered = match held {
-        Err(refusal) => Err(refusal),
+/// Handles a hub request, after any delay that throttling imposes.
+pub(super) async fn handle(
+    service: &Arc<EmulatorService>,
+    hub_index: usize,
+    operation: &HubOperation,
+    request: &ApiRequest,
+    trace: &RequestTrace,
+) -> ApiResponse {
+    let admission =
+        service.with_world(|world, now| admit(service, world, hub_index, operation, request, now));
+    let result = match admission {
+        Err(error) => Err(error),
         Ok(wait) => {
             service.wait(wait).await;
             match operation {
-                Operation::Method(target) => methods::invoke(service, hub_no, target, call).await,
+                HubOperation::Method(target) => methods::invoke(service, hub_index, target, request).await,
                 _ => {
-                    let acted = service.with_world(|world, now| act(world, hub_no, operation, call, now));
-                    if let (Ok(_), Operation::PatchTwin(target) | Operation::PutTwin(target)) =
-                        (&acted, operation)
+                    let result =
+                        service.with_world(|world, now| execute(world, hub_index, operation, request, now));
+                    if let (Ok(_), HubOperation::PatchTwin(target) | HubOperation::PutTwin(target)) =
+                        (&result, operation)
                         && target.module.is_none()
                     {
-                        service.tell(Word::Wanted(target.device.as_str().into()));
+                        service.notify_device(DeviceEvent::TwinUpdated(target.device.as_str().into()));
                     }
-                    acted
+                    result
                 }
             }
         }
     };
-    answered.unwrap_or_else(|refusal| Answer::hub_refusal(&refusal, trace))
+    result.unwrap_or_else(|error| ApiResponse::hub_error(&error, trace))
 }
 
-/// Checks version and access, and meters.
+/// Checks the API version, authorization and quota. Returns the throttling delay.
 fn admit(
-    service: &Service,
+    service: &EmulatorService,
     world: &mut World,
-    hub_no: usize,
-    operation: &Operation,
-    call: &Call,
+    hub_index: usize,
+    operation: &HubOperation,
+    request: &ApiRequest,
     now: Time,
-) -> Result<Duration, HubRefusal> {
-    if !call.parameter("api-version").is_some_and(|version| is_version_since(version, VERSION_FIRST)) {
+) -> Result<Duration, HubApiError> {
+    if !request.parameter("api-version").is_some_and(|version| is_version_since(version, VERSION_FIRST)) {
         let message = "The api-version is missing or not supported";
-        return Err(HubRefusal::new(HubCode::InvalidProtocolVersion, message));
+        return Err(HubApiError::new(HubCode::InvalidProtocolVersion, message));
     }
     let throttle = world.throttle.clone();
-    let scheme = world.switches.accept_scheme_in_resource;
-    let hub = &mut world.hubs[hub_no];
-    let asked = Asked {
+    let allow_scheme = world.switches.accept_scheme_in_resource;
+    let hub = &mut world.hubs[hub_index];
+    let requirement = AccessRequirement {
         policies: &hub.policies,
         bearers: &service.bearers,
         audience: crate::auth::HUB_AUDIENCE,
         right: operation.right(),
-        reads: operation.reads(),
+        is_read: operation.is_read(),
         host: &hub.host,
-        scheme,
+        allow_scheme,
         now,
     };
-    match access::check(call, &asked) {
-        Access::Granted => {}
-        Access::Missing => {
-            return Err(HubRefusal::new(HubCode::IotHubUnauthorized, "Authorization header missing"));
+    match access::check(request, &requirement) {
+        AccessDecision::Granted => {}
+        AccessDecision::Missing => {
+            return Err(HubApiError::new(HubCode::IotHubUnauthorized, "Authorization header missing"));
         }
-        Access::Unauthorized => {
-            return Err(HubRefusal::new(HubCode::IotHubUnauthorized, "Unauthorized"));
+        AccessDecision::Unauthorized => {
+            return Err(HubApiError::new(HubCode::IotHubUnauthorized, "Unauthorized"));
         }
-        Access::Forbidden => return Err(HubRefusal::unauthorized_access()),
+        AccessDecision::Forbidden => return Err(HubApiError::unauthorized_access()),
     }
-    let (what, uses) = operation.metered(call);
-    hub.meter(what, uses, &throttle, now)
+    let (quota, tokens) = operation.quota_cost(request);
+    hub.charge_quota(quota, tokens, &throttle, now)
 }
 
-fn act(
+fn execute(
     world: &mut World,
-    hub_no: usize,
-    operation: &Operation,
-    call: &Call,
+    hub_index: usize,
+    operation: &HubOperation,
+    request: &ApiRequest,
     now: Time,
-) -> Result<Answer, HubRefusal> {
+) -> Result<ApiResponse, HubApiError> {
     let random = Arc::clone(&world.random);
-    let hub = &mut world.hubs[hub_no];
-    let object = |object: Object| Ok(Answer::json(200, &Value::Object(object)));
+    let hub = &mut world.hubs[hub_index];
+    let object = |object: Object| Ok(ApiResponse::json(200, &Value::Object(object)));
     match operation {
-        Operation::Get(target) => match &target.module {
+        HubOperation::Get(target) => match &target.module {
             None => object(hub.get(&target.device, now)?),
-            Some(_) => object(hub.module(target.of())?),
+            Some(_) => object(hub.module(target.identity_ref())?),
         },
-        Operation::Put(target) => {
-            let (body, if_match) = (call.object()?, call.if_match());
+        HubOperation::Put(target) => {
+            let (body, if_match) = (request.object()?, request.if_match());
             match &target.module {
                 None => object(hub.put(&target.device, body, if_match, &*random, now)?),
                 Some(module) => {
@@ -253,47 +257,55 @@ fn act(
                 }
             }
         }
-        Operation::Delete(target) => {
+        HubOperation::Delete(target) => {
             match &target.module {
-                None => hub.delete(&target.device, call.if_match(), now)?,
-                Some(module) => hub.delete_module(&target.device, module, call.if_match(), now)?,
+                None => hub.delete(&target.device, request.if_match(), now)?,
+                Some(module) => hub.delete_module(&target.device, module, request.if_match(), now)?,
             }
-            Ok(Answer::empty(204))
+            Ok(ApiResponse::empty(204))
         }
-        Operation::List => {
-            let top = call.parameter("top").map_or(Ok(crate::world::LIST_MAX), str::parse);
-            let top = top.map_err(|_| HubRefusal::argument("`top` must be a number"))?;
-            Ok(Answer::json(200, &json!(hub.list(top))))
+        HubOperation::List => {
+            let top = request.parameter("top").map_or(Ok(crate::world::LIST_MAX), str::parse);
+            let top = top.map_err(|_| HubApiError::argument("`top` must be a number"))?;
+            Ok(ApiResponse::json(200, &json!(hub.list(top))))
         }
-        Operation::Modules(device) => Ok(Answer::json(200, &json!(hub.modules(device)?))),
-        Operation::Bulk => {
-            let Value::Array(items) = call.json()? else {
-                return Err(HubRefusal::argument("The body must be an array"));
+        HubOperation::Modules(device) => Ok(ApiResponse::json(200, &json!(hub.modules(device)?))),
+        HubOperation::Bulk => {
+            let Value::Array(items) = request.json()? else {
+                return Err(HubApiError::argument("The body must be an array"));
             };
-            let (good, shown) = hub.bulk(&items, &*random, now)?;
-            Ok(Answer::json(if good { 200 } else { 400 }, &Value::Object(shown)))
+            let (succeeded, output) = hub.bulk(&items, &*random, now)?;
+            Ok(ApiResponse::json(if succeeded { 200 } else { 400 }, &Value::Object(output)))
         }
-        Operation::Query => {
-            let body = call.object()?;
+        HubOperation::Query => {
+            let body = request.object()?;
             let text = body.get("query").and_then(Value::as_str).unwrap_or_default();
-            Ok(Answer::page(hub.query(text, &call.page(), now)?))
+            Ok(ApiResponse::page(hub.query(text, &request.page(), now)?))
         }
-        Operation::Twin(target) => object(hub.twin(target.of(), now)?),
-        Operation::PatchTwin(target) => {
-            object(hub.write_twin(target.of(), &call.object()?, call.if_match(), false, now)?)
+        HubOperation::Twin(target) => object(hub.twin(target.identity_ref(), now)?),
+        HubOperation::PatchTwin(target) => object(hub.write_twin(
+            target.identity_ref(),
+            &request.object()?,
+            request.if_match(),
+            false,
+            now,
+        )?),
+        HubOperation::PutTwin(target) => object(hub.write_twin(
+            target.identity_ref(),
+            &request.object()?,
+            request.if_match(),
+            true,
+            now,
+        )?),
+        HubOperation::DeviceStatistics => object(hub.device_statistics()),
+        HubOperation::ServiceStatistics => {
+            Ok(ApiResponse::json(200, &json!({ "connectedDeviceCount": hub.connected() })))
         }
-        Operation::PutTwin(target) => {
-            object(hub.write_twin(target.of(), &call.object()?, call.if_match(), true, now)?)
-        }
-        Operation::DeviceStatistics => object(hub.device_statistics()),
-        Operation::ServiceStatistics => {
-            Ok(Answer::json(200, &json!({ "connectedDeviceCount": hub.connected() })))
-        }
-        Operation::Purge(device) => {
+        HubOperation::Purge(device) => {
             hub.get(device, now)?;
-            let shown = json!({ "deviceId": device, "totalMessagesPurged": 0, "moduleId": null });
-            Ok(Answer::json(200, &shown))
+            let output = json!({ "deviceId": device, "totalMessagesPurged": 0, "moduleId": null });
+            Ok(ApiResponse::json(200, &output))
         }
-        Operation::Method(_) => Err(HubRefusal::new(HubCode::ServerError, "Not a call of the registry")),
+        HubOperation::Method(_) => Err(HubApiError::new(HubCode::ServerError, "Not a registry operation")),
     }
 }

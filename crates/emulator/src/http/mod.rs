@@ -1,17 +1,18 @@
-//! HTTP: which service a request is for, and what it answers.
+//! Request routing, fault injection and the state shared by all handlers.
 //!
-//! One listener serves everything: `Host` tells the service, or, for `localhost`, the first segment of the path.
+//! One listener serves all services. The `Host` header selects the service. For `localhost`, the first path
+//! segment selects it.
 
 mod access;
-mod answer;
 mod arm;
-mod call;
 mod control;
 mod device;
 mod dps_service;
 mod hub;
 mod listen;
 mod methods;
+mod request;
+mod response;
 mod tls;
 mod token;
 mod webhook;
@@ -26,20 +27,20 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 
-pub(crate) use answer::{Answer, Trace};
-pub(crate) use call::Call;
 pub(crate) use listen::serve;
+pub(crate) use request::ApiRequest;
+pub(crate) use response::{ApiResponse, RequestTrace};
 pub(crate) use tls::Tls;
 pub use tls::TlsError;
 
 use crate::auth::{Bearers, Secret};
 use crate::clock::{Clock, Randomness, Time};
 use crate::config::Switches;
-use crate::devices::{Behaviours, Word};
+use crate::devices::{Behaviours, DeviceEvent};
 use crate::faults::FailNext;
 use crate::hosts::is_device_host;
-use crate::stop::Stop;
-use crate::world::{ArmRefusal, DpsRefusal, HubCode, HubRefusal, World};
+use crate::stop::StopSignal;
+use crate::world::{ArmApiError, DpsApiError, HubApiError, HubCode, World};
 
 /// The host of the device API, for all DPS instances (DPS, global device endpoint).
 pub(crate) const GLOBAL_DEVICE_HOST: &str = "global.azure-devices-provisioning.net";
@@ -48,59 +49,59 @@ pub(crate) const GLOBAL_DEVICE_HOST: &str = "global.azure-devices-provisioning.n
 pub(crate) const ARM_HOSTS: [&str; 3] =
     ["management.azure.com", "management.usgovcloudapi.net", "management.chinacloudapi.cn"];
 
-/// The first segment of the control API's paths. No service has it.
+/// First path segment of the control API. No Azure service uses it.
 pub(crate) const CONTROL_PREFIX: &str = "_emulator";
 
-/// Everything that answers requests.
-pub(crate) struct Service {
+/// State shared by request handlers and background tasks.
+pub(crate) struct EmulatorService {
     world: Mutex<World>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) random: Arc<dyn Randomness>,
     pub(crate) switches: Arc<Switches>,
     pub(crate) bearers: Bearers,
     pub(crate) behaviours: Behaviours,
-    pub(crate) stopping: Stop,
-    /// Something is due earlier than before.
+    pub(crate) stopping: StopSignal,
+    /// Wakes `run_scheduler` when the next event becomes due earlier.
     pub(crate) rescheduled: Notify,
-    /// Where simulated devices hear of lost connections, of which each has at most one, and of direct methods and twins, each of
-    /// which is a request. So the words that wait are bounded by devices and requests.
-    pub(crate) words: Option<mpsc::UnboundedSender<Word>>,
+    /// Notifies simulated devices. The queue holds at most one disconnect per device, and one event per
+    /// method or twin request.
+    pub(crate) device_events: Option<mpsc::UnboundedSender<DeviceEvent>>,
+    /// `None` if the control API is off. The inner value is its optional bearer token.
     pub(crate) control: Option<Option<Secret>>,
     pub(crate) state_file: Option<std::path::PathBuf>,
     /// Held while the state file is being written.
     pub(crate) saving: Mutex<()>,
-    pub(crate) questions: Semaphore,
+    pub(crate) webhook_permits: Semaphore,
     pub(crate) webhook_tls: Arc<rustls::ClientConfig>,
     pub(crate) webhook_timeout: Duration,
     /// Calls by operation and status.
     calls: Mutex<BTreeMap<(&'static str, u16), u64>>,
 }
 
-/// What a service is made of.
-pub(crate) struct Parts {
+pub(crate) struct ServiceParts {
     pub(crate) world: World,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) random: Arc<dyn Randomness>,
     pub(crate) bearers: Bearers,
     pub(crate) behaviours: Behaviours,
-    pub(crate) words: Option<mpsc::UnboundedSender<Word>>,
+    pub(crate) device_events: Option<mpsc::UnboundedSender<DeviceEvent>>,
     pub(crate) control: Option<Option<Secret>>,
     pub(crate) state_file: Option<std::path::PathBuf>,
     pub(crate) webhook_tls: Arc<rustls::ClientConfig>,
     pub(crate) webhook_timeout: Duration,
 }
 
-/// What a request is for.
-enum Routed {
-    Dps(usize, dps_service::Operation),
-    Device(usize, device::Operation),
-    Hub(usize, hub::Operation),
-    Arm(arm::Operation),
-    Refused(Answer),
+/// The operation of a request, with the index of its DPS instance or hub.
+enum RequestRoute {
+    Dps(usize, dps_service::DpsOperation),
+    Device(usize, device::DeviceOperation),
+    Hub(usize, hub::HubOperation),
+    Arm(arm::ArmOperation),
+    Rejected(ApiResponse),
 }
 
-impl Service {
-    pub(crate) fn new(parts: Parts) -> Self {
+impl EmulatorService {
+    pub(crate) fn new(parts: ServiceParts) -> Self {
         Self {
             switches: Arc::clone(&parts.world.switches),
             world: Mutex::new(parts.world),
@@ -108,46 +109,45 @@ impl Service {
             random: parts.random,
             bearers: parts.bearers,
             behaviours: parts.behaviours,
-            stopping: Stop::new(),
+            stopping: StopSignal::new(),
             rescheduled: Notify::new(),
-            words: parts.words,
+            device_events: parts.device_events,
             control: parts.control,
             state_file: parts.state_file,
             saving: Mutex::new(()),
-            questions: Semaphore::new(webhook::QUESTIONS_MAX),
+            webhook_permits: Semaphore::new(webhook::CONCURRENCY_MAX),
             webhook_tls: parts.webhook_tls,
             webhook_timeout: parts.webhook_timeout,
             calls: Mutex::new(BTreeMap::new()),
         }
     }
 
-    /// Does something with the world as it is now. Short: everything else waits meanwhile.
-    pub(crate) fn with_world<T>(&self, act: impl FnOnce(&mut World, Time) -> T) -> T {
+    /// Locks the world, runs due events and then calls `action`. Keep `action` short: it blocks all requests.
+    pub(crate) fn with_world<T>(&self, action: impl FnOnce(&mut World, Time) -> T) -> T {
         let mut world = self.world.lock();
         let now = self.clock.now();
-        world.settle(now);
+        world.run_due_events(now);
         let due = world.next_due();
-        let done = act(&mut world, now);
+        let result = action(&mut world, now);
         let earlier = match (due, world.next_due()) {
             (None, Some(_)) => true,
             (Some(before), Some(after)) => after < before,
             _ => false,
         };
         for hub in &mut world.hubs {
-            hub.thrown.drain(..).for_each(|id| self.tell(Word::Thrown(id)));
+            hub.disconnected.drain(..).for_each(|id| self.notify_device(DeviceEvent::Disconnected(id)));
         }
         drop(world);
         if earlier {
             self.rescheduled.notify_one();
         }
-        done
+        result
     }
 
-    /// Tells the simulated devices something.
-    pub(crate) fn tell(&self, word: Word) {
-        if let Some(words) = &self.words {
-            // Nobody listens any more where the emulator is stopping.
-            let _stopping = words.send(word);
+    pub(crate) fn notify_device(&self, event: DeviceEvent) {
+        if let Some(device_events) = &self.device_events {
+            // The receiver is closed only during shutdown.
+            let _stopping = device_events.send(event);
         }
     }
 
@@ -158,8 +158,8 @@ impl Service {
         }
     }
 
-    /// Lets happen what happens by itself, until the emulator stops.
-    pub(crate) async fn tick(self: Arc<Self>) {
+    /// Runs scheduled events as they become due, until the emulator stops.
+    pub(crate) async fn run_scheduler(self: Arc<Self>) {
         loop {
             let due = self.with_world(|world, _| world.next_due());
             let wait = async {
@@ -186,56 +186,68 @@ impl Service {
     }
 }
 
-/// Answers a request.
-pub(crate) async fn answer(service: &Arc<Service>, call: &Call, trace: &Trace) -> Answer {
-    if call.path.first().is_some_and(|first| first == CONTROL_PREFIX) {
-        return control::answer(service, call).await;
+pub(crate) async fn handle(
+    service: &Arc<EmulatorService>,
+    request: &ApiRequest,
+    trace: &RequestTrace,
+) -> ApiResponse {
+    if request.path.first().is_some_and(|first| first == CONTROL_PREFIX) {
+        return control::handle(service, request).await;
     }
-    if let Some(answer) = token::answer(service, call) {
-        return answer;
+    if let Some(response) = token::handle(service, request) {
+        return response;
     }
-    let routed = service.with_world(|world, _| route(world, call, trace));
+    let routed = service.with_world(|world, _| route(world, request, trace));
     let name = match &routed {
-        Routed::Dps(_, operation) => operation.name(),
-        Routed::Device(_, operation) => operation.name(),
-        Routed::Hub(_, operation) => operation.name(),
-        Routed::Arm(operation) => operation.name(),
-        Routed::Refused(answer) => return answer.clone(),
+        RequestRoute::Dps(_, operation) => operation.name(),
+        RequestRoute::Device(_, operation) => operation.name(),
+        RequestRoute::Hub(_, operation) => operation.name(),
+        RequestRoute::Arm(operation) => operation.name(),
+        RequestRoute::Rejected(response) => return response.clone(),
     };
     let latency = service.with_world(|world, _| world.faults.latency(name));
     service.wait(latency).await;
-    // What happened while the request waited counts: it is answered as of now.
-    let trace = &Trace { id: trace.id.clone(), now: service.clock.now() };
-    let fault = service.with_world(|world, _| match is_out(world, &routed) {
+    // The response reflects the time after the injected latency.
+    let trace = &RequestTrace { id: trace.id.clone(), now: service.clock.now() };
+    let fault = service.with_world(|world, _| match is_down(world, &routed) {
         true => Some(None),
-        false => world.faults.take(name, &call.host).map(Some),
+        false => world.faults.take(name, &request.host).map(Some),
     });
-    let answer = match fault {
-        Some(fault) => failed(&routed, fault.as_ref(), trace),
+    let response = match fault {
+        Some(fault) => fault_response(&routed, fault.as_ref(), trace),
         None => match &routed {
-            Routed::Dps(no, operation) => dps_service::answer(service, *no, operation, call, trace),
-            Routed::Device(no, operation) => device::answer(service, *no, operation, call, trace),
-            // Boxed: a method may wait for minutes, and its state would be every request's.
-            Routed::Hub(no, operation) => Box::pin(hub::answer(service, *no, operation, call, trace)).await,
-            Routed::Arm(operation) => arm::answer(service, operation, call),
-            Routed::Refused(answer) => answer.clone(),
+            RequestRoute::Dps(index, operation) => {
+                dps_service::handle(service, *index, operation, request, trace)
+            }
+            RequestRoute::Device(index, operation) => {
+                device::handle(service, *index, operation, request, trace)
+            }
+            // Boxed so that the state of a long-running direct method does not enlarge every request's
+            // future.
+            RequestRoute::Hub(index, operation) => {
+                Box::pin(hub::handle(service, *index, operation, request, trace)).await
+            }
+            RequestRoute::Arm(operation) => arm::handle(service, operation, request),
+            RequestRoute::Rejected(response) => response.clone(),
         },
     };
-    service.count(name, answer.status);
-    answer
+    service.count(name, response.status);
+    response
 }
 
-fn is_out(world: &World, routed: &Routed) -> bool {
+fn is_down(world: &World, routed: &RequestRoute) -> bool {
     match routed {
-        Routed::Dps(no, _) | Routed::Device(no, _) => world.faults.is_out(&world.dps[*no].host),
-        Routed::Hub(no, _) => world.hubs[*no].out,
-        Routed::Arm(_) => world.faults.is_out("arm"),
-        Routed::Refused(_) => false,
+        RequestRoute::Dps(index, _) | RequestRoute::Device(index, _) => {
+            world.faults.is_down(&world.dps[*index].host)
+        }
+        RequestRoute::Hub(index, _) => world.hubs[*index].is_down,
+        RequestRoute::Arm(_) => world.faults.is_down("arm"),
+        RequestRoute::Rejected(_) => false,
     }
 }
 
-/// The answer of a service that is out, or of a fault.
-fn failed(routed: &Routed, fault: Option<&FailNext>, trace: &Trace) -> Answer {
+/// Builds the response for an injected failure, or for an outage if `fault` is `None`.
+fn fault_response(routed: &RequestRoute, fault: Option<&FailNext>, trace: &RequestTrace) -> ApiResponse {
     let status = fault.map_or(503, |fault| fault.status);
     let code = fault.and_then(|fault| fault.code).unwrap_or(match fault {
         Some(fault) => u32::from(fault.status) * 1_000,
@@ -243,85 +255,87 @@ fn failed(routed: &Routed, fault: Option<&FailNext>, trace: &Trace) -> Answer {
     });
     let message = fault.and_then(|fault| fault.message.clone());
     let message = message.unwrap_or_else(|| "Service Unavailable".to_owned());
-    let mut answer = match routed {
-        Routed::Dps(..) | Routed::Device(..) => {
-            Answer::dps_refusal(&DpsRefusal::new(status, code, message), trace)
+    let mut response = match routed {
+        RequestRoute::Dps(..) | RequestRoute::Device(..) => {
+            ApiResponse::dps_error(&DpsApiError::new(status, code, message), trace)
         }
-        Routed::Hub(_, operation) => {
-            let code = HubCode::of_number(code).unwrap_or(match status {
+        RequestRoute::Hub(_, operation) => {
+            let code = HubCode::from_number(code).unwrap_or(match status {
                 429 => HubCode::ThrottlingBacklogTimeout,
                 401 => HubCode::IotHubUnauthorizedAccess,
                 404 => HubCode::DeviceNotFound,
                 503 => HubCode::ServiceUnavailable,
                 _ => HubCode::ServerError,
             });
-            let refusal = match operation {
-                hub::Operation::Method(_) => HubRefusal::nested(code, message),
-                _ => HubRefusal::new(code, message),
+            let error = match operation {
+                hub::HubOperation::Method(_) => HubApiError::nested(code, message),
+                _ => HubApiError::new(code, message),
             };
-            let mut answer = Answer::hub_refusal(&refusal, trace);
-            answer.status = status;
-            answer
+            let mut response = ApiResponse::hub_error(&error, trace);
+            response.status = status;
+            response
         }
-        _ => Answer::arm_refusal(&ArmRefusal::new(status, "ServiceUnavailable", message)),
+        _ => ApiResponse::arm_error(&ArmApiError::new(status, "ServiceUnavailable", message)),
     };
     if let Some(body) = fault.and_then(|fault| fault.body.clone()) {
-        answer = answer.text(body);
+        response = response.with_body(body);
     }
     match fault.and_then(|fault| fault.retry_after_s) {
-        Some(seconds) => answer.with("retry-after", seconds.to_string()),
-        None => answer,
+        Some(seconds) => response.with_header("retry-after", seconds.to_string()),
+        None => response,
     }
 }
 
 /// Finds the service by `Host`, and the operation by path and method.
-fn route(world: &World, call: &Call, trace: &Trace) -> Routed {
-    let hub_no = world.hub_no(&call.host);
-    if hub_no.is_some() && is_device_host(&call.host) {
+fn route(world: &World, request: &ApiRequest, trace: &RequestTrace) -> RequestRoute {
+    let hub_index = world.hub_index(&request.host);
+    if hub_index.is_some() && is_device_host(&request.host) {
         let message =
             "The device endpoint does not serve the service API. Use the service or classic host name.";
-        let refusal = HubRefusal::new(HubCode::IotHubUnauthorizedAccess, message);
-        return Routed::Refused(Answer::hub_refusal(&refusal, trace));
+        let error = HubApiError::new(HubCode::IotHubUnauthorizedAccess, message);
+        return RequestRoute::Rejected(ApiResponse::hub_error(&error, trace));
     }
-    let dps_no = world.dps.iter().position(|dps| dps.host == call.host);
-    let local = matches!(call.host.as_str(), "localhost" | "127.0.0.1" | "::1");
-    let first = call.path.first().map(|first| first.to_ascii_lowercase()).unwrap_or_default();
-    if let Some(no) = hub_no.or((local && is_hub_path(&first) && !world.hubs.is_empty()).then_some(0)) {
-        return match hub::route(call) {
-            Some(operation) => Routed::Hub(no, operation),
-            None => Routed::Refused(Answer::hub_refusal(
-                &HubRefusal::argument("No operation of this path and method"),
+    let dps_index = world.dps.iter().position(|dps| dps.host == request.host);
+    let local = matches!(request.host.as_str(), "localhost" | "127.0.0.1" | "::1");
+    let first = request.path.first().map(|first| first.to_ascii_lowercase()).unwrap_or_default();
+    if let Some(index) = hub_index.or((local && is_hub_path(&first) && !world.hubs.is_empty()).then_some(0)) {
+        return match hub::route(request) {
+            Some(operation) => RequestRoute::Hub(index, operation),
+            None => RequestRoute::Rejected(ApiResponse::hub_error(
+                &HubApiError::argument("No operation of this path and method"),
                 trace,
             )),
         };
     }
-    if ARM_HOSTS.contains(&call.host.as_str()) || (local && first == "subscriptions") {
-        return match arm::route(call) {
-            Some(operation) => Routed::Arm(operation),
-            None => Routed::Refused(Answer::arm_refusal(&ArmRefusal::not_found(&call.path.join("/")))),
+    if ARM_HOSTS.contains(&request.host.as_str()) || (local && first == "subscriptions") {
+        return match arm::route(request) {
+            Some(operation) => RequestRoute::Arm(operation),
+            None => RequestRoute::Rejected(ApiResponse::arm_error(&ArmApiError::not_found(
+                &request.path.join("/"),
+            ))),
         };
     }
-    let refuse = |refusal: DpsRefusal| Routed::Refused(Answer::dps_refusal(&refusal, trace));
-    if (dps_no.is_some() || call.host == GLOBAL_DEVICE_HOST || local)
-        && let Some((scope, operation)) = device::route(call)
+    let refuse = |error: DpsApiError| RequestRoute::Rejected(ApiResponse::dps_error(&error, trace));
+    if (dps_index.is_some() || request.host == GLOBAL_DEVICE_HOST || local)
+        && let Some((scope, operation)) = device::route(request)
     {
-        let no = world.dps.iter().position(|dps| dps.id_scope.eq_ignore_ascii_case(&scope));
-        return match (no, operation) {
-            (Some(no), Some(operation)) => Routed::Device(no, operation),
-            (_, None) => refuse(DpsRefusal::new(405, 405_000, "The method is not allowed here.")),
-            (None, _) => refuse(DpsRefusal::new(404, 404_208, format!("ID scope {scope} was not found."))),
+        let index = world.dps.iter().position(|dps| dps.id_scope.eq_ignore_ascii_case(&scope));
+        return match (index, operation) {
+            (Some(index), Some(operation)) => RequestRoute::Device(index, operation),
+            (_, None) => refuse(DpsApiError::new(405, 405_000, "The method is not allowed here.")),
+            (None, _) => refuse(DpsApiError::new(404, 404_208, format!("ID scope {scope} was not found."))),
         };
     }
-    if let Some(no) = dps_no.or((local && !world.dps.is_empty()).then_some(0)) {
-        return match dps_service::route(call) {
-            dps_service::Routed::To(operation) => Routed::Dps(no, operation),
-            dps_service::Routed::WrongMethod => {
-                refuse(DpsRefusal::new(405, 405_000, "The method is not allowed here."))
+    if let Some(index) = dps_index.or((local && !world.dps.is_empty()).then_some(0)) {
+        return match dps_service::route(request) {
+            dps_service::DpsRoute::Matched(operation) => RequestRoute::Dps(index, operation),
+            dps_service::DpsRoute::WrongMethod => {
+                refuse(DpsApiError::new(405, 405_000, "The method is not allowed here."))
             }
-            dps_service::Routed::Nowhere => refuse(DpsRefusal::new(404, 404_000, "Not Found.")),
+            dps_service::DpsRoute::NotFound => refuse(DpsApiError::new(404, 404_000, "Not Found.")),
         };
     }
-    Routed::Refused(listen::plain(404, "No service of this host: add it to the emulator's configuration."))
+    RequestRoute::Rejected(listen::plain_error(404, "Unknown host: add it to the emulator's configuration."))
 }
 
 fn is_hub_path(first: &str) -> bool {

@@ -1,4 +1,4 @@
-//! The emulator's own authority and its certificate, made anew at each start.
+//! The emulator's CA and server certificate, generated at each start.
 
 use std::sync::Arc;
 
@@ -10,21 +10,17 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use thiserror::Error;
 
-/// Why TLS could not be set up.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    /// A certificate could not be made.
-    #[error("no certificate could be made")]
+    #[error("failed to generate a certificate")]
     Certificate(#[from] rcgen::Error),
-    /// A certificate could not be used.
     #[error("a certificate could not be used")]
     Use(#[from] rustls::Error),
-    /// A PEM file holds no certificate.
-    #[error("the PEM of the webhook's authorities could not be read")]
+    #[error("`webhook.ca_file` is not valid PEM")]
     Pem(#[from] rustls::pki_types::pem::Error),
 }
 
-/// What listening and calling need.
+/// TLS settings for the listener and the webhook client.
 pub(crate) struct Tls {
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) client: Arc<ClientConfig>,
@@ -32,7 +28,7 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// An authority, a certificate for `names`, and a client that trusts the authority and those in `trusted_pem`.
+    /// Generates a CA and a certificate for `names`. The client trusts that CA and the CAs in `trusted_pem`.
     pub(crate) fn new(names: Vec<String>, trusted_pem: Option<&[u8]>) -> Result<Self, TlsError> {
         let ca_key = KeyPair::generate()?;
         let mut ca = params(Vec::new())?;
@@ -71,7 +67,7 @@ impl Tls {
 
 fn params(names: Vec<String>) -> Result<CertificateParams, TlsError> {
     let mut params = CertificateParams::new(names)?;
-    // Fixed dates, so that a clock that is moved does not end them.
+    // Use a long, fixed validity period that does not depend on the emulator's clock.
     params.not_before = date_time_ymd(2020, 1, 1);
     params.not_after = date_time_ymd(2049, 12, 31);
     params.distinguished_name = rcgen::DistinguishedName::new();

@@ -3,51 +3,53 @@
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 
-use super::{Answer, Call, Service};
+use super::{ApiRequest, ApiResponse, EmulatorService};
 use crate::auth::Secret;
 use crate::clock::guid;
 use crate::config::BearerConfig;
 
 /// Answers a token request. Returns `None` for any other request.
-pub(super) fn answer(service: &Service, call: &Call) -> Option<Answer> {
-    let (operation, answer) = match (call.method.as_str(), call.path.as_slice()) {
-        ("GET", path) if path == ["msi", "token"] => ("entra.managed", managed(service, call)),
+pub(super) fn handle(service: &EmulatorService, request: &ApiRequest) -> Option<ApiResponse> {
+    let (operation, response) = match (request.method.as_str(), request.path.as_slice()) {
+        ("GET", path) if path == ["msi", "token"] => ("entra.managed", managed(service, request)),
         ("POST", [_tenant, rest @ ..]) if rest == ["oauth2", "v2.0", "token"] => {
-            ("entra.workload", workload(service, call))
+            ("entra.workload", workload(service, request))
         }
         _ => return None,
     };
-    service.count(operation, answer.status);
-    Some(answer)
+    service.count(operation, response.status);
+    Some(response)
 }
 
-fn managed(service: &Service, call: &Call) -> Answer {
-    let header = call.header("x-identity-header").unwrap_or_default();
+fn managed(service: &EmulatorService, request: &ApiRequest) -> ApiResponse {
+    let header = request.header("x-identity-header").unwrap_or_default();
     if !service.bearers.entra.identity_header.as_ref().is_some_and(|expected| expected.is(header)) {
-        return Answer::json(401, &json!({ "error": "invalid_request" }));
+        return ApiResponse::json(401, &json!({ "error": "invalid_request" }));
     }
-    issue(service, call.parameter("client_id"), call.parameter("resource"))
+    issue(service, request.parameter("client_id"), request.parameter("resource"))
 }
 
-fn workload(service: &Service, call: &Call) -> Answer {
-    let form = String::from_utf8_lossy(&call.body);
+fn workload(service: &EmulatorService, request: &ApiRequest) -> ApiResponse {
+    let form = String::from_utf8_lossy(&request.body);
     let field = |name: &str| {
         let value = form.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
         percent_decode_str(value.unwrap_or_default()).decode_utf8_lossy().into_owned()
     };
     let assertion = field("client_assertion");
     if !service.bearers.entra.federated_token.as_ref().is_some_and(|expected| expected.is(assertion.trim())) {
-        return Answer::json(401, &json!({ "error": "invalid_client", "error_codes": [700_213] }));
+        return ApiResponse::json(401, &json!({ "error": "invalid_client", "error_codes": [700_213] }));
     }
     issue(service, Some(&field("client_id")), field("scope").strip_suffix("/.default"))
 }
 
-fn issue(service: &Service, client_id: Option<&str>, audience: Option<&str>) -> Answer {
+fn issue(service: &EmulatorService, client_id: Option<&str>, audience: Option<&str>) -> ApiResponse {
     let entra = &service.bearers.entra;
     if client_id.is_some_and(|id| !entra.client_ids.iter().any(|known| known.eq_ignore_ascii_case(id))) {
-        return Answer::json(400, &json!({ "error": "unauthorized_client" }));
+        return ApiResponse::json(400, &json!({ "error": "unauthorized_client" }));
     }
-    let Some(audience) = audience else { return Answer::json(400, &json!({ "error": "invalid_scope" })) };
+    let Some(audience) = audience else {
+        return ApiResponse::json(400, &json!({ "error": "invalid_scope" }));
+    };
     let mut bytes = [0; 16];
     service.random.fill(&mut bytes);
     let token = format!("emulated-token.{}", guid(bytes));
@@ -65,5 +67,5 @@ fn issue(service: &Service, client_id: Option<&str>, audience: Option<&str>) -> 
         "expires_in": entra.token_lifetime_s,
         "expires_on": expires_at.to_string(),
     });
-    Answer::json(200, &body)
+    ApiResponse::json(200, &body)
 }

@@ -1,4 +1,4 @@
-//! Asking a custom allocation webhook (DPS, custom allocation policies).
+//! The client for custom allocation webhooks (DPS, custom allocation policies).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,107 +11,112 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::Service;
-use crate::world::{Failure, Twin, WebhookAnswer, WebhookCall};
+use super::EmulatorService;
+use crate::world::{RegistrationFailure, Twin, WebhookRequest, WebhookResponse};
 
-/// How often DPS asks a webhook again that answers 429 or above.
+/// DPS retries on status 429 and above.
 const RETRIES_MAX: u32 = 10;
 
-/// Wait before the first retry; each further one waits [`RETRY_MORE`] longer.
+/// Delay before the first retry. It grows by [`RETRY_INCREMENT`] after each retry.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 
-/// How much longer each retry waits than the one before.
-const RETRY_MORE: Duration = Duration::from_secs(9);
+const RETRY_INCREMENT: Duration = Duration::from_secs(9);
 
-/// Largest answer that is read, in bytes: a host name, a twin and a payload.
-const ANSWER_BYTES_MAX: usize = 128 * 1_024;
+/// Large enough for a host name, a twin and a payload.
+const RESPONSE_BYTES_MAX: usize = 128 * 1_024;
 
-/// Most questions on their way at one time; those beyond wait their turn, at most one for each device that is
-/// registering. A question that waits to be asked again takes no turn meanwhile: a dead webhook stops no other.
-pub(super) const QUESTIONS_MAX: usize = 64;
+/// Maximum number of concurrent requests. At most one more waits for each registering device. A request
+/// releases its permit between retries, so a failing webhook does not block others.
+pub(super) const CONCURRENCY_MAX: usize = 64;
 
-/// Asks in the background. The device sees `assigning` meanwhile.
-pub(super) fn ask(service: &Arc<Service>, question: WebhookCall) {
+/// Calls the webhook in the background. Until it responds, the device's status is `assigning`.
+pub(super) fn spawn_request(service: &Arc<EmulatorService>, webhook_request: WebhookRequest) {
     let service = Arc::clone(service);
     tokio::spawn(async move {
-        let answer = tokio::select! {
-            answer = ask_until_told(&service, &question) => answer,
+        let response = tokio::select! {
+            response = post_with_retries(&service, &webhook_request) => response,
             () = service.stopping.cancelled() => return,
         };
-        service.with_world(|world, now| world.webhook_answered(&question, answer, now));
+        service.with_world(|world, now| world.apply_webhook_result(&webhook_request, response, now));
     });
 }
 
-async fn ask_until_told(service: &Service, question: &WebhookCall) -> Result<WebhookAnswer, Failure> {
+async fn post_with_retries(
+    service: &EmulatorService,
+    webhook_request: &WebhookRequest,
+) -> Result<WebhookResponse, RegistrationFailure> {
     let mut wait = RETRY_FIRST;
-    let body = Bytes::from(question.body.to_string());
+    let body = Bytes::from(webhook_request.body.to_string());
     for retry in 0..=RETRIES_MAX {
-        let asked = {
+        let attempt = {
             // The semaphore is never closed.
-            let _turn = service.questions.acquire().await;
-            let asked = post(service, &question.url, body.clone());
-            tokio::time::timeout(service.webhook_timeout, asked).await
+            let _permit = service.webhook_permits.acquire().await;
+            let attempt = post(service, &webhook_request.url, body.clone());
+            tokio::time::timeout(service.webhook_timeout, attempt).await
         };
-        let status = match asked {
-            Ok(Ok((200, answer))) => return read(&answer),
+        let status = match attempt {
+            Ok(Ok((200, response))) => return parse_response(&response),
             Ok(Ok((401, _))) => {
                 let message = "Custom allocation failed with status code: 401".to_owned();
-                return Err(Failure { code: 400_209, message });
+                return Err(RegistrationFailure { code: 400_209, message });
             }
-            Ok(Ok((status, _))) if status < 429 => return Err(failed(status)),
+            Ok(Ok((status, _))) if status < 429 => return Err(status_failure(status)),
             Ok(Ok((status, _))) => status,
-            // Nobody answered: as bad as a gateway that says so.
+            // Treat a connection error as a 503.
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the custom allocation webhook was not reached");
                 503
             }
-            Err(_late) => 504,
+            Err(_elapsed) => 504,
         };
         if retry == RETRIES_MAX {
-            return Err(failed(status));
+            return Err(status_failure(status));
         }
         service.wait(wait).await;
-        wait += RETRY_MORE;
+        wait += RETRY_INCREMENT;
     }
-    Err(failed(503))
+    Err(status_failure(503))
 }
 
-fn failed(status: u16) -> Failure {
-    Failure { code: 400_207, message: format!("Custom allocation failed with status code: {status}") }
-}
-
-fn read(answer: &[u8]) -> Result<WebhookAnswer, Failure> {
-    let malformed = || Failure {
+fn status_failure(status: u16) -> RegistrationFailure {
+    RegistrationFailure {
         code: 400_207,
-        message: "Custom allocation failed: the answer of the webhook is malformed".to_owned(),
+        message: format!("Custom allocation failed with status code: {status}"),
+    }
+}
+
+fn parse_response(response: &[u8]) -> Result<WebhookResponse, RegistrationFailure> {
+    let malformed = || RegistrationFailure {
+        code: 400_207,
+        message: "Custom allocation failed: the webhook response is malformed".to_owned(),
     };
-    let Ok(Value::Object(mut answer)) = serde_json::from_slice(answer) else { return Err(malformed()) };
-    let hub = match answer.remove("iotHubHostName") {
+    let Ok(Value::Object(mut response)) = serde_json::from_slice(response) else { return Err(malformed()) };
+    let hub = match response.remove("iotHubHostName") {
         Some(Value::String(hub)) if !hub.is_empty() => hub,
         None | Some(Value::Null | Value::String(_)) => {
             let message = "Custom allocation failed: no IoT hub was specified".to_owned();
-            return Err(Failure { code: 400_208, message });
+            return Err(RegistrationFailure { code: 400_208, message });
         }
         Some(_) => return Err(malformed()),
     };
-    let initial_twin = match answer.remove("initialTwin") {
+    let initial_twin = match response.remove("initialTwin") {
         None | Some(Value::Null) => None,
         Some(Value::Object(twin)) => {
-            Twin::check_initial(&twin).map_err(|problem| Failure {
+            Twin::check_initial(&twin).map_err(|error| RegistrationFailure {
                 code: 400_207,
-                message: format!("Custom allocation failed: {problem}"),
+                message: format!("Custom allocation failed: {error}"),
             })?;
             Some(twin)
         }
         Some(_) => return Err(malformed()),
     };
-    let payload = answer.remove("payload").filter(|payload| !payload.is_null());
-    Ok(WebhookAnswer { hub, initial_twin, payload })
+    let payload = response.remove("payload").filter(|payload| !payload.is_null());
+    Ok(WebhookResponse { hub, initial_twin, payload })
 }
 
-type Problem = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-async fn post(service: &Service, url: &str, body: Bytes) -> Result<(u16, Bytes), Problem> {
+async fn post(service: &EmulatorService, url: &str, body: Bytes) -> Result<(u16, Bytes), BoxError> {
     let uri: http::Uri = url.parse()?;
     let host = uri.host().ok_or("a webhook URL without a host")?;
     let secure = uri.scheme_str() == Some("https");
@@ -131,19 +136,19 @@ async fn post(service: &Service, url: &str, body: Bytes) -> Result<(u16, Bytes),
     }
 }
 
-async fn exchange<T>(io: T, request: http::Request<Full<Bytes>>) -> Result<(u16, Bytes), Problem>
+async fn exchange<T>(io: T, request: http::Request<Full<Bytes>>) -> Result<(u16, Bytes), BoxError>
 where
     T: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
-    let driven = tokio::spawn(connection);
-    let exchanged = async {
-        let answer = sender.send_request(request).await?;
-        let status = answer.status().as_u16();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await?.to_bytes();
+    let connection_task = tokio::spawn(connection);
+    let round_trip = async {
+        let response = sender.send_request(request).await?;
+        let status = response.status().as_u16();
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await?.to_bytes();
         Ok((status, body))
     };
-    let told = exchanged.await;
-    driven.abort();
-    told
+    let result = round_trip.await;
+    connection_task.abort();
+    result
 }

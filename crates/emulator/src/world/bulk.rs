@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::error::{HubApiError, HubCode};
 use super::fields::Object;
-use super::hub::{Hub, Of};
-use super::refusal::{HubCode, HubRefusal};
+use super::hub::{Hub, IdentityRef};
 use crate::clock::{Randomness, Time};
 
-/// Most items of one request.
 pub(crate) const BULK_MAX: usize = 100;
 
-/// A field by its name without case: Node spells `etag` and `Update` where others spell `eTag` and `update`.
+/// Finds a field, ignoring case. The Node SDK sends `etag` where other SDKs send `eTag`.
 fn field<'a>(item: &'a Object, name: &str) -> Option<&'a Value> {
     item.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
@@ -22,28 +21,28 @@ fn text(item: &Object, name: &str) -> Option<String> {
 }
 
 impl Hub {
-    /// Does each item by itself; whether all went well, and the answer's body.
+    /// Applies each item independently. Returns whether all succeeded, and the response body.
     pub(crate) fn bulk(
         &mut self,
         items: &[Value],
         random: &dyn Randomness,
         now: Time,
-    ) -> Result<(bool, Object), HubRefusal> {
+    ) -> Result<(bool, Object), HubApiError> {
         if items.len() > BULK_MAX {
-            return Err(HubRefusal::new(
+            return Err(HubApiError::new(
                 HubCode::TooManyDevices,
                 format!("At most {BULK_MAX} devices at once"),
             ));
         }
-        let mut named = BTreeSet::new();
+        let mut unique_ids = BTreeSet::new();
         for item in items {
             let Value::Object(item) = item else {
-                return Err(HubRefusal::argument("An item must be an object"));
+                return Err(HubApiError::argument("An item must be an object"));
             };
             let (id, module) = (text(item, "id"), text(item, "moduleId"));
-            if !named.insert((id.clone(), module)) {
+            if !unique_ids.insert((id.clone(), module)) {
                 let message = format!("Device '{}' is defined multiple times", id.unwrap_or_default());
-                return Err(HubRefusal::new(HubCode::DeviceDefinedMultipleTimes, message));
+                return Err(HubApiError::new(HubCode::DeviceDefinedMultipleTimes, message));
             }
         }
         let mut errors = Vec::new();
@@ -51,22 +50,22 @@ impl Hub {
             let id = text(item, "id").unwrap_or_default();
             let module = text(item, "moduleId");
             let mode = text(item, "importMode").unwrap_or_else(|| "create".to_owned());
-            if let Err(refusal) = self.bulk_item(&id, module.as_deref(), &mode, item, random, now) {
+            if let Err(error) = self.bulk_item(&id, module.as_deref(), &mode, item, random, now) {
                 errors.push(json!({
                     "deviceId": id,
-                    "errorCode": refusal.code.name(),
-                    "errorStatus": refusal.message,
+                    "errorCode": error.code.name(),
+                    "errorStatus": error.message,
                     "moduleId": module,
                     "operation": mode,
                 }));
             }
         }
-        let mut shown = Object::new();
-        shown.insert("isSuccessful".to_owned(), json!(errors.is_empty()));
-        let good = errors.is_empty();
-        shown.insert("errors".to_owned(), json!(errors));
-        shown.insert("warnings".to_owned(), json!([]));
-        Ok((good, shown))
+        let mut output = Object::new();
+        output.insert("isSuccessful".to_owned(), json!(errors.is_empty()));
+        let succeeded = errors.is_empty();
+        output.insert("errors".to_owned(), json!(errors));
+        output.insert("warnings".to_owned(), json!([]));
+        Ok((succeeded, output))
     }
 
     fn bulk_item(
@@ -77,58 +76,65 @@ impl Hub {
         item: &Object,
         random: &dyn Randomness,
         now: Time,
-    ) -> Result<(), HubRefusal> {
-        let of = Of { device: id, module };
+    ) -> Result<(), HubApiError> {
+        let target = IdentityRef { device: id, module };
         let etag = text(item, "eTag");
-        let named = || etag.clone().ok_or_else(|| HubRefusal::argument("`eTag` is missing"));
+        let required_etag = || etag.clone().ok_or_else(|| HubApiError::argument("`eTag` is missing"));
         let any = Some("*");
         match mode.to_ascii_lowercase().as_str() {
             "create" => {
-                self.write(of, item, None, random, now)?;
-                self.write_item_twin(of, item, None, now)
+                self.put_identity(target, item, None, random, now)?;
+                self.write_item_twin(target, item, None, now)
             }
-            "update" => self.write(of, item, any, random, now),
-            "updateifmatchetag" => self.write(of, item, Some(&named()?), random, now),
-            "delete" => self.erase(of, any, now),
-            "deleteifmatchetag" => self.erase(of, Some(&named()?), now),
-            "updatetwin" => self.write_item_twin(of, item, None, now),
+            "update" => self.put_identity(target, item, any, random, now),
+            "updateifmatchetag" => self.put_identity(target, item, Some(&required_etag()?), random, now),
+            "delete" => self.delete_identity(target, any, now),
+            "deleteifmatchetag" => self.delete_identity(target, Some(&required_etag()?), now),
+            "updatetwin" => self.write_item_twin(target, item, None, now),
             "updatetwinifmatchetag" => {
                 let etag =
-                    text(item, "twinETag").ok_or_else(|| HubRefusal::argument("`twinETag` is missing"))?;
-                self.write_item_twin(of, item, Some(&etag), now)
+                    text(item, "twinETag").ok_or_else(|| HubApiError::argument("`twinETag` is missing"))?;
+                self.write_item_twin(target, item, Some(&etag), now)
             }
-            _ => Err(HubRefusal::argument(format!("`importMode` is `{mode}`: no hub knows it"))),
+            _ => Err(HubApiError::argument(format!("Unknown `importMode` `{mode}`"))),
         }
     }
 
-    fn write(
+    fn put_identity(
         &mut self,
-        of: Of<'_>,
+        target: IdentityRef<'_>,
         item: &Object,
         if_match: Option<&str>,
         random: &dyn Randomness,
         now: Time,
-    ) -> Result<(), HubRefusal> {
-        match of.module {
-            None => self.put(of.device, item.clone(), if_match, random, now).map(drop),
-            Some(module) => self.put_module(of.device, module, item.clone(), if_match, random, now).map(drop),
+    ) -> Result<(), HubApiError> {
+        match target.module {
+            None => self.put(target.device, item.clone(), if_match, random, now).map(drop),
+            Some(module) => {
+                self.put_module(target.device, module, item.clone(), if_match, random, now).map(drop)
+            }
         }
     }
 
-    fn erase(&mut self, of: Of<'_>, if_match: Option<&str>, now: Time) -> Result<(), HubRefusal> {
-        match of.module {
-            None => self.delete(of.device, if_match, now),
-            Some(module) => self.delete_module(of.device, module, if_match, now),
+    fn delete_identity(
+        &mut self,
+        target: IdentityRef<'_>,
+        if_match: Option<&str>,
+        now: Time,
+    ) -> Result<(), HubApiError> {
+        match target.module {
+            None => self.delete(target.device, if_match, now),
+            Some(module) => self.delete_module(target.device, module, if_match, now),
         }
     }
 
     fn write_item_twin(
         &mut self,
-        of: Of<'_>,
+        target: IdentityRef<'_>,
         item: &Object,
         if_match: Option<&str>,
         now: Time,
-    ) -> Result<(), HubRefusal> {
+    ) -> Result<(), HubApiError> {
         let mut body = Object::new();
         for name in ["tags", "properties"] {
             if let Some(value) = field(item, name).filter(|value| !value.is_null()) {
@@ -138,6 +144,6 @@ impl Hub {
         if body.is_empty() && if_match.is_none() {
             return Ok(());
         }
-        self.write_twin(of, &body, if_match, false, now).map(drop)
+        self.write_twin(target, &body, if_match, false, now).map(drop)
     }
 }

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::allocation::Linked;
-use super::enrollment::{Attestation, Enrollment, Kind, Surroundings, View};
+use super::allocation::HubLink;
+use super::enrollment::{Attestation, Enrollment, EnrollmentKind, EnrollmentView, ParseContext};
+use super::error::DpsApiError;
 use super::etag;
 use super::fields::Object;
-use super::former::Former;
-use super::id::{Key, is_registration_id};
+use super::id::{DpsKey, is_registration_id};
 use super::page::{self, Page, PageRequest};
-use super::refusal::DpsRefusal;
 use super::registration::Registration;
+use super::stale::StaleValues;
 use crate::auth::Policies;
 use crate::clock::{Randomness, Time};
 use crate::config::{Allocation, BulkOverLimit, IdCase, Moving, Switches, WriteToMissing};
@@ -26,68 +26,65 @@ use crate::throttle::Bucket;
 
 pub(crate) use registrations::registration_conflict;
 
-/// Most items of a bulk request (DPS REST API, bulk enrollment operation).
+/// Maximum items per bulk request (DPS REST API, bulk enrollment operation).
 pub(crate) const BULK_MAX: usize = 10;
 
-/// Most individual enrollments, and most registrations, of an instance (DPS, limits).
+/// Maximum number of individual enrollments, and of registrations, per instance (DPS, limits).
 pub(crate) const ENROLLMENTS_MAX: usize = 1_000_000;
 
-/// Most groups of an instance of each attestation (DPS, limits: 100 with symmetric keys, 100 with X.509).
+/// Maximum number of groups per attestation type (DPS, limits).
 const GROUPS_MAX: usize = 100;
 
-/// Longest text of a query, in bytes: SDKs send a few words.
 const QUERY_BYTES_MAX: usize = 4_096;
 
-/// One DPS instance.
 pub(crate) struct Dps {
     pub(crate) id_scope: String,
     pub(crate) host: String,
     pub(crate) policies: Policies,
     pub(crate) allocation: Allocation,
-    pub(crate) linked: Vec<Linked>,
+    pub(crate) linked: Vec<HubLink>,
     pub(crate) linked_hosts: Vec<Arc<str>>,
     pub(crate) assigning: Duration,
     pub(crate) retry_after_s: u64,
     pub(crate) moving: Moving,
     pub(crate) overlap: Duration,
-    pub(crate) individual: BTreeMap<Key, Enrollment>,
-    pub(crate) groups: BTreeMap<Key, Enrollment>,
-    pub(crate) registrations: BTreeMap<Key, Registration>,
-    /// The registrations of each group that has any: a query of a group walks over no other's.
-    members: BTreeMap<Key, BTreeSet<Key>>,
-    /// Calls of the service API (DPS, limits).
+    pub(crate) individual: BTreeMap<DpsKey, Enrollment>,
+    pub(crate) groups: BTreeMap<DpsKey, Enrollment>,
+    pub(crate) registrations: BTreeMap<DpsKey, Registration>,
+    /// Index of registrations by group, so that a group query needs no full scan. It has no empty sets.
+    members: BTreeMap<DpsKey, BTreeSet<DpsKey>>,
+    /// Rate limit of the service API.
     pub(crate) operations: Bucket,
-    /// Registers (DPS, limits).
-    pub(crate) registers: Bucket,
-    /// How long reads tell what is no longer so.
-    lie: Duration,
-    pub(crate) former_registrations: Former<Key, Registration>,
-    pub(crate) former_enrollments: Former<Key, Enrollment>,
+    /// Rate limit of device registrations.
+    pub(crate) registration_quota: Bucket,
+    /// Injected fault: reads return the previous value for this long after a change.
+    staleness: Duration,
+    pub(crate) stale_registrations: StaleValues<DpsKey, Registration>,
+    pub(crate) stale_enrollments: StaleValues<DpsKey, Enrollment>,
 }
 
-/// What an operation of the service API needs beside the instance.
-pub(crate) struct Env<'a> {
+/// Inputs that service API operations need in addition to the instance.
+pub(crate) struct DpsContext<'a> {
     pub(crate) now: Time,
     pub(crate) random: &'a dyn Randomness,
     pub(crate) switches: &'a Switches,
 }
 
-/// What a bulk request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mode {
+enum BulkMode {
     Create,
     Update,
     UpdateIfMatch,
     Delete,
 }
 
-/// An instance as it was configured, with nothing in it.
-pub(super) struct Plan {
+/// The settings of a new instance.
+pub(super) struct DpsSettings {
     pub(super) id_scope: String,
     pub(super) host: String,
     pub(super) policies: Policies,
     pub(super) allocation: Allocation,
-    pub(super) linked: Vec<Linked>,
+    pub(super) linked: Vec<HubLink>,
     pub(super) assigning: Duration,
     pub(super) retry_after_s: u64,
     pub(super) moving: Moving,
@@ -95,27 +92,27 @@ pub(super) struct Plan {
 }
 
 impl Dps {
-    pub(super) fn new(plan: Plan) -> Self {
+    pub(super) fn new(settings: DpsSettings) -> Self {
         Self {
-            id_scope: plan.id_scope,
-            host: plan.host,
-            policies: plan.policies,
-            allocation: plan.allocation,
-            linked_hosts: plan.linked.iter().map(|linked| Arc::clone(&linked.host)).collect(),
-            linked: plan.linked,
-            assigning: plan.assigning,
-            retry_after_s: plan.retry_after_s,
-            moving: plan.moving,
-            overlap: plan.overlap,
+            id_scope: settings.id_scope,
+            host: settings.host,
+            policies: settings.policies,
+            allocation: settings.allocation,
+            linked_hosts: settings.linked.iter().map(|linked| Arc::clone(&linked.host)).collect(),
+            linked: settings.linked,
+            assigning: settings.assigning,
+            retry_after_s: settings.retry_after_s,
+            moving: settings.moving,
+            overlap: settings.overlap,
             individual: BTreeMap::new(),
             groups: BTreeMap::new(),
             registrations: BTreeMap::new(),
             members: BTreeMap::new(),
             operations: Default::default(),
-            registers: Default::default(),
-            lie: Duration::ZERO,
-            former_registrations: Default::default(),
-            former_enrollments: Default::default(),
+            registration_quota: Default::default(),
+            staleness: Duration::ZERO,
+            stale_registrations: Default::default(),
+            stale_enrollments: Default::default(),
         }
     }
 
@@ -128,200 +125,213 @@ impl Dps {
             .cloned()
     }
 
-    fn book(&self, kind: Kind) -> &BTreeMap<Key, Enrollment> {
+    fn enrollments(&self, kind: EnrollmentKind) -> &BTreeMap<DpsKey, Enrollment> {
         match kind {
-            Kind::Individual => &self.individual,
-            Kind::Group => &self.groups,
+            EnrollmentKind::Individual => &self.individual,
+            EnrollmentKind::Group => &self.groups,
         }
     }
 
-    fn book_mut(&mut self, kind: Kind) -> &mut BTreeMap<Key, Enrollment> {
+    fn enrollments_mut(&mut self, kind: EnrollmentKind) -> &mut BTreeMap<DpsKey, Enrollment> {
         match kind {
-            Kind::Individual => &mut self.individual,
-            Kind::Group => &mut self.groups,
+            EnrollmentKind::Individual => &mut self.individual,
+            EnrollmentKind::Group => &mut self.groups,
         }
     }
 
-    /// The registration as reads see it.
-    fn seen_registration(&self, key: &Key, now: Time) -> Option<&Registration> {
-        let former = (!self.lie.is_zero()).then(|| self.former_registrations.get(key, now)).flatten();
-        former.unwrap_or_else(|| self.registrations.get(key))
+    /// Returns the registration that reads see, which may be stale.
+    fn visible_registration(&self, key: &DpsKey, now: Time) -> Option<&Registration> {
+        let previous = (!self.staleness.is_zero()).then(|| self.stale_registrations.get(key, now)).flatten();
+        previous.unwrap_or_else(|| self.registrations.get(key))
     }
 
-    fn seen_enrollment(&self, kind: Kind, key: &Key, now: Time) -> Option<&Enrollment> {
-        let lies = kind == Kind::Individual && !self.lie.is_zero();
-        let former = lies.then(|| self.former_enrollments.get(key, now)).flatten();
-        former.unwrap_or_else(|| self.book(kind).get(key))
+    fn visible_enrollment(&self, kind: EnrollmentKind, key: &DpsKey, now: Time) -> Option<&Enrollment> {
+        let may_be_stale = kind == EnrollmentKind::Individual && !self.staleness.is_zero();
+        let previous = may_be_stale.then(|| self.stale_enrollments.get(key, now)).flatten();
+        previous.unwrap_or_else(|| self.enrollments(kind).get(key))
     }
 
-    /// Sets how long reads lie of changes from now on. Those before are seen at once.
-    pub(crate) fn set_lie(&mut self, lie: Duration) {
-        self.lie = lie;
-        self.former_registrations.clear();
-        self.former_enrollments.clear();
+    /// Sets the staleness of future changes. Earlier changes become visible immediately.
+    pub(crate) fn set_staleness(&mut self, staleness: Duration) {
+        self.staleness = staleness;
+        self.stale_registrations.clear();
+        self.stale_enrollments.clear();
     }
 
-    /// To be called before a registration changes.
-    pub(crate) fn remember_registration(&mut self, key: &Key, now: Time) {
+    /// Records the current value for stale reads. Call this before changing a registration.
+    pub(crate) fn record_previous_registration(&mut self, key: &DpsKey, now: Time) {
         let registrations = &self.registrations;
-        self.former_registrations.remember(key, || registrations.get(key).cloned(), self.lie, now);
+        self.stale_registrations.record(key, || registrations.get(key).cloned(), self.staleness, now);
     }
 
-    /// GET of an enrollment: without keys, an individual one with its registration state.
-    pub(crate) fn get(&self, kind: Kind, id: &str, env: &Env<'_>) -> Result<Object, DpsRefusal> {
-        let key = Key::of(id);
-        let enrollment = self.seen_enrollment(kind, &key, env.now).ok_or_else(|| kind.not_found())?;
-        let mut shown = enrollment.show(kind, View::Read);
-        if kind == Kind::Individual {
-            let state = self.seen_registration(&key, env.now).map(Registration::show);
+    /// Returns an enrollment without its keys. An individual enrollment includes its registration state.
+    pub(crate) fn get(
+        &self,
+        kind: EnrollmentKind,
+        id: &str,
+        env: &DpsContext<'_>,
+    ) -> Result<Object, DpsApiError> {
+        let key = DpsKey::new(id);
+        let enrollment = self.visible_enrollment(kind, &key, env.now).ok_or_else(|| kind.not_found())?;
+        let mut output = enrollment.to_json(kind, EnrollmentView::Read);
+        if kind == EnrollmentKind::Individual {
+            let state = self.visible_registration(&key, env.now).map(Registration::to_json);
             let state = state.map_or_else(
                 || json!({ "registrationId": enrollment.id, "status": "unassigned" }),
                 Value::Object,
             );
-            shown.insert("registrationState".to_owned(), state);
+            output.insert("registrationState".to_owned(), state);
         }
-        Ok(shown)
+        Ok(output)
     }
 
-    /// PUT of an enrollment. Without `if_match` it is created; with one it is replaced.
+    /// Creates an enrollment, or replaces it if `if_match` is given.
     pub(crate) fn put(
         &mut self,
-        kind: Kind,
+        kind: EnrollmentKind,
         id: &str,
         body: Object,
         if_match: Option<&str>,
-        env: &Env<'_>,
-    ) -> Result<Object, DpsRefusal> {
+        env: &DpsContext<'_>,
+    ) -> Result<Object, DpsApiError> {
         check_id(id, env.switches)?;
         let field = kind.id_field();
         match body.get(field).and_then(Value::as_str) {
-            None => return Err(DpsRefusal::argument(format!("`{field}` is missing"))),
-            Some(told) if !told.eq_ignore_ascii_case(id) => {
-                return Err(DpsRefusal::argument(format!(
-                    "`{field}` is `{told}` in the body, `{id}` in the path"
+            None => return Err(DpsApiError::argument(format!("`{field}` is missing"))),
+            Some(body_id) if !body_id.eq_ignore_ascii_case(id) => {
+                return Err(DpsApiError::argument(format!(
+                    "`{field}` is `{body_id}` in the body, `{id}` in the path"
                 )));
             }
             Some(_) => {}
         }
-        let key = Key::of(id);
-        let former = self.book(kind).get(&key);
-        match (former, if_match) {
+        let key = DpsKey::new(id);
+        let previous = self.enrollments(kind).get(&key);
+        match (previous, if_match) {
             (Some(_), None) => return Err(kind.conflict()),
-            (Some(former), Some(told)) if !etag::names_dps(told, former.etag) => {
-                return Err(DpsRefusal::precondition_failed(env.switches));
+            (Some(previous), Some(if_match)) if !etag::matches_dps(if_match, previous.etag) => {
+                return Err(DpsApiError::precondition_failed(env.switches));
             }
             (None, Some(_)) => match env.switches.write_to_missing {
                 WriteToMissing::NotFound => return Err(kind.not_found()),
                 WriteToMissing::PreconditionFailed => {
-                    return Err(DpsRefusal::precondition_failed(env.switches));
+                    return Err(DpsApiError::precondition_failed(env.switches));
                 }
                 WriteToMissing::Create => {}
             },
             _ => {}
         }
-        let full =
-            || DpsRefusal::new(403, env.switches.forbidden_code, "The quota of this service is used up.");
-        if kind == Kind::Individual && former.is_none() && self.individual.len() >= ENROLLMENTS_MAX {
-            return Err(full());
+        let quota_error =
+            || DpsApiError::new(403, env.switches.forbidden_code, "The quota of this service is used up.");
+        if kind == EnrollmentKind::Individual
+            && previous.is_none()
+            && self.individual.len() >= ENROLLMENTS_MAX
+        {
+            return Err(quota_error());
         }
         let status_is_null = body.get("provisioningStatus").is_some_and(Value::is_null);
         let (now, random, switches) = (env.now, env.random, env.switches);
-        let around = Surroundings { now, random, switches, linked: &self.linked_hosts };
+        let context = ParseContext { now, random, switches, linked: &self.linked_hosts };
         let lowered = (switches.registration_id_case == IdCase::Lower).then(|| id.to_ascii_lowercase());
         let id = lowered.as_deref().unwrap_or(id);
-        let enrollment = Enrollment::read(kind, id, body, former, &around)?;
-        let alike = |group: &Enrollment| {
+        let enrollment = Enrollment::parse(kind, id, body, previous, &context)?;
+        let same_attestation = |group: &Enrollment| {
             std::mem::discriminant(&group.attestation) == std::mem::discriminant(&enrollment.attestation)
         };
-        let joins = kind == Kind::Group && !former.is_some_and(alike);
-        if joins && self.groups.values().filter(|group| alike(group)).count() >= GROUPS_MAX {
-            return Err(full());
+        let adds_group = kind == EnrollmentKind::Group && !previous.is_some_and(same_attestation);
+        if adds_group && self.groups.values().filter(|group| same_attestation(group)).count() >= GROUPS_MAX {
+            return Err(quota_error());
         }
-        let mut shown = enrollment.show(kind, View::Written);
+        let mut output = enrollment.to_json(kind, EnrollmentView::Written);
         if status_is_null {
-            // The answer echoes the null that was sent; what is stored is the default.
-            shown.insert("provisioningStatus".to_owned(), Value::Null);
+            // The response echoes the null, but the stored value is the default.
+            output.insert("provisioningStatus".to_owned(), Value::Null);
         }
-        let rehomed =
-            former.is_some_and(|former| former.hubs != enrollment.hubs || former.hub != enrollment.hub);
-        self.remember_enrollment(kind, &key, now);
-        if switches.state_follows_enrollment && rehomed && kind == Kind::Individual {
-            self.remember_registration(&key, now);
+        let hubs_changed = previous
+            .is_some_and(|previous| previous.hubs != enrollment.hubs || previous.hub != enrollment.hub);
+        self.record_previous_enrollment(kind, &key, now);
+        if switches.state_follows_enrollment && hubs_changed && kind == EnrollmentKind::Individual {
+            self.record_previous_registration(&key, now);
             if let Some(registration) = self.registrations.get_mut(&key) {
                 registration.hidden = true;
             }
         }
-        self.book_mut(kind).insert(key, enrollment);
-        Ok(shown)
+        self.enrollments_mut(kind).insert(key, enrollment);
+        Ok(output)
     }
 
-    fn remember_enrollment(&mut self, kind: Kind, key: &Key, now: Time) {
-        if kind == Kind::Individual {
+    fn record_previous_enrollment(&mut self, kind: EnrollmentKind, key: &DpsKey, now: Time) {
+        if kind == EnrollmentKind::Individual {
             let individual = &self.individual;
-            self.former_enrollments.remember(key, || individual.get(key).cloned(), self.lie, now);
+            self.stale_enrollments.record(key, || individual.get(key).cloned(), self.staleness, now);
         }
     }
 
-    /// DELETE of an enrollment. The device's registration and identity stay.
+    /// Deletes an enrollment. The device's registration and hub identity remain.
     pub(crate) fn delete(
         &mut self,
-        kind: Kind,
+        kind: EnrollmentKind,
         id: &str,
         if_match: Option<&str>,
-        env: &Env<'_>,
-    ) -> Result<(), DpsRefusal> {
-        let key = Key::of(id);
-        let enrollment = self.book(kind).get(&key).ok_or_else(|| kind.not_found())?;
-        if if_match.is_some_and(|told| !etag::names_dps(told, enrollment.etag)) {
-            return Err(DpsRefusal::precondition_failed(env.switches));
+        env: &DpsContext<'_>,
+    ) -> Result<(), DpsApiError> {
+        let key = DpsKey::new(id);
+        let enrollment = self.enrollments(kind).get(&key).ok_or_else(|| kind.not_found())?;
+        if if_match.is_some_and(|if_match| !etag::matches_dps(if_match, enrollment.etag)) {
+            return Err(DpsApiError::precondition_failed(env.switches));
         }
-        self.remember_enrollment(kind, &key, env.now);
-        self.book_mut(kind).remove(&key);
+        self.record_previous_enrollment(kind, &key, env.now);
+        self.enrollments_mut(kind).remove(&key);
         Ok(())
     }
 
     /// The attestation mechanism, with keys.
-    pub(crate) fn attestation(&self, kind: Kind, id: &str) -> Result<Object, DpsRefusal> {
-        let enrollment = self.book(kind).get(&Key::of(id)).ok_or_else(|| kind.not_found())?;
-        match enrollment.attestation.show(true) {
-            Value::Object(shown) => Ok(shown),
+    pub(crate) fn attestation(&self, kind: EnrollmentKind, id: &str) -> Result<Object, DpsApiError> {
+        let enrollment = self.enrollments(kind).get(&DpsKey::new(id)).ok_or_else(|| kind.not_found())?;
+        match enrollment.attestation.to_json(true) {
+            Value::Object(output) => Ok(output),
             _ => Ok(Object::new()),
         }
     }
 
-    /// A query over enrollments. The text is only seen to be a query: no SDK sends a condition.
+    /// Lists enrollments. Conditions in `text` are ignored, because no SDK sends any.
     pub(crate) fn query(
         &self,
-        kind: Kind,
+        kind: EnrollmentKind,
         text: &str,
         request: &PageRequest,
-        env: &Env<'_>,
-    ) -> Result<Page, DpsRefusal> {
+        env: &DpsContext<'_>,
+    ) -> Result<Page, DpsApiError> {
         check_query(text)?;
-        let from = start(request)?;
-        let rows = self.book(kind).range((from, Bound::Unbounded));
+        let from = page_start(request)?;
+        let rows = self.enrollments(kind).range((from, Bound::Unbounded));
         let rows = rows.map(|(key, enrollment)| {
-            (key.text().to_owned(), Value::Object(enrollment.show(kind, View::Read)))
+            (key.text().to_owned(), Value::Object(enrollment.to_json(kind, EnrollmentView::Read)))
         });
-        Ok(page::cut(rows, rows_max(request, env.switches), kind.item_type()))
+        Ok(page::take_page(rows, rows_max(request, env.switches), kind.item_type()))
     }
 
-    /// A bulk request. Items succeed or fail one by one.
-    pub(crate) fn bulk(&mut self, kind: Kind, body: Object, env: &Env<'_>) -> Result<Object, DpsRefusal> {
+    /// Applies a bulk request. Each item succeeds or fails independently.
+    pub(crate) fn bulk(
+        &mut self,
+        kind: EnrollmentKind,
+        body: Object,
+        env: &DpsContext<'_>,
+    ) -> Result<Object, DpsApiError> {
         let mode = body.get("mode").and_then(Value::as_str).unwrap_or_default();
         let mode = match mode.to_ascii_lowercase().as_str() {
-            "create" => Mode::Create,
-            "update" => Mode::Update,
-            "updateifmatchetag" => Mode::UpdateIfMatch,
-            "delete" => Mode::Delete,
+            "create" => BulkMode::Create,
+            "update" => BulkMode::Update,
+            "updateifmatchetag" => BulkMode::UpdateIfMatch,
+            "delete" => BulkMode::Delete,
             _ => {
-                return Err(DpsRefusal::argument(format!(
+                return Err(DpsApiError::argument(format!(
                     "`mode` is `{mode}`: write create, update, updateIfMatchETag or delete"
                 )));
             }
         };
         let Some(Value::Array(items)) = body.get(kind.bulk_field()) else {
-            return Err(DpsRefusal::argument(format!("`{}` must be an array", kind.bulk_field())));
+            return Err(DpsApiError::argument(format!("`{}` must be an array", kind.bulk_field())));
         };
         if items.len() > BULK_MAX {
             let status = match env.switches.bulk_over_limit {
@@ -329,64 +339,62 @@ impl Dps {
                 BulkOverLimit::PayloadTooLarge => 413,
             };
             let code = env.switches.too_many_enrollments_code;
-            return Err(DpsRefusal::new(status, code, format!("At most {BULK_MAX} items at once.")));
+            return Err(DpsApiError::new(status, code, format!("At most {BULK_MAX} items at once.")));
         }
-        let mut ids: Vec<Key> = Vec::with_capacity(items.len());
+        let mut ids: Vec<DpsKey> = Vec::with_capacity(items.len());
         for item in items {
             let id = item.get(kind.id_field()).and_then(Value::as_str).unwrap_or_default();
-            let key = Key::of(id);
+            let key = DpsKey::new(id);
             if ids.contains(&key) {
-                return Err(DpsRefusal::new(400, 400_206, format!("`{id}` is defined multiple times.")));
+                return Err(DpsApiError::new(400, 400_206, format!("`{id}` is defined multiple times.")));
             }
             ids.push(key);
         }
         let mut errors = Vec::new();
         for item in items {
             let id = item.get(kind.id_field()).and_then(Value::as_str).unwrap_or_default();
-            let done = match item {
+            let result = match item {
                 Value::Object(item) => self.bulk_item(kind, mode, id, item.clone(), env),
-                _ => Err(DpsRefusal::argument("An item must be an object")),
+                _ => Err(DpsApiError::argument("An item must be an object")),
             };
-            if let Err(refusal) = done {
-                let code = refusal.code;
-                errors
-                    .push(json!({ kind.id_field(): id, "errorCode": code, "errorStatus": refusal.message }));
+            if let Err(error) = result {
+                let code = error.code;
+                errors.push(json!({ kind.id_field(): id, "errorCode": code, "errorStatus": error.message }));
             }
         }
-        let mut shown = Object::new();
-        shown.insert("isSuccessful".to_owned(), json!(errors.is_empty()));
-        shown.insert("errors".to_owned(), json!(errors));
-        Ok(shown)
+        let mut output = Object::new();
+        output.insert("isSuccessful".to_owned(), json!(errors.is_empty()));
+        output.insert("errors".to_owned(), json!(errors));
+        Ok(output)
     }
 
     fn bulk_item(
         &mut self,
-        kind: Kind,
-        mode: Mode,
+        kind: EnrollmentKind,
+        mode: BulkMode,
         id: &str,
         item: Object,
-        env: &Env<'_>,
-    ) -> Result<(), DpsRefusal> {
+        env: &DpsContext<'_>,
+    ) -> Result<(), DpsApiError> {
         let etag = item.get("etag").and_then(Value::as_str).map(str::to_owned);
         match mode {
-            Mode::Create => self.put(kind, id, item, None, env).map(drop),
-            // An update without an etag is taken for a creation, and clashes: so it was recorded.
-            Mode::Update => self.put(kind, id, item, etag.as_deref(), env).map(drop),
-            Mode::UpdateIfMatch => {
-                let etag = etag.ok_or_else(|| DpsRefusal::argument("`etag` is missing"))?;
+            BulkMode::Create => self.put(kind, id, item, None, env).map(drop),
+            // As recorded from Azure, an update without an etag acts as a create and conflicts.
+            BulkMode::Update => self.put(kind, id, item, etag.as_deref(), env).map(drop),
+            BulkMode::UpdateIfMatch => {
+                let etag = etag.ok_or_else(|| DpsApiError::argument("`etag` is missing"))?;
                 self.put(kind, id, item, Some(&etag), env).map(drop)
             }
-            Mode::Delete => self.delete(kind, id, etag.as_deref(), env),
+            BulkMode::Delete => self.delete(kind, id, etag.as_deref(), env),
         }
     }
 
-    /// The symmetric-key groups, by ID.
+    /// Returns each symmetric-key group with its primary and secondary key.
     pub(crate) fn symmetric_groups(&self) -> impl Iterator<Item = (&Enrollment, &str, &str)> {
         self.groups.values().filter_map(with_keys)
     }
 
-    /// One symmetric-key group.
-    pub(crate) fn symmetric_group(&self, id: &Key) -> Option<(&Enrollment, &str, &str)> {
+    pub(crate) fn symmetric_group(&self, id: &DpsKey) -> Option<(&Enrollment, &str, &str)> {
         self.groups.get(id).and_then(with_keys)
     }
 }
@@ -398,30 +406,30 @@ fn with_keys(group: &Enrollment) -> Option<(&Enrollment, &str, &str)> {
     }
 }
 
-/// Whether an ID may be written or registered.
-pub(crate) fn check_id(id: &str, switches: &Switches) -> Result<(), DpsRefusal> {
+/// Validates a registration or group ID.
+pub(crate) fn check_id(id: &str, switches: &Switches) -> Result<(), DpsApiError> {
     let upper = || id.bytes().any(|byte| byte.is_ascii_uppercase());
     if !is_registration_id(id) || (switches.registration_id_case == IdCase::RefuseUpper && upper()) {
-        return Err(DpsRefusal::argument("Invalid RegistrationId"));
+        return Err(DpsApiError::argument("Invalid RegistrationId"));
     }
     Ok(())
 }
 
-fn check_query(text: &str) -> Result<(), DpsRefusal> {
+fn check_query(text: &str) -> Result<(), DpsApiError> {
     let text = text.trim();
     let first = text.split_whitespace().next().unwrap_or("select");
     if text.len() > QUERY_BYTES_MAX || !first.eq_ignore_ascii_case("select") {
-        return Err(DpsRefusal::argument("The query must begin with SELECT"));
+        return Err(DpsApiError::argument("The query must begin with SELECT"));
     }
     Ok(())
 }
 
-fn start(request: &PageRequest) -> Result<Bound<Key>, DpsRefusal> {
+fn page_start(request: &PageRequest) -> Result<Bound<DpsKey>, DpsApiError> {
     match &request.continuation {
         None => Ok(Bound::Unbounded),
-        Some(token) => match page::continued(token) {
-            Some(last) => Ok(Bound::Excluded(Key::of(&last))),
-            None => Err(DpsRefusal::argument("Invalid continuation token")),
+        Some(token) => match page::decode_token(token) {
+            Some(last) => Ok(Bound::Excluded(DpsKey::new(&last))),
+            None => Err(DpsApiError::argument("Invalid continuation token")),
         },
     }
 }

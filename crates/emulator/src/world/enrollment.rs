@@ -1,74 +1,73 @@
-//! Enrollments and enrollment groups: what DPS permits (DPS REST API, IndividualEnrollment and EnrollmentGroup).
+//! Parsing and JSON output of enrollments (DPS REST API, IndividualEnrollment and EnrollmentGroup).
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::error::DpsApiError;
 use super::etag::Etag;
-use super::fields::{Fields, Object, echo};
+use super::fields::{FieldReader, Object, merge_unknown};
 use super::id::is_device_id;
-use super::refusal::DpsRefusal;
 use super::twin::Twin;
-use crate::auth::{DeviceKey, decode_key, mint_key};
+use crate::auth::{DeviceKey, decode_key, generate_key};
 use crate::clock::{Randomness, Time};
 use crate::config::{InvalidReprovisionPolicy, Switches, WriteWithoutKeys};
 use crate::version::is_version_since;
 
-/// The first api-version that webhooks are asked in (DPS, custom allocation policies).
+/// The oldest API version for webhooks (DPS, custom allocation policies).
 const WEBHOOK_VERSION_FIRST: &str = "2018-09-01";
 
 /// The first device API version that reprovisions by default.
 const REPROVISION_VERSION_FIRST: &str = "2018-09-01";
 
-/// Which of the two kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum EnrollmentKind {
     Individual,
     Group,
 }
 
-impl Kind {
+impl EnrollmentKind {
     /// The field that holds the ID.
     pub(crate) fn id_field(self) -> &'static str {
         match self {
-            Kind::Individual => "registrationId",
-            Kind::Group => "enrollmentGroupId",
+            EnrollmentKind::Individual => "registrationId",
+            EnrollmentKind::Group => "enrollmentGroupId",
         }
     }
 
     /// The field that holds the items of a bulk request.
     pub(crate) fn bulk_field(self) -> &'static str {
         match self {
-            Kind::Individual => "enrollments",
-            Kind::Group => "enrollmentGroups",
+            EnrollmentKind::Individual => "enrollments",
+            EnrollmentKind::Group => "enrollmentGroups",
         }
     }
 
-    /// What `x-ms-item-type` says of a query's rows.
+    /// The `x-ms-item-type` header of a query response.
     pub(crate) fn item_type(self) -> &'static str {
         match self {
-            Kind::Individual => "Enrollment",
-            Kind::Group => "EnrollmentGroup",
+            EnrollmentKind::Individual => "Enrollment",
+            EnrollmentKind::Group => "EnrollmentGroup",
         }
     }
 
-    pub(crate) fn not_found(self) -> DpsRefusal {
+    pub(crate) fn not_found(self) -> DpsApiError {
         match self {
-            Kind::Individual => DpsRefusal::enrollment_not_found(),
-            Kind::Group => DpsRefusal::group_not_found(),
+            EnrollmentKind::Individual => DpsApiError::enrollment_not_found(),
+            EnrollmentKind::Group => DpsApiError::group_not_found(),
         }
     }
 
-    pub(crate) fn conflict(self) -> DpsRefusal {
+    pub(crate) fn conflict(self) -> DpsApiError {
         match self {
-            Kind::Individual => DpsRefusal::new(409, 409_201, "Enrollment already exists."),
-            Kind::Group => DpsRefusal::new(409, 409_202, "EnrollmentGroup already exists."),
+            EnrollmentKind::Individual => DpsApiError::new(409, 409_201, "Enrollment already exists."),
+            EnrollmentKind::Group => DpsApiError::new(409, 409_202, "EnrollmentGroup already exists."),
         }
     }
 }
 
-/// How a device proves that it is who it says.
+/// A device's authentication mechanism.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Attestation {
     None,
@@ -76,29 +75,28 @@ pub(crate) enum Attestation {
         primary: DeviceKey,
         secondary: DeviceKey,
     },
-    /// The fields of `tpm`. Stored and echoed; no device registers by it.
+    /// Stored and returned, but devices cannot register with it.
     Tpm(Box<Object>),
-    /// The fields of `x509`. Likewise.
+    /// Stored and returned, but devices cannot register with it.
     X509(Box<Object>),
 }
 
-/// Who chooses the hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Policy {
+pub(crate) enum AllocationPolicy {
     Hashed,
     GeoLatency,
     Static,
     Custom,
 }
 
-impl Policy {
-    fn parse(text: &str) -> Result<Self, DpsRefusal> {
+impl AllocationPolicy {
+    fn parse(text: &str) -> Result<Self, DpsApiError> {
         match text.to_ascii_lowercase().as_str() {
-            "hashed" => Ok(Policy::Hashed),
-            "geolatency" => Ok(Policy::GeoLatency),
-            "static" => Ok(Policy::Static),
-            "custom" => Ok(Policy::Custom),
-            _ => Err(DpsRefusal::argument(format!(
+            "hashed" => Ok(AllocationPolicy::Hashed),
+            "geolatency" => Ok(AllocationPolicy::GeoLatency),
+            "static" => Ok(AllocationPolicy::Static),
+            "custom" => Ok(AllocationPolicy::Custom),
+            _ => Err(DpsApiError::argument(format!(
                 "`allocationPolicy` is `{text}`: write hashed, geoLatency, static or custom"
             ))),
         }
@@ -106,17 +104,17 @@ impl Policy {
 
     fn name(self) -> &'static str {
         match self {
-            Policy::Hashed => "hashed",
-            Policy::GeoLatency => "geoLatency",
-            Policy::Static => "static",
-            Policy::Custom => "custom",
+            AllocationPolicy::Hashed => "hashed",
+            AllocationPolicy::GeoLatency => "geoLatency",
+            AllocationPolicy::Static => "static",
+            AllocationPolicy::Custom => "custom",
         }
     }
 }
 
-/// What becomes of a device whose hub is no longer the one that its enrollment asks for.
+/// Determines whether a device can change hubs when it registers again, and whether it keeps its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Reprovision {
+pub(crate) enum ReprovisionPolicy {
     Migrate,
     Reset,
     Never,
@@ -129,7 +127,7 @@ pub(crate) struct Webhook {
     pub(crate) api_version: String,
 }
 
-/// One enrollment of either kind.
+/// An individual enrollment or an enrollment group.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Enrollment {
     pub(crate) id: Box<str>,
@@ -138,34 +136,34 @@ pub(crate) struct Enrollment {
     pub(crate) iot_edge: Option<bool>,
     pub(crate) hub: Option<Arc<str>>,
     pub(crate) hubs: Option<Arc<[Arc<str>]>>,
-    pub(crate) policy: Option<Policy>,
+    pub(crate) policy: Option<AllocationPolicy>,
     pub(crate) webhook: Option<Box<Webhook>>,
     pub(crate) initial_twin: Option<Box<Object>>,
     pub(crate) enabled: bool,
-    pub(crate) reprovision: Option<Reprovision>,
+    pub(crate) reprovision: Option<ReprovisionPolicy>,
     pub(crate) etag: Etag,
     pub(crate) created: Time,
     pub(crate) updated: Time,
-    /// How often it was replaced.
+    /// Number of times the enrollment was replaced.
     #[serde(default)]
     pub(crate) rewrites: u32,
-    /// What the emulator does not know, echoed as it came.
-    pub(crate) kept: Option<Box<Object>>,
+    /// Returned unchanged in responses.
+    #[serde(rename = "kept")]
+    pub(crate) unknown_fields: Option<Box<Object>>,
 }
 
-/// What is shown of an enrollment.
+/// Selects the details in an enrollment's JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum View {
-    /// Without keys: reads and queries.
+pub(crate) enum EnrollmentView {
+    /// Omits keys. Used for reads and queries.
     Read,
-    /// With keys: answers to writes.
+    /// Includes keys. Used for responses to writes.
     Written,
-    /// Without keys, with the inner etag, and without the webhook's query string: webhook bodies.
+    /// Omits keys, masks the webhook's query string and uses the quoted etag. Used for webhook requests.
     Webhook,
 }
 
-/// What reading a body needs.
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct ParseContext<'a> {
     pub(crate) now: Time,
     pub(crate) random: &'a dyn Randomness,
     pub(crate) switches: &'a Switches,
@@ -173,78 +171,78 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) linked: &'a [Arc<str>],
 }
 
-impl Surroundings<'_> {
-    fn linked(&self, host: &str) -> Result<Arc<str>, DpsRefusal> {
-        let found = self.linked.iter().find(|hub| hub.eq_ignore_ascii_case(host)).cloned();
-        found.ok_or_else(|| DpsRefusal::argument(format!("IoT hub `{host}` is not linked to this service.")))
+impl ParseContext<'_> {
+    fn linked(&self, host: &str) -> Result<Arc<str>, DpsApiError> {
+        let link = self.linked.iter().find(|hub| hub.eq_ignore_ascii_case(host)).cloned();
+        link.ok_or_else(|| DpsApiError::argument(format!("IoT hub `{host}` is not linked to this service.")))
     }
 }
 
 impl Enrollment {
-    /// Reads a body. `former` is what it replaces.
-    pub(crate) fn read(
-        kind: Kind,
+    /// Parses a request body. `previous` is the enrollment that it replaces.
+    pub(crate) fn parse(
+        kind: EnrollmentKind,
         id: &str,
         body: Object,
-        former: Option<&Enrollment>,
-        around: &Surroundings<'_>,
-    ) -> Result<Self, DpsRefusal> {
-        let mut fields = Fields::of(body);
+        previous: Option<&Enrollment>,
+        context: &ParseContext<'_>,
+    ) -> Result<Self, DpsApiError> {
+        let mut fields = FieldReader::new(body);
         for server_set in
             [kind.id_field(), "registrationState", "etag", "createdDateTimeUtc", "lastUpdatedDateTimeUtc"]
         {
             fields.take(server_set);
         }
-        let wrong = DpsRefusal::argument;
+        let invalid = DpsApiError::argument;
         let device_id = match kind {
-            Kind::Individual => fields.text("deviceId").map_err(wrong)?,
-            Kind::Group => None,
+            EnrollmentKind::Individual => fields.text("deviceId").map_err(invalid)?,
+            EnrollmentKind::Group => None,
         };
         if let Some(id) = device_id.as_deref().filter(|id| !is_device_id(id)) {
-            return Err(DpsRefusal::argument(format!("Invalid deviceId `{id}`")));
+            return Err(DpsApiError::argument(format!("Invalid deviceId `{id}`")));
         }
-        let attestation = read_attestation(&mut fields, former, around)?;
-        let iot_edge = match fields.object("capabilities").map_err(wrong)? {
+        let attestation = parse_attestation(&mut fields, previous, context)?;
+        let iot_edge = match fields.object("capabilities").map_err(invalid)? {
             None => None,
             Some(object) => {
-                let mut capabilities = Fields::of(object);
-                let edge = capabilities.flag("iotEdge").map_err(wrong)?;
+                let mut capabilities = FieldReader::new(object);
+                let edge = capabilities.flag("iotEdge").map_err(invalid)?;
                 fields.put_back("capabilities", capabilities);
                 Some(edge.unwrap_or(false))
             }
         };
-        let hub = fields.text("iotHubHostName").map_err(wrong)?;
-        let hub = hub.filter(|host| !host.is_empty()).map(|host| around.linked(&host)).transpose()?;
-        let hubs = match fields.array("iotHubs").map_err(wrong)? {
+        let hub = fields.text("iotHubHostName").map_err(invalid)?;
+        let hub = hub.filter(|host| !host.is_empty()).map(|host| context.linked(&host)).transpose()?;
+        let hubs = match fields.array("iotHubs").map_err(invalid)? {
             None => None,
             Some(hubs) => Some(
                 hubs.iter()
                     .map(|hub| match hub.as_str() {
-                        Some(host) => around.linked(host),
-                        None => Err(wrong("`iotHubs` must be an array of strings".to_owned())),
+                        Some(host) => context.linked(host),
+                        None => Err(invalid("`iotHubs` must be an array of strings".to_owned())),
                     })
                     .collect::<Result<Arc<[_]>, _>>()?,
             ),
         };
-        let policy = fields.text("allocationPolicy").map_err(wrong)?;
-        let policy = policy.map(|text| Policy::parse(&text)).transpose()?;
-        let webhook = read_webhook(&mut fields)?;
-        if policy == Some(Policy::Custom) && webhook.is_none() {
-            return Err(wrong("`allocationPolicy` custom needs `customAllocationDefinition`".to_owned()));
+        let policy = fields.text("allocationPolicy").map_err(invalid)?;
+        let policy = policy.map(|text| AllocationPolicy::parse(&text)).transpose()?;
+        let webhook = parse_webhook(&mut fields)?;
+        if policy == Some(AllocationPolicy::Custom) && webhook.is_none() {
+            return Err(invalid("`allocationPolicy` custom needs `customAllocationDefinition`".to_owned()));
         }
-        let initial_twin = fields.object("initialTwin").map_err(wrong)?.map(Box::new);
-        initial_twin.as_deref().map_or(Ok(()), Twin::check_initial).map_err(wrong)?;
-        let enabled = match fields.text("provisioningStatus").map_err(wrong)?.as_deref() {
+        let initial_twin = fields.object("initialTwin").map_err(invalid)?.map(Box::new);
+        initial_twin.as_deref().map_or(Ok(()), Twin::check_initial).map_err(invalid)?;
+        let enabled = match fields.text("provisioningStatus").map_err(invalid)?.as_deref() {
             None => true,
             Some(text) if text.eq_ignore_ascii_case("enabled") => true,
             Some(text) if text.eq_ignore_ascii_case("disabled") => false,
             Some(text) => {
-                return Err(wrong(format!("`provisioningStatus` is `{text}`: write enabled or disabled")));
+                return Err(invalid(format!("`provisioningStatus` is `{text}`: write enabled or disabled")));
             }
         };
-        let reprovision = read_reprovision(&mut fields, around.switches)?;
+        let reprovision = parse_reprovision(&mut fields, context.switches)?;
         Ok(Self {
-            id: former.map_or_else(|| id.into(), |former| former.id.clone()),
+            id: previous.map_or_else(|| id.into(), |previous| previous.id.clone()),
             device_id: device_id.map(Into::into),
             attestation,
             iot_edge,
@@ -255,23 +253,22 @@ impl Enrollment {
             initial_twin,
             enabled,
             reprovision,
-            etag: Etag::mint(around.random),
-            created: former.map_or(around.now, |former| former.created),
-            updated: around.now,
-            rewrites: former.map_or(0, |former| former.rewrites.saturating_add(1)),
-            kept: fields.rest(),
+            etag: Etag::generate(context.random),
+            created: previous.map_or(context.now, |previous| previous.created),
+            updated: context.now,
+            rewrites: previous.map_or(0, |previous| previous.rewrites.saturating_add(1)),
+            unknown_fields: fields.rest(),
         })
     }
 
-    /// The enrollment as JSON.
-    pub(crate) fn show(&self, kind: Kind, view: View) -> Object {
-        let mut shown = Object::new();
-        let mut put = |name: &str, value: Value| shown.insert(name.to_owned(), value);
+    pub(crate) fn to_json(&self, kind: EnrollmentKind, view: EnrollmentView) -> Object {
+        let mut output = Object::new();
+        let mut put = |name: &str, value: Value| output.insert(name.to_owned(), value);
         put(kind.id_field(), json!(self.id));
         if let Some(id) = &self.device_id {
             put("deviceId", json!(id));
         }
-        put("attestation", self.attestation.show(view == View::Written));
+        put("attestation", self.attestation.to_json(view == EnrollmentView::Written));
         if let Some(edge) = self.iot_edge {
             put("capabilities", json!({ "iotEdge": edge }));
         }
@@ -286,7 +283,7 @@ impl Enrollment {
         }
         if let Some(webhook) = &self.webhook {
             let url = match (view, webhook.url.split_once('?')) {
-                (View::Webhook, Some((path, _))) => format!("{path}?****"),
+                (EnrollmentView::Webhook, Some((path, _))) => format!("{path}?****"),
                 _ => webhook.url.clone(),
             };
             let definition = json!({ "webhookUrl": url, "apiVersion": webhook.api_version });
@@ -298,29 +295,31 @@ impl Enrollment {
         put("provisioningStatus", json!(if self.enabled { "enabled" } else { "disabled" }));
         if let Some(reprovision) = self.reprovision {
             let (update, migrate) = match reprovision {
-                Reprovision::Migrate => (true, true),
-                Reprovision::Reset => (true, false),
-                Reprovision::Never => (false, false),
+                ReprovisionPolicy::Migrate => (true, true),
+                ReprovisionPolicy::Reset => (true, false),
+                ReprovisionPolicy::Never => (false, false),
             };
             put("reprovisionPolicy", json!({ "updateHubAssignment": update, "migrateDeviceData": migrate }));
         }
-        put("etag", json!(if view == View::Webhook { self.etag.quoted() } else { self.etag.dps() }));
+        put(
+            "etag",
+            json!(if view == EnrollmentView::Webhook { self.etag.quoted() } else { self.etag.dps() }),
+        );
         put("createdDateTimeUtc", json!(self.created.to_string()));
         put("lastUpdatedDateTimeUtc", json!(self.updated.to_string()));
-        echo(&mut shown, self.kept.as_deref());
-        shown
+        merge_unknown(&mut output, self.unknown_fields.as_deref());
+        output
     }
 
     /// Returns the policy for a device that registers with `api_version`. Without an explicit policy, devices on older
     /// versions stay on their hub (DPS, reprovisioning concepts, backwards compatibility).
-    pub(crate) fn reprovision(&self, api_version: &str) -> Reprovision {
+    pub(crate) fn reprovision(&self, api_version: &str) -> ReprovisionPolicy {
         let moves = is_version_since(api_version, REPROVISION_VERSION_FIRST);
-        self.reprovision.unwrap_or(if moves { Reprovision::Migrate } else { Reprovision::Never })
+        self.reprovision.unwrap_or(if moves { ReprovisionPolicy::Migrate } else { ReprovisionPolicy::Never })
     }
 }
 
 impl Attestation {
-    /// The primary key, of symmetric-key attestation.
     pub(crate) fn primary_key(&self) -> Option<&str> {
         match self {
             Attestation::SymmetricKey { primary, .. } => Some(primary),
@@ -328,11 +327,10 @@ impl Attestation {
         }
     }
 
-    /// As JSON, with keys or without.
-    pub(crate) fn show(&self, keys: bool) -> Value {
+    pub(crate) fn to_json(&self, with_keys: bool) -> Value {
         match self {
             Attestation::None => json!({ "type": "none" }),
-            Attestation::SymmetricKey { primary, secondary } if keys => json!({
+            Attestation::SymmetricKey { primary, secondary } if with_keys => json!({
                 "type": "symmetricKey",
                 "symmetricKey": { "primaryKey": primary, "secondaryKey": secondary },
             }),
@@ -343,92 +341,96 @@ impl Attestation {
     }
 }
 
-fn read_attestation(
-    fields: &mut Fields,
-    former: Option<&Enrollment>,
-    around: &Surroundings<'_>,
-) -> Result<Attestation, DpsRefusal> {
-    let wrong = DpsRefusal::argument;
-    let object = fields.object("attestation").map_err(wrong)?;
-    let mut attestation = Fields::of(object.ok_or_else(|| wrong("`attestation` is missing".to_owned()))?);
-    let told = attestation.text("type").map_err(wrong)?.unwrap_or_default();
-    let read = match told.to_ascii_lowercase().as_str() {
+fn parse_attestation(
+    fields: &mut FieldReader,
+    previous: Option<&Enrollment>,
+    context: &ParseContext<'_>,
+) -> Result<Attestation, DpsApiError> {
+    let invalid = DpsApiError::argument;
+    let object = fields.object("attestation").map_err(invalid)?;
+    let mut attestation =
+        FieldReader::new(object.ok_or_else(|| invalid("`attestation` is missing".to_owned()))?);
+    let type_name = attestation.text("type").map_err(invalid)?.unwrap_or_default();
+    let parsed = match type_name.to_ascii_lowercase().as_str() {
         "none" => Attestation::None,
         "symmetrickey" => {
-            let keys = attestation.object("symmetricKey").map_err(wrong)?.unwrap_or_default();
-            read_keys(Fields::of(keys), former, around)?
+            let keys = attestation.object("symmetricKey").map_err(invalid)?.unwrap_or_default();
+            parse_keys(FieldReader::new(keys), previous, context)?
         }
         "tpm" => {
-            let tpm = attestation.object("tpm").map_err(wrong)?.unwrap_or_default();
+            let tpm = attestation.object("tpm").map_err(invalid)?.unwrap_or_default();
             if tpm.get("endorsementKey").and_then(Value::as_str).is_none_or(str::is_empty) {
-                return Err(DpsRefusal::new(400, 400_201, "Invalid endorsement key."));
+                return Err(DpsApiError::new(400, 400_201, "Invalid endorsement key."));
             }
             Attestation::Tpm(Box::new(tpm))
         }
-        "x509" => match attestation.object("x509").map_err(wrong)? {
+        "x509" => match attestation.object("x509").map_err(invalid)? {
             Some(x509) if !x509.is_empty() => Attestation::X509(Box::new(x509)),
-            _ => return Err(wrong("`attestation.x509` is missing".to_owned())),
+            _ => return Err(invalid("`attestation.x509` is missing".to_owned())),
         },
         _ => {
-            return Err(wrong(format!(
-                "`attestation.type` is `{told}`: write none, tpm, x509 or symmetricKey"
+            return Err(invalid(format!(
+                "`attestation.type` is `{type_name}`: write none, tpm, x509 or symmetricKey"
             )));
         }
     };
-    // Kept, they would be shown to readers and webhooks, keys and all.
-    if let Some(other) = ["symmetricKey", "tpm", "x509"].into_iter().find(|other| attestation.holds(other)) {
-        return Err(wrong(format!("`attestation.{other}` does not belong to `attestation.type` {told}")));
+    // As unknown fields, these would expose their keys to readers and webhooks.
+    if let Some(other) = ["symmetricKey", "tpm", "x509"].into_iter().find(|other| attestation.contains(other))
+    {
+        return Err(invalid(format!(
+            "`attestation.{other}` does not belong to `attestation.type` {type_name}"
+        )));
     }
     fields.put_back("attestation", attestation);
-    Ok(read)
+    Ok(parsed)
 }
 
-fn read_keys(
-    mut keys: Fields,
-    former: Option<&Enrollment>,
-    around: &Surroundings<'_>,
-) -> Result<Attestation, DpsRefusal> {
-    let mut key = |name: &str| match keys.text(name).map_err(DpsRefusal::argument)? {
+fn parse_keys(
+    mut keys: FieldReader,
+    previous: Option<&Enrollment>,
+    context: &ParseContext<'_>,
+) -> Result<Attestation, DpsApiError> {
+    let mut key = |name: &str| match keys.text(name).map_err(DpsApiError::argument)? {
         Some(text) if text.is_empty() => Ok(None),
-        // The text is not told: it is a key, if a bad one.
+        // Do not quote the value: even an invalid key is a secret.
         Some(text) if decode_key(&text).is_none() => {
-            Err(DpsRefusal::argument(format!("`{name}` is not base64 of 16 to 64 bytes")))
+            Err(DpsApiError::argument(format!("`{name}` is not base64 of 16 to 64 bytes")))
         }
         other => Ok(other.map(DeviceKey::from)),
     };
     let (primary, secondary) = (key("primaryKey")?, key("secondaryKey")?);
-    let stored = match former.map(|former| &former.attestation) {
+    let stored = match previous.map(|previous| &previous.attestation) {
         Some(Attestation::SymmetricKey { primary, secondary }) => Some((primary, secondary)),
         _ => None,
     };
-    let without = primary.is_none() || secondary.is_none();
-    let mint = || mint_key(around.random);
-    Ok(match (stored, around.switches.write_without_keys) {
-        (Some(_), WriteWithoutKeys::Refuse) if without => {
-            return Err(DpsRefusal::argument("`attestation.symmetricKey` must hold both keys on update"));
+    let keys_missing = primary.is_none() || secondary.is_none();
+    let generate = || generate_key(context.random);
+    Ok(match (stored, context.switches.write_without_keys) {
+        (Some(_), WriteWithoutKeys::Refuse) if keys_missing => {
+            return Err(DpsApiError::argument("`attestation.symmetricKey` must hold both keys on update"));
         }
         (Some((first, second)), WriteWithoutKeys::Keep) => Attestation::SymmetricKey {
             primary: primary.unwrap_or_else(|| first.clone()),
             secondary: secondary.unwrap_or_else(|| second.clone()),
         },
         _ => Attestation::SymmetricKey {
-            primary: primary.unwrap_or_else(mint),
-            secondary: secondary.unwrap_or_else(mint),
+            primary: primary.unwrap_or_else(generate),
+            secondary: secondary.unwrap_or_else(generate),
         },
     })
 }
 
-fn read_webhook(fields: &mut Fields) -> Result<Option<Box<Webhook>>, DpsRefusal> {
-    let wrong = DpsRefusal::argument;
-    let Some(object) = fields.object("customAllocationDefinition").map_err(wrong)? else { return Ok(None) };
-    let mut definition = Fields::of(object);
-    let url = definition.text("webhookUrl").map_err(wrong)?.unwrap_or_default();
+fn parse_webhook(fields: &mut FieldReader) -> Result<Option<Box<Webhook>>, DpsApiError> {
+    let invalid = DpsApiError::argument;
+    let Some(object) = fields.object("customAllocationDefinition").map_err(invalid)? else { return Ok(None) };
+    let mut definition = FieldReader::new(object);
+    let url = definition.text("webhookUrl").map_err(invalid)?.unwrap_or_default();
     if !(url.starts_with("https://") || url.starts_with("http://")) {
-        return Err(wrong("`customAllocationDefinition.webhookUrl` must be a URL".to_owned()));
+        return Err(invalid("`customAllocationDefinition.webhookUrl` must be a URL".to_owned()));
     }
-    let api_version = definition.text("apiVersion").map_err(wrong)?.unwrap_or_default();
+    let api_version = definition.text("apiVersion").map_err(invalid)?.unwrap_or_default();
     if !is_version_since(&api_version, WEBHOOK_VERSION_FIRST) {
-        return Err(wrong(format!(
+        return Err(invalid(format!(
             "`customAllocationDefinition.apiVersion` must be {WEBHOOK_VERSION_FIRST}-preview or later"
         )));
     }
@@ -436,21 +438,24 @@ fn read_webhook(fields: &mut Fields) -> Result<Option<Box<Webhook>>, DpsRefusal>
     Ok(Some(Box::new(Webhook { url, api_version })))
 }
 
-fn read_reprovision(fields: &mut Fields, switches: &Switches) -> Result<Option<Reprovision>, DpsRefusal> {
-    let wrong = DpsRefusal::argument;
-    let Some(object) = fields.object("reprovisionPolicy").map_err(wrong)? else { return Ok(None) };
-    let mut policy = Fields::of(object);
-    let update = policy.flag("updateHubAssignment").map_err(wrong)?.unwrap_or(true);
-    let migrate = policy.flag("migrateDeviceData").map_err(wrong)?.unwrap_or(true);
+fn parse_reprovision(
+    fields: &mut FieldReader,
+    switches: &Switches,
+) -> Result<Option<ReprovisionPolicy>, DpsApiError> {
+    let invalid = DpsApiError::argument;
+    let Some(object) = fields.object("reprovisionPolicy").map_err(invalid)? else { return Ok(None) };
+    let mut policy = FieldReader::new(object);
+    let update = policy.flag("updateHubAssignment").map_err(invalid)?.unwrap_or(true);
+    let migrate = policy.flag("migrateDeviceData").map_err(invalid)?.unwrap_or(true);
     fields.put_back("reprovisionPolicy", policy);
     Ok(Some(match (update, migrate) {
-        (true, true) => Reprovision::Migrate,
-        (true, false) => Reprovision::Reset,
-        (false, false) => Reprovision::Never,
+        (true, true) => ReprovisionPolicy::Migrate,
+        (true, false) => ReprovisionPolicy::Reset,
+        (false, false) => ReprovisionPolicy::Never,
         (false, true) => match switches.invalid_reprovision_policy {
-            InvalidReprovisionPolicy::Never => Reprovision::Never,
+            InvalidReprovisionPolicy::Never => ReprovisionPolicy::Never,
             InvalidReprovisionPolicy::BadRequest => {
-                return Err(wrong(
+                return Err(invalid(
                     "`reprovisionPolicy` cannot migrate device data without updating the hub assignment"
                         .to_owned(),
                 ));

@@ -1,4 +1,4 @@
-//! ETags, and what counts as naming one.
+//! ETag formats and `If-Match` comparison.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -6,57 +6,56 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::Randomness;
 
-/// The version of one stored thing. Opaque: nothing follows from its order.
+/// The opaque version of a stored object. Etags have no order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Etag(u64);
 
 impl Etag {
-    pub(crate) fn mint(random: &dyn Randomness) -> Self {
+    pub(crate) fn generate(random: &dyn Randomness) -> Self {
         let mut bytes = [0; 8];
         random.fill(&mut bytes);
         Self(u64::from_le_bytes(bytes))
     }
 
-    /// Inside quotes, as DPS's webhook bodies show it.
+    /// The format in DPS webhook requests: a quoted GUID.
     pub(crate) fn quoted(self) -> String {
         let (high, low) = (self.0 >> 32, self.0 & 0xffff_ffff);
         format!("\"{high:08x}-0000-0800-0000-{low:08x}0000\"")
     }
 
-    /// As DPS's bodies show it: base64 of the quoted text.
+    /// The format in DPS responses: base64 of the quoted GUID.
     pub(crate) fn dps(self) -> String {
         STANDARD.encode(self.quoted())
     }
 
-    /// As a hub's identities show it: base64 of digits.
+    /// The format for hub identities: base64 of a decimal number.
     pub(crate) fn hub(self) -> String {
         STANDARD.encode((self.0 & 0xffff_ffff).to_string())
     }
 
-    /// As a hub's twins show it: base64 of eight bytes.
+    /// The format for twins: base64 of eight bytes.
     pub(crate) fn twin(version: u64) -> String {
         STANDARD.encode(version.to_be_bytes())
     }
 }
 
-/// Whether an `If-Match` names any version.
-pub(crate) fn is_any(if_match: &str) -> bool {
+pub(crate) fn is_wildcard(if_match: &str) -> bool {
     matches!(if_match.trim(), "*" | "\"*\"")
 }
 
-/// Whether an `If-Match` names the version whose text is `etag`: as it is, or in quotes. SDKs differ.
-pub(crate) fn names(if_match: &str, etag: &str) -> bool {
-    let told = if_match.trim();
-    if is_any(told) {
+/// Returns `true` if `if_match` is a wildcard or equals `etag`. Quotes are optional, because SDKs differ.
+pub(crate) fn matches(if_match: &str, etag: &str) -> bool {
+    let header = if_match.trim();
+    if is_wildcard(header) {
         return true;
     }
-    let bare = told.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(told);
+    let bare = header.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(header);
     bare == etag
 }
 
-/// The same for DPS, which also takes the quoted text that its etags are the base64 of.
-pub(crate) fn names_dps(if_match: &str, etag: Etag) -> bool {
-    names(if_match, &etag.dps()) || if_match.trim() == etag.quoted()
+/// Like `matches`, but also accepts the quoted GUID, as DPS does.
+pub(crate) fn matches_dps(if_match: &str, etag: Etag) -> bool {
+    matches(if_match, &etag.dps()) || if_match.trim() == etag.quoted()
 }
 
 #[cfg(test)]
@@ -64,21 +63,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_named_in_every_spelling() {
+    fn if_match_accepts_every_sdk_format() {
         let etag = Etag(0x0a00_b742_6468_01f5);
         assert_eq!(etag.dps(), "IjBhMDBiNzQyLTAwMDAtMDgwMC0wMDAwLTY0NjgwMWY1MDAwMCI=");
         let text = etag.dps();
         for spelling in [text.clone(), format!("\"{text}\""), etag.quoted(), "*".into(), "\"*\"".into()] {
-            assert!(names_dps(&spelling, etag), "{spelling}");
+            assert!(matches_dps(&spelling, etag), "{spelling}");
         }
         let unquoted = etag.quoted().replace('"', "");
         for other in [Etag(1).dps(), String::new(), "\"\"".into(), "**".into(), unquoted] {
-            assert!(!names_dps(&other, etag), "{other}");
+            assert!(!matches_dps(&other, etag), "{other}");
         }
         let hub = etag.hub();
-        assert!(names(&hub, &hub) && names(&format!("\"{hub}\""), &hub) && names("*", &hub));
+        assert!(matches(&hub, &hub) && matches(&format!("\"{hub}\""), &hub) && matches("*", &hub));
         let decoded = String::from_utf8(STANDARD.decode(&hub).unwrap()).unwrap();
-        assert!(!names(&decoded, &hub) && !names(&format!("\"{decoded}\""), &hub));
+        assert!(!matches(&decoded, &hub) && !matches(&format!("\"{decoded}\""), &hub));
         assert_eq!(Etag::twin(1), "AAAAAAAAAAE=");
     }
 }

@@ -1,4 +1,4 @@
-//! One IoT hub: its registry, its twins, and who is connected.
+//! An IoT hub: its identity registry, connections and rate limits.
 
 mod twins;
 
@@ -9,30 +9,30 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-pub(crate) use super::identity::{Identity, Of};
+pub(crate) use super::identity::{Identity, IdentityRef};
 
+use super::error::{HubApiError, HubCode};
 use super::etag;
 use super::fields::Object;
-use super::former::Former;
 use super::id::is_device_id;
-use super::refusal::{HubCode, HubRefusal};
+use super::stale::StaleValues;
 use crate::auth::Policies;
 use crate::clock::{Randomness, Time};
 use crate::config::Tier;
-use crate::throttle::{Bucket, Rate, Verdict};
+use crate::throttle::{Bucket, Rate, ThrottleDecision};
 
-/// Most devices of a hub (IoT Hub, quotas and throttling).
+/// The device limit of a hub (IoT Hub, quotas and throttling).
 const DEVICES_MAX: usize = 1_000_000;
 
-/// How long a hub holds an operation back before it refuses it: what its own refusal tells callers to wait.
+/// Maximum throttling delay before a request is rejected. It matches the wait in Azure's error message.
 const BACKLOG: Duration = Duration::from_secs(10);
 
-/// Most devices of a list (IoT Hub REST API, get devices).
+/// Maximum length of a device list (IoT Hub REST API, get devices).
 pub(crate) const LIST_MAX: usize = 1_000;
 
-/// What a hub throttles.
+/// Each variant has its own rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Metered {
+pub(crate) enum HubQuota {
     Registry,
     Connections,
     Methods,
@@ -41,7 +41,7 @@ pub(crate) enum Metered {
     TwinUpdates,
 }
 
-/// Whether and how much of the documented figures is in force.
+/// The current throttle settings. See `ThrottleConfig` for the fields.
 #[derive(Debug, Clone)]
 pub(crate) struct Throttle {
     pub(crate) enabled: bool,
@@ -50,36 +50,32 @@ pub(crate) struct Throttle {
     pub(crate) device_retry_after: bool,
 }
 
-/// One IoT hub.
 pub(crate) struct Hub {
     pub(crate) host: Arc<str>,
     pub(crate) policies: Policies,
     pub(crate) tier: Tier,
     pub(crate) units: u32,
     pub(crate) devices: BTreeMap<Box<str>, Identity>,
-    /// Of the devices, those that are enabled, and those that are connected: statistics count nobody anew.
+    /// Counts of enabled and connected devices, so that statistics need no scan.
     enabled: usize,
     connected: usize,
-    /// Nobody reaches it, and nobody stays connected.
-    pub(crate) out: bool,
+    /// Injected outage: the hub rejects requests and connections.
+    pub(crate) is_down: bool,
     query_lag: Duration,
-    /// How long reads tell what is no longer so.
-    lie: Duration,
-    lagging: Former<Box<str>, Identity>,
-    lied: Former<Box<str>, Identity>,
+    /// Injected fault: reads return the previous value for this long after a change.
+    staleness: Duration,
+    stale_for_queries: StaleValues<Box<str>, Identity>,
+    stale_for_reads: StaleValues<Box<str>, Identity>,
     buckets: [Bucket; 6],
-    /// Devices that lost their connection, until somebody takes the list; only those that had one.
-    pub(crate) thrown: Vec<Box<str>>,
+    /// Devices that lost their connection and have not yet been notified.
+    pub(crate) disconnected: Vec<Box<str>>,
 }
 
-/// Why a device cannot connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NotConnected {
-    /// The hub is out.
-    Out,
-    /// The identity is absent or disabled: the hub says 401003 to a device either way.
+pub(crate) enum ConnectError {
+    HubDown,
+    /// The identity is absent or disabled. A real hub returns 401003 in both cases.
     Unauthorized,
-    /// Too many connections at once.
     Throttled(Duration),
 }
 
@@ -93,133 +89,134 @@ impl Hub {
             devices: BTreeMap::new(),
             enabled: 0,
             connected: 0,
-            out: false,
+            is_down: false,
             query_lag,
-            lie: Duration::ZERO,
-            lagging: Former::default(),
-            lied: Former::default(),
+            staleness: Duration::ZERO,
+            stale_for_queries: StaleValues::default(),
+            stale_for_reads: StaleValues::default(),
             buckets: [Bucket::default(); 6],
-            thrown: Vec::new(),
+            disconnected: Vec::new(),
         }
     }
 
-    /// The documented figure of one meter (IoT Hub, quotas and throttling).
-    fn rate(&self, what: Metered, factor: f64) -> Rate {
+    /// Returns the documented rate limit, scaled by `factor` (IoT Hub, quotas and throttling).
+    fn rate(&self, quota: HubQuota, factor: f64) -> Rate {
         let units = f64::from(self.units);
         let second = Duration::from_secs(1);
         let minute = Duration::from_secs(60);
-        let (small, middle) = match self.tier {
+        let (small, medium) = match self.tier {
             Tier::F1 | Tier::B1 | Tier::S1 => (true, false),
             Tier::B2 | Tier::S2 => (false, true),
             Tier::B3 | Tier::S3 => (false, false),
         };
-        let large = !small && !middle;
-        let (uses, window) = match what {
-            Metered::Registry => (if large { 5_000.0 } else { 100.0 } * units, minute),
-            Metered::Connections if small => (f64::max(100.0, 12.0 * units), second),
-            Metered::Connections => (if large { 6_000.0 } else { 120.0 } * units, second),
-            // Meters of 4 KiB: 160 KiB, 480 KiB and 24 MiB a second and unit.
-            Metered::Methods if small => (40.0 * units, second),
-            Metered::Methods => (if large { 6_144.0 } else { 120.0 } * units, second),
-            Metered::Queries => (if large { 1_000.0 } else { 20.0 } * units, minute),
-            Metered::TwinReads if small => (100.0, second),
-            Metered::TwinReads if middle => (f64::max(100.0, 10.0 * units), second),
-            Metered::TwinReads => (500.0 * units, second),
-            Metered::TwinUpdates if small => (50.0, second),
-            Metered::TwinUpdates if middle => (f64::max(50.0, 5.0 * units), second),
-            Metered::TwinUpdates => (250.0 * units, second),
+        let large = !small && !medium;
+        let (tokens, window) = match quota {
+            HubQuota::Registry => (if large { 5_000.0 } else { 100.0 } * units, minute),
+            HubQuota::Connections if small => (f64::max(100.0, 12.0 * units), second),
+            HubQuota::Connections => (if large { 6_000.0 } else { 120.0 } * units, second),
+            // One token is 4 KiB. The limits are 160 KiB/s, 480 KiB/s and 24 MiB/s per unit.
+            HubQuota::Methods if small => (40.0 * units, second),
+            HubQuota::Methods => (if large { 6_144.0 } else { 120.0 } * units, second),
+            HubQuota::Queries => (if large { 1_000.0 } else { 20.0 } * units, minute),
+            HubQuota::TwinReads if small => (100.0, second),
+            HubQuota::TwinReads if medium => (f64::max(100.0, 10.0 * units), second),
+            HubQuota::TwinReads => (500.0 * units, second),
+            HubQuota::TwinUpdates if small => (50.0, second),
+            HubQuota::TwinUpdates if medium => (f64::max(50.0, 5.0 * units), second),
+            HubQuota::TwinUpdates => (250.0 * units, second),
         };
-        Rate::per(uses, window, factor)
+        Rate::per(tokens, window, factor)
     }
 
-    /// Meters one operation: how long to hold it back, or a refusal. Bursts are shaped first.
-    pub(crate) fn meter(
+    /// Charges an operation to its quota and returns the delay. Fails if the delay exceeds [`BACKLOG`].
+    pub(crate) fn charge_quota(
         &mut self,
-        what: Metered,
-        uses: u64,
+        quota: HubQuota,
+        tokens: u64,
         throttle: &Throttle,
         now: Time,
-    ) -> Result<Duration, HubRefusal> {
+    ) -> Result<Duration, HubApiError> {
         if !throttle.enabled {
             return Ok(Duration::ZERO);
         }
-        let rate = self.rate(what, throttle.factor);
-        self.buckets[what as usize].shape(rate, uses, BACKLOG, now).map_err(|_| {
+        let rate = self.rate(quota, throttle.factor);
+        self.buckets[quota as usize].shape(rate, tokens, BACKLOG, now).map_err(|_| {
             let message =
                 "The request has been throttled. Wait 10 seconds and try again. Operation type: CRUD";
-            HubRefusal::new(HubCode::ThrottlingBacklogTimeout, message)
+            HubApiError::new(HubCode::ThrottlingBacklogTimeout, message)
         })
     }
 
-    /// Reserves one registry operation for DPS, which waits as long as it must: one for each registration under way, so
-    /// at most a million for each instance that is linked to the hub, and its refusal would be no answer to anybody.
+    /// Reserves one registry operation for DPS and returns the delay. DPS always waits, so this never fails.
+    /// Each pending registration reserves once, which bounds the backlog at one million per DPS instance.
     pub(crate) fn reserve_registry(&mut self, throttle: &Throttle, now: Time) -> Duration {
         if !throttle.enabled {
             return Duration::ZERO;
         }
-        let rate = self.rate(Metered::Registry, throttle.factor);
-        let bucket = &mut self.buckets[Metered::Registry as usize];
+        let rate = self.rate(HubQuota::Registry, throttle.factor);
+        let bucket = &mut self.buckets[HubQuota::Registry as usize];
         bucket.shape(rate, 1, Duration::MAX, now).unwrap_or_default()
     }
 
-    /// Sets how long queries lag behind changes from now on. Those before are seen at once.
+    /// Sets the query lag of future changes. Earlier changes become visible immediately.
     pub(crate) fn set_query_lag(&mut self, lag: Duration) {
         self.query_lag = lag;
-        self.lagging.clear();
+        self.stale_for_queries.clear();
     }
 
-    /// Sets how long reads lie of changes from now on. Those before are seen at once.
-    pub(crate) fn set_lie(&mut self, lie: Duration) {
-        self.lie = lie;
-        self.lied.clear();
+    /// Sets the staleness of future changes. Earlier changes become visible immediately.
+    pub(crate) fn set_staleness(&mut self, staleness: Duration) {
+        self.staleness = staleness;
+        self.stale_for_reads.clear();
     }
 
-    /// To be called before an identity or its twin changes.
-    fn remember(&mut self, id: &str, now: Time) {
+    /// Records the current value for stale reads and queries. Call this before changing an identity or twin.
+    fn record_previous(&mut self, id: &str, now: Time) {
         let (devices, key) = (&self.devices, Box::<str>::from(id));
-        self.lagging.remember(&key, || devices.get(id).cloned(), self.query_lag, now);
-        self.lied.remember(&key, || devices.get(id).cloned(), self.lie, now);
+        self.stale_for_queries.record(&key, || devices.get(id).cloned(), self.query_lag, now);
+        self.stale_for_reads.record(&key, || devices.get(id).cloned(), self.staleness, now);
     }
 
-    /// The identity as reads see it.
-    pub(crate) fn seen(&self, id: &str, now: Time) -> Option<&Identity> {
-        let former = (!self.lie.is_zero()).then(|| self.lied.get(&id.into(), now)).flatten();
-        former.unwrap_or_else(|| self.devices.get(id))
+    /// Returns the identity that reads see, which may be stale.
+    pub(crate) fn visible_identity(&self, id: &str, now: Time) -> Option<&Identity> {
+        let previous =
+            (!self.staleness.is_zero()).then(|| self.stale_for_reads.get(&id.into(), now)).flatten();
+        previous.unwrap_or_else(|| self.devices.get(id))
     }
 
-    /// One identity as queries see it, under its ID as it is stored.
-    pub(crate) fn seen_by_query(&self, id: &str, now: Time) -> Option<(&str, &Identity)> {
-        match self.lagging.get_entry(id, now) {
-            Some((id, former)) => Some((&**id, former?)),
+    /// Returns the stored ID and the identity that queries see.
+    pub(crate) fn get_for_query(&self, id: &str, now: Time) -> Option<(&str, &Identity)> {
+        match self.stale_for_queries.get_entry(id, now) {
+            Some((id, previous)) => Some((&**id, previous?)),
             None => self.devices.get_key_value(id).map(|(id, identity)| (&**id, identity)),
         }
     }
 
-    /// All identities as queries see them, which lag, by ID and after `after`.
-    pub(crate) fn seen_by_queries(
+    /// Returns the identities that queries see, in ID order, starting after `after`.
+    pub(crate) fn scan_for_query(
         &self,
         after: Option<&str>,
         now: Time,
     ) -> impl Iterator<Item = (&str, &Identity)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let former = self.lagging.range::<str>(from, now).map(|(id, identity)| (&**id, identity));
-        let present =
+        let previous = self.stale_for_queries.range::<str>(from, now).map(|(id, identity)| (&**id, identity));
+        let current =
             self.devices.range::<str, _>((from, Bound::Unbounded)).map(|(id, identity)| (&**id, identity));
-        let mut present = present.peekable();
-        let mut former = former.peekable();
-        // Both go by ID; what was stands for what is.
-        let mut merged = std::iter::from_fn(move || match (present.peek(), former.peek()) {
-            (Some((is, _)), Some((was, _))) if is < was => {
-                present.next().map(|(id, identity)| (id, Some(identity)))
+        let mut current = current.peekable();
+        let mut previous = previous.peekable();
+        // Merge the two sorted sequences. A stale entry overrides the current one.
+        let mut merged = std::iter::from_fn(move || match (current.peek(), previous.peek()) {
+            (Some((current_id, _)), Some((stale_id, _))) if current_id < stale_id => {
+                current.next().map(|(id, identity)| (id, Some(identity)))
             }
-            (Some((is, _)), Some((was, _))) => {
-                if is == was {
-                    present.next();
+            (Some((current_id, _)), Some((stale_id, _))) => {
+                if current_id == stale_id {
+                    current.next();
                 }
-                former.next()
+                previous.next()
             }
-            (Some(_), None) => present.next().map(|(id, identity)| (id, Some(identity))),
-            (None, _) => former.next(),
+            (Some(_), None) => current.next().map(|(id, identity)| (id, Some(identity))),
+            (None, _) => previous.next(),
         });
         std::iter::from_fn(move || {
             loop {
@@ -240,94 +237,95 @@ impl Hub {
     }
 
     pub(crate) fn insert(&mut self, id: &str, identity: Identity, now: Time) {
-        self.remember(id, now);
+        self.record_previous(id, now);
         self.restore(id.into(), identity);
     }
 
-    /// Puts an identity in that nobody sees come: out of a state file, or in place of one that was remembered.
+    /// Inserts an identity without recording the previous value for stale reads.
     pub(crate) fn restore(&mut self, id: Box<str>, identity: Identity) {
         self.enabled += usize::from(identity.enabled);
         self.connected += usize::from(identity.connected);
-        let former = self.devices.insert(id, identity);
-        self.uncount(former.as_ref());
+        let previous = self.devices.insert(id, identity);
+        self.decrement_counts(previous.as_ref());
     }
 
-    /// No longer counts an identity that is gone.
-    fn uncount(&mut self, gone: Option<&Identity>) {
-        self.enabled -= usize::from(gone.is_some_and(|gone| gone.enabled));
-        self.connected -= usize::from(gone.is_some_and(|gone| gone.connected));
+    /// Subtracts a removed identity from the statistics.
+    fn decrement_counts(&mut self, removed: Option<&Identity>) {
+        self.enabled -= usize::from(removed.is_some_and(|removed| removed.enabled));
+        self.connected -= usize::from(removed.is_some_and(|removed| removed.connected));
     }
 
-    /// Takes an identity out. Its connection drops.
+    /// Removes an identity and drops its connection.
     pub(crate) fn remove(&mut self, id: &str, now: Time) -> Option<Identity> {
-        self.remember(id, now);
+        self.record_previous(id, now);
         let mut removed = self.devices.remove(id)?;
-        self.uncount(Some(&removed));
+        self.decrement_counts(Some(&removed));
         if std::mem::take(&mut removed.connected) {
-            self.thrown.push(id.into());
+            self.disconnected.push(id.into());
         }
         Some(removed)
     }
 
-    /// Makes the hub unreachable, or reachable again. All connections drop.
-    pub(crate) fn set_out(&mut self, out: bool, now: Time) {
-        self.out = out;
-        if out {
+    /// Starts or ends an outage. Starting one drops all connections.
+    pub(crate) fn set_down(&mut self, is_down: bool, now: Time) {
+        self.is_down = is_down;
+        if is_down {
             self.disconnect_all(now);
         }
     }
 
-    /// Cuts all connections; how many there were.
+    /// Returns the number of dropped connections.
     pub(crate) fn disconnect_all(&mut self, now: Time) -> usize {
-        let before = self.thrown.len();
+        let before = self.disconnected.len();
         for (id, identity) in &mut self.devices {
             if std::mem::take(&mut identity.connected) {
                 identity.connection_updated = now;
-                self.thrown.push(id.clone());
+                self.disconnected.push(id.clone());
             }
         }
         self.connected = 0;
-        self.thrown.len() - before
+        self.disconnected.len() - before
     }
 
-    /// A device connects. Neither etag moves.
-    pub(crate) fn connect(&mut self, id: &str, throttle: &Throttle, now: Time) -> Result<(), NotConnected> {
-        if self.out {
-            return Err(NotConnected::Out);
+    /// Connects a device. The identity and twin etags do not change.
+    pub(crate) fn connect(&mut self, id: &str, throttle: &Throttle, now: Time) -> Result<(), ConnectError> {
+        if self.is_down {
+            return Err(ConnectError::HubDown);
         }
         if throttle.enabled {
-            let rate = self.rate(Metered::Connections, throttle.factor);
-            if let Verdict::Wait(wait) = self.buckets[Metered::Connections as usize].take(rate, 1, now) {
-                return Err(NotConnected::Throttled(wait));
+            let rate = self.rate(HubQuota::Connections, throttle.factor);
+            if let ThrottleDecision::Wait(wait) =
+                self.buckets[HubQuota::Connections as usize].take(rate, 1, now)
+            {
+                return Err(ConnectError::Throttled(wait));
             }
         }
         let identity = self.devices.get_mut(id).filter(|identity| identity.enabled);
-        let identity = identity.ok_or(NotConnected::Unauthorized)?;
+        let identity = identity.ok_or(ConnectError::Unauthorized)?;
         self.connected += usize::from(!std::mem::replace(&mut identity.connected, true));
         identity.connection_updated = now;
         identity.last_activity = now;
         Ok(())
     }
 
-    /// A device goes, or its connection is cut.
+    /// Returns `true` if the device was connected.
     pub(crate) fn disconnect(&mut self, id: &str, now: Time) -> bool {
         let Some(identity) = self.devices.get_mut(id) else { return false };
-        let was = std::mem::take(&mut identity.connected);
-        if was {
+        let was_connected = std::mem::take(&mut identity.connected);
+        if was_connected {
             self.connected -= 1;
             identity.connection_updated = now;
-            self.thrown.push(id.into());
+            self.disconnected.push(id.into());
         }
-        was
+        was_connected
     }
 
-    /// GET of a device.
-    pub(crate) fn get(&self, id: &str, now: Time) -> Result<Object, HubRefusal> {
-        let identity = self.seen(id, now).ok_or_else(|| HubRefusal::device_not_found(id))?;
-        Ok(identity.show(Of { device: id, module: None }))
+    pub(crate) fn get(&self, id: &str, now: Time) -> Result<Object, HubApiError> {
+        let identity = self.visible_identity(id, now).ok_or_else(|| HubApiError::device_not_found(id))?;
+        Ok(identity.to_json(IdentityRef { device: id, module: None }))
     }
 
-    /// PUT of a device. Without `if_match` it is created; with one it is replaced.
+    /// Creates a device, or replaces it if `if_match` is given.
     pub(crate) fn put(
         &mut self,
         id: &str,
@@ -335,41 +333,41 @@ impl Hub {
         if_match: Option<&str>,
         random: &dyn Randomness,
         now: Time,
-    ) -> Result<Object, HubRefusal> {
+    ) -> Result<Object, HubApiError> {
         if !is_device_id(id) {
-            return Err(HubRefusal::argument(format!("Device ID '{id}' is not valid")));
+            return Err(HubApiError::argument(format!("Device ID '{id}' is not valid")));
         }
-        if body.get("deviceId").and_then(Value::as_str).is_some_and(|told| told != id) {
-            return Err(HubRefusal::argument("The device IDs of path and body differ"));
+        if body.get("deviceId").and_then(Value::as_str).is_some_and(|body_id| body_id != id) {
+            return Err(HubApiError::argument("The device IDs of path and body differ"));
         }
-        let former = self.devices.get(id);
-        match (former, if_match) {
-            (Some(_), None) => return Err(HubRefusal::device_exists(id)),
-            (None, Some(_)) => return Err(HubRefusal::device_not_found(id)),
-            (Some(former), Some(told)) if !etag::names(told, &former.etag.hub()) => {
-                return Err(HubRefusal::stale());
+        let previous = self.devices.get(id);
+        match (previous, if_match) {
+            (Some(_), None) => return Err(HubApiError::device_exists(id)),
+            (None, Some(_)) => return Err(HubApiError::device_not_found(id)),
+            (Some(previous), Some(if_match)) if !etag::matches(if_match, &previous.etag.hub()) => {
+                return Err(HubApiError::etag_mismatch());
             }
             _ => {}
         }
-        if former.is_none() && self.devices.len() >= DEVICES_MAX {
-            return Err(HubRefusal::new(HubCode::TooManyDevices, "The hub holds as many devices as it may"));
+        if previous.is_none() && self.devices.len() >= DEVICES_MAX {
+            return Err(HubApiError::new(HubCode::TooManyDevices, "The hub has reached its device limit"));
         }
-        let identity = Identity::read(body, former, random, now)?;
-        let shown = identity.show(Of { device: id, module: None });
+        let identity = Identity::parse(body, previous, random, now)?;
+        let output = identity.to_json(IdentityRef { device: id, module: None });
         let enabled = identity.enabled;
         self.insert(id, identity, now);
         if !enabled {
             self.disconnect(id, now);
         }
-        Ok(shown)
+        Ok(output)
     }
 
-    /// DELETE of a device.
-    pub(crate) fn delete(&mut self, id: &str, if_match: Option<&str>, now: Time) -> Result<(), HubRefusal> {
-        let told = if_match.ok_or_else(|| HubRefusal::new(HubCode::PreconditionFailed, "Etag missing"))?;
-        let identity = self.devices.get(id).ok_or_else(|| HubRefusal::device_not_found(id))?;
-        if !etag::names(told, &identity.etag.hub()) {
-            return Err(HubRefusal::stale());
+    pub(crate) fn delete(&mut self, id: &str, if_match: Option<&str>, now: Time) -> Result<(), HubApiError> {
+        let if_match =
+            if_match.ok_or_else(|| HubApiError::new(HubCode::PreconditionFailed, "Etag missing"))?;
+        let identity = self.devices.get(id).ok_or_else(|| HubApiError::device_not_found(id))?;
+        if !etag::matches(if_match, &identity.etag.hub()) {
+            return Err(HubApiError::etag_mismatch());
         }
         self.remove(id, now);
         Ok(())
@@ -378,20 +376,21 @@ impl Hub {
     /// The first devices by ID.
     pub(crate) fn list(&self, top: usize) -> Vec<Value> {
         let devices = self.devices.iter().take(top.clamp(1, LIST_MAX));
-        devices.map(|(id, identity)| Value::Object(identity.show(Of { device: id, module: None }))).collect()
+        devices
+            .map(|(id, identity)| Value::Object(identity.to_json(IdentityRef { device: id, module: None })))
+            .collect()
     }
 
     /// `/statistics/devices`.
     pub(crate) fn device_statistics(&self) -> Object {
         let (enabled, total) = (self.enabled, self.devices.len());
-        let mut shown = Object::new();
-        shown.insert("totalDeviceCount".to_owned(), json!(total));
-        shown.insert("enabledDeviceCount".to_owned(), json!(enabled));
-        shown.insert("disabledDeviceCount".to_owned(), json!(total - enabled));
-        shown
+        let mut output = Object::new();
+        output.insert("totalDeviceCount".to_owned(), json!(total));
+        output.insert("enabledDeviceCount".to_owned(), json!(enabled));
+        output.insert("disabledDeviceCount".to_owned(), json!(total - enabled));
+        output
     }
 
-    /// Devices that are connected.
     pub(crate) fn connected(&self) -> usize {
         self.connected
     }

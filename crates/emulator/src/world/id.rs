@@ -1,12 +1,12 @@
-//! What may be an ID, and how DPS orders what it stores.
+//! ID validation and the lookup key for DPS records.
 
 use crate::clock::mix;
 
-/// Longest ID of either kind (DPS, service concepts; IoT Hub, identity registry).
+/// Applies to registration IDs and device IDs.
 const ID_BYTES_MAX: usize = 128;
 
-/// Whether DPS takes `text` as a registration or enrollment group ID: letters, digits and `-._:`, the last a letter, a
-/// digit or `-` (DPS, service concepts).
+/// Validates a registration or group ID. It may contain letters, digits and `-._:`, and must end with a
+/// letter, digit or `-` (DPS, service concepts).
 pub(crate) fn is_registration_id(text: &str) -> bool {
     let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte);
     (1..=ID_BYTES_MAX).contains(&text.len())
@@ -14,22 +14,22 @@ pub(crate) fn is_registration_id(text: &str) -> bool {
         && text.ends_with(|last: char| last.is_ascii_alphanumeric() || last == '-')
 }
 
-/// Whether a hub takes `text` as a device ID (IoT Hub, identity registry).
+/// Validates a device ID (IoT Hub, identity registry).
 pub(crate) fn is_device_id(text: &str) -> bool {
     let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-.+%_#*?!(),:;=@$'".contains(&byte);
     (1..=ID_BYTES_MAX).contains(&text.len()) && text.bytes().all(legal)
 }
 
-/// An ID of DPS as it is looked up: without case. Keys are ordered by a hash, so that the order of a query's rows is
-/// neither the IDs' nor the creations', as it is neither in DPS.
+/// A case-insensitive DPS ID. Keys sort by hash, because real DPS queries use neither ID order nor creation
+/// order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key {
+pub(crate) struct DpsKey {
     hash: u64,
     id: Box<str>,
 }
 
-impl Key {
-    pub(crate) fn of(id: &str) -> Self {
+impl DpsKey {
+    pub(crate) fn new(id: &str) -> Self {
         let id: Box<str> = id.to_ascii_lowercase().into();
         Self { hash: hash(&id), id }
     }
@@ -40,7 +40,7 @@ impl Key {
     }
 }
 
-/// A fixed hash of a text: FNV-1a, mixed, the same in every run.
+/// A hash that is stable across runs: FNV-1a followed by `mix`.
 pub(crate) fn hash(text: &str) -> u64 {
     mix(text
         .bytes()
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registration_ids_keep_to_their_alphabet() {
+    fn registration_id_rules_are_enforced() {
         for legal in ["a", "A-b.c_d:e", "x-", &"a".repeat(128)] {
             assert!(is_registration_id(legal), "{legal}");
         }
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_compare_without_case() {
-        assert_eq!(Key::of("Dev-1"), Key::of("dev-1"));
+    fn keys_are_case_insensitive() {
+        assert_eq!(DpsKey::new("Dev-1"), DpsKey::new("dev-1"));
     }
 }

@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::error::HubApiError;
 use super::etag::Etag;
-use super::fields::{Fields, Object, echo};
-use super::refusal::HubRefusal;
+use super::fields::{FieldReader, Object, merge_unknown};
 use super::twin::Twin;
-use crate::auth::{DeviceKey, decode_key, mint_key};
+use crate::auth::{DeviceKey, decode_key, generate_key};
 use crate::clock::{Randomness, Time};
 
-/// How an identity proves itself to its hub.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Authentication {
     Sas { primary: DeviceKey, secondary: DeviceKey },
@@ -21,7 +20,7 @@ pub(crate) enum Authentication {
     None,
 }
 
-/// One identity, with its twin.
+/// A device or module identity with its twin.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) generation: u64,
@@ -37,27 +36,28 @@ pub(crate) struct Identity {
     pub(crate) iot_edge: bool,
     pub(crate) twin: Twin,
     pub(crate) modules: Option<BTreeMap<Box<str>, Identity>>,
-    /// Messages that wait for it, as was asked for: none can be sent.
+    /// Count of queued cloud-to-device messages. Only `Command::Queue` raises it.
     #[serde(default)]
     pub(crate) messages: u8,
-    /// What the emulator does not know, echoed as it came.
-    pub(crate) kept: Option<Box<Object>>,
+    /// Returned unchanged in responses.
+    #[serde(rename = "kept")]
+    pub(crate) unknown_fields: Option<Box<Object>>,
 }
 
-/// Which identity: a device, or a module of one.
+/// Identifies a device or one of its modules.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Of<'a> {
+pub(crate) struct IdentityRef<'a> {
     pub(crate) device: &'a str,
     pub(crate) module: Option<&'a str>,
 }
 
 impl Identity {
-    fn fresh(authentication: Authentication, twin: Twin, random: &dyn Randomness) -> Self {
+    fn new(authentication: Authentication, twin: Twin, random: &dyn Randomness) -> Self {
         let mut generation = [0; 8];
         random.fill(&mut generation);
         Self {
             generation: u64::from_le_bytes(generation) >> 4,
-            etag: Etag::mint(random),
+            etag: Etag::generate(random),
             enabled: true,
             status_reason: None,
             status_updated: Time::NEVER,
@@ -69,12 +69,12 @@ impl Identity {
             twin,
             modules: None,
             messages: 0,
-            kept: None,
+            unknown_fields: None,
         }
     }
 
     /// The identity that DPS creates.
-    pub(crate) fn of_dps(
+    pub(crate) fn provisioned(
         keys: (DeviceKey, DeviceKey),
         iot_edge: Option<bool>,
         initial_twin: Option<&Object>,
@@ -83,12 +83,13 @@ impl Identity {
     ) -> Self {
         let authentication = Authentication::Sas { primary: keys.0, secondary: keys.1 };
         let iot_edge = iot_edge.unwrap_or(false);
-        Self { iot_edge, ..Self::fresh(authentication, Twin::new(initial_twin, now), random) }
+        Self { iot_edge, ..Self::new(authentication, Twin::new(initial_twin, now), random) }
     }
 
-    /// This identity, as another hub gets it: twin, capabilities and keys, and nothing of a connection.
-    pub(crate) fn moved(self, random: &dyn Randomness, now: Time) -> Self {
-        let fresh = Self::fresh(Authentication::None, Twin::new(None, now), random);
+    /// Prepares the identity for another hub. Keeps the twin, capabilities and keys, and resets connection
+    /// state.
+    pub(crate) fn into_moved(self, random: &dyn Randomness, now: Time) -> Self {
+        let fresh = Self::new(Authentication::None, Twin::new(None, now), random);
         Self {
             generation: fresh.generation,
             etag: fresh.etag,
@@ -100,15 +101,16 @@ impl Identity {
         }
     }
 
-    /// Reads a body. A write replaces: what is left out is gone, and left out keys are minted anew.
-    pub(crate) fn read(
+    /// Parses the body of a write, which replaces `previous`. Omitted fields are cleared, and omitted keys
+    /// are generated.
+    pub(crate) fn parse(
         body: Object,
-        former: Option<&Identity>,
+        previous: Option<&Identity>,
         random: &dyn Randomness,
         now: Time,
-    ) -> Result<Self, HubRefusal> {
-        let wrong = HubRefusal::argument;
-        let mut fields = Fields::of(body);
+    ) -> Result<Self, HubApiError> {
+        let invalid = HubApiError::argument;
+        let mut fields = FieldReader::new(body);
         for server_set in [
             "deviceId",
             "moduleId",
@@ -128,32 +130,34 @@ impl Identity {
         ] {
             fields.take(server_set);
         }
-        let enabled = match fields.text("status").map_err(wrong)?.as_deref() {
+        let enabled = match fields.text("status").map_err(invalid)?.as_deref() {
             None => true,
             Some(text) if text.eq_ignore_ascii_case("enabled") => true,
             Some(text) if text.eq_ignore_ascii_case("disabled") => false,
-            Some(text) => return Err(wrong(format!("`status` is `{text}`: write enabled or disabled"))),
+            Some(text) => return Err(invalid(format!("`status` is `{text}`: write enabled or disabled"))),
         };
-        let status_reason = fields.text("statusReason").map_err(wrong)?.map(Into::into);
-        let authentication = fields.object("authentication").map_err(wrong)?.unwrap_or_default();
-        let authentication = read_authentication(Fields::of(authentication), random)?;
-        let iot_edge = match fields.object("capabilities").map_err(wrong)? {
+        let status_reason = fields.text("statusReason").map_err(invalid)?.map(Into::into);
+        let authentication = fields.object("authentication").map_err(invalid)?.unwrap_or_default();
+        let authentication = parse_authentication(FieldReader::new(authentication), random)?;
+        let iot_edge = match fields.object("capabilities").map_err(invalid)? {
             None => false,
-            Some(capabilities) => Fields::of(capabilities).flag("iotEdge").map_err(wrong)?.unwrap_or(false),
+            Some(capabilities) => {
+                FieldReader::new(capabilities).flag("iotEdge").map_err(invalid)?.unwrap_or(false)
+            }
         };
-        let mut identity = match former {
-            Some(former) => former.clone(),
-            None => Self::fresh(Authentication::None, Twin::new(None, now), random),
+        let mut identity = match previous {
+            Some(previous) => previous.clone(),
+            None => Self::new(Authentication::None, Twin::new(None, now), random),
         };
-        if former.is_some() && identity.enabled != enabled {
+        if previous.is_some() && identity.enabled != enabled {
             identity.status_updated = now;
         }
-        identity.etag = Etag::mint(random);
+        identity.etag = Etag::generate(random);
         identity.enabled = enabled;
         identity.status_reason = status_reason;
         identity.authentication = authentication;
         identity.iot_edge = iot_edge;
-        identity.kept = fields.rest();
+        identity.unknown_fields = fields.rest();
         Ok(identity)
     }
 
@@ -165,19 +169,19 @@ impl Identity {
         if self.enabled { "enabled" } else { "disabled" }
     }
 
-    /// Device or module as the registry shows it.
-    pub(crate) fn show(&self, of: Of<'_>) -> Object {
-        let mut shown = Object::new();
-        let mut put = |name: &str, value: Value| shown.insert(name.to_owned(), value);
-        put("deviceId", json!(of.device));
+    /// Returns the registry's JSON for the device or module.
+    pub(crate) fn to_json(&self, target: IdentityRef<'_>) -> Object {
+        let mut output = Object::new();
+        let mut put = |name: &str, value: Value| output.insert(name.to_owned(), value);
+        put("deviceId", json!(target.device));
         put("generationId", json!(self.generation.to_string()));
         put("etag", json!(self.etag.hub()));
         put("connectionState", json!(self.connection()));
         put("connectionStateUpdatedTime", json!(self.connection_updated.to_string()));
         put("lastActivityTime", json!(self.last_activity.to_string()));
         put("cloudToDeviceMessageCount", json!(self.messages));
-        put("authentication", self.authentication.show());
-        match of.module {
+        put("authentication", self.authentication.to_json());
+        match target.module {
             Some(module) => {
                 put("moduleId", json!(module));
                 put("managedBy", Value::Null);
@@ -189,16 +193,16 @@ impl Identity {
                 put("capabilities", json!({ "iotEdge": self.iot_edge }));
             }
         }
-        echo(&mut shown, self.kept.as_deref());
-        shown
+        merge_unknown(&mut output, self.unknown_fields.as_deref());
+        output
     }
 
-    /// The twin, with what it shows of the identity.
-    pub(crate) fn show_twin(&self, of: Of<'_>) -> Object {
-        let mut shown = Object::new();
-        let mut put = |name: &str, value: Value| shown.insert(name.to_owned(), value);
-        put("deviceId", json!(of.device));
-        if let Some(module) = of.module {
+    /// Returns the twin's JSON, which includes some identity fields.
+    pub(crate) fn twin_json(&self, target: IdentityRef<'_>) -> Object {
+        let mut output = Object::new();
+        let mut put = |name: &str, value: Value| output.insert(name.to_owned(), value);
+        put("deviceId", json!(target.device));
+        if let Some(module) = target.module {
             put("moduleId", json!(module));
         }
         put("etag", json!(self.twin.etag()));
@@ -216,19 +220,19 @@ impl Identity {
             Authentication::SelfSigned { primary, secondary } => (primary.as_deref(), secondary.as_deref()),
             _ => (None, None),
         };
-        // Capitalised on the live service, whatever the documents say.
+        // A real hub capitalizes these names, unlike its documentation.
         put("x509Thumbprint", json!({ "PrimaryThumbprint": primary, "SecondaryThumbprint": secondary }));
         put("modelId", json!(""));
         put("version", json!(self.twin.version + 1));
-        if of.module.is_none() {
+        if target.module.is_none() {
             put("capabilities", json!({ "iotEdge": self.iot_edge }));
         }
         put("tags", self.twin.tags());
         put("properties", self.twin.properties());
-        shown
+        output
     }
 
-    /// A value of the twin by its path, for queries.
+    /// Resolves a query path.
     pub(crate) fn find(&self, device: &str, path: &[&str]) -> Option<Value> {
         Some(match path {
             ["deviceId"] => json!(device),
@@ -257,7 +261,7 @@ impl Authentication {
         }
     }
 
-    fn show(&self) -> Value {
+    fn to_json(&self) -> Value {
         let (mut keys, mut thumbprints) = ((None, None), (None, None));
         match self {
             Authentication::Sas { primary, secondary } => keys = (Some(primary), Some(secondary)),
@@ -274,39 +278,45 @@ impl Authentication {
     }
 }
 
-fn read_authentication(mut fields: Fields, random: &dyn Randomness) -> Result<Authentication, HubRefusal> {
-    let wrong = HubRefusal::argument;
-    let mut keys = Fields::of(fields.object("symmetricKey").map_err(wrong)?.unwrap_or_default());
-    let mut key = |name: &str| match keys.text(name).map_err(wrong)? {
-        // Empty means: generate it. So Node's SDK creates every device.
+fn parse_authentication(
+    mut fields: FieldReader,
+    random: &dyn Randomness,
+) -> Result<Authentication, HubApiError> {
+    let invalid = HubApiError::argument;
+    let mut keys = FieldReader::new(fields.object("symmetricKey").map_err(invalid)?.unwrap_or_default());
+    let mut key = |name: &str| match keys.text(name).map_err(invalid)? {
+        // An empty key requests a generated one. The Node SDK creates all devices this way.
         Some(text) if text.is_empty() => Ok(None),
         Some(text) if decode_key(&text).is_none() => {
-            Err(wrong(format!("`{name}` is not base64 of 16 to 64 bytes")))
+            Err(invalid(format!("`{name}` is not base64 of 16 to 64 bytes")))
         }
         other => Ok(other.map(DeviceKey::from)),
     };
     let keys = (key("primaryKey")?, key("secondaryKey")?);
-    let mut thumbprints = Fields::of(fields.object("x509Thumbprint").map_err(wrong)?.unwrap_or_default());
+    let mut thumbprints =
+        FieldReader::new(fields.object("x509Thumbprint").map_err(invalid)?.unwrap_or_default());
     let mut thumbprint = |name: &str| {
-        let text = thumbprints.text(name).map_err(wrong)?;
-        Ok::<_, HubRefusal>(text.filter(|text| !text.is_empty()).map(Box::<str>::from))
+        let text = thumbprints.text(name).map_err(invalid)?;
+        Ok::<_, HubApiError>(text.filter(|text| !text.is_empty()).map(Box::<str>::from))
     };
     let thumbprints = (thumbprint("primaryThumbprint")?, thumbprint("secondaryThumbprint")?);
-    let told = fields.text("type").map_err(wrong)?.unwrap_or_default().to_ascii_lowercase();
-    let told = match told.as_str() {
+    let type_name = fields.text("type").map_err(invalid)?.unwrap_or_default().to_ascii_lowercase();
+    let type_name = match type_name.as_str() {
         "" if thumbprints.0.is_some() || thumbprints.1.is_some() => "selfsigned",
         "" => "sas",
-        told => told,
+        type_name => type_name,
     };
-    Ok(match told {
+    Ok(match type_name {
         "sas" => match keys {
             (Some(primary), Some(secondary)) => Authentication::Sas { primary, secondary },
-            (None, None) => Authentication::Sas { primary: mint_key(random), secondary: mint_key(random) },
-            _ => return Err(wrong("`symmetricKey` must hold both keys, or neither".to_owned())),
+            (None, None) => {
+                Authentication::Sas { primary: generate_key(random), secondary: generate_key(random) }
+            }
+            _ => return Err(invalid("`symmetricKey` must hold both keys, or neither".to_owned())),
         },
         "selfsigned" => Authentication::SelfSigned { primary: thumbprints.0, secondary: thumbprints.1 },
         "certificateauthority" => Authentication::CertificateAuthority,
         "none" => Authentication::None,
-        other => return Err(wrong(format!("`authentication.type` is `{other}`: no hub knows it"))),
+        other => return Err(invalid(format!("Unknown `authentication.type` `{other}`"))),
     })
 }

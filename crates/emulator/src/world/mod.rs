@@ -1,26 +1,25 @@
 //! The emulated world: DPS instances, hubs and Traffic Manager profiles as state machines.
 //!
-//! Everything here is synchronous and takes the time as an argument. Nothing knows of sockets, of HTTP beyond status
-//! numbers, or of the system's clock; what is random comes from the [`Randomness`](crate::Randomness) that the world
-//! was made with. Before any operation the caller settles the world: what was due by then happens, in order.
+//! This module is synchronous and uses no sockets or system clock. Callers pass in the time and a
+//! [`Randomness`] source. They must call `World::run_due_events` before each operation.
 
 mod allocation;
 mod bulk;
 mod dps;
 mod enrollment;
+mod error;
 pub(crate) mod etag;
 mod fields;
-mod former;
 mod hub;
 mod id;
 mod identity;
 mod page;
 mod query;
-mod refusal;
 mod register;
 mod registration;
-mod saved;
 mod seed;
+mod stale;
+mod state_file;
 mod traffic;
 mod twin;
 
@@ -31,45 +30,44 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use dps::{Dps, Env, check_id};
-pub(crate) use enrollment::Kind;
+pub(crate) use dps::{Dps, DpsContext, check_id};
+pub(crate) use enrollment::EnrollmentKind;
+pub(crate) use error::{DpsApiError, Envelope, HubApiError, HubCode};
 pub(crate) use fields::Object;
-pub(crate) use hub::{Hub, LIST_MAX, Metered, NotConnected, Of, Throttle};
-pub(crate) use id::{Key, is_device_id, is_registration_id};
+pub(crate) use hub::{ConnectError, Hub, HubQuota, IdentityRef, LIST_MAX, Throttle};
+pub(crate) use id::{DpsKey, is_device_id, is_registration_id};
 pub(crate) use page::{Page, PageRequest};
-pub(crate) use refusal::{DpsRefusal, Envelope, HubCode, HubRefusal};
-pub(crate) use register::{Registered, WebhookAnswer, WebhookCall};
-pub(crate) use registration::{Failure, operation_id};
-pub use saved::LoadError;
-pub(crate) use saved::write as write_state;
+pub(crate) use register::{RegisterOutcome, WebhookRequest, WebhookResponse};
+pub(crate) use registration::{RegistrationFailure, operation_id};
 pub(crate) use seed::SEED_MAX;
-pub(crate) use traffic::{ArmRefusal, Profile};
+pub use state_file::LoadError;
+pub(crate) use state_file::write as write_state;
+pub(crate) use traffic::{ArmApiError, Profile};
 pub(crate) use twin::Twin;
 
-use crate::auth::{Policies, Policy, Right};
+use crate::auth::{AccessPolicy, AccessRight, Policies};
 use crate::clock::{Randomness, Time};
 use crate::config::{Config, DpsConfig, PolicyConfig, Switches};
 use crate::faults::Faults;
 use crate::hosts::same_hub;
-use crate::throttle::{Rate, Verdict};
-use allocation::Linked;
+use crate::throttle::{Rate, ThrottleDecision};
+use allocation::HubLink;
 
-/// Operations and registrations a minute of one DPS instance (DPS, limits).
+/// Per-instance limit for service operations, and separately for registrations (DPS, limits).
 const DPS_PER_MINUTE: f64 = 1_000.0;
 
-/// Polls of one device (DPS, limits: 5 per 10 seconds).
-const POLLS: (f64, Duration) = (5.0, Duration::from_secs(10));
+/// Per-device polling limit (DPS, limits).
+const POLL_LIMIT: (f64, Duration) = (5.0, Duration::from_secs(10));
 
-/// Something that happens by itself.
 #[derive(Debug, Clone)]
-pub(crate) enum Due {
-    /// An assignment ends.
-    Finish { dps: usize, key: Key, operation: u64 },
-    /// The old hub loses a device that the new one has had for a while.
+pub(crate) enum ScheduledEvent {
+    /// Completes a pending assignment.
+    Finish { dps: usize, key: DpsKey, operation: u64 },
+    /// Removes a moved device from its old hub after the overlap period.
     Remove { host: Arc<str>, device_id: Box<str>, generation: u64 },
 }
 
-/// Everything that is emulated.
+/// The state of all emulated services.
 pub(crate) struct World {
     pub(crate) dps: Vec<Dps>,
     pub(crate) hubs: Vec<Hub>,
@@ -78,13 +76,12 @@ pub(crate) struct World {
     pub(crate) faults: Faults,
     pub(crate) switches: Arc<Switches>,
     pub(crate) random: Arc<dyn Randomness>,
-    due: BTreeMap<(Time, u64), Due>,
-    due_no: u64,
+    due: BTreeMap<(Time, u64), ScheduledEvent>,
+    event_sequence: u64,
 }
 
-/// What a DPS instance meters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DpsMetered {
+pub(crate) enum DpsQuota {
     /// A call of the service API that costs this many operations.
     Service(u64),
     /// A device registration.
@@ -92,7 +89,7 @@ pub(crate) enum DpsMetered {
 }
 
 impl World {
-    /// The world of a configuration that was checked.
+    /// `config` must have passed `Config::check`.
     pub(crate) fn new(config: &Config, random: Arc<dyn Randomness>) -> Self {
         let hubs: Vec<Hub> = config
             .hubs
@@ -106,29 +103,29 @@ impl World {
         let profiles = config
             .profiles
             .iter()
-            .map(|told| {
-                let (group, method) = (&told.resource_group, &told.routing_method);
-                let mut profile = Profile::new(&told.subscription, group, &told.name, method, told.ttl);
-                for endpoint in &told.endpoints {
+            .map(|settings| {
+                let (group, method) = (&settings.resource_group, &settings.routing_method);
+                let mut profile = Profile::new(&settings.subscription, group, &settings.name, method, settings.ttl);
+                for endpoint in &settings.endpoints {
                     let status = if endpoint.enabled { "Enabled" } else { "Disabled" };
                     let body = serde_json::json!({ "properties": {
                         "target": endpoint.target, "weight": endpoint.weight, "endpointStatus": status,
                     }});
                     let body = body.as_object().cloned().unwrap_or_default();
-                    // The configuration was checked for all that could be refused here, but for too many endpoints.
+                    // Validation does not cover every rule, such as the endpoint limit.
                     if profile.write_endpoint("externalEndpoints", &endpoint.name, &body, true).is_err() {
-                        tracing::warn!(endpoint = %endpoint.name, "an endpoint of the configuration was left out");
+                        tracing::warn!(endpoint = %endpoint.name, "skipped a configured endpoint that the profile rejected");
                     }
                 }
                 profile
             })
             .collect();
-        let told = &config.throttle;
+        let settings = &config.throttle;
         let throttle = Throttle {
-            enabled: told.enabled,
-            factor: told.factor,
-            service_retry_after: told.service_retry_after,
-            device_retry_after: told.device_retry_after,
+            enabled: settings.enabled,
+            factor: settings.factor,
+            service_retry_after: settings.service_retry_after,
+            device_retry_after: settings.device_retry_after,
         };
         Self {
             dps,
@@ -139,12 +136,12 @@ impl World {
             switches: Arc::new(config.switches.clone()),
             random,
             due: BTreeMap::new(),
-            due_no: 0,
+            event_sequence: 0,
         }
     }
 
     /// Finds a hub by any of its host names, in lower case.
-    pub(crate) fn hub_no(&self, host: &str) -> Option<usize> {
+    pub(crate) fn hub_index(&self, host: &str) -> Option<usize> {
         self.hubs.iter().position(|hub| same_hub(&hub.host, host))
     }
 
@@ -152,28 +149,30 @@ impl World {
         self.hubs.iter_mut().find(|hub| same_hub(&hub.host, host))
     }
 
-    fn schedule(&mut self, at: Time, due: Due) {
-        self.due_no += 1;
-        self.due.insert((at, self.due_no), due);
+    fn schedule(&mut self, at: Time, due: ScheduledEvent) {
+        self.event_sequence += 1;
+        self.due.insert((at, self.event_sequence), due);
     }
 
-    /// When something happens by itself next.
+    /// Returns the time of the next scheduled event.
     pub(crate) fn next_due(&self) -> Option<Time> {
         self.due.keys().next().map(|(at, _)| *at)
     }
 
-    /// Lets everything happen that is due by `now`, in order, each at its own time.
-    pub(crate) fn settle(&mut self, now: Time) {
+    /// Runs all events due by `now`, in order. Each event sees its own scheduled time.
+    pub(crate) fn run_due_events(&mut self, now: Time) {
         while let Some(entry) = self.due.first_entry() {
             let (at, _) = *entry.key();
             if at > now {
                 return;
             }
             match entry.remove() {
-                Due::Finish { dps, key, operation } => self.finish(dps, &key, operation, at),
-                Due::Remove { host, device_id, generation } => {
+                ScheduledEvent::Finish { dps, key, operation } => {
+                    self.finish_assignment(dps, &key, operation, at)
+                }
+                ScheduledEvent::Remove { host, device_id, generation } => {
                     let Some(hub) = self.hub_mut(&host) else { continue };
-                    // A device that came back meanwhile has another generation, and stays.
+                    // Keep a device that has since moved back. It has a new generation.
                     if hub.peek(&device_id).is_some_and(|identity| identity.generation == generation) {
                         hub.remove(&device_id, at);
                     }
@@ -182,102 +181,112 @@ impl World {
         }
     }
 
-    /// What an operation of the DPS service API needs, beside the instance.
+    /// Calls `action` with a DPS instance and its context.
     pub(crate) fn with_dps<T>(
         &mut self,
         dps: usize,
         now: Time,
-        act: impl FnOnce(&mut Dps, &Env<'_>) -> T,
+        action: impl FnOnce(&mut Dps, &DpsContext<'_>) -> T,
     ) -> T {
         let (random, switches) = (Arc::clone(&self.random), Arc::clone(&self.switches));
-        act(&mut self.dps[dps], &Env { now, random: &*random, switches: &switches })
+        action(&mut self.dps[dps], &DpsContext { now, random: &*random, switches: &switches })
     }
 
-    /// Meters a call of DPS.
-    pub(crate) fn meter_dps(&mut self, dps: usize, what: DpsMetered, now: Time) -> Result<(), DpsRefusal> {
+    /// Charges a request to the instance's quotas.
+    pub(crate) fn charge_dps_quota(
+        &mut self,
+        dps: usize,
+        quota: DpsQuota,
+        now: Time,
+    ) -> Result<(), DpsApiError> {
         if !self.throttle.enabled {
             return Ok(());
         }
         let rate = Rate::per(DPS_PER_MINUTE, Duration::from_secs(60), self.throttle.factor);
-        let tells = match what {
-            DpsMetered::Service(_) => self.throttle.service_retry_after,
-            DpsMetered::Register => self.throttle.device_retry_after,
+        let send_retry_after = match quota {
+            DpsQuota::Service(_) => self.throttle.service_retry_after,
+            DpsQuota::Register => self.throttle.device_retry_after,
         };
         let dps = &mut self.dps[dps];
-        let mut verdict = match what {
-            DpsMetered::Service(operations) => dps.operations.take(rate, operations, now),
-            DpsMetered::Register if self.switches.registrations_count_as_operations => {
+        let mut decision = match quota {
+            DpsQuota::Service(operations) => dps.operations.take(rate, operations, now),
+            DpsQuota::Register if self.switches.registrations_count_as_operations => {
                 dps.operations.take(rate, 1, now)
             }
-            DpsMetered::Register => Verdict::Admitted,
+            DpsQuota::Register => ThrottleDecision::Admitted,
         };
-        if what == DpsMetered::Register && verdict == Verdict::Admitted {
-            verdict = dps.registers.take(rate, 1, now);
+        if quota == DpsQuota::Register && decision == ThrottleDecision::Admitted {
+            decision = dps.registration_quota.take(rate, 1, now);
         }
-        match verdict {
-            Verdict::Admitted => Ok(()),
-            Verdict::Wait(wait) => Err(DpsRefusal::throttled(tells.then_some(wait))),
+        match decision {
+            ThrottleDecision::Admitted => Ok(()),
+            ThrottleDecision::Wait(wait) => Err(DpsApiError::throttled(send_retry_after.then_some(wait))),
         }
     }
 
-    /// Meters a poll of one device.
-    pub(crate) fn meter_poll(&mut self, dps: usize, key: &Key, now: Time) -> Result<(), DpsRefusal> {
+    /// Charges a poll to the device's quota.
+    pub(crate) fn charge_poll_quota(
+        &mut self,
+        dps: usize,
+        key: &DpsKey,
+        now: Time,
+    ) -> Result<(), DpsApiError> {
         if !self.throttle.enabled {
             return Ok(());
         }
-        let rate = Rate::per(POLLS.0, POLLS.1, self.throttle.factor);
-        let tells = self.throttle.device_retry_after;
+        let rate = Rate::per(POLL_LIMIT.0, POLL_LIMIT.1, self.throttle.factor);
+        let send_retry_after = self.throttle.device_retry_after;
         let Some(registration) = self.dps[dps].registrations.get_mut(key) else { return Ok(()) };
         match registration.polls.take(rate, 1, now) {
-            Verdict::Admitted => Ok(()),
-            Verdict::Wait(wait) => Err(DpsRefusal::throttled(tells.then_some(wait))),
+            ThrottleDecision::Admitted => Ok(()),
+            ThrottleDecision::Wait(wait) => Err(DpsApiError::throttled(send_retry_after.then_some(wait))),
         }
     }
 }
 
-fn policies(told: &[PolicyConfig], disable_local_auth: bool) -> Policies {
+fn policies(settings: &[PolicyConfig], disable_local_auth: bool) -> Policies {
     if disable_local_auth {
         return Policies::default();
     }
     let all = [
-        Right::ServiceConfig,
-        Right::EnrollmentRead,
-        Right::EnrollmentWrite,
-        Right::RegistrationStatusRead,
-        Right::RegistrationStatusWrite,
-        Right::RegistryRead,
-        Right::RegistryWrite,
-        Right::ServiceConnect,
-        Right::DeviceConnect,
+        AccessRight::ServiceConfig,
+        AccessRight::EnrollmentRead,
+        AccessRight::EnrollmentWrite,
+        AccessRight::RegistrationStatusRead,
+        AccessRight::RegistrationStatusWrite,
+        AccessRight::RegistryRead,
+        AccessRight::RegistryWrite,
+        AccessRight::ServiceConnect,
+        AccessRight::DeviceConnect,
     ];
-    let made = told.iter().filter_map(|policy| {
+    let entries = settings.iter().filter_map(|policy| {
         let keys = std::iter::once(&policy.primary_key).chain(&policy.secondary_key);
         let rights = policy.rights.clone().unwrap_or_else(|| all.to_vec());
-        // The configuration was checked: every key decodes.
-        Some((policy.name.clone(), Policy::new(keys, rights).ok()?))
+        // `Config::check` guarantees that every key decodes.
+        Some((policy.name.clone(), AccessPolicy::new(keys, rights).ok()?))
     });
-    Policies::new(made.collect())
+    Policies::new(entries.collect())
 }
 
-fn new_dps(told: &DpsConfig) -> Dps {
-    let linked: Vec<Linked> = told
+fn new_dps(settings: &DpsConfig) -> Dps {
+    let linked: Vec<HubLink> = settings
         .hubs
         .iter()
-        .map(|link| Linked {
+        .map(|link| HubLink {
             host: link.host.to_ascii_lowercase().into(),
             weight: link.weight,
             latency_ms: link.latency_ms,
         })
         .collect();
-    Dps::new(dps::Plan {
-        id_scope: told.id_scope.clone(),
-        host: told.host.to_ascii_lowercase(),
-        policies: policies(&told.policies, told.disable_local_auth),
-        allocation: told.allocation,
+    Dps::new(dps::DpsSettings {
+        id_scope: settings.id_scope.clone(),
+        host: settings.host.to_ascii_lowercase(),
+        policies: policies(&settings.policies, settings.disable_local_auth),
+        allocation: settings.allocation,
         linked,
-        assigning: Duration::from_millis(told.assigning_ms),
-        retry_after_s: told.retry_after_s,
-        moving: told.moving,
-        overlap: Duration::from_millis(told.overlap_ms),
+        assigning: Duration::from_millis(settings.assigning_ms),
+        retry_after_s: settings.retry_after_s,
+        moving: settings.moving,
+        overlap: Duration::from_millis(settings.overlap_ms),
     })
 }

@@ -1,4 +1,4 @@
-//! The hub's query language, as far as device twins need it (IoT Hub, query language):
+//! A subset of the IoT Hub query language for device twins:
 //! `SELECT * | COUNT() AS name | path [AS name], … FROM devices [WHERE condition]`, with comparisons, `IN`, `AND`,
 //! `OR`, `NOT`, parentheses, `is_defined(path)` and `startswith(path, 'text')`.
 
@@ -7,26 +7,24 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::error::HubApiError;
 use super::fields::Object;
-use super::hub::{Hub, Of};
+use super::hub::{Hub, IdentityRef};
 use super::identity::Identity;
 use super::page::{self, Page, PageRequest};
-use super::refusal::HubRefusal;
 use crate::clock::Time;
 
-/// Longest text of a query, in bytes.
 const QUERY_BYTES_MAX: usize = 16_384;
 
-/// Most terms of a query: columns, comparisons, and values of `IN` lists. Each is looked at for every device.
+/// Maximum total of columns, comparisons and `IN` values. Each is evaluated for every device.
 const TERMS_MAX: usize = 100;
 
-/// Deepest nesting of a condition: parentheses and `NOT` are read by recursion.
+/// Bounds the parser's recursion on parentheses and `NOT`.
 const NESTING_MAX: usize = 32;
 
-/// Most rows of a page (IoT Hub REST API, query).
+/// Maximum page size (IoT Hub REST API, query).
 const ROWS_MAX: usize = 1_000;
 
-/// Rows of a page where none are asked for.
 const ROWS_DEFAULT: usize = 100;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -34,17 +32,17 @@ enum Token {
     Word(String),
     Text(String),
     Number(f64),
-    Sign(&'static str),
+    Symbol(&'static str),
 }
 
-type Path = Vec<String>;
+type FieldPath = Vec<String>;
 
 #[derive(Debug, Clone, PartialEq)]
 enum Condition {
-    Compare(Path, &'static str, Value),
-    In(Path, Vec<Value>),
-    IsDefined(Path),
-    StartsWith(Path, String),
+    Compare(FieldPath, &'static str, Value),
+    In(FieldPath, Vec<Value>),
+    IsDefined(FieldPath),
+    StartsWith(FieldPath, String),
     Not(Box<Condition>),
     And(Box<Condition>, Box<Condition>),
     Or(Box<Condition>, Box<Condition>),
@@ -54,10 +52,9 @@ enum Condition {
 enum Columns {
     All,
     Count(String),
-    Paths(Vec<(Path, String)>),
+    Paths(Vec<(FieldPath, String)>),
 }
 
-/// A query that was read.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Query {
     columns: Columns,
@@ -65,18 +62,18 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    /// Reads a query; none where it is none.
-    pub(crate) fn read(text: &str) -> Option<Self> {
-        let tokens = (text.len() <= QUERY_BYTES_MAX).then(|| tokens(text)).flatten()?;
-        let mut reader = Reader { tokens, at: 0, depth: 0, terms: 0 };
-        reader.query()
+    /// Returns `None` if the query is invalid or exceeds a limit.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let tokens = (text.len() <= QUERY_BYTES_MAX).then(|| tokenize(text)).flatten()?;
+        let mut parser = QueryParser { tokens, position: 0, depth: 0, terms: 0 };
+        parser.query()
     }
 
     fn accepts(&self, id: &str, identity: &Identity) -> bool {
-        self.condition.as_ref().is_none_or(|condition| condition.holds(id, identity) == Some(true))
+        self.condition.as_ref().is_none_or(|condition| condition.evaluate(id, identity) == Some(true))
     }
 
-    /// The only devices that the condition can choose, where it names them; none where it may choose any.
+    /// Returns the IDs that the condition is restricted to, or `None` if any device can match.
     fn device_ids(&self) -> Option<BTreeSet<&str>> {
         self.condition.as_ref()?.device_ids()
     }
@@ -86,36 +83,37 @@ impl Query {
             Columns::Paths(paths) => {
                 let mut row = Object::new();
                 for (path, name) in paths {
-                    if let Some(value) = value(id, identity, path) {
+                    if let Some(value) = resolve_path(id, identity, path) {
                         row.insert(name.clone(), value);
                     }
                 }
                 Value::Object(row)
             }
-            _ => Value::Object(identity.show_twin(Of { device: id, module: None })),
+            _ => Value::Object(identity.twin_json(IdentityRef { device: id, module: None })),
         }
     }
 }
 
 impl Hub {
-    /// A query over device twins, which lags behind them.
-    pub(crate) fn query(&self, text: &str, request: &PageRequest, now: Time) -> Result<Page, HubRefusal> {
-        let query = Query::read(text).ok_or_else(|| HubRefusal::argument("BadRequest"))?;
+    /// Runs a twin query, subject to the hub's query lag.
+    pub(crate) fn query(&self, text: &str, request: &PageRequest, now: Time) -> Result<Page, HubApiError> {
+        let query = Query::parse(text).ok_or_else(|| HubApiError::argument("BadRequest"))?;
         let after = match &request.continuation {
             None => None,
             Some(token) => Some(
-                page::continued(token).ok_or_else(|| HubRefusal::argument("Invalid continuation token"))?,
+                page::decode_token(token)
+                    .ok_or_else(|| HubApiError::argument("Invalid continuation token"))?,
             ),
         };
         let after = after.as_deref();
-        // Named devices are looked up: what asks for a hundred of them does not walk over all others.
+        // Look up explicit device IDs directly to avoid a full scan.
         let rows: Box<dyn Iterator<Item = (&str, &Identity)>> = match query.device_ids() {
             Some(ids) => {
                 let ids = ids.into_iter().filter(|id| after.is_none_or(|after| *id > after));
-                let found: Vec<_> = ids.filter_map(|id| self.seen_by_query(id, now)).collect();
-                Box::new(found.into_iter())
+                let rows: Vec<_> = ids.filter_map(|id| self.get_for_query(id, now)).collect();
+                Box::new(rows.into_iter())
             }
-            None => Box::new(self.seen_by_queries(after, now)),
+            None => Box::new(self.scan_for_query(after, now)),
         };
         let mut rows = rows.filter(|(id, identity)| query.accepts(id, identity));
         match &query.columns {
@@ -128,18 +126,18 @@ impl Hub {
                 let item_type = if *columns == Columns::All { "Twin" } else { "Raw" };
                 let rows_max = request.rows_max.unwrap_or(ROWS_DEFAULT).clamp(1, ROWS_MAX);
                 let rows = rows.map(|(id, identity)| (id.to_owned(), query.row(id, identity)));
-                Ok(page::cut(rows, rows_max, item_type))
+                Ok(page::take_page(rows, rows_max, item_type))
             }
         }
     }
 }
 
-fn value(id: &str, identity: &Identity, path: &Path) -> Option<Value> {
+fn resolve_path(id: &str, identity: &Identity, path: &FieldPath) -> Option<Value> {
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
     identity.find(id, &path)
 }
 
-fn order(a: &Value, b: &Value) -> Option<Ordering> {
+fn compare_values(a: &Value, b: &Value) -> Option<Ordering> {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => a.as_f64()?.partial_cmp(&b.as_f64()?),
         (Value::String(a), Value::String(b)) => Some(a.cmp(b)),
@@ -149,7 +147,7 @@ fn order(a: &Value, b: &Value) -> Option<Ordering> {
 
 impl Condition {
     fn device_ids(&self) -> Option<BTreeSet<&str>> {
-        let is_id = |path: &Path| path.len() == 1 && path[0] == "deviceId";
+        let is_id = |path: &FieldPath| path.len() == 1 && path[0] == "deviceId";
         match self {
             Condition::Compare(path, "=", value) if is_id(path) => Some(value.as_str().into_iter().collect()),
             Condition::In(path, values) if is_id(path) => {
@@ -161,13 +159,13 @@ impl Condition {
         }
     }
 
-    /// Whether the condition holds; none where that cannot be told, because something it compares is not there. So
-    /// neither `a = 1` nor `NOT a = 1` chooses a device without `a`.
-    fn holds(&self, id: &str, identity: &Identity) -> Option<bool> {
+    /// Uses three-valued logic: comparing a missing value gives `None`. Neither `a = 1` nor `NOT a = 1`
+    /// matches a device without `a`.
+    fn evaluate(&self, id: &str, identity: &Identity) -> Option<bool> {
         match self {
-            Condition::Compare(path, sign, expected) => {
-                let order = order(&value(id, identity, path)?, expected);
-                Some(match *sign {
+            Condition::Compare(path, symbol, expected) => {
+                let order = compare_values(&resolve_path(id, identity, path)?, expected);
+                Some(match *symbol {
                     "=" => order == Some(Ordering::Equal),
                     "!=" => order != Some(Ordering::Equal),
                     "<" => order == Some(Ordering::Less),
@@ -177,20 +175,20 @@ impl Condition {
                 })
             }
             Condition::In(path, values) => {
-                let found = value(id, identity, path)?;
-                Some(values.iter().any(|value| order(&found, value) == Some(Ordering::Equal)))
+                let actual = resolve_path(id, identity, path)?;
+                Some(values.iter().any(|value| compare_values(&actual, value) == Some(Ordering::Equal)))
             }
-            Condition::IsDefined(path) => Some(value(id, identity, path).is_some()),
+            Condition::IsDefined(path) => Some(resolve_path(id, identity, path).is_some()),
             Condition::StartsWith(path, start) => {
-                let found = value(id, identity, path)?;
-                Some(found.as_str().is_some_and(|text| text.starts_with(start)))
+                let actual = resolve_path(id, identity, path)?;
+                Some(actual.as_str().is_some_and(|text| text.starts_with(start)))
             }
-            Condition::Not(inner) => inner.holds(id, identity).map(|holds| !holds),
-            Condition::And(a, b) => match (a.holds(id, identity), b.holds(id, identity)) {
+            Condition::Not(inner) => inner.evaluate(id, identity).map(|holds| !holds),
+            Condition::And(a, b) => match (a.evaluate(id, identity), b.evaluate(id, identity)) {
                 (Some(false), _) | (_, Some(false)) => Some(false),
                 (a, b) => a.and(b),
             },
-            Condition::Or(a, b) => match (a.holds(id, identity), b.holds(id, identity)) {
+            Condition::Or(a, b) => match (a.evaluate(id, identity), b.evaluate(id, identity)) {
                 (Some(true), _) | (_, Some(true)) => Some(true),
                 (a, b) => a.and(b),
             },
@@ -198,7 +196,7 @@ impl Condition {
     }
 }
 
-fn tokens(text: &str) -> Option<Vec<Token>> {
+fn tokenize(text: &str) -> Option<Vec<Token>> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
@@ -206,17 +204,17 @@ fn tokens(text: &str) -> Option<Vec<Token>> {
             let end = rest[1..].find(first)?;
             (Token::Text(rest[1..=end].to_owned()), end + 2)
         } else if first.is_ascii_digit() || first == '-' {
-            let numeric = |c: char| !(c.is_ascii_digit() || "+-.eE".contains(c));
-            let end = rest.find(numeric).unwrap_or(rest.len());
+            let ends_number = |c: char| !(c.is_ascii_digit() || "+-.eE".contains(c));
+            let end = rest.find(ends_number).unwrap_or(rest.len());
             (Token::Number(rest[..end].parse().ok()?), end)
         } else if first.is_ascii_alphabetic() || first == '$' || first == '_' {
-            let other = |c: char| !(c.is_ascii_alphanumeric() || "$_-.".contains(c));
-            let end = rest.find(other).unwrap_or(rest.len());
+            let ends_word = |c: char| !(c.is_ascii_alphanumeric() || "$_-.".contains(c));
+            let end = rest.find(ends_word).unwrap_or(rest.len());
             (Token::Word(rest[..end].to_owned()), end)
         } else {
-            const SIGNS: [&str; 13] = ["<=", ">=", "!=", "<>", "=", "<", ">", "(", ")", "[", "]", ",", "*"];
-            let sign = SIGNS.into_iter().find(|sign| rest.starts_with(sign))?;
-            (Token::Sign(if sign == "<>" { "!=" } else { sign }), sign.len())
+            const SYMBOLS: [&str; 13] = ["<=", ">=", "!=", "<>", "=", "<", ">", "(", ")", "[", "]", ",", "*"];
+            let symbol = SYMBOLS.into_iter().find(|symbol| rest.starts_with(symbol))?;
+            (Token::Symbol(if symbol == "<>" { "!=" } else { symbol }), symbol.len())
         };
         tokens.push(token);
         rest = rest[length..].trim_start();
@@ -224,34 +222,35 @@ fn tokens(text: &str) -> Option<Vec<Token>> {
     Some(tokens)
 }
 
-struct Reader {
+/// A recursive descent parser. Each method returns `None` if the input does not match.
+struct QueryParser {
     tokens: Vec<Token>,
-    at: usize,
+    position: usize,
     depth: usize,
     terms: usize,
 }
 
-impl Reader {
+impl QueryParser {
     fn query(&mut self) -> Option<Query> {
-        self.word("select")?;
+        self.keyword("select")?;
         let columns = self.columns()?;
-        self.word("from")?;
-        self.word("devices")?;
-        let condition = match self.word("where") {
-            Some(()) => Some(self.either()?),
+        self.keyword("from")?;
+        self.keyword("devices")?;
+        let condition = match self.keyword("where") {
+            Some(()) => Some(self.or_expression()?),
             None => None,
         };
-        (self.at == self.tokens.len()).then_some(Query { columns, condition })
+        (self.position == self.tokens.len()).then_some(Query { columns, condition })
     }
 
     fn columns(&mut self) -> Option<Columns> {
-        if self.sign("*").is_some() {
+        if self.symbol("*").is_some() {
             return Some(Columns::All);
         }
-        if self.word("count").is_some() {
-            self.sign("(")?;
-            self.sign(")")?;
-            let name = match self.word("as") {
+        if self.keyword("count").is_some() {
+            self.symbol("(")?;
+            self.symbol(")")?;
+            let name = match self.keyword("as") {
                 Some(()) => self.path()?.join("."),
                 None => "$1".to_owned(),
             };
@@ -260,91 +259,92 @@ impl Reader {
         let mut paths = Vec::new();
         loop {
             let path = self.path()?;
-            let name = match self.word("as") {
+            let name = match self.keyword("as") {
                 Some(()) => self.path()?.join("."),
                 None => path.last()?.clone(),
             };
-            self.term()?;
+            self.count_term()?;
             paths.push((path, name));
-            if self.sign(",").is_none() {
+            if self.symbol(",").is_none() {
                 return Some(Columns::Paths(paths));
             }
         }
     }
 
-    fn either(&mut self) -> Option<Condition> {
-        let mut condition = self.both()?;
-        while self.word("or").is_some() {
-            condition = Condition::Or(Box::new(condition), Box::new(self.both()?));
+    fn or_expression(&mut self) -> Option<Condition> {
+        let mut condition = self.and_expression()?;
+        while self.keyword("or").is_some() {
+            condition = Condition::Or(Box::new(condition), Box::new(self.and_expression()?));
         }
         Some(condition)
     }
 
-    fn both(&mut self) -> Option<Condition> {
-        let mut condition = self.single()?;
-        while self.word("and").is_some() {
-            condition = Condition::And(Box::new(condition), Box::new(self.single()?));
+    fn and_expression(&mut self) -> Option<Condition> {
+        let mut condition = self.nested_expression()?;
+        while self.keyword("and").is_some() {
+            condition = Condition::And(Box::new(condition), Box::new(self.nested_expression()?));
         }
         Some(condition)
     }
 
-    fn single(&mut self) -> Option<Condition> {
+    fn nested_expression(&mut self) -> Option<Condition> {
         self.depth += 1;
         if self.depth > NESTING_MAX {
             return None;
         }
-        let condition = self.single_inner();
+        let condition = self.primary_expression();
         self.depth -= 1;
         condition
     }
 
-    fn single_inner(&mut self) -> Option<Condition> {
-        if self.word("not").is_some() {
-            return Some(Condition::Not(Box::new(self.single()?)));
+    fn primary_expression(&mut self) -> Option<Condition> {
+        if self.keyword("not").is_some() {
+            return Some(Condition::Not(Box::new(self.nested_expression()?)));
         }
-        if self.sign("(").is_some() {
-            let inner = self.either()?;
-            self.sign(")")?;
+        if self.symbol("(").is_some() {
+            let inner = self.or_expression()?;
+            self.symbol(")")?;
             return Some(inner);
         }
-        self.term()?;
-        if self.word("is_defined").is_some() {
-            self.sign("(")?;
+        self.count_term()?;
+        if self.keyword("is_defined").is_some() {
+            self.symbol("(")?;
             let path = self.path()?;
-            self.sign(")")?;
+            self.symbol(")")?;
             return Some(Condition::IsDefined(path));
         }
-        if self.word("startswith").is_some() {
-            self.sign("(")?;
+        if self.keyword("startswith").is_some() {
+            self.symbol("(")?;
             let path = self.path()?;
-            self.sign(",")?;
+            self.symbol(",")?;
             let Value::String(start) = self.literal()? else { return None };
-            self.sign(")")?;
+            self.symbol(")")?;
             return Some(Condition::StartsWith(path, start));
         }
         let path = self.path()?;
-        if self.word("in").is_some() {
-            self.sign("[")?;
+        if self.keyword("in").is_some() {
+            self.symbol("[")?;
             let mut values = vec![self.literal()?];
-            while self.sign(",").is_some() {
-                self.term()?;
+            while self.symbol(",").is_some() {
+                self.count_term()?;
                 values.push(self.literal()?);
             }
-            self.sign("]")?;
+            self.symbol("]")?;
             return Some(Condition::In(path, values));
         }
-        let sign = ["=", "!=", "<=", ">=", "<", ">"].into_iter().find(|sign| self.sign(sign).is_some())?;
-        Some(Condition::Compare(path, sign, self.literal()?))
+        let symbol =
+            ["=", "!=", "<=", ">=", "<", ">"].into_iter().find(|symbol| self.symbol(symbol).is_some())?;
+        Some(Condition::Compare(path, symbol, self.literal()?))
     }
 
-    /// Counts one more term; none where there are too many.
-    fn term(&mut self) -> Option<()> {
+    /// Returns `None` if the term limit is exceeded.
+    fn count_term(&mut self) -> Option<()> {
         self.terms += 1;
         (self.terms <= TERMS_MAX).then_some(())
     }
 
     fn literal(&mut self) -> Option<Value> {
-        let value = match self.tokens.get(self.at)? {
+        let value = match self.tokens.get(self.position)? {
             Token::Text(text) => json!(text),
             Token::Number(number) => json!(number),
             Token::Word(word) if word.eq_ignore_ascii_case("true") => json!(true),
@@ -352,32 +352,32 @@ impl Reader {
             Token::Word(word) if word.eq_ignore_ascii_case("null") => Value::Null,
             _ => return None,
         };
-        self.at += 1;
+        self.position += 1;
         Some(value)
     }
 
-    fn path(&mut self) -> Option<Path> {
-        let Token::Word(word) = self.tokens.get(self.at)? else { return None };
-        let mut path: Path = word.split('.').map(str::to_owned).collect();
-        self.at += 1;
-        // `SELECT c.deviceId FROM devices c` is not read, and the collection's own name before a path is.
+    fn path(&mut self) -> Option<FieldPath> {
+        let Token::Word(word) = self.tokens.get(self.position)? else { return None };
+        let mut path: FieldPath = word.split('.').map(str::to_owned).collect();
+        self.position += 1;
+        // A `devices.` prefix is supported. Aliases, as in `SELECT c.deviceId FROM devices c`, are not.
         if path.len() > 1 && path.first().is_some_and(|first| first.eq_ignore_ascii_case("devices")) {
             path.remove(0);
         }
         path.iter().all(|name| !name.is_empty()).then_some(path)
     }
 
-    fn word(&mut self, word: &str) -> Option<()> {
-        match self.tokens.get(self.at)? {
-            Token::Word(found) if found.eq_ignore_ascii_case(word) => self.at += 1,
+    fn keyword(&mut self, word: &str) -> Option<()> {
+        match self.tokens.get(self.position)? {
+            Token::Word(actual) if actual.eq_ignore_ascii_case(word) => self.position += 1,
             _ => return None,
         }
         Some(())
     }
 
-    fn sign(&mut self, sign: &str) -> Option<()> {
-        match self.tokens.get(self.at)? {
-            Token::Sign(found) if *found == sign => self.at += 1,
+    fn symbol(&mut self, symbol: &str) -> Option<()> {
+        match self.tokens.get(self.position)? {
+            Token::Symbol(actual) if *actual == symbol => self.position += 1,
             _ => return None,
         }
         Some(())
@@ -392,13 +392,13 @@ mod tests {
     fn hub() -> Hub {
         let (random, now) = (SeededRandomness::new(1), Time::from_unix_seconds(5));
         let mut hub = Hub::new("h", Default::default(), 1, Default::default(), Default::default());
-        for no in 0..5 {
-            let body = json!({ "status": if no == 4 { "disabled" } else { "enabled" } });
-            let id = format!("d-{no}");
+        for index in 0..5 {
+            let body = json!({ "status": if index == 4 { "disabled" } else { "enabled" } });
+            let id = format!("d-{index}");
             hub.put(&id, body.as_object().cloned().unwrap(), None, &random, now).unwrap();
-            let twin = json!({ "tags": { "ring": no, "site": format!("s{}", no % 2) } });
-            let of = Of { device: &id, module: None };
-            hub.write_twin(of, twin.as_object().unwrap(), None, false, now).unwrap();
+            let twin = json!({ "tags": { "ring": index, "site": format!("s{}", index % 2) } });
+            let target = IdentityRef { device: &id, module: None };
+            hub.write_twin(target, twin.as_object().unwrap(), None, false, now).unwrap();
         }
         hub
     }
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_choose_devices() {
+    fn conditions_filter_devices() {
         assert_eq!(ids("SELECT * FROM devices").len(), 5);
         assert_eq!(ids("select * from devices where status = 'disabled'"), ["d-4"]);
         assert_eq!(ids("SELECT * FROM devices WHERE tags.ring >= 2 AND tags.site = 's0'"), ["d-2", "d-4"]);
@@ -427,20 +427,20 @@ mod tests {
     }
 
     #[test]
-    fn a_query_has_a_bounded_number_of_terms() {
-        let ids = |count: usize| (0..count).map(|no| format!("'d-{no}'")).collect::<Vec<_>>().join(",");
+    fn term_limit_is_enforced() {
+        let ids = |count: usize| (0..count).map(|index| format!("'d-{index}'")).collect::<Vec<_>>().join(",");
         let listed = |count| format!("SELECT * FROM devices WHERE deviceId IN [{}]", ids(count));
-        assert!(Query::read(&listed(TERMS_MAX)).is_some());
-        assert!(Query::read(&listed(TERMS_MAX + 1)).is_none());
+        assert!(Query::parse(&listed(TERMS_MAX)).is_some());
+        assert!(Query::parse(&listed(TERMS_MAX + 1)).is_none());
         let either = vec!["a=1"; TERMS_MAX + 1].join(" OR ");
-        assert!(Query::read(&format!("SELECT * FROM devices WHERE {either}")).is_none());
+        assert!(Query::parse(&format!("SELECT * FROM devices WHERE {either}")).is_none());
         let columns = vec!["a"; TERMS_MAX + 1].join(",");
-        assert!(Query::read(&format!("SELECT {columns} FROM devices")).is_none());
+        assert!(Query::parse(&format!("SELECT {columns} FROM devices")).is_none());
     }
 
     #[test]
-    fn devices_that_are_named_are_looked_up() {
-        for (text, named) in [
+    fn explicit_device_ids_avoid_full_scan() {
+        for (text, expected) in [
             ("deviceId = 'd-1'", Some(vec!["d-1"])),
             ("tags.ring > 0 AND deviceId IN ['d-2', 'd-1', 5]", Some(vec!["d-1", "d-2"])),
             ("deviceId = 'd-1' OR deviceId = 'd-3'", Some(vec!["d-1", "d-3"])),
@@ -448,8 +448,8 @@ mod tests {
             ("deviceId != 'd-1'", None),
             ("NOT deviceId = 'd-1'", None),
         ] {
-            let query = Query::read(&format!("SELECT * FROM devices WHERE {text}")).unwrap();
-            assert_eq!(query.device_ids().map(|ids| ids.into_iter().collect()), named, "{text}");
+            let query = Query::parse(&format!("SELECT * FROM devices WHERE {text}")).unwrap();
+            assert_eq!(query.device_ids().map(|ids| ids.into_iter().collect()), expected, "{text}");
         }
         assert_eq!(ids("SELECT * FROM devices WHERE tags.ring > 1 AND deviceId IN ['d-2', 'd-1']"), ["d-2"]);
         let (hub, now) = (hub(), Time::from_unix_seconds(9));
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_query_is_refused() {
+    fn invalid_queries_are_rejected() {
         let deep = format!("SELECT * FROM devices WHERE {}a=1", "NOT ".repeat(100));
         for text in [
             "",
@@ -483,7 +483,7 @@ mod tests {
             "SELECT * FROM devices z",
             &deep,
         ] {
-            assert!(Query::read(text).is_none(), "{text}");
+            assert!(Query::parse(text).is_none(), "{text}");
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Registration records: what DPS reports of a device (DPS REST API, DeviceRegistrationState).
+//! Registration records (DPS REST API, DeviceRegistrationState).
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::enrollment::Reprovision;
+use super::enrollment::ReprovisionPolicy;
 use super::etag::Etag;
 use super::fields::Object;
 use super::hub::Identity;
@@ -13,7 +13,7 @@ use crate::auth::DeviceKey;
 use crate::clock::{Time, guid, mix};
 use crate::throttle::Bucket;
 
-/// How the last assignment came about.
+/// The kind of the last assignment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Substatus {
     InitialAssignment,
@@ -33,38 +33,39 @@ impl Substatus {
     }
 }
 
-/// Why the last attempt failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Failure {
+pub(crate) struct RegistrationFailure {
     pub(crate) code: u32,
     pub(crate) message: String,
 }
 
-/// An assignment under way, with all that it needs of an enrollment that may change meanwhile.
+/// An assignment in progress. It copies the enrollment's settings, which may change before it completes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Pending {
-    /// Where the device goes; none while the webhook is being asked.
+pub(crate) struct PendingAssignment {
+    /// `None` until the webhook has responded.
     pub(crate) target: Option<Arc<str>>,
     pub(crate) device_id: Box<str>,
-    pub(crate) reprovision: Reprovision,
+    pub(crate) reprovision: ReprovisionPolicy,
     pub(crate) initial_twin: Option<Box<Object>>,
     pub(crate) iot_edge: Option<bool>,
-    /// Primary and secondary key of the identity to be.
+    /// Primary and secondary key of the new identity.
     pub(crate) keys: (DeviceKey, DeviceKey),
     pub(crate) group: Option<Box<str>>,
-    /// What the webhook sent for the device.
+    /// The webhook's payload for the device.
     pub(crate) payload: Option<Box<Value>>,
-    /// Whether the api-version knows `reprovisionedToInitialAssignment`.
-    pub(crate) modern: bool,
-    /// What the old hub has already lost, with its host.
-    pub(crate) taken: Option<(Arc<str>, Box<Identity>)>,
-    /// Whether the target's registry has been metered for it.
+    /// The device's API version supports `reprovisionedToInitialAssignment`.
+    #[serde(rename = "modern")]
+    pub(crate) supports_reprovisioned: bool,
+    /// The old hub and the identity that was already removed from it.
+    #[serde(rename = "taken")]
+    pub(crate) removed_identity: Option<(Arc<str>, Box<Identity>)>,
+    /// The assignment has been charged to the target's registry quota.
     pub(crate) admitted: bool,
-    /// The hubs that the webhook may choose from; empty where none is asked.
-    pub(crate) choice: Vec<Arc<str>>,
+    /// The hubs that the webhook may choose. Empty without custom allocation.
+    #[serde(rename = "choice")]
+    pub(crate) allowed_hubs: Vec<Arc<str>>,
 }
 
-/// What DPS knows of one device.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Registration {
     pub(crate) id: Box<str>,
@@ -74,21 +75,21 @@ pub(crate) struct Registration {
     pub(crate) created: Time,
     pub(crate) updated: Time,
     pub(crate) etag: Etag,
-    /// The group it came by; none for an individual enrollment.
+    /// `None` for an individual enrollment.
     pub(crate) group: Option<Box<str>>,
     pub(crate) payload: Option<Box<Value>>,
-    pub(crate) failure: Option<Box<Failure>>,
-    pub(crate) pending: Option<Box<Pending>>,
-    /// The last operation, from which its ID follows.
+    pub(crate) failure: Option<Box<RegistrationFailure>>,
+    pub(crate) pending: Option<Box<PendingAssignment>>,
+    /// Number of the last operation. See [`operation_id`].
     pub(crate) operation: u64,
-    /// Not saved: it counts in the time of a clock that is another after the start.
+    /// Not saved, because the clock may be earlier after a restart.
     #[serde(skip)]
     pub(crate) polls: Bucket,
-    /// Reads `unassigned` since its enrollment was changed; only where a switch says so.
+    /// Reports the status as `unassigned`. See `Switches::state_follows_enrollment`.
     pub(crate) hidden: bool,
 }
 
-/// The ID of an operation: a small number, 16 digits, a GUID, with points between them, as recorded.
+/// Formats an operation ID as Azure does: `5.<16 hex digits>.<GUID>`.
 pub(crate) fn operation_id(operation: u64) -> String {
     let halves = (u128::from(mix(operation ^ 1)) << 64) | u128::from(mix(operation ^ 2));
     format!("5.{:016x}.{}", mix(operation), guid(halves.to_be_bytes()))
@@ -104,15 +105,15 @@ impl Registration {
         }
     }
 
-    /// DeviceRegistrationState. Absent fields are left out, never null.
-    pub(crate) fn show(&self) -> Object {
-        let mut shown = Object::new();
-        let mut put = |name: &str, value: Value| shown.insert(name.to_owned(), value);
+    /// Returns a DeviceRegistrationState. Absent fields are omitted, never null.
+    pub(crate) fn to_json(&self) -> Object {
+        let mut output = Object::new();
+        let mut put = |name: &str, value: Value| output.insert(name.to_owned(), value);
         let status = self.status();
         put("registrationId", json!(self.id));
         put("status", json!(status));
         if status == "unassigned" {
-            return shown;
+            return output;
         }
         put("createdDateTimeUtc", json!(self.created.to_string()));
         if let Some(hub) = &self.hub {
@@ -131,19 +132,19 @@ impl Registration {
         if let (Some(payload), "assigned") = (&self.payload, status) {
             put("payload", (**payload).clone());
         }
-        shown
+        output
     }
 
-    /// RegistrationOperationStatus, which the device API answers to a poll: the operation and what has come of it.
+    /// Returns a RegistrationOperationStatus, the device API's response to a poll.
     pub(crate) fn operation_status(&self) -> Object {
-        let mut shown = Object::new();
-        shown.insert("operationId".to_owned(), json!(operation_id(self.operation)));
-        shown.insert("status".to_owned(), json!(self.status()));
-        shown.insert("registrationState".to_owned(), Value::Object(self.result()));
-        shown
+        let mut output = Object::new();
+        output.insert("operationId".to_owned(), json!(operation_id(self.operation)));
+        output.insert("status".to_owned(), json!(self.status()));
+        output.insert("registrationState".to_owned(), Value::Object(self.result()));
+        output
     }
 
-    /// DeviceRegistrationResult, which the device API answers to a look-up: the state and how the device was attested.
+    /// Returns a DeviceRegistrationResult, the device API's response to a lookup.
     pub(crate) fn result(&self) -> Object {
         let mut state = match self.status() {
             "assigning" => {
@@ -152,7 +153,7 @@ impl Registration {
                 state.insert("status".to_owned(), json!("assigning"));
                 state
             }
-            _ => self.show(),
+            _ => self.to_json(),
         };
         if self.status() == "assigned" {
             let attested = match &self.group {

@@ -1,36 +1,35 @@
-//! Making and moving devices without anybody's calls: fleets for tests and demonstrations, and what happens behind
-//! the back of those who watch.
+//! Creates and moves devices directly, without API requests, for tests and demos.
 
 use std::sync::Arc;
 
 use serde_json::json;
 
-use super::enrollment::Kind;
+use super::enrollment::EnrollmentKind;
 use super::etag::Etag;
 use super::fields::Object;
 use super::hub::Identity;
 use super::registration::{Registration, Substatus};
-use super::{DpsRefusal, Key, World};
-use crate::auth::mint_key;
+use super::{DpsApiError, DpsKey, World};
+use crate::auth::generate_key;
 use crate::clock::Time;
 use crate::hosts::same_hub;
 
-/// Most devices that are made at one time: the world stands still meanwhile.
+/// Maximum devices per command. The world stays locked while they are created.
 pub(crate) const SEED_MAX: u32 = 200_000;
 
 impl World {
-    /// Enrolls `count` devices individually and assigns them to the hub, as if each had registered. Their IDs are the
-    /// prefix and a number of six digits. How many were made; those that are enrolled already stay as they are.
+    /// Enrolls one device per number and assigns it to the hub. Each ID is the prefix and a six-digit number.
+    /// Skips existing enrollments and returns the number created.
     pub(crate) fn seed(
         &mut self,
-        dps_no: usize,
+        dps_index: usize,
         host: &Arc<str>,
         prefix: &str,
         registration_prefix: Option<&str>,
         numbers: std::ops::Range<u32>,
         now: Time,
-    ) -> Result<usize, DpsRefusal> {
-        let mut made = 0;
+    ) -> Result<usize, DpsApiError> {
+        let mut created = 0;
         for number in numbers {
             let device_id = format!("{prefix}{number:06}");
             let id = format!("{}{number:06}", registration_prefix.unwrap_or(prefix));
@@ -40,27 +39,29 @@ impl World {
             if device_id != id {
                 body.insert("deviceId".to_owned(), json!(device_id));
             }
-            let put = self.with_dps(dps_no, now, |dps, env| dps.put(Kind::Individual, &id, body, None, env));
+            let put = self.with_dps(dps_index, now, |dps, env| {
+                dps.put(EnrollmentKind::Individual, &id, body, None, env)
+            });
             match put {
-                Ok(_) => made += 1,
-                Err(refusal) if refusal.status == 409 => continue,
-                Err(refusal) => return Err(refusal),
+                Ok(_) => created += 1,
+                Err(error) if error.status == 409 => continue,
+                Err(error) => return Err(error),
             }
-            self.assign(dps_no, &id, &device_id, host, now);
+            self.assign(dps_index, &id, &device_id, host, now);
         }
-        Ok(made)
+        Ok(created)
     }
 
-    fn assign(&mut self, dps_no: usize, id: &str, device_id: &str, host: &Arc<str>, now: Time) {
+    fn assign(&mut self, dps_index: usize, id: &str, device_id: &str, host: &Arc<str>, now: Time) {
         let random = Arc::clone(&self.random);
-        let key = Key::of(id);
-        let keys = match self.dps[dps_no].individual.get(&key).map(|found| &found.attestation) {
+        let key = DpsKey::new(id);
+        let keys = match self.dps[dps_index].individual.get(&key).map(|record| &record.attestation) {
             Some(super::enrollment::Attestation::SymmetricKey { primary, secondary }) => {
                 (primary.clone(), secondary.clone())
             }
             _ => return,
         };
-        let identity = Identity::of_dps(keys, None, None, &*random, now);
+        let identity = Identity::provisioned(keys, None, None, &*random, now);
         if let Some(hub) = self.hub_mut(host) {
             hub.insert(device_id, identity, now);
         }
@@ -71,7 +72,7 @@ impl World {
             substatus: Some(Substatus::InitialAssignment),
             created: now,
             updated: now,
-            etag: Etag::mint(&*random),
+            etag: Etag::generate(&*random),
             group: None,
             payload: None,
             failure: None,
@@ -80,32 +81,32 @@ impl World {
             polls: Default::default(),
             hidden: false,
         };
-        let dps = &mut self.dps[dps_no];
-        dps.remember_registration(&key, now);
+        let dps = &mut self.dps[dps_index];
+        dps.record_previous_registration(&key, now);
         dps.restore(key, registration);
     }
 
-    /// Moves a device to another hub at once, as if its enrollment had been changed and it had registered again, and
-    /// nobody had seen either. False where it has no assignment, or is being assigned, or the hub is not linked.
-    pub(crate) fn place(&mut self, dps_no: usize, id: &str, host: &str, now: Time) -> bool {
+    /// Moves a device's enrollment, registration and identity to another hub immediately. Returns `false` if
+    /// the device is unassigned or registering, or if the hub is not linked.
+    pub(crate) fn place(&mut self, dps_index: usize, id: &str, host: &str, now: Time) -> bool {
         let random = Arc::clone(&self.random);
-        let key = Key::of(id);
-        let dps = &self.dps[dps_no];
+        let key = DpsKey::new(id);
+        let dps = &self.dps[dps_index];
         let Some(host) = dps.link_to(host) else {
             return false;
         };
-        let found = dps.registrations.get(&key).filter(|found| found.pending.is_none());
+        let record = dps.registrations.get(&key).filter(|record| record.pending.is_none());
         let Some((from, device_id)) =
-            found.and_then(|found| Some((found.hub.clone()?, found.device_id.clone())))
+            record.and_then(|record| Some((record.hub.clone()?, record.device_id.clone())))
         else {
             return false;
         };
         if !same_hub(&from, &host) {
             let moved = self.hub_mut(&from).and_then(|hub| hub.remove(&device_id, now));
-            let moved = moved.map(|identity| identity.moved(&*random, now));
+            let moved = moved.map(|identity| identity.into_moved(&*random, now));
             let fresh = || {
-                Identity::of_dps(
-                    (mint_key(&*random), mint_key(&*random)),
+                Identity::provisioned(
+                    (generate_key(&*random), generate_key(&*random)),
                     None,
                     None::<&Object>,
                     &*random,
@@ -117,18 +118,18 @@ impl World {
                 hub.insert(&device_id, identity, now);
             }
         }
-        let dps = &mut self.dps[dps_no];
-        dps.remember_registration(&key, now);
+        let dps = &mut self.dps[dps_index];
+        dps.record_previous_registration(&key, now);
         if let Some(enrollment) = dps.individual.get_mut(&key) {
             enrollment.hubs = Some(Arc::from([Arc::clone(&host)]));
-            enrollment.etag = Etag::mint(&*random);
+            enrollment.etag = Etag::generate(&*random);
             enrollment.updated = now;
         }
         if let Some(registration) = dps.registrations.get_mut(&key) {
             registration.hub = Some(host);
             registration.substatus = Some(Substatus::DeviceDataMigrated);
             registration.updated = now;
-            registration.etag = Etag::mint(&*random);
+            registration.etag = Etag::generate(&*random);
         }
         true
     }

@@ -1,6 +1,7 @@
-//! The world against a small model of DPS: maps, and nothing of etags, JSON or schedules.
+//! Property tests that compare the world with a simple model of DPS. The model has no etags, JSON or event
+//! queue.
 
-mod stories;
+mod scenarios;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ const ASSIGNING_MS: u64 = 1_000;
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Rule {
+enum ModelPolicy {
     Migrate,
     Reset,
     Never,
@@ -25,11 +26,11 @@ enum Rule {
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Creates, or replaces any version.
+    /// Creates an enrollment, or replaces it with `If-Match: *`.
     Put {
         device: u8,
         hub: usize,
-        rule: Rule,
+        policy: ModelPolicy,
         enabled: bool,
         replaces: bool,
     },
@@ -51,11 +52,12 @@ enum Step {
         hub: usize,
         tag: u8,
     },
-    /// Connects, or is cut, or the whole hub loses its connections: nobody sees it but those who count.
+    /// `Some` connects or disconnects the device. `None` disconnects all devices. This affects only
+    /// statistics.
     Connect {
         device: u8,
         hub: usize,
-        goes: Option<bool>,
+        connect: Option<bool>,
     },
     Advance {
         ms: u64,
@@ -63,26 +65,26 @@ enum Step {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Enrolled {
+struct ModelEnrollment {
     hub: usize,
-    rule: Rule,
+    policy: ModelPolicy,
     enabled: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Moving {
+struct ModelMove {
     done_ms: u64,
     target: usize,
-    rule: Rule,
-    /// What the old hub lost, with its tag.
-    taken: Option<Option<u8>>,
+    policy: ModelPolicy,
+    /// The identity removed from the old hub, represented by its optional tag.
+    removed_identity: Option<Option<u8>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Default)]
-struct Registered {
+struct ModelRegistration {
     hub: Option<usize>,
     substatus: Option<&'static str>,
-    moving: Option<Moving>,
+    moving: Option<ModelMove>,
 }
 
 /// The identities of both hubs, each with its tag.
@@ -91,28 +93,28 @@ type Identities = [BTreeMap<u8, Option<u8>>; 2];
 #[derive(Debug, Default)]
 struct Model {
     now_ms: u64,
-    enrolled: BTreeMap<u8, Enrolled>,
-    registered: BTreeMap<u8, Registered>,
+    enrolled: BTreeMap<u8, ModelEnrollment>,
+    registered: BTreeMap<u8, ModelRegistration>,
     hubs: Identities,
 }
 
 impl Model {
-    /// What a step answers, as an HTTP status; 0 where nothing is answered.
+    /// Applies a step and returns its HTTP status, or 0 if the step is not a request.
     fn step(&mut self, step: &Step) -> u16 {
         match *step {
-            Step::Put { device, hub, rule, enabled, replaces } => {
+            Step::Put { device, hub, policy, enabled, replaces } => {
                 match (self.enrolled.contains_key(&device), replaces) {
                     (true, false) => return 409,
                     (false, true) => return 404,
                     _ => {}
                 }
-                self.enrolled.insert(device, Enrolled { hub, rule, enabled });
+                self.enrolled.insert(device, ModelEnrollment { hub, policy, enabled });
                 200
             }
             Step::DeleteEnrollment { device } => self.enrolled.remove(&device).map_or(404, |_| 204),
             Step::DeleteRegistration { device } => match self.registered.get(&device) {
                 None => 404,
-                Some(found) if found.moving.is_some() => 409,
+                Some(entry) if entry.moving.is_some() => 409,
                 Some(_) => {
                     self.registered.remove(&device);
                     204
@@ -121,8 +123,8 @@ impl Model {
             Step::DeleteIdentity { device, hub } => self.hubs[hub].remove(&device).map_or(404, |_| 204),
             Step::Tag { device, hub, tag } => match self.hubs[hub].get_mut(&device) {
                 None => 404,
-                Some(found) => {
-                    *found = Some(tag);
+                Some(entry) => {
+                    *entry = Some(tag);
                     200
                 }
             },
@@ -133,8 +135,8 @@ impl Model {
                 let ended: Vec<u8> = self
                     .registered
                     .iter()
-                    .filter_map(|(device, found)| {
-                        found.moving.is_some_and(|moving| moving.done_ms <= self.now_ms).then_some(*device)
+                    .filter_map(|(device, entry)| {
+                        entry.moving.is_some_and(|moving| moving.done_ms <= self.now_ms).then_some(*device)
                     })
                     .collect();
                 ended.into_iter().for_each(|device| self.arrive(device));
@@ -148,49 +150,53 @@ impl Model {
         if !enrolled.enabled {
             return 200;
         }
-        let found = self.registered.entry(device).or_default();
-        if found.moving.is_some() {
+        let entry = self.registered.entry(device).or_default();
+        if entry.moving.is_some() {
             return 409;
         }
-        let target = match (found.hub, enrolled.rule) {
-            (Some(current), Rule::Never) => current,
+        let target = match (entry.hub, enrolled.policy) {
+            (Some(current), ModelPolicy::Never) => current,
             _ => enrolled.hub,
         };
-        let leaves = found.hub.filter(|from| *from != target);
-        let taken = leaves.and_then(|from| self.hubs[from].remove(&device));
-        found.moving =
-            Some(Moving { done_ms: self.now_ms + ASSIGNING_MS, target, rule: enrolled.rule, taken });
+        let source = entry.hub.filter(|from| *from != target);
+        let removed_identity = source.and_then(|from| self.hubs[from].remove(&device));
+        entry.moving = Some(ModelMove {
+            done_ms: self.now_ms + ASSIGNING_MS,
+            target,
+            policy: enrolled.policy,
+            removed_identity,
+        });
         202
     }
 
     fn arrive(&mut self, device: u8) {
-        let Some(found) = self.registered.get_mut(&device) else { return };
-        let Some(moving) = found.moving.take() else { return };
+        let Some(entry) = self.registered.get_mut(&device) else { return };
+        let Some(moving) = entry.moving.take() else { return };
         let hub = &mut self.hubs[moving.target];
-        match found.hub {
-            None if hub.contains_key(&device) => found.substatus = Some("reprovisionedToInitialAssignment"),
+        match entry.hub {
+            None if hub.contains_key(&device) => entry.substatus = Some("reprovisionedToInitialAssignment"),
             None => {
                 hub.insert(device, None);
-                found.substatus = Some("initialAssignment");
+                entry.substatus = Some("initialAssignment");
             }
             Some(from) if from != moving.target => {
-                let migrates = moving.rule == Rule::Migrate;
-                hub.insert(device, moving.taken.flatten().filter(|_| migrates));
-                found.substatus = Some(if migrates { "deviceDataMigrated" } else { "deviceDataReset" });
+                let migrates = moving.policy == ModelPolicy::Migrate;
+                hub.insert(device, moving.removed_identity.flatten().filter(|_| migrates));
+                entry.substatus = Some(if migrates { "deviceDataMigrated" } else { "deviceDataReset" });
             }
-            Some(_) if moving.rule == Rule::Reset => {
+            Some(_) if moving.policy == ModelPolicy::Reset => {
                 hub.insert(device, None);
-                found.substatus = Some("deviceDataReset");
+                entry.substatus = Some("deviceDataReset");
             }
             Some(_) => {
                 hub.entry(device).or_insert(None);
             }
         }
-        found.hub = Some(moving.target);
+        entry.hub = Some(moving.target);
     }
 }
 
-struct Real {
+struct TestWorld {
     world: World,
     now: Time,
 }
@@ -203,7 +209,7 @@ fn object(value: Value) -> Object {
     value.as_object().cloned().unwrap()
 }
 
-impl Real {
+impl TestWorld {
     fn new(seed: u64) -> Self {
         let config = r#"
             [throttle]
@@ -224,14 +230,15 @@ impl Real {
 
     fn step(&mut self, step: &Step) -> u16 {
         let now = self.now;
-        let status = |done: Result<u16, DpsRefusal>| done.unwrap_or_else(|refusal| refusal.status);
-        let hub_status = |done: Result<u16, HubRefusal>| done.unwrap_or_else(|refusal| refusal.code.status());
+        let status = |result: Result<u16, DpsApiError>| result.unwrap_or_else(|error| error.status);
+        let hub_status =
+            |result: Result<u16, HubApiError>| result.unwrap_or_else(|error| error.code.status());
         match *step {
-            Step::Put { device, hub, rule, enabled, replaces } => {
-                let (update, migrate) = match rule {
-                    Rule::Migrate => (true, true),
-                    Rule::Reset => (true, false),
-                    Rule::Never => (false, false),
+            Step::Put { device, hub, policy, enabled, replaces } => {
+                let (update, migrate) = match policy {
+                    ModelPolicy::Migrate => (true, true),
+                    ModelPolicy::Reset => (true, false),
+                    ModelPolicy::Never => (false, false),
                 };
                 let id = name(device);
                 let body = json!({
@@ -244,11 +251,11 @@ impl Real {
                 });
                 let if_match = replaces.then_some("*");
                 status(self.world.with_dps(0, now, |dps, env| {
-                    dps.put(Kind::Individual, &id, object(body), if_match, env).map(|_| 200)
+                    dps.put(EnrollmentKind::Individual, &id, object(body), if_match, env).map(|_| 200)
                 }))
             }
             Step::DeleteEnrollment { device } => status(self.world.with_dps(0, now, |dps, env| {
-                dps.delete(Kind::Individual, &name(device), None, env).map(|()| 204)
+                dps.delete(EnrollmentKind::Individual, &name(device), None, env).map(|()| 204)
             })),
             Step::DeleteRegistration { device } => status(self.world.with_dps(0, now, |dps, env| {
                 dps.delete_registration(&name(device), None, env).map(|()| 204)
@@ -258,14 +265,14 @@ impl Real {
             }
             Step::Tag { device, hub, tag } => {
                 let id = name(device);
-                let of = Of { device: &id, module: None };
+                let target = IdentityRef { device: &id, module: None };
                 let body = object(json!({ "tags": { "tag": tag } }));
-                hub_status(self.world.hubs[hub].write_twin(of, &body, None, false, now).map(|_| 200))
+                hub_status(self.world.hubs[hub].write_twin(target, &body, None, false, now).map(|_| 200))
             }
-            Step::Connect { device, hub, goes } => {
+            Step::Connect { device, hub, connect } => {
                 let throttle = self.world.throttle.clone();
                 let hub = &mut self.world.hubs[hub];
-                match goes {
+                match connect {
                     Some(true) => {
                         let _absent_or_disabled = hub.connect(&name(device), &throttle, now);
                     }
@@ -279,47 +286,47 @@ impl Real {
                 0
             }
             Step::Register { device } => {
-                // The path's case is not the enrollment's.
+                // Use a different letter case than the enrollment.
                 let id = name(device).to_uppercase();
                 let attested = match self.world.attest(0, &id, |_| true) {
                     Ok(attested) => attested,
-                    Err(refusal) => return refusal.status,
+                    Err(error) => return error.status,
                 };
                 status(self.world.register(0, &id, attested, None, "2021-10-01", now).map(
                     |(registered, _)| match registered {
-                        super::Registered::Assigning { .. } => 202,
-                        super::Registered::Disabled => 200,
+                        super::RegisterOutcome::Assigning { .. } => 202,
+                        super::RegisterOutcome::Disabled => 200,
                     },
                 ))
             }
             Step::Advance { ms } => {
                 self.now = now.plus(Duration::from_millis(ms));
-                self.world.settle(self.now);
+                self.world.run_due_events(self.now);
                 0
             }
         }
     }
 
-    /// What callers can see of it, in the model's words.
-    fn seen(&self) -> (BTreeMap<u8, Registered>, Identities) {
-        let no = |id: &str| id.rsplit('-').next().unwrap().parse::<u8>().unwrap();
-        let registered = self.world.dps[0].registrations.values().map(|found| {
-            let shown = found.show();
-            let hub = found.hub.as_deref().map(|hub| HUBS.iter().position(|known| *known == hub).unwrap());
-            let substatus = found.substatus.map(|_| {
+    /// Returns the observable state in the model's representation.
+    fn snapshot(&self) -> (BTreeMap<u8, ModelRegistration>, Identities) {
+        let index = |id: &str| id.rsplit('-').next().unwrap().parse::<u8>().unwrap();
+        let registered = self.world.dps[0].registrations.values().map(|entry| {
+            let output = entry.to_json();
+            let hub = entry.hub.as_deref().map(|hub| HUBS.iter().position(|known| *known == hub).unwrap());
+            let substatus = entry.substatus.map(|_| {
                 [
                     "initialAssignment",
                     "deviceDataMigrated",
                     "deviceDataReset",
                     "reprovisionedToInitialAssignment",
-                ][found.substatus.unwrap() as usize]
+                ][entry.substatus.unwrap() as usize]
             });
-            if shown["status"] == "assigned" {
-                assert_eq!(shown["assignedHub"], json!(found.hub));
-                assert_eq!(shown["substatus"], json!(substatus));
+            if output["status"] == "assigned" {
+                assert_eq!(output["assignedHub"], json!(entry.hub));
+                assert_eq!(output["substatus"], json!(substatus));
             }
-            assert_eq!(shown["status"] == "assigning", found.pending.is_some());
-            (no(&found.id), Registered { hub, substatus, moving: None })
+            assert_eq!(output["status"] == "assigning", entry.pending.is_some());
+            (index(&entry.id), ModelRegistration { hub, substatus, moving: None })
         });
         for hub in &self.world.hubs {
             let enabled = hub.devices.values().filter(|identity| identity.enabled).count();
@@ -331,7 +338,7 @@ impl Real {
             devices
                 .map(|(id, identity)| {
                     let tag = identity.find(id, &["tags", "tag"]).and_then(|tag| tag.as_u64());
-                    (no(id), tag.map(|tag| tag as u8))
+                    (index(id), tag.map(|tag| tag as u8))
                 })
                 .collect()
         };
@@ -341,17 +348,17 @@ impl Real {
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let device = 0..4u8;
-    let rule = prop_oneof![Just(Rule::Migrate), Just(Rule::Reset), Just(Rule::Never)];
+    let policy = prop_oneof![Just(ModelPolicy::Migrate), Just(ModelPolicy::Reset), Just(ModelPolicy::Never)];
     let step = prop_oneof![
-        5 => (device.clone(), 0..2usize, rule, prop::bool::weighted(0.9), any::<bool>()).prop_map(
-            |(device, hub, rule, enabled, replaces)| Step::Put { device, hub, rule, enabled, replaces }
+        5 => (device.clone(), 0..2usize, policy, prop::bool::weighted(0.9), any::<bool>()).prop_map(
+            |(device, hub, policy, enabled, replaces)| Step::Put { device, hub, policy, enabled, replaces }
         ),
         1 => device.clone().prop_map(|device| Step::DeleteEnrollment { device }),
         1 => device.clone().prop_map(|device| Step::DeleteRegistration { device }),
         1 => (device.clone(), 0..2usize).prop_map(|(device, hub)| Step::DeleteIdentity { device, hub }),
         6 => device.clone().prop_map(|device| Step::Register { device }),
         2 => (device.clone(), 0..2usize, prop::option::weighted(0.9, prop::bool::weighted(0.8)))
-            .prop_map(|(device, hub, goes)| Step::Connect { device, hub, goes }),
+            .prop_map(|(device, hub, connect)| Step::Connect { device, hub, connect }),
         2 => (device, 0..2usize, any::<u8>()).prop_map(|(device, hub, tag)| Step::Tag { device, hub, tag }),
         5 => (0..1_500u64).prop_map(|ms| Step::Advance { ms }),
     ];
@@ -362,30 +369,30 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn dps_does_what_the_model_does(seed: u64, steps in steps()) {
-        let (mut real, mut model) = (Real::new(seed), Model::default());
-        for (no, step) in steps.iter().enumerate() {
-            prop_assert_eq!(real.step(step), model.step(step), "step {} {:?}", no, step);
-            let (registered, hubs) = real.seen();
+    fn dps_matches_model(seed: u64, steps in steps()) {
+        let (mut actual, mut model) = (TestWorld::new(seed), Model::default());
+        for (index, step) in steps.iter().enumerate() {
+            prop_assert_eq!(actual.step(step), model.step(step), "step {} {:?}", index, step);
+            let (registered, hubs) = actual.snapshot();
             let mut expected = model.registered.clone();
-            expected.values_mut().for_each(|found| found.moving = None);
-            prop_assert_eq!(registered, expected, "step {} {:?}", no, step);
-            prop_assert_eq!(&hubs, &model.hubs, "step {} {:?}", no, step);
+            expected.values_mut().for_each(|entry| entry.moving = None);
+            prop_assert_eq!(registered, expected, "step {} {:?}", index, step);
+            prop_assert_eq!(&hubs, &model.hubs, "step {} {:?}", index, step);
         }
     }
 
     #[test]
-    fn a_saved_world_is_the_same_world(seed: u64, steps in steps()) {
+    fn state_file_round_trips(seed: u64, steps in steps()) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state");
-        let mut real = Real::new(seed);
-        steps.iter().for_each(|step| { real.step(step); });
-        write_state(&path, &real.world.saved().unwrap()).unwrap();
-        let mut again = Real::new(seed);
-        again.world.load(&path, real.now).unwrap();
-        let end = real.now.plus(Duration::from_millis(ASSIGNING_MS));
-        real.world.settle(end);
-        again.world.settle(end);
-        prop_assert_eq!(real.seen(), again.seen());
+        let mut actual = TestWorld::new(seed);
+        steps.iter().for_each(|step| { actual.step(step); });
+        write_state(&path, &actual.world.serialize_state().unwrap()).unwrap();
+        let mut restored = TestWorld::new(seed);
+        restored.world.load(&path, actual.now).unwrap();
+        let end = actual.now.plus(Duration::from_millis(ASSIGNING_MS));
+        actual.world.run_due_events(end);
+        restored.world.run_due_events(end);
+        prop_assert_eq!(actual.snapshot(), restored.snapshot());
     }
 }

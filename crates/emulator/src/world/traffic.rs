@@ -5,32 +5,30 @@ use serde_json::{Value, json};
 
 use super::fields::Object;
 
-/// Most endpoints of a profile (Traffic Manager, limits).
+/// Maximum endpoints per profile (Traffic Manager, limits).
 const ENDPOINTS_MAX: usize = 200;
 
-/// A refusal in ARM's envelope.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ArmRefusal {
+pub(crate) struct ArmApiError {
     pub(crate) status: u16,
     pub(crate) code: &'static str,
     pub(crate) message: String,
 }
 
-impl ArmRefusal {
+impl ArmApiError {
     pub(crate) fn new(status: u16, code: &'static str, message: impl Into<String>) -> Self {
         Self { status, code, message: message.into() }
     }
 
-    pub(crate) fn not_found(what: &str) -> Self {
-        Self::new(404, "ResourceNotFound", format!("The resource '{what}' was not found."))
+    pub(crate) fn not_found(resource: &str) -> Self {
+        Self::new(404, "ResourceNotFound", format!("The resource '{resource}' was not found."))
     }
 
-    fn bad(message: impl Into<String>) -> Self {
+    fn bad_request(message: impl Into<String>) -> Self {
         Self::new(400, "BadRequest", message)
     }
 }
 
-/// One endpoint.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Endpoint {
     name: String,
@@ -39,7 +37,6 @@ pub(crate) struct Endpoint {
     properties: Object,
 }
 
-/// One profile.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Profile {
     pub(crate) subscription: String,
@@ -51,8 +48,8 @@ pub(crate) struct Profile {
 
 const KINDS: [&str; 3] = ["azureEndpoints", "externalEndpoints", "nestedEndpoints"];
 
-/// A kind as ARM spells it; none where it is none.
-fn kind(text: &str) -> Option<&'static str> {
+/// Returns the canonical spelling of an endpoint kind, or `None` if it is unknown.
+fn canonical_kind(text: &str) -> Option<&'static str> {
     KINDS.into_iter().find(|kind| kind.eq_ignore_ascii_case(text))
 }
 
@@ -81,7 +78,7 @@ impl Profile {
         Self { subscription, resource_group, name: name.to_owned(), properties, endpoints: Vec::new() }
     }
 
-    /// Whether this is the profile of that path; ARM compares without case.
+    /// Compares resource names case-insensitively, as ARM does.
     pub(crate) fn is(&self, subscription: &str, resource_group: &str, name: &str) -> bool {
         self.subscription.eq_ignore_ascii_case(subscription)
             && self.resource_group.eq_ignore_ascii_case(resource_group)
@@ -95,10 +92,10 @@ impl Profile {
         )
     }
 
-    /// The profile as JSON.
-    pub(crate) fn show(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let mut properties = self.properties.clone();
-        let endpoints: Vec<Value> = self.endpoints.iter().map(|endpoint| self.show_one(endpoint)).collect();
+        let endpoints: Vec<Value> =
+            self.endpoints.iter().map(|endpoint| self.endpoint_json(endpoint)).collect();
         properties.insert("endpoints".to_owned(), json!(endpoints));
         json!({
             "id": self.id(),
@@ -109,16 +106,16 @@ impl Profile {
         })
     }
 
-    fn show_one(&self, endpoint: &Endpoint) -> Value {
+    fn endpoint_json(&self, endpoint: &Endpoint) -> Value {
         let mut properties = endpoint.properties.clone();
         let enabled = properties.get("endpointStatus") == Some(&json!("Enabled"));
         let profile_enabled = self.properties.get("profileStatus") == Some(&json!("Enabled"));
-        let monitored = match (profile_enabled, enabled) {
+        let monitor_status = match (profile_enabled, enabled) {
             (false, _) => "Inactive",
             (true, false) => "Disabled",
             (true, true) => "Online",
         };
-        properties.insert("endpointMonitorStatus".to_owned(), json!(monitored));
+        properties.insert("endpointMonitorStatus".to_owned(), json!(monitor_status));
         json!({
             "id": format!("{}/{}/{}", self.id(), endpoint.kind, endpoint.name),
             "name": endpoint.name,
@@ -127,64 +124,63 @@ impl Profile {
         })
     }
 
-    fn position(&self, of_kind: &str, name: &str) -> Option<usize> {
+    fn position(&self, kind: &str, name: &str) -> Option<usize> {
         self.endpoints.iter().position(|endpoint| {
-            endpoint.kind.eq_ignore_ascii_case(of_kind) && endpoint.name.eq_ignore_ascii_case(name)
+            endpoint.kind.eq_ignore_ascii_case(kind) && endpoint.name.eq_ignore_ascii_case(name)
         })
     }
 
-    /// GET of an endpoint.
-    pub(crate) fn endpoint(&self, of_kind: &str, name: &str) -> Result<Value, ArmRefusal> {
-        let at = self.position(of_kind, name).ok_or_else(|| ArmRefusal::not_found(name))?;
-        Ok(self.show_one(&self.endpoints[at]))
+    pub(crate) fn endpoint(&self, kind: &str, name: &str) -> Result<Value, ArmApiError> {
+        let index = self.position(kind, name).ok_or_else(|| ArmApiError::not_found(name))?;
+        Ok(self.endpoint_json(&self.endpoints[index]))
     }
 
-    /// PUT (`replaces`) or PATCH of an endpoint; whether it was created, and what it is now.
+    /// Replaces (PUT) or patches an endpoint. Returns whether it was created, and its JSON.
     pub(crate) fn write_endpoint(
         &mut self,
-        of_kind: &str,
+        kind: &str,
         name: &str,
         body: &Object,
         replaces: bool,
-    ) -> Result<(bool, Value), ArmRefusal> {
-        let of_kind = kind(of_kind).ok_or_else(|| ArmRefusal::not_found(of_kind))?;
-        let at = self.position(of_kind, name);
-        if at.is_none() && !replaces {
-            return Err(ArmRefusal::not_found(name));
+    ) -> Result<(bool, Value), ArmApiError> {
+        let kind = canonical_kind(kind).ok_or_else(|| ArmApiError::not_found(kind))?;
+        let index = self.position(kind, name);
+        if index.is_none() && !replaces {
+            return Err(ArmApiError::not_found(name));
         }
-        let former = at.map(|at| &self.endpoints[at]).filter(|_| !replaces);
-        let endpoint = read_endpoint(of_kind, name, body, former)?;
+        let previous = index.map(|index| &self.endpoints[index]).filter(|_| !replaces);
+        let endpoint = parse_endpoint(kind, name, body, previous)?;
         let mut next = self.endpoints.clone();
-        match at {
-            Some(at) => next[at] = endpoint.clone(),
+        match index {
+            Some(index) => next[index] = endpoint.clone(),
             None => next.push(endpoint.clone()),
         }
-        check_together(&next)?;
+        check_endpoints(&next)?;
         self.endpoints = next;
-        Ok((at.is_none(), self.show_one(&endpoint)))
+        Ok((index.is_none(), self.endpoint_json(&endpoint)))
     }
 
-    /// DELETE of an endpoint; whether it was there.
-    pub(crate) fn delete_endpoint(&mut self, of_kind: &str, name: &str) -> bool {
-        let at = self.position(of_kind, name);
-        at.map(|at| self.endpoints.remove(at)).is_some()
+    /// Returns `true` if the endpoint existed.
+    pub(crate) fn delete_endpoint(&mut self, kind: &str, name: &str) -> bool {
+        let index = self.position(kind, name);
+        index.map(|index| self.endpoints.remove(index)).is_some()
     }
 
-    /// PUT or PATCH of the profile. Endpoints, where they are given, are replaced as one change.
-    pub(crate) fn write(&mut self, body: &Object, replaces: bool) -> Result<Value, ArmRefusal> {
+    /// Applies a PUT or PATCH. An endpoint list in the body replaces the current list atomically.
+    pub(crate) fn write(&mut self, body: &Object, replaces: bool) -> Result<Value, ArmApiError> {
         let Some(Value::Object(patch)) = body.get("properties") else {
-            return Err(ArmRefusal::bad("`properties` must be an object."));
+            return Err(ArmApiError::bad_request("`properties` must be an object."));
         };
         let endpoints = match patch.get("endpoints") {
             None | Some(Value::Null) if !replaces => self.endpoints.clone(),
             None | Some(Value::Null) => Vec::new(),
             Some(Value::Array(endpoints)) => endpoints
                 .iter()
-                .map(|endpoint| self.read_listed(endpoint, replaces))
+                .map(|endpoint| self.parse_listed_endpoint(endpoint, replaces))
                 .collect::<Result<_, _>>()?,
-            Some(_) => return Err(ArmRefusal::bad("`properties.endpoints` must be an array.")),
+            Some(_) => return Err(ArmApiError::bad_request("`properties.endpoints` must be an array.")),
         };
-        check_together(&endpoints)?;
+        check_endpoints(&endpoints)?;
         let mut properties = self.properties.clone();
         for (name, value) in patch.iter().filter(|(name, _)| *name != "endpoints") {
             match (properties.get_mut(name), value) {
@@ -196,78 +192,81 @@ impl Profile {
         }
         let status = properties.get("profileStatus").and_then(Value::as_str).unwrap_or_default();
         if !matches!(status, "Enabled" | "Disabled") {
-            return Err(ArmRefusal::bad("`profileStatus` must be Enabled or Disabled."));
+            return Err(ArmApiError::bad_request("`profileStatus` must be Enabled or Disabled."));
         }
         const METHODS: [&str; 6] =
             ["Performance", "Priority", "Weighted", "Geographic", "MultiValue", "Subnet"];
         let method = properties.get("trafficRoutingMethod").and_then(Value::as_str).unwrap_or_default();
         if !METHODS.contains(&method) {
-            return Err(ArmRefusal::bad(format!("`trafficRoutingMethod` is `{method}`.")));
+            return Err(ArmApiError::bad_request(format!("`trafficRoutingMethod` is `{method}`.")));
         }
         self.properties = properties;
         self.endpoints = endpoints;
-        Ok(self.show())
+        Ok(self.to_json())
     }
 
-    fn read_listed(&self, endpoint: &Value, replaces: bool) -> Result<Endpoint, ArmRefusal> {
-        let body = endpoint.as_object().ok_or_else(|| ArmRefusal::bad("An endpoint must be an object."))?;
+    fn parse_listed_endpoint(&self, endpoint: &Value, replaces: bool) -> Result<Endpoint, ArmApiError> {
+        let body =
+            endpoint.as_object().ok_or_else(|| ArmApiError::bad_request("An endpoint must be an object."))?;
         let text = |name: &str| body.get(name).and_then(Value::as_str).unwrap_or_default();
-        let of_kind = text("type").rsplit('/').next().and_then(kind);
-        let of_kind = of_kind.ok_or_else(|| ArmRefusal::bad("An endpoint needs its `type`."))?;
+        let kind = text("type").rsplit('/').next().and_then(canonical_kind);
+        let kind = kind.ok_or_else(|| ArmApiError::bad_request("An endpoint needs its `type`."))?;
         let name = text("name");
         if name.is_empty() {
-            return Err(ArmRefusal::bad("An endpoint needs its `name`."));
+            return Err(ArmApiError::bad_request("An endpoint needs its `name`."));
         }
-        let former = self.position(of_kind, name).map(|at| &self.endpoints[at]).filter(|_| !replaces);
-        read_endpoint(of_kind, name, body, former)
+        let previous = self.position(kind, name).map(|index| &self.endpoints[index]).filter(|_| !replaces);
+        parse_endpoint(kind, name, body, previous)
     }
 }
 
-fn read_endpoint(
-    of_kind: &str,
+fn parse_endpoint(
+    kind: &str,
     name: &str,
     body: &Object,
-    former: Option<&Endpoint>,
-) -> Result<Endpoint, ArmRefusal> {
+    previous: Option<&Endpoint>,
+) -> Result<Endpoint, ArmApiError> {
     let Some(Value::Object(patch)) = body.get("properties") else {
-        return Err(ArmRefusal::bad("`properties` must be an object."));
+        return Err(ArmApiError::bad_request("`properties` must be an object."));
     };
-    let mut properties = former.map(|former| former.properties.clone()).unwrap_or_default();
+    let mut properties = previous.map(|previous| previous.properties.clone()).unwrap_or_default();
     properties.extend(patch.clone());
     properties.remove("endpointMonitorStatus");
-    let name_of = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
+    let to_text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
     let status = properties.entry("endpointStatus").or_insert(json!("Enabled"));
     if !matches!(status.as_str(), Some("Enabled" | "Disabled")) {
-        return Err(ArmRefusal::bad("`endpointStatus` must be Enabled or Disabled."));
+        return Err(ArmApiError::bad_request("`endpointStatus` must be Enabled or Disabled."));
     }
     properties.entry("weight").or_insert(json!(1));
     for field in ["weight", "priority"] {
         let Some(value) = properties.get(field).filter(|value| !value.is_null()) else { continue };
         if !value.as_u64().is_some_and(|value| (1..=1_000).contains(&value)) {
-            return Err(ArmRefusal::bad(format!(
+            return Err(ArmApiError::bad_request(format!(
                 "`{field}` must be 1 to 1000. To take no traffic, disable it."
             )));
         }
     }
-    if of_kind == "externalEndpoints" && name_of(properties.get("target")).is_empty() {
-        return Err(ArmRefusal::bad("An external endpoint needs its `target`."));
+    if kind == "externalEndpoints" && to_text(properties.get("target")).is_empty() {
+        return Err(ArmApiError::bad_request("An external endpoint needs its `target`."));
     }
-    let name = former.map_or_else(|| name.to_owned(), |former| former.name.clone());
-    Ok(Endpoint { name, kind: of_kind.to_owned(), properties })
+    let name = previous.map_or_else(|| name.to_owned(), |previous| previous.name.clone());
+    Ok(Endpoint { name, kind: kind.to_owned(), properties })
 }
 
-/// Priorities are set on all endpoints or on none, and no two are the same.
-fn check_together(endpoints: &[Endpoint]) -> Result<(), ArmRefusal> {
+/// Checks the endpoint limit. Priorities must be unique, and set on all endpoints or on none.
+fn check_endpoints(endpoints: &[Endpoint]) -> Result<(), ArmApiError> {
     if endpoints.len() > ENDPOINTS_MAX {
-        return Err(ArmRefusal::bad(format!("A profile has at most {ENDPOINTS_MAX} endpoints.")));
+        return Err(ArmApiError::bad_request(format!("A profile has at most {ENDPOINTS_MAX} endpoints.")));
     }
     let priority = |endpoint: &Endpoint| endpoint.properties.get("priority").and_then(Value::as_u64);
     let mut priorities: Vec<u64> = endpoints.iter().filter_map(priority).collect();
-    let set = priorities.len();
+    let priority_count = priorities.len();
     priorities.sort_unstable();
     priorities.dedup();
-    if set != priorities.len() || (set != 0 && set != endpoints.len()) {
-        return Err(ArmRefusal::bad("Priorities must be unique, and set on all endpoints or on none."));
+    if priority_count != priorities.len() || (priority_count != 0 && priority_count != endpoints.len()) {
+        return Err(ArmApiError::bad_request(
+            "Priorities must be unique, and set on all endpoints or on none.",
+        ));
     }
     Ok(())
 }
@@ -291,19 +290,19 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_disabled_and_reweighted() {
+    fn endpoint_patch_merges_and_validates() {
         let mut profile = profile();
         let mut patch = |body| profile.write_endpoint("externalEndpoints", "A", &object(body), false);
-        let (created, shown) = patch(json!({ "properties": { "endpointStatus": "Disabled" } })).unwrap();
+        let (created, output) = patch(json!({ "properties": { "endpointStatus": "Disabled" } })).unwrap();
         assert!(!created);
-        assert_eq!(shown["properties"]["endpointMonitorStatus"], "Disabled");
-        assert_eq!(shown["properties"]["weight"], 5);
+        assert_eq!(output["properties"]["endpointMonitorStatus"], "Disabled");
+        assert_eq!(output["properties"]["weight"], 5);
         assert_eq!(patch(json!({ "properties": { "weight": 0 } })).unwrap_err().status, 400);
         assert_eq!(patch(json!({ "properties": { "priority": 1 } })).unwrap_err().status, 400);
     }
 
     #[test]
-    fn all_weights_move_together() {
+    fn profile_patch_changes_weights_atomically() {
         let mut profile = profile();
         let listed = |name: &str, weight: u32| {
             json!({
@@ -313,11 +312,11 @@ mod tests {
             })
         };
         let body = object(json!({ "properties": { "endpoints": [listed("a", 1), listed("b", 1_000)] } }));
-        let shown = profile.write(&body, false).unwrap();
-        assert_eq!(shown["properties"]["endpoints"][1]["properties"]["weight"], 1_000);
-        assert_eq!(shown["properties"]["endpoints"][1]["properties"]["target"], "b.example.com");
+        let output = profile.write(&body, false).unwrap();
+        assert_eq!(output["properties"]["endpoints"][1]["properties"]["weight"], 1_000);
+        assert_eq!(output["properties"]["endpoints"][1]["properties"]["target"], "b.example.com");
         let body = object(json!({ "properties": { "endpoints": [listed("a", 7), listed("b", 1_001)] } }));
         assert!(profile.write(&body, false).is_err());
-        assert_eq!(profile.show()["properties"]["endpoints"][0]["properties"]["weight"], 1);
+        assert_eq!(profile.to_json()["properties"]["endpoints"][0]["properties"]["weight"], 1);
     }
 }

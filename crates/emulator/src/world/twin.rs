@@ -3,48 +3,43 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::error::HubApiError;
 use super::fields::Object;
-use super::refusal::HubRefusal;
 use crate::clock::Time;
 
-/// Longest key, in bytes (IoT Hub, device twins).
+// Limits from IoT Hub's documentation. Tags and property sections are measured as JSON.
 const KEY_BYTES_MAX: usize = 1_024;
-/// Longest text value, in bytes.
 const TEXT_BYTES_MAX: usize = 4_096;
-/// Deepest nesting.
 const LEVELS_MAX: usize = 10;
-/// Largest integer either way: 2^52 - 1.
 const INTEGER_MAX: u64 = (1 << 52) - 1;
-/// Largest tags, in bytes of JSON.
 const TAGS_BYTES_MAX: usize = 8 * 1_024;
-/// Largest desired, and largest reported properties, in bytes of JSON.
 const SECTION_BYTES_MAX: usize = 32 * 1_024;
 
 /// Desired or reported properties.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Section {
+pub(crate) struct TwinSection {
     values: Object,
     metadata: Object,
     version: u64,
     updated: Time,
 }
 
-/// A twin. What is empty takes one word.
+/// The sections are boxed, so an empty one takes only a pointer's space.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Twin {
     pub(crate) version: u64,
     created: Time,
     tags: Option<Box<Object>>,
-    desired: Option<Box<Section>>,
-    reported: Option<Box<Section>>,
+    desired: Option<Box<TwinSection>>,
+    reported: Option<Box<TwinSection>>,
 }
 
 impl Twin {
-    /// A twin of a new device; `initial` is `{"tags":…,"properties":{"desired":…}}`.
+    /// Creates a twin. `initial` has the form `{"tags":…,"properties":{"desired":…}}`.
     pub(crate) fn new(initial: Option<&Object>, now: Time) -> Self {
         let mut twin = Self { version: 1, created: now, tags: None, desired: None, reported: None };
         if let Some(initial) = initial {
-            // DPS checked it, by `check_initial`, and a hub takes of it what is an object.
+            // `check_initial` does the validation. Sections that are not objects are ignored here.
             let tags = initial.get("tags").and_then(Value::as_object);
             let desired = initial.get("properties").and_then(|properties| properties.get("desired"));
             if let Some(tags) = tags {
@@ -57,7 +52,7 @@ impl Twin {
         twin
     }
 
-    /// What a hub would not take of an initial twin, whose form is the one that [`Twin::new`] reads.
+    /// Checks the structure and limits of an initial twin.
     pub(crate) fn check_initial(initial: &Object) -> Result<(), String> {
         let empty = Object::new();
         let part = |value: Option<&Value>, name: &str| match value {
@@ -69,7 +64,7 @@ impl Twin {
         let properties = part(initial.get("properties"), "properties")?;
         part(properties.as_ref().unwrap_or(&empty).get("desired"), "properties.desired")?;
         let twin = Self::new(Some(initial), Time::NEVER);
-        twin.check().map_err(|refusal| format!("`initialTwin`: {}", refusal.message))
+        twin.check().map_err(|error| format!("`initialTwin`: {}", error.message))
     }
 
     pub(crate) fn etag(&self) -> String {
@@ -81,14 +76,14 @@ impl Twin {
     }
 
     pub(crate) fn properties(&self) -> Value {
-        let shown = |section: &Option<Box<Section>>| match section {
-            Some(section) => section.show(),
+        let section_json = |section: &Option<Box<TwinSection>>| match section {
+            Some(section) => section.to_json(),
             None => json!({ "$metadata": { "$lastUpdated": self.created.to_string() }, "$version": 1 }),
         };
-        json!({ "desired": shown(&self.desired), "reported": shown(&self.reported) })
+        json!({ "desired": section_json(&self.desired), "reported": section_json(&self.reported) })
     }
 
-    /// A value by its path below the twin, for queries: `tags.a.b`, `properties.desired.x`.
+    /// Resolves a query path such as `tags.a.b` or `properties.desired.x`.
     pub(crate) fn find(&self, path: &[&str]) -> Option<Value> {
         let (values, rest) = match path {
             ["tags", rest @ ..] => (self.tags.as_deref()?, rest),
@@ -103,28 +98,28 @@ impl Twin {
         rest.iter().try_fold(values.get(*first)?, |value, name| value.get(name)).cloned()
     }
 
-    /// Whether a desired property is other than what the device has reported of it.
-    pub(crate) fn wants(&self, property: &str) -> bool {
-        let wanted = self.desired.as_deref().and_then(|desired| desired.values.get(property));
+    /// Returns `true` if the desired property is set and differs from the reported one.
+    pub(crate) fn has_pending_desired(&self, property: &str) -> bool {
+        let value = self.desired.as_deref().and_then(|desired| desired.values.get(property));
         let reported = self.reported.as_deref().and_then(|reported| reported.values.get(property));
-        wanted.is_some() && wanted != reported
+        value.is_some() && value != reported
     }
 
-    /// The device reports a desired property as it is wanted.
-    pub(crate) fn report_as_wanted(&mut self, property: &str, now: Time) {
-        let wanted = self.desired.as_deref().and_then(|desired| desired.values.get(property)).cloned();
-        let reported = Object::from_iter(wanted.map(|wanted| (property.to_owned(), wanted)));
+    /// Copies a desired property to the reported properties.
+    pub(crate) fn report_desired(&mut self, property: &str, now: Time) {
+        let value = self.desired.as_deref().and_then(|desired| desired.values.get(property)).cloned();
+        let reported = Object::from_iter(value.map(|value| (property.to_owned(), value)));
         self.reported.get_or_insert_default().patch(&reported, now);
         self.version += 1;
     }
 
-    /// Merges a PATCH: nulls delete. Nothing changes where anything of it is refused.
+    /// Merges a patch, in which null deletes a key. The twin is unchanged on error.
     pub(crate) fn patch(
         &mut self,
         tags: Option<&Object>,
         desired: Option<&Object>,
         now: Time,
-    ) -> Result<(), HubRefusal> {
+    ) -> Result<(), HubApiError> {
         let mut next = self.clone();
         if let Some(tags) = tags {
             merge(next.tags.get_or_insert_default(), tags);
@@ -138,13 +133,13 @@ impl Twin {
         Ok(())
     }
 
-    /// Replaces by a PUT: what is not there is gone.
+    /// Replaces the tags and desired properties. An omitted section is cleared.
     pub(crate) fn replace(
         &mut self,
         tags: Option<&Object>,
         desired: Option<&Object>,
         now: Time,
-    ) -> Result<(), HubRefusal> {
+    ) -> Result<(), HubApiError> {
         let version = self.desired.as_deref().map_or(1, |desired| desired.version.max(1));
         let mut next = Self { tags: None, desired: None, ..self.clone() };
         if let Some(tags) = tags {
@@ -159,15 +154,15 @@ impl Twin {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), HubRefusal> {
+    fn check(&self) -> Result<(), HubApiError> {
         let sections = [&self.desired, &self.reported].into_iter().flatten();
         let sections = sections.map(|section| (&section.values, SECTION_BYTES_MAX));
         let tags = self.tags.as_deref().map(|tags| (tags, TAGS_BYTES_MAX));
         for (values, bytes_max) in sections.chain(tags) {
             let bytes = Value::Object(values.clone()).to_string().len();
             if bytes > bytes_max {
-                let told = format!("A twin section has {bytes} bytes, and may have {bytes_max}");
-                return Err(HubRefusal::argument(told));
+                let message = format!("A twin section has {bytes} bytes, and may have {bytes_max}");
+                return Err(HubApiError::argument(message));
             }
             check_object(values, 1)?;
         }
@@ -175,7 +170,7 @@ impl Twin {
     }
 }
 
-impl Section {
+impl TwinSection {
     fn patch(&mut self, patch: &Object, now: Time) {
         self.version += 1;
         self.updated = now;
@@ -185,16 +180,16 @@ impl Section {
             .map(|(n, v)| (n.clone(), v.clone()))
             .collect();
         merge(&mut self.values, &patch);
-        stamp(&mut self.metadata, &patch, now, self.version);
+        update_metadata(&mut self.metadata, &patch, now, self.version);
     }
 
-    fn show(&self) -> Value {
-        let mut shown = self.values.clone();
+    fn to_json(&self) -> Value {
+        let mut output = self.values.clone();
         let mut metadata = self.metadata.clone();
         metadata.insert("$lastUpdated".to_owned(), json!(self.updated.to_string()));
-        shown.insert("$metadata".to_owned(), Value::Object(metadata));
-        shown.insert("$version".to_owned(), json!(self.version.max(1)));
-        Value::Object(shown)
+        output.insert("$metadata".to_owned(), Value::Object(metadata));
+        output.insert("$version".to_owned(), json!(self.version.max(1)));
+        Value::Object(output)
     }
 }
 
@@ -217,7 +212,7 @@ fn merge(values: &mut Object, patch: &Object) {
     }
 }
 
-fn stamp(metadata: &mut Object, patch: &Object, now: Time, version: u64) {
+fn update_metadata(metadata: &mut Object, patch: &Object, now: Time, version: u64) {
     for (name, value) in patch {
         if value.is_null() {
             metadata.remove(name);
@@ -228,42 +223,42 @@ fn stamp(metadata: &mut Object, patch: &Object, now: Time, version: u64) {
             entry.insert("$lastUpdated".to_owned(), json!(now.to_string()));
             entry.insert("$lastUpdatedVersion".to_owned(), json!(version));
             if let Value::Object(inner) = value {
-                stamp(entry, inner, now, version);
+                update_metadata(entry, inner, now, version);
             }
         }
     }
 }
 
-fn check_object(values: &Object, level: usize) -> Result<(), HubRefusal> {
+fn check_object(values: &Object, level: usize) -> Result<(), HubApiError> {
     if level > LEVELS_MAX {
         return Err(too_deep());
     }
     for (name, value) in values {
         let illegal = |c: char| c.is_control() || ".$# ".contains(c);
         if name.len() > KEY_BYTES_MAX || name.is_empty() || name.contains(illegal) {
-            return Err(HubRefusal::argument("A key of a twin is too long, or holds one of . $ # space"));
+            return Err(HubApiError::argument("A key of a twin is too long, or holds one of . $ # space"));
         }
         check_value(value, level)?;
     }
     Ok(())
 }
 
-fn too_deep() -> HubRefusal {
-    HubRefusal::argument(format!("A twin section has more than {LEVELS_MAX} levels"))
+fn too_deep() -> HubApiError {
+    HubApiError::argument(format!("A twin section has more than {LEVELS_MAX} levels"))
 }
 
-/// How large an integer is, either way; none for a fraction.
+/// Returns an integer's absolute value, or `None` for a float.
 fn magnitude(number: &serde_json::Number) -> Option<u64> {
     number.as_u64().or_else(|| number.as_i64().map(i64::unsigned_abs))
 }
 
-fn check_value(value: &Value, level: usize) -> Result<(), HubRefusal> {
+fn check_value(value: &Value, level: usize) -> Result<(), HubApiError> {
     match value {
         Value::String(text) if text.len() > TEXT_BYTES_MAX => {
-            Err(HubRefusal::argument(format!("A text of a twin has more than {TEXT_BYTES_MAX} bytes")))
+            Err(HubApiError::argument(format!("A text of a twin has more than {TEXT_BYTES_MAX} bytes")))
         }
         Value::Number(number) if magnitude(number).is_some_and(|n| n > INTEGER_MAX) => {
-            Err(HubRefusal::argument("An integer of a twin is out of its bounds"))
+            Err(HubApiError::argument("An integer of a twin is out of its bounds"))
         }
         Value::Array(_) if level >= LEVELS_MAX => Err(too_deep()),
         Value::Array(values) => values.iter().try_for_each(|value| check_value(value, level + 1)),
@@ -283,7 +278,7 @@ mod tests {
     const NOW: Time = Time::from_unix_seconds(1_700_000_000);
 
     #[test]
-    fn a_patch_merges_and_null_deletes() {
+    fn patch_merges_and_null_deletes() {
         let mut twin = Twin::new(Some(&object(json!({"tags": {"a": {"b": 1, "c": 2}}}))), NOW);
         twin.patch(Some(&object(json!({"a": {"b": null, "d": 3}}))), Some(&object(json!({"x": 1}))), NOW)
             .unwrap();
@@ -299,20 +294,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wanted_is_done_once_for_each_value() {
+    fn desired_value_is_pending_until_reported() {
         let mut twin = Twin::new(None, NOW);
-        assert!(!twin.wants("x"));
+        assert!(!twin.has_pending_desired("x"));
         for value in [1, 2] {
             twin.patch(None, Some(&object(json!({ "x": value }))), NOW).unwrap();
-            assert!(twin.wants("x") && !twin.wants("y"));
-            twin.report_as_wanted("x", NOW);
-            assert!(!twin.wants("x"));
+            assert!(twin.has_pending_desired("x") && !twin.has_pending_desired("y"));
+            twin.report_desired("x", NOW);
+            assert!(!twin.has_pending_desired("x"));
             assert_eq!(twin.find(&["properties", "reported", "x"]), Some(json!(value)));
         }
     }
 
     #[test]
-    fn what_no_hub_takes_changes_nothing() {
+    fn invalid_patch_leaves_twin_unchanged() {
         let mut twin = Twin::new(None, NOW);
         let deep = (0..11).fold(json!(1), |inner, _| json!({ "a": inner }));
         let lists = (0..10).fold(json!(1), |inner, _| json!([inner]));
@@ -334,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_just_within_the_bounds_is_taken() {
+    fn values_at_the_limits_are_accepted() {
         let mut twin = Twin::new(None, NOW);
         let lists = (0..9).fold(json!(1), |inner, _| json!([inner]));
         let deep = (0..10).fold(json!(1), |inner, _| json!({ "a": inner }));
@@ -346,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn an_initial_twin_is_held_to_the_bounds_of_twins() {
+    fn initial_twin_is_validated() {
         let check = |initial: Value| Twin::check_initial(&object(initial));
         check(json!({"tags": {"a": 1}, "properties": {"desired": {"b": [1], "$version": 1}}})).unwrap();
         check(json!({"tags": null})).unwrap();

@@ -5,66 +5,68 @@ use serde_json::{Value, json};
 
 use crate::support::*;
 
-fn device(id: &str) -> Ask {
-    ask().body(json!({ "deviceId": id }))
+fn device(id: &str) -> TestRequest {
+    request().body(json!({ "deviceId": id }))
 }
 
 #[tokio::test]
-async fn an_identity_is_created_replaced_and_deleted_by_its_etag() {
-    let stage = Stage::new().await;
+async fn identity_writes_check_etag() {
+    let bed = TestBed::new().await;
     let path = "/devices/dev%231%3Fx%25y";
     let id = "dev#1?x%y";
-    let made = stage.call("PUT", HUB_A, path, device(id)).await.expect(200).body;
-    assert_eq!(made["deviceId"], id);
-    let etag = made["etag"].as_str().unwrap().to_owned();
-    stage.call("PUT", HUB_A, path, device(id)).await.expect(409);
-    stage.call("PUT", HUB_A, "/devices/none", device("none").with("if-match", "*")).await.expect(404);
-    let stale = stage.call("PUT", HUB_A, path, device(id).with("if-match", "\"x\"")).await.expect(412);
+    let created = bed.call("PUT", HUB_A, path, device(id)).await.expect(200).body;
+    assert_eq!(created["deviceId"], id);
+    let etag = created["etag"].as_str().unwrap().to_owned();
+    bed.call("PUT", HUB_A, path, device(id)).await.expect(409);
+    bed.call("PUT", HUB_A, "/devices/none", device("none").with_header("if-match", "*")).await.expect(404);
+    let stale = bed.call("PUT", HUB_A, path, device(id).with_header("if-match", "\"x\"")).await.expect(412);
     assert_eq!(stale.header("iothub-errorcode"), Some("PreconditionFailed"));
-    let keys = made["authentication"]["symmetricKey"].clone();
-    let replaced =
-        stage.call("PUT", HUB_A, path, device(id).with("if-match", format!("\"{etag}\""))).await.expect(200);
-    assert_ne!(replaced.body["authentication"]["symmetricKey"], keys, "left out keys are minted anew");
-    assert_eq!(replaced.body["generationId"], made["generationId"]);
-    let twin = stage.call("GET", HUB_A, "/twins/dev%231%3Fx%25y", ask()).await.expect(200).body;
+    let keys = created["authentication"]["symmetricKey"].clone();
+    let replaced = bed
+        .call("PUT", HUB_A, path, device(id).with_header("if-match", format!("\"{etag}\"")))
+        .await
+        .expect(200);
+    assert_ne!(replaced.body["authentication"]["symmetricKey"], keys, "omitted keys are regenerated");
+    assert_eq!(replaced.body["generationId"], created["generationId"]);
+    let twin = bed.call("GET", HUB_A, "/twins/dev%231%3Fx%25y", request()).await.expect(200).body;
     assert_eq!(twin["deviceEtag"], replaced.body["etag"]);
     assert_eq!(twin["etag"], "AAAAAAAAAAE=");
-    let missing = stage.call("DELETE", HUB_A, path, ask()).await.expect(412);
+    let missing = bed.call("DELETE", HUB_A, path, request()).await.expect(412);
     assert!(missing.text.contains("Etag missing"));
-    stage.call("DELETE", HUB_A, path, ask().with("if-match", "\"*\"")).await.expect(204);
-    stage.call("DELETE", HUB_A, path, ask().with("if-match", "*")).await.expect(404);
-    stage.call("PUT", HUB_A, "/devices/a%2Fb", device("a/b")).await.expect(400);
-    stage.call("PUT", HUB_A, "/devices/a", device("b")).await.expect(400);
+    bed.call("DELETE", HUB_A, path, request().with_header("if-match", "\"*\"")).await.expect(204);
+    bed.call("DELETE", HUB_A, path, request().with_header("if-match", "*")).await.expect(404);
+    bed.call("PUT", HUB_A, "/devices/a%2Fb", device("a/b")).await.expect(400);
+    bed.call("PUT", HUB_A, "/devices/a", device("b")).await.expect(400);
     let one = json!({ "deviceId": "a", "authentication": { "symmetricKey": { "primaryKey": KEY } } });
-    stage.call("PUT", HUB_A, "/devices/a", ask().body(one)).await.expect(400);
+    bed.call("PUT", HUB_A, "/devices/a", request().body(one)).await.expect(400);
 }
 
 #[tokio::test]
-async fn rights_are_told_apart() {
-    let stage = Stage::new().await;
+async fn rights_and_api_version_are_enforced() {
+    let bed = TestBed::new().await;
     let token = sas(HUB_A, &key(), Some("registryReadWrite"), START.unix_seconds() + 9_999);
-    let with = || ask().with("authorization", token.clone());
-    stage.send("PUT", HUB_A, "/devices/d?api-version=2021-04-12", with().body(json!({}))).await.expect(200);
-    let refused = stage.send("GET", HUB_A, "/twins/d?api-version=2021-04-12", with()).await.expect(401);
-    assert_eq!(refused.header("iothub-errorcode"), Some("IotHubUnauthorizedAccess"));
-    let missing = stage.send("GET", HUB_A, "/devices/d?api-version=2021-04-12", ask()).await.expect(401);
+    let with = || request().with_header("authorization", token.clone());
+    bed.send("PUT", HUB_A, "/devices/d?api-version=2021-04-12", with().body(json!({}))).await.expect(200);
+    let rejected = bed.send("GET", HUB_A, "/twins/d?api-version=2021-04-12", with()).await.expect(401);
+    assert_eq!(rejected.header("iothub-errorcode"), Some("IotHubUnauthorizedAccess"));
+    let missing = bed.send("GET", HUB_A, "/devices/d?api-version=2021-04-12", request()).await.expect(401);
     assert_eq!(missing.header("iothub-errorcode"), Some("IotHubUnauthorized"));
-    let version = stage.send("GET", HUB_A, "/devices/d", with()).await.expect(400);
+    let version = bed.send("GET", HUB_A, "/devices/d", with()).await.expect(400);
     assert_eq!(version.header("iothub-errorcode"), Some("InvalidProtocolVersion"));
-    // A hub's token opens no other hub.
-    stage.send("GET", HUB_B, "/devices/d?api-version=2021-04-12", with()).await.expect(401);
+    // A token is valid for only one hub.
+    bed.send("GET", HUB_B, "/devices/d?api-version=2021-04-12", with()).await.expect(401);
 }
 
 #[tokio::test]
-async fn bulk_takes_every_spelling_and_does_each_item_by_itself() {
-    let stage = Stage::new().await;
-    let bulk = |items: Value| stage.call("POST", HUB_A, "/devices/", ask().body(items));
-    let good = bulk(json!([
+async fn bulk_ignores_case_and_applies_items_independently() {
+    let bed = TestBed::new().await;
+    let bulk = |items: Value| bed.call("POST", HUB_A, "/devices/", request().body(items));
+    let success = bulk(json!([
         { "id": "a", "importMode": "create", "tags": { "ring": 1 } },
         { "id": "b", "importMode": "Create", "status": "disabled" },
     ]));
-    assert_eq!(good.await.expect(200).body, json!({ "isSuccessful": true, "errors": [], "warnings": [] }));
-    let etag = stage.call("GET", HUB_A, "/devices/a", ask()).await.body["etag"].clone();
+    assert_eq!(success.await.expect(200).body, json!({ "isSuccessful": true, "errors": [], "warnings": [] }));
+    let etag = bed.call("GET", HUB_A, "/devices/a", request()).await.body["etag"].clone();
     bulk(json!([{ "id": "a", "importMode": "UpdateIfMatchETag", "etag": etag, "status": "disabled" }]))
         .await
         .expect(200);
@@ -76,62 +78,62 @@ async fn bulk_takes_every_spelling_and_does_each_item_by_itself() {
     let mixed = mixed.await.expect(400).body;
     let codes: Vec<_> = mixed["errors"].as_array().unwrap().iter().map(|error| &error["errorCode"]).collect();
     assert_eq!(codes, ["PreconditionFailed", "ArgumentInvalid"]);
-    stage.call("GET", HUB_A, "/devices/b", ask()).await.expect(404);
+    bed.call("GET", HUB_A, "/devices/b", request()).await.expect(404);
     let twice = bulk(json!([{ "id": "t", "importMode": "create" }, { "id": "t", "importMode": "delete" }]));
     let twice = twice.await.expect(400);
     assert_eq!(twice.header("iothub-errorcode"), Some("DeviceDefinedMultipleTimes"));
-    stage.call("GET", HUB_A, "/devices/t", ask()).await.expect(404);
+    bed.call("GET", HUB_A, "/devices/t", request()).await.expect(404);
     let twin =
         bulk(json!([{ "id": "a", "importMode": "updateTwin", "properties": { "desired": { "x": 1 } } }]));
     twin.await.expect(200);
-    let twin = stage.call("GET", HUB_A, "/twins/a", ask()).await.body;
+    let twin = bed.call("GET", HUB_A, "/twins/a", request()).await.body;
     assert_eq!((&twin["tags"]["ring"], &twin["properties"]["desired"]["x"]), (&json!(1), &json!(1)));
-    let many: Vec<_> = (0..101).map(|no| json!({ "id": format!("x{no}") })).collect();
+    let many: Vec<_> = (0..101).map(|index| json!({ "id": format!("x{index}") })).collect();
     bulk(json!(many)).await.expect(413);
 }
 
 #[tokio::test]
 async fn queries_lag_behind_the_registry() {
-    let stage = Stage::new().await;
-    stage.command(Command::QueryLag { hub: HUB_A.into(), ms: 1_400 }).await;
+    let bed = TestBed::new().await;
+    bed.command(Command::QueryLag { hub: HUB_A.into(), ms: 1_400 }).await;
     let ids = || async {
-        let body = ask().body(json!({ "query": "SELECT deviceId FROM devices" }));
-        let page = stage.call("POST", HUB_A, "/devices/query", body).await.expect(200);
+        let body = request().body(json!({ "query": "SELECT deviceId FROM devices" }));
+        let page = bed.call("POST", HUB_A, "/devices/query", body).await.expect(200);
         assert_eq!(page.header("x-ms-item-type"), Some("Raw"));
         page.body.as_array().unwrap().iter().map(|row| row["deviceId"].clone()).collect::<Vec<_>>()
     };
-    stage.call("PUT", HUB_A, "/devices/a", device("a")).await.expect(200);
-    stage.call("GET", HUB_A, "/devices/a", ask()).await.expect(200);
+    bed.call("PUT", HUB_A, "/devices/a", device("a")).await.expect(200);
+    bed.call("GET", HUB_A, "/devices/a", request()).await.expect(200);
     assert!(ids().await.is_empty());
-    stage.advance_ms(1_400);
+    bed.advance_ms(1_400);
     assert_eq!(ids().await, ["a"]);
-    stage.call("DELETE", HUB_A, "/devices/a", ask().with("if-match", "*")).await.expect(204);
-    stage.call("GET", HUB_A, "/devices/a", ask()).await.expect(404);
+    bed.call("DELETE", HUB_A, "/devices/a", request().with_header("if-match", "*")).await.expect(204);
+    bed.call("GET", HUB_A, "/devices/a", request()).await.expect(404);
     assert_eq!(ids().await, ["a"]);
-    stage.advance_ms(1_400);
+    bed.advance_ms(1_400);
     assert!(ids().await.is_empty());
 }
 
 #[tokio::test]
-async fn devices_answer_methods_as_they_were_told_to() {
-    let stage = Stage::new().await;
-    stage.call("PUT", HUB_A, "/devices/d", device("d")).await.expect(200);
-    let body = |more: Value| {
+async fn method_response_follows_device_behaviour() {
+    let bed = TestBed::new().await;
+    bed.call("PUT", HUB_A, "/devices/d", device("d")).await.expect(200);
+    let body = |extra: Value| {
         let mut body = json!({ "methodName": "m", "payload": [1], "responseTimeoutInSeconds": 5 });
-        body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        ask().body(body)
+        body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+        request().body(body)
     };
-    let invoke = |more: Value| stage.call("POST", HUB_A, "/twins/d/methods", body(more));
+    let invoke = |extra: Value| bed.call("POST", HUB_A, "/twins/d/methods", body(extra));
     let offline = invoke(json!({})).await.expect(404);
     assert_eq!(offline.header("iothub-errorcode"), Some("DeviceNotOnline"));
-    stage.command(Command::Connect { hub: HUB_A.into(), device: "d".into() }).await;
+    bed.command(Command::Connect { hub: HUB_A.into(), device: "d".into() }).await;
     assert_eq!(invoke(json!({})).await.expect(200).body, json!({ "status": 200, "payload": [1] }));
-    let module = || stage.call("POST", HUB_A, "/twins/d/modules/m/methods", body(json!({})));
+    let module = || bed.call("POST", HUB_A, "/twins/d/modules/m/methods", body(json!({})));
     assert_eq!(module().await.expect(404).header("iothub-errorcode"), Some("ModuleNotFound"));
-    let made = json!({ "deviceId": "d", "moduleId": "m" });
-    stage.call("PUT", HUB_A, "/devices/d/modules/m", ask().body(made)).await.expect(200);
+    let module_body = json!({ "deviceId": "d", "moduleId": "m" });
+    bed.call("PUT", HUB_A, "/devices/d/modules/m", request().body(module_body)).await.expect(200);
     module().await.expect(200);
-    let behave = |behaviour| stage.command(Command::Behave { device: "d".into(), behaviour });
+    let behave = |behaviour| bed.command(Command::Behave { device: "d".into(), behaviour });
     behave(Behaviour::Fails { status: 500 }).await;
     assert_eq!(invoke(json!({})).await.expect(200).body["status"], 500);
     behave(Behaviour::Offline).await;
@@ -139,71 +141,73 @@ async fn devices_answer_methods_as_they_were_told_to() {
     behave(Behaviour::Slow { ms: 3_000 }).await;
     let slow = invoke(json!({}));
     let (slow, ()) = tokio::join!(slow, async {
-        // The clock stands until the request is held, and then the device has taken its time.
-        while stage
+        // Advance the clock until the slow call completes. It is the fourth call with status 200.
+        while bed
             .command(Command::Calls)
             .await
             .get("hub.method 200")
             .is_none_or(|count| count.as_u64() < Some(4))
         {
             tokio::time::sleep(std::time::Duration::from_millis(2)).await;
-            stage.advance_ms(500);
+            bed.advance_ms(500);
         }
     });
     slow.expect(200);
     behave(Behaviour::Echo).await;
     invoke(json!({ "connectTimeoutInSeconds": 300 })).await.expect(200);
     behave(Behaviour::Silent).await;
-    let (late, ()) = tokio::join!(invoke(json!({})), async {
-        while stage.command(Command::Calls).await.get("hub.method 504").is_none() {
+    let (timed_out, ()) = tokio::join!(invoke(json!({})), async {
+        while bed.command(Command::Calls).await.get("hub.method 504").is_none() {
             tokio::time::sleep(std::time::Duration::from_millis(2)).await;
-            stage.advance_ms(500);
+            bed.advance_ms(500);
         }
     });
-    assert_eq!(late.expect(504).header("iothub-errorcode"), Some("GatewayTimeout"));
+    assert_eq!(timed_out.expect(504).header("iothub-errorcode"), Some("GatewayTimeout"));
     for bad in [
         json!({ "methodName": "" }),
         json!({ "responseTimeoutInSeconds": 4 }),
         json!({ "responseTimeoutInSeconds": 301 }),
         json!({ "connectTimeoutInSeconds": 301 }),
     ] {
-        let refused = invoke(bad.clone()).await.expect(400);
-        assert_eq!(refused.header("iothub-errorcode"), Some("ArgumentInvalid"), "{bad}");
+        let rejected = invoke(bad.clone()).await.expect(400);
+        assert_eq!(rejected.header("iothub-errorcode"), Some("ArgumentInvalid"), "{bad}");
     }
     let disabled = json!({ "deviceId": "d", "status": "disabled" });
-    stage.call("PUT", HUB_A, "/devices/d", ask().with("if-match", "*").body(disabled)).await.expect(200);
-    let gone = invoke(json!({})).await.expect(404);
-    assert_eq!(gone.header("iothub-errorcode"), Some("DeviceNotFound"), "disabled counts as not found");
+    bed.call("PUT", HUB_A, "/devices/d", request().with_header("if-match", "*").body(disabled))
+        .await
+        .expect(200);
+    let not_found = invoke(json!({})).await.expect(404);
+    assert_eq!(not_found.header("iothub-errorcode"), Some("DeviceNotFound"), "disabled counts as not found");
 }
 
 #[tokio::test]
-async fn bursts_are_held_back_and_then_refused() {
-    let stage = Stage::new().await;
+async fn burst_is_delayed_then_rejected() {
+    let bed = TestBed::new().await;
     let mut sent = 0;
-    let refused = loop {
-        let get = stage.call("GET", HUB_A, "/devices/none", ask());
-        let held = async {
+    let rejected = loop {
+        let get = bed.call("GET", HUB_A, "/devices/none", request());
+        let timeout = async {
             tokio::time::sleep(std::time::Duration::from_millis(200)).await;
         };
-        // Where the clock stands, a request that is held back does not return.
+        // The clock is stopped, so a delayed request never returns.
         tokio::select! {
-            reply = get => match reply.status {
+            response = get => match response.status {
                 404 => sent += 1,
-                429 => break Some(reply),
+                429 => break Some(response),
                 other => panic!("{other}"),
             },
-            () = held => {
+            () = timeout => {
                 if sent == 100 {
                     break None;
                 }
-                panic!("held back after {sent}");
+                panic!("delayed after only {sent} requests");
             }
         }
     };
-    assert!(refused.is_none(), "the first after a minute's worth is held back, not refused");
+    assert!(rejected.is_none(), "the first request over the quota must be delayed, not rejected");
     assert_eq!(sent, 100);
-    stage.command(Command::Throttle { enabled: true, factor: 0.01 }).await;
-    let refused = stage.call("GET", HUB_A, "/devices/none", ask()).await.expect(429);
-    assert_eq!(refused.header("iothub-errorcode"), Some("ThrottlingBacklogTimeout"));
-    assert_eq!((refused.header("retry-after"), refused.header("connection")), (None, Some("close")));
+    bed.command(Command::Throttle { enabled: true, factor: 0.01 }).await;
+    let rejected = bed.call("GET", HUB_A, "/devices/none", request()).await.expect(429);
+    assert_eq!(rejected.header("iothub-errorcode"), Some("ThrottlingBacklogTimeout"));
+    assert_eq!((rejected.header("retry-after"), rejected.header("connection")), (None, Some("close")));
 }

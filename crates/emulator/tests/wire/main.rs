@@ -1,4 +1,4 @@
-//! The emulator over real sockets: what a client sees on the wire.
+//! Tests of the emulator's HTTP APIs over loopback sockets.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod device;

@@ -1,12 +1,12 @@
-//! Bodies as they were recorded from the live services, or as their documents show them: ours have the same keys, no
-//! more and no fewer, the same types and the same spellings.
+//! Compares responses with the bodies in `tests/bodies`, which come from Azure or its documentation. Field
+//! names and value types must match exactly.
 
 use berth_emulator::Command;
 use serde_json::{Value, json};
 
 use crate::support::*;
 
-/// Fields whose value belongs to the shape.
+/// Fields whose values must also match.
 const EXACT: [&str; 9] = [
     "status",
     "substatus",
@@ -24,18 +24,18 @@ fn recorded(name: &str) -> Value {
     serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap()
 }
 
-/// What a text looks like: a time, a GUID, an operation ID, or a text with its words.
-fn look(text: &str) -> String {
-    let mut look = String::new();
-    for (at, word) in text.split(|c: char| !c.is_ascii_alphanumeric()).enumerate() {
-        if at > 0 {
-            look.push('.');
+/// Reduces an ID to its separators and the lengths of its hexadecimal parts.
+fn id_pattern(text: &str) -> String {
+    let mut id_pattern = String::new();
+    for (index, word) in text.split(|c: char| !c.is_ascii_alphanumeric()).enumerate() {
+        if index > 0 {
+            id_pattern.push('.');
         }
         if word.len() > 3 && word.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            look.push_str(&format!("x{}", word.len()));
+            id_pattern.push_str(&format!("x{}", word.len()));
         }
     }
-    look
+    id_pattern
 }
 
 fn is_time(text: &str) -> bool {
@@ -44,8 +44,8 @@ fn is_time(text: &str) -> bool {
 }
 
 #[track_caller]
-fn compare(path: &str, recorded: &Value, ours: &Value) {
-    match (recorded, ours) {
+fn compare(path: &str, recorded: &Value, actual: &Value) {
+    match (recorded, actual) {
         (Value::Object(a), Value::Object(b)) => {
             let keys = |object: &serde_json::Map<String, Value>| object.keys().cloned().collect::<Vec<_>>();
             assert_eq!(keys(a), keys(b), "keys of {path}");
@@ -59,8 +59,8 @@ fn compare(path: &str, recorded: &Value, ours: &Value) {
         }
         (Value::Array(a), Value::Array(b)) => {
             assert_eq!(a.is_empty(), b.is_empty(), "{path}");
-            for ours in b {
-                compare(&format!("{path}[]"), &a[0], ours);
+            for actual in b {
+                compare(&format!("{path}[]"), &a[0], actual);
             }
         }
         (Value::String(a), Value::String(b)) if path.ends_with("/Message") && a.starts_with('{') => {
@@ -72,23 +72,23 @@ fn compare(path: &str, recorded: &Value, ours: &Value) {
         (Value::String(a), Value::String(b)) => {
             assert_eq!(is_time(a), is_time(b), "{path}: {a} {b}");
             if path.ends_with("/trackingId") || path.ends_with("/operationId") {
-                assert_eq!(look(a).len(), look(b).len(), "{path}: {a} {b}");
+                assert_eq!(id_pattern(a).len(), id_pattern(b).len(), "{path}: {a} {b}");
             }
         }
         (Value::Number(_), Value::Number(_))
         | (Value::Bool(_), Value::Bool(_))
         | (Value::Null, Value::Null) => {}
-        _ => panic!("{path}: recorded {recorded}, ours {ours}"),
+        _ => panic!("{path}: recorded {recorded}, actual {actual}"),
     }
 }
 
 #[track_caller]
-fn same(name: &str, ours: &Value) {
-    compare(name, &recorded(name), ours);
+fn assert_shape(name: &str, actual: &Value) {
+    compare(name, &recorded(name), actual);
 }
 
 #[test]
-fn the_comparison_can_fail() {
+fn comparison_detects_differences() {
     let differs = |a: Value, b: Value| std::panic::catch_unwind(|| compare("", &a, &b)).is_err();
     assert!(differs(json!({ "a": 1 }), json!({ "a": 1, "b": null })));
     assert!(differs(json!({ "a": 1, "b": null }), json!({ "a": 1 })));
@@ -99,116 +99,142 @@ fn the_comparison_can_fail() {
 }
 
 #[tokio::test]
-async fn bodies_of_the_dps_service_api() {
-    let stage = Stage::new().await;
-    stage.enroll("dev1", json!({ "iotHubs": [HUB_A] })).await;
-    let enrollment = stage.call("GET", DPS, "/enrollments/dev1", ask()).await.body;
-    same("dps_unregistered_state", &enrollment["registrationState"]);
-    stage.register("dev1", &key()).await;
-    same("dps_registration_state", &stage.call("GET", DPS, "/registrations/dev1", ask()).await.body);
+async fn dps_service_bodies_match_azure() {
+    let bed = TestBed::new().await;
+    bed.enroll("dev1", json!({ "iotHubs": [HUB_A] })).await;
+    let enrollment = bed.call("GET", DPS, "/enrollments/dev1", request()).await.body;
+    assert_shape("dps_unregistered_state", &enrollment["registrationState"]);
+    bed.register("dev1", &key()).await;
+    assert_shape(
+        "dps_registration_state",
+        &bed.call("GET", DPS, "/registrations/dev1", request()).await.body,
+    );
     let item = json!({ "registrationId": "dev1", "attestation": { "type": "symmetricKey" } });
     let other = json!({ "registrationId": "dev2", "attestation": { "type": "symmetricKey" } });
-    let bulk = |item: &Value| ask().body(json!({ "mode": "create", "enrollments": [item] }));
-    same("dps_bulk_success", &stage.call("POST", DPS, "/enrollments", bulk(&other)).await.body);
-    same("dps_bulk_clash", &stage.call("POST", DPS, "/enrollments", bulk(&item)).await.body);
+    let bulk = |item: &Value| request().body(json!({ "mode": "create", "enrollments": [item] }));
+    assert_shape("dps_bulk_success", &bed.call("POST", DPS, "/enrollments", bulk(&other)).await.body);
+    assert_shape("dps_bulk_clash", &bed.call("POST", DPS, "/enrollments", bulk(&item)).await.body);
     let group = json!({ "enrollmentGroupId": "g", "attestation": { "type": "symmetricKey" } });
-    let bulk = ask().body(json!({ "mode": "create", "enrollmentGroups": [group] }));
-    stage.call("POST", DPS, "/enrollmentGroups", bulk.clone()).await;
-    same("dps_bulk_group_clash", &stage.call("POST", DPS, "/enrollmentGroups", bulk).await.body);
-    let stranger = ask().with("authorization", "Bearer nobody");
-    same("dps_error_401", &stage.call("GET", DPS, "/enrollments/dev1", stranger).await.expect(401).body);
-    same("dps_error_404", &stage.call("GET", DPS, "/enrollmentGroups/none", ask()).await.expect(404).body);
-    stage.command(Command::Throttle { enabled: true, factor: 0.001 }).await;
-    stage.call("GET", DPS, "/enrollments/dev1", ask()).await;
-    same("dps_error_429", &stage.call("GET", DPS, "/enrollments/dev1", ask()).await.expect(429).body);
+    let bulk = request().body(json!({ "mode": "create", "enrollmentGroups": [group] }));
+    bed.call("POST", DPS, "/enrollmentGroups", bulk.clone()).await;
+    assert_shape("dps_bulk_group_clash", &bed.call("POST", DPS, "/enrollmentGroups", bulk).await.body);
+    let bad_token = request().with_header("authorization", "Bearer unknown");
+    assert_shape(
+        "dps_error_401",
+        &bed.call("GET", DPS, "/enrollments/dev1", bad_token).await.expect(401).body,
+    );
+    assert_shape(
+        "dps_error_404",
+        &bed.call("GET", DPS, "/enrollmentGroups/none", request()).await.expect(404).body,
+    );
+    bed.command(Command::Throttle { enabled: true, factor: 0.001 }).await;
+    bed.call("GET", DPS, "/enrollments/dev1", request()).await;
+    assert_shape(
+        "dps_error_429",
+        &bed.call("GET", DPS, "/enrollments/dev1", request()).await.expect(429).body,
+    );
 }
 
 #[tokio::test]
-async fn bodies_of_the_device_api() {
-    let stage = Stage::new().await;
-    stage.enroll("dev1", json!({})).await;
-    let begun = stage.device("PUT", "dev1", "/register", &key(), json!({})).await.body;
-    same("device_registering", &begun);
-    let rest = format!("/operations/{}", begun["operationId"].as_str().unwrap());
-    same("device_polling", &stage.device("GET", "dev1", &rest, &key(), json!({})).await.body);
-    let clash = stage.device("PUT", "dev1", "/register", &key(), json!({})).await.expect(409).body;
-    same("dps_error_409", &clash);
-    stage.advance_ms(2_000);
-    same("device_assigned_individual", &stage.device("GET", "dev1", &rest, &key(), json!({})).await.body);
+async fn device_api_bodies_match_azure() {
+    let bed = TestBed::new().await;
+    bed.enroll("dev1", json!({})).await;
+    let accepted = bed.device("PUT", "dev1", "/register", &key(), json!({})).await.body;
+    assert_shape("device_registering", &accepted);
+    let suffix = format!("/operations/{}", accepted["operationId"].as_str().unwrap());
+    assert_shape("device_polling", &bed.device("GET", "dev1", &suffix, &key(), json!({})).await.body);
+    let conflict = bed.device("PUT", "dev1", "/register", &key(), json!({})).await.expect(409).body;
+    assert_shape("dps_error_409", &conflict);
+    bed.advance_ms(2_000);
+    assert_shape(
+        "device_assigned_individual",
+        &bed.device("GET", "dev1", &suffix, &key(), json!({})).await.body,
+    );
 
     let keys = json!({ "primaryKey": KEY, "secondaryKey": KEY });
     let group =
         json!({ "enrollmentGroupId": "g", "attestation": { "type": "symmetricKey", "symmetricKey": keys } });
-    stage.call("PUT", DPS, "/enrollmentGroups/g", ask().body(group)).await.expect(200);
+    bed.call("PUT", DPS, "/enrollmentGroups/g", request().body(group)).await.expect(200);
     let mac = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key());
     let derived = ring::hmac::sign(&mac, b"dev2").as_ref().to_vec();
-    same("device_assigned_group", &stage.register("dev2", &derived).await);
+    assert_shape("device_assigned_group", &bed.register("dev2", &derived).await);
 
-    // Nobody listens on port 9: the webhook answers as a gateway that reaches nobody.
+    // Port 9 is assumed to be closed. The emulator treats the connection error as a 503.
     let definition = json!({ "webhookUrl": "http://127.0.0.1:9/", "apiVersion": "2021-10-01" });
-    stage
-        .enroll("dev3", json!({ "allocationPolicy": "custom", "customAllocationDefinition": definition }))
+    bed.enroll("dev3", json!({ "allocationPolicy": "custom", "customAllocationDefinition": definition }))
         .await;
-    stage.command(Command::Throttle { enabled: false, factor: 1.0 }).await;
-    let begun = stage.device("PUT", "dev3", "/register", &key(), json!({})).await.body;
-    let rest = format!("/operations/{}", begun["operationId"].as_str().unwrap());
+    bed.command(Command::Throttle { enabled: false, factor: 1.0 }).await;
+    let accepted = bed.device("PUT", "dev3", "/register", &key(), json!({})).await.body;
+    let suffix = format!("/operations/{}", accepted["operationId"].as_str().unwrap());
     let failed = loop {
-        let polled = stage.device("GET", "dev3", &rest, &key(), json!({})).await;
+        let polled = bed.device("GET", "dev3", &suffix, &key(), json!({})).await;
         if polled.status == 200 {
             break polled.body;
         }
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
-        stage.advance_ms(5_000);
+        bed.advance_ms(5_000);
     };
-    same("device_failed", &failed);
-    stage.enroll("dev1", json!({ "provisioningStatus": "disabled" })).await;
-    same("device_disabled", &stage.device("PUT", "dev1", "/register", &key(), json!({})).await.body);
+    assert_shape("device_failed", &failed);
+    bed.enroll("dev1", json!({ "provisioningStatus": "disabled" })).await;
+    assert_shape("device_disabled", &bed.device("PUT", "dev1", "/register", &key(), json!({})).await.body);
 }
 
 #[tokio::test]
-async fn bodies_of_a_hub() {
-    let stage = Stage::new().await;
-    let call = |method: &'static str, path: &'static str, ask: Ask| stage.call(method, HUB_A, path, ask);
-    same("hub_device_not_found", &call("GET", "/devices/sensor-1", ask()).await.body);
-    let made = call("PUT", "/devices/sensor-1", ask().body(json!({ "deviceId": "sensor-1" })))
+async fn hub_bodies_match_azure() {
+    let bed = TestBed::new().await;
+    let call = |method: &'static str, path: &'static str, request: TestRequest| {
+        bed.call(method, HUB_A, path, request)
+    };
+    assert_shape("hub_device_not_found", &call("GET", "/devices/sensor-1", request()).await.body);
+    let created = call("PUT", "/devices/sensor-1", request().body(json!({ "deviceId": "sensor-1" })))
         .await
         .expect(200)
         .body;
-    same("hub_device", &made);
-    let again =
-        call("PUT", "/devices/sensor-1", ask().body(json!({ "deviceId": "sensor-1" }))).await.expect(409);
-    assert_eq!(again.header("iothub-errorcode"), Some("DeviceAlreadyExists"));
-    same("hub_device_exists", &again.body);
-    same("hub_twin", &call("GET", "/twins/sensor-1", ask()).await.body);
-    let bulk = ask().body(json!([{ "id": "sensor-1", "importMode": "create" }]));
-    same("hub_bulk_failed", &call("POST", "/devices", bulk).await.expect(400).body);
-    let module = || ask().body(json!({ "deviceId": "sensor-1", "moduleId": "telemetry" }));
+    assert_shape("hub_device", &created);
+    let duplicate =
+        call("PUT", "/devices/sensor-1", request().body(json!({ "deviceId": "sensor-1" }))).await.expect(409);
+    assert_eq!(duplicate.header("iothub-errorcode"), Some("DeviceAlreadyExists"));
+    assert_shape("hub_device_exists", &duplicate.body);
+    assert_shape("hub_twin", &call("GET", "/twins/sensor-1", request()).await.body);
+    let bulk = request().body(json!([{ "id": "sensor-1", "importMode": "create" }]));
+    assert_shape("hub_bulk_failed", &call("POST", "/devices", bulk).await.expect(400).body);
+    let module = || request().body(json!({ "deviceId": "sensor-1", "moduleId": "telemetry" }));
     call("PUT", "/devices/sensor-1/modules/telemetry", module()).await.expect(200);
-    same(
+    assert_shape(
         "hub_module_exists",
         &call("PUT", "/devices/sensor-1/modules/telemetry", module()).await.expect(409).body,
     );
-    same("hub_device_statistics", &call("GET", "/statistics/devices", ask()).await.body);
-    same("hub_purge", &call("DELETE", "/devices/sensor-1/commands", ask()).await.body);
-    let method =
-        || ask().body(json!({ "methodName": "m", "payload": { "in": 5 }, "responseTimeoutInSeconds": 5 }));
-    same("hub_method_offline", &call("POST", "/twins/sensor-1/methods", method()).await.expect(404).body);
-    same("hub_method_missing", &call("POST", "/twins/sensor-2/methods", method()).await.expect(404).body);
-    stage.command(Command::Connect { hub: HUB_A.into(), device: "sensor-1".into() }).await;
-    same("hub_method_answered", &call("POST", "/twins/sensor-1/methods", method()).await.expect(200).body);
+    assert_shape("hub_device_statistics", &call("GET", "/statistics/devices", request()).await.body);
+    assert_shape("hub_purge", &call("DELETE", "/devices/sensor-1/commands", request()).await.body);
+    let method = || {
+        request().body(json!({ "methodName": "m", "payload": { "in": 5 }, "responseTimeoutInSeconds": 5 }))
+    };
+    assert_shape(
+        "hub_method_offline",
+        &call("POST", "/twins/sensor-1/methods", method()).await.expect(404).body,
+    );
+    assert_shape(
+        "hub_method_missing",
+        &call("POST", "/twins/sensor-2/methods", method()).await.expect(404).body,
+    );
+    bed.command(Command::Connect { hub: HUB_A.into(), device: "sensor-1".into() }).await;
+    assert_shape(
+        "hub_method_answered",
+        &call("POST", "/twins/sensor-1/methods", method()).await.expect(200).body,
+    );
 }
 
 #[tokio::test]
-async fn bodies_of_arm() {
-    let stage = Stage::new().await;
+async fn arm_bodies_match_azure() {
+    let bed = TestBed::new().await;
     let profile =
         "/subscriptions/s-1/resourceGroups/g-1/providers/Microsoft.Network/trafficManagerProfiles/fleet";
-    same(
+    assert_shape(
         "arm_endpoint",
-        &stage.call("GET", ARM, &format!("{profile}/externalEndpoints/a"), ask()).await.body,
+        &bed.call("GET", ARM, &format!("{profile}/externalEndpoints/a"), request()).await.body,
     );
-    same(
+    assert_shape(
         "arm_error",
-        &stage.call("GET", ARM, &format!("{profile}/externalEndpoints/z"), ask()).await.expect(404).body,
+        &bed.call("GET", ARM, &format!("{profile}/externalEndpoints/z"), request()).await.expect(404).body,
     );
 }

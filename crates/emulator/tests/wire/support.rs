@@ -1,4 +1,4 @@
-//! An emulator on a stepped clock, and a client that knows nothing of its types.
+//! An emulator on a stepped clock, and an HTTP client that uses plain JSON.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,16 +70,15 @@ name = "fleet"
 endpoints = [{ name = "a", target = "a.example.com" }, { name = "b", target = "b.example.com", weight = 5 }]
 "#;
 
-/// An answer.
 #[derive(Debug)]
-pub struct Reply {
+pub struct TestResponse {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Value,
     pub text: String,
 }
 
-impl Reply {
+impl TestResponse {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
@@ -92,24 +91,23 @@ impl Reply {
 }
 
 /// A running emulator and its clock.
-pub struct Stage {
+pub struct TestBed {
     pub running: Running,
     pub clock: Arc<SteppedClock>,
 }
 
-/// One request.
 #[derive(Default, Clone)]
-pub struct Ask {
+pub struct TestRequest {
     pub headers: Vec<(&'static str, String)>,
     pub body: Option<Value>,
 }
 
-pub fn ask() -> Ask {
-    Ask::default()
+pub fn request() -> TestRequest {
+    TestRequest::default()
 }
 
-impl Ask {
-    pub fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
+impl TestRequest {
+    pub fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
     }
@@ -120,7 +118,7 @@ impl Ask {
     }
 }
 
-/// A token over `resource`, with everything encoded as Python's SDK does it.
+/// Builds a SAS token for `resource`, encoded as in the Python SDK.
 pub fn sas(resource: &str, key: &[u8], policy: Option<&str>, expiry: u64) -> String {
     let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
     let resource = encode(resource);
@@ -130,29 +128,29 @@ pub fn sas(resource: &str, key: &[u8], policy: Option<&str>, expiry: u64) -> Str
     format!("SharedAccessSignature sr={resource}&sig={}&se={expiry}{policy}", encode(&signature))
 }
 
-/// A token of a service's owner, which outlives every test.
-pub fn owner(host: &str) -> String {
+/// Returns a long-lived token for the service's owner policy.
+pub fn owner_token(host: &str) -> String {
     let policy = if host.contains("provisioning") { "provisioningserviceowner" } else { "iothubowner" };
     sas(host, &STANDARD.decode(KEY).unwrap(), Some(policy), START.unix_seconds() + 10_000_000)
 }
 
-impl Stage {
+impl TestBed {
     pub async fn new() -> Self {
-        Self::with(CONFIG).await
+        Self::from_toml(CONFIG).await
     }
 
-    pub async fn with(config: &str) -> Self {
-        Self::of(Config::from_toml(config).unwrap()).await
+    pub async fn from_toml(config: &str) -> Self {
+        Self::start(Config::from_toml(config).unwrap()).await
     }
 
-    /// The usual configuration, with changes.
-    pub async fn changed(change: impl FnOnce(&mut Config)) -> Self {
+    /// Starts with a modified [`CONFIG`].
+    pub async fn with_config(change: impl FnOnce(&mut Config)) -> Self {
         let mut config = Config::from_toml(CONFIG).unwrap();
         change(&mut config);
-        Self::of(config).await
+        Self::start(config).await
     }
 
-    async fn of(config: Config) -> Self {
+    async fn start(config: Config) -> Self {
         let clock = Arc::new(SteppedClock::at(START));
         let random = Arc::new(SeededRandomness::new(1));
         let running = Emulator::start(config, Arc::clone(&clock) as Arc<dyn Clock>, random).await.unwrap();
@@ -167,29 +165,37 @@ impl Stage {
         self.running.command(command).await.unwrap()
     }
 
-    /// A request as it is, over a connection of its own.
-    pub async fn send(&self, method: &str, host: &str, target: &str, ask: Ask) -> Reply {
+    /// Sends a request unchanged on a new connection.
+    pub async fn send(&self, method: &str, host: &str, target: &str, request: TestRequest) -> TestResponse {
         let stream = TcpStream::connect(self.running.http_address().unwrap()).await.unwrap();
-        exchange(TokioIo::new(stream), method, host, target, ask).await
+        exchange(TokioIo::new(stream), method, host, target, request).await
     }
 
-    /// A call of the DPS service API, or of a hub, by its owner.
-    pub async fn call(&self, method: &str, host: &str, path: &str, ask: Ask) -> Reply {
+    /// Sends a service API request. Adds the API version, and owner credentials unless the request has its
+    /// own.
+    pub async fn call(&self, method: &str, host: &str, path: &str, request: TestRequest) -> TestResponse {
         let version = match host {
             ARM => "2022-04-01",
             DPS => "2021-10-01",
             _ => "2021-04-12",
         };
-        let authorization = if host == ARM { "Bearer owner-token".to_owned() } else { owner(host) };
-        let ask = match ask.headers.iter().any(|(name, _)| *name == "authorization") {
-            true => ask,
-            false => ask.with("authorization", authorization),
+        let authorization = if host == ARM { "Bearer owner-token".to_owned() } else { owner_token(host) };
+        let request = match request.headers.iter().any(|(name, _)| *name == "authorization") {
+            true => request,
+            false => request.with_header("authorization", authorization),
         };
-        self.send(method, host, &format!("{path}?api-version={version}"), ask).await
+        self.send(method, host, &format!("{path}?api-version={version}"), request).await
     }
 
-    /// A call of the device API, signed with `key`. The body tells the device, unless it tells another or null.
-    pub async fn device(&self, method: &str, id: &str, rest: &str, key: &[u8], mut body: Value) -> Reply {
+    /// Sends a device API request signed with `key`. Adds `registrationId` to the body if it is absent.
+    pub async fn device(
+        &self,
+        method: &str,
+        id: &str,
+        suffix: &str,
+        key: &[u8],
+        mut body: Value,
+    ) -> TestResponse {
         if let Some(body) = body.as_object_mut() {
             body.entry("registrationId").or_insert_with(|| id.into());
         }
@@ -199,22 +205,22 @@ impl Stage {
             Some("registration"),
             START.unix_seconds() + 10_000_000,
         );
-        let target = format!("/{SCOPE}/registrations/{id}{rest}?api-version=2021-06-01");
-        self.send(method, GLOBAL, &target, ask().with("authorization", token).body(body)).await
+        let target = format!("/{SCOPE}/registrations/{id}{suffix}?api-version=2021-06-01");
+        self.send(method, GLOBAL, &target, request().with_header("authorization", token).body(body)).await
     }
 
-    /// Registers a device to its end, and tells the result.
+    /// Registers a device, polls until the operation ends, and returns the final body.
     pub async fn register(&self, id: &str, key: &[u8]) -> Value {
         let body = serde_json::json!({ "registrationId": id });
-        let begun = self.device("PUT", id, "/register", key, body).await;
-        if begun.status == 200 {
-            return begun.body;
+        let accepted = self.device("PUT", id, "/register", key, body).await;
+        if accepted.status == 200 {
+            return accepted.body;
         }
-        let operation = begun.expect(202).body["operationId"].as_str().unwrap().to_owned();
+        let operation = accepted.expect(202).body["operationId"].as_str().unwrap().to_owned();
         loop {
             self.advance_ms(3_000);
-            let rest = format!("/operations/{operation}");
-            let polled = self.device("GET", id, &rest, key, serde_json::json!({})).await;
+            let suffix = format!("/operations/{operation}");
+            let polled = self.device("GET", id, &suffix, key, serde_json::json!({})).await;
             if polled.status == 200 {
                 return polled.body;
             }
@@ -222,16 +228,16 @@ impl Stage {
         }
     }
 
-    /// Enrolls a device with the known key.
-    pub async fn enroll(&self, id: &str, more: Value) -> Value {
+    /// Creates or replaces an enrollment with [`KEY`] and the `extra` fields.
+    pub async fn enroll(&self, id: &str, extra: Value) -> Value {
         let mut body = serde_json::json!({
             "registrationId": id,
             "attestation": { "type": "symmetricKey", "symmetricKey": { "primaryKey": KEY, "secondaryKey": KEY } },
         });
-        body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        let known = self.call("GET", DPS, &format!("/enrollments/{id}"), ask()).await.status == 200;
-        let asked = if known { ask().with("if-match", "*") } else { ask() };
-        self.call("PUT", DPS, &format!("/enrollments/{id}"), asked.body(body)).await.expect(200).body
+        body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+        let exists = self.call("GET", DPS, &format!("/enrollments/{id}"), request()).await.status == 200;
+        let req = if exists { request().with_header("if-match", "*") } else { request() };
+        self.call("PUT", DPS, &format!("/enrollments/{id}"), req.body(body)).await.expect(200).body
     }
 }
 
@@ -239,26 +245,26 @@ pub fn key() -> Vec<u8> {
     STANDARD.decode(KEY).unwrap()
 }
 
-/// One request over `io`.
-pub async fn exchange<T>(io: T, method: &str, host: &str, target: &str, ask: Ask) -> Reply
+/// Sends one request over `io`.
+pub async fn exchange<T>(io: T, method: &str, host: &str, target: &str, request: TestRequest) -> TestResponse
 where
     T: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.unwrap();
     tokio::spawn(connection);
-    let mut request = Request::builder().method(method).uri(target).header("host", host);
-    let kind_told = ask.headers.iter().any(|(name, _)| *name == "content-type");
-    if ask.body.is_some() && !kind_told {
-        request = request.header("content-type", "application/json; charset=utf-8");
+    let mut http_request = Request::builder().method(method).uri(target).header("host", host);
+    let has_content_type = request.headers.iter().any(|(name, _)| *name == "content-type");
+    if request.body.is_some() && !has_content_type {
+        http_request = http_request.header("content-type", "application/json; charset=utf-8");
     }
-    for (name, value) in &ask.headers {
-        request = request.header(*name, value);
+    for (name, value) in &request.headers {
+        http_request = http_request.header(*name, value);
     }
-    let body = ask.body.map(|body| body.to_string()).unwrap_or_default();
-    let request = request.body(Full::new(Bytes::from(body))).unwrap();
-    let (head, body) = sender.send_request(request).await.unwrap().into_parts();
+    let body = request.body.map(|body| body.to_string()).unwrap_or_default();
+    let http_request = http_request.body(Full::new(Bytes::from(body))).unwrap();
+    let (head, body) = sender.send_request(http_request).await.unwrap().into_parts();
     let bytes = body.collect().await.unwrap().to_bytes();
     let text = String::from_utf8(bytes.to_vec()).unwrap();
     let body = serde_json::from_str(&text).unwrap_or(Value::Null);
-    Reply { status: head.status.as_u16(), headers: head.headers, body, text }
+    TestResponse { status: head.status.as_u16(), headers: head.headers, body, text }
 }

@@ -9,19 +9,19 @@ const PROFILE: &str =
 
 #[tokio::test]
 async fn endpoints_are_disabled_reweighted_and_replaced() {
-    let stage = Stage::new().await;
+    let bed = TestBed::new().await;
     let endpoint = |name: &str| format!("{PROFILE}/ExternalEndpoints/{name}");
-    let off = ask().body(json!({ "properties": { "endpointStatus": "Disabled" } }));
-    let told = stage.call("PATCH", ARM, &endpoint("a"), off).await.expect(200).body;
-    assert_eq!(told["properties"]["endpointMonitorStatus"], "Disabled");
-    let weigh = ask().body(json!({ "properties": { "weight": 1_000 } }));
-    stage.call("PATCH", ARM, &endpoint("b"), weigh).await.expect(200);
-    let none = ask().body(json!({ "properties": { "weight": 0 } }));
-    stage.call("PATCH", ARM, &endpoint("b"), none).await.expect(400);
-    let new = || ask().body(json!({ "properties": { "target": "c.example.com" } }));
-    stage.call("PUT", ARM, &endpoint("c"), new()).await.expect(201);
-    stage.call("PUT", ARM, &endpoint("c"), new()).await.expect(200);
-    let profile = stage.call("GET", ARM, PROFILE, ask()).await.expect(200).body;
+    let off = request().body(json!({ "properties": { "endpointStatus": "Disabled" } }));
+    let response = bed.call("PATCH", ARM, &endpoint("a"), off).await.expect(200).body;
+    assert_eq!(response["properties"]["endpointMonitorStatus"], "Disabled");
+    let max_weight = request().body(json!({ "properties": { "weight": 1_000 } }));
+    bed.call("PATCH", ARM, &endpoint("b"), max_weight).await.expect(200);
+    let zero_weight = request().body(json!({ "properties": { "weight": 0 } }));
+    bed.call("PATCH", ARM, &endpoint("b"), zero_weight).await.expect(400);
+    let new = || request().body(json!({ "properties": { "target": "c.example.com" } }));
+    bed.call("PUT", ARM, &endpoint("c"), new()).await.expect(201);
+    bed.call("PUT", ARM, &endpoint("c"), new()).await.expect(200);
+    let profile = bed.call("GET", ARM, PROFILE, request()).await.expect(200).body;
     assert_eq!(profile["properties"]["dnsConfig"]["fqdn"], "fleet.trafficmanager.net");
     let weights: Vec<_> = profile["properties"]["endpoints"]
         .as_array()
@@ -30,25 +30,25 @@ async fn endpoints_are_disabled_reweighted_and_replaced() {
         .map(|e| e["properties"]["weight"].clone())
         .collect();
     assert_eq!(weights, [json!(1), json!(1_000), json!(1)]);
-    let ttl = ask().body(json!({ "properties": { "dnsConfig": { "ttl": 30 } } }));
-    let told = stage.call("PATCH", ARM, PROFILE, ttl).await.expect(200).body;
-    assert_eq!(told["properties"]["dnsConfig"]["ttl"], 30);
-    assert_eq!(told["properties"]["endpoints"].as_array().unwrap().len(), 3);
-    stage.call("DELETE", ARM, &endpoint("c"), ask()).await.expect(200);
-    stage.call("DELETE", ARM, &endpoint("c"), ask()).await.expect(204);
-    stage.call("GET", ARM, &PROFILE.replace("Fleet", "other"), ask()).await.expect(404);
+    let ttl = request().body(json!({ "properties": { "dnsConfig": { "ttl": 30 } } }));
+    let response = bed.call("PATCH", ARM, PROFILE, ttl).await.expect(200).body;
+    assert_eq!(response["properties"]["dnsConfig"]["ttl"], 30);
+    assert_eq!(response["properties"]["endpoints"].as_array().unwrap().len(), 3);
+    bed.call("DELETE", ARM, &endpoint("c"), request()).await.expect(200);
+    bed.call("DELETE", ARM, &endpoint("c"), request()).await.expect(204);
+    bed.call("GET", ARM, &PROFILE.replace("Fleet", "other"), request()).await.expect(404);
 }
 
 #[tokio::test]
-async fn arm_asks_for_a_bearer_and_a_version() {
-    let stage = Stage::new().await;
+async fn arm_requires_bearer_token_and_api_version() {
+    let bed = TestBed::new().await;
     let target = format!("{PROFILE}?api-version=2022-04-01");
-    stage.send("GET", ARM, &target, ask()).await.expect(401);
-    let with = |token: &str| ask().with("authorization", format!("Bearer {token}"));
-    stage.send("GET", ARM, &target, with("nobody")).await.expect(401);
-    stage.send("GET", ARM, &target, with("reader-token")).await.expect(200);
+    bed.send("GET", ARM, &target, request()).await.expect(401);
+    let with = |token: &str| request().with_header("authorization", format!("Bearer {token}"));
+    bed.send("GET", ARM, &target, with("unknown")).await.expect(401);
+    bed.send("GET", ARM, &target, with("reader-token")).await.expect(200);
     let patch = with("reader-token").body(json!({ "properties": {} }));
-    stage.send("PATCH", ARM, &target, patch).await.expect(403);
-    let told = stage.send("GET", ARM, PROFILE, with("owner-token")).await.expect(400).body;
-    assert_eq!(told["error"]["code"], "MissingApiVersionParameter");
+    bed.send("PATCH", ARM, &target, patch).await.expect(403);
+    let response = bed.send("GET", ARM, PROFILE, with("owner-token")).await.expect(400).body;
+    assert_eq!(response["error"]["code"], "MissingApiVersionParameter");
 }

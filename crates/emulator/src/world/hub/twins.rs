@@ -1,87 +1,92 @@
-//! The twins of a hub, and the modules of its devices.
+//! Twin and module operations of a hub.
 
 use serde_json::Value;
 
+use super::super::error::{Envelope, HubApiError, HubCode};
 use super::super::etag;
 use super::super::fields::Object;
 use super::super::id::is_device_id;
-use super::super::refusal::{Envelope, HubCode, HubRefusal};
-use super::{Hub, Identity, Of};
+use super::{Hub, Identity, IdentityRef};
 use crate::clock::{Randomness, Time};
 
-/// Most modules of a device (IoT Hub, quotas and throttling).
+/// Maximum modules per device (IoT Hub, quotas and throttling).
 const MODULES_MAX: usize = 50;
 
 impl Hub {
-    /// GET of a twin.
-    pub(crate) fn twin(&self, of: Of<'_>, now: Time) -> Result<Object, HubRefusal> {
-        let device = self.seen(of.device, now).ok_or_else(|| HubRefusal::device_not_found(of.device))?;
-        Ok(device.one_of(of)?.show_twin(of))
+    pub(crate) fn twin(&self, target: IdentityRef<'_>, now: Time) -> Result<Object, HubApiError> {
+        let device = self
+            .visible_identity(target.device, now)
+            .ok_or_else(|| HubApiError::device_not_found(target.device))?;
+        Ok(device.resolve(target)?.twin_json(target))
     }
 
-    /// PATCH (`replaces` false) or PUT of a twin.
+    /// Replaces a twin (PUT) or merges into it (PATCH).
     pub(crate) fn write_twin(
         &mut self,
-        of: Of<'_>,
+        target: IdentityRef<'_>,
         body: &Object,
         if_match: Option<&str>,
         replaces: bool,
         now: Time,
-    ) -> Result<Object, HubRefusal> {
+    ) -> Result<Object, HubApiError> {
         let part = |value: Option<&Value>, name: &str| match value {
             None | Some(Value::Null) => Ok(None),
             Some(Value::Object(object)) => Ok(Some(object.clone())),
-            Some(_) => Err(HubRefusal::argument(format!("`{name}` must be an object"))),
+            Some(_) => Err(HubApiError::argument(format!("`{name}` must be an object"))),
         };
         let tags = part(body.get("tags"), "tags")?;
         let properties = part(body.get("properties"), "properties")?.unwrap_or_default();
         let desired = part(properties.get("desired"), "properties.desired")?;
-        let device = self.devices.get(of.device).ok_or_else(|| HubRefusal::device_not_found(of.device))?;
+        let device =
+            self.devices.get(target.device).ok_or_else(|| HubApiError::device_not_found(target.device))?;
         let mut changed = device.clone();
-        let identity = match of.module {
+        let identity = match target.module {
             None => &mut changed,
             Some(module) => changed
                 .modules
                 .as_mut()
                 .and_then(|modules| modules.get_mut(module))
-                .ok_or_else(|| module_not_found(of))?,
+                .ok_or_else(|| module_not_found(target))?,
         };
-        if if_match.is_some_and(|told| !etag::names(told, &identity.twin.etag())) {
-            return Err(HubRefusal::stale());
+        if if_match.is_some_and(|if_match| !etag::matches(if_match, &identity.twin.etag())) {
+            return Err(HubApiError::etag_mismatch());
         }
         match replaces {
             true => identity.twin.replace(tags.as_ref(), desired.as_ref(), now)?,
             false => identity.twin.patch(tags.as_ref(), desired.as_ref(), now)?,
         }
-        let shown = identity.show_twin(of);
-        self.insert(of.device, changed, now);
-        Ok(shown)
+        let output = identity.twin_json(target);
+        self.insert(target.device, changed, now);
+        Ok(output)
     }
 
-    /// Whether a device finds in its twin that this is wanted of it, and has not reported yet to have done it: it does so now.
-    pub(crate) fn obey(&mut self, device: &str, property: &str, now: Time) -> bool {
-        let Some(found) = self.devices.get(device).filter(|identity| identity.twin.wants(property)) else {
+    /// Copies a desired property to the reported properties. Returns `false` if it is unset or already
+    /// reported.
+    pub(crate) fn acknowledge_desired(&mut self, device: &str, property: &str, now: Time) -> bool {
+        let Some(existing) =
+            self.devices.get(device).filter(|identity| identity.twin.has_pending_desired(property))
+        else {
             return false;
         };
-        let mut changed = found.clone();
-        changed.twin.report_as_wanted(property, now);
+        let mut changed = existing.clone();
+        changed.twin.report_desired(property, now);
         self.insert(device, changed, now);
         true
     }
 
-    /// The modules of a device.
-    pub(crate) fn modules(&self, device: &str) -> Result<Vec<Value>, HubRefusal> {
+    pub(crate) fn modules(&self, device: &str) -> Result<Vec<Value>, HubApiError> {
         let identity = self.enabled_for_modules(device)?;
         let modules = identity.modules.iter().flat_map(|modules| modules.iter());
-        Ok(modules.map(|(id, module)| Value::Object(module.show(Of { device, module: Some(id) }))).collect())
+        Ok(modules
+            .map(|(id, module)| Value::Object(module.to_json(IdentityRef { device, module: Some(id) })))
+            .collect())
     }
 
-    /// GET of a module.
-    pub(crate) fn module(&self, of: Of<'_>) -> Result<Object, HubRefusal> {
-        Ok(self.enabled_for_modules(of.device)?.one_of(of)?.show(of))
+    pub(crate) fn module(&self, target: IdentityRef<'_>) -> Result<Object, HubApiError> {
+        Ok(self.enabled_for_modules(target.device)?.resolve(target)?.to_json(target))
     }
 
-    /// PUT of a module.
+    /// Creates a module, or replaces it if `if_match` is given.
     pub(crate) fn put_module(
         &mut self,
         device: &str,
@@ -90,50 +95,50 @@ impl Hub {
         if_match: Option<&str>,
         random: &dyn Randomness,
         now: Time,
-    ) -> Result<Object, HubRefusal> {
-        let of = Of { device, module: Some(module) };
+    ) -> Result<Object, HubApiError> {
+        let target = IdentityRef { device, module: Some(module) };
         let mut changed = self.enabled_for_modules(device)?.clone();
         if !is_device_id(module) {
-            return Err(HubRefusal::argument(format!("Module ID '{module}' is not valid")));
+            return Err(HubApiError::argument(format!("Module ID '{module}' is not valid")));
         }
         let modules = changed.modules.get_or_insert_default();
-        let former = modules.get(module);
-        match (former, if_match) {
+        let previous = modules.get(module);
+        match (previous, if_match) {
             (Some(_), None) => {
                 let message = format!("Device {device} already contains Module {module}.");
                 let code = HubCode::ModuleAlreadyExistsOnDevice;
-                return Err(HubRefusal { envelope: Envelope::Bare, ..HubRefusal::new(code, message) });
+                return Err(HubApiError { envelope: Envelope::Bare, ..HubApiError::new(code, message) });
             }
-            (None, Some(_)) => return Err(module_not_found(of)),
-            (Some(former), Some(told)) if !etag::names(told, &former.etag.hub()) => {
-                return Err(HubRefusal::stale());
+            (None, Some(_)) => return Err(module_not_found(target)),
+            (Some(previous), Some(if_match)) if !etag::matches(if_match, &previous.etag.hub()) => {
+                return Err(HubApiError::etag_mismatch());
             }
             _ => {}
         }
-        if former.is_none() && modules.len() >= MODULES_MAX {
+        if previous.is_none() && modules.len() >= MODULES_MAX {
             let message = format!("Device {device} holds {MODULES_MAX} modules already");
-            return Err(HubRefusal::new(HubCode::TooManyDevices, message));
+            return Err(HubApiError::new(HubCode::TooManyDevices, message));
         }
-        let identity = Identity::read(body, former, random, now)?;
-        let shown = identity.show(of);
+        let identity = Identity::parse(body, previous, random, now)?;
+        let output = identity.to_json(target);
         modules.insert(module.into(), identity);
         self.insert(device, changed, now);
-        Ok(shown)
+        Ok(output)
     }
 
-    /// DELETE of a module.
     pub(crate) fn delete_module(
         &mut self,
         device: &str,
         module: &str,
         if_match: Option<&str>,
         now: Time,
-    ) -> Result<(), HubRefusal> {
-        let of = Of { device, module: Some(module) };
-        let told = if_match.ok_or_else(|| HubRefusal::new(HubCode::PreconditionFailed, "Etag missing"))?;
+    ) -> Result<(), HubApiError> {
+        let target = IdentityRef { device, module: Some(module) };
+        let if_match =
+            if_match.ok_or_else(|| HubApiError::new(HubCode::PreconditionFailed, "Etag missing"))?;
         let mut changed = self.enabled_for_modules(device)?.clone();
-        if !etag::names(told, &changed.one_of(of)?.etag.hub()) {
-            return Err(HubRefusal::stale());
+        if !etag::matches(if_match, &changed.resolve(target)?.etag.hub()) {
+            return Err(HubApiError::etag_mismatch());
         }
         if let Some(modules) = changed.modules.as_mut() {
             modules.remove(module);
@@ -142,27 +147,27 @@ impl Hub {
         Ok(())
     }
 
-    /// Module calls on a device that is absent or disabled are 401 on the live service, not 404.
-    fn enabled_for_modules(&self, device: &str) -> Result<&Identity, HubRefusal> {
-        let found = self.devices.get(device).filter(|identity| identity.enabled);
-        found.ok_or_else(HubRefusal::unauthorized_access)
+    /// A real hub returns 401, not 404, for module requests on an absent or disabled device.
+    fn enabled_for_modules(&self, device: &str) -> Result<&Identity, HubApiError> {
+        let existing = self.devices.get(device).filter(|identity| identity.enabled);
+        existing.ok_or_else(HubApiError::unauthorized_access)
     }
 }
 
 impl Identity {
-    /// This device, or one of its modules.
-    pub(crate) fn one_of(&self, of: Of<'_>) -> Result<&Identity, HubRefusal> {
-        match of.module {
+    /// Returns the module that `target` names, or this device if it names none.
+    pub(crate) fn resolve(&self, target: IdentityRef<'_>) -> Result<&Identity, HubApiError> {
+        match target.module {
             None => Ok(self),
             Some(module) => {
-                let found = self.modules.as_ref().and_then(|modules| modules.get(module));
-                found.ok_or_else(|| module_not_found(of))
+                let existing = self.modules.as_ref().and_then(|modules| modules.get(module));
+                existing.ok_or_else(|| module_not_found(target))
             }
         }
     }
 }
 
-fn module_not_found(of: Of<'_>) -> HubRefusal {
-    let module = of.module.unwrap_or_default();
-    HubRefusal::new(HubCode::ModuleNotFound, format!("{}/{module}", of.device))
+fn module_not_found(target: IdentityRef<'_>) -> HubApiError {
+    let module = target.module.unwrap_or_default();
+    HubApiError::new(HubCode::ModuleNotFound, format!("{}/{module}", target.device))
 }

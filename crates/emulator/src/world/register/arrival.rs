@@ -1,115 +1,119 @@
-//! How a device comes to the hub that it was given: for the first time, again, under another name, or from another hub.
+//! Changes to hub identities when an assignment completes.
+//!
+//! Each case returns the registration's new substatus, or `None` to keep the current one.
 
 use std::sync::Arc;
 
-use super::super::enrollment::Reprovision;
+use super::super::enrollment::ReprovisionPolicy;
 use super::super::hub::Identity;
-use super::super::registration::{Pending, Substatus};
-use super::super::{Due, World};
+use super::super::registration::{PendingAssignment, Substatus};
+use super::super::{ScheduledEvent, World};
 use crate::clock::Time;
 use crate::config::Moving;
 
 impl World {
-    fn fresh(&self, pending: &Pending, now: Time) -> Identity {
+    fn new_identity(&self, pending: &PendingAssignment, now: Time) -> Identity {
         let (keys, twin) = (pending.keys.clone(), pending.initial_twin.as_deref());
-        Identity::of_dps(keys, pending.iot_edge, twin, &*self.random, now)
+        Identity::provisioned(keys, pending.iot_edge, twin, &*self.random, now)
     }
 
     pub(super) fn assign_first(
         &mut self,
         target: &Arc<str>,
-        pending: &Pending,
+        pending: &PendingAssignment,
         now: Time,
     ) -> Option<Substatus> {
-        let fresh = self.fresh(pending, now);
+        let new_identity = self.new_identity(pending, now);
         let hub = self.hub_mut(target)?;
         if hub.contains(&pending.device_id) {
-            // DPS took it for a first registration, and the hub knew better: it keeps what it has.
-            return Some(match pending.modern {
+            // DPS has no earlier assignment, but the hub already has the identity. Keep it.
+            return Some(match pending.supports_reprovisioned {
                 true => Substatus::ReprovisionedToInitialAssignment,
                 false => Substatus::InitialAssignment,
             });
         }
-        hub.insert(&pending.device_id, fresh, now);
+        hub.insert(&pending.device_id, new_identity, now);
         Some(Substatus::InitialAssignment)
     }
 
-    pub(super) fn assign_again(
+    pub(super) fn assign_same_hub(
         &mut self,
         target: &Arc<str>,
-        pending: &Pending,
+        pending: &PendingAssignment,
         now: Time,
     ) -> Option<Substatus> {
-        let fresh = self.fresh(pending, now);
+        let new_identity = self.new_identity(pending, now);
         let hub = self.hub_mut(target)?;
-        if pending.reprovision == Reprovision::Reset {
+        if pending.reprovision == ReprovisionPolicy::Reset {
             hub.remove(&pending.device_id, now);
-            hub.insert(&pending.device_id, fresh, now);
+            hub.insert(&pending.device_id, new_identity, now);
             return Some(Substatus::DeviceDataReset);
         }
         if !hub.contains(&pending.device_id) {
-            // The identity was deleted behind DPS's back, and a registration brings it again.
-            hub.insert(&pending.device_id, fresh, now);
+            // Recreate an identity that was deleted directly at the hub.
+            hub.insert(&pending.device_id, new_identity, now);
         }
         None
     }
 
-    /// The enrollment names another device ID, and the hub stays: the identity goes from the old ID to the new one.
+    /// Moves the identity to the enrollment's new device ID on the same hub.
     pub(super) fn rename(
         &mut self,
         target: &Arc<str>,
         old_id: &str,
-        pending: &Pending,
+        pending: &PendingAssignment,
         now: Time,
     ) -> Option<Substatus> {
-        let fresh = self.fresh(pending, now);
+        let new_identity = self.new_identity(pending, now);
         let random = Arc::clone(&self.random);
         let hub = self.hub_mut(target)?;
         let old = hub.remove(old_id, now);
-        // Whoever had the new ID before loses it, and its connection.
+        // Remove and disconnect any device that already has the new ID.
         hub.remove(&pending.device_id, now);
         let (identity, substatus) = match (pending.reprovision, old) {
-            (Reprovision::Reset, _) => (fresh, Substatus::DeviceDataReset),
-            (_, Some(old)) => (old.moved(&*random, now), Substatus::DeviceDataMigrated),
-            (_, None) => (fresh, Substatus::DeviceDataMigrated),
+            (ReprovisionPolicy::Reset, _) => (new_identity, Substatus::DeviceDataReset),
+            (_, Some(old)) => (old.into_moved(&*random, now), Substatus::DeviceDataMigrated),
+            (_, None) => (new_identity, Substatus::DeviceDataMigrated),
         };
         hub.insert(&pending.device_id, identity, now);
         Some(substatus)
     }
 
-    pub(super) fn move_over(
+    pub(super) fn move_to_hub(
         &mut self,
-        dps_no: usize,
+        dps_index: usize,
         from: &Arc<str>,
         target: &Arc<str>,
         old_id: &str,
-        pending: &Pending,
+        pending: &PendingAssignment,
         now: Time,
     ) -> Option<Substatus> {
-        let fresh = self.fresh(pending, now);
+        let new_identity = self.new_identity(pending, now);
         let random = Arc::clone(&self.random);
-        let (moving, overlap) = (self.dps[dps_no].moving, self.dps[dps_no].overlap);
-        let old = match (&pending.taken, moving) {
+        let (moving, overlap) = (self.dps[dps_index].moving, self.dps[dps_index].overlap);
+        let old = match (&pending.removed_identity, moving) {
             (Some((_, identity)), _) => Some((**identity).clone()),
             (None, Moving::Both) => {
                 let old = self.hub_mut(from).and_then(|hub| hub.peek(old_id).cloned());
                 let (host, device_id) = (Arc::clone(from), old_id.into());
                 if let Some(generation) = old.as_ref().map(|old| old.generation) {
-                    self.schedule(now.plus(overlap), Due::Remove { host, device_id, generation });
+                    self.schedule(now.plus(overlap), ScheduledEvent::Remove { host, device_id, generation });
                 }
                 old
             }
-            // A hub that is out keeps what it has: the device is known twice when it comes back.
-            (None, _) => self.hub_mut(from).filter(|hub| !hub.out).and_then(|hub| hub.remove(old_id, now)),
+            // A hub that is down keeps its copy, so the device exists on both hubs after the outage.
+            (None, _) => {
+                self.hub_mut(from).filter(|hub| !hub.is_down).and_then(|hub| hub.remove(old_id, now))
+            }
         };
         let identity = match (pending.reprovision, old) {
-            (Reprovision::Migrate, Some(old)) => old.moved(&*random, now),
-            _ => fresh,
+            (ReprovisionPolicy::Migrate, Some(old)) => old.into_moved(&*random, now),
+            _ => new_identity,
         };
         let hub = self.hub_mut(target)?;
         hub.insert(&pending.device_id, identity, now);
         Some(match pending.reprovision {
-            Reprovision::Reset => Substatus::DeviceDataReset,
+            ReprovisionPolicy::Reset => Substatus::DeviceDataReset,
             _ => Substatus::DeviceDataMigrated,
         })
     }

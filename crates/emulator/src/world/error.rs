@@ -1,24 +1,24 @@
-//! Refusals: what a service says when it does not do what it is asked.
+//! Errors of the emulated DPS and IoT Hub.
 
 use std::time::Duration;
 
 use crate::config::Switches;
 
-/// A refusal of DPS, of either of its APIs (DPS REST API, error details).
+/// An error of the DPS service or device API (DPS REST API, error details).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct DpsRefusal {
+pub(crate) struct DpsApiError {
     pub(crate) status: u16,
     pub(crate) code: u32,
     pub(crate) message: String,
     pub(crate) retry_after: Option<Duration>,
 }
 
-impl DpsRefusal {
+impl DpsApiError {
     pub(crate) fn new(status: u16, code: u32, message: impl Into<String>) -> Self {
         Self { status, code, message: message.into(), retry_after: None }
     }
 
-    /// 400004, the family of arguments that are none.
+    /// An invalid argument.
     pub(crate) fn argument(message: impl Into<String>) -> Self {
         Self::new(400, 400_004, message)
     }
@@ -27,7 +27,6 @@ impl DpsRefusal {
         Self::new(401, 401_002, "Unauthorized")
     }
 
-    /// A body that is told to be no JSON (DPS, troubleshooting).
     pub(crate) fn media_type() -> Self {
         Self::new(415, 415_000, "The content type must be application/json.")
     }
@@ -58,7 +57,7 @@ impl DpsRefusal {
     }
 }
 
-/// How a hub wraps a refusal. There are three ways.
+/// The three formats of a hub's error body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Envelope {
     /// `{"Message":"ErrorCode:Name;text","ExceptionMessage":"Tracking ID:…"}`: registry and twins.
@@ -69,7 +68,7 @@ pub(crate) enum Envelope {
     Bare,
 }
 
-/// What a hub can refuse with (IoT Hub, common error codes).
+/// IoT Hub error codes. The variant names appear in responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[rustfmt::skip]
 pub(crate) enum HubCode {
@@ -108,7 +107,7 @@ impl HubCode {
     }
 
     pub(crate) fn status(self) -> u16 {
-        // Six digits by the match above: the quotient has three.
+        // Every code has six digits, so the quotient fits.
         (self.number() / 1_000) as u16
     }
 
@@ -117,8 +116,8 @@ impl HubCode {
         format!("{self:?}")
     }
 
-    /// The code of a number, for faults that are asked for by number.
-    pub(crate) fn of_number(number: u32) -> Option<Self> {
+    /// Looks up the code of an injected fault.
+    pub(crate) fn from_number(number: u32) -> Option<Self> {
         #[rustfmt::skip]
         const ALL: [HubCode; 21] = [
             HubCode::InvalidProtocolVersion, HubCode::ArgumentInvalid, HubCode::ArgumentNull,
@@ -133,9 +132,8 @@ impl HubCode {
     }
 }
 
-/// A refusal of a hub.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct HubRefusal {
+pub(crate) struct HubApiError {
     pub(crate) code: HubCode,
     pub(crate) message: String,
     pub(crate) envelope: Envelope,
@@ -143,7 +141,7 @@ pub(crate) struct HubRefusal {
     pub(crate) timeout: Option<Duration>,
 }
 
-impl HubRefusal {
+impl HubApiError {
     pub(crate) fn new(code: HubCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), envelope: Envelope::Registry, timeout: None }
     }
@@ -164,7 +162,7 @@ impl HubRefusal {
         Self::new(HubCode::DeviceAlreadyExists, format!("A device with ID '{id}' is already registered."))
     }
 
-    pub(crate) fn stale() -> Self {
+    pub(crate) fn etag_mismatch() -> Self {
         Self::new(HubCode::PreconditionFailed, "PreconditionFailed, ETag may be invalid.")
     }
 

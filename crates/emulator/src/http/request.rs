@@ -1,4 +1,4 @@
-//! A request, as far as the services tell requests apart.
+//! Request parsing for all services.
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Uri};
@@ -8,12 +8,12 @@ use serde_json::Value;
 pub(super) use crate::version::is_version_since;
 use crate::world::{Object, PageRequest};
 
-/// Longest path and query, in bytes: IDs have at most 128, and three of them with their names fit well.
+/// Maximum length of path and query. It easily fits three IDs of 128 bytes.
 const TARGET_BYTES_MAX: usize = 8_192;
 
-/// A request that was read whole.
+/// A fully buffered request.
 #[derive(Debug, Clone)]
-pub(crate) struct Call {
+pub(crate) struct ApiRequest {
     pub(crate) method: Method,
     /// `Host`, lower-cased, without the port.
     pub(crate) host: String,
@@ -24,17 +24,17 @@ pub(crate) struct Call {
     pub(crate) body: Bytes,
 }
 
-/// Why a request's body is no JSON object.
+/// The body is not the expected JSON.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NoObject(pub(crate) String);
+pub(crate) struct InvalidBody(pub(crate) String);
 
-impl Call {
-    /// Reads the head; none where its path is too long or does not decode to text.
+impl ApiRequest {
+    /// Returns `None` if the target is too long or does not decode to UTF-8.
     pub(crate) fn new(method: Method, uri: &Uri, headers: HeaderMap, body: Bytes) -> Option<Self> {
-        let told = headers.get(http::header::HOST).and_then(|host| host.to_str().ok());
-        let host = told.or_else(|| uri.host()).unwrap_or_default();
+        let host_header = headers.get(http::header::HOST).and_then(|host| host.to_str().ok());
+        let host = host_header.or_else(|| uri.host()).unwrap_or_default();
         let host = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|b| b.is_ascii_digit()));
-        let host = host.map_or(told.or_else(|| uri.host()).unwrap_or_default(), |(host, _)| host);
+        let host = host.map_or(host_header.or_else(|| uri.host()).unwrap_or_default(), |(host, _)| host);
         let query = uri.query().unwrap_or_default();
         if uri.path().len() + query.len() > TARGET_BYTES_MAX {
             return None;
@@ -49,12 +49,11 @@ impl Call {
         Some(Self { method, host, path, query: query.collect::<Option<_>>()?, headers, body })
     }
 
-    /// A query parameter, by its name without case.
+    /// Returns a query parameter. The name is case-insensitive.
     pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
         self.query.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 
-    /// A header's text.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
@@ -63,13 +62,15 @@ impl Call {
         self.header("if-match")
     }
 
-    /// Whether there is no body, or one that is told to be JSON.
+    /// Returns `true` if the body is empty or its content type is JSON.
     pub(crate) fn is_json(&self) -> bool {
-        let told = self.header("content-type").and_then(|told| told.split(';').next()).unwrap_or_default();
-        self.body.is_empty() || told.trim().eq_ignore_ascii_case("application/json")
+        let content_type = self
+            .header("content-type")
+            .and_then(|content_type| content_type.split(';').next())
+            .unwrap_or_default();
+        self.body.is_empty() || content_type.trim().eq_ignore_ascii_case("application/json")
     }
 
-    /// What the caller asks of a page.
     pub(crate) fn page(&self) -> PageRequest {
         PageRequest {
             rows_max: self.header("x-ms-max-item-count").and_then(|count| count.parse().ok()),
@@ -81,24 +82,26 @@ impl Call {
         }
     }
 
-    /// The body as JSON.
-    pub(crate) fn json(&self) -> Result<Value, NoObject> {
-        // Not the parser's own text: it may quote the body, and the body may hold a key.
+    pub(crate) fn json(&self) -> Result<Value, InvalidBody> {
+        // Omit the parser's message: it may quote a key from the body.
         serde_json::from_slice(&self.body).map_err(|error| {
-            NoObject(format!("The body is no JSON: line {}, column {}", error.line(), error.column()))
+            InvalidBody(format!(
+                "The body is not valid JSON: line {}, column {}",
+                error.line(),
+                error.column()
+            ))
         })
     }
 
-    /// The body as a JSON object.
-    pub(crate) fn object(&self) -> Result<Object, NoObject> {
+    pub(crate) fn object(&self) -> Result<Object, InvalidBody> {
         match self.json()? {
             Value::Object(object) => Ok(object),
-            _ => Err(NoObject("The body must be a JSON object".to_owned())),
+            _ => Err(InvalidBody("The body must be a JSON object".to_owned())),
         }
     }
 
-    /// The body as a JSON object; an empty body counts as an empty one.
-    pub(crate) fn object_or_empty(&self) -> Result<Object, NoObject> {
+    /// Like `object`, but treats an empty body as `{}`.
+    pub(crate) fn object_or_empty(&self) -> Result<Object, InvalidBody> {
         if self.body.iter().all(u8::is_ascii_whitespace) { Ok(Object::new()) } else { self.object() }
     }
 }
@@ -107,21 +110,21 @@ impl Call {
 mod tests {
     use super::*;
 
-    fn call(uri: &str, host: &str) -> Call {
+    fn request(uri: &str, host: &str) -> ApiRequest {
         let mut headers = HeaderMap::new();
         headers.insert("host", host.parse().unwrap());
-        Call::new(Method::GET, &uri.parse().unwrap(), headers, Bytes::new()).unwrap()
+        ApiRequest::new(Method::GET, &uri.parse().unwrap(), headers, Bytes::new()).unwrap()
     }
 
     #[test]
-    fn paths_are_decoded_once_and_slashes_at_the_end_do_not_count() {
-        let call = call(
+    fn path_is_decoded_once_without_trailing_slash() {
+        let request = request(
             "/devices/dev%231%3Fx%2525y/?Api-Version=2021-04-12&forceRegistration=true",
             "HUB-a.net:8443",
         );
-        assert_eq!(call.path, ["devices", "dev#1?x%25y"]);
-        assert_eq!(call.host, "hub-a.net");
-        assert_eq!(call.parameter("api-version"), Some("2021-04-12"));
+        assert_eq!(request.path, ["devices", "dev#1?x%25y"]);
+        assert_eq!(request.host, "hub-a.net");
+        assert_eq!(request.parameter("api-version"), Some("2021-04-12"));
     }
 
     #[test]
