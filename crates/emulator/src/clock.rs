@@ -8,10 +8,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rand::Rng;
 use serde::{Deserialize, Serialize};
+use time::UtcDateTime;
+use time::format_description::well_known::Rfc3339;
+use time::macros::format_description;
 use tokio::sync::watch;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
-const SECONDS_PER_DAY: u64 = 86_400;
 
 /// Microseconds since the Unix epoch. Zero means "never".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -53,31 +55,17 @@ impl Time {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
-    /// Year, month, day, and the second of the day. The civil calendar counted in eras of 400 years from a first of
-    /// March, so that the leap day is a year's last.
-    fn civil(self) -> (u64, u64, u64, u64) {
-        let seconds = self.unix_seconds();
-        let days = seconds / SECONDS_PER_DAY + 719_468;
-        let (era, day_of_era) = (days / 146_097, days % 146_097);
-        let year_of_era =
-            (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let shifted = (5 * day_of_year + 2) / 153;
-        let day = day_of_year - (153 * shifted + 2) / 5 + 1;
-        let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-        (year_of_era + era * 400 + u64::from(month <= 2), month, day, seconds % SECONDS_PER_DAY)
+    /// Saturates at the end of the year 9999.
+    fn to_utc(self) -> UtcDateTime {
+        UtcDateTime::from_unix_timestamp_nanos(i128::from(self.0) * 1_000).unwrap_or(UtcDateTime::MAX)
     }
 
     /// Formats the time for an HTTP `Date` header (RFC 9110).
     pub fn http_date(self) -> String {
-        const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-        const MONTHS: [&str; 12] =
-            ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-        let (year, month, day, second) = self.civil();
-        let weekday = DAYS.get((self.unix_seconds() / SECONDS_PER_DAY % 7) as usize).unwrap_or(&"Thu");
-        let month = MONTHS.get((month - 1) as usize).unwrap_or(&"Jan");
-        let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
-        format!("{weekday}, {day:02} {month} {year:04} {hour:02}:{minute:02}:{second:02} GMT")
+        let format = format_description!(
+            "[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT"
+        );
+        self.to_utc().format(format).unwrap_or_default()
     }
 }
 
@@ -87,15 +75,7 @@ impl fmt::Display for Time {
         if *self == Time::NEVER {
             return f.write_str("0001-01-01T00:00:00Z");
         }
-        let (year, month, day, second) = self.civil();
-        let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
-        write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}")?;
-        let micros = self.0 % MICROS_PER_SECOND;
-        if micros != 0 {
-            let text = format!("{micros:06}");
-            write!(f, ".{}", text.trim_end_matches('0'))?;
-        }
-        f.write_str("Z")
+        f.write_str(&self.to_utc().format(&Rfc3339).map_err(|_| fmt::Error)?)
     }
 }
 
@@ -254,6 +234,9 @@ mod tests {
         assert_eq!(display(1_684_537_845_000_000), "2023-05-19T23:10:45Z");
         assert_eq!(display(951_782_400_000_000), "2000-02-29T00:00:00Z");
         assert_eq!(Time::from_unix_seconds(1_684_537_845).http_date(), "Fri, 19 May 2023 23:10:45 GMT");
+        assert_eq!(Time::from_unix_seconds(1).http_date(), "Thu, 01 Jan 1970 00:00:01 GMT");
+        assert_eq!(display(1), "1970-01-01T00:00:00.000001Z");
+        assert_eq!(display(u64::MAX), "9999-12-31T23:59:59.999999999Z");
     }
 
     #[tokio::test]
