@@ -1,4 +1,4 @@
-//! Rows, objects, replies and commands.
+//! Golden bytes of device rows, topology objects, replies and commands.
 
 use berth_core::migration::{Member, Phase};
 use berth_core::{
@@ -33,7 +33,7 @@ fn labels() -> Labels {
     Labels::parse([("ring", "2"), ("site", "köln")]).unwrap()
 }
 
-fn plain() -> Mapping {
+fn plain_mapping() -> Mapping {
     Mapping {
         hub: Some(HubNo(7)),
         status: Status::Assigned,
@@ -48,7 +48,7 @@ fn plain() -> Mapping {
     }
 }
 
-fn full() -> Mapping {
+fn full_mapping() -> Mapping {
     Mapping {
         hub: None,
         status: Status::Enrolling,
@@ -63,7 +63,7 @@ fn full() -> Mapping {
     }
 }
 
-fn moving(mapping: Mapping) -> Mapping {
+fn in_migration(mapping: Mapping) -> Mapping {
     let member = Member {
         migration: MigrationNo(0x0102_0304),
         wave: WaveNo(0x0506),
@@ -93,15 +93,15 @@ fn device_rows() {
         out
     };
     check(&[
-        Golden::new("plain row", row(&plain()), PLAIN_ROW),
-        Golden::new("full row", row(&full()), FULL_ROW),
-        Golden::new("plain row in a migration", row(&moving(plain())), PLAIN_MOVING_ROW),
-        Golden::new("full row in a migration", row(&moving(full())), FULL_MOVING_ROW),
+        Golden::new("plain row", row(&plain_mapping()), PLAIN_ROW),
+        Golden::new("full row", row(&full_mapping()), FULL_ROW),
+        Golden::new("plain row in a migration", row(&in_migration(plain_mapping())), PLAIN_MOVING_ROW),
+        Golden::new("full row in a migration", row(&in_migration(full_mapping())), FULL_MOVING_ROW),
     ]);
-    assert_eq!(decode_mapping(&from_hex(PLAIN_ROW)).unwrap(), plain());
-    assert_eq!(decode_mapping(&from_hex(FULL_ROW)).unwrap(), full());
-    assert_eq!(decode_mapping(&from_hex(PLAIN_MOVING_ROW)).unwrap(), moving(plain()));
-    assert_eq!(decode_mapping(&from_hex(FULL_MOVING_ROW)).unwrap(), moving(full()));
+    assert_eq!(decode_mapping(&from_hex(PLAIN_ROW)).unwrap(), plain_mapping());
+    assert_eq!(decode_mapping(&from_hex(FULL_ROW)).unwrap(), full_mapping());
+    assert_eq!(decode_mapping(&from_hex(PLAIN_MOVING_ROW)).unwrap(), in_migration(plain_mapping()));
+    assert_eq!(decode_mapping(&from_hex(FULL_MOVING_ROW)).unwrap(), in_migration(full_mapping()));
 }
 
 fn stamp() -> Stamp {
@@ -243,7 +243,7 @@ fn replies() -> [(&'static str, Reply, &'static str); 5] {
 }
 
 #[test]
-fn remembered_replies() {
+fn stored_replies() {
     let cases: Vec<Golden> =
         replies().iter().map(|(name, reply, hex)| Golden::new(name, encode_reply(reply), hex)).collect();
     check(&cases);
@@ -276,7 +276,7 @@ fn proposals() -> [(&'static str, Proposal, &'static str); 4] {
         reason: "why not".to_owned(),
         command,
     };
-    let full = Assign {
+    let full_assign = Assign {
         status: Some(Status::Disabled),
         labels: Some(labels()),
         scope: Some(scope_name()),
@@ -339,7 +339,7 @@ fn proposals() -> [(&'static str, Proposal, &'static str); 4] {
         ),
         (
             "batch assign",
-            proposal(None, Command::BatchAssign(vec![assign("device-1"), assign("device-2"), full])),
+            proposal(None, Command::BatchAssign(vec![assign("device-1"), assign("device-2"), full_assign])),
             "010200093132372e302e302e310700776879206e6f7402010104176875622d312e617a7572652d64657669636573\
              2e6e65745f0104176875622d312e617a7572652d646576696365732e6e657403020472696e670132047369746505\
              6bc3b66c6e0b306e6530303131323233330300086465766963652d3100086465766963652d320108646576696365\
@@ -371,13 +371,13 @@ fn proposals_in_the_log() {
         .collect();
     check(&cases);
     for (_, proposal, hex) in proposals() {
-        let read = decode_proposal(&from_hex(hex)).unwrap();
-        assert_eq!(Proposal { payload_hash: 0, ..read }, proposal);
+        let decoded = decode_proposal(&from_hex(hex)).unwrap();
+        assert_eq!(Proposal { payload_hash: 0, ..decoded }, proposal);
     }
 }
 
 #[test]
-fn the_payload_hash_stays() {
+fn payload_hash_is_stable() {
     let [(_, _, assign), ..] = proposals();
     assert_eq!(
         decode_proposal(&from_hex(assign)).unwrap().payload_hash,

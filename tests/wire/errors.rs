@@ -1,7 +1,7 @@
-//! Errors as `google.rpc.Status`, with each kind of detail that goes with one.
+//! Golden bytes of errors as `google.rpc.Status`, with a case for each kind of detail.
 //!
-//! The sentences are in the bytes too. Where no more than a sentence is put better, its case may be taken anew; codes,
-//! reasons, and the keys and values of facts have to stay.
+//! The bytes include the message text. A case may be updated when only that text changes. Codes, reasons and
+//! metadata must stay the same.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use tonic_types::pb;
 
 use crate::{Golden, check, from_hex, text};
 
-/// A `google.rpc.ErrorInfo` whose facts are written in an order: those of the library's own come in any.
+/// A `google.rpc.ErrorInfo` with sorted metadata. The library's type encodes it in arbitrary order.
 #[derive(Clone, PartialEq, prost::Message)]
-struct OrderedInfo {
+struct SortedErrorInfo {
     #[prost(string, tag = "1")]
     reason: String,
     #[prost(string, tag = "2")]
@@ -26,11 +26,11 @@ struct OrderedInfo {
 
 const INFO_TYPE: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 
-/// The status's bytes, with the facts in their order.
-fn ordered(bytes: &[u8]) -> Vec<u8> {
+/// Re-encodes a status with its metadata sorted by key.
+fn sort_metadata(bytes: &[u8]) -> Vec<u8> {
     let mut status = pb::Status::decode(bytes).unwrap();
     for detail in status.details.iter_mut().filter(|detail| detail.type_url == INFO_TYPE) {
-        detail.value = OrderedInfo::decode(detail.value.as_slice()).unwrap().encode_to_vec();
+        detail.value = SortedErrorInfo::decode(detail.value.as_slice()).unwrap().encode_to_vec();
     }
     status.encode_to_vec()
 }
@@ -55,17 +55,17 @@ fn errors() -> [(&'static str, ApiError, &'static str); 7] {
              1431303030313b206174206d6f7374203130303030",
         ),
         (
-            "reason and facts alone",
+            "error info only",
             ApiError::Rejected(Rejection::EpochMismatch {
                 device: text("d-1"),
                 expected: Epoch(6),
                 actual: Epoch(7),
             }),
-            "080a12436465766963652060642d31602069732061742065706f636820372c206e6f7420363b206c6f6f6b206974\
-             20757020616761696e20616e642064656369646520616e65771a720a28747970652e676f6f676c65617069732e63\
-             6f6d2f676f6f676c652e7270632e4572726f72496e666f12460a0e45504f43485f4d49534d415443481209626572\
-             74682e6465761a0b0a0661637475616c1201371a0d0a066465766963651203642d311a0d0a086578706563746564\
-             120136",
+            "080a12446465766963652060642d31602069732061742065706f636820372c206e6f7420363b206c6f6f6b206974\
+             20757020616761696e206265666f726520796f752072657472791a720a28747970652e676f6f676c65617069732e\
+             636f6d2f676f6f676c652e7270632e4572726f72496e666f12460a0e45504f43485f4d49534d4154434812096265\
+             7274682e6465761a0b0a0661637475616c1201371a0d0a066465766963651203642d311a0d0a0865787065637465\
+             64120136",
         ),
         (
             "resource info",
@@ -97,17 +97,17 @@ fn errors() -> [(&'static str, ApiError, &'static str); 7] {
                 limit: 64,
                 retry_after: Duration::from_millis(1_020),
             },
-            "0808123b746f6f206d756368206174206f6e63653a2077726974657320286174206d6f7374203634293b20747279\
-             20616761696e20696e2031303230206d731a350a28747970652e676f6f676c65617069732e636f6d2f676f6f676c\
-             652e7270632e5265747279496e666f12090a0708011080dac4091a740a2b747970652e676f6f676c65617069732e\
-             636f6d2f676f6f676c652e7270632e51756f74614661696c75726512450a430a046e6f6465123b746f6f206d7563\
-             68206174206f6e63653a2077726974657320286174206d6f7374203634293b2074727920616761696e20696e2031\
-             303230206d731a780a28747970652e676f6f676c65617069732e636f6d2f676f6f676c652e7270632e4572726f72\
-             496e666f124c0a0a4f5645524c4f41444544120962657274682e6465761a0b0a056c696d6974120236341a160a0e\
-             72657472795f61667465725f6d731204313032301a0e0a04776861741206777269746573",
+            "080812356f7665726c6f616465643a2077726974657320286174206d6f7374203634293b2074727920616761696e\
+             20696e2031303230206d731a350a28747970652e676f6f676c65617069732e636f6d2f676f6f676c652e7270632e\
+             5265747279496e666f12090a0708011080dac4091a6e0a2b747970652e676f6f676c65617069732e636f6d2f676f\
+             6f676c652e7270632e51756f74614661696c757265123f0a3d0a046e6f646512356f7665726c6f616465643a2077\
+             726974657320286174206d6f7374203634293b2074727920616761696e20696e2031303230206d731a780a287479\
+             70652e676f6f676c65617069732e636f6d2f676f6f676c652e7270632e4572726f72496e666f124c0a0a4f564552\
+             4c4f41444544120962657274682e6465761a0b0a056c696d6974120236341a160a0e72657472795f61667465725f\
+             6d731204313032301a0e0a04776861741206777269746573",
         ),
         (
-            "retry info of no time",
+            "retry info with zero delay",
             ApiError::NotLeader {
                 leader: Some(LeaderHint { node_id: 2, name: text("b"), address: text("127.0.0.1:7002") }),
             },
@@ -141,17 +141,17 @@ fn errors() -> [(&'static str, ApiError, &'static str); 7] {
 }
 
 #[test]
-fn statuses_with_their_details() {
+fn statuses_with_details() {
     let cases: Vec<Golden> = errors()
         .iter()
         .map(|(name, error, hex)| {
-            Golden::new(name, ordered(tonic::Status::from(error.clone()).details()), hex)
+            Golden::new(name, sort_metadata(tonic::Status::from(error.clone()).details()), hex)
         })
         .collect();
     check(&cases);
     for (name, error, hex) in errors() {
         let bytes = from_hex(hex);
         assert_eq!(from_status_bytes(&bytes), Some(error), "{name}");
-        assert_eq!(ordered(&bytes), bytes, "{name}: nothing of it is lost");
+        assert_eq!(sort_metadata(&bytes), bytes, "{name}: re-encoding lost data");
     }
 }

@@ -1,4 +1,4 @@
-//! What is laid out by hand: entries of the log, memberships, pages and their manifests.
+//! Golden bytes of the store's custom layouts: log entries, memberships, pages and manifests.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::{Golden, check, text};
 const KEY: HashKey = HashKey([9; 16]);
 
 #[test]
-fn frames_of_entries() {
+fn entry_frames() {
     let admit = |node_id| Admit {
         stamp_ms: 3,
         node_id,
@@ -46,12 +46,16 @@ fn frames_of_entries() {
         31",
         ),
         (
-            "admit_a_founder",
+            "admit_with_node_id",
             Payload::admit(&admit(Some(2))).unwrap(),
             "010303000000000000000102000000000000000000000000000000000000000000000202006e310300703a310300633a\
         31",
         ),
-        ("rise", Payload::rise(&Rise { stamp_ms: 4, feature_level: 2 }), "0104040000000000000002000000"),
+        (
+            "raise_level",
+            Payload::rise(&Rise { stamp_ms: 4, feature_level: 2 }),
+            "0104040000000000000002000000",
+        ),
     ];
     check(&frames.map(|(name, frame, hex)| Golden::new(name, frame.as_slice(), hex)));
 }
@@ -84,7 +88,7 @@ fn memberships() {
 }
 
 #[test]
-fn pages_and_where_rows_lie() {
+fn page_layout_and_hashes() {
     let mut pages = Pages::new(KEY, |key, _, row| page_hash(key, row), ());
     let mut working = pages.working();
     for (key, value) in [("meter-1", "one"), ("meter-2", "two"), ("meter-3", "three")] {

@@ -1,10 +1,10 @@
-//! Golden bytes: what is on the wire and on disk today must still be read, and written alike, tomorrow.
+//! Golden tests that keep the wire and disk formats stable.
 //!
-//! Each case is a value, and its bytes as hexadecimal digits. A changed case means that nodes of different versions
-//! no longer understand each other or their own files: add a format or a field instead.
+//! Each case pairs a value with its encoding in hexadecimal. If an encoding changes, nodes of different
+//! versions can no longer read each other's messages or their own files. Add a format or a field instead.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
-/// A test for each message: its bytes are these, and they are read as it.
+/// Defines one test per message, which checks both encoding and decoding against the golden bytes.
 macro_rules! goldens {
     ($($name:ident: $message:expr => $hex:literal;)+) => {
         $(
@@ -12,7 +12,7 @@ macro_rules! goldens {
             fn $name() {
                 let message = $message;
                 check(&[Golden::new(stringify!($name), message.encode_to_vec(), $hex)]);
-                comes_back(message, $hex);
+                assert_round_trip(message, $hex);
             }
         )+
     };
@@ -31,7 +31,7 @@ use std::fmt::{Debug, Write};
 
 use prost::Message;
 
-/// A value's bytes, and what they have to be.
+/// A value's actual encoding (`bytes`) and its expected encoding (`hex`).
 struct Golden {
     name: &'static str,
     bytes: Vec<u8>,
@@ -44,24 +44,24 @@ impl Golden {
     }
 }
 
-/// Compares all cases, and tells every difference at once.
+/// Compares all cases and reports every mismatch together.
 fn check(cases: &[Golden]) {
     let mut differences = String::new();
     for case in cases {
         let found = to_hex(&case.bytes);
         if found != case.hex.split_whitespace().collect::<String>() {
-            writeln!(differences, "{}\n  is     {found}\n  but was {}", case.name, case.hex).unwrap();
+            writeln!(differences, "{}\n  actual   {found}\n  expected {}", case.name, case.hex).unwrap();
         }
     }
     assert!(differences.is_empty(), "bytes have changed:\n{differences}");
 }
 
-/// Reads the bytes back: they are of this message, and nothing of them is lost.
-fn comes_back<M: Message + Default + PartialEq + Debug>(message: M, hex: &str) {
+/// Asserts that `hex` decodes to `message` and re-encodes to the same bytes.
+fn assert_round_trip<M: Message + Default + PartialEq + Debug>(message: M, hex: &str) {
     let bytes = from_hex(hex);
-    let read = M::decode(bytes.as_slice()).unwrap();
-    assert_eq!(read.encode_to_vec(), bytes);
-    assert_eq!(read, message);
+    let decoded = M::decode(bytes.as_slice()).unwrap();
+    assert_eq!(decoded.encode_to_vec(), bytes);
+    assert_eq!(decoded, message);
 }
 
 fn text(text: &str) -> String {

@@ -1,4 +1,4 @@
-//! Messages of the public API, and its tokens.
+//! Golden bytes of the public API's messages and tokens.
 
 use berth_core::Revision;
 use berth_proto::v1;
@@ -6,7 +6,7 @@ use berth_proto::{ReadToken, SnapshotToken};
 use prost::Message;
 use uuid::Uuid;
 
-use crate::{Golden, check, comes_back, from_hex, text};
+use crate::{Golden, assert_round_trip, check, from_hex, text};
 
 fn header() -> v1::ResponseHeader {
     v1::ResponseHeader {
@@ -22,7 +22,7 @@ fn labels() -> std::collections::BTreeMap<String, String> {
     [(text("ring"), text("2"))].into()
 }
 
-fn moving() -> v1::Move {
+fn device_move() -> v1::Move {
     v1::Move {
         migration: text("migrations/17"),
         from: text("a.example"),
@@ -100,17 +100,17 @@ goldens! {
     } => "0a320a1d010000000000000000000000000000000100000002000000000000012c1204080110051a066e6f64652d\
         31200228ac0212100a09682e6578616d706c6512017318011a0301000122040500ac022a040500ad02320c080112\
         080801120208051801";
-    lookup_of_a_device_in_a_move: v1::LookupResult {
+    lookup_result_with_move: v1::LookupResult {
         hub: text("a.example"),
-        r#move: Some(moving()),
+        r#move: Some(device_move()),
         ..v1::LookupResult::default()
     } => "1209612e6578616d706c65622d0a0d6d6967726174696f6e732f31371209612e6578616d706c651a09622e657861\
         6d706c6520022a0208013001";
-    mapping_of_a_device_in_a_move: v1::Mapping { r#move: Some(moving()), ..v1::Mapping::default() } => "622d0a0d6d6967726174696f6e732f31371209612e6578616d706c651a09622e6578616d706c6520022a02080130\
+    mapping_with_move: v1::Mapping { r#move: Some(device_move()), ..v1::Mapping::default() } => "622d0a0d6d6967726174696f6e732f31371209612e6578616d706c651a09622e6578616d706c6520022a02080130\
         01";
-    batch_lookup_of_devices_in_moves: v1::BatchLookupResponse {
+    batch_lookup_with_moves: v1::BatchLookupResponse {
         hub_numbers: vec![1, 1, 1],
-        moves: vec![moving(), v1::Move { phase: v1::MemberPhase::Staged as i32, ..v1::Move::default() }],
+        moves: vec![device_move(), v1::Move { phase: v1::MemberPhase::Staged as i32, ..v1::Move::default() }],
         move_numbers: vec![0, 2, 1],
         ..v1::BatchLookupResponse::default()
     } => "1a030101013a2d0a0d6d6967726174696f6e732f31371209612e6578616d706c651a09622e6578616d706c652002\

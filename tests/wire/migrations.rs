@@ -1,4 +1,4 @@
-//! Migrations in the log, on disk and in the public API.
+//! Golden bytes of migrations in the log, on disk and in the public API.
 
 use berth_core::migration::{
     Chunk, EndpointKind, EndpointSetting, MemberOutcome, MigrationHead, MigrationSpec, Mode, Nudge, Outcomes,
@@ -20,7 +20,7 @@ use berth_proto::disk::{
 use berth_proto::v1;
 use prost::Message;
 
-use crate::{Golden, check, comes_back, from_hex, text};
+use crate::{Golden, assert_round_trip, check, from_hex, text};
 
 fn hub(name: &str) -> HubName {
     HubName::parse(name).unwrap()
@@ -30,7 +30,7 @@ fn device(id: &str) -> DeviceId {
     DeviceId::parse(id).unwrap()
 }
 
-fn listed() -> MigrationSpec {
+fn listed_spec() -> MigrationSpec {
     MigrationSpec {
         name: String::new(),
         mode: Mode::Handover,
@@ -47,7 +47,7 @@ fn listed() -> MigrationSpec {
     }
 }
 
-fn selected() -> MigrationSpec {
+fn selector_spec() -> MigrationSpec {
     MigrationSpec {
         name: "blue → green".to_owned(),
         mode: Mode::CutOver,
@@ -80,11 +80,11 @@ const SELECTED: &str = "010a0e626c756520e2869220677265656e10011a2a0a09612e657861
 #[test]
 fn specifications() {
     check(&[
-        Golden::new("of listed devices", encode_migration_spec(&listed()), LISTED),
-        Golden::new("of a selector", encode_migration_spec(&selected()), SELECTED),
+        Golden::new("listed spec", encode_migration_spec(&listed_spec()), LISTED),
+        Golden::new("selector spec", encode_migration_spec(&selector_spec()), SELECTED),
     ]);
-    assert_eq!(decode_migration_spec(&from_hex(LISTED)).unwrap(), listed());
-    assert_eq!(decode_migration_spec(&from_hex(SELECTED)).unwrap(), selected());
+    assert_eq!(decode_migration_spec(&from_hex(LISTED)).unwrap(), listed_spec());
+    assert_eq!(decode_migration_spec(&from_hex(SELECTED)).unwrap(), selector_spec());
 }
 
 const NUDGED: [&str; 2] = [
@@ -95,16 +95,16 @@ const NUDGED: [&str; 2] = [
 #[test]
 fn nudges() {
     let nudged = [Nudge::Method("a".to_owned()), Nudge::Property("a".to_owned())]
-        .map(|nudge| MigrationSpec { ramp: Ramp { nudge: Some(nudge), ..Ramp::default() }, ..listed() });
+        .map(|nudge| MigrationSpec { ramp: Ramp { nudge: Some(nudge), ..Ramp::default() }, ..listed_spec() });
     check(&[
-        Golden::new("by a method", encode_migration_spec(&nudged[0]), NUDGED[0]),
-        Golden::new("by a property", encode_migration_spec(&nudged[1]), NUDGED[1]),
+        Golden::new("method nudge", encode_migration_spec(&nudged[0]), NUDGED[0]),
+        Golden::new("property nudge", encode_migration_spec(&nudged[1]), NUDGED[1]),
     ]);
     assert_eq!(NUDGED.map(|hex| decode_migration_spec(&from_hex(hex)).unwrap()), nudged);
 }
 
-/// A step of a cut-over, two of one profile.
-fn turning() -> MigrationSpec {
+/// Returns a cut-over with two Traffic Manager steps in the same profile.
+fn traffic_spec() -> MigrationSpec {
     let name = |text: &str| ArmName::parse(text).unwrap();
     let step = |endpoint, kind, weight, is_enabled| TrafficStep {
         profile: TrafficProfile {
@@ -120,16 +120,16 @@ fn turning() -> MigrationSpec {
         step("green", EndpointKind::External, Some(500), Some(true)),
         step("blue", EndpointKind::Nested, None, Some(false)),
     ];
-    MigrationSpec { mode: Mode::CutOver, traffic, ..listed() }
+    MigrationSpec { mode: Mode::CutOver, traffic, ..listed_spec() }
 }
 
-const TURNING: &str = "011001220b0a09622e6578616d706c652a0218015a220a100a03737562120272671a05666c65657410011a056772\
+const TRAFFIC_SPEC: &str = "011001220b0a09622e6578616d706c652a0218015a220a100a03737562120272671a05666c65657410011a056772\
     65656e220508f40310015a0c10021a04626c756522021000";
-const TURNED: &str = "01081120ac024a090000000000000000007214080212090a040805100010ac021880d095ffbc317213080112090a\
+const TRAFFIC_HEAD: &str = "01081120ac024a090000000000000000007214080212090a040805100010ac021880d095ffbc317213080112090a\
     040805100010ac022204617761797200";
 
 #[test]
-fn endpoints_of_traffic_manager() {
+fn traffic_manager_steps() {
     let before = TrafficBefore {
         setting: EndpointSetting { weight: Some(5), is_enabled: Some(false) },
         ttl_seconds: 300,
@@ -140,31 +140,31 @@ fn endpoints_of_traffic_manager() {
         at: Timestamp(1_700_000_000_000),
         trouble: String::new(),
     };
-    let troubled = TrafficState {
+    let failed = TrafficState {
         stage: TrafficStage::Intended,
         before: Some(before),
         at: Timestamp(0),
         trouble: "away".to_owned(),
     };
     let mut head = MigrationHead::planned(MigrationNo(17), Revision(300));
-    head.traffic = vec![done, troubled, TrafficState::default()];
+    head.traffic = vec![done, failed, TrafficState::default()];
     check(&[
-        Golden::new("specification with endpoints", encode_migration_spec(&turning()), TURNING),
-        Golden::new("head with endpoints", encode_migration_head(&head), TURNED),
+        Golden::new("specification with endpoints", encode_migration_spec(&traffic_spec()), TRAFFIC_SPEC),
+        Golden::new("head with endpoints", encode_migration_head(&head), TRAFFIC_HEAD),
     ]);
-    assert_eq!(decode_migration_spec(&from_hex(TURNING)).unwrap(), turning());
-    assert_eq!(decode_migration_head(&from_hex(TURNED)).unwrap(), head);
+    assert_eq!(decode_migration_spec(&from_hex(TRAFFIC_SPEC)).unwrap(), traffic_spec());
+    assert_eq!(decode_migration_head(&from_hex(TRAFFIC_HEAD)).unwrap(), head);
 }
 
 const HEAD: &str = "0108111004180320ac0228023090033803408092f4014a0a0100ac0204050607080952100a0b6170702e6578616d\
     706c6510ac0258016009";
 const WAVE: &str = "01080310ac021880d095ffbc31";
-const TRIPLE: &str = "010a0901000304050607ac0210081809";
-const TRIPLE_WITH_FAILURES: &str = "010a0901000304050607ac021008180920ac02";
+const PAIR_COUNTS: &str = "010a0901000304050607ac0210081809";
+const PAIR_COUNTS_WITH_FAILURES: &str = "010a0901000304050607ac021008180920ac02";
 const CHANGE: &str = "01080710ad021881d095ffbc3122093132372e302e302e312a07776879206e6f74";
 
 #[test]
-fn how_far_a_migration_is() {
+fn migration_progress() {
     let head = MigrationHead {
         no: MigrationNo(17),
         phase: Phase::Paused,
@@ -188,8 +188,8 @@ fn how_far_a_migration_is() {
     let wave =
         WaveState { flips: 3, flipped_revision: Revision(300), flipped_at: Timestamp(1_700_000_000_000) };
     let pointing = Tally::from_counts([1, 0, 3, 4, 5, 6, 7, 300]);
-    let triple = Triple { pointing, folded_at_source: 8, folded_at_target: 9, failed: 0 };
-    let failing = Triple { failed: 300, ..triple };
+    let counts = Triple { pointing, folded_at_source: 8, folded_at_target: 9, failed: 0 };
+    let failing = Triple { failed: 300, ..counts };
     let change = PhaseChange {
         phase: Phase::RollingBack,
         revision: Revision(301),
@@ -200,15 +200,15 @@ fn how_far_a_migration_is() {
     check(&[
         Golden::new("head", encode_migration_head(&head), HEAD),
         Golden::new("wave", encode_wave_state(&wave), WAVE),
-        Golden::new("triple", encode_triple(&triple), TRIPLE),
-        Golden::new("triple with failures", encode_triple(&failing), TRIPLE_WITH_FAILURES),
-        Golden::new("change of phase", encode_phase_change(&change), CHANGE),
+        Golden::new("pair counts", encode_triple(&counts), PAIR_COUNTS),
+        Golden::new("pair counts with failures", encode_triple(&failing), PAIR_COUNTS_WITH_FAILURES),
+        Golden::new("phase change", encode_phase_change(&change), CHANGE),
         Golden::new("outcome", encode_member_outcome(MemberOutcome::Removed), "01 04"),
     ]);
     assert_eq!(decode_migration_head(&from_hex(HEAD)).unwrap(), head);
     assert_eq!(decode_wave_state(&from_hex(WAVE)).unwrap(), wave);
-    assert_eq!(decode_triple(&from_hex(TRIPLE)).unwrap(), triple);
-    assert_eq!(decode_triple(&from_hex(TRIPLE_WITH_FAILURES)).unwrap(), failing);
+    assert_eq!(decode_triple(&from_hex(PAIR_COUNTS)).unwrap(), counts);
+    assert_eq!(decode_triple(&from_hex(PAIR_COUNTS_WITH_FAILURES)).unwrap(), failing);
     assert_eq!(decode_phase_change(&from_hex(CHANGE)).unwrap(), change);
     assert_eq!(decode_member_outcome(&[1, 4]).unwrap(), MemberOutcome::Removed);
 }
@@ -226,7 +226,7 @@ fn chunks() {
     assert_eq!(pieces.len(), 1);
     check(&[Golden::new("chunk", pieces[0].clone(), SMALL)]);
     assert_eq!(decode_chunk([from_hex(SMALL)]).unwrap(), small);
-    // Each piece begins anew with its wave.
+    // Each piece repeats the wave marker.
     let member = |n: usize| (device(&format!("{n:0>128}")), WaveNo(5));
     let large = Chunk { members: (0..31).map(member).collect(), ..small };
     let pieces = encode_chunk(&large);
@@ -247,26 +247,26 @@ fn commands() -> Vec<(&'static str, Command, &'static str)> {
         target: hub("b.example"),
         members: members(),
     });
-    let note = Verb::Note(MemberNotes {
+    let update = Verb::Note(MemberNotes {
         event: MemberEvent::Arrived,
         evidence: EvidenceSource::Gateway,
         members: vec![(device("a"), Epoch(1)), (device("bb"), Epoch(300))],
     });
-    let turned = |event| verb(Verb::Traffic(TrafficNote { step: 1, event }));
+    let traffic_update = |event| verb(Verb::Traffic(TrafficNote { step: 1, event }));
     let before = TrafficBefore {
         setting: EndpointSetting { weight: Some(5), is_enabled: Some(false) },
         ttl_seconds: 300,
     };
     vec![
-        ("create", Command::CreateMigration(Box::new(listed())), "01220b0a09622e6578616d706c652a021801"),
+        ("create", Command::CreateMigration(Box::new(listed_spec())), "01220b0a09622e6578616d706c652a021801"),
         (
             "stage",
             step(Some(Revision(300)), stage),
             "010104030201ac020807060509612e6578616d706c6509622e6578616d706c6504016100ac020262620163000001\
              64",
         ),
-        ("note", verb(note), "020004030201020202016101026262ac02"),
-        ("open", verb(Verb::Open), "0300040302016801"),
+        ("update members", verb(update), "020004030201020202016101026262ac02"),
+        ("begin staging", verb(Verb::Open), "0300040302016801"),
         ("seal", verb(Verb::Seal), "0300040302010801"),
         ("start", step(Some(Revision(300)), Verb::Start { accepts_no_lever: false }), "030104030201ac021000"),
         ("release", verb(Verb::Release(WaveNo(2))), "0300040302011802"),
@@ -278,22 +278,26 @@ fn commands() -> Vec<(&'static str, Command, &'static str)> {
         ("settle", verb(Verb::Settle), "0300040302014001"),
         ("complete", verb(Verb::Complete { stragglers_max: 300 }), "03000403020148ac02"),
         (
-            "fold",
+            "finalize",
             verb(Verb::Fold { chunk: ChunkNo(300), leaves_stragglers: true }),
             "030004030201520508ac021001",
         ),
         ("finish", verb(Verb::Finish), "0300040302015801"),
         ("forget", verb(Verb::Forget), "0300040302016001"),
-        ("intended", turned(TrafficEvent::Intended(before)), "030004030201720d080112090a040805100010ac02"),
-        ("done", turned(TrafficEvent::Done), "030004030201720408011801"),
-        ("returning", turned(TrafficEvent::Returning), "030004030201720408012001"),
-        ("returned", turned(TrafficEvent::Returned), "030004030201720408012801"),
+        (
+            "intended",
+            traffic_update(TrafficEvent::Intended(before)),
+            "030004030201720d080112090a040805100010ac02",
+        ),
+        ("done", traffic_update(TrafficEvent::Done), "030004030201720408011801"),
+        ("returning", traffic_update(TrafficEvent::Returning), "030004030201720408012001"),
+        ("returned", traffic_update(TrafficEvent::Returned), "030004030201720408012801"),
         (
             "left alone",
-            turned(TrafficEvent::LeftAlone(text("weight 7"))),
+            traffic_update(TrafficEvent::LeftAlone(text("weight 7"))),
             "030004030201720c080132087765696768742037",
         ),
-        ("failed", turned(TrafficEvent::Failed(text("away"))), "030004030201720808013a0461776179"),
+        ("failed", traffic_update(TrafficEvent::Failed(text("away"))), "030004030201720808013a0461776179"),
         ("remark", verb(Verb::Remark), "0300040302017801"),
     ]
 }
@@ -349,7 +353,7 @@ fn step_to_green() -> v1::TrafficStep {
 }
 
 goldens! {
-    spec_of_a_selector: v1::MigrationSpec {
+    spec_with_selector: v1::MigrationSpec {
         mode: v1::MigrationMode::CutOver as i32,
         target: Some(v1::MigrationPlace { place: Some(v1::migration_place::Place::Stamp(text("weu-2"))) }),
         waves: vec![
@@ -374,7 +378,7 @@ goldens! {
         })),
     } => "08021a2a0a09612e6578616d706c6512057765752d311a04306e653122090a0472696e67120132280330c4133801\
         220712057765752d322a0308ac022a0310e8072a021a00320b6170702e6578616d706c65380140014801";
-    spec_of_a_handover: v1::MigrationSpec {
+    handover_spec: v1::MigrationSpec {
         mode: v1::MigrationMode::Handover as i32,
         ramp: Some(v1::MigrationRamp {
             devices_per_minute: 250,
@@ -390,7 +394,7 @@ goldens! {
         }),
         ..v1::MigrationSpec::default()
     } => "0801522108fa0110a8461a0c086410d00f1a0308880e2001220b726570726f766973696f6e";
-    spec_with_a_property: v1::MigrationSpec {
+    spec_with_nudge_property: v1::MigrationSpec {
         ramp: Some(v1::MigrationRamp { nudge_property: text("reprovision"), ..v1::MigrationRamp::default() }),
         ..v1::MigrationSpec::default()
     } => "520d2a0b726570726f766973696f6e";
@@ -412,7 +416,7 @@ goldens! {
         step: Some(step_to_green()),
         ttl: Some(prost_types::Duration { seconds: 300, nanos: 0 }),
     } => "0a1e0a03737562120272671a05666c65657420022a05677265656e30f4033800120308ac02";
-    spec_of_listed_devices: v1::MigrationSpec {
+    spec_with_listed_devices: v1::MigrationSpec {
         target: place("b.example"),
         population: Some(v1::migration_spec::Population::Listed(v1::ListedPopulation {})),
         ..v1::MigrationSpec::default()

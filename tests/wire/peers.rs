@@ -1,11 +1,11 @@
-//! What nodes say to each other, and what a checkpoint's manifest keeps: nodes of two versions share both.
+//! Golden bytes of peer messages and checkpoint metadata, which nodes of different versions exchange.
 
 use berth_proto::{internal, v1};
 use bytes::Bytes;
 use prost::Message;
 use uuid::Uuid;
 
-use crate::{Golden, check, comes_back, text};
+use crate::{Golden, assert_round_trip, check, text};
 
 const VOTE: internal::VoteState = internal::VoteState { term: 5, node: 2, committed: true };
 
@@ -13,7 +13,7 @@ fn uuid(number: u128) -> Bytes {
     Bytes::copy_from_slice(Uuid::from_u128(number).as_bytes())
 }
 
-fn at(term: u64, index: u64) -> Option<internal::LogPosition> {
+fn position(term: u64, index: u64) -> Option<internal::LogPosition> {
     Some(internal::LogPosition { term, index })
 }
 
@@ -21,7 +21,7 @@ fn entry(term: u64, index: u64, kind: u32, body: &'static [u8]) -> internal::Log
     internal::LogEntry { term, index, kind, body: Bytes::from_static(body) }
 }
 
-fn appended(result: internal::append_response::Result) -> internal::AppendResponse {
+fn append_response(result: internal::append_response::Result) -> internal::AppendResponse {
     internal::AppendResponse { result: Some(result) }
 }
 
@@ -29,7 +29,7 @@ fn part(part: internal::snapshot_part::Part) -> internal::SnapshotPart {
     internal::SnapshotPart { part: Some(part) }
 }
 
-fn handed_over(result: internal::transfer_leader_response::Result) -> internal::TransferLeaderResponse {
+fn transfer_response(result: internal::transfer_leader_response::Result) -> internal::TransferLeaderResponse {
     internal::TransferLeaderResponse { result: Some(result) }
 }
 
@@ -73,52 +73,52 @@ goldens! {
         => "0a10000000000000000000000000000000011004";
     vote_request: internal::VoteRequest {
         vote: Some(internal::VoteState { term: 5, node: 2, committed: false }),
-        last: at(4, 300),
+        last: position(4, 300),
         leadership_transfer: true,
     } => "0a04080510021205080410ac021801";
-    vote_response: internal::VoteResponse { vote: Some(VOTE), granted: true, last: at(4, 300) }
+    vote_response: internal::VoteResponse { vote: Some(VOTE), granted: true, last: position(4, 300) }
         => "0a0608051002180110011a05080410ac02";
     append_request: internal::AppendRequest {
         format: 1,
         vote: Some(VOTE),
-        previous: at(4, 300),
-        committed: at(3, 299),
+        previous: position(4, 300),
+        committed: position(3, 299),
         entries: vec![entry(4, 301, 0, b""), entry(4, 302, 1, b"\x01\x02"), entry(5, 303, 2, b"\x03")],
     } => "080112060805100218011a05080410ac022205080310ab022a05080410ad022a0b080410ae021801220201022a0a\
         080510af021802220103";
     heartbeat: internal::AppendRequest {
         format: 1,
         vote: Some(VOTE),
-        previous: at(4, 300),
-        committed: at(4, 300),
+        previous: position(4, 300),
+        committed: position(4, 300),
         entries: Vec::new(),
     } => "080112060805100218011a05080410ac022205080410ac02";
-    append_stored: appended(internal::append_response::Result::Stored(internal::Empty {})) => "0a00";
-    append_matched: appended(internal::append_response::Result::Matched(internal::Matched {
-        upto: at(4, 300),
+    append_stored: append_response(internal::append_response::Result::Stored(internal::Empty {})) => "0a00";
+    append_matched: append_response(internal::append_response::Result::Matched(internal::Matched {
+        upto: position(4, 300),
     })) => "12070a05080410ac02";
-    append_conflict: appended(internal::append_response::Result::Conflict(internal::Conflict {
-        at: at(4, 300),
+    append_conflict: append_response(internal::append_response::Result::Conflict(internal::Conflict {
+        at: position(4, 300),
     })) => "1a070a05080410ac02";
-    append_higher_vote: appended(internal::append_response::Result::HigherVote(VOTE)) => "2206080510021801";
+    append_higher_vote: append_response(internal::append_response::Result::HigherVote(VOTE)) => "2206080510021801";
     snapshot_head: part(internal::snapshot_part::Part::Head(internal::SnapshotHead {
         format: 1,
         vote: Some(VOTE),
-        last: at(4, 300),
+        last: position(4, 300),
         membership: Bytes::from_static(b"\x01\x02\x03"),
     })) => "0a16080112060805100218011a05080410ac022203010203";
     snapshot_data: part(internal::snapshot_part::Part::Data(Bytes::from_static(b"\xca\xfe"))) => "1202cafe";
     snapshot_end: part(internal::snapshot_part::Part::End(internal::Empty {})) => "1a00";
     install_snapshot_response: internal::InstallSnapshotResponse { vote: Some(VOTE) } => "0a06080510021801";
-    transfer_leader_request: internal::TransferLeaderRequest { from: Some(VOTE), to: 3, last: at(4, 300) }
+    transfer_leader_request: internal::TransferLeaderRequest { from: Some(VOTE), to: 3, last: position(4, 300) }
         => "0a0608051002180110031a05080410ac02";
-    transfer_accepted: handed_over(internal::transfer_leader_response::Result::Accepted(internal::Empty {})) => "0a00";
-    transfer_vote_changed: handed_over(internal::transfer_leader_response::Result::VoteChanged(VOTE))
+    transfer_accepted: transfer_response(internal::transfer_leader_response::Result::Accepted(internal::Empty {})) => "0a00";
+    transfer_vote_changed: transfer_response(internal::transfer_leader_response::Result::VoteChanged(VOTE))
         => "1206080510021801";
-    transfer_log_not_flushed: handed_over(internal::transfer_leader_response::Result::LogNotFlushed(
-        internal::Matched { upto: at(4, 300) },
+    transfer_log_not_flushed: transfer_response(internal::transfer_leader_response::Result::LogNotFlushed(
+        internal::Matched { upto: position(4, 300) },
     )) => "1a070a05080410ac02";
-    read_index_response: internal::ReadIndexResponse { at: at(4, 300) } => "0a05080410ac02";
+    read_index_response: internal::ReadIndexResponse { at: position(4, 300) } => "0a05080410ac02";
     checkpoint_meta: internal::CheckpointMeta {
         applied_term: 4,
         applied_index: 300,
@@ -138,7 +138,7 @@ goldens! {
         feature_level: 1,
     } => "080410ac0218012202010228ab0232100000000000000000000000000000000138024080d095ffbc314805500858\
         0360f08195ffbc31680670117809800101";
-    checkpoint_meta_with_a_time_of_zero: internal::CheckpointMeta {
+    checkpoint_meta_with_zero_timestamp: internal::CheckpointMeta {
         has_applied: true,
         forgotten_until_ms: Some(0),
         ..internal::CheckpointMeta::default()
@@ -233,7 +233,7 @@ lacks_policy: false,
         })),
         no_leave: None,
     } => "0a022003";
-    forward_no_leave: internal::ForwardResponse {
+    forward_budget_exhausted: internal::ForwardResponse {
         answer: Some(internal::forward_response::Answer::Report(v1::ReportResponse {
             finding: v1::ReportFinding::NotVerified as i32,
             ..v1::ReportResponse::default()

@@ -1,9 +1,9 @@
-//! What is said of plans: nodes of two versions serve the same callers.
+//! Golden bytes of the migration planning messages.
 
 use berth_proto::v1;
 use prost::Message;
 
-use crate::{Golden, check, comes_back, text};
+use crate::{Golden, assert_round_trip, check, text};
 
 goldens! {
     plan_migration_start: v1::PlanMigrationRequest {

@@ -1,9 +1,10 @@
-//! What are the bytes, on the wire and on disk?
+//! Berth's wire and disk formats.
 //!
-//! Messages and services are generated from `proto/` at build time: [`v1`] is the public API, only ever added to;
-//! [`internal`] is for peers, log and disk. Around them stand the conversions to and from the core's types, the one
-//! map between refusals and gRPC statuses ([`error`]), the read token, and the fixed layouts of rows and commands
-//! ([`disk`]). Nothing here decides anything, stores anything or talks to anybody.
+//! Messages and services are generated from `proto/` at build time. [`v1`] is the public API and allows only
+//! additive changes. [`internal`] is for peers, the log and the disk.
+//!
+//! The other modules convert core types to messages ([`convert`]), gRPC statuses ([`error`]), opaque tokens
+//! ([`token`]) and stored bytes ([`disk`]). This crate has no business logic and performs no I/O.
 
 pub mod convert;
 pub mod disk;
@@ -19,5 +20,5 @@ mod generated {
 pub use generated::berth::{internal, v1};
 pub use token::{PlanToken, ReadToken, SnapshotToken, TokenError};
 
-/// Every file of `proto/`, for server reflection.
+/// Descriptors of all files in `proto/`, for server reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/berth_descriptors.bin"));

@@ -1,8 +1,9 @@
-//! How devices are told to register again: two names, of which one at most is set, on the wire and on disk alike.
+//! Converts a [`Nudge`] to and from its wire and disk form: a method name and a property name, at most one of
+//! which is set.
 
 use berth_core::migration::Nudge;
 
-/// The names of method and property.
+/// Returns `(method, property)`. An unused name is empty.
 pub(crate) fn nudge_names(nudge: Option<&Nudge>) -> (String, String) {
     match nudge {
         None => (String::new(), String::new()),
@@ -11,8 +12,8 @@ pub(crate) fn nudge_names(nudge: Option<&Nudge>) -> (String, String) {
     }
 }
 
-/// What these names mean.
-pub(crate) fn nudge_of(method: String, property: String) -> Option<Nudge> {
+/// The inverse of [`nudge_names`]. If both names are set, the property wins.
+pub(crate) fn nudge_from_names(method: String, property: String) -> Option<Nudge> {
     match (method.is_empty(), property.is_empty()) {
         (true, true) => None,
         (false, true) => Some(Nudge::Method(method)),

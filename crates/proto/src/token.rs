@@ -1,37 +1,33 @@
-//! Opaque tokens: the read token, the token that goes on with a page or a snapshot, and the token of a plan.
+//! Opaque tokens that callers pass back: read tokens, snapshot tokens and plan tokens.
 
 use berth_core::Revision;
 use bytes::Bytes;
 use uuid::Uuid;
 
-/// Format of all tokens so far.
 const FORMAT: u8 = 1;
-/// Bytes of a read token: format, cluster, restore epoch, revision.
+/// Layout: format, cluster, restore epoch, revision.
 const READ_TOKEN_BYTES: usize = 1 + 16 + 4 + 8;
-/// Bytes of a snapshot token: format, node, pin, revision, page, row, filter.
+/// Layout: format, node, pin, revision, page, row, filter.
 const SNAPSHOT_TOKEN_BYTES: usize = 1 + 8 + 8 + 8 + 4 + 4 + 8;
 
-/// Bytes of a plan's token: format, and its six numbers.
+/// Layout: format, then the six fields of [`PlanToken`].
 const PLAN_TOKEN_BYTES: usize = 1 + 6 * 8;
 
-/// Why bytes or text are not a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("is not a token of this version of Berth; pass one back exactly as it was received, or leave it out")]
+#[error("is not a valid token for this version of Berth; pass it exactly as it was received, or omit it")]
 pub struct TokenError;
 
-/// Proof of freshness: what a read was read at, or what a write created. Ordered within one cluster.
+/// Identifies the revision that a read observed or a write created. Tokens of one cluster are ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadToken {
-    /// The cluster.
     pub cluster: Uuid,
-    /// How often the cluster was restored from a backup.
+    /// Number of times the cluster has been restored from a backup.
     pub restore_epoch: u32,
-    /// The revision.
     pub revision: Revision,
 }
 
 impl ReadToken {
-    /// The token as callers see it. Tokens of one cluster compare as their bytes do.
+    /// Encodes the token. The bytes sort in the same order as the tokens.
     pub fn encode(&self) -> Bytes {
         let mut out = [0u8; READ_TOKEN_BYTES];
         let (format, rest) = out.split_at_mut(1);
@@ -44,10 +40,6 @@ impl ReadToken {
         Bytes::copy_from_slice(&out)
     }
 
-    /// Reads a token.
-    ///
-    /// # Errors
-    /// [`TokenError`] where the bytes are not one.
     pub fn decode(bytes: &[u8]) -> Result<Self, TokenError> {
         let ([FORMAT], rest) = bytes.split_first_chunk::<1>().ok_or(TokenError)? else {
             return Err(TokenError);
@@ -62,39 +54,34 @@ impl ReadToken {
         })
     }
 
-    /// The same as [`Self::encode`] in hexadecimal digits, for places that take text.
+    /// Like [`Self::encode`], but in hexadecimal.
     pub fn to_text(&self) -> String {
         to_hex(&self.encode())
     }
 
-    /// Reads a token out of hexadecimal digits.
-    ///
-    /// # Errors
-    /// [`TokenError`] where the text is not one.
     pub fn from_text(text: &str) -> Result<Self, TokenError> {
-        Self::decode(&bytes_of(text, READ_TOKEN_BYTES)?)
+        Self::decode(&from_hex(text, READ_TOKEN_BYTES)?)
     }
 }
 
-/// Goes on with a listing, or reads another partition, at the revision that a node holds pinned.
+/// Continues a listing, or reads another partition, at a revision that a node has pinned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct SnapshotToken {
     /// The node that holds the revision.
     pub node_id: u64,
-    /// Number of the pin on that node, so that a revision pinned anew is not taken for the old pin.
+    /// The pin's ID on that node. It distinguishes separate pins of the same revision.
     pub pin: u64,
-    /// The revision.
     pub revision: u64,
-    /// Page of the device table to go on with.
+    /// The device table page at which to resume.
     pub page: u32,
-    /// Row of that page to go on with.
+    /// The row within that page.
     pub row: u32,
-    /// Hash of the filter: it must not change between pages.
+    /// Hash of the filter, which must not change between pages.
     pub filter: u64,
 }
 
 impl SnapshotToken {
-    /// The token as callers see it: hexadecimal digits.
+    /// Encodes the token in hexadecimal.
     pub fn encode(&self) -> String {
         let mut out = Vec::with_capacity(SNAPSHOT_TOKEN_BYTES);
         out.push(FORMAT);
@@ -107,12 +94,8 @@ impl SnapshotToken {
         to_hex(&out)
     }
 
-    /// Reads a token.
-    ///
-    /// # Errors
-    /// [`TokenError`] where the text is not one.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
-        let bytes = bytes_of(text, SNAPSHOT_TOKEN_BYTES)?;
+        let bytes = from_hex(text, SNAPSHOT_TOKEN_BYTES)?;
         let (format, rest) = take::<1>(&bytes)?;
         let (node_id, rest) = take::<8>(rest)?;
         let (pin, rest) = take::<8>(rest)?;
@@ -134,37 +117,36 @@ impl SnapshotToken {
     }
 }
 
-/// What a plan said, and what it was judged by.
+/// Summarizes a plan's inputs and results, so that a stale plan can be detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct PlanToken {
-    /// The revision that it was judged by.
+    /// The revision at which the plan was computed.
     pub revision: u64,
-    /// Hash of what was asked for, and of the places that it depends on.
+    /// Hash of the spec and of the topology objects that the plan depends on.
+    // RENAME basis=inputs_hash
     pub basis: u64,
-    /// How many members there would be.
+    /// Number of planned members.
     pub members: u64,
-    /// These by their digest.
+    /// Digest of the planned members.
     pub digest: u64,
-    /// How long it would take, in milliseconds.
+    /// Estimated duration of the migration.
+    // RENAME takes_ms=duration_ms
     pub takes_ms: u64,
-    /// How many devices were asked for, members and others.
+    /// Number of requested devices, including those that cannot become members.
+    // RENAME asked=candidates
     pub asked: u64,
 }
 
 impl PlanToken {
-    /// The token as callers see it: hexadecimal digits.
+    /// Encodes the token in hexadecimal.
     pub fn encode(&self) -> String {
         let Self { revision, basis, members, digest, takes_ms, asked } = *self;
         let numbers = [revision, basis, members, digest, takes_ms, asked].map(u64::to_be_bytes);
         to_hex(&[[FORMAT].as_slice(), numbers.as_flattened()].concat())
     }
 
-    /// Reads a token.
-    ///
-    /// # Errors
-    /// [`TokenError`] where the text is not one.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
-        let bytes = bytes_of(text, PLAN_TOKEN_BYTES)?;
+        let bytes = from_hex(text, PLAN_TOKEN_BYTES)?;
         let (format, rest) = take::<1>(&bytes)?;
         let (revision, rest) = take::<8>(rest)?;
         let (basis, rest) = take::<8>(rest)?;
@@ -185,21 +167,21 @@ fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// So many bytes out of twice as many digits.
-fn bytes_of(text: &str, count: usize) -> Result<Vec<u8>, TokenError> {
+/// Decodes exactly `count` bytes.
+fn from_hex(text: &str, count: usize) -> Result<Vec<u8>, TokenError> {
     let digits = text.as_bytes();
     if digits.len() != count * 2 {
         return Err(TokenError);
     }
     let (pairs, _) = digits.as_chunks::<2>();
-    pairs.iter().map(|pair| from_hex(*pair)).collect::<Option<Vec<u8>>>().ok_or(TokenError)
+    pairs.iter().map(|pair| parse_hex_byte(*pair)).collect::<Option<Vec<u8>>>().ok_or(TokenError)
 }
 
 fn take<const N: usize>(bytes: &[u8]) -> Result<([u8; N], &[u8]), TokenError> {
     bytes.split_first_chunk::<N>().map(|(head, rest)| (*head, rest)).ok_or(TokenError)
 }
 
-fn from_hex([high, low]: [u8; 2]) -> Option<u8> {
+fn parse_hex_byte([high, low]: [u8; 2]) -> Option<u8> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     Some(digit(high)? << 4 | digit(low)?)
 }
@@ -211,14 +193,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_read_token_comes_back(cluster in any::<u128>(), restore_epoch in any::<u32>(), revision in any::<u64>()) {
+        fn read_token_round_trips(cluster in any::<u128>(), restore_epoch in any::<u32>(), revision in any::<u64>()) {
             let token = ReadToken { cluster: Uuid::from_u128(cluster), restore_epoch, revision: Revision(revision) };
             prop_assert_eq!(ReadToken::decode(&token.encode()), Ok(token));
             prop_assert_eq!(ReadToken::from_text(&token.to_text()), Ok(token));
         }
 
         #[test]
-        fn read_tokens_compare_as_their_bytes(a in any::<(u32, u64)>(), b in any::<(u32, u64)>()) {
+        fn read_token_order_matches_byte_order(a in any::<(u32, u64)>(), b in any::<(u32, u64)>()) {
             let token = |(restore_epoch, revision)| {
                 ReadToken { cluster: Uuid::from_u128(1), restore_epoch, revision: Revision(revision) }
             };
@@ -226,13 +208,13 @@ mod tests {
         }
 
         #[test]
-        fn a_snapshot_token_comes_back(n in any::<[u64; 4]>(), page in any::<u32>(), row in any::<u32>()) {
+        fn snapshot_token_round_trips(n in any::<[u64; 4]>(), page in any::<u32>(), row in any::<u32>()) {
             let token = SnapshotToken { node_id: n[0], pin: n[1], revision: n[2], page, row, filter: n[3] };
             prop_assert_eq!(SnapshotToken::decode(&token.encode()), Ok(token));
         }
 
         #[test]
-        fn a_plan_token_comes_back(n in any::<[u64; 6]>()) {
+        fn plan_token_round_trips(n in any::<[u64; 6]>()) {
             let [revision, basis, members, digest, takes_ms, asked] = n;
             let token = PlanToken { revision, basis, members, digest, takes_ms, asked };
             prop_assert_eq!(PlanToken::decode(&token.encode()), Ok(token));

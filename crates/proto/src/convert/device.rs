@@ -1,4 +1,4 @@
-//! Devices: assignments in, mappings out.
+//! Conversions for device assignments and mappings.
 
 use std::collections::BTreeMap;
 
@@ -8,26 +8,26 @@ use berth_core::{
     RegistrationId, ScopeName, Topology,
 };
 
-use super::kinds::{evidence_message, origin_message, status_from, status_message};
+use super::enums::{evidence_message, origin_message, status_from, status_message};
 use super::{PackedIds, Violations, labels_from, labels_message, move_message};
 use crate::error::ApiError;
 use crate::v1;
 
-/// Reads the assignments of one request, and collects what is wrong with them.
+/// Parses the assignments of one request and collects their field violations.
 #[derive(Debug)]
 pub struct AssignReader {
     origin: Origin,
     evidence: EvidenceSource,
     default_hub: Option<HubName>,
     default_scope: Option<ScopeName>,
-    /// Neighbours mostly name the same hub and scope: parsed once, shared after that.
+    /// The last parsed names. Consecutive assignments usually share a hub and a scope.
     last_hub: Option<(String, HubName)>,
     last_scope: Option<(String, ScopeName)>,
     violations: Violations,
 }
 
 impl AssignReader {
-    /// A reader of assignments that get this origin and evidence.
+    /// Creates a reader that sets `origin` and `evidence` on every assignment.
     pub fn new(origin: Origin, evidence: EvidenceSource) -> Self {
         Self {
             origin,
@@ -40,7 +40,7 @@ impl AssignReader {
         }
     }
 
-    /// Hub and scope of the assignments that name none; empty is none.
+    /// Sets the hub and scope for assignments that leave them empty.
     #[must_use]
     pub fn with_defaults(mut self, hub: Option<HubName>, scope: Option<ScopeName>) -> Self {
         self.default_hub = hub;
@@ -48,7 +48,7 @@ impl AssignReader {
         self
     }
 
-    /// Reads one assignment; `None` where something is wrong with it.
+    /// Parses one assignment. If it is invalid, records the violations under `path` and returns `None`.
     pub fn read(&mut self, path: impl Fn() -> String, message: &v1::DeviceAssignment) -> Option<Assign> {
         let field = |name: &str| {
             let path = path();
@@ -94,7 +94,7 @@ impl AssignReader {
         })
     }
 
-    /// Reads many assignments to one hub.
+    /// Parses an assignment of many devices to one hub and appends the result to `out`.
     pub fn read_packed(
         &mut self,
         path: impl Fn() -> String,
@@ -120,7 +120,7 @@ impl AssignReader {
         }
     }
 
-    /// Reads packed IDs that are assigned to the default hub.
+    /// Parses packed IDs as assignments to the default hub.
     pub fn read_packed_ids(&mut self, path: impl Fn() -> String, packed: &[u8], out: &mut Vec<Assign>) {
         let template = v1::DeviceAssignment { device_id: "-".to_owned(), ..v1::DeviceAssignment::default() };
         if let Some(template) = self.read(&path, &template) {
@@ -150,15 +150,12 @@ impl AssignReader {
         }
     }
 
-    /// True where there is no use in reading further.
+    /// Returns true once the violation limit is reached, so the caller can stop parsing.
     pub fn is_full(&self) -> bool {
         self.violations.is_full()
     }
 
-    /// The error of all that was wrong, if anything was. The reader starts afresh.
-    ///
-    /// # Errors
-    /// [`ApiError::Invalid`] with the paths of the malformed fields.
+    /// Returns any recorded violations as [`ApiError::Invalid`] and clears them.
     pub fn take_error(&mut self) -> Result<(), ApiError> {
         std::mem::take(&mut self.violations).finish()
     }
@@ -167,8 +164,8 @@ impl AssignReader {
         if text.is_empty() {
             return Some(self.default_hub.clone());
         }
-        if let Some((same, hub)) = &self.last_hub
-            && same == text
+        if let Some((last_text, hub)) = &self.last_hub
+            && last_text == text
         {
             return Some(Some(hub.clone()));
         }
@@ -181,8 +178,8 @@ impl AssignReader {
         if text.is_empty() {
             return Some(self.default_scope.clone());
         }
-        if let Some((same, scope)) = &self.last_scope
-            && same == text
+        if let Some((last_text, scope)) = &self.last_scope
+            && last_text == text
         {
             return Some(Some(scope.clone()));
         }
@@ -200,7 +197,7 @@ impl AssignReader {
 }
 
 impl Violations {
-    /// Like [`Violations::check`], for paths that are costly to write.
+    /// Like [`Violations::check`], but builds the field path only on error.
     fn check_lazily<T, E: std::fmt::Display>(
         &mut self,
         field: impl Fn() -> String,
@@ -216,7 +213,6 @@ impl Violations {
     }
 }
 
-/// Reads a precondition; unset is none.
 pub fn precondition_from(message: Option<&v1::Precondition>) -> Precondition {
     use v1::precondition::Condition;
     match message.and_then(|m| m.condition.as_ref()) {
@@ -236,7 +232,7 @@ fn precondition_message(precondition: Precondition) -> Option<v1::Precondition> 
     Some(v1::Precondition { condition: Some(condition) })
 }
 
-/// An assignment as a message. Origin and evidence are the server's to set.
+/// Converts an assignment. The message has no origin or evidence, because the server sets them.
 pub fn assignment_message(assign: &Assign) -> v1::DeviceAssignment {
     v1::DeviceAssignment {
         device_id: assign.device.to_string(),
@@ -249,8 +245,7 @@ pub fn assignment_message(assign: &Assign) -> v1::DeviceAssignment {
     }
 }
 
-/// A mapping as a message, its numbers resolved to names in `topology` and `migrations`; `labels` are those of its label
-/// set.
+/// Converts a mapping and resolves its object numbers to names. `labels` is the mapping's label set.
 pub fn mapping_message(
     topology: &Topology,
     migrations: &Migrations,
@@ -281,7 +276,7 @@ pub fn mapping_message(
     }
 }
 
-/// The evidence of a mapping as a message.
+// RENAME evidence_of=mapping_evidence_message
 pub fn evidence_of(mapping: &Mapping) -> v1::Evidence {
     let seconds = i64::from(mapping.evidence.at.seconds());
     v1::Evidence {
@@ -290,10 +285,6 @@ pub fn evidence_of(mapping: &Mapping) -> v1::Evidence {
     }
 }
 
-/// Reads the labels of a filter.
-///
-/// # Errors
-/// [`ApiError::Invalid`] where a label is not legal.
 pub fn filter_labels(map: &BTreeMap<String, String>) -> Result<Labels, ApiError> {
     labels_from(map).map_err(|error| ApiError::invalid("filter.labels", error))
 }

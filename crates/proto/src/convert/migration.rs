@@ -1,4 +1,4 @@
-//! Migrations: what is asked for in, how far they are out.
+//! Conversions for migration specs, status and members.
 
 mod plan;
 mod traffic;
@@ -19,55 +19,44 @@ use berth_core::{
 pub use plan::plan_message;
 use traffic::{step_message, traffic_from, traffic_messages};
 
-use super::kinds::{
+use super::enums::{
     member_phase_message, mode_from, mode_message, outcome_message, phase_message, status_from,
     status_message,
 };
 use super::{Violations, duration_message, labels_from, labels_message};
 use crate::error::ApiError;
-use crate::nudge::{nudge_names, nudge_of};
+use crate::nudge::{nudge_from_names, nudge_names};
 use crate::v1;
 use crate::v1::migration_place::Place;
-use crate::v1::migration_spec::Population as Chosen;
+use crate::v1::migration_spec::Population as PopulationMessage;
 use crate::v1::wave_size::Size;
 
-/// What stands before the number in a migration's resource name.
-const COLLECTION: &str = "migrations/";
+const NAME_PREFIX: &str = "migrations/";
 
-/// The resource name of a migration: `migrations/` and its number.
+/// Returns a migration's resource name, such as `migrations/17`.
 pub fn migration_name(no: MigrationNo) -> String {
-    format!("{COLLECTION}{no}")
+    format!("{NAME_PREFIX}{no}")
 }
 
-/// Reads the resource name of a migration.
-///
-/// # Errors
-/// A sentence that says what is wrong.
+/// Parses a migration's resource name. Rejects signs and leading zeros.
 pub fn migration_no(name: &str) -> Result<MigrationNo, String> {
-    let number = name.strip_prefix(COLLECTION).and_then(|digits| {
-        let is_plain = !digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit());
-        digits.parse().ok().filter(|_| is_plain)
+    let number = name.strip_prefix(NAME_PREFIX).and_then(|digits| {
+        let is_canonical = !digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit());
+        digits.parse().ok().filter(|_| is_canonical)
     });
     number.map(MigrationNo).ok_or_else(|| {
-        let shown: String = name.chars().take(64).collect();
-        format!("`{shown}` is not the name of a migration, such as `{COLLECTION}17`")
+        let excerpt: String = name.chars().take(64).collect();
+        format!("`{excerpt}` is not the name of a migration, such as `{NAME_PREFIX}17`")
     })
 }
 
-/// Reads which migration a verb is for, and what must hold of it; revision 0 is whatever it is.
-///
-/// # Errors
-/// [`ApiError::Invalid`] where the name is none.
+/// Builds a step for the migration `name`. An `expected_revision` of 0 means no precondition.
 pub fn step_from(name: &str, expected_revision: u64, verb: Verb) -> Result<MigrationStep, ApiError> {
     let migration = migration_no(name).map_err(|problem| ApiError::invalid("name", problem))?;
     let expected = Some(Revision(expected_revision)).filter(|revision| revision.0 != 0);
     Ok(MigrationStep { migration, expected, verb })
 }
 
-/// Reads what a migration is asked to do.
-///
-/// # Errors
-/// [`ApiError::Invalid`] with the malformed fields.
 pub fn migration_spec_from(
     display_name: &str,
     message: Option<v1::MigrationSpec>,
@@ -79,11 +68,11 @@ pub fn migration_spec_from(
     let mode = v.check("spec.mode", mode_from(message.mode));
     let population = match message.population {
         None => {
-            v.add("spec.population", "is missing; it is `listed`, or has a `selector`");
+            v.add("spec.population", "is missing; set `listed` or `selector`");
             None
         }
-        Some(Chosen::Listed(_)) => Some(Population::Listed),
-        Some(Chosen::Selector(selector)) => selector_from(v, selector).map(Population::Selected),
+        Some(PopulationMessage::Listed(_)) => Some(Population::Listed),
+        Some(PopulationMessage::Selector(selector)) => selector_from(v, selector).map(Population::Selected),
     };
     let target = place_from(v, "spec.target", message.target);
     let waves = waves_from(v, &message.waves);
@@ -110,16 +99,13 @@ pub fn migration_spec_from(
     spec().ok_or_else(|| ApiError::invalid("spec", "is malformed"))
 }
 
-/// Reads what an evacuation asks a migration to do: one wave of all that is at the source, cut over as soon as it is
-/// staged.
-///
-/// # Errors
-/// [`ApiError::Invalid`] with the malformed fields, a missing reason among them.
+/// Builds the spec of an evacuation: an automatic cut-over of every device at the source, in one wave. The
+/// request must include a reason.
 pub fn evacuation_from(request: &v1::EvacuateRequest) -> Result<MigrationSpec, ApiError> {
     let mut violations = Violations::default();
     let v = &mut violations;
     if request.reason.trim().is_empty() {
-        v.add("reason", "is missing; say why the source is evacuated, for the record");
+        v.add("reason", "is missing; state why the source is being evacuated");
     }
     let source = place_from(v, "source", request.source.clone());
     let target = place_from(v, "target", request.target.clone());
@@ -132,11 +118,11 @@ pub fn evacuation_from(request: &v1::EvacuateRequest) -> Result<MigrationSpec, A
     else {
         return Err(ApiError::invalid("request", "is malformed"));
     };
-    let (told, selector) = match source {
+    let (source_name, selector) = match source {
         Target::Hub(hub) => (hub.to_string(), Selector { hub: Some(hub), ..Selector::default() }),
         Target::Stamp(stamp) => (stamp.to_string(), Selector { stamp: Some(stamp), ..Selector::default() }),
     };
-    let name = if name.is_empty() { format!("evacuation of {told}") } else { name };
+    let name = if name.is_empty() { format!("evacuation of {source_name}") } else { name };
     Ok(MigrationSpec {
         name: name.chars().take(MIGRATION_NAME_BYTES_MAX).collect(),
         mode: Mode::CutOver,
@@ -156,15 +142,17 @@ pub fn evacuation_from(request: &v1::EvacuateRequest) -> Result<MigrationSpec, A
 fn ramp_from(violations: &mut Violations, message: Option<v1::MigrationRamp>) -> Option<Ramp> {
     let Some(message) = message else { return Some(Ramp::default()) };
     let share = |parts: u32| {
-        let legal = u16::try_from(parts).ok().filter(|parts| *parts <= SHARE_PARTS);
-        legal.ok_or_else(|| format!("{parts} is not a share from 0 to {SHARE_PARTS} hundredths of a percent"))
+        let valid = u16::try_from(parts).ok().filter(|parts| *parts <= SHARE_PARTS);
+        valid.ok_or_else(|| {
+            format!("{parts} is out of range; expected 0 to {SHARE_PARTS} hundredths of a percent")
+        })
     };
     let v = violations;
     let ready =
         v.check("spec.ramp.ready_basis_points", message.ready_basis_points.map_or(Ok(READY_PARTS), share));
     let abort = message.abort.map(|abort| abort_from(v, &abort, share));
     if !message.nudge_method.is_empty() && !message.nudge_property.is_empty() {
-        v.add("spec.ramp.nudge_property", "stands instead of nudge_method; set one of them");
+        v.add("spec.ramp.nudge_property", "cannot be combined with nudge_method; set one of them");
         return None;
     }
     Some(Ramp {
@@ -174,7 +162,7 @@ fn ramp_from(violations: &mut Violations, message: Option<v1::MigrationRamp>) ->
             Some(abort) => Some(abort?),
             None => None,
         },
-        nudge: nudge_of(message.nudge_method, message.nudge_property),
+        nudge: nudge_from_names(message.nudge_method, message.nudge_property),
     })
 }
 
@@ -196,7 +184,7 @@ fn abort_from(
         (Some(parts), Some(seconds)) => Some((parts?, seconds?)),
         (None, None) => None,
         _ => {
-            v.add(field("late_after"), "and late_basis_points go together; set both, or neither");
+            v.add(field("late_after"), "must be used with late_basis_points; set both or neither");
             return None;
         }
     };
@@ -230,7 +218,7 @@ fn name_from(violations: &mut Violations, name: &str) -> Option<String> {
             Err("has control characters".to_owned())
         }
         0..=MIGRATION_NAME_BYTES_MAX => Ok(name.to_owned()),
-        bytes => Err(format!("takes {bytes} bytes; at most {MIGRATION_NAME_BYTES_MAX} are allowed")),
+        bytes => Err(format!("is {bytes} bytes long; at most {MIGRATION_NAME_BYTES_MAX} are allowed")),
     };
     violations.check("display_name", checked)
 }
@@ -253,9 +241,9 @@ fn place_from(violations: &mut Violations, field: &str, place: Option<v1::Migrat
 fn selector_from(violations: &mut Violations, selector: v1::DeviceSelector) -> Option<Selector> {
     let field = |name: &str| format!("spec.selector.{name}");
     let v = violations;
-    let hub = unless_empty(v, &field("hub"), &selector.hub, HubName::parse);
-    let stamp = unless_empty(v, &field("stamp"), &selector.stamp, StampName::parse);
-    let scope = unless_empty(v, &field("scope"), &selector.scope, ScopeName::parse);
+    let hub = parse_optional(v, &field("hub"), &selector.hub, HubName::parse);
+    let stamp = parse_optional(v, &field("stamp"), &selector.stamp, StampName::parse);
+    let scope = parse_optional(v, &field("scope"), &selector.scope, ScopeName::parse);
     let labels: Option<Labels> = v.check(field("labels"), labels_from(&selector.labels));
     let status = v.check(field("status"), status_from(selector.status));
     let parts = match selector.basis_points {
@@ -273,8 +261,8 @@ fn selector_from(violations: &mut Violations, selector: v1::DeviceSelector) -> O
     })
 }
 
-/// The name that a field has; nothing where it is empty, and none at all where it is malformed.
-fn unless_empty<T, E: Display>(
+/// Returns `Some(None)` for an empty field. Records a violation and returns `None` for a malformed one.
+fn parse_optional<T, E: Display>(
     violations: &mut Violations,
     field: &str,
     text: &str,
@@ -284,10 +272,9 @@ fn unless_empty<T, E: Display>(
 }
 
 fn share_from(parts: u32) -> Result<u16, String> {
-    u16::try_from(parts)
-        .ok()
-        .filter(|parts| (1..=SHARE_PARTS).contains(parts))
-        .ok_or_else(|| format!("{parts} is not a share from 1 to {SHARE_PARTS} hundredths of a percent"))
+    u16::try_from(parts).ok().filter(|parts| (1..=SHARE_PARTS).contains(parts)).ok_or_else(|| {
+        format!("{parts} is out of range; expected 1 to {SHARE_PARTS} hundredths of a percent")
+    })
 }
 
 fn waves_from(violations: &mut Violations, waves: &[v1::WaveSize]) -> Option<Vec<WaveSize>> {
@@ -300,7 +287,7 @@ fn waves_from(violations: &mut Violations, waves: &[v1::WaveSize]) -> Option<Vec
     }
     let read = |(n, wave): (usize, &v1::WaveSize)| {
         let size = match wave.size {
-            None => Err("is missing; say `devices`, `basis_points` or `rest`".to_owned()),
+            None => Err("is missing; set `devices`, `basis_points` or `rest`".to_owned()),
             Some(Size::Devices(devices)) => Ok(WaveSize::Devices(devices)),
             Some(Size::BasisPoints(parts)) => share_from(parts).map(WaveSize::Parts),
             Some(Size::Rest(_)) => Ok(WaveSize::Rest),
@@ -314,7 +301,8 @@ fn routes_from(violations: &mut Violations, field: &str, keys: &[String]) -> Opt
     let bytes: usize = keys.iter().map(String::len).sum();
     if keys.len() > ROUTES_MAX || bytes > ROUTES_BYTES_MAX {
         let problem = format!(
-            "{} routes of {bytes} bytes together; at most {ROUTES_MAX} of {ROUTES_BYTES_MAX} are allowed",
+            "{} routes of {bytes} bytes in total; at most {ROUTES_MAX} routes and {ROUTES_BYTES_MAX} \
+             bytes are allowed",
             keys.len()
         );
         violations.add(field, problem);
@@ -324,11 +312,11 @@ fn routes_from(violations: &mut Violations, field: &str, keys: &[String]) -> Opt
     keys.iter().enumerate().map(read).collect::<Vec<_>>().into_iter().collect()
 }
 
-/// What a migration is asked to do as a message. Its name is not part of it.
+/// Converts a spec. The message does not include the display name.
 pub fn migration_spec_message(spec: &MigrationSpec) -> v1::MigrationSpec {
     let population = match &spec.population {
-        Population::Listed => Chosen::Listed(v1::ListedPopulation {}),
-        Population::Selected(selector) => Chosen::Selector(selector_message(selector)),
+        Population::Listed => PopulationMessage::Listed(v1::ListedPopulation {}),
+        Population::Selected(selector) => PopulationMessage::Selector(selector_message(selector)),
     };
     let target = match &spec.target {
         Target::Hub(name) => Place::Hub(name.to_string()),
@@ -370,10 +358,10 @@ fn wave_size_message(size: &WaveSize) -> v1::WaveSize {
     v1::WaveSize { size: Some(size) }
 }
 
-/// A migration as a message, its numbers resolved to names in `topology`.
+/// Converts a migration and resolves its object numbers to names.
 pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migration {
     let (head, spec) = (&migration.head, &migration.spec);
-    let turned = |(key, stamp): &(RouteKey, StampNo)| v1::TurnedRoute {
+    let route_message = |(key, stamp): &(RouteKey, StampNo)| v1::TurnedRoute {
         key: key.to_string(),
         stamp: topology.stamp(*stamp).map(|stamp| stamp.name.to_string()).unwrap_or_default(),
     };
@@ -388,11 +376,11 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
         members: Some(member_counts(&migration.tally(), spec.mode)),
         outcomes: Some(outcomes_message(&head.outcomes)),
         waves: waves
-            .map(|((wave, size), at)| wave_message(wave, size, at < head.released, spec.mode))
+            .map(|((wave, size), index)| wave_message(wave, size, index < head.released, spec.mode))
             .collect(),
         chunks: head.chunks,
         folded_chunks: head.folded,
-        turned_routes: head.turned.iter().map(turned).collect(),
+        turned_routes: head.turned.iter().map(route_message).collect(),
         returns_at_once: head.returns_at_once,
         leaves_stragglers: head.leaves_stragglers,
         history: migration.history.values().map(phase_change_message).collect(),
@@ -456,50 +444,55 @@ fn time_message(at: Timestamp) -> prost_types::Timestamp {
     }
 }
 
-/// What an operator may do with a migration now, as its phase allows it.
+/// Returns the actions that an operator can take in the current phase.
 fn next_steps(migration: &Migration) -> Vec<v1::MigrationVerb> {
-    use v1::MigrationVerb as Next;
+    use v1::MigrationVerb as Action;
     let head = &migration.head;
     let is_selected = matches!(migration.spec.population, Population::Selected(_));
     match head.phase {
-        // Whoever leads goes on by itself.
-        Phase::Planned if migration.spec.is_automatic && is_selected => vec![Next::Cancel],
-        Phase::Staged if migration.spec.is_automatic => vec![Next::Cancel],
-        Phase::Planned => vec![Next::Stage, Next::Cancel],
-        // Whoever leads chooses the members, and seals the population.
-        Phase::Staging if is_selected => vec![Next::Pause, Next::Cancel],
-        Phase::Staging if head.population == 0 => vec![Next::Stage, Next::Pause, Next::Cancel],
-        Phase::Staging => vec![Next::Stage, Next::Seal, Next::Pause, Next::Cancel],
-        Phase::Staged => vec![Next::Start, Next::Cancel],
-        // An automatic one goes on by itself once enough have come; whoever knows better may go on before.
-        Phase::Moving if !migration.is_all_released() => vec![Next::Release, Next::Pause, Next::RollBack],
-        // Once Traffic Manager has followed it settles by itself.
-        Phase::Moving if migration.spec.mode == Mode::Handover || migration.spec.traffic.is_empty() => {
-            vec![Next::Complete, Next::Pause, Next::RollBack]
+        // The leader advances an automatic migration.
+        Phase::Planned if migration.spec.is_automatic && is_selected => vec![Action::Cancel],
+        Phase::Staged if migration.spec.is_automatic => vec![Action::Cancel],
+        Phase::Planned => vec![Action::Stage, Action::Cancel],
+        // The leader selects the members and seals the member list.
+        Phase::Staging if is_selected => vec![Action::Pause, Action::Cancel],
+        Phase::Staging if head.population == 0 => vec![Action::Stage, Action::Pause, Action::Cancel],
+        Phase::Staging => vec![Action::Stage, Action::Seal, Action::Pause, Action::Cancel],
+        Phase::Staged => vec![Action::Start, Action::Cancel],
+        // An automatic migration releases the next wave once enough members arrive. An operator can release
+        // it earlier.
+        Phase::Moving if !migration.is_all_released() => {
+            vec![Action::Release, Action::Pause, Action::RollBack]
         }
-        Phase::Moving => vec![Next::Pause, Next::RollBack],
+        // A cut-over with traffic steps is excluded: it starts settling once Traffic Manager is updated.
+        Phase::Moving if migration.spec.mode == Mode::Handover || migration.spec.traffic.is_empty() => {
+            vec![Action::Complete, Action::Pause, Action::RollBack]
+        }
+        Phase::Moving => vec![Action::Pause, Action::RollBack],
         Phase::Paused if matches!(head.paused_in, Some(Phase::Staging | Phase::Staged)) => {
-            vec![Next::Resume, Next::Cancel]
+            vec![Action::Resume, Action::Cancel]
         }
         Phase::Paused if migration.spec.mode == Mode::Handover && migration.is_all_released() => {
-            vec![Next::Resume, Next::Complete, Next::RollBack]
+            vec![Action::Resume, Action::Complete, Action::RollBack]
         }
-        Phase::Paused => vec![Next::Resume, Next::RollBack],
-        // Most have come; the others are still being sent.
+        Phase::Paused => vec![Action::Resume, Action::RollBack],
+        // Some members are still at the source, so there is work to pause.
         Phase::Settling if migration.spec.mode == Mode::Handover && migration.tally().at(false) > 0 => {
-            vec![Next::Complete, Next::Pause, Next::RollBack]
+            vec![Action::Complete, Action::Pause, Action::RollBack]
         }
-        Phase::Settling => vec![Next::Complete, Next::RollBack],
-        Phase::RollingBack => vec![Next::Complete],
-        // Without the endpoints that cannot be turned.
-        Phase::Completing if migration.is_held_by_traffic() => vec![Next::Complete],
+        Phase::Settling => vec![Action::Complete, Action::RollBack],
+        Phase::RollingBack => vec![Action::Complete],
+        // Completing again abandons the endpoints that cannot be updated.
+        Phase::Completing if migration.is_held_by_traffic() => vec![Action::Complete],
         Phase::Completing | Phase::Cancelling => Vec::new(),
-        Phase::Completed | Phase::RolledBack | Phase::Cancelled => vec![Next::Forget],
+        Phase::Completed | Phase::RolledBack | Phase::Cancelled => vec![Action::Forget],
     }
 }
 
-/// The move that a device is in as a message; none where its mapping, which has to be as in force, points at no migration.
-/// `retry_after` is told where the device may be on its other hub at any moment.
+/// Describes a device's move, or returns `None` if it is not in a migration.
+///
+/// `mapping` must be the effective mapping, with its wave's flips applied. `retry_after` is included only if
+/// the device's hub can change at any moment.
 pub fn move_message(
     topology: &Topology,
     migrations: &Migrations,
@@ -525,8 +518,10 @@ pub fn move_message(
     })
 }
 
-/// The member at a position of a chunk as a message. `mapping` is the device's, as in force; `outcome` is how it left,
-/// where that was not what usually becomes of the migration's members.
+/// Describes the member at `position` in `chunk`.
+///
+/// `mapping` is the device's effective mapping. `outcome` is the stored outcome, which exists only for
+/// exceptions to the migration's usual outcome.
 pub fn member_message(
     topology: &Topology,
     migration: &Migration,
@@ -542,19 +537,19 @@ pub fn member_message(
         (Some(member), Some(hub)) => Some(member.phase(migration.spec.mode, hub)),
         _ => None,
     };
-    let left = match phase {
+    let final_outcome = match phase {
         Some(_) => None,
         None => outcome.or_else(|| migration.head.phase.usual_outcome()),
     };
-    let left = left.map(outcome_message);
+    let final_outcome = final_outcome.map(outcome_message);
     let is_stuck =
         |mapping: &Mapping| is_without_lever(topology, device, mapping, (chunk.target, migration.spec.mode));
-    let waits_in_vain = phase == Some(MemberPhase::Staged) && mapping.is_some_and(is_stuck);
-    let why = match left {
-        // It is kept of those only whose status has changed; see `Member::came_online`.
+    let has_no_lever = phase == Some(MemberPhase::Staged) && mapping.is_some_and(is_stuck);
+    let reason = match final_outcome {
+        // `RolledBack` is stored only for members whose status changed. See `Member::came_online`.
         Some(_) if outcome == Some(MemberOutcome::RolledBack) => v1::StragglerReason::CameOnline,
-        Some((_, why)) => why,
-        None if waits_in_vain => v1::StragglerReason::NoLever,
+        Some((_, reason)) => reason,
+        None if has_no_lever => v1::StragglerReason::NoLever,
         None => v1::StragglerReason::Unspecified,
     };
     Some(v1::MigrationMember {
@@ -563,11 +558,11 @@ pub fn member_message(
         from: hub_text(topology, Some(chunk.source)),
         to: hub_text(topology, Some(chunk.target)),
         phase: phase.map_or(0, |phase| member_phase_message(phase) as i32),
-        outcome: left.map_or(0, |(outcome, _)| outcome as i32),
-        straggler_reason: why as i32,
+        outcome: final_outcome.map_or(0, |(outcome, _)| outcome as i32),
+        straggler_reason: reason as i32,
         hub: hub_text(topology, hub),
         epoch: mapping.map_or(0, |mapping| mapping.epoch.0),
-        // Whoever leads knows that.
+        // Only the leader knows why a member is blocked.
         hindrance: String::new(),
     })
 }

@@ -1,8 +1,10 @@
-//! The core's types to messages and back. What a caller got wrong comes out as [`FieldViolation`]s with the path of
-//! each field.
+//! Conversions between core types and API messages.
+//!
+//! `*_message` functions build messages, and `*_from` functions parse them. Invalid input is reported as
+//! [`ApiError::Invalid`], with a [`FieldViolation`] for each field.
 
 mod device;
-mod kinds;
+mod enums;
 mod migration;
 mod packed;
 mod topology;
@@ -16,7 +18,7 @@ use uuid::Uuid;
 pub use device::{
     AssignReader, assignment_message, evidence_of, filter_labels, mapping_message, precondition_from,
 };
-pub use kinds::{
+pub use enums::{
     absence_from, absence_message, drift_from, drift_message, evidence_from, evidence_message, kind_message,
     known_kind, member_phase_from, member_phase_message, mode_from, mode_message, origin_from,
     origin_message, outcome_message, phase_from, phase_message, repair_from, repair_message, state_from,
@@ -38,50 +40,47 @@ use crate::error::{ApiError, FieldViolation};
 use crate::token::ReadToken;
 use crate::v1;
 
-/// Key of the metadata in which a caller may say who asks, in ASCII. Nobody checks it: there is no authentication yet.
+/// Request metadata that names the caller, in ASCII. The value is not authenticated.
 pub const ACTOR_KEY: &str = "berth-actor";
 /// Response metadata of a forwarded call: the leader's client address.
 pub const LEADER_KEY: &str = "berth-leader";
 /// Response metadata of a forwarded call: the cluster's ID.
 pub const CLUSTER_KEY: &str = "berth-cluster-id";
 
-/// Malformed fields that are collected before a request is given up.
+/// Maximum number of violations collected for one request.
 const VIOLATIONS_MAX: usize = 16;
-/// Oldest answer that a bounded read may ask for.
+/// Maximum age that a bounded read can request.
 pub const BOUNDED_AGE_MAX: Duration = Duration::from_secs(600);
 
-/// Collects what is wrong with a request.
+/// Collects the invalid fields of a request.
 #[derive(Debug, Default)]
 pub struct Violations(Vec<FieldViolation>);
 
 impl Violations {
-    /// Notes that a field is wrong.
+    /// Records a violation, unless the limit is reached.
     pub fn add(&mut self, field: impl Into<String>, problem: impl Display) {
         if !self.is_full() {
             self.0.push(FieldViolation { field: field.into(), problem: problem.to_string() });
         }
     }
 
-    /// The value, or a note that its field is wrong.
+    /// Returns the value, or records its error as a violation of `field`.
     pub fn check<T, E: Display>(&mut self, field: impl Into<String>, value: Result<T, E>) -> Option<T> {
         value.map_err(|problem| self.add(field, problem)).ok()
     }
 
-    /// True where there is no use in looking further.
+    /// Returns true once the limit is reached, so the caller can stop parsing.
     pub fn is_full(&self) -> bool {
         self.0.len() >= VIOLATIONS_MAX
     }
 
-    /// The error of all that was noted.
-    ///
-    /// # Errors
-    /// [`ApiError::Invalid`] where anything was noted.
+    /// Returns [`ApiError::Invalid`] if any violation was recorded.
     pub fn finish(self) -> Result<(), ApiError> {
         if self.0.is_empty() { Ok(()) } else { Err(ApiError::Invalid(self.0)) }
     }
 }
 
-/// The freshness that a caller asks for.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
     /// Every change acknowledged before the call began.
@@ -91,15 +90,12 @@ pub enum Consistency {
     AtLeast(ReadToken),
     /// At most this old.
     Bounded(Duration),
-    /// Whatever is there.
+    /// The node's current state.
     Local,
 }
 
 impl Consistency {
-    /// Reads the freshness of a request; unset is linearizable.
-    ///
-    /// # Errors
-    /// [`ApiError::Invalid`] where the token is none or the age is out of range.
+    /// Parses a consistency level. The default is linearizable.
     pub fn from_message(message: Option<&v1::Consistency>) -> Result<Self, ApiError> {
         use v1::consistency::Level;
         match message.and_then(|m| m.level.as_ref()) {
@@ -112,13 +108,16 @@ impl Consistency {
                 Ok(age) if age <= BOUNDED_AGE_MAX => Ok(Self::Bounded(age)),
                 _ => Err(ApiError::invalid(
                     "consistency.bounded",
-                    format_args!("{} s is not an age from 0 to {} s", age.seconds, BOUNDED_AGE_MAX.as_secs()),
+                    format_args!(
+                        "{} s is out of range; expected an age from 0 to {} s",
+                        age.seconds,
+                        BOUNDED_AGE_MAX.as_secs()
+                    ),
                 )),
             },
         }
     }
 
-    /// The message that asks for this freshness.
     pub fn to_message(self) -> v1::Consistency {
         use v1::consistency::Level;
         let level = match self {
@@ -131,20 +130,16 @@ impl Consistency {
     }
 }
 
-/// The envelope of a change: who asked, why, under which identity.
+/// The fields that all write requests share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// Identity of the write, where the caller gave one.
+    /// Deduplicates retries of the write.
     pub request_id: Option<RequestId>,
-    /// Why.
     pub reason: String,
 }
 
 impl Envelope {
-    /// Reads the envelope of a change.
-    ///
-    /// # Errors
-    /// [`ApiError::Invalid`] where the request ID is no UUIDv7 or the reason is too long.
+    /// Checks the length of `reason`, and that `request_id` is empty or a UUIDv7.
     pub fn from_fields(request_id: &str, reason: &str) -> Result<Self, ApiError> {
         let mut violations = Violations::default();
         let parsed = match request_id {
@@ -152,46 +147,34 @@ impl Envelope {
             text => violations.check("request_id", parse_request_id(text)),
         };
         if reason.len() > REASON_BYTES_MAX {
-            let problem = format!("takes {} bytes; at most {REASON_BYTES_MAX} are allowed", reason.len());
+            let problem = format!("is {} bytes long; at most {REASON_BYTES_MAX} are allowed", reason.len());
             violations.add("reason", problem);
         }
         violations.finish()?;
         Ok(Self { request_id: parsed, reason: reason.to_owned() })
     }
 
-    /// Who asked, cut to what is kept.
+    /// Truncates a caller's name to the length that is stored.
     pub fn actor(name: &str) -> String {
-        let end =
-            (0..=ACTOR_BYTES_MAX.min(name.len())).rev().find(|at| name.is_char_boundary(*at)).unwrap_or(0);
-        name.get(..end).unwrap_or_default().to_owned()
+        name[..name.floor_char_boundary(ACTOR_BYTES_MAX)].to_owned()
     }
 }
 
-/// Reads a request ID.
-///
-/// # Errors
-/// A sentence that says what is wrong.
 pub fn parse_request_id(text: &str) -> Result<RequestId, String> {
     let uuid = Uuid::parse_str(text).map_err(|_| {
-        format!("`{}` is not a UUID; make one of version 7", text.chars().take(64).collect::<String>())
+        format!("`{}` is not a UUID; use a version 7 UUID", text.chars().take(64).collect::<String>())
     })?;
     RequestId::from_bytes(*uuid.as_bytes()).map_err(|error| error.to_string())
 }
 
-/// Reads labels.
-///
-/// # Errors
-/// [`LabelError`] says which label is not allowed.
 pub fn labels_from(map: &std::collections::BTreeMap<String, String>) -> Result<Labels, LabelError> {
     Labels::parse(map)
 }
 
-/// Labels as a message's map.
 pub fn labels_message(labels: &Labels) -> std::collections::BTreeMap<String, String> {
     labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
-/// A passed limit as a message.
 pub fn warning_message(limit: &SoftLimit) -> v1::CapacityWarning {
     v1::CapacityWarning {
         kind: kind_message(limit.kind) as i32,
@@ -201,7 +184,7 @@ pub fn warning_message(limit: &SoftLimit) -> v1::CapacityWarning {
     }
 }
 
-/// A duration as a message; saturates past 292 years.
+/// Converts a duration. The seconds saturate at `i64::MAX`.
 pub fn duration_message(duration: Duration) -> prost_types::Duration {
     prost_types::Duration {
         seconds: i64::try_from(duration.as_secs()).unwrap_or(i64::MAX),

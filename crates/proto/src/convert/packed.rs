@@ -1,29 +1,20 @@
-//! Many device IDs in one bytes field: for each a byte of length, then its bytes.
+//! Packs many device IDs into one `bytes` field. Each ID is a length byte followed by its bytes.
 
 use bytes::Bytes;
 
-/// Why packed IDs cannot be read.
+/// A malformed packed ID. `index` is its zero-based position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PackedIdsError {
-    /// The field ends inside an ID: nothing from there on can be told apart.
     #[error(
-        "ends inside ID {index}, so that from there on nothing can be read; each ID is one byte of length, then its \
-         bytes"
+        "ends inside ID {index}, so the rest cannot be read; each ID is a length byte followed by its bytes"
     )]
-    Short {
-        /// Position of the ID, from 0.
-        index: usize,
-    },
-    /// An ID is empty, or is not UTF-8.
-    #[error("ID {index} is empty or not text; IDs have 1 to 128 bytes")]
-    Illegal {
-        /// Position of the ID, from 0.
-        index: usize,
-    },
+    Truncated { index: usize },
+    #[error("ID {index} is empty or not UTF-8; IDs have 1 to 128 bytes")]
+    Invalid { index: usize },
 }
 
-/// Reads packed IDs one by one. An illegal one is told in its place, and those behind it are read all the same; where
-/// the field ends inside an ID nothing follows.
+/// An iterator over packed IDs. An invalid ID yields an error and iteration continues. A truncated ID yields
+/// an error and ends the iteration.
 #[derive(Debug, Clone)]
 pub struct PackedIds<'a> {
     rest: &'a [u8],
@@ -31,12 +22,11 @@ pub struct PackedIds<'a> {
 }
 
 impl<'a> PackedIds<'a> {
-    /// The IDs packed in `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes, index: 0 }
     }
 
-    /// How many IDs there are, told by their lengths alone; one that the field ends inside counts too.
+    /// Counts the IDs without validating them. A truncated last ID is included.
     pub fn count_ids(&self) -> usize {
         let (mut rest, mut count) = (self.rest, 0);
         while let Some((length, after)) = rest.split_first() {
@@ -56,17 +46,17 @@ impl<'a> Iterator for PackedIds<'a> {
         self.index += 1;
         let Some((id, rest)) = rest.split_at_checked(usize::from(*length)) else {
             self.rest = &[];
-            return Some(Err(PackedIdsError::Short { index }));
+            return Some(Err(PackedIdsError::Truncated { index }));
         };
         self.rest = rest;
         match std::str::from_utf8(id) {
             Ok(id) if !id.is_empty() => Some(Ok(id)),
-            _ => Some(Err(PackedIdsError::Illegal { index })),
+            _ => Some(Err(PackedIdsError::Invalid { index })),
         }
     }
 }
 
-/// Packs IDs. An ID of more than 255 bytes, which no device has, is left out.
+/// Packs IDs. Skips any ID longer than 255 bytes, which cannot be a valid device ID.
 pub fn pack_ids<S: AsRef<str>>(ids: impl IntoIterator<Item = S>) -> Bytes {
     let mut out = Vec::new();
     for id in ids {
@@ -86,11 +76,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packed_ids_come_back(ids in proptest::collection::vec("[a-z0-9:-]{1,128}", 0..40)) {
+        fn packed_ids_round_trip(ids in proptest::collection::vec("[a-z0-9:-]{1,128}", 0..40)) {
             let packed = pack_ids(&ids);
-            let read: Result<Vec<&str>, _> = PackedIds::new(&packed).collect();
+            let decoded: Result<Vec<&str>, _> = PackedIds::new(&packed).collect();
             prop_assert_eq!(PackedIds::new(&packed).count_ids(), ids.len());
-            prop_assert_eq!(read.unwrap(), ids);
+            prop_assert_eq!(decoded.unwrap(), ids);
         }
 
         #[test]
@@ -100,16 +90,16 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_id() {
-        assert_eq!(PackedIds::new(b"\x01a\x05b").last(), Some(Err(PackedIdsError::Short { index: 1 })));
-        let illegal = |index| Err(PackedIdsError::Illegal { index });
-        let read: Vec<_> = PackedIds::new(b"\x01a\x00\x01b\x01\xff\x01c").collect();
-        assert_eq!(read, [Ok("a"), illegal(1), Ok("b"), illegal(3), Ok("c")]);
+    fn errors_include_id_index() {
+        assert_eq!(PackedIds::new(b"\x01a\x05b").last(), Some(Err(PackedIdsError::Truncated { index: 1 })));
+        let invalid = |index| Err(PackedIdsError::Invalid { index });
+        let decoded: Vec<_> = PackedIds::new(b"\x01a\x00\x01b\x01\xff\x01c").collect();
+        assert_eq!(decoded, [Ok("a"), invalid(1), Ok("b"), invalid(3), Ok("c")]);
     }
 
     proptest! {
         #[test]
-        fn every_id_that_is_counted_is_read_or_refused(bytes in proptest::collection::vec(0u8..8, 0..300)) {
+        fn count_ids_matches_iterator_length(bytes in proptest::collection::vec(0u8..8, 0..300)) {
             let ids = PackedIds::new(&bytes);
             prop_assert_eq!(ids.count_ids(), ids.count());
         }

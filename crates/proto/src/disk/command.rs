@@ -1,19 +1,19 @@
-//! Proposals in the log.
+//! The log encoding of proposals.
 //!
 //! ```text
 //! byte       format = 1
-//! byte       kind: 1 assign, 2 batch assign, 3 remove, 4 topology, 5 new migration, 6 step of a migration,
+//! byte       kind: 1 assign, 2 batch assign, 3 remove, 4 topology, 5 new migration, 6 migration step,
 //!            7 learned registration IDs (feature level 2)
 //! byte       bit 0 set: a request ID follows
 //! 16 bytes   request ID
-//! 1 + n      who asked
-//! 2 + n      why (length in two bytes)
+//! 1 + n      actor
+//! 2 + n      reason
 //! rest       the command
 //! ```
-//! A batch names each combination of hub, status, labels, scope, origin, evidence and kind of precondition once, as a
-//! *shape*; an item is the number of its shape, its device ID, and what its shape announces: a registration ID, an
-//! epoch. So a thousand devices for one hub cost two bytes each beside their IDs. A single assignment is a batch of
-//! one. The payload hash is computed from the command's bytes, never carried.
+//! A batch stores each distinct combination of hub, status, labels, scope, origin, evidence and precondition
+//! kind once, as a *shape*. An item is a shape index and a device ID, followed by a registration ID and an
+//! epoch if the shape requires them. So devices that share a shape cost two bytes each in addition to their
+//! IDs. A single assignment is a batch of one.
 
 use std::collections::BTreeMap;
 
@@ -27,14 +27,12 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::migration::{decode_migration_spec, encode_migration_spec};
 use super::migration_command::{put_step, take_step};
 use super::topology_edit::{decode_topology_edit, encode_topology_edit};
-use super::{CodecError, Reader, legal, put_short_text, put_varint};
+use super::{ByteReader, CodecError, or_invalid, put_short_text, put_varint};
 
-/// Longest text that says who asked, in bytes.
 pub const ACTOR_BYTES_MAX: usize = 128;
-/// Longest text that says why, in bytes.
 pub const REASON_BYTES_MAX: usize = 256;
 
-const WHAT: &str = "command";
+const TYPE_NAME: &str = "command";
 const FORMAT: u8 = 1;
 const KIND_ASSIGN: u8 = 1;
 const KIND_BATCH: u8 = 2;
@@ -54,10 +52,9 @@ const CONDITION_NONE: u8 = 0;
 const CONDITION_ABSENT: u8 = 1;
 const CONDITION_EPOCH: u8 = 2;
 
-/// Writes a proposal. `payload_hash` is left out: the decoder computes it.
+/// Encodes a proposal without `payload_hash`, which the decoder computes.
 ///
-/// # Errors
-/// [`CodecError::Illegal`] where a batch or chunk has more than 10,000 devices or a text is longer than its bound.
+/// Fails if a batch or chunk has more than [`BATCH_DEVICES_MAX`] devices, or if a string is too long.
 pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
     let mut out = Vec::with_capacity(64);
     out.push(FORMAT);
@@ -74,9 +71,9 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
     if let Some(id) = &proposal.request_id {
         out.extend_from_slice(id.as_bytes());
     }
-    check_length("who asked", &proposal.actor, ACTOR_BYTES_MAX)?;
+    check_length("the actor", &proposal.actor, ACTOR_BYTES_MAX)?;
     check_length("the reason", &proposal.reason, REASON_BYTES_MAX)?;
-    put_short_text(&mut out, WHAT, &proposal.actor)?;
+    put_short_text(&mut out, TYPE_NAME, &proposal.actor)?;
     out.extend_from_slice(&u16::try_from(proposal.reason.len()).unwrap_or_default().to_le_bytes());
     out.extend_from_slice(proposal.reason.as_bytes());
     match &proposal.command {
@@ -91,28 +88,25 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
     Ok(Bytes::from(out))
 }
 
-/// Reads a proposal, with the hash of its command.
-///
-/// # Errors
-/// [`CodecError`]; [`CodecError::is_unknown`] where a newer Berth wrote it.
+/// Decodes a proposal and computes its `payload_hash` from the command's bytes.
 pub fn decode_proposal(bytes: &[u8]) -> Result<Proposal, CodecError> {
-    let mut reader = Reader::new(WHAT, bytes);
+    let mut reader = ByteReader::new(TYPE_NAME, bytes);
     let [format, kind, flags] = reader.array()?;
     if format != FORMAT {
-        return Err(CodecError::Unknown { what: WHAT, found: u64::from(format) });
+        return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(format) });
     }
     let request_id = match flags {
         0 => None,
-        1 => Some(legal(WHAT, RequestId::from_bytes(reader.array()?))?),
-        _ => return Err(CodecError::Unknown { what: WHAT, found: u64::from(flags) }),
+        1 => Some(or_invalid(TYPE_NAME, RequestId::from_bytes(reader.array()?))?),
+        _ => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(flags) }),
     };
     let actor = reader.short_text()?.to_owned();
-    check_length("who asked", &actor, ACTOR_BYTES_MAX)?;
+    check_length("the actor", &actor, ACTOR_BYTES_MAX)?;
     let reason_length = reader.u16()?;
     let reason = reader.take(usize::from(reason_length))?;
-    let reason = legal(WHAT, std::str::from_utf8(reason))?.to_owned();
+    let reason = or_invalid(TYPE_NAME, std::str::from_utf8(reason))?.to_owned();
     check_length("the reason", &reason, REASON_BYTES_MAX)?;
-    // Only a command that may be repeated has to be told apart from others.
+    // The hash is only needed for deduplication, which requires a request ID.
     let payload_hash = if request_id.is_some() { command_hash(kind, reader.rest()) } else { 0 };
     let command = match kind {
         KIND_ASSIGN => Command::Assign(take_one_assign(&mut reader)?),
@@ -120,36 +114,36 @@ pub fn decode_proposal(bytes: &[u8]) -> Result<Proposal, CodecError> {
         KIND_REMOVE => Command::Remove(take_remove(&mut reader)?),
         KIND_TOPOLOGY => {
             let edit = decode_topology_edit(reader.rest())?;
-            reader = Reader::new(WHAT, &[]);
+            reader = ByteReader::new(TYPE_NAME, &[]);
             Command::Topology(edit)
         }
         KIND_CREATE_MIGRATION => {
             let spec = decode_migration_spec(reader.rest())?;
-            reader = Reader::new(WHAT, &[]);
+            reader = ByteReader::new(TYPE_NAME, &[]);
             Command::CreateMigration(Box::new(spec))
         }
         KIND_MIGRATION => Command::Migration(take_step(&mut reader)?),
         KIND_LEARN => Command::Learn(take_learn(&mut reader)?),
-        _ => return Err(CodecError::Unknown { what: WHAT, found: u64::from(kind) }),
+        _ => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(kind) }),
     };
     reader.end()?;
     Ok(Proposal { request_id, payload_hash, actor, reason, command })
 }
 
-/// The hash that tells a repeat of a command from another command under the same request ID.
+/// Hashes a command, to distinguish a retry from a different command with the same request ID.
 fn command_hash(kind: u8, body: &[u8]) -> u128 {
     xxh3_128(body).wrapping_add(u128::from(kind))
 }
 
 fn check_length(field: &str, text: &str, max: usize) -> Result<(), CodecError> {
     if text.len() > max {
-        let problem = format!("{field} takes {} bytes; at most {max} are allowed", text.len());
-        return Err(CodecError::Illegal { what: WHAT, problem });
+        let problem = format!("{field} is {} bytes long; at most {max} are allowed", text.len());
+        return Err(CodecError::Invalid { type_name: TYPE_NAME, problem });
     }
     Ok(())
 }
 
-/// What many items of a batch have in common.
+/// The fields that items of a batch can share.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Shape<'a> {
     hub: Option<&'a HubName>,
@@ -163,7 +157,7 @@ struct Shape<'a> {
 }
 
 impl<'a> Shape<'a> {
-    fn of(assign: &'a Assign) -> Self {
+    fn from_assign(assign: &'a Assign) -> Self {
         Self {
             hub: assign.hub.as_ref(),
             status: assign.status,
@@ -193,7 +187,7 @@ impl<'a> Shape<'a> {
         out.push(self.origin as u8);
         out.push(self.evidence as u8);
         if let Some(hub) = self.hub {
-            put_short_text(out, WHAT, hub.as_str())?;
+            put_short_text(out, TYPE_NAME, hub.as_str())?;
         }
         if let Some(status) = self.status {
             out.push(status as u8);
@@ -202,7 +196,7 @@ impl<'a> Shape<'a> {
             put_labels(out, labels)?;
         }
         if let Some(scope) = self.scope {
-            put_short_text(out, WHAT, scope.as_str())?;
+            put_short_text(out, TYPE_NAME, scope.as_str())?;
         }
         Ok(())
     }
@@ -212,17 +206,17 @@ fn put_assigns(out: &mut Vec<u8>, assigns: &[Assign]) -> Result<(), CodecError> 
     if assigns.len() > BATCH_DEVICES_MAX {
         let problem =
             format!("a batch of {} devices; at most {BATCH_DEVICES_MAX} are allowed", assigns.len());
-        return Err(CodecError::Illegal { what: WHAT, problem });
+        return Err(CodecError::Invalid { type_name: TYPE_NAME, problem });
     }
     let mut shapes: Vec<Shape<'_>> = Vec::new();
     let mut numbers: BTreeMap<Shape<'_>, u64> = BTreeMap::new();
     let mut items = Vec::with_capacity(assigns.len() * 24);
     let mut last: Option<(Shape<'_>, u64)> = None;
     for assign in assigns {
-        let shape = Shape::of(assign);
-        // Neighbours mostly look alike: compare before searching.
+        let shape = Shape::from_assign(assign);
+        // Consecutive items usually share a shape, which saves the map lookup.
         let number = match last {
-            Some((same, number)) if same == shape => number,
+            Some((last_shape, number)) if last_shape == shape => number,
             _ => *numbers.entry(shape).or_insert_with(|| {
                 shapes.push(shape);
                 shapes.len() as u64 - 1
@@ -230,9 +224,9 @@ fn put_assigns(out: &mut Vec<u8>, assigns: &[Assign]) -> Result<(), CodecError> 
         };
         last = Some((shape, number));
         put_varint(&mut items, number);
-        put_short_text(&mut items, WHAT, assign.device.as_str())?;
+        put_short_text(&mut items, TYPE_NAME, assign.device.as_str())?;
         if let Some(registration) = &assign.registration {
-            put_short_text(&mut items, WHAT, registration.as_str())?;
+            put_short_text(&mut items, TYPE_NAME, registration.as_str())?;
         }
         if let Precondition::Epoch(epoch) = assign.precondition {
             put_varint(&mut items, epoch.0);
@@ -247,7 +241,7 @@ fn put_assigns(out: &mut Vec<u8>, assigns: &[Assign]) -> Result<(), CodecError> 
     Ok(())
 }
 
-/// A shape as read: what its items get.
+/// A decoded [`Shape`].
 struct OwnedShape {
     hub: Option<HubName>,
     status: Option<Status>,
@@ -259,8 +253,8 @@ struct OwnedShape {
     evidence: EvidenceSource,
 }
 
-fn take_shape(reader: &mut Reader<'_>) -> Result<OwnedShape, CodecError> {
-    let unknown = |found: u8| CodecError::Unknown { what: WHAT, found: u64::from(found) };
+fn take_shape(reader: &mut ByteReader<'_>) -> Result<OwnedShape, CodecError> {
+    let unknown = |found: u8| CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(found) };
     let [flags, origin, evidence] = reader.array()?;
     let condition = flags >> CONDITION_SHIFT;
     if condition > CONDITION_EPOCH {
@@ -268,7 +262,7 @@ fn take_shape(reader: &mut Reader<'_>) -> Result<OwnedShape, CodecError> {
     }
     let hub = match flags & HAS_HUB {
         0 => None,
-        _ => Some(legal(WHAT, HubName::parse(reader.short_text()?))?),
+        _ => Some(or_invalid(TYPE_NAME, HubName::parse(reader.short_text()?))?),
     };
     let status = match flags & HAS_STATUS {
         0 => None,
@@ -283,7 +277,7 @@ fn take_shape(reader: &mut Reader<'_>) -> Result<OwnedShape, CodecError> {
     };
     let scope = match flags & HAS_SCOPE {
         0 => None,
-        _ => Some(legal(WHAT, ScopeName::parse(reader.short_text()?))?),
+        _ => Some(or_invalid(TYPE_NAME, ScopeName::parse(reader.short_text()?))?),
     };
     Ok(OwnedShape {
         hub,
@@ -297,7 +291,7 @@ fn take_shape(reader: &mut Reader<'_>) -> Result<OwnedShape, CodecError> {
     })
 }
 
-fn take_assigns(reader: &mut Reader<'_>) -> Result<Vec<Assign>, CodecError> {
+fn take_assigns(reader: &mut ByteReader<'_>) -> Result<Vec<Assign>, CodecError> {
     let shape_count = reader.count(BATCH_DEVICES_MAX)?;
     let mut shapes = Vec::new();
     for _ in 0..shape_count {
@@ -307,14 +301,16 @@ fn take_assigns(reader: &mut Reader<'_>) -> Result<Vec<Assign>, CodecError> {
     let mut assigns = Vec::with_capacity(count);
     for _ in 0..count {
         let number = reader.varint()?;
-        let shape = usize::try_from(number)
-            .ok()
-            .and_then(|number| shapes.get(number))
-            .ok_or_else(|| CodecError::illegal(WHAT, format_args!("shape {number} of {shape_count}")))?;
-        let device = legal(WHAT, DeviceId::parse(reader.short_text()?))?;
+        let shape = usize::try_from(number).ok().and_then(|number| shapes.get(number)).ok_or_else(|| {
+            CodecError::invalid(
+                TYPE_NAME,
+                format_args!("shape index {number} is out of range ({shape_count} shapes)"),
+            )
+        })?;
+        let device = or_invalid(TYPE_NAME, DeviceId::parse(reader.short_text()?))?;
         let registration = match shape.has_registration {
             false => None,
-            true => Some(legal(WHAT, RegistrationId::parse(reader.short_text()?))?),
+            true => Some(or_invalid(TYPE_NAME, RegistrationId::parse(reader.short_text()?))?),
         };
         let precondition = match shape.condition {
             CONDITION_NONE => Precondition::None,
@@ -336,59 +332,59 @@ fn take_assigns(reader: &mut Reader<'_>) -> Result<Vec<Assign>, CodecError> {
     Ok(assigns)
 }
 
-fn take_one_assign(reader: &mut Reader<'_>) -> Result<Assign, CodecError> {
+fn take_one_assign(reader: &mut ByteReader<'_>) -> Result<Assign, CodecError> {
     let mut assigns = take_assigns(reader)?;
     match (assigns.pop(), assigns.is_empty()) {
         (Some(assign), true) => Ok(assign),
-        _ => Err(CodecError::illegal(WHAT, "a single assignment that does not hold exactly one")),
+        _ => Err(CodecError::invalid(TYPE_NAME, "a single assignment must have exactly one item")),
     }
 }
 
 fn put_labels(out: &mut Vec<u8>, labels: &Labels) -> Result<(), CodecError> {
     put_varint(out, labels.len() as u64);
     for (key, value) in labels.iter() {
-        put_short_text(out, WHAT, key)?;
-        put_short_text(out, WHAT, value)?;
+        put_short_text(out, TYPE_NAME, key)?;
+        put_short_text(out, TYPE_NAME, value)?;
     }
     Ok(())
 }
 
-fn take_labels(reader: &mut Reader<'_>) -> Result<Labels, CodecError> {
+fn take_labels(reader: &mut ByteReader<'_>) -> Result<Labels, CodecError> {
     let count = reader.count(LABELS_MAX)?;
     let mut pairs = Vec::with_capacity(count);
     for _ in 0..count {
         pairs.push((reader.short_text()?, reader.short_text()?));
     }
-    legal(WHAT, Labels::parse(pairs))
+    or_invalid(TYPE_NAME, Labels::parse(pairs))
 }
 
 fn put_learn(out: &mut Vec<u8>, learn: &Learn) -> Result<(), CodecError> {
     if learn.devices.len() > BATCH_DEVICES_MAX {
         let problem =
             format!("{} registration IDs; at most {BATCH_DEVICES_MAX} are allowed", learn.devices.len());
-        return Err(CodecError::Illegal { what: WHAT, problem });
+        return Err(CodecError::Invalid { type_name: TYPE_NAME, problem });
     }
-    put_short_text(out, WHAT, learn.scope.as_str())?;
+    put_short_text(out, TYPE_NAME, learn.scope.as_str())?;
     put_varint(out, learn.devices.len() as u64);
     for (device, id) in &learn.devices {
-        put_short_text(out, WHAT, device.as_str())?;
-        put_short_text(out, WHAT, id.as_str())?;
+        put_short_text(out, TYPE_NAME, device.as_str())?;
+        put_short_text(out, TYPE_NAME, id.as_str())?;
     }
     Ok(())
 }
 
-fn take_learn(reader: &mut Reader<'_>) -> Result<Learn, CodecError> {
-    let scope = legal(WHAT, ScopeName::parse(reader.short_text()?))?;
+fn take_learn(reader: &mut ByteReader<'_>) -> Result<Learn, CodecError> {
+    let scope = or_invalid(TYPE_NAME, ScopeName::parse(reader.short_text()?))?;
     let mut devices = Vec::new();
     for _ in 0..reader.count(BATCH_DEVICES_MAX)? {
-        let device = legal(WHAT, DeviceId::parse(reader.short_text()?))?;
-        devices.push((device, legal(WHAT, RegistrationId::parse(reader.short_text()?))?));
+        let device = or_invalid(TYPE_NAME, DeviceId::parse(reader.short_text()?))?;
+        devices.push((device, or_invalid(TYPE_NAME, RegistrationId::parse(reader.short_text()?))?));
     }
     Ok(Learn { scope, devices })
 }
 
 fn put_remove(out: &mut Vec<u8>, remove: &Remove) -> Result<(), CodecError> {
-    put_short_text(out, WHAT, remove.device.as_str())?;
+    put_short_text(out, TYPE_NAME, remove.device.as_str())?;
     match remove.precondition {
         Precondition::None => out.push(CONDITION_NONE),
         Precondition::Absent => out.push(CONDITION_ABSENT),
@@ -400,13 +396,13 @@ fn put_remove(out: &mut Vec<u8>, remove: &Remove) -> Result<(), CodecError> {
     Ok(())
 }
 
-fn take_remove(reader: &mut Reader<'_>) -> Result<Remove, CodecError> {
-    let device = legal(WHAT, DeviceId::parse(reader.short_text()?))?;
+fn take_remove(reader: &mut ByteReader<'_>) -> Result<Remove, CodecError> {
+    let device = or_invalid(TYPE_NAME, DeviceId::parse(reader.short_text()?))?;
     let precondition = match reader.u8()? {
         CONDITION_NONE => Precondition::None,
         CONDITION_ABSENT => Precondition::Absent,
         CONDITION_EPOCH => Precondition::Epoch(Epoch(reader.varint()?)),
-        found => return Err(CodecError::Unknown { what: WHAT, found: u64::from(found) }),
+        found => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(found) }),
     };
     Ok(Remove { device, precondition })
 }

@@ -1,41 +1,40 @@
-//! Members of migrations, each with its wave: in the command that stages them, and in the chunks that are kept.
+//! The encoding of migration members and their waves, used in staging commands and stored chunks.
 //!
 //! ```text
 //! 1 + n      length and device ID: a member
-//! 0, varint  the wave of those that follow; it is 0 at first
+//! 0, varint  the wave of the following members, initially 0
 //! ```
-//! A chunk is kept in pieces:
+//! A stored chunk is split into pieces that each fit in a row:
 //! ```text
 //! byte       format = 1
-//! varint     number of the piece, from 0
-//! 4 bytes    number of the source    } in the first piece
-//! 4 bytes    number of the target    }
-//! 4 bytes    how many pieces         }
-//! 4 bytes    how many members        }
-//! rest       members; the wave is 0 at first in each piece
+//! varint     piece index, from 0
+//! 4 bytes    source hub number       } first piece only
+//! 4 bytes    target hub number       }
+//! 4 bytes    piece count             }
+//! 4 bytes    member count            }
+//! rest       members; the wave resets to 0 in each piece
 //! ```
 
 use berth_core::migration::Chunk;
 use berth_core::{BATCH_DEVICES_MAX, DeviceId, HubNo, WaveNo};
 
-use super::{CodecError, Reader, legal, put_varint};
+use super::{ByteReader, CodecError, or_invalid, put_varint};
 
-/// Longest piece of a chunk, in bytes.
 pub const CHUNK_PIECE_BYTES_MAX: usize = 4_000;
-/// Most pieces of a chunk: all members of the most have the longest ID, and a wave other than their neighbours'.
+/// Number of pieces in the worst case: a full chunk with maximum-length IDs and a wave change before each.
 pub const CHUNK_PIECES_MAX: usize =
-    BATCH_DEVICES_MAX.div_ceil((CHUNK_PIECE_BYTES_MAX - HEAD_BYTES_MAX) / MEMBER_BYTES_MAX);
+    BATCH_DEVICES_MAX.div_ceil((CHUNK_PIECE_BYTES_MAX - HEADER_BYTES_MAX) / MEMBER_BYTES_MAX);
 
-const WHAT: &str = "chunk of members";
+const TYPE_NAME: &str = "member chunk";
 const FORMAT: u8 = 1;
-/// Format, number of the piece, and four numbers in the first.
-const HEAD_BYTES_MAX: usize = 1 + 5 + 16;
-/// A wave and a member.
+/// The format, the piece index and the four numbers of the first piece.
+const HEADER_BYTES_MAX: usize = 1 + 5 + 16;
+/// A wave change and a member.
 const MEMBER_BYTES_MAX: usize = 1 + 3 + 1 + 128;
-/// Stands for the length of an ID, of which none is empty.
+/// Marks a wave change. It cannot be mistaken for a length, because IDs are never empty.
 const WAVE_MARK: u8 = 0;
 
-/// Writes members one by one.
+/// Encodes members, with a marker wherever the wave changes.
 #[derive(Default)]
 pub(super) struct MemberWriter {
     wave: WaveNo,
@@ -55,7 +54,6 @@ impl MemberWriter {
     }
 }
 
-/// Reads members one by one.
 #[derive(Default)]
 pub(super) struct MemberReader {
     wave: WaveNo,
@@ -64,22 +62,22 @@ pub(super) struct MemberReader {
 impl MemberReader {
     pub(super) fn take(
         &mut self,
-        what: &'static str,
-        reader: &mut Reader<'_>,
+        type_name: &'static str,
+        reader: &mut ByteReader<'_>,
     ) -> Result<(DeviceId, WaveNo), CodecError> {
         if reader.rest().first() == Some(&WAVE_MARK) {
             reader.u8()?;
-            let wave = WaveNo(legal(what, u16::try_from(reader.varint()?))?);
+            let wave = WaveNo(or_invalid(type_name, u16::try_from(reader.varint()?))?);
             if wave == self.wave {
-                return Err(CodecError::illegal(what, format_args!("wave {wave} is told twice")));
+                return Err(CodecError::invalid(type_name, format_args!("redundant marker for wave {wave}")));
             }
             self.wave = wave;
         }
-        Ok((legal(what, DeviceId::parse(reader.short_text()?))?, self.wave))
+        Ok((or_invalid(type_name, DeviceId::parse(reader.short_text()?))?, self.wave))
     }
 }
 
-/// Writes a chunk: its pieces in order, each of at most [`CHUNK_PIECE_BYTES_MAX`] bytes.
+/// Encodes a chunk as ordered pieces of at most [`CHUNK_PIECE_BYTES_MAX`] bytes each.
 pub fn encode_chunk(chunk: &Chunk) -> Vec<Vec<u8>> {
     let mut bodies = vec![Vec::new()];
     let mut writer = MemberWriter::default();
@@ -88,7 +86,7 @@ pub fn encode_chunk(chunk: &Chunk) -> Vec<Vec<u8>> {
         member.clear();
         writer.put(&mut member, device, *wave);
         match bodies.last_mut() {
-            Some(body) if HEAD_BYTES_MAX + body.len() + member.len() <= CHUNK_PIECE_BYTES_MAX => {
+            Some(body) if HEADER_BYTES_MAX + body.len() + member.len() <= CHUNK_PIECE_BYTES_MAX => {
                 body.extend_from_slice(&member);
             }
             _ => {
@@ -101,11 +99,11 @@ pub fn encode_chunk(chunk: &Chunk) -> Vec<Vec<u8>> {
     }
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let (pieces, members) = (count(bodies.len()), count(chunk.members.len()));
-    let seal = |(no, body): (u64, Vec<u8>)| {
-        let mut piece = Vec::with_capacity(HEAD_BYTES_MAX + body.len());
+    let add_header = |(index, body): (u64, Vec<u8>)| {
+        let mut piece = Vec::with_capacity(HEADER_BYTES_MAX + body.len());
         piece.push(FORMAT);
-        put_varint(&mut piece, no);
-        if no == 0 {
+        put_varint(&mut piece, index);
+        if index == 0 {
             for number in [chunk.source.0, chunk.target.0, pieces, members] {
                 piece.extend_from_slice(&number.to_le_bytes());
             }
@@ -113,94 +111,87 @@ pub fn encode_chunk(chunk: &Chunk) -> Vec<Vec<u8>> {
         piece.extend_from_slice(&body);
         piece
     };
-    (0..).zip(bodies).map(seal).collect()
+    (0..).zip(bodies).map(add_header).collect()
 }
 
-/// How many pieces a chunk has, told by its first one.
-///
-/// # Errors
-/// [`CodecError`] where the bytes do not begin as the first piece of a chunk does.
+/// Reads a chunk's piece count from its first piece.
 pub fn chunk_pieces(first: &[u8]) -> Result<usize, CodecError> {
-    take_head(&mut Reader::new(WHAT, first)).map(|head| head.pieces)
+    take_header(&mut ByteReader::new(TYPE_NAME, first)).map(|header| header.pieces)
 }
 
-/// Reads a chunk from its pieces, which come in order. No more are taken than the first one tells.
-///
-/// # Errors
-/// [`CodecError`] where the pieces are not those of a chunk.
+/// Decodes a chunk from its ordered pieces. Consumes only as many as the header declares.
 pub fn decode_chunk<P: AsRef<[u8]>>(pieces: impl IntoIterator<Item = P>) -> Result<Chunk, CodecError> {
     let mut pieces = pieces.into_iter();
-    let mut next = || pieces.next().ok_or(CodecError::Short { what: WHAT });
+    let mut next = || pieces.next().ok_or(CodecError::Truncated { type_name: TYPE_NAME });
     let mut members = Vec::new();
     let first = next()?;
-    let mut reader = Reader::new(WHAT, first.as_ref());
-    let head = take_head(&mut reader)?;
-    take_members(&mut reader, head.members, &mut members)?;
-    for no in 1..head.pieces {
+    let mut reader = ByteReader::new(TYPE_NAME, first.as_ref());
+    let header = take_header(&mut reader)?;
+    take_members(&mut reader, header.members, &mut members)?;
+    for index in 1..header.pieces {
         let piece = next()?;
-        let mut reader = Reader::new(WHAT, piece.as_ref());
-        take_number(&mut reader, no)?;
-        take_members(&mut reader, head.members, &mut members)?;
+        let mut reader = ByteReader::new(TYPE_NAME, piece.as_ref());
+        take_piece_prefix(&mut reader, index)?;
+        take_members(&mut reader, header.members, &mut members)?;
     }
-    if members.len() < head.members {
-        return Err(CodecError::Short { what: WHAT });
+    if members.len() < header.members {
+        return Err(CodecError::Truncated { type_name: TYPE_NAME });
     }
-    Ok(Chunk { source: head.source, target: head.target, members })
+    Ok(Chunk { source: header.source, target: header.target, members })
 }
 
-/// What the first piece tells.
-struct Head {
+/// The header of a chunk's first piece.
+struct ChunkHeader {
     source: HubNo,
     target: HubNo,
     pieces: usize,
     members: usize,
 }
 
-fn take_head(reader: &mut Reader<'_>) -> Result<Head, CodecError> {
-    take_number(reader, 0)?;
+fn take_header(reader: &mut ByteReader<'_>) -> Result<ChunkHeader, CodecError> {
+    take_piece_prefix(reader, 0)?;
     let (source, target) = (HubNo(reader.u32()?), HubNo(reader.u32()?));
     let pieces = take_count(reader, "pieces", CHUNK_PIECES_MAX)?;
     let members = take_count(reader, "members", BATCH_DEVICES_MAX)?;
     if pieces == 0 {
-        return Err(CodecError::illegal(WHAT, "no pieces, where there is one"));
+        return Err(CodecError::invalid(TYPE_NAME, "the piece count is zero"));
     }
-    Ok(Head { source, target, pieces, members })
+    Ok(ChunkHeader { source, target, pieces, members })
 }
 
-fn take_number(reader: &mut Reader<'_>, expected: usize) -> Result<(), CodecError> {
+fn take_piece_prefix(reader: &mut ByteReader<'_>, expected: usize) -> Result<(), CodecError> {
     let format = reader.u8()?;
     if format != FORMAT {
-        return Err(CodecError::Unknown { what: WHAT, found: u64::from(format) });
+        return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(format) });
     }
     let found = reader.varint()?;
     if found != expected as u64 {
-        return Err(CodecError::illegal(
-            WHAT,
-            format_args!("piece {found} in the place of piece {expected}"),
+        return Err(CodecError::invalid(
+            TYPE_NAME,
+            format_args!("expected piece {expected}, found piece {found}"),
         ));
     }
     Ok(())
 }
 
-fn take_count(reader: &mut Reader<'_>, of: &str, max: usize) -> Result<usize, CodecError> {
+fn take_count(reader: &mut ByteReader<'_>, noun: &str, max: usize) -> Result<usize, CodecError> {
     let count = reader.u32()?;
-    usize::try_from(count)
-        .ok()
-        .filter(|count| *count <= max)
-        .ok_or_else(|| CodecError::illegal(WHAT, format_args!("{count} {of}; at most {max} are allowed")))
+    usize::try_from(count).ok().filter(|count| *count <= max).ok_or_else(|| {
+        CodecError::invalid(TYPE_NAME, format_args!("{count} {noun}; at most {max} are allowed"))
+    })
 }
 
 fn take_members(
-    reader: &mut Reader<'_>,
+    reader: &mut ByteReader<'_>,
     max: usize,
     out: &mut Vec<(DeviceId, WaveNo)>,
 ) -> Result<(), CodecError> {
     let mut members = MemberReader::default();
     while !reader.rest().is_empty() {
         if out.len() >= max {
-            return Err(CodecError::illegal(WHAT, format_args!("more than the {max} members that it tells")));
+            return Err(CodecError::invalid(TYPE_NAME, format_args!("more than the declared {max} members")));
         }
-        out.push(members.take(WHAT, reader)?);
+        out.push(members.take(TYPE_NAME, reader)?);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What is kept of migrations beside their members: a format byte, then a protobuf message.
+//! The stored form of migrations, except their member lists: a format byte, then a protobuf message.
 
 use berth_core::migration::{
     AbortRule, MemberOutcome, Members, MigrationHead, MigrationSpec, Mode, Outcomes, Phase, PhaseChange,
@@ -8,24 +8,23 @@ use berth_core::{
     HubName, MigrationNo, Revision, RouteKey, ScopeName, StampName, StampNo, Status, Timestamp,
 };
 
-use super::object::{FORMAT, core_labels, disk_labels, known, sealed, unsealed};
+use super::object::{FORMAT, core_labels, decode_enum, decode_versioned, disk_labels, encode_versioned};
 use super::traffic::{core_state, core_steps, disk_state, disk_steps};
-use super::{CodecError, legal};
+use super::{CodecError, or_invalid};
 use crate::internal::disk_place::Place;
 use crate::internal::disk_wave_size::Size;
 use crate::internal::{
     DiskMembers, DiskMigrationHead, DiskMigrationSpec, DiskPhaseChange, DiskPlace, DiskRamp, DiskSelector,
     DiskTriple, DiskTurnedRoute, DiskWaveSize, DiskWaveState,
 };
-use crate::nudge::{nudge_names, nudge_of};
+use crate::nudge::{nudge_from_names, nudge_names};
 
-/// Writes what a migration is asked to do.
 pub fn encode_migration_spec(spec: &MigrationSpec) -> Vec<u8> {
     let target = match &spec.target {
         Target::Hub(name) => Place::Hub(name.to_string()),
         Target::Stamp(name) => Place::Stamp(name.to_string()),
     };
-    sealed(&DiskMigrationSpec {
+    encode_versioned(&DiskMigrationSpec {
         name: spec.name.clone(),
         mode: u32::from(spec.mode as u8),
         selector: match &spec.population {
@@ -44,34 +43,34 @@ pub fn encode_migration_spec(spec: &MigrationSpec) -> Vec<u8> {
     })
 }
 
-/// Reads what a migration is asked to do.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not that.
 pub fn decode_migration_spec(bytes: &[u8]) -> Result<MigrationSpec, CodecError> {
-    const WHAT: &str = "specification of a migration";
-    let disk: DiskMigrationSpec = unsealed(WHAT, bytes)?;
-    let unknown = CodecError::Unknown { what: WHAT, found: 0 };
+    const TYPE_NAME: &str = "migration spec";
+    let disk: DiskMigrationSpec = decode_versioned(TYPE_NAME, bytes)?;
+    let unknown = CodecError::Unknown { type_name: TYPE_NAME, found: 0 };
     let target = match disk.target.and_then(|target| target.place).ok_or(unknown)? {
-        Place::Hub(name) => Target::Hub(legal(WHAT, HubName::parse(&name))?),
-        Place::Stamp(name) => Target::Stamp(legal(WHAT, StampName::parse(&name))?),
+        Place::Hub(name) => Target::Hub(or_invalid(TYPE_NAME, HubName::parse(&name))?),
+        Place::Stamp(name) => Target::Stamp(or_invalid(TYPE_NAME, StampName::parse(&name))?),
     };
-    let route = |key: &String| legal(WHAT, RouteKey::parse(key));
+    let route = |key: &String| or_invalid(TYPE_NAME, RouteKey::parse(key));
     Ok(MigrationSpec {
         name: disk.name,
-        mode: known(WHAT, disk.mode, Mode::from_byte)?,
+        mode: decode_enum(TYPE_NAME, disk.mode, Mode::from_byte)?,
         population: match disk.selector {
             None => Population::Listed,
-            Some(selector) => Population::Selected(core_selector(WHAT, selector)?),
+            Some(selector) => Population::Selected(core_selector(TYPE_NAME, selector)?),
         },
         target,
-        waves: disk.waves.into_iter().map(|size| core_wave_size(WHAT, size)).collect::<Result<_, _>>()?,
+        waves: disk
+            .waves
+            .into_iter()
+            .map(|size| core_wave_size(TYPE_NAME, size))
+            .collect::<Result<_, _>>()?,
         routes: disk.routes.iter().map(route).collect::<Result<_, _>>()?,
-        traffic: core_steps(WHAT, disk.traffic)?,
+        traffic: core_steps(TYPE_NAME, disk.traffic)?,
         cordons_source: disk.cordons_source,
         overcommits: disk.overcommits,
         is_automatic: disk.is_automatic,
-        ramp: disk.ramp.map_or_else(|| Ok(Ramp::default()), |ramp| core_ramp(WHAT, ramp))?,
+        ramp: disk.ramp.map_or_else(|| Ok(Ramp::default()), |ramp| core_ramp(TYPE_NAME, ramp))?,
         planned: disk.planned.map(|DiskMembers { members, digest }| Members { members, digest }),
     })
 }
@@ -92,8 +91,8 @@ fn disk_ramp(ramp: &Ramp) -> DiskRamp {
     }
 }
 
-fn core_ramp(what: &'static str, disk: DiskRamp) -> Result<Ramp, CodecError> {
-    let parts = |parts: u32| legal(what, u16::try_from(parts));
+fn core_ramp(type_name: &'static str, disk: DiskRamp) -> Result<Ramp, CodecError> {
+    let parts = |parts: u32| or_invalid(type_name, u16::try_from(parts));
     let late = disk.late_parts.map(|late| Ok((parts(late)?, disk.late_seconds))).transpose()?;
     let failed_parts = disk.failed_parts.map(parts).transpose()?;
     let abort = AbortRule { failed_parts, late, rolls_back: disk.rolls_back };
@@ -101,7 +100,7 @@ fn core_ramp(what: &'static str, disk: DiskRamp) -> Result<Ramp, CodecError> {
         per_minute: disk.per_minute,
         ready_parts: parts(disk.ready_parts)?,
         abort: disk.has_abort.then_some(abort),
-        nudge: nudge_of(disk.nudge, disk.nudge_property),
+        nudge: nudge_from_names(disk.nudge, disk.nudge_property),
     })
 }
 
@@ -117,14 +116,14 @@ fn disk_selector(selector: &Selector) -> DiskSelector {
     }
 }
 
-fn core_selector(what: &'static str, disk: DiskSelector) -> Result<Selector, CodecError> {
+fn core_selector(type_name: &'static str, disk: DiskSelector) -> Result<Selector, CodecError> {
     Ok(Selector {
-        hub: disk.hub.map(|name| legal(what, HubName::parse(&name))).transpose()?,
-        stamp: disk.stamp.map(|name| legal(what, StampName::parse(&name))).transpose()?,
-        scope: disk.scope.map(|name| legal(what, ScopeName::parse(&name))).transpose()?,
-        labels: core_labels(what, &disk.labels.unwrap_or_default())?,
-        status: disk.status.map(|status| known(what, status, Status::from_byte)).transpose()?,
-        parts: disk.parts.map(|parts| legal(what, u16::try_from(parts))).transpose()?,
+        hub: disk.hub.map(|name| or_invalid(type_name, HubName::parse(&name))).transpose()?,
+        stamp: disk.stamp.map(|name| or_invalid(type_name, StampName::parse(&name))).transpose()?,
+        scope: disk.scope.map(|name| or_invalid(type_name, ScopeName::parse(&name))).transpose()?,
+        labels: core_labels(type_name, &disk.labels.unwrap_or_default())?,
+        status: disk.status.map(|status| decode_enum(type_name, status, Status::from_byte)).transpose()?,
+        parts: disk.parts.map(|parts| or_invalid(type_name, u16::try_from(parts))).transpose()?,
         is_everything: disk.is_everything,
     })
 }
@@ -138,19 +137,19 @@ fn disk_wave_size(size: &WaveSize) -> DiskWaveSize {
     DiskWaveSize { size: Some(size) }
 }
 
-fn core_wave_size(what: &'static str, disk: DiskWaveSize) -> Result<WaveSize, CodecError> {
-    Ok(match disk.size.ok_or(CodecError::Unknown { what, found: 0 })? {
+fn core_wave_size(type_name: &'static str, disk: DiskWaveSize) -> Result<WaveSize, CodecError> {
+    Ok(match disk.size.ok_or(CodecError::Unknown { type_name, found: 0 })? {
         Size::Devices(devices) => WaveSize::Devices(devices),
-        Size::Parts(parts) => WaveSize::Parts(legal(what, u16::try_from(parts))?),
+        Size::Parts(parts) => WaveSize::Parts(or_invalid(type_name, u16::try_from(parts))?),
         Size::Rest(_) => WaveSize::Rest,
     })
 }
 
-/// Writes what of a migration changes most.
+/// Encodes the frequently updated part of a migration.
 pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
-    let turned =
+    let disk_route =
         |(key, stamp): &(RouteKey, StampNo)| DiskTurnedRoute { key: key.to_string(), stamp: stamp.0 };
-    sealed(&DiskMigrationHead {
+    encode_versioned(&DiskMigrationHead {
         no: head.no.0,
         phase: u32::from(head.phase as u8),
         paused_in: head.paused_in.map(|phase| u32::from(phase as u8)),
@@ -160,7 +159,7 @@ pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
         folded: head.folded,
         population: head.population,
         outcomes: head.outcomes.counts().to_vec(),
-        turned: head.turned.iter().map(turned).collect(),
+        turned: head.turned.iter().map(disk_route).collect(),
         returns_at_once: head.returns_at_once,
         leaves_stragglers: head.leaves_stragglers,
         next_change: head.next_change,
@@ -173,92 +172,88 @@ pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
     })
 }
 
-/// Reads what of a migration changes most.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not that.
 pub fn decode_migration_head(bytes: &[u8]) -> Result<MigrationHead, CodecError> {
-    const WHAT: &str = "migration";
-    let disk: DiskMigrationHead = unsealed(WHAT, bytes)?;
-    let turned =
-        |turned: &DiskTurnedRoute| Ok((legal(WHAT, RouteKey::parse(&turned.key))?, StampNo(turned.stamp)));
+    const TYPE_NAME: &str = "migration";
+    let disk: DiskMigrationHead = decode_versioned(TYPE_NAME, bytes)?;
+    let core_route = |route: &DiskTurnedRoute| {
+        Ok((or_invalid(TYPE_NAME, RouteKey::parse(&route.key))?, StampNo(route.stamp)))
+    };
     if disk.told_at_ms.len() != disk.told.len() {
-        return Err(CodecError::illegal(WHAT, "members told of at no time, or times at which nobody was"));
+        return Err(CodecError::invalid(
+            TYPE_NAME,
+            "the instructed counts and their timestamps differ in length",
+        ));
     }
-    let told = disk.told_at_ms.into_iter().map(Timestamp).zip(disk.told);
+    let instructed = disk.told_at_ms.into_iter().map(Timestamp).zip(disk.told);
     Ok(MigrationHead {
         no: MigrationNo(disk.no),
-        phase: known(WHAT, disk.phase, Phase::from_byte)?,
-        paused_in: disk.paused_in.map(|phase| known(WHAT, phase, Phase::from_byte)).transpose()?,
+        phase: decode_enum(TYPE_NAME, disk.phase, Phase::from_byte)?,
+        paused_in: disk.paused_in.map(|phase| decode_enum(TYPE_NAME, phase, Phase::from_byte)).transpose()?,
         revision: Revision(disk.revision),
-        released: legal(WHAT, u16::try_from(disk.released))?,
+        released: or_invalid(TYPE_NAME, u16::try_from(disk.released))?,
         chunks: disk.chunks,
         folded: disk.folded,
         population: disk.population,
         without_lever: disk.without_lever,
         excused: disk.excused,
         digest: disk.digest,
-        told: told.collect(),
-        outcomes: Outcomes::from_counts(counts(WHAT, &disk.outcomes)?),
-        turned: disk.turned.iter().map(turned).collect::<Result<_, _>>()?,
-        traffic: disk.traffic.into_iter().map(|state| core_state(WHAT, state)).collect::<Result<_, _>>()?,
+        told: instructed.collect(),
+        outcomes: Outcomes::from_counts(counts(TYPE_NAME, &disk.outcomes)?),
+        turned: disk.turned.iter().map(core_route).collect::<Result<_, _>>()?,
+        traffic: disk
+            .traffic
+            .into_iter()
+            .map(|state| core_state(TYPE_NAME, state))
+            .collect::<Result<_, _>>()?,
         returns_at_once: disk.returns_at_once,
         leaves_stragglers: disk.leaves_stragglers,
         next_change: disk.next_change,
     })
 }
 
-/// Writes the flips of a wave.
 pub fn encode_wave_state(state: &WaveState) -> Vec<u8> {
-    sealed(&DiskWaveState {
+    encode_versioned(&DiskWaveState {
         flips: state.flips.into(),
         flipped_revision: state.flipped_revision.0,
         flipped_at_ms: state.flipped_at.0,
     })
 }
 
-/// Reads the flips of a wave.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not that.
 pub fn decode_wave_state(bytes: &[u8]) -> Result<WaveState, CodecError> {
-    const WHAT: &str = "wave of a migration";
-    let disk: DiskWaveState = unsealed(WHAT, bytes)?;
+    const TYPE_NAME: &str = "wave state";
+    let disk: DiskWaveState = decode_versioned(TYPE_NAME, bytes)?;
     Ok(WaveState {
-        flips: legal(WHAT, u16::try_from(disk.flips))?,
+        flips: or_invalid(TYPE_NAME, u16::try_from(disk.flips))?,
         flipped_revision: Revision(disk.flipped_revision),
         flipped_at: Timestamp(disk.flipped_at_ms),
     })
 }
 
-/// Writes the members of a wave from one hub to another.
-pub fn encode_triple(triple: &Triple) -> Vec<u8> {
-    sealed(&DiskTriple {
-        pointing: triple.pointing.counts().to_vec(),
-        folded_at_source: triple.folded_at_source,
-        folded_at_target: triple.folded_at_target,
-        failed: triple.failed,
+/// Encodes a wave's member counts for one source and target.
+// RENAME encode_triple=encode_pair_counts
+pub fn encode_triple(pair: &Triple) -> Vec<u8> {
+    encode_versioned(&DiskTriple {
+        pointing: pair.pointing.counts().to_vec(),
+        folded_at_source: pair.folded_at_source,
+        folded_at_target: pair.folded_at_target,
+        failed: pair.failed,
     })
 }
 
-/// Reads the members of a wave from one hub to another.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not that.
+// RENAME decode_triple=decode_pair_counts
 pub fn decode_triple(bytes: &[u8]) -> Result<Triple, CodecError> {
-    const WHAT: &str = "members of a wave";
-    let disk: DiskTriple = unsealed(WHAT, bytes)?;
+    const TYPE_NAME: &str = "hub pair counts";
+    let disk: DiskTriple = decode_versioned(TYPE_NAME, bytes)?;
     Ok(Triple {
-        pointing: Tally::from_counts(counts(WHAT, &disk.pointing)?),
+        pointing: Tally::from_counts(counts(TYPE_NAME, &disk.pointing)?),
         folded_at_source: disk.folded_at_source,
         folded_at_target: disk.folded_at_target,
         failed: disk.failed,
     })
 }
 
-/// Writes a change of phase.
 pub fn encode_phase_change(change: &PhaseChange) -> Vec<u8> {
-    sealed(&DiskPhaseChange {
+    encode_versioned(&DiskPhaseChange {
         phase: u32::from(change.phase as u8),
         revision: change.revision.0,
         at_ms: change.at.0,
@@ -267,15 +262,11 @@ pub fn encode_phase_change(change: &PhaseChange) -> Vec<u8> {
     })
 }
 
-/// Reads a change of phase.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not that.
 pub fn decode_phase_change(bytes: &[u8]) -> Result<PhaseChange, CodecError> {
-    const WHAT: &str = "change of a migration's phase";
-    let disk: DiskPhaseChange = unsealed(WHAT, bytes)?;
+    const TYPE_NAME: &str = "phase change";
+    let disk: DiskPhaseChange = decode_versioned(TYPE_NAME, bytes)?;
     Ok(PhaseChange {
-        phase: known(WHAT, disk.phase, Phase::from_byte)?,
+        phase: decode_enum(TYPE_NAME, disk.phase, Phase::from_byte)?,
         revision: Revision(disk.revision),
         at: Timestamp(disk.at_ms),
         actor: disk.actor,
@@ -283,31 +274,27 @@ pub fn decode_phase_change(bytes: &[u8]) -> Result<PhaseChange, CodecError> {
     })
 }
 
-/// Writes how a member left its migration: a format byte and its number.
+/// Encodes an outcome as two bytes: the format and the variant number.
 pub fn encode_member_outcome(outcome: MemberOutcome) -> Vec<u8> {
     vec![FORMAT, outcome as u8]
 }
 
-/// Reads how a member left its migration.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not that.
 pub fn decode_member_outcome(bytes: &[u8]) -> Result<MemberOutcome, CodecError> {
-    const WHAT: &str = "outcome of a member";
+    const TYPE_NAME: &str = "member outcome";
     match bytes {
-        [FORMAT, number] => known(WHAT, u32::from(*number), MemberOutcome::from_byte),
-        [] | [FORMAT] => Err(CodecError::Short { what: WHAT }),
-        [FORMAT, _, rest @ ..] => Err(CodecError::Trailing { what: WHAT, extra: rest.len() }),
-        [found, ..] => Err(CodecError::Unknown { what: WHAT, found: u64::from(*found) }),
+        [FORMAT, number] => decode_enum(TYPE_NAME, u32::from(*number), MemberOutcome::from_byte),
+        [] | [FORMAT] => Err(CodecError::Truncated { type_name: TYPE_NAME }),
+        [FORMAT, _, rest @ ..] => Err(CodecError::Trailing { type_name: TYPE_NAME, extra: rest.len() }),
+        [found, ..] => Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(*found) }),
     }
 }
 
-/// Counts of a fixed list; those that an older build did not know are zero.
-fn counts<const N: usize>(what: &'static str, found: &[u64]) -> Result<[u64; N], CodecError> {
+/// Converts stored counts to an array. Counts that an older version did not write are zero.
+fn counts<const N: usize>(type_name: &'static str, found: &[u64]) -> Result<[u64; N], CodecError> {
     let mut counts = [0; N];
     match counts.get_mut(..found.len()) {
-        Some(known) => known.copy_from_slice(found),
-        None => return Err(CodecError::Unknown { what, found: found.len() as u64 }),
+        Some(prefix) => prefix.copy_from_slice(found),
+        None => return Err(CodecError::Unknown { type_name, found: found.len() as u64 }),
     }
     Ok(counts)
 }

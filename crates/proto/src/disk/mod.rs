@@ -1,9 +1,11 @@
-//! What is kept on disk and in the log: rows, topology objects, label sets, replies, commands.
+//! Encodings for the disk and the Raft log: device rows, topology objects, migrations, replies and commands.
 //!
-//! Every value says its format. Decoders take arbitrary bytes: they never panic, and never allocate more than a
-//! small multiple of what they were given. Layouts of device rows, of commands about many devices and of the members of
-//! migrations are fixed here, byte by byte, because there are millions of them; all else is protobuf messages behind a
-//! format byte.
+//! Every value carries a format version. Decoders accept arbitrary bytes: they never panic, and they allocate
+//! at most a small multiple of the input size.
+//!
+//! Device rows, bulk commands and migration members have compact custom layouts, because there are millions
+//! of them. Everything else is a format byte followed by a protobuf message. `disk_*` functions build those
+//! messages, and `core_*` functions convert them back.
 
 mod command;
 mod members;
@@ -33,77 +35,56 @@ pub use object::{
 pub use reply::{REPLY_BYTES_MAX, decode_reply, encode_reply};
 pub use row::{MAPPING_BYTES_MAX, decode_mapping, encode_mapping};
 
-/// Why bytes are not what they should be, or a value cannot be written.
+/// An encoding or decoding error. `type_name` describes the value, such as "device row".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// The bytes end too early.
-    #[error("{what}: the bytes end too early")]
-    Short {
-        /// What was being read.
-        what: &'static str,
-    },
-    /// The bytes go on after the end.
-    #[error("{what}: {extra} bytes after its end")]
-    Trailing {
-        /// What was being read.
-        what: &'static str,
-        /// Bytes left over.
-        extra: usize,
-    },
-    /// A newer Berth wrote this.
-    #[error("{what}: format or kind {found} is not known to this build; upgrade this node")]
-    Unknown {
-        /// What was being read.
-        what: &'static str,
-        /// The format or kind found.
-        found: u64,
-    },
-    /// A value is out of range or not legal.
-    #[error("{what}: {problem}")]
-    Illegal {
-        /// What was being read or written.
-        what: &'static str,
-        /// What is wrong with it.
-        problem: String,
-    },
+    #[error("{type_name}: unexpected end of data")]
+    Truncated { type_name: &'static str },
+    #[error("{type_name}: {extra} trailing bytes")]
+    Trailing { type_name: &'static str, extra: usize },
+    /// The value was probably written by a newer version of Berth.
+    #[error("{type_name}: format or kind {found} is not known to this build; upgrade this node")]
+    Unknown { type_name: &'static str, found: u64 },
+    #[error("{type_name}: {problem}")]
+    Invalid { type_name: &'static str, problem: String },
 }
 
 impl CodecError {
-    pub(crate) fn illegal(what: &'static str, problem: impl fmt::Display) -> Self {
-        Self::Illegal { what, problem: problem.to_string() }
+    pub(crate) fn invalid(type_name: &'static str, problem: impl fmt::Display) -> Self {
+        Self::Invalid { type_name, problem: problem.to_string() }
     }
 
-    /// True where a newer build may know what this one does not.
+    /// Returns true if a newer version might be able to decode the value.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown { .. })
     }
 }
 
-/// Takes values off the front of a slice.
-pub(crate) struct Reader<'a> {
-    what: &'static str,
+/// A cursor over a byte slice. Integers are little-endian.
+pub(crate) struct ByteReader<'a> {
+    type_name: &'static str,
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
-    pub(crate) fn new(what: &'static str, bytes: &'a [u8]) -> Self {
-        Self { what, rest: bytes }
+impl<'a> ByteReader<'a> {
+    pub(crate) fn new(type_name: &'static str, bytes: &'a [u8]) -> Self {
+        Self { type_name, rest: bytes }
     }
 
-    /// What is left.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
     pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], CodecError> {
-        let (taken, rest) = self.rest.split_at_checked(count).ok_or(CodecError::Short { what: self.what })?;
+        let (taken, rest) =
+            self.rest.split_at_checked(count).ok_or(CodecError::Truncated { type_name: self.type_name })?;
         self.rest = rest;
         Ok(taken)
     }
 
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], CodecError> {
         let (taken, rest) =
-            self.rest.split_first_chunk::<N>().ok_or(CodecError::Short { what: self.what })?;
+            self.rest.split_first_chunk::<N>().ok_or(CodecError::Truncated { type_name: self.type_name })?;
         self.rest = rest;
         Ok(*taken)
     }
@@ -120,66 +101,64 @@ impl<'a> Reader<'a> {
         self.array().map(u32::from_le_bytes)
     }
 
-    /// A 24-bit number.
     pub(crate) fn u24(&mut self) -> Result<u32, CodecError> {
         self.array().map(|[a, b, c]| u32::from_le_bytes([a, b, c, 0]))
     }
 
-    /// A 48-bit number.
     pub(crate) fn u48(&mut self) -> Result<u64, CodecError> {
         self.array().map(|[a, b, c, d, e, f]| u64::from_le_bytes([a, b, c, d, e, f, 0, 0]))
     }
 
-    /// A number in groups of seven bits, lowest first, in its shortest form.
+    /// Reads a LEB128 integer. Rejects encodings that are longer than necessary.
     pub(crate) fn varint(&mut self) -> Result<u64, CodecError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
             let bits = u64::from(byte & 0x7f);
             if shift == 63 && bits > 1 {
-                return Err(CodecError::illegal(self.what, "a number of more than 64 bits"));
+                return Err(CodecError::invalid(self.type_name, "varint exceeds 64 bits"));
             }
             value |= bits << shift;
             if byte & 0x80 == 0 {
                 if byte == 0 && shift > 0 {
-                    return Err(CodecError::illegal(self.what, "a number that is not in its shortest form"));
+                    return Err(CodecError::invalid(self.type_name, "varint is not in its shortest form"));
                 }
                 return Ok(value);
             }
         }
-        Err(CodecError::illegal(self.what, "a number of more than 64 bits"))
+        Err(CodecError::invalid(self.type_name, "varint exceeds 64 bits"))
     }
 
-    /// How many things follow: at most `max`, and no more than there are bytes for.
+    /// Reads an element count. It must not exceed `max` or the remaining bytes, which bounds allocations.
     pub(crate) fn count(&mut self, max: usize) -> Result<usize, CodecError> {
         let count = self.varint()?;
         match usize::try_from(count) {
-            Ok(count) if count > max => Err(CodecError::illegal(
-                self.what,
+            Ok(count) if count > max => Err(CodecError::invalid(
+                self.type_name,
                 format_args!("a count of {count}; at most {max} are allowed"),
             )),
             Ok(count) if count <= self.rest.len() => Ok(count),
-            _ => Err(CodecError::Short { what: self.what }),
+            _ => Err(CodecError::Truncated { type_name: self.type_name }),
         }
     }
 
-    /// A text of up to 255 bytes behind a byte of length.
+    /// Reads a string with a one-byte length prefix.
     pub(crate) fn short_text(&mut self) -> Result<&'a str, CodecError> {
         let length = self.u8()?;
         let bytes = self.take(usize::from(length))?;
-        std::str::from_utf8(bytes).map_err(|_| CodecError::illegal(self.what, "a text that is not UTF-8"))
+        std::str::from_utf8(bytes).map_err(|_| CodecError::invalid(self.type_name, "string is not UTF-8"))
     }
 
-    /// Checks that nothing is left.
+    /// Fails if any bytes remain.
     pub(crate) fn end(&self) -> Result<(), CodecError> {
         match self.rest.len() {
             0 => Ok(()),
-            extra => Err(CodecError::Trailing { what: self.what, extra }),
+            extra => Err(CodecError::Trailing { type_name: self.type_name, extra }),
         }
     }
 }
 
-/// Writes a number in groups of seven bits, lowest first.
+/// Appends a LEB128 integer.
 pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     loop {
         let low = u8::try_from(value & 0x7f).unwrap_or_default();
@@ -192,17 +171,27 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     }
 }
 
-/// Writes a text of up to 255 bytes behind a byte of length.
-pub(crate) fn put_short_text(out: &mut Vec<u8>, what: &'static str, text: &str) -> Result<(), CodecError> {
+/// Appends a string with a one-byte length prefix.
+pub(crate) fn put_short_text(
+    out: &mut Vec<u8>,
+    type_name: &'static str,
+    text: &str,
+) -> Result<(), CodecError> {
     let length = u8::try_from(text.len()).map_err(|_| {
-        CodecError::illegal(what, format_args!("a text of {} bytes; at most 255 are allowed", text.len()))
+        CodecError::invalid(
+            type_name,
+            format_args!("string is {} bytes long; at most 255 are allowed", text.len()),
+        )
     })?;
     out.push(length);
     out.extend_from_slice(text.as_bytes());
     Ok(())
 }
 
-/// Wraps a parse error of the core.
-pub(crate) fn legal<T, E: fmt::Display>(what: &'static str, parsed: Result<T, E>) -> Result<T, CodecError> {
-    parsed.map_err(|error| CodecError::illegal(what, error))
+/// Converts a parse error to a [`CodecError`].
+pub(crate) fn or_invalid<T, E: fmt::Display>(
+    type_name: &'static str,
+    parsed: Result<T, E>,
+) -> Result<T, CodecError> {
+    parsed.map_err(|error| CodecError::invalid(type_name, error))
 }

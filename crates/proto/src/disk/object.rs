@@ -1,4 +1,4 @@
-//! Stamps, hubs, scopes, routes and label sets: a format byte, then a protobuf message.
+//! The stored form of topology objects and label sets: a format byte, then a protobuf message.
 
 use berth_core::{
     Capacity, Cost, Hub, HubName, HubNo, Labels, PlaceState, RepairRule, Revision, Route, RouteKey, Scope,
@@ -6,32 +6,32 @@ use berth_core::{
 };
 use prost::Message;
 
-use super::{CodecError, legal};
+use super::{CodecError, or_invalid};
 use crate::internal::{DiskCapacity, DiskCost, DiskHub, DiskLabels, DiskRoute, DiskScope, DiskStamp};
 
-/// The one format of these values so far.
 pub(super) const FORMAT: u8 = 1;
 
-/// Writes a message behind its format byte.
-pub(super) fn sealed(message: &impl Message) -> Vec<u8> {
+/// Encodes the format byte followed by `message`.
+pub(super) fn encode_versioned(message: &impl Message) -> Vec<u8> {
     let mut out = Vec::with_capacity(message.encoded_len() + 1);
     out.push(FORMAT);
     out.extend_from_slice(&message.encode_to_vec());
     out
 }
 
-/// Reads a message behind its format byte.
-pub(super) fn unsealed<M: Message + Default>(what: &'static str, bytes: &[u8]) -> Result<M, CodecError> {
+pub(super) fn decode_versioned<M: Message + Default>(
+    type_name: &'static str,
+    bytes: &[u8],
+) -> Result<M, CodecError> {
     match bytes.split_first() {
-        None => Err(CodecError::Short { what }),
-        Some((&FORMAT, rest)) => legal(what, M::decode(rest)),
-        Some((&found, _)) => Err(CodecError::Unknown { what, found: u64::from(found) }),
+        None => Err(CodecError::Truncated { type_name }),
+        Some((&FORMAT, rest)) => or_invalid(type_name, M::decode(rest)),
+        Some((&found, _)) => Err(CodecError::Unknown { type_name, found: u64::from(found) }),
     }
 }
 
-/// Writes a stamp.
 pub fn encode_stamp(stamp: &Stamp) -> Vec<u8> {
-    sealed(&DiskStamp {
+    encode_versioned(&DiskStamp {
         no: stamp.no.0,
         name: stamp.name.to_string(),
         state: u32::from(stamp.state as u8),
@@ -43,18 +43,14 @@ pub fn encode_stamp(stamp: &Stamp) -> Vec<u8> {
     })
 }
 
-/// Reads a stamp.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not a stamp.
 pub fn decode_stamp(bytes: &[u8]) -> Result<Stamp, CodecError> {
-    const WHAT: &str = "stamp";
-    let disk: DiskStamp = unsealed(WHAT, bytes)?;
+    const TYPE_NAME: &str = "stamp";
+    let disk: DiskStamp = decode_versioned(TYPE_NAME, bytes)?;
     Ok(Stamp {
         no: StampNo(disk.no),
-        name: legal(WHAT, StampName::parse(&disk.name))?,
-        state: known(WHAT, disk.state, PlaceState::from_byte)?,
-        labels: core_labels(WHAT, &disk.labels.unwrap_or_default())?,
+        name: or_invalid(TYPE_NAME, StampName::parse(&disk.name))?,
+        state: decode_enum(TYPE_NAME, disk.state, PlaceState::from_byte)?,
+        labels: core_labels(TYPE_NAME, &disk.labels.unwrap_or_default())?,
         capacity: disk.capacity.map_or_else(Capacity::default, |c| Capacity { soft: c.soft, hard: c.hard }),
         app_endpoint: disk.app_endpoint,
         cost: disk.cost.map(core_cost).unwrap_or_default(),
@@ -62,9 +58,8 @@ pub fn decode_stamp(bytes: &[u8]) -> Result<Stamp, CodecError> {
     })
 }
 
-/// Writes a hub.
 pub fn encode_hub(hub: &Hub) -> Vec<u8> {
-    sealed(&DiskHub {
+    encode_versioned(&DiskHub {
         no: hub.no.0,
         name: hub.name.to_string(),
         stamp: hub.stamp.0,
@@ -76,28 +71,23 @@ pub fn encode_hub(hub: &Hub) -> Vec<u8> {
     })
 }
 
-/// Reads a hub.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not a hub.
 pub fn decode_hub(bytes: &[u8]) -> Result<Hub, CodecError> {
-    const WHAT: &str = "hub";
-    let disk: DiskHub = unsealed(WHAT, bytes)?;
+    const TYPE_NAME: &str = "hub";
+    let disk: DiskHub = decode_versioned(TYPE_NAME, bytes)?;
     Ok(Hub {
         no: HubNo(disk.no),
-        name: legal(WHAT, HubName::parse(&disk.name))?,
+        name: or_invalid(TYPE_NAME, HubName::parse(&disk.name))?,
         stamp: StampNo(disk.stamp),
-        state: known(WHAT, disk.state, PlaceState::from_byte)?,
+        state: decode_enum(TYPE_NAME, disk.state, PlaceState::from_byte)?,
         capacity: disk.capacity.map_or_else(Capacity::default, |c| Capacity { soft: c.soft, hard: c.hard }),
-        tier: known(WHAT, disk.tier, Tier::from_byte)?,
+        tier: decode_enum(TYPE_NAME, disk.tier, Tier::from_byte)?,
         units: disk.units,
         revision: Revision(disk.revision),
     })
 }
 
-/// Writes a scope.
 pub fn encode_scope(scope: &Scope) -> Vec<u8> {
-    sealed(&DiskScope {
+    encode_versioned(&DiskScope {
         no: u32::from(scope.no.0),
         name: scope.name.to_string(),
         service_host: scope.service_host.clone(),
@@ -110,69 +100,59 @@ pub fn encode_scope(scope: &Scope) -> Vec<u8> {
     })
 }
 
-/// Reads a scope.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not a scope.
 pub fn decode_scope(bytes: &[u8]) -> Result<Scope, CodecError> {
-    const WHAT: &str = "scope";
-    let disk: DiskScope = unsealed(WHAT, bytes)?;
+    const TYPE_NAME: &str = "scope";
+    let disk: DiskScope = decode_versioned(TYPE_NAME, bytes)?;
     Ok(Scope {
-        no: ScopeNo(legal(WHAT, u16::try_from(disk.no))?),
-        name: legal(WHAT, ScopeName::parse(&disk.name))?,
+        no: ScopeNo(or_invalid(TYPE_NAME, u16::try_from(disk.no))?),
+        name: or_invalid(TYPE_NAME, ScopeName::parse(&disk.name))?,
         service_host: disk.service_host,
         credential_ref: disk.credential_ref,
         linked_hubs: disk.linked_hubs.into_iter().map(HubNo).collect(),
-        budget_percent: legal(WHAT, u8::try_from(disk.budget_percent))?,
-        repair: known(WHAT, disk.repair, repair_from_byte)?,
+        budget_percent: or_invalid(TYPE_NAME, u8::try_from(disk.budget_percent))?,
+        repair: decode_enum(TYPE_NAME, disk.repair, repair_from_byte)?,
         read_through: disk.read_through,
         revision: Revision(disk.revision),
     })
 }
 
-/// Writes a route.
 pub fn encode_route(route: &Route) -> Vec<u8> {
-    sealed(&DiskRoute { key: route.key.to_string(), stamp: route.stamp.0, revision: route.revision.0 })
+    encode_versioned(&DiskRoute {
+        key: route.key.to_string(),
+        stamp: route.stamp.0,
+        revision: route.revision.0,
+    })
 }
 
-/// Reads a route.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not a route.
 pub fn decode_route(bytes: &[u8]) -> Result<Route, CodecError> {
-    const WHAT: &str = "route";
-    let disk: DiskRoute = unsealed(WHAT, bytes)?;
+    const TYPE_NAME: &str = "route";
+    let disk: DiskRoute = decode_versioned(TYPE_NAME, bytes)?;
     Ok(Route {
-        key: legal(WHAT, RouteKey::parse(&disk.key))?,
+        key: or_invalid(TYPE_NAME, RouteKey::parse(&disk.key))?,
         stamp: StampNo(disk.stamp),
         revision: Revision(disk.revision),
     })
 }
 
-/// Writes a label set.
 pub fn encode_label_set(labels: &Labels) -> Vec<u8> {
-    sealed(&disk_labels(labels))
+    encode_versioned(&disk_labels(labels))
 }
 
-/// Reads a label set.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not a label set.
 pub fn decode_label_set(bytes: &[u8]) -> Result<Labels, CodecError> {
-    const WHAT: &str = "label set";
-    core_labels(WHAT, &unsealed(WHAT, bytes)?)
+    const TYPE_NAME: &str = "label set";
+    core_labels(TYPE_NAME, &decode_versioned(TYPE_NAME, bytes)?)
 }
 
 pub(super) fn disk_labels(labels: &Labels) -> DiskLabels {
     DiskLabels { pairs: labels.iter().flat_map(|(key, value)| [key.to_owned(), value.to_owned()]).collect() }
 }
 
-pub(super) fn core_labels(what: &'static str, disk: &DiskLabels) -> Result<Labels, CodecError> {
-    let (pairs, odd) = disk.pairs.as_chunks::<2>();
-    if !odd.is_empty() {
-        return Err(CodecError::illegal(what, "a label key without a value"));
+pub(super) fn core_labels(type_name: &'static str, disk: &DiskLabels) -> Result<Labels, CodecError> {
+    let (pairs, remainder) = disk.pairs.as_chunks::<2>();
+    if !remainder.is_empty() {
+        return Err(CodecError::invalid(type_name, "a label key without a value"));
     }
-    legal(what, Labels::parse(pairs.iter().map(|[key, value]| (key, value))))
+    or_invalid(type_name, Labels::parse(pairs.iter().map(|[key, value]| (key, value))))
 }
 
 fn disk_capacity(capacity: Capacity) -> DiskCapacity {
@@ -195,13 +175,13 @@ pub(super) fn core_cost(disk: DiskCost) -> Cost {
     }
 }
 
-/// The value that a number of a closed list stands for.
-pub(super) fn known<T>(
-    what: &'static str,
+/// Decodes an enum number. Fails with [`CodecError::Unknown`] if no variant has it.
+pub(super) fn decode_enum<T>(
+    type_name: &'static str,
     number: u32,
     from_byte: impl Fn(u8) -> Option<T>,
 ) -> Result<T, CodecError> {
-    let unknown = CodecError::Unknown { what, found: u64::from(number) };
+    let unknown = CodecError::Unknown { type_name, found: u64::from(number) };
     u8::try_from(number).ok().and_then(from_byte).ok_or(unknown)
 }
 

@@ -1,12 +1,12 @@
-//! Remembered replies: 16 bytes of payload hash, then the outcome, cut to a bounded size.
+//! Replies stored to deduplicate retries: a 16-byte payload hash, then the outcome, truncated if necessary.
 
 use berth_core::migration::Phase;
 use berth_core::{
     DiffAction, DiffEntry, Epoch, FieldChange, MigrationNo, ObjectKind, Outcome, Reply, Revision, SoftLimit,
 };
 
-use super::object::{known, sealed, unsealed};
-use super::{CodecError, Reader};
+use super::object::{decode_enum, decode_versioned, encode_versioned};
+use super::{ByteReader, CodecError};
 use crate::internal::disk_outcome::Kind;
 use crate::internal::{
     DiskAssigned, DiskBatchAssigned, DiskDiffEntry, DiskFieldChange, DiskMigrationStepped, DiskOutcome,
@@ -14,52 +14,51 @@ use crate::internal::{
 };
 use prost::Message;
 
-/// Longest encoded reply: a quarter of a million of them are kept.
+/// Maximum size of an encoded reply. It is small because about 250,000 replies are stored.
 pub const REPLY_BYTES_MAX: usize = 1_024;
 
-const WHAT: &str = "reply";
+const TYPE_NAME: &str = "reply";
 const HASH_BYTES: usize = 16;
-/// What a line of a list takes at least: its tag and its length.
-const LINE_BYTES_MIN: usize = 2;
+/// Minimum size of a list entry: its tag and its length.
+const ENTRY_BYTES_MIN: usize = 2;
 
-/// Writes a reply. What does not fit is cut from the end of its lists: first fields, then lines of a diff, then limits.
+/// Encodes a reply. If it is too large, drops list entries from the end: first field changes, then diff
+/// entries, then limits.
 pub fn encode_reply(reply: &Reply) -> Vec<u8> {
     let mut disk = disk_outcome(&reply.outcome);
-    let room = REPLY_BYTES_MAX - HASH_BYTES - 1;
-    cut_to(room / LINE_BYTES_MIN, &mut disk);
-    while disk.encoded_len() > room && cut(&mut disk) {}
+    let bytes_max = REPLY_BYTES_MAX - HASH_BYTES - 1;
+    truncate_lists(bytes_max / ENTRY_BYTES_MIN, &mut disk);
+    while disk.encoded_len() > bytes_max && drop_last_entry(&mut disk) {}
     let mut out = reply.payload_hash.to_le_bytes().to_vec();
-    out.extend_from_slice(&sealed(&disk));
+    out.extend_from_slice(&encode_versioned(&disk));
     out
 }
 
-/// Reads a reply.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not a reply.
 pub fn decode_reply(bytes: &[u8]) -> Result<Reply, CodecError> {
-    let mut reader = Reader::new(WHAT, bytes);
+    let mut reader = ByteReader::new(TYPE_NAME, bytes);
     let payload_hash = u128::from_le_bytes(reader.array()?);
-    let outcome = core_outcome(unsealed(WHAT, reader.rest())?)?;
+    let outcome = core_outcome(decode_versioned(TYPE_NAME, reader.rest())?)?;
     Ok(Reply { payload_hash, outcome })
 }
 
-/// Drops at once what [`cut`] would drop one by one, as far as more than `most` lines of a list are too long in any case: each look
-/// at the length is one at all that is left.
-fn cut_to(most: usize, disk: &mut DiskOutcome) {
-    let Some(Kind::TopologyEdited(edited)) = &mut disk.kind else { return disk.limits.truncate(most) };
-    if disk.limits.len() > most {
+/// Truncates lists longer than `entries_max`, which can never fit.
+///
+/// [`drop_last_entry`] would reach the same result, but in quadratic time, because each size check visits
+/// every entry.
+fn truncate_lists(entries_max: usize, disk: &mut DiskOutcome) {
+    let Some(Kind::TopologyEdited(edited)) = &mut disk.kind else { return disk.limits.truncate(entries_max) };
+    if disk.limits.len() > entries_max {
         edited.diff.clear();
-        disk.limits.truncate(most);
+        disk.limits.truncate(entries_max);
     }
-    if edited.diff.len() > most {
-        edited.diff.truncate(most);
+    if edited.diff.len() > entries_max {
+        edited.diff.truncate(entries_max);
         edited.diff.iter_mut().for_each(|entry| entry.fields.clear());
     }
 }
 
-/// Drops one element; false where nothing is left to drop.
-fn cut(disk: &mut DiskOutcome) -> bool {
+/// Returns false if there is nothing left to drop.
+fn drop_last_entry(disk: &mut DiskOutcome) -> bool {
     if let Some(Kind::TopologyEdited(edited)) = &mut disk.kind {
         if let Some(with_fields) = edited.diff.iter_mut().rev().find(|entry| !entry.fields.is_empty()) {
             with_fields.fields.clear();
@@ -115,7 +114,7 @@ fn disk_outcome(outcome: &Outcome) -> DiskOutcome {
 fn core_outcome(disk: DiskOutcome) -> Result<Outcome, CodecError> {
     let revision = Revision(disk.revision);
     let limits = disk.limits.into_iter().map(core_limit).collect::<Result<Vec<_>, _>>()?;
-    Ok(match disk.kind.ok_or(CodecError::Unknown { what: WHAT, found: 0 })? {
+    Ok(match disk.kind.ok_or(CodecError::Unknown { type_name: TYPE_NAME, found: 0 })? {
         Kind::Assigned(DiskAssigned { epoch, created, moved }) => {
             Outcome::Assigned { revision, epoch: Epoch(epoch), created, moved, over_soft: limits }
         }
@@ -131,7 +130,7 @@ fn core_outcome(disk: DiskOutcome) -> Result<Outcome, CodecError> {
         Kind::MigrationStepped(stepped) => Outcome::MigrationStepped {
             revision,
             migration: MigrationNo(stepped.migration),
-            phase: known(WHAT, stepped.phase, Phase::from_byte)?,
+            phase: decode_enum(TYPE_NAME, stepped.phase, Phase::from_byte)?,
             members: stepped.members,
             passed_over: stepped.passed_over,
             over_soft: limits,
@@ -140,7 +139,7 @@ fn core_outcome(disk: DiskOutcome) -> Result<Outcome, CodecError> {
 }
 
 fn core_limit(disk: DiskSoftLimit) -> Result<SoftLimit, CodecError> {
-    let kind = known(WHAT, disk.kind, ObjectKind::from_byte)?;
+    let kind = decode_enum(TYPE_NAME, disk.kind, ObjectKind::from_byte)?;
     Ok(SoftLimit { kind, name: disk.name, used: disk.used, limit: disk.limit })
 }
 
@@ -165,9 +164,9 @@ fn core_entry(disk: DiskDiffEntry) -> Result<DiffEntry, CodecError> {
         after: change.after,
     };
     Ok(DiffEntry {
-        kind: known(WHAT, disk.kind, ObjectKind::from_byte)?,
+        kind: decode_enum(TYPE_NAME, disk.kind, ObjectKind::from_byte)?,
         name: disk.name,
-        action: known(WHAT, disk.action, DiffAction::from_byte)?,
+        action: decode_enum(TYPE_NAME, disk.action, DiffAction::from_byte)?,
         fields: disk.fields.into_iter().map(field).collect(),
     })
 }
@@ -177,24 +176,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_cut_at_once_is_what_would_be_cut_line_by_line() {
-        let room = REPLY_BYTES_MAX - HASH_BYTES - 1;
-        for (lines, limits) in [(0, 0), (3, 2), (60, 0), (600, 0), (600, 9), (3, 600), (600, 600)] {
+    fn bulk_truncation_matches_incremental_truncation() {
+        let bytes_max = REPLY_BYTES_MAX - HASH_BYTES - 1;
+        for (entries, limits) in [(0, 0), (3, 2), (60, 0), (600, 0), (600, 9), (3, 600), (600, 600)] {
             let field = DiskFieldChange { field: "state".to_owned(), ..Default::default() };
             let entry = |n: u32| DiskDiffEntry {
                 name: if n.is_multiple_of(2) { n.to_string() } else { String::new() },
                 fields: vec![field.clone()],
                 ..Default::default()
             };
-            let kind = Kind::TopologyEdited(DiskTopologyEdited { diff: (0..lines).map(entry).collect() });
+            let kind = Kind::TopologyEdited(DiskTopologyEdited { diff: (0..entries).map(entry).collect() });
             let limits = vec![DiskSoftLimit::default(); limits];
-            let whole = DiskOutcome { revision: 7, limits, kind: Some(kind) };
-            let (mut slowly, mut quickly) = (whole.clone(), whole);
-            cut_to(room / LINE_BYTES_MIN, &mut quickly);
-            for disk in [&mut slowly, &mut quickly] {
-                while disk.encoded_len() > room && cut(disk) {}
+            let original = DiskOutcome { revision: 7, limits, kind: Some(kind) };
+            let (mut incremental, mut bulk) = (original.clone(), original);
+            truncate_lists(bytes_max / ENTRY_BYTES_MIN, &mut bulk);
+            for disk in [&mut incremental, &mut bulk] {
+                while disk.encoded_len() > bytes_max && drop_last_entry(disk) {}
             }
-            assert_eq!(slowly, quickly, "{lines} lines");
+            assert_eq!(incremental, bulk, "{entries} entries");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The value of a device row.
+//! The stored form of a device's mapping.
 //!
 //! ```text
 //! byte 0     bits 0-2 status, bits 3-4 origin, bits 5-6 registration (0 none, 1 same as device, 2 explicit),
@@ -10,16 +10,17 @@
 //! 4 bytes    evidence time, seconds since the Unix epoch
 //! 2 bytes    label set       } only with bit 3 of byte 1
 //! 2 bytes    scope + 1, or 0 }
-//! 1 + n      length and registration ID, only where explicit
+//! 1 + n      length and registration ID, only if explicit
 //! 4 bytes    migration                                                   } only with bit 7 of byte 0
 //! 2 bytes    wave                                                        }
-//! 3 bytes    number of the source                                        }
-//! 3 bytes    number of the target                                        }
+//! 3 bytes    source hub number                                           }
+//! 3 bytes    target hub number                                           }
 //! 2 bytes    flips seen                                                  }
-//! byte       bit 0 told, bit 1 agreed, bits 2-3 origin at the source     }
+//! byte       bit 0 instructed, bit 1 settled,                            }
+//!            bits 2-3 origin at the source, bit 4 came online            }
 //! ```
-//! Numbers are little-endian. The commonest change, another hub, patches bytes in place. Each value has exactly one
-//! encoding, so that equal mappings have equal digests.
+//! Integers are little-endian. The most common update, a change of hub, overwrites bytes in place. Each
+//! mapping has exactly one encoding, so equal mappings have equal digests.
 
 use berth_core::migration::Member;
 use berth_core::{
@@ -27,26 +28,25 @@ use berth_core::{
     RegistrationId, Revision, ScopeNo, Status, Timestamp, WaveNo,
 };
 
-use super::{CodecError, Reader, put_short_text};
+use super::{ByteReader, CodecError, put_short_text};
 
-/// Longest encoded mapping: all fixed fields, a registration ID of 128 bytes, and a migration.
+/// Maximum size of an encoded mapping: all fixed fields, a 128-byte registration ID and a migration.
 pub const MAPPING_BYTES_MAX: usize = 25 + 1 + 128 + 15;
 
-const WHAT: &str = "device row";
+const TYPE_NAME: &str = "device row";
 const NO_HUB: u32 = 0x00ff_ffff;
-const NUMBER_MAX: u64 = (1 << 48) - 1;
+const U48_MAX: u64 = (1 << 48) - 1;
 const EXTENDED: u8 = 1 << 3;
-const MIGRATES: u8 = 1 << 7;
-const TOLD: u8 = 1;
-const AGREED: u8 = 1 << 1;
-const HOME_SHIFT: u8 = 2;
+const HAS_MEMBER: u8 = 1 << 7;
+const INSTRUCTED: u8 = 1;
+const SETTLED: u8 = 1 << 1;
+const SOURCE_ORIGIN_SHIFT: u8 = 2;
 const CAME_ONLINE: u8 = 1 << 4;
 
-/// Writes a mapping behind what `out` holds.
+/// Appends an encoded mapping to `out`.
 ///
-/// # Errors
-/// [`CodecError::Illegal`] where a number does not fit its field: a hub of 24 bits, an epoch or revision of 48, a
-/// scope of 65,535 or more, an evidence time that is not whole seconds.
+/// Fails if a value does not fit its field. A hub number has 24 bits, and an epoch or revision has 48. A
+/// scope number must be below 65,535, and the evidence time must be in whole seconds.
 pub fn encode_mapping(mapping: &Mapping, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let registration = match &mapping.registration {
         Registration::None => 0u8,
@@ -61,13 +61,13 @@ pub fn encode_mapping(mapping: &Mapping, out: &mut Vec<u8>) -> Result<(), CodecE
     let seconds = mapping.evidence.at.seconds();
     if Timestamp::from_seconds(seconds) != mapping.evidence.at {
         let at = mapping.evidence.at;
-        return Err(CodecError::illegal(
-            WHAT,
+        return Err(CodecError::invalid(
+            TYPE_NAME,
             format_args!("evidence time {at} ms is not whole seconds before 2106"),
         ));
     }
-    let migrates = if mapping.member.is_some() { MIGRATES } else { 0 };
-    out.push(mapping.status as u8 | (mapping.origin as u8) << 3 | registration << 5 | migrates);
+    let member_flag = if mapping.member.is_some() { HAS_MEMBER } else { 0 };
+    out.push(mapping.status as u8 | (mapping.origin as u8) << 3 | registration << 5 | member_flag);
     out.push(mapping.evidence.source as u8 | if extended { EXTENDED } else { 0 });
     out.extend_from_slice(&hub.to_le_bytes()[..3]);
     out.extend_from_slice(&fit48("revision", mapping.revision.0)?);
@@ -77,14 +77,14 @@ pub fn encode_mapping(mapping: &Mapping, out: &mut Vec<u8>) -> Result<(), CodecE
         let scope = match mapping.scope {
             None => 0,
             Some(ScopeNo(no)) => no.checked_add(1).ok_or_else(|| {
-                CodecError::illegal(WHAT, format_args!("scope number {no} is out of range"))
+                CodecError::invalid(TYPE_NAME, format_args!("scope number {no} is out of range"))
             })?,
         };
         out.extend_from_slice(&mapping.labels.0.to_le_bytes());
         out.extend_from_slice(&scope.to_le_bytes());
     }
     if let Registration::Explicit(id) = &mapping.registration {
-        put_short_text(out, WHAT, id.as_str())?;
+        put_short_text(out, TYPE_NAME, id.as_str())?;
     }
     if let Some(member) = &mapping.member {
         put_member(out, member)?;
@@ -98,22 +98,19 @@ fn put_member(out: &mut Vec<u8>, member: &Member) -> Result<(), CodecError> {
     out.extend_from_slice(&fit24(member.source)?.to_le_bytes()[..3]);
     out.extend_from_slice(&fit24(member.target)?.to_le_bytes()[..3]);
     out.extend_from_slice(&member.flips_seen.to_le_bytes());
-    let told = if member.is_told { TOLD } else { 0 };
-    let agreed = if member.is_agreed { AGREED } else { 0 };
+    let instructed = if member.is_told { INSTRUCTED } else { 0 };
+    let settled = if member.is_agreed { SETTLED } else { 0 };
     let online = if member.came_online { CAME_ONLINE } else { 0 };
-    out.push(told | agreed | online | (member.home as u8) << HOME_SHIFT);
+    out.push(instructed | settled | online | (member.home as u8) << SOURCE_ORIGIN_SHIFT);
     Ok(())
 }
 
-/// Reads a mapping.
-///
-/// # Errors
-/// [`CodecError`] where the bytes are not exactly one mapping.
+/// Decodes exactly one mapping. Trailing bytes are an error.
 pub fn decode_mapping(bytes: &[u8]) -> Result<Mapping, CodecError> {
-    let mut reader = Reader::new(WHAT, bytes);
-    let [kinds, source] = reader.array()?;
+    let mut reader = ByteReader::new(TYPE_NAME, bytes);
+    let [flags, source] = reader.array()?;
     if source >> 4 != 0 {
-        return Err(CodecError::Unknown { what: WHAT, found: u64::from(source >> 4) });
+        return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(source >> 4) });
     }
     let hub = reader.u24()?;
     let revision = Revision(reader.u48()?);
@@ -124,27 +121,32 @@ pub fn decode_mapping(bytes: &[u8]) -> Result<Mapping, CodecError> {
     } else {
         let pair = (LabelSetNo(reader.u16()?), reader.u16()?.checked_sub(1).map(ScopeNo));
         if pair == (LabelSetNo::EMPTY, None) {
-            return Err(CodecError::illegal(WHAT, "neither labels nor scope where one of them is announced"));
+            return Err(CodecError::invalid(
+                TYPE_NAME,
+                "the extension flag is set, but there are no labels and no scope",
+            ));
         }
         pair
     };
-    let registration = match kinds >> 5 & 3 {
+    let registration = match flags >> 5 & 3 {
         0 => Registration::None,
         1 => Registration::SameAsDevice,
-        2 => Registration::Explicit(super::legal(WHAT, RegistrationId::parse(reader.short_text()?))?),
-        found => return Err(CodecError::Unknown { what: WHAT, found: u64::from(found) }),
+        2 => {
+            Registration::Explicit(super::or_invalid(TYPE_NAME, RegistrationId::parse(reader.short_text()?))?)
+        }
+        found => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(found) }),
     };
-    let member = match kinds & MIGRATES {
+    let member = match flags & HAS_MEMBER {
         0 => None,
         _ => Some(take_member(&mut reader)?),
     };
     reader.end()?;
     Ok(Mapping {
         hub: (hub != NO_HUB).then_some(HubNo(hub)),
-        status: Status::from_byte(kinds & 7).ok_or_else(|| unknown(kinds & 7))?,
+        status: Status::from_byte(flags & 7).ok_or_else(|| unknown(flags & 7))?,
         epoch,
         revision,
-        origin: Origin::from_byte(kinds >> 3 & 3).ok_or_else(|| unknown(kinds >> 3 & 3))?,
+        origin: Origin::from_byte(flags >> 3 & 3).ok_or_else(|| unknown(flags >> 3 & 3))?,
         evidence: Evidence {
             source: EvidenceSource::from_byte(source & 7).ok_or_else(|| unknown(source & 7))?,
             at: Timestamp::from_seconds(seconds),
@@ -156,36 +158,37 @@ pub fn decode_mapping(bytes: &[u8]) -> Result<Mapping, CodecError> {
     })
 }
 
-fn take_member(reader: &mut Reader<'_>) -> Result<Member, CodecError> {
+fn take_member(reader: &mut ByteReader<'_>) -> Result<Member, CodecError> {
     let migration = MigrationNo(reader.u32()?);
     let wave = WaveNo(reader.u16()?);
     let (source, target) = (HubNo(reader.u24()?), HubNo(reader.u24()?));
     if source.0 == NO_HUB || target.0 == NO_HUB {
-        return Err(CodecError::illegal(WHAT, "a migration from or to no hub"));
+        return Err(CodecError::invalid(TYPE_NAME, "migration member has no source or target hub"));
     }
     let flips_seen = reader.u16()?;
     let flags = reader.u8()?;
     let came_online = flags & CAME_ONLINE != 0;
-    // What is above the first two flags, but for the third, is an origin, or of a newer build.
-    let home = Origin::from_byte((flags & !CAME_ONLINE) >> HOME_SHIFT).ok_or_else(|| unknown(flags))?;
-    let (is_told, is_agreed) = (flags & TOLD != 0, flags & AGREED != 0);
+    // Unknown high bits make the origin invalid, so flags from a newer version are rejected.
+    let home =
+        Origin::from_byte((flags & !CAME_ONLINE) >> SOURCE_ORIGIN_SHIFT).ok_or_else(|| unknown(flags))?;
+    let (is_told, is_agreed) = (flags & INSTRUCTED != 0, flags & SETTLED != 0);
     Ok(Member { migration, wave, source, target, flips_seen, is_told, is_agreed, came_online, home })
 }
 
 fn unknown(found: u8) -> CodecError {
-    CodecError::Unknown { what: WHAT, found: u64::from(found) }
+    CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(found) }
 }
 
 fn fit24(hub: HubNo) -> Result<u32, CodecError> {
     if hub.0 < NO_HUB {
         return Ok(hub.0);
     }
-    Err(CodecError::illegal(WHAT, format_args!("hub number {hub} needs more than 24 bits")))
+    Err(CodecError::invalid(TYPE_NAME, format_args!("hub number {hub} needs more than 24 bits")))
 }
 
 fn fit48(field: &str, value: u64) -> Result<[u8; 6], CodecError> {
-    if value > NUMBER_MAX {
-        return Err(CodecError::illegal(WHAT, format_args!("{field} {value} needs more than 48 bits")));
+    if value > U48_MAX {
+        return Err(CodecError::invalid(TYPE_NAME, format_args!("{field} {value} needs more than 48 bits")));
     }
     let [a, b, c, d, e, f, _, _] = value.to_le_bytes();
     Ok([a, b, c, d, e, f])

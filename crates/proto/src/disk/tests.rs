@@ -103,7 +103,7 @@ fn assign() -> impl Strategy<Value = Assign> {
 
 fn patch() -> impl Strategy<Value = ObjectPatch> {
     let limit = || option::of(any::<Option<u64>>());
-    let of_stamp = (
+    let stamp_patch = (
         stamp(),
         option::of(state()),
         option::of(labels()),
@@ -116,7 +116,7 @@ fn patch() -> impl Strategy<Value = ObjectPatch> {
             let patch = StampPatch { name, state, labels, capacity_soft, capacity_hard, app_endpoint, cost };
             ObjectPatch::Stamp(patch)
         });
-    let of_hub = (
+    let hub_patch = (
         hub(),
         option::of(stamp()),
         option::of(state()),
@@ -128,7 +128,7 @@ fn patch() -> impl Strategy<Value = ObjectPatch> {
         .prop_map(|(name, stamp, state, capacity_soft, capacity_hard, tier, units)| {
             ObjectPatch::Hub(HubPatch { name, stamp, state, capacity_soft, capacity_hard, tier, units })
         });
-    let of_scope = (
+    let scope_patch = (
         scope(),
         option::of(".{0,20}"),
         option::of(".{0,20}"),
@@ -150,9 +150,9 @@ fn patch() -> impl Strategy<Value = ObjectPatch> {
                 })
             },
         );
-    let of_route =
+    let route_patch =
         (route(), option::of(stamp())).prop_map(|(key, stamp)| ObjectPatch::Route(RoutePatch { key, stamp }));
-    prop_oneof![of_stamp, of_hub, of_scope, of_route]
+    prop_oneof![stamp_patch, hub_patch, scope_patch, route_patch]
 }
 
 fn expect() -> impl Strategy<Value = Expect> {
@@ -265,32 +265,32 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn a_proposal_comes_back(proposal in proposal()) {
+    fn proposal_round_trips(proposal in proposal()) {
         let bytes = encode_proposal(&proposal).unwrap();
-        let mut read = decode_proposal(&bytes).unwrap();
-        prop_assert_eq!(read.payload_hash != 0, proposal.request_id.is_some());
-        read.payload_hash = 0;
-        prop_assert_eq!(read, proposal);
+        let mut decoded = decode_proposal(&bytes).unwrap();
+        prop_assert_eq!(decoded.payload_hash != 0, proposal.request_id.is_some());
+        decoded.payload_hash = 0;
+        prop_assert_eq!(decoded, proposal);
     }
 
     #[test]
-    fn the_payload_hash_is_of_the_command_alone(
+    fn payload_hash_depends_only_on_command(
         a in proposal(), actor in "[a-z]{0,9}", id in request_id(), other in request_id()
     ) {
         let first = Proposal { request_id: Some(id), ..a.clone() };
-        let again = Proposal { request_id: Some(other), actor, reason: String::new(), ..a };
+        let second = Proposal { request_id: Some(other), actor, reason: String::new(), ..a };
         let hash = |p: &Proposal| decode_proposal(&encode_proposal(p).unwrap()).unwrap().payload_hash;
-        prop_assert_eq!(hash(&first), hash(&again));
+        prop_assert_eq!(hash(&first), hash(&second));
     }
 
     #[test]
-    fn a_damaged_proposal_is_an_error_or_a_proposal(
+    fn corrupt_proposal_never_panics(
         proposal in proposal(), flips in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)
     ) {
         let mut bytes = encode_proposal(&proposal).unwrap().to_vec();
-        for (at, to) in flips {
-            let at = at.index(bytes.len());
-            bytes[at] = to;
+        for (offset, byte) in flips {
+            let offset = offset.index(bytes.len());
+            bytes[offset] = byte;
         }
         let _ = decode_proposal(&bytes);
         for end in 0..bytes.len().min(200) {
@@ -299,20 +299,20 @@ proptest! {
     }
 
     #[test]
-    fn a_reply_comes_back_or_is_cut(hash in any::<u128>(), outcome in outcome()) {
+    fn reply_round_trips_or_is_truncated(hash in any::<u128>(), outcome in outcome()) {
         let reply = Reply { payload_hash: hash, outcome };
         let bytes = encode_reply(&reply);
         prop_assert!(bytes.len() <= REPLY_BYTES_MAX);
-        let read = decode_reply(&bytes).unwrap();
-        prop_assert_eq!(read.payload_hash, reply.payload_hash);
-        prop_assert_eq!(read.outcome.revision(), reply.outcome.revision());
-        if disk_len(&reply) <= REPLY_BYTES_MAX {
-            prop_assert_eq!(read, reply);
+        let decoded = decode_reply(&bytes).unwrap();
+        prop_assert_eq!(decoded.payload_hash, reply.payload_hash);
+        prop_assert_eq!(decoded.outcome.revision(), reply.outcome.revision());
+        if untruncated_len(&reply) <= REPLY_BYTES_MAX {
+            prop_assert_eq!(decoded, reply);
         }
     }
 
     #[test]
-    fn topology_objects_come_back(
+    fn topology_objects_round_trip(
         (no, revision) in any::<(u32, u64)>(), name in stamp(), hub_name in hub(), scope_name in scope(), key in route(),
         state in state(), labels in labels(), capacity in capacity(), cost in cost(), text in ".{0,40}",
         tier in select(Tier::ALL), linked in vec(any::<u32>(), 0..5), repair in repair(), percent in any::<u8>()
@@ -347,25 +347,24 @@ proptest! {
             let _ = decode_route(&bytes);
             let _ = decode_label_set(&bytes);
             migration::decode_all(&bytes);
-            // The second time past the first checks.
-            for (at, byte) in [1, kind, 0].into_iter().enumerate() {
-                if let Some(place) = bytes.get_mut(at) {
-                    *place = byte;
+            // Write a valid header, so that the second pass gets past the first checks.
+            for (offset, byte) in [1, kind, 0].into_iter().enumerate() {
+                if let Some(slot) = bytes.get_mut(offset) {
+                    *slot = byte;
                 }
             }
         }
     }
 }
 
-fn disk_len(reply: &Reply) -> usize {
-    // What an uncut reply would take: encode its lists one by one is what the decoder compares, so encode a copy whose
-    // bound cannot be met and see whether anything was lost.
+/// Returns the encoded size, or `usize::MAX` if encoding loses part of the outcome.
+fn untruncated_len(reply: &Reply) -> usize {
     let bytes = encode_reply(reply);
     if decode_reply(&bytes).unwrap().outcome == reply.outcome { bytes.len() } else { usize::MAX }
 }
 
 #[test]
-fn a_batch_for_one_hub_costs_two_bytes_a_device_beside_its_id() {
+fn single_hub_batch_adds_two_bytes_per_device() {
     let assigns: Vec<Assign> = (0..1_000)
         .map(|n| Assign {
             device: DeviceId::parse(&format!("device-{n:09}")).unwrap(),
@@ -391,7 +390,7 @@ fn a_batch_for_one_hub_costs_two_bytes_a_device_beside_its_id() {
 }
 
 #[test]
-fn a_batch_past_its_bound_is_refused_on_both_sides() {
+fn oversized_batch_fails_to_encode_and_decode() {
     let assign = Assign {
         device: DeviceId::parse("d").unwrap(),
         hub: None,
@@ -411,9 +410,10 @@ fn a_batch_past_its_bound_is_refused_on_both_sides() {
         command: Command::BatchAssign(vec![assign; 10_000]),
     };
     let bytes = encode_proposal(&proposal).unwrap().to_vec();
-    let at = bytes.windows(2).position(|pair| pair == [0x90, 0x4e]).unwrap();
+    // Find the item count: 10,000 as a varint.
+    let offset = bytes.windows(2).position(|pair| pair == [0x90, 0x4e]).unwrap();
     let mut longer = bytes.clone();
-    longer[at] += 1;
+    longer[offset] += 1;
     let error = decode_proposal(&longer).unwrap_err().to_string();
     assert!(error.contains("10001") && error.contains("10000"), "{error}");
     let Command::BatchAssign(assigns) = &mut proposal.command else { unreachable!() };
@@ -422,7 +422,7 @@ fn a_batch_past_its_bound_is_refused_on_both_sides() {
 }
 
 #[test]
-fn a_newer_command_is_told_apart_from_a_damaged_one() {
+fn newer_command_is_distinguished_from_corruption() {
     let newer_format = decode_proposal(&[2, 1, 0, 0, 0, 0]).unwrap_err();
     let newer_kind = decode_proposal(&[1, 9, 0, 0, 0, 0]).unwrap_err();
     let damaged = decode_proposal(&[1, 1, 0]).unwrap_err();

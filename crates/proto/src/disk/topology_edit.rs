@@ -1,4 +1,4 @@
-//! Topology edits in the log: one protobuf message.
+//! The log encoding of topology edits: one protobuf message.
 
 use berth_core::{
     Expect, HubName, HubPatch, ObjectKind, ObjectPatch, ObjectRef, PlaceState, Revision, RouteKey,
@@ -6,8 +6,8 @@ use berth_core::{
 };
 use prost::Message;
 
-use super::object::{core_cost, core_labels, disk_cost, disk_labels, known, repair_from_byte};
-use super::{CodecError, legal};
+use super::object::{core_cost, core_labels, decode_enum, disk_cost, disk_labels, repair_from_byte};
+use super::{CodecError, or_invalid};
 use crate::internal::disk_expect::Expect as DiskExpectKind;
 use crate::internal::disk_patch::Patch;
 use crate::internal::{
@@ -15,9 +15,8 @@ use crate::internal::{
     DiskScopePatch, DiskStampPatch, DiskTopologyEdit,
 };
 
-const WHAT: &str = "topology edit";
+const TYPE_NAME: &str = "topology edit";
 
-/// Writes an edit behind what `out` holds.
 pub(super) fn encode_topology_edit(edit: &TopologyEdit, out: &mut Vec<u8>) {
     let disk = DiskTopologyEdit {
         patches: edit.patches.iter().map(|(expect, patch)| disk_patch(*expect, patch)).collect(),
@@ -27,9 +26,8 @@ pub(super) fn encode_topology_edit(edit: &TopologyEdit, out: &mut Vec<u8>) {
     out.extend_from_slice(&disk.encode_to_vec());
 }
 
-/// Reads an edit.
 pub(super) fn decode_topology_edit(bytes: &[u8]) -> Result<TopologyEdit, CodecError> {
-    let disk = legal(WHAT, DiskTopologyEdit::decode(bytes))?;
+    let disk = or_invalid(TYPE_NAME, DiskTopologyEdit::decode(bytes))?;
     Ok(TopologyEdit {
         patches: disk.patches.into_iter().map(core_patch).collect::<Result<_, _>>()?,
         deletes: disk.deletes.into_iter().map(core_delete).collect::<Result<_, _>>()?,
@@ -55,8 +53,8 @@ fn core_expect(disk: Option<DiskExpect>) -> Result<Expect, CodecError> {
             DiskExpectKind::Present(_) => Expect::Present,
             DiskExpectKind::At(revision) => Expect::At(Revision(revision)),
         }),
-        // A condition that this build cannot read must not be taken for none.
-        Some(DiskExpect { expect: None }) => Err(CodecError::Unknown { what: WHAT, found: 0 }),
+        // An unknown precondition must not be treated as no precondition.
+        Some(DiskExpect { expect: None }) => Err(CodecError::Unknown { type_name: TYPE_NAME, found: 0 }),
     }
 }
 
@@ -101,41 +99,44 @@ fn disk_patch(expect: Expect, patch: &ObjectPatch) -> DiskPatch {
 }
 
 fn core_patch(disk: DiskPatch) -> Result<(Expect, ObjectPatch), CodecError> {
-    let state = |number: Option<u32>| number.map(|n| known(WHAT, n, PlaceState::from_byte)).transpose();
-    let stamp = |name: Option<String>| name.map(|n| legal(WHAT, StampName::parse(&n))).transpose();
-    let patch = match disk.patch.ok_or(CodecError::Unknown { what: WHAT, found: 0 })? {
+    let state =
+        |number: Option<u32>| number.map(|n| decode_enum(TYPE_NAME, n, PlaceState::from_byte)).transpose();
+    let stamp = |name: Option<String>| name.map(|n| or_invalid(TYPE_NAME, StampName::parse(&n))).transpose();
+    let patch = match disk.patch.ok_or(CodecError::Unknown { type_name: TYPE_NAME, found: 0 })? {
         Patch::Stamp(p) => ObjectPatch::Stamp(StampPatch {
-            name: legal(WHAT, StampName::parse(&p.name))?,
+            name: or_invalid(TYPE_NAME, StampName::parse(&p.name))?,
             state: state(p.state)?,
-            labels: p.labels.map(|labels| core_labels(WHAT, &labels)).transpose()?,
+            labels: p.labels.map(|labels| core_labels(TYPE_NAME, &labels)).transpose()?,
             capacity_soft: p.capacity_soft.map(|limit| limit.devices),
             capacity_hard: p.capacity_hard.map(|limit| limit.devices),
             app_endpoint: p.app_endpoint,
             cost: p.cost.map(core_cost),
         }),
         Patch::Hub(p) => ObjectPatch::Hub(HubPatch {
-            name: legal(WHAT, HubName::parse(&p.name))?,
+            name: or_invalid(TYPE_NAME, HubName::parse(&p.name))?,
             stamp: stamp(p.stamp)?,
             state: state(p.state)?,
             capacity_soft: p.capacity_soft.map(|limit| limit.devices),
             capacity_hard: p.capacity_hard.map(|limit| limit.devices),
-            tier: p.tier.map(|n| known(WHAT, n, Tier::from_byte)).transpose()?,
+            tier: p.tier.map(|n| decode_enum(TYPE_NAME, n, Tier::from_byte)).transpose()?,
             units: p.units,
         }),
         Patch::Scope(p) => ObjectPatch::Scope(ScopePatch {
-            name: legal(WHAT, ScopeName::parse(&p.name))?,
+            name: or_invalid(TYPE_NAME, ScopeName::parse(&p.name))?,
             service_host: p.service_host,
             credential_ref: p.credential_ref,
             linked_hubs: p
                 .linked_hubs
-                .map(|linked| linked.hubs.iter().map(|hub| legal(WHAT, HubName::parse(hub))).collect())
+                .map(|linked| {
+                    linked.hubs.iter().map(|hub| or_invalid(TYPE_NAME, HubName::parse(hub))).collect()
+                })
                 .transpose()?,
-            budget_percent: p.budget_percent.map(|n| legal(WHAT, u8::try_from(n))).transpose()?,
-            repair: p.repair.map(|n| known(WHAT, n, repair_from_byte)).transpose()?,
+            budget_percent: p.budget_percent.map(|n| or_invalid(TYPE_NAME, u8::try_from(n))).transpose()?,
+            repair: p.repair.map(|n| decode_enum(TYPE_NAME, n, repair_from_byte)).transpose()?,
             read_through: p.read_through,
         }),
         Patch::Route(p) => ObjectPatch::Route(RoutePatch {
-            key: legal(WHAT, RouteKey::parse(&p.key))?,
+            key: or_invalid(TYPE_NAME, RouteKey::parse(&p.key))?,
             stamp: stamp(p.stamp)?,
         }),
     };
@@ -153,13 +154,13 @@ fn disk_delete(expect: Expect, object: &ObjectRef) -> DiskDelete {
 }
 
 fn core_delete(disk: DiskDelete) -> Result<(Expect, ObjectRef), CodecError> {
-    let object = match known(WHAT, disk.kind, ObjectKind::from_byte)? {
-        ObjectKind::Stamp => ObjectRef::Stamp(legal(WHAT, StampName::parse(&disk.name))?),
-        ObjectKind::Hub => ObjectRef::Hub(legal(WHAT, HubName::parse(&disk.name))?),
-        ObjectKind::Scope => ObjectRef::Scope(legal(WHAT, ScopeName::parse(&disk.name))?),
-        ObjectKind::Route => ObjectRef::Route(legal(WHAT, RouteKey::parse(&disk.name))?),
+    let object = match decode_enum(TYPE_NAME, disk.kind, ObjectKind::from_byte)? {
+        ObjectKind::Stamp => ObjectRef::Stamp(or_invalid(TYPE_NAME, StampName::parse(&disk.name))?),
+        ObjectKind::Hub => ObjectRef::Hub(or_invalid(TYPE_NAME, HubName::parse(&disk.name))?),
+        ObjectKind::Scope => ObjectRef::Scope(or_invalid(TYPE_NAME, ScopeName::parse(&disk.name))?),
+        ObjectKind::Route => ObjectRef::Route(or_invalid(TYPE_NAME, RouteKey::parse(&disk.name))?),
         kind @ (ObjectKind::Device | ObjectKind::Migration) => {
-            return Err(CodecError::illegal(WHAT, format_args!("a {kind} among the objects to delete")));
+            return Err(CodecError::invalid(TYPE_NAME, format_args!("cannot delete a {kind}")));
         }
     };
     Ok((core_expect(disk.expect)?, object))

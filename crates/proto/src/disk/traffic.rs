@@ -1,4 +1,4 @@
-//! Endpoints of Traffic Manager that turn with a population, as they are kept.
+//! The stored form of a migration's Traffic Manager steps, states and updates.
 
 use berth_core::migration::{
     EndpointKind, EndpointSetting, TrafficBefore, TrafficEvent, TrafficNote, TrafficProfile, TrafficStage,
@@ -6,20 +6,20 @@ use berth_core::migration::{
 };
 use berth_core::{ArmName, Timestamp};
 
-use super::object::known;
-use super::{CodecError, legal};
+use super::object::decode_enum;
+use super::{CodecError, or_invalid};
 use crate::internal::disk_traffic_note::Event;
 use crate::internal::{
     DiskEndpointSetting, DiskTrafficBefore, DiskTrafficNote, DiskTrafficProfile, DiskTrafficState,
     DiskTrafficStep,
 };
 
-/// The steps; a profile stands with the first of those that follow each other in it.
+/// Converts steps. To save space, a step omits its profile if the previous step has the same one.
 pub(super) fn disk_steps(steps: &[TrafficStep]) -> Vec<DiskTrafficStep> {
-    let mut before = None;
+    let mut previous = None;
     let step = |step: &TrafficStep| {
-        let is_new = before.as_ref() != Some(&step.profile);
-        before = Some(step.profile.clone());
+        let is_new = previous.as_ref() != Some(&step.profile);
+        previous = Some(step.profile.clone());
         DiskTrafficStep {
             profile: is_new.then(|| DiskTrafficProfile {
                 subscription: step.profile.subscription.to_string(),
@@ -35,28 +35,28 @@ pub(super) fn disk_steps(steps: &[TrafficStep]) -> Vec<DiskTrafficStep> {
 }
 
 pub(super) fn core_steps(
-    what: &'static str,
+    type_name: &'static str,
     disk: Vec<DiskTrafficStep>,
 ) -> Result<Vec<TrafficStep>, CodecError> {
     let mut steps: Vec<TrafficStep> = Vec::with_capacity(disk.len());
     for step in disk {
-        let name = |text: &str| legal(what, ArmName::parse(text));
+        let name = |text: &str| or_invalid(type_name, ArmName::parse(text));
         let profile = match step.profile {
-            Some(named) => TrafficProfile {
-                subscription: name(&named.subscription)?,
-                resource_group: name(&named.resource_group)?,
-                profile: name(&named.profile)?,
+            Some(stored) => TrafficProfile {
+                subscription: name(&stored.subscription)?,
+                resource_group: name(&stored.resource_group)?,
+                profile: name(&stored.profile)?,
             },
             None => match steps.last() {
-                Some(before) => before.profile.clone(),
-                None => return Err(CodecError::Unknown { what, found: 0 }),
+                Some(previous) => previous.profile.clone(),
+                None => return Err(CodecError::Unknown { type_name, found: 0 }),
             },
         };
         steps.push(TrafficStep {
             profile,
-            kind: known(what, step.kind, EndpointKind::from_byte)?,
+            kind: decode_enum(type_name, step.kind, EndpointKind::from_byte)?,
             endpoint: name(&step.endpoint)?,
-            change: core_setting(what, step.change.unwrap_or_default())?,
+            change: core_setting(type_name, step.change.unwrap_or_default())?,
         });
     }
     Ok(steps)
@@ -66,58 +66,64 @@ fn disk_setting(setting: &EndpointSetting) -> DiskEndpointSetting {
     DiskEndpointSetting { weight: setting.weight.map(u32::from), is_enabled: setting.is_enabled }
 }
 
-fn core_setting(what: &'static str, disk: DiskEndpointSetting) -> Result<EndpointSetting, CodecError> {
-    let weight = disk.weight.map(|weight| legal(what, u16::try_from(weight))).transpose()?;
+fn core_setting(type_name: &'static str, disk: DiskEndpointSetting) -> Result<EndpointSetting, CodecError> {
+    let weight = disk.weight.map(|weight| or_invalid(type_name, u16::try_from(weight))).transpose()?;
     Ok(EndpointSetting { weight, is_enabled: disk.is_enabled })
 }
 
-fn disk_before(before: &TrafficBefore) -> DiskTrafficBefore {
+fn disk_baseline(before: &TrafficBefore) -> DiskTrafficBefore {
     DiskTrafficBefore { setting: Some(disk_setting(&before.setting)), ttl_seconds: before.ttl_seconds }
 }
 
-fn core_before(what: &'static str, disk: DiskTrafficBefore) -> Result<TrafficBefore, CodecError> {
-    let setting = core_setting(what, disk.setting.unwrap_or_default())?;
+fn core_baseline(type_name: &'static str, disk: DiskTrafficBefore) -> Result<TrafficBefore, CodecError> {
+    let setting = core_setting(type_name, disk.setting.unwrap_or_default())?;
     Ok(TrafficBefore { setting, ttl_seconds: disk.ttl_seconds })
 }
 
 pub(super) fn disk_state(state: &TrafficState) -> DiskTrafficState {
     DiskTrafficState {
         stage: u32::from(state.stage as u8),
-        before: state.before.as_ref().map(disk_before),
+        before: state.before.as_ref().map(disk_baseline),
         at_ms: state.at.0,
         trouble: state.trouble.clone(),
     }
 }
 
-pub(super) fn core_state(what: &'static str, disk: DiskTrafficState) -> Result<TrafficState, CodecError> {
+pub(super) fn core_state(
+    type_name: &'static str,
+    disk: DiskTrafficState,
+) -> Result<TrafficState, CodecError> {
     Ok(TrafficState {
-        stage: known(what, disk.stage, TrafficStage::from_byte)?,
-        before: disk.before.map(|before| core_before(what, before)).transpose()?,
+        stage: decode_enum(type_name, disk.stage, TrafficStage::from_byte)?,
+        before: disk.before.map(|before| core_baseline(type_name, before)).transpose()?,
         at: Timestamp(disk.at_ms),
         trouble: disk.trouble,
     })
 }
 
-pub(super) fn disk_note(note: &TrafficNote) -> DiskTrafficNote {
-    let event = match &note.event {
-        TrafficEvent::Intended(before) => Event::Intended(disk_before(before)),
+pub(super) fn disk_traffic_update(update: &TrafficNote) -> DiskTrafficNote {
+    let event = match &update.event {
+        TrafficEvent::Intended(before) => Event::Intended(disk_baseline(before)),
         TrafficEvent::Done => Event::Done(true),
         TrafficEvent::Returning => Event::Returning(true),
         TrafficEvent::Returned => Event::Returned(true),
-        TrafficEvent::LeftAlone(what) => Event::LeftAlone(what.clone()),
-        TrafficEvent::Failed(why) => Event::Failed(why.clone()),
+        TrafficEvent::LeftAlone(reason) => Event::LeftAlone(reason.clone()),
+        TrafficEvent::Failed(error) => Event::Failed(error.clone()),
     };
-    DiskTrafficNote { step: note.step.into(), event: Some(event) }
+    DiskTrafficNote { step: update.step.into(), event: Some(event) }
 }
 
-pub(super) fn core_note(what: &'static str, disk: DiskTrafficNote) -> Result<TrafficNote, CodecError> {
-    let event = match disk.event.ok_or(CodecError::Unknown { what, found: 0 })? {
-        Event::Intended(before) => TrafficEvent::Intended(core_before(what, before)?),
+pub(super) fn core_traffic_update(
+    type_name: &'static str,
+    disk: DiskTrafficNote,
+) -> Result<TrafficNote, CodecError> {
+    let event = match disk.event.ok_or(CodecError::Unknown { type_name, found: 0 })? {
+        Event::Intended(before) => TrafficEvent::Intended(core_baseline(type_name, before)?),
         Event::Done(_) => TrafficEvent::Done,
         Event::Returning(_) => TrafficEvent::Returning,
         Event::Returned(_) => TrafficEvent::Returned,
-        Event::LeftAlone(what) => TrafficEvent::LeftAlone(what),
-        Event::Failed(why) => TrafficEvent::Failed(why),
+        Event::LeftAlone(reason) => TrafficEvent::LeftAlone(reason),
+        Event::Failed(error) => TrafficEvent::Failed(error),
     };
-    Ok(TrafficNote { step: legal(what, u8::try_from(disk.step))?, event })
+    Ok(TrafficNote { step: or_invalid(type_name, u8::try_from(disk.step))?, event })
 }

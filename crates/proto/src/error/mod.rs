@@ -1,6 +1,6 @@
-//! What a caller may be told: [`ApiError`], and the one map between it and gRPC statuses.
+//! [`ApiError`] and its mapping to and from gRPC statuses.
 
-mod facts;
+mod metadata;
 mod rejection;
 mod status;
 #[cfg(test)]
@@ -15,224 +15,209 @@ use crate::v1::{DriftClass, NegativeKind};
 
 pub use status::{from_status_bytes, reason_of_rejection, token_of};
 
-/// Domain of every [`google.rpc.ErrorInfo`](tonic_types::ErrorInfo) of ours.
+/// The domain of every [`google.rpc.ErrorInfo`](tonic_types::ErrorInfo) that Berth sends.
 pub const ERROR_DOMAIN: &str = "berth.dev";
 
-/// Refused items of a batch that an error tells one by one: with their texts they must fit a header list of 16 KiB.
-pub const TOLD_ITEMS_MAX: usize = 8;
+/// Maximum number of rejected batch items that an error lists. They must fit in a 16 KiB header list.
+pub const REPORTED_ITEMS_MAX: usize = 8;
 
 /// A field of a request that is malformed, too long or missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldViolation {
     /// Path of the field, such as `items[3].device_id`.
     pub field: String,
-    /// What is wrong, with the value, and what is allowed.
+    /// The problem, including the offending value and the allowed values.
     pub problem: String,
 }
 
-/// Where the leader is.
+/// Identifies the current leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaderHint {
-    /// Its node ID.
     pub node_id: u64,
-    /// Its name.
     pub name: String,
-    /// Address of its client listener.
+    /// The leader's client address.
     pub address: String,
 }
 
-/// Why a call was not answered as asked.
+/// An error returned by the Berth API.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
-    /// Fields of the request are malformed. Never empty.
-    #[error("{}", told_violations(.0))]
+    /// The request has invalid fields. The list is never empty.
+    #[error("{}", describe_violations(.0))]
     Invalid(Vec<FieldViolation>),
-    /// The directory refused the command; nothing was changed.
+    /// The directory rejected the command. Nothing was changed.
     #[error(transparent)]
     Rejected(Rejection),
-    /// Items of a batch were refused, so all of it was; nothing was changed.
-    #[error("{refused} of the batch's items are refused{}; nothing was written", told_items(.items))]
+    /// The whole batch was rejected because some of its items were. Nothing was changed.
+    #[error("{refused} of the batch's items are refused{}; nothing was written", describe_first_item(.items))]
     BatchRefused {
-        /// How many.
+        /// Total number of rejected items.
         refused: u64,
-        /// The first of them, at most [`TOLD_ITEMS_MAX`].
+        /// The first rejected items, at most eight.
         items: Vec<ItemRejection>,
     },
-    /// There is no hub to call for this device.
-    #[error("device `{device}` {}", told_negative(*.kind))]
+    /// The device has no usable hub.
+    #[error("device `{device}` {}", describe_negative(*.kind))]
     NoHub {
-        /// The device.
         device: String,
-        /// Why.
         kind: NegativeKind,
-        /// Fence of its mapping; 0 where there is none.
+        /// The epoch of the device's mapping, or 0 if it has none.
         epoch: u64,
-        /// How long the caller may remember this.
+        /// How long the caller may cache this result.
         remember_for: Duration,
     },
-    /// The directory does not have the device, and its provisioning service could not be asked.
-    #[error("device `{device}` is not in the directory, and could not be looked for further ({problem}); try again in {} ms", .retry_after.as_millis())]
+    /// The device is not in the directory, and the read-through to DPS failed.
+    #[error("device `{device}` is not in the directory, and DPS could not be queried ({problem}); try again in {} ms", .retry_after.as_millis())]
     Unverified {
-        /// The device.
         device: String,
-        /// What stood in the way.
+        /// The cause of the failure.
         problem: String,
-        /// When to try again.
         retry_after: Duration,
     },
-    /// The directory does not have the device, and its provisioning service has it where the directory may not or cannot
-    /// follow.
-    #[error("device `{device}` is not in the directory, though its provisioning service has it on `{hub}`: {}", told_drift(*.drift))]
+    /// DPS has assigned the device to a hub, but the directory cannot adopt that assignment.
+    #[error("device `{device}` is not in the directory, although DPS assigned it to `{hub}`: {}", describe_drift(*.drift))]
     NotAdopted {
-        /// The device.
         device: String,
-        /// The hub that its provisioning service names.
+        /// The hub that DPS reports.
         hub: String,
-        /// What keeps the directory from following.
+        /// The mismatch that prevents adoption.
         drift: DriftClass,
-        /// How long the caller may remember this.
+        /// How long the caller may cache this result.
         remember_for: Duration,
     },
-    /// What may be asked of a provisioning service in a minute is spent, and so this was not asked.
-    #[error("the {per_minute} questions a minute that `{place}` may be asked for this are spent; try again in {} ms", .retry_after.as_millis())]
+    /// DPS was not queried, because the budget is exhausted.
+    #[error("the budget of {per_minute} DPS queries per minute for scope `{place}` is exhausted; try again in {} ms", .retry_after.as_millis())]
     BudgetSpent {
-        /// The scope of the provisioning service.
+        /// The scope's name.
         place: String,
-        /// Questions a minute.
+        /// The budget, in queries per minute.
         per_minute: u64,
-        /// When there is leave again.
+        /// Time until the budget allows another query.
         retry_after: Duration,
     },
     /// No device is registered under this ID.
-    #[error("registration ID `{registration}` is not known{}; check the ID and its scope", told_scope(.scope.as_deref()))]
+    #[error("registration ID `{registration}` is not known{}; check the ID and its scope", scope_suffix(.scope.as_deref()))]
     RegistrationUnknown {
-        /// The registration ID.
         registration: String,
-        /// The scope that was asked for.
+        /// The requested scope, if any.
         scope: Option<String>,
     },
-    /// Several scopes know the registration ID.
-    #[error("registration ID `{registration}` is known in the scopes {}; name one of them", .scopes.join(", "))]
-    RegistrationAmbiguous {
-        /// The registration ID.
-        registration: String,
-        /// The scopes that know it.
-        scopes: Vec<String>,
-    },
-    /// No disagreement with Azure is listed for the device.
+    /// The registration ID exists in several scopes.
+    #[error("registration ID `{registration}` exists in several scopes ({}); specify one of them", .scopes.join(", "))]
+    RegistrationAmbiguous { registration: String, scopes: Vec<String> },
+    /// No drift is recorded for the device.
     #[error(
-        "device `{device}` is not known to be in disagreement with Azure; `berth reconcile drift` lists those that are"
+        "no drift is recorded for device `{device}`; `berth reconcile drift` lists the devices with drift"
     )]
-    DriftUnknown {
-        /// The device.
-        device: String,
-    },
-    /// The disagreement cannot be ended as asked.
-    #[error("the disagreement over device `{device}` stands: {problem}")]
+    DriftUnknown { device: String },
+    /// The drift cannot be resolved in the requested way.
+    #[error("cannot resolve the drift of device `{device}`: {problem}")]
     DriftStands {
-        /// The device.
         device: String,
-        /// What stands against it, and what to do.
+        /// The cause and the next step.
         problem: String,
     },
-    /// What a migration was planned by has changed.
+    /// The inputs of a migration plan have changed.
     #[error(
-        "what the migration was planned by at revision {planned_at} has changed since: seats or settings of its source or target, or what it is asked to do; plan it again"
+        "the migration plan from revision {planned_at} is out of date: the spec, or the capacity or \
+         settings of the source or target, have changed; plan it again"
     )]
     StalePlan {
         /// The revision of the plan.
         planned_at: u64,
     },
-    /// A sweep is under way.
-    #[error("a sweep is under way; `berth reconcile sweep --status` says how far it is")]
+    /// Another sweep is running.
+    #[error("a sweep is already running; `berth reconcile sweep --status` shows its progress")]
     SweepRunning,
     /// No node of the cluster has this ID.
     #[error("node {node_id} is not part of the cluster; `berth cluster status` lists its nodes")]
-    NodeUnknown {
-        /// The ID asked for.
-        node_id: u64,
-    },
-    /// The membership does not allow the change.
+    NodeUnknown { node_id: u64 },
+    /// A change to the cluster's membership was rejected.
     #[error("{problem}")]
     MembershipRefused {
-        /// What stands against it, and what to do.
+        /// The cause and the next step.
         problem: String,
     },
-    /// Another node leads.
-    #[error("this node is not the leader; {}", told_leader(.leader.as_ref()))]
+    /// The call requires the leader, and this node is not the leader.
+    #[error("this node is not the leader; {}", leader_advice(.leader.as_ref()))]
     NotLeader {
-        /// The leader, where it is known.
+        /// The leader, if known.
         leader: Option<LeaderHint>,
     },
     /// No leader has a quorum. Nothing was written by this call.
-    #[error("no quorum: {cause}; try again, and check that most voters run and reach each other")]
+    #[error(
+        "no quorum: {cause}; try again, and check that a majority of voters are running and can reach each other"
+    )]
     NoQuorum {
-        /// What was missing.
+        /// A clause, such as "no leader is known".
         cause: String,
     },
-    /// The replica is not as fresh as asked for.
-    #[error("the replica is behind: {asked} was asked for, it has {actual}; try again, or ask another node")]
+    /// The replica cannot meet the requested consistency level.
+    #[error(
+        "the replica is behind: the read requires {asked}, but the replica is at {actual}; try again, or use \
+     another node"
+    )]
     ReplicaBehind {
-        /// The freshness asked for.
+        /// The required freshness, such as "revision 9".
         asked: String,
-        /// The freshness there is.
+        /// The replica's freshness.
         actual: String,
     },
-    /// The node starts or stops.
-    #[error("this node does not serve: {state}; ask another node, or try again")]
+    /// The node cannot serve calls, for example during startup or shutdown.
+    #[error("this node is not serving: {state}; use another node, or try again")]
     NotServing {
-        /// What it is doing.
+        /// A clause, such as "it is stopping".
         state: String,
     },
-    /// A queue is full, and the call was turned away at once.
-    #[error("too much at once: {what} (at most {limit}); try again in {} ms", .retry_after.as_millis())]
+    /// A limit was reached, and the call was rejected without being queued.
+    #[error("overloaded: {what} (at most {limit}); try again in {} ms", .retry_after.as_millis())]
     Overloaded {
-        /// What is full.
+        /// The limited resource, such as "writes in flight".
         what: String,
-        /// Its bound.
         limit: u64,
-        /// When to try again.
         retry_after: Duration,
     },
     /// The disk is nearly full.
     #[error(
-        "the disk has {free_bytes} bytes free and needs {needed_bytes} for writes; make room on the data directory's disk"
+        "the disk has {free_bytes} bytes free and needs {needed_bytes} for writes; make room on the \
+         data directory's disk"
     )]
     DiskFull {
-        /// Bytes free.
         free_bytes: u64,
-        /// Bytes that have to be free.
+        /// Free space required to accept writes.
         needed_bytes: u64,
     },
-    /// The write may or may not happen.
-    #[error("the outcome of the write is unknown ({cause}); {}", before_repeat(.request_id.as_deref()))]
+    /// The write may or may not be applied.
+    #[error("the outcome of the write is unknown ({cause}); {}", retry_advice(.request_id.as_deref()))]
     OutcomeUnknown {
-        /// The request ID of the write, where it had one.
+        /// The write's request ID, if known.
         request_id: Option<String>,
-        /// What happened to it.
+        /// A clause, such as "leadership was lost".
         cause: String,
-        /// True where the deadline passed, false where leadership or the connection was lost.
+        /// True if the deadline passed, false if leadership or the connection was lost.
         timed_out: bool,
     },
-    /// The deadline passed before the call was done. Nothing was written by it.
-    #[error("the deadline passed while {waiting_for}; try again with more time")]
+    /// The deadline passed before the call finished. The call wrote nothing.
+    #[error("the deadline passed while {waiting_for}; try again with a longer timeout")]
     DeadlineExceeded {
-        /// What was waited for.
+        /// Completes "the deadline passed while", as in "waiting for the leader".
         waiting_for: String,
     },
-    /// A token of another cluster.
+    /// The token belongs to another cluster.
     #[error(
-        "the token is of cluster {asked}, this is cluster {actual}; check the endpoints, or drop the token"
+        "the token belongs to cluster {asked}, but this is cluster {actual}; check the endpoints, or drop \
+         the token"
     )]
     WrongCluster {
         /// The cluster named by the token.
         asked: String,
-        /// The cluster that was asked.
+        /// The cluster that received the call.
         actual: String,
     },
-    /// A token from before the cluster was restored.
+    /// The token was issued before the cluster was restored.
     #[error(
-        "the token is of restore epoch {asked}, the cluster is at {actual}: it was restored from a backup since; drop the token and read anew"
+        "the cluster was restored from a backup after the token was issued (restore epoch {asked}, now \
+         {actual}); drop the token and read again"
     )]
     TokenBeforeRestore {
         /// The restore epoch of the token.
@@ -240,49 +225,35 @@ pub enum ApiError {
         /// The restore epoch of the cluster.
         actual: u64,
     },
-    /// The pinned revision that a page or snapshot token names is no longer held.
+    /// The revision that a page or snapshot token refers to is no longer pinned.
     #[error("the snapshot at revision {revision} is no longer held; start again from the first page")]
-    SnapshotExpired {
-        /// The revision.
-        revision: u64,
-    },
-    /// The page or snapshot token is of another node.
+    SnapshotExpired { revision: u64 },
+    /// The page or snapshot token belongs to another node.
     #[error(
-        "the token names a snapshot on node {node_id}; ask that node, or start again from the first page"
+        "the token refers to a snapshot on node {node_id}; use that node, or start again from the first page"
     )]
     SnapshotElsewhere {
-        /// The node that holds it.
+        /// The node that holds the snapshot.
         node_id: u64,
     },
-    /// A bug. What happened is in the node's log, under the correlation ID.
-    #[error("internal error; tell the operator the correlation ID {correlation_id}")]
-    Internal {
-        /// Finds the log line.
-        correlation_id: String,
-    },
-    /// Data is damaged. What happened is in the node's log, under the correlation ID.
-    #[error("data is damaged on this node; tell the operator the correlation ID {correlation_id}")]
-    DataLoss {
-        /// Finds the log line.
-        correlation_id: String,
-    },
-    /// A status that Berth did not make: a proxy's, or the transport's.
+    /// A bug in Berth. The node logs the details under the correlation ID.
+    #[error("internal error; give the operator the correlation ID {correlation_id}")]
+    Internal { correlation_id: String },
+    /// Stored data is corrupt. The node logs the details under the correlation ID.
+    #[error("data is damaged on this node; give the operator the correlation ID {correlation_id}")]
+    DataLoss { correlation_id: String },
+    /// A status without recognized Berth details, for example from a proxy or the transport.
     #[error("{message} ({code:?})")]
-    Foreign {
-        /// Its code.
-        code: Code,
-        /// Its message.
-        message: String,
-    },
+    Foreign { code: Code, message: String },
 }
 
 impl ApiError {
-    /// One malformed field.
+    /// Creates an error for one invalid field.
     pub fn invalid(field: impl Into<String>, problem: impl std::fmt::Display) -> Self {
         Self::Invalid(vec![FieldViolation { field: field.into(), problem: problem.to_string() }])
     }
 
-    /// When the caller should try again, where trying again makes sense.
+    /// Returns the suggested delay before a retry, if there is one.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::NotLeader { leader: Some(_) } => Some(Duration::ZERO),
@@ -305,7 +276,7 @@ impl From<Rejection> for ApiError {
         match rejection {
             Rejection::Batch { mut items } => {
                 let refused = items.len() as u64;
-                items.truncate(TOLD_ITEMS_MAX);
+                items.truncate(REPORTED_ITEMS_MAX);
                 Self::BatchRefused { refused, items }
             }
             other => Self::Rejected(other),
@@ -317,39 +288,39 @@ impl From<Rejection> for ApiError {
 const RETRY_ELECTION: Duration = Duration::from_millis(200);
 /// About one heartbeat.
 const RETRY_REPLICA: Duration = Duration::from_millis(50);
-/// Room is made by people.
+/// Long, because an operator has to add capacity.
 const RETRY_CAPACITY: Duration = Duration::from_secs(60);
 
-fn told_violations(violations: &[FieldViolation]) -> String {
-    let mut told = match violations.first() {
+fn describe_violations(violations: &[FieldViolation]) -> String {
+    let mut text = match violations.first() {
         None => return "the request is malformed".to_owned(),
         Some(first) => format!("{}: {}", first.field, first.problem),
     };
     if violations.len() > 1 {
-        told.push_str(&format!(" (and {} more)", violations.len() - 1));
+        text.push_str(&format!(" (and {} more)", violations.len() - 1));
     }
-    told
+    text
 }
 
-fn told_items(items: &[ItemRejection]) -> String {
+fn describe_first_item(items: &[ItemRejection]) -> String {
     items
         .first()
         .map_or_else(String::new, |item| format!(", the first at index {}: {}", item.index, item.rejection))
 }
 
-fn told_negative(kind: NegativeKind) -> &'static str {
+fn describe_negative(kind: NegativeKind) -> &'static str {
     match kind {
-        NegativeKind::Unspecified => "has no hub to call",
+        NegativeKind::Unspecified => "has no usable hub",
         NegativeKind::Unknown => "is not in the directory; check the ID (it is case-sensitive)",
-        NegativeKind::Unassigned => "is enrolled but never registered; it has no hub until it does",
-        NegativeKind::Enrolling => "is being assigned; ask again shortly",
-        NegativeKind::Disabled => "is disabled at its hub; enable it there or assign it anew",
-        NegativeKind::Failed => "failed to register; look at its provisioning and assign it anew",
+        NegativeKind::Unassigned => "is enrolled but has never registered; it has no hub until it does",
+        NegativeKind::Enrolling => "is being assigned; try again shortly",
+        NegativeKind::Disabled => "is disabled at its hub; enable it there or reassign it",
+        NegativeKind::Failed => "failed to register; check its DPS enrollment and reassign it",
         NegativeKind::Missing => "has no identity at its hub; have it register again, or remove it",
     }
 }
 
-fn told_drift(class: DriftClass) -> &'static str {
+fn describe_drift(class: DriftClass) -> &'static str {
     match class {
         DriftClass::HubUnknown => {
             "the topology has no such hub; add it, or have the device register elsewhere"
@@ -357,30 +328,31 @@ fn told_drift(class: DriftClass) -> &'static str {
         DriftClass::HubNotLinked => {
             "that hub is not linked to the scope; link it, or have the device register elsewhere"
         }
-        DriftClass::Duplicate => "its registration ID is another device's; remove one of the two",
-        DriftClass::WrongHub => "that hub takes no more devices; open it or make room there",
+        DriftClass::Duplicate => "its registration ID belongs to another device; remove one of the two",
+        DriftClass::WrongHub => "that hub does not accept new devices; make it active or add capacity",
         DriftClass::Unspecified
         | DriftClass::Missing
         | DriftClass::Pending
         | DriftClass::Disabled
-        | DriftClass::Orphan => "the directory does not follow; assign the device",
+        | DriftClass::Orphan => "the assignment was not adopted; assign the device manually",
     }
 }
 
-fn told_scope(scope: Option<&str>) -> String {
+fn scope_suffix(scope: Option<&str>) -> String {
     scope.map_or_else(String::new, |scope| format!(" in scope `{scope}`"))
 }
 
-fn told_leader(leader: Option<&LeaderHint>) -> String {
+fn leader_advice(leader: Option<&LeaderHint>) -> String {
     match leader {
         Some(leader) => format!("ask node {} (`{}`) at {}", leader.node_id, leader.name, leader.address),
         None => "no leader is known yet; try again".to_owned(),
     }
 }
 
-fn before_repeat(request_id: Option<&str>) -> String {
+fn retry_advice(request_id: Option<&str>) -> String {
     match request_id {
-        Some(id) => format!("repeat it only with the same request ID {id}"),
-        None => "repeat it only with the same request ID, or look first where it had none".to_owned(),
+        Some(id) => format!("retry only with the same request ID {id}"),
+        None => "retry only with the same request ID; if it had none, first check whether it was applied"
+            .to_owned(),
     }
 }

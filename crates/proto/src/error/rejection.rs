@@ -1,13 +1,12 @@
-//! Refusals of the core as reason, code and facts, and back.
+//! Maps the core's [`Rejection`] to a gRPC code, a reason and metadata, and back.
 
 use berth_core::{ChunkNo, Epoch, HubName, MigrationNo, ObjectKind, Rejection, Revision, Timestamp, WaveNo};
 use tonic::Code;
 
-use super::facts::Facts;
+use super::metadata::ErrorMetadata;
 use crate::v1::ErrorReason;
 
-/// Code and reason of a refusal.
-pub(super) fn class(rejection: &Rejection) -> (Code, ErrorReason) {
+pub(super) fn classify(rejection: &Rejection) -> (Code, ErrorReason) {
     match rejection {
         Rejection::DeviceUnknown { .. } => (Code::NotFound, ErrorReason::DeviceUnknown),
         Rejection::DeviceExists { .. } => (Code::AlreadyExists, ErrorReason::DeviceExists),
@@ -22,9 +21,9 @@ pub(super) fn class(rejection: &Rejection) -> (Code, ErrorReason) {
         Rejection::ScopeConflict { .. } => (Code::FailedPrecondition, ErrorReason::Duplicate),
         Rejection::RegistrationTaken { .. } => (Code::AlreadyExists, ErrorReason::RegistrationTaken),
         Rejection::DuplicateInBatch { .. } => (Code::InvalidArgument, ErrorReason::DuplicateInBatch),
-        // A batch stands for its first item; it never travels by this way.
+        // A batch takes the code of its first item. It is sent as `ApiError::BatchRefused`.
         Rejection::Batch { items } => match items.first() {
-            Some(item) => (class(&item.rejection).0, ErrorReason::BatchRefused),
+            Some(item) => (classify(&item.rejection).0, ErrorReason::BatchRefused),
             None => (Code::FailedPrecondition, ErrorReason::BatchRefused),
         },
         Rejection::BatchSize { .. } => (Code::InvalidArgument, ErrorReason::BatchSize),
@@ -40,7 +39,7 @@ pub(super) fn class(rejection: &Rejection) -> (Code, ErrorReason) {
         Rejection::BadMigration { .. } => (Code::InvalidArgument, ErrorReason::MigrationInvalid),
         Rejection::TargetIsSource { .. } => (Code::InvalidArgument, ErrorReason::TargetIsSource),
         Rejection::InMigration { .. } => (Code::FailedPrecondition, ErrorReason::DeviceInMigration),
-        // Whoever names the hub has read an older revision, as with an epoch.
+        // The caller read the hub at an older revision, so this is a conflict like an epoch mismatch.
         Rejection::NotOnSource { .. } => (Code::Aborted, ErrorReason::DeviceNotOnSource),
         Rejection::NotSelected { .. } => (Code::FailedPrecondition, ErrorReason::DeviceNotSelected),
         Rejection::OutOfTurn { .. } => (Code::Aborted, ErrorReason::MigrationOutOfTurn),
@@ -65,29 +64,28 @@ fn unknown_reason(kind: ObjectKind) -> ErrorReason {
     }
 }
 
-/// Adds the facts of a refusal.
-pub(super) fn told(rejection: &Rejection, facts: Facts) -> Facts {
+pub(super) fn add_metadata(rejection: &Rejection, metadata: ErrorMetadata) -> ErrorMetadata {
     match rejection {
         Rejection::DeviceUnknown { device }
         | Rejection::HubRequired { device }
-        | Rejection::ScopeRequired { device } => facts.set("device", device),
+        | Rejection::ScopeRequired { device } => metadata.set("device", device),
         Rejection::DeviceExists { device, actual } => {
-            facts.set("device", device).set("expected", "absent").set("actual", actual)
+            metadata.set("device", device).set("expected", "absent").set("actual", actual)
         }
         Rejection::EpochMismatch { device, expected, actual } => {
-            facts.set("device", device).set("expected", expected).set("actual", actual)
+            metadata.set("device", device).set("expected", expected).set("actual", actual)
         }
-        Rejection::Unknown { kind: ObjectKind::Device, name } => facts.set("device", name),
+        Rejection::Unknown { kind: ObjectKind::Device, name } => metadata.set("device", name),
         Rejection::Unknown { kind, name } | Rejection::Exists { kind, name } => {
-            facts.set("kind", kind).set("name", name)
+            metadata.set("kind", kind).set("name", name)
         }
         Rejection::EtagMismatch { kind, name, expected, actual } => {
-            facts.set("kind", kind).set("name", name).set("expected", expected).set("actual", actual)
+            metadata.set("kind", kind).set("name", name).set("expected", expected).set("actual", actual)
         }
         Rejection::Closed { hub, kind, name, state } => {
-            facts.set("hub", hub).set("kind", kind).set("name", name).set("state", state)
+            metadata.set("hub", hub).set("kind", kind).set("name", name).set("state", state)
         }
-        Rejection::Full { kind, name, asked, used, reserved, hard } => facts
+        Rejection::Full { kind, name, asked, used, reserved, hard } => metadata
             .set("kind", kind)
             .set("name", name)
             .set("asked", asked)
@@ -95,20 +93,20 @@ pub(super) fn told(rejection: &Rejection, facts: Facts) -> Facts {
             .set("reserved", reserved)
             .set("hard", hard),
         Rejection::ScopeConflict { device, held, asked } => {
-            facts.set("device", device).set("held", held).set("asked", asked)
+            metadata.set("device", device).set("held", held).set("asked", asked)
         }
         Rejection::RegistrationTaken { registration, scope, holder } => {
-            facts.set("registration", registration).set("scope", scope).set("holder", holder)
+            metadata.set("registration", registration).set("scope", scope).set("holder", holder)
         }
-        Rejection::TooManyTwins { device, max } => facts.set("device", device).set("max", max),
-        Rejection::DuplicateInBatch { device, first } => facts.set("device", device).set("first", first),
-        Rejection::Batch { items } => facts.set("refused", items.len()),
-        Rejection::BatchSize { count, max } => facts.set("count", count).set("max", max),
-        Rejection::LabelSetsFull { key, values } => facts.set("key", key).set("values", values),
+        Rejection::TooManyTwins { device, max } => metadata.set("device", device).set("max", max),
+        Rejection::DuplicateInBatch { device, first } => metadata.set("device", device).set("first", first),
+        Rejection::Batch { items } => metadata.set("refused", items.len()),
+        Rejection::BatchSize { count, max } => metadata.set("count", count).set("max", max),
+        Rejection::LabelSetsFull { key, values } => metadata.set("key", key).set("values", values),
         Rejection::Invalid { kind, name, problem } => {
-            facts.set("kind", kind).set("name", name).set("problem", problem)
+            metadata.set("kind", kind).set("name", name).set("problem", problem)
         }
-        Rejection::InUse { kind, name, devices, reserved, hubs, routes, scopes, migrations } => facts
+        Rejection::InUse { kind, name, devices, reserved, hubs, routes, scopes, migrations } => metadata
             .set("kind", kind)
             .set("name", name)
             .set("devices", devices)
@@ -117,66 +115,68 @@ pub(super) fn told(rejection: &Rejection, facts: Facts) -> Facts {
             .set("routes", routes)
             .set("scopes", scopes)
             .set("migrations", migrations),
-        Rejection::NumbersExhausted { kind } => facts.set("kind", kind),
-        Rejection::RequestIdReused { request_id } => facts.set("request_id", request_id),
+        Rejection::NumbersExhausted { kind } => metadata.set("kind", kind),
+        Rejection::RequestIdReused { request_id } => metadata.set("request_id", request_id),
         Rejection::RequestIdExpired { request_id, made, kept_since } => {
-            facts.set("request_id", request_id).set("made_ms", made).set("kept_since_ms", kept_since)
+            metadata.set("request_id", request_id).set("made_ms", made).set("kept_since_ms", kept_since)
         }
         Rejection::RequestIdAhead { request_id, made, now } => {
-            facts.set("request_id", request_id).set("made_ms", made).set("now_ms", now)
+            metadata.set("request_id", request_id).set("made_ms", made).set("now_ms", now)
         }
         Rejection::WrongPhase { migration, phase, verb, advice } => {
-            facts.set("migration", migration).set("phase", phase).set("verb", verb).set("advice", advice)
+            metadata.set("migration", migration).set("phase", phase).set("verb", verb).set("advice", advice)
         }
-        Rejection::BadMigration { name, problem } => facts.set("name", name).set("problem", problem),
-        Rejection::TargetIsSource { place } => facts.set("place", place),
+        Rejection::BadMigration { name, problem } => metadata.set("name", name).set("problem", problem),
+        Rejection::TargetIsSource { place } => metadata.set("place", place),
         Rejection::InMigration { device, migration } | Rejection::NotSelected { device, migration } => {
-            facts.set("device", device).set("migration", migration)
+            metadata.set("device", device).set("migration", migration)
         }
         Rejection::NotOnSource { device, expected, actual } => {
-            facts.set("device", device).set("expected", expected).set_some("actual", actual.as_ref())
+            metadata.set("device", device).set("expected", expected).set_some("actual", actual.as_ref())
         }
         Rejection::OutOfTurn { migration, what, asked, next } => {
-            facts.set("migration", migration).set("what", what).set("asked", asked).set("next", next)
+            metadata.set("migration", migration).set("what", what).set("asked", asked).set("next", next)
         }
         Rejection::WaveUnknown { migration, wave, waves } => {
-            facts.set("migration", migration).set("wave", wave).set("waves", waves)
+            metadata.set("migration", migration).set("wave", wave).set("waves", waves)
         }
-        Rejection::PopulationEmpty { migration } => facts.set("migration", migration),
+        Rejection::PopulationEmpty { migration } => metadata.set("migration", migration),
         Rejection::NoLever { migration, members } => {
-            facts.set("migration", migration).set("members", members)
+            metadata.set("migration", migration).set("members", members)
         }
         Rejection::Stragglers { migration, stragglers, max } => {
-            facts.set("migration", migration).set("stragglers", stragglers).set("max", max)
+            metadata.set("migration", migration).set("stragglers", stragglers).set("max", max)
         }
         Rejection::NotReturned { migration, chunk, members } => {
-            facts.set("migration", migration).set("chunk", chunk).set("members", members)
+            metadata.set("migration", migration).set("chunk", chunk).set("members", members)
         }
-        Rejection::TrafficPending { migration, verb, pending, advice } => {
-            facts.set("migration", migration).set("verb", verb).set("pending", pending).set("advice", advice)
-        }
-        // Which of them are too many is not the kind of an object.
+        Rejection::TrafficPending { migration, verb, pending, advice } => metadata
+            .set("migration", migration)
+            .set("verb", verb)
+            .set("pending", pending)
+            .set("advice", advice),
+        // The key is `which`, because `kind` is reserved for object kinds.
         Rejection::TooManyMigrations { count, kind, max, advice } => {
-            facts.set("count", count).set("which", kind).set("max", max).set("advice", advice)
+            metadata.set("count", count).set("which", kind).set("max", max).set("advice", advice)
         }
     }
 }
 
-/// The refusal that reason and facts tell; `None` where they do not tell one.
-pub(super) fn read(reason: ErrorReason, facts: &Facts) -> Option<Rejection> {
-    let device = || facts.text("device");
-    let name = || facts.text("name");
-    let kind = || facts.kind("kind");
-    let migration = || facts.parsed("migration").map(MigrationNo);
+/// Returns `None` if `reason` is not a rejection, or if a required key is missing or malformed.
+pub(super) fn from_metadata(reason: ErrorReason, metadata: &ErrorMetadata) -> Option<Rejection> {
+    let device = || metadata.text("device");
+    let name = || metadata.text("name");
+    let kind = || metadata.kind("kind");
+    let migration = || metadata.parsed("migration").map(MigrationNo);
     Some(match reason {
         ErrorReason::DeviceUnknown => Rejection::DeviceUnknown { device: device()? },
         ErrorReason::DeviceExists => {
-            Rejection::DeviceExists { device: device()?, actual: Epoch(facts.number("actual")?) }
+            Rejection::DeviceExists { device: device()?, actual: Epoch(metadata.number("actual")?) }
         }
         ErrorReason::EpochMismatch => Rejection::EpochMismatch {
             device: device()?,
-            expected: Epoch(facts.number("expected")?),
-            actual: Epoch(facts.number("actual")?),
+            expected: Epoch(metadata.number("expected")?),
+            actual: Epoch(metadata.number("actual")?),
         },
         ErrorReason::StampUnknown
         | ErrorReason::HubUnknown
@@ -187,128 +187,132 @@ pub(super) fn read(reason: ErrorReason, facts: &Facts) -> Option<Rejection> {
         ErrorReason::RevisionMismatch => Rejection::EtagMismatch {
             kind: kind()?,
             name: name()?,
-            expected: Revision(facts.number("expected")?),
-            actual: Revision(facts.number("actual")?),
+            expected: Revision(metadata.number("expected")?),
+            actual: Revision(metadata.number("actual")?),
         },
         ErrorReason::HubNotAccepting => Rejection::Closed {
-            hub: HubName::parse(&facts.text("hub")?).ok()?,
+            hub: HubName::parse(&metadata.text("hub")?).ok()?,
             kind: kind()?,
             name: name()?,
-            state: facts.state("state")?,
+            state: metadata.state("state")?,
         },
         ErrorReason::CapacityExhausted => Rejection::Full {
             kind: kind()?,
             name: name()?,
-            asked: facts.number("asked")?,
-            used: facts.number("used")?,
-            reserved: facts.number("reserved")?,
-            hard: facts.number("hard")?,
+            asked: metadata.number("asked")?,
+            used: metadata.number("used")?,
+            reserved: metadata.number("reserved")?,
+            hard: metadata.number("hard")?,
         },
         ErrorReason::HubRequired => Rejection::HubRequired { device: device()? },
         ErrorReason::ScopeRequired => Rejection::ScopeRequired { device: device()? },
         ErrorReason::Duplicate => Rejection::ScopeConflict {
             device: device()?,
-            held: facts.text("held")?,
-            asked: facts.text("asked")?,
+            held: metadata.text("held")?,
+            asked: metadata.text("asked")?,
         },
         ErrorReason::RegistrationTaken => Rejection::RegistrationTaken {
-            registration: facts.text("registration")?,
-            scope: facts.text("scope")?,
-            holder: facts.text("holder")?,
+            registration: metadata.text("registration")?,
+            scope: metadata.text("scope")?,
+            holder: metadata.text("holder")?,
         },
-        ErrorReason::TooManyTwins => Rejection::TooManyTwins { device: device()?, max: facts.number("max")? },
+        ErrorReason::TooManyTwins => {
+            Rejection::TooManyTwins { device: device()?, max: metadata.number("max")? }
+        }
         ErrorReason::DuplicateInBatch => {
-            Rejection::DuplicateInBatch { device: device()?, first: facts.parsed("first")? }
+            Rejection::DuplicateInBatch { device: device()?, first: metadata.parsed("first")? }
         }
         ErrorReason::BatchSize => {
-            Rejection::BatchSize { count: facts.number("count")?, max: facts.number("max")? }
+            Rejection::BatchSize { count: metadata.number("count")?, max: metadata.number("max")? }
         }
         ErrorReason::LabelSetsExhausted => {
-            Rejection::LabelSetsFull { key: facts.text("key")?, values: facts.number("values")? }
+            Rejection::LabelSetsFull { key: metadata.text("key")?, values: metadata.number("values")? }
         }
         ErrorReason::ObjectInvalid => {
-            Rejection::Invalid { kind: kind()?, name: name()?, problem: facts.text("problem")? }
+            Rejection::Invalid { kind: kind()?, name: name()?, problem: metadata.text("problem")? }
         }
         ErrorReason::InUse => Rejection::InUse {
             kind: kind()?,
             name: name()?,
-            devices: facts.number("devices")?,
-            reserved: facts.number("reserved")?,
-            hubs: facts.number("hubs")?,
-            routes: facts.number("routes")?,
-            scopes: facts.number("scopes")?,
-            // Not told before there were migrations.
-            migrations: facts.number("migrations").unwrap_or(0),
+            devices: metadata.number("devices")?,
+            reserved: metadata.number("reserved")?,
+            hubs: metadata.number("hubs")?,
+            routes: metadata.number("routes")?,
+            scopes: metadata.number("scopes")?,
+            // Versions without migrations omit this key.
+            migrations: metadata.number("migrations").unwrap_or(0),
         },
         ErrorReason::NumbersExhausted => Rejection::NumbersExhausted { kind: kind()? },
-        ErrorReason::RequestIdReused => Rejection::RequestIdReused { request_id: facts.text("request_id")? },
+        ErrorReason::RequestIdReused => {
+            Rejection::RequestIdReused { request_id: metadata.text("request_id")? }
+        }
         ErrorReason::RequestIdExpired => Rejection::RequestIdExpired {
-            request_id: facts.text("request_id")?,
-            made: Timestamp(facts.number("made_ms")?),
-            kept_since: Timestamp(facts.number("kept_since_ms")?),
+            request_id: metadata.text("request_id")?,
+            made: Timestamp(metadata.number("made_ms")?),
+            kept_since: Timestamp(metadata.number("kept_since_ms")?),
         },
         ErrorReason::RequestIdAhead => Rejection::RequestIdAhead {
-            request_id: facts.text("request_id")?,
-            made: Timestamp(facts.number("made_ms")?),
-            now: Timestamp(facts.number("now_ms")?),
+            request_id: metadata.text("request_id")?,
+            made: Timestamp(metadata.number("made_ms")?),
+            now: Timestamp(metadata.number("now_ms")?),
         },
         ErrorReason::MigrationWrongPhase => Rejection::WrongPhase {
             migration: migration()?,
-            phase: facts.phase("phase")?,
-            verb: facts.text("verb")?,
-            advice: facts.text("advice")?,
+            phase: metadata.phase("phase")?,
+            verb: metadata.text("verb")?,
+            advice: metadata.text("advice")?,
         },
         ErrorReason::MigrationInvalid => {
-            Rejection::BadMigration { name: name()?, problem: facts.text("problem")? }
+            Rejection::BadMigration { name: name()?, problem: metadata.text("problem")? }
         }
-        ErrorReason::TargetIsSource => Rejection::TargetIsSource { place: facts.text("place")? },
+        ErrorReason::TargetIsSource => Rejection::TargetIsSource { place: metadata.text("place")? },
         ErrorReason::DeviceInMigration => {
             Rejection::InMigration { device: device()?, migration: migration()? }
         }
         ErrorReason::DeviceNotOnSource => Rejection::NotOnSource {
             device: device()?,
-            expected: facts.text("expected")?,
-            actual: facts.text("actual"),
+            expected: metadata.text("expected")?,
+            actual: metadata.text("actual"),
         },
         ErrorReason::DeviceNotSelected => {
             Rejection::NotSelected { device: device()?, migration: migration()? }
         }
         ErrorReason::MigrationOutOfTurn => Rejection::OutOfTurn {
             migration: migration()?,
-            what: facts.text("what")?,
-            asked: facts.parsed("asked")?,
-            next: facts.parsed("next")?,
+            what: metadata.text("what")?,
+            asked: metadata.parsed("asked")?,
+            next: metadata.parsed("next")?,
         },
         ErrorReason::WaveUnknown => Rejection::WaveUnknown {
             migration: migration()?,
-            wave: WaveNo(facts.parsed("wave")?),
-            waves: facts.parsed("waves")?,
+            wave: WaveNo(metadata.parsed("wave")?),
+            waves: metadata.parsed("waves")?,
         },
         ErrorReason::PopulationEmpty => Rejection::PopulationEmpty { migration: migration()? },
         ErrorReason::NoLever => {
-            Rejection::NoLever { migration: migration()?, members: facts.number("members")? }
+            Rejection::NoLever { migration: migration()?, members: metadata.number("members")? }
         }
         ErrorReason::MembersNotSettled => Rejection::Stragglers {
             migration: migration()?,
-            stragglers: facts.number("stragglers")?,
-            max: facts.number("max")?,
+            stragglers: metadata.number("stragglers")?,
+            max: metadata.number("max")?,
         },
         ErrorReason::MembersNotReturned => Rejection::NotReturned {
             migration: migration()?,
-            chunk: ChunkNo(facts.parsed("chunk")?),
-            members: facts.number("members")?,
+            chunk: ChunkNo(metadata.parsed("chunk")?),
+            members: metadata.number("members")?,
         },
         ErrorReason::TrafficPending => Rejection::TrafficPending {
             migration: migration()?,
-            verb: facts.text("verb")?,
-            pending: facts.text("pending")?,
-            advice: facts.text("advice")?,
+            verb: metadata.text("verb")?,
+            pending: metadata.text("pending")?,
+            advice: metadata.text("advice")?,
         },
         ErrorReason::TooManyMigrations => Rejection::TooManyMigrations {
-            count: facts.number("count")?,
-            kind: facts.text("which")?,
-            max: facts.number("max")?,
-            advice: facts.text("advice")?,
+            count: metadata.number("count")?,
+            kind: metadata.text("which")?,
+            max: metadata.number("max")?,
+            advice: metadata.text("advice")?,
         },
         _ => return None,
     })

@@ -1,8 +1,8 @@
-//! [`ApiError`] to gRPC status and back.
+//! Converts [`ApiError`] to and from a gRPC status.
 //!
-//! The status carries `google.rpc` details: always an ErrorInfo with the reason and every fact of the error, and beside
-//! it what the code calls for (BadRequest, ResourceInfo, PreconditionFailure, QuotaFailure, RetryInfo). The way back
-//! reads the ErrorInfo alone, and the BadRequest of malformed fields.
+//! The status carries `google.rpc` details. `ErrorInfo` holds the reason and every field of the error.
+//! Depending on the error, there is also a `BadRequest`, `ResourceInfo`, `PreconditionFailure`,
+//! `QuotaFailure` or `RetryInfo`. Decoding uses only `ErrorInfo`, `BadRequest` and `RetryInfo`.
 
 use berth_core::{ItemRejection, Rejection};
 use bytes::Bytes;
@@ -10,16 +10,16 @@ use prost::Message;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use super::facts::{Facts, clipped};
-use super::{ApiError, ERROR_DOMAIN, FieldViolation, LeaderHint, TOLD_ITEMS_MAX, rejection};
+use super::metadata::{ErrorMetadata, truncate_text};
+use super::{ApiError, ERROR_DOMAIN, FieldViolation, LeaderHint, REPORTED_ITEMS_MAX, rejection};
 use crate::token::ReadToken;
 use crate::v1::{DriftClass, ErrorReason, ItemError, NegativeKind};
 
-/// Malformed fields that one error tells: they must fit a header list of 16 KiB.
-const TOLD_VIOLATIONS_MAX: usize = 16;
+/// Maximum number of field violations in a status. They must fit in a 16 KiB header list.
+const REPORTED_VIOLATIONS_MAX: usize = 16;
 
-/// Fact that tells what a refusal was read at.
-const TOKEN: &str = "token";
+/// Metadata key of the read token.
+const TOKEN_KEY: &str = "token";
 
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
@@ -27,12 +27,13 @@ impl From<ApiError> for Status {
     }
 }
 
-/// What a refusal was read at, out of the details of its status or item; `None` where it does not tell.
+/// Extracts the read token, if any, from the details of a status or an item error.
+// RENAME token_of=token_from_details
 pub fn token_of(details: &[u8]) -> Option<ReadToken> {
     let status = Status::with_details(Code::Unknown, "", Bytes::copy_from_slice(details));
     let details = status.check_error_details().ok()?;
     let info = details.error_info().filter(|info| info.domain == ERROR_DOMAIN)?;
-    ReadToken::from_text(info.metadata.get(TOKEN)?).ok()
+    ReadToken::from_text(info.metadata.get(TOKEN_KEY)?).ok()
 }
 
 impl From<Status> for ApiError {
@@ -43,24 +44,24 @@ impl From<Status> for ApiError {
 
 impl From<&Status> for ApiError {
     fn from(status: &Status) -> Self {
-        // Told again, an error that says OK would pass for success.
+        // An error with code OK would look like a success if it were forwarded.
         let code = Some(status.code()).filter(|code| *code != Code::Ok).unwrap_or(Code::Unknown);
         let foreign = || Self::Foreign { code, message: status.message().to_owned() };
         let Ok(details) = status.check_error_details() else { return foreign() };
         let Some(info) = details.error_info().filter(|info| info.domain == ERROR_DOMAIN) else {
             return foreign();
         };
-        let mut facts = Facts::of(info.metadata.clone());
-        facts.fall_back_to(status.message());
+        let mut metadata = ErrorMetadata::new(info.metadata.clone());
+        metadata.fall_back_to(status.message());
         let retry = details.retry_info().and_then(|retry| retry.retry_delay);
-        let facts = facts.set_missing("retry_after_ms", retry.map(|delay| delay.as_millis()));
+        let metadata = metadata.set_if_absent("retry_after_ms", retry.map(|delay| delay.as_millis()));
         let violations = details.bad_request().map(|bad| bad.field_violations.as_slice()).unwrap_or_default();
         let violations = violations
             .iter()
             .map(|v| FieldViolation { field: v.field.clone(), problem: v.description.clone() })
             .collect();
-        reason_of(&info.reason)
-            .and_then(|reason| read(reason, status.code(), &facts, violations))
+        parse_reason(&info.reason)
+            .and_then(|reason| from_metadata(reason, status.code(), &metadata, violations))
             .unwrap_or_else(foreign)
     }
 }
@@ -84,7 +85,7 @@ impl From<ItemError> for ApiError {
     }
 }
 
-/// Reads the error from a serialised `google.rpc.Status`; `None` where the bytes are not one.
+/// Decodes a serialized `google.rpc.Status`. Returns `None` if the bytes are malformed.
 pub fn from_status_bytes(bytes: &[u8]) -> Option<ApiError> {
     let status = tonic_types::Status::decode(bytes).ok()?;
     let details = Bytes::copy_from_slice(bytes);
@@ -92,48 +93,50 @@ pub fn from_status_bytes(bytes: &[u8]) -> Option<ApiError> {
 }
 
 impl ApiError {
-    /// Its status, which also tells what the refusal was read at: whoever was told that a device has no hub must not be told an
-    /// older hub afterwards.
+    /// Converts the error to a status that carries the read token `read_at`.
+    ///
+    /// The token keeps reads monotonic: a caller that saw "no hub" must not see an older hub afterwards.
     pub fn into_status(self, read_at: Option<ReadToken>) -> Status {
-        let message = clipped_message(self.to_string());
+        let message = truncate_message(self.to_string());
         if let Self::Foreign { code, .. } = self {
             return Status::new(code, message);
         }
-        let (code, reason) = class(&self);
-        let facts = told(&self);
-        let mut metadata = facts.metadata();
-        metadata.extend(read_at.map(|token| (TOKEN.to_owned(), token.to_text())));
-        let mut details = ErrorDetails::with_error_info(reason_text(reason), ERROR_DOMAIN, metadata);
-        add_particulars(&mut details, &self, &facts, &message);
+        let (code, reason) = classify(&self);
+        let metadata = to_metadata(&self);
+        let mut entries = metadata.to_map();
+        entries.extend(read_at.map(|token| (TOKEN_KEY.to_owned(), token.to_text())));
+        let mut details = ErrorDetails::with_error_info(reason_text(reason), ERROR_DOMAIN, entries);
+        add_standard_details(&mut details, &self, &metadata, &message);
         if let Some(after) = self.retry_after() {
             details.set_retry_info(Some(after));
         }
         Status::with_error_details(code, message, details)
     }
 
-    /// The gRPC code that it is answered with.
+    /// Returns the gRPC status code.
     pub fn code(&self) -> Code {
-        class(self).0
+        classify(self).0
     }
 
-    /// The reason as an ErrorInfo tells it: one of a fixed list.
+    /// Returns the `ErrorInfo` reason, such as `DEVICE_UNKNOWN`.
     pub fn reason(&self) -> &'static str {
-        reason_text(class(self).1)
+        reason_text(classify(self).1)
     }
 }
 
-/// The reason of a refusal, as [`ApiError::reason`] tells it of the error that the refusal becomes.
+/// Like [`ApiError::reason`], for a borrowed rejection.
+// RENAME reason_of_rejection=rejection_reason
 pub fn reason_of_rejection(rejection: &Rejection) -> &'static str {
-    reason_text(rejection::class(rejection).1)
+    reason_text(rejection::classify(rejection).1)
 }
 
-fn class(error: &ApiError) -> (Code, ErrorReason) {
+fn classify(error: &ApiError) -> (Code, ErrorReason) {
     match error {
         ApiError::Invalid(_) => (Code::InvalidArgument, ErrorReason::InvalidArgument),
-        ApiError::Rejected(refusal) => rejection::class(refusal),
+        ApiError::Rejected(rejection) => rejection::classify(rejection),
         ApiError::BatchRefused { items, .. } => {
             let code =
-                items.first().map_or(Code::FailedPrecondition, |item| rejection::class(&item.rejection).0);
+                items.first().map_or(Code::FailedPrecondition, |item| rejection::classify(&item.rejection).0);
             (code, ErrorReason::BatchRefused)
         }
         ApiError::NoHub { kind, .. } => match kind {
@@ -180,108 +183,118 @@ fn class(error: &ApiError) -> (Code, ErrorReason) {
     }
 }
 
-fn told(error: &ApiError) -> Facts {
-    let facts = Facts::default();
+fn to_metadata(error: &ApiError) -> ErrorMetadata {
+    let metadata = ErrorMetadata::default();
     match error {
-        ApiError::Invalid(violations) => facts.set("violations", violations.len()),
-        ApiError::Rejected(refusal) => rejection::told(refusal, facts),
+        ApiError::Invalid(violations) => metadata.set("violations", violations.len()),
+        ApiError::Rejected(rejection) => rejection::add_metadata(rejection, metadata),
         ApiError::BatchRefused { refused, items } => {
-            let all = facts.set("refused", refused);
-            let all = items.iter().take(TOLD_ITEMS_MAX).enumerate().fold(all, |facts, (n, item)| {
-                let (_, reason) = rejection::class(&item.rejection);
-                let facts =
-                    facts.under(item_prefix(n)).set("index", item.index).set("reason", reason_text(reason));
-                rejection::told(&item.rejection, facts)
+            let all = metadata.set("refused", refused);
+            let all = items.iter().take(REPORTED_ITEMS_MAX).enumerate().fold(all, |metadata, (n, item)| {
+                let (_, reason) = rejection::classify(&item.rejection);
+                let metadata = metadata
+                    .with_prefix(item_prefix(n))
+                    .set("index", item.index)
+                    .set("reason", reason_text(reason));
+                rejection::add_metadata(&item.rejection, metadata)
             });
-            // Code and message are those of the first item, so the other details are too.
-            all.under(item_prefix(0))
+            // The code and message come from the first item, so the standard details do too.
+            all.with_prefix(item_prefix(0))
         }
-        ApiError::NoHub { device, epoch, remember_for, .. } => {
-            facts.set("device", device).set("epoch", epoch).set("remember_for_ms", remember_for.as_millis())
-        }
-        ApiError::Unverified { device, problem, retry_after } => {
-            facts.set("device", device).set("problem", problem).set("retry_after_ms", retry_after.as_millis())
-        }
-        ApiError::NotAdopted { device, hub, drift, remember_for } => facts
+        ApiError::NoHub { device, epoch, remember_for, .. } => metadata
+            .set("device", device)
+            .set("epoch", epoch)
+            .set("remember_for_ms", remember_for.as_millis()),
+        ApiError::Unverified { device, problem, retry_after } => metadata
+            .set("device", device)
+            .set("problem", problem)
+            .set("retry_after_ms", retry_after.as_millis()),
+        ApiError::NotAdopted { device, hub, drift, remember_for } => metadata
             .set("device", device)
             .set("hub", hub)
             .set("drift", drift_text(*drift))
             .set("remember_for_ms", remember_for.as_millis()),
-        ApiError::BudgetSpent { place, per_minute, retry_after } => facts
+        ApiError::BudgetSpent { place, per_minute, retry_after } => metadata
             .set("kind", "scope")
             .set("name", place)
             .set("per_minute", per_minute)
             .set("retry_after_ms", retry_after.as_millis()),
         ApiError::RegistrationUnknown { registration, scope } => {
-            facts.set("registration", registration).set_some("scope", scope.as_ref())
+            metadata.set("registration", registration).set_some("scope", scope.as_ref())
         }
         ApiError::RegistrationAmbiguous { registration, scopes } => {
-            facts.set("registration", registration).set("scopes", scopes.join(","))
+            metadata.set("registration", registration).set("scopes", scopes.join(","))
         }
-        ApiError::DriftUnknown { device } => facts.set("device", device),
-        ApiError::DriftStands { device, problem } => facts.set("device", device).set("problem", problem),
+        ApiError::DriftUnknown { device } => metadata.set("device", device),
+        ApiError::DriftStands { device, problem } => metadata.set("device", device).set("problem", problem),
         ApiError::NodeUnknown { node_id } | ApiError::SnapshotElsewhere { node_id } => {
-            facts.set("node_id", node_id)
+            metadata.set("node_id", node_id)
         }
-        ApiError::MembershipRefused { problem } => facts.set("problem", problem),
+        ApiError::MembershipRefused { problem } => metadata.set("problem", problem),
         ApiError::NotLeader { leader } => match leader {
-            None => facts,
-            Some(leader) => facts
+            None => metadata,
+            Some(leader) => metadata
                 .set("leader_id", leader.node_id)
                 .set("leader_name", &leader.name)
                 .set("leader_address", &leader.address),
         },
-        ApiError::NoQuorum { cause } => facts.set("cause", cause),
-        ApiError::ReplicaBehind { asked, actual } => facts.set("asked", asked).set("actual", actual),
-        ApiError::NotServing { state } => facts.set("state", state),
+        ApiError::NoQuorum { cause } => metadata.set("cause", cause),
+        ApiError::ReplicaBehind { asked, actual } => metadata.set("asked", asked).set("actual", actual),
+        ApiError::NotServing { state } => metadata.set("state", state),
         ApiError::Overloaded { what, limit, retry_after } => {
-            facts.set("what", what).set("limit", limit).set("retry_after_ms", retry_after.as_millis())
+            metadata.set("what", what).set("limit", limit).set("retry_after_ms", retry_after.as_millis())
         }
         ApiError::DiskFull { free_bytes, needed_bytes } => {
-            facts.set("free_bytes", free_bytes).set("needed_bytes", needed_bytes)
+            metadata.set("free_bytes", free_bytes).set("needed_bytes", needed_bytes)
         }
         ApiError::OutcomeUnknown { request_id, cause, .. } => {
-            facts.set_some("request_id", request_id.as_ref()).set("cause", cause)
+            metadata.set_some("request_id", request_id.as_ref()).set("cause", cause)
         }
-        ApiError::DeadlineExceeded { waiting_for } => facts.set("waiting_for", waiting_for),
-        ApiError::WrongCluster { asked, actual } => facts.set("asked", asked).set("actual", actual),
-        ApiError::TokenBeforeRestore { asked, actual } => facts.set("asked", asked).set("actual", actual),
-        ApiError::SnapshotExpired { revision } => facts.set("revision", revision),
+        ApiError::DeadlineExceeded { waiting_for } => metadata.set("waiting_for", waiting_for),
+        ApiError::WrongCluster { asked, actual } => metadata.set("asked", asked).set("actual", actual),
+        ApiError::TokenBeforeRestore { asked, actual } => metadata.set("asked", asked).set("actual", actual),
+        ApiError::SnapshotExpired { revision } => metadata.set("revision", revision),
         ApiError::Internal { correlation_id } | ApiError::DataLoss { correlation_id } => {
-            facts.set("correlation_id", correlation_id)
+            metadata.set("correlation_id", correlation_id)
         }
-        ApiError::StalePlan { planned_at } => facts.set("planned_at", planned_at),
-        ApiError::SweepRunning | ApiError::Foreign { .. } => facts,
+        ApiError::StalePlan { planned_at } => metadata.set("planned_at", planned_at),
+        ApiError::SweepRunning | ApiError::Foreign { .. } => metadata,
     }
 }
 
-/// Adds the details that the code calls for, for callers that read these rather than ours.
-/// What stands before the keys of the n-th refused item that is told.
+/// Returns the metadata key prefix of the `n`th reported item.
 fn item_prefix(n: usize) -> String {
     format!("item{n}_")
 }
 
-fn add_particulars(details: &mut ErrorDetails, error: &ApiError, facts: &Facts, message: &str) {
+/// Adds the standard detail for the error's code, for clients that do not read Berth's metadata.
+fn add_standard_details(
+    details: &mut ErrorDetails,
+    error: &ApiError,
+    metadata: &ErrorMetadata,
+    message: &str,
+) {
     if let ApiError::Invalid(violations) = error {
-        for violation in violations.iter().take(TOLD_VIOLATIONS_MAX) {
+        for violation in violations.iter().take(REPORTED_VIOLATIONS_MAX) {
             details.add_bad_request_violation(
-                clipped(violation.field.clone()),
-                clipped(violation.problem.clone()),
+                truncate_text(violation.field.clone()),
+                truncate_text(violation.problem.clone()),
             );
         }
         return;
     }
-    let name =
-        || ["device", "name", "registration", "node_id", "migration"].iter().find_map(|key| facts.text(key));
+    let name = || {
+        ["device", "name", "registration", "node_id", "migration"].iter().find_map(|key| metadata.text(key))
+    };
     let kind = || {
         let implied = || match () {
-            () if facts.has("node_id") => "node",
-            () if facts.has("migration") && !facts.has("device") => "migration",
+            () if metadata.has("node_id") => "node",
+            () if metadata.has("migration") && !metadata.has("device") => "migration",
             () => "device",
         };
-        facts.text("kind").unwrap_or_else(|| implied().to_owned())
+        metadata.text("kind").unwrap_or_else(|| implied().to_owned())
     };
-    match class(error).0 {
+    match classify(error).0 {
         Code::InvalidArgument => {
             details.add_bad_request_violation(bad_field(error), message);
         }
@@ -295,7 +308,7 @@ fn add_particulars(details: &mut ErrorDetails, error: &ApiError, facts: &Facts, 
         }
         Code::FailedPrecondition => {
             details.add_precondition_failure_violation(
-                reason_text(class(error).1),
+                reason_text(classify(error).1),
                 name().unwrap_or_default(),
                 message,
             );
@@ -308,7 +321,7 @@ fn add_particulars(details: &mut ErrorDetails, error: &ApiError, facts: &Facts, 
     }
 }
 
-/// The field that a refused argument is about.
+/// Returns the request field that an `InvalidArgument` error refers to.
 fn bad_field(error: &ApiError) -> &'static str {
     match error {
         ApiError::Rejected(Rejection::HubRequired { .. }) => "hub",
@@ -323,112 +336,123 @@ fn bad_field(error: &ApiError) -> &'static str {
     }
 }
 
-/// The error that reason, code and facts tell; `None` where they do not tell one that this build knows.
-fn read(reason: ErrorReason, code: Code, facts: &Facts, violations: Vec<FieldViolation>) -> Option<ApiError> {
+/// Returns `None` if the reason is unknown, or if a required key is missing or malformed.
+fn from_metadata(
+    reason: ErrorReason,
+    code: Code,
+    metadata: &ErrorMetadata,
+    violations: Vec<FieldViolation>,
+) -> Option<ApiError> {
     let no_hub = |kind: NegativeKind| {
         Some(ApiError::NoHub {
-            device: facts.text("device")?,
+            device: metadata.text("device")?,
             kind,
-            epoch: facts.number("epoch")?,
-            remember_for: facts.millis("remember_for_ms")?,
+            epoch: metadata.number("epoch")?,
+            remember_for: metadata.millis("remember_for_ms")?,
         })
     };
     Some(match reason {
         ErrorReason::InvalidArgument if violations.is_empty() => ApiError::Invalid(vec![FieldViolation {
             field: "request".to_owned(),
-            problem: facts.told("problem")?,
+            problem: metadata.text_or_message("problem")?,
         }]),
         ErrorReason::InvalidArgument => ApiError::Invalid(violations),
         ErrorReason::BatchRefused => ApiError::BatchRefused {
-            refused: facts.number("refused")?,
-            items: (0..TOLD_ITEMS_MAX).map_while(|n| read_item(n, facts)).collect(),
+            refused: metadata.number("refused")?,
+            items: (0..REPORTED_ITEMS_MAX).map_while(|n| read_item(n, metadata)).collect(),
         },
-        ErrorReason::DeviceUnknown if facts.has("remember_for_ms") => no_hub(NegativeKind::Unknown)?,
+        ErrorReason::DeviceUnknown if metadata.has("remember_for_ms") => no_hub(NegativeKind::Unknown)?,
         ErrorReason::DeviceUnassigned => no_hub(NegativeKind::Unassigned)?,
         ErrorReason::DeviceEnrolling => no_hub(NegativeKind::Enrolling)?,
         ErrorReason::DeviceDisabled => no_hub(NegativeKind::Disabled)?,
         ErrorReason::DeviceFailed => no_hub(NegativeKind::Failed)?,
         ErrorReason::DeviceMissing => no_hub(NegativeKind::Missing)?,
         ErrorReason::DeviceUnverified => ApiError::Unverified {
-            device: facts.text("device")?,
-            problem: facts.told("problem")?,
-            retry_after: facts.millis("retry_after_ms")?,
+            device: metadata.text("device")?,
+            problem: metadata.text_or_message("problem")?,
+            retry_after: metadata.millis("retry_after_ms")?,
         },
         ErrorReason::DeviceNotAdopted => ApiError::NotAdopted {
-            device: facts.text("device")?,
-            hub: facts.text("hub")?,
-            drift: drift_of(&facts.text("drift")?),
-            remember_for: facts.millis("remember_for_ms")?,
+            device: metadata.text("device")?,
+            hub: metadata.text("hub")?,
+            drift: parse_drift(&metadata.text("drift")?),
+            remember_for: metadata.millis("remember_for_ms")?,
         },
         ErrorReason::BudgetSpent => ApiError::BudgetSpent {
-            place: facts.text("name")?,
-            per_minute: facts.number("per_minute")?,
-            retry_after: facts.millis("retry_after_ms")?,
+            place: metadata.text("name")?,
+            per_minute: metadata.number("per_minute")?,
+            retry_after: metadata.millis("retry_after_ms")?,
         },
         ErrorReason::RegistrationUnknown => ApiError::RegistrationUnknown {
-            registration: facts.text("registration")?,
-            scope: facts.text("scope"),
+            registration: metadata.text("registration")?,
+            scope: metadata.text("scope"),
         },
         ErrorReason::RegistrationAmbiguous => ApiError::RegistrationAmbiguous {
-            registration: facts.text("registration")?,
-            scopes: facts.text("scopes")?.split(',').map(ToOwned::to_owned).collect(),
+            registration: metadata.text("registration")?,
+            scopes: metadata.text("scopes")?.split(',').map(ToOwned::to_owned).collect(),
         },
-        ErrorReason::DriftUnknown => ApiError::DriftUnknown { device: facts.text("device")? },
-        ErrorReason::DriftStands => {
-            ApiError::DriftStands { device: facts.text("device")?, problem: facts.told("problem")? }
-        }
+        ErrorReason::DriftUnknown => ApiError::DriftUnknown { device: metadata.text("device")? },
+        ErrorReason::DriftStands => ApiError::DriftStands {
+            device: metadata.text("device")?,
+            problem: metadata.text_or_message("problem")?,
+        },
         ErrorReason::SweepRunning => ApiError::SweepRunning,
-        ErrorReason::StalePlan => ApiError::StalePlan { planned_at: facts.number("planned_at")? },
-        ErrorReason::NodeUnknown => ApiError::NodeUnknown { node_id: facts.number("node_id")? },
-        ErrorReason::MembershipRefused => ApiError::MembershipRefused { problem: facts.told("problem")? },
-        ErrorReason::NotLeader => ApiError::NotLeader { leader: read_leader(facts) },
-        ErrorReason::NoQuorum => ApiError::NoQuorum { cause: facts.told("cause")? },
-        ErrorReason::ReplicaBehind => {
-            ApiError::ReplicaBehind { asked: facts.text("asked")?, actual: facts.text("actual")? }
+        ErrorReason::StalePlan => ApiError::StalePlan { planned_at: metadata.number("planned_at")? },
+        ErrorReason::NodeUnknown => ApiError::NodeUnknown { node_id: metadata.number("node_id")? },
+        ErrorReason::MembershipRefused => {
+            ApiError::MembershipRefused { problem: metadata.text_or_message("problem")? }
         }
-        ErrorReason::NotServing => ApiError::NotServing { state: facts.told("state")? },
+        ErrorReason::NotLeader => ApiError::NotLeader { leader: read_leader(metadata) },
+        ErrorReason::NoQuorum => ApiError::NoQuorum { cause: metadata.text_or_message("cause")? },
+        ErrorReason::ReplicaBehind => {
+            ApiError::ReplicaBehind { asked: metadata.text("asked")?, actual: metadata.text("actual")? }
+        }
+        ErrorReason::NotServing => ApiError::NotServing { state: metadata.text_or_message("state")? },
         ErrorReason::Overloaded => ApiError::Overloaded {
-            what: facts.told("what")?,
-            limit: facts.number("limit")?,
-            retry_after: facts.millis("retry_after_ms")?,
+            what: metadata.text_or_message("what")?,
+            limit: metadata.number("limit")?,
+            retry_after: metadata.millis("retry_after_ms")?,
         },
         ErrorReason::DiskFull => ApiError::DiskFull {
-            free_bytes: facts.number("free_bytes")?,
-            needed_bytes: facts.number("needed_bytes")?,
+            free_bytes: metadata.number("free_bytes")?,
+            needed_bytes: metadata.number("needed_bytes")?,
         },
         ErrorReason::WriteOutcomeUnknown => ApiError::OutcomeUnknown {
-            request_id: facts.text("request_id"),
-            cause: facts.told("cause")?,
+            request_id: metadata.text("request_id"),
+            cause: metadata.text_or_message("cause")?,
             timed_out: code == Code::DeadlineExceeded,
         },
         ErrorReason::DeadlineExceeded => {
-            ApiError::DeadlineExceeded { waiting_for: facts.told("waiting_for")? }
+            ApiError::DeadlineExceeded { waiting_for: metadata.text_or_message("waiting_for")? }
         }
         ErrorReason::WrongCluster => {
-            ApiError::WrongCluster { asked: facts.text("asked")?, actual: facts.text("actual")? }
+            ApiError::WrongCluster { asked: metadata.text("asked")?, actual: metadata.text("actual")? }
         }
-        ErrorReason::TokenBeforeRestore => {
-            ApiError::TokenBeforeRestore { asked: facts.number("asked")?, actual: facts.number("actual")? }
+        ErrorReason::TokenBeforeRestore => ApiError::TokenBeforeRestore {
+            asked: metadata.number("asked")?,
+            actual: metadata.number("actual")?,
+        },
+        ErrorReason::SnapshotExpired => ApiError::SnapshotExpired { revision: metadata.number("revision")? },
+        ErrorReason::SnapshotElsewhere => {
+            ApiError::SnapshotElsewhere { node_id: metadata.number("node_id")? }
         }
-        ErrorReason::SnapshotExpired => ApiError::SnapshotExpired { revision: facts.number("revision")? },
-        ErrorReason::SnapshotElsewhere => ApiError::SnapshotElsewhere { node_id: facts.number("node_id")? },
-        ErrorReason::Internal => ApiError::Internal { correlation_id: facts.text("correlation_id")? },
-        ErrorReason::DataLoss => ApiError::DataLoss { correlation_id: facts.text("correlation_id")? },
-        other => ApiError::Rejected(rejection::read(other, facts)?),
+        ErrorReason::Internal => ApiError::Internal { correlation_id: metadata.text("correlation_id")? },
+        ErrorReason::DataLoss => ApiError::DataLoss { correlation_id: metadata.text("correlation_id")? },
+        other => ApiError::Rejected(rejection::from_metadata(other, metadata)?),
     })
 }
 
-fn read_item(n: usize, facts: &Facts) -> Option<ItemRejection> {
-    let facts = facts.clone().under(item_prefix(n));
-    let rejection = rejection::read(reason_of(&facts.text("reason")?)?, &facts)?;
-    Some(ItemRejection { index: facts.parsed("index")?, rejection })
+fn read_item(n: usize, metadata: &ErrorMetadata) -> Option<ItemRejection> {
+    let metadata = metadata.clone().with_prefix(item_prefix(n));
+    let rejection = rejection::from_metadata(parse_reason(&metadata.text("reason")?)?, &metadata)?;
+    Some(ItemRejection { index: metadata.parsed("index")?, rejection })
 }
 
-fn read_leader(facts: &Facts) -> Option<LeaderHint> {
+fn read_leader(metadata: &ErrorMetadata) -> Option<LeaderHint> {
     Some(LeaderHint {
-        node_id: facts.number("leader_id")?,
-        name: facts.text("leader_name")?,
-        address: facts.text("leader_address")?,
+        node_id: metadata.number("leader_id")?,
+        name: metadata.text("leader_name")?,
+        address: metadata.text("leader_address")?,
     })
 }
 
@@ -439,7 +463,7 @@ fn reason_text(reason: ErrorReason) -> &'static str {
     name.strip_prefix(REASON_PREFIX).unwrap_or(name)
 }
 
-fn reason_of(text: &str) -> Option<ErrorReason> {
+fn parse_reason(text: &str) -> Option<ErrorReason> {
     ErrorReason::from_str_name(&format!("{REASON_PREFIX}{text}"))
 }
 
@@ -450,18 +474,17 @@ fn drift_text(class: DriftClass) -> &'static str {
     name.strip_prefix(DRIFT_PREFIX).unwrap_or(name)
 }
 
-/// The class of this name; one that a newer Berth knows is unspecified here.
-fn drift_of(text: &str) -> DriftClass {
+/// Parses a drift class. A class from a newer version becomes `Unspecified`.
+fn parse_drift(text: &str) -> DriftClass {
     DriftClass::from_str_name(&format!("{DRIFT_PREFIX}{text}")).unwrap_or_default()
 }
 
-/// Longest message of a status, in bytes: it travels percent-encoded in a header.
+/// Maximum length of a status message, which is sent percent-encoded in a header.
 const MESSAGE_BYTES_MAX: usize = 1_000;
 
-fn clipped_message(mut message: String) -> String {
+fn truncate_message(mut message: String) -> String {
     if message.len() > MESSAGE_BYTES_MAX {
-        let end = (0..=MESSAGE_BYTES_MAX).rev().find(|at| message.is_char_boundary(*at)).unwrap_or(0);
-        message.truncate(end);
+        message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         message.push('…');
     }
     message

@@ -1,4 +1,4 @@
-//! Plans of migrations as messages.
+//! Converts migration plans to messages.
 
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use super::traffic::{seconds_message, step_message};
 use crate::error::ApiError;
 use crate::v1;
 
-/// A plan as a message.
 pub fn plan_message(plan: &Plan) -> v1::MigrationPlan {
     let time = |ms| Some(duration_message(Duration::from_millis(ms)));
     let wave = |wave: &PlannedWave| v1::PlannedWave { devices: wave.devices, takes: time(wave.takes_ms) };
@@ -41,7 +40,7 @@ pub fn plan_message(plan: &Plan) -> v1::MigrationPlan {
     }
 }
 
-fn conflict_message((conflict, found): (&Conflict, &ConflictFound)) -> v1::PlanConflict {
+fn conflict_message((conflict, group): (&Conflict, &ConflictFound)) -> v1::PlanConflict {
     use v1::PlanConflictClass as Class;
     let class = match conflict {
         Conflict::Unknown => Class::Unknown,
@@ -58,13 +57,13 @@ fn conflict_message((conflict, found): (&Conflict, &ConflictFound)) -> v1::PlanC
         Conflict::IotEdge => Class::IotEdge,
         Conflict::IotEdgeChild => Class::IotEdgeChild,
     };
-    let samples = found
+    let samples = group
         .samples
         .iter()
         .map(|sample| v1::PlannedDevice { ordinal: sample.ordinal, device_id: sample.device.to_string() });
     v1::PlanConflict {
         class: class as i32,
-        devices: found.devices,
+        devices: group.devices,
         excludes: conflict.excludes(),
         samples: samples.collect(),
         found: 0,
@@ -75,16 +74,16 @@ fn pair_message(pair: &Pair) -> v1::PlannedPair {
     v1::PlannedPair { from: pair.source.to_string(), to: pair.target.to_string(), devices: pair.devices }
 }
 
-fn seats_message(place: &PlannedSeats) -> v1::PlannedSeats {
+fn seats_message(planned: &PlannedSeats) -> v1::PlannedSeats {
     v1::PlannedSeats {
-        kind: kind_message(place.kind) as i32,
-        name: place.name.clone(),
-        needed: place.needed,
-        devices: place.seats.devices,
-        reserved: place.seats.reserved,
-        capacity: Some(v1::Capacity { soft: place.capacity.soft, hard: place.capacity.hard }),
-        free: place.free(),
-        over_soft: place.over_soft(),
+        kind: kind_message(planned.kind) as i32,
+        name: planned.name.clone(),
+        needed: planned.needed,
+        devices: planned.seats.devices,
+        reserved: planned.seats.reserved,
+        capacity: Some(v1::Capacity { soft: planned.capacity.soft, hard: planned.capacity.hard }),
+        free: planned.free(),
+        over_soft: planned.over_soft(),
     }
 }
 

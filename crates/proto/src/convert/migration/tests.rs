@@ -53,8 +53,10 @@ fn traffic_step() -> impl Strategy<Value = v1::TrafficStep> {
 }
 
 fn spec() -> impl Strategy<Value = v1::MigrationSpec> {
-    let population =
-        prop_oneof![Just(Chosen::Listed(v1::ListedPopulation {})), selector().prop_map(Chosen::Selector)];
+    let population = prop_oneof![
+        Just(PopulationMessage::Listed(v1::ListedPopulation {})),
+        selector().prop_map(PopulationMessage::Selector)
+    ];
     let size = prop_oneof![
         any::<u64>().prop_map(Size::Devices),
         (1..=10_000u32).prop_map(Size::BasisPoints),
@@ -84,14 +86,14 @@ fn spec() -> impl Strategy<Value = v1::MigrationSpec> {
 
 proptest! {
     #[test]
-    fn a_specification_comes_back(spec in spec(), name in "[ -~äß]{0,40}") {
-        let read = migration_spec_from(&name, Some(spec.clone())).unwrap();
-        prop_assert_eq!(&read.name, &name);
-        prop_assert_eq!(migration_spec_message(&read), spec);
+    fn spec_round_trips(spec in spec(), name in "[ -~äß]{0,40}") {
+        let parsed = migration_spec_from(&name, Some(spec.clone())).unwrap();
+        prop_assert_eq!(&parsed.name, &name);
+        prop_assert_eq!(migration_spec_message(&parsed), spec);
     }
 
     #[test]
-    fn a_name_comes_back(no in 1..=u32::MAX, text in "(migrations/)?.{0,12}") {
+    fn resource_name_round_trips(no in 1..=u32::MAX, text in "(migrations/)?.{0,12}") {
         prop_assert_eq!(migration_no(&migration_name(MigrationNo(no))), Ok(MigrationNo(no)));
         if let Ok(no) = migration_no(&text) {
             prop_assert_eq!(migration_name(no), text);
@@ -100,7 +102,7 @@ proptest! {
 }
 
 #[test]
-fn names_of_other_things_are_refused() {
+fn malformed_resource_names_are_rejected() {
     for name in
         ["", "17", "migrations/", "migrations/0", "migrations/017", "migrations/+1", "migrations/4294967296"]
     {
@@ -114,13 +116,13 @@ fn names_of_other_things_are_refused() {
     assert_eq!(step_from("migrations/3", 9, Verb::Seal).unwrap().expected, Some(Revision(9)));
 }
 
-fn fields(error: ApiError) -> Vec<String> {
+fn violated_fields(error: ApiError) -> Vec<String> {
     let ApiError::Invalid(violations) = error else { panic!("{error:?}") };
     violations.into_iter().map(|violation| violation.field).collect()
 }
 
 #[test]
-fn every_malformed_field_of_a_specification_is_named() {
+fn invalid_spec_reports_every_field() {
     let wave = |size| v1::WaveSize { size };
     let selector = v1::DeviceSelector {
         hub: "bad name".to_owned(),
@@ -132,7 +134,7 @@ fn every_malformed_field_of_a_specification_is_named() {
     };
     let spec = v1::MigrationSpec {
         mode: 9,
-        population: Some(Chosen::Selector(selector)),
+        population: Some(PopulationMessage::Selector(selector)),
         target: None,
         waves: vec![wave(Some(Size::Devices(1))), wave(None), wave(Some(Size::BasisPoints(0)))],
         routes: vec!["ok.example".to_owned(), "not ok".to_owned()],
@@ -153,35 +155,38 @@ fn every_malformed_field_of_a_specification_is_named() {
         "spec.waves[2]",
         "spec.routes[1]",
     ];
-    assert_eq!(fields(error), expected);
+    assert_eq!(violated_fields(error), expected);
     let empty = migration_spec_from("a\nb", Some(v1::MigrationSpec::default())).unwrap_err();
-    assert_eq!(fields(empty), ["display_name", "spec.population", "spec.target"]);
-    assert_eq!(fields(migration_spec_from("", None).unwrap_err()), ["spec"]);
+    assert_eq!(violated_fields(empty), ["display_name", "spec.population", "spec.target"]);
+    assert_eq!(violated_fields(migration_spec_from("", None).unwrap_err()), ["spec"]);
 }
 
 #[test]
-fn what_is_left_out_of_a_specification_is_one_wave_handed_over() {
+fn spec_defaults_and_size_limits_apply() {
     let spec = v1::MigrationSpec {
-        population: Some(Chosen::Listed(v1::ListedPopulation {})),
+        population: Some(PopulationMessage::Listed(v1::ListedPopulation {})),
         target: Some(v1::MigrationPlace { place: Some(Place::Hub("B.Example".to_owned())) }),
         ..v1::MigrationSpec::default()
     };
-    let read = migration_spec_from("", Some(spec.clone())).unwrap();
-    assert_eq!((read.mode, read.waves.as_slice()), (Mode::Handover, [WaveSize::Rest].as_slice()));
+    let parsed = migration_spec_from("", Some(spec.clone())).unwrap();
+    assert_eq!((parsed.mode, parsed.waves.as_slice()), (Mode::Handover, [WaveSize::Rest].as_slice()));
     let many = v1::MigrationSpec { waves: vec![v1::WaveSize::default(); WAVES_MAX + 1], ..spec.clone() };
     let error = migration_spec_from("", Some(many)).unwrap_err();
     assert!(error.to_string().contains("65 waves"), "{error}");
     let routes = |keys| v1::MigrationSpec { routes: keys, ..spec.clone() };
     for keys in [vec!["k".to_owned(); ROUTES_MAX + 1], vec!["k".repeat(250); 5]] {
-        assert_eq!(fields(migration_spec_from("", Some(routes(keys))).unwrap_err()), ["spec.routes"]);
+        assert_eq!(
+            violated_fields(migration_spec_from("", Some(routes(keys))).unwrap_err()),
+            ["spec.routes"]
+        );
     }
 }
 
 #[test]
-fn an_evacuation_is_a_cut_over_of_all_that_is_there() {
+fn evacuation_is_cut_over_of_whole_source() {
     let hub = |name: &str| Some(v1::MigrationPlace { place: Some(Place::Hub(name.to_owned())) });
     let request = v1::EvacuateRequest {
-        reason: "it burns".to_owned(),
+        reason: "regional outage".to_owned(),
         source: hub("a.example"),
         target: hub("b.example"),
         routes: vec!["app.example".to_owned()],
@@ -196,8 +201,8 @@ fn an_evacuation_is_a_cut_over_of_all_that_is_there() {
     assert_eq!(spec.population, Population::Selected(source));
     let long = v1::EvacuateRequest { source: hub(&["x"; 64].join(".")), ..request.clone() };
     assert_eq!(evacuation_from(&long).unwrap().name.len(), MIGRATION_NAME_BYTES_MAX);
-    let bare = v1::EvacuateRequest { reason: " ".to_owned(), target: None, ..request };
-    assert_eq!(fields(evacuation_from(&bare).unwrap_err()), ["reason", "target"]);
+    let incomplete = v1::EvacuateRequest { reason: " ".to_owned(), target: None, ..request };
+    assert_eq!(violated_fields(evacuation_from(&incomplete).unwrap_err()), ["reason", "target"]);
 }
 
 const A: HubNo = HubNo(1);
@@ -233,7 +238,7 @@ fn topology() -> Topology {
     topology
 }
 
-fn spec_of(mode: Mode, population: Population, waves: usize) -> MigrationSpec {
+fn core_spec(mode: Mode, population: Population, waves: usize) -> MigrationSpec {
     MigrationSpec {
         name: "n".to_owned(),
         mode,
@@ -287,13 +292,13 @@ fn mapping(hub: HubNo, is_told: bool) -> Mapping {
 }
 
 #[test]
-fn a_move_says_when_to_ask_again_only_where_the_hub_may_change() {
+fn move_has_retry_after_only_if_hub_may_change() {
     let second = Some(Duration::from_secs(1));
-    let told = |phase, mapping: &Mapping| {
-        let migrations = migrations(spec_of(Mode::Handover, Population::Listed, 2), phase, |_| {});
+    let move_in = |phase, mapping: &Mapping| {
+        let migrations = migrations(core_spec(Mode::Handover, Population::Listed, 2), phase, |_| {});
         move_message(&topology(), &migrations, mapping, second).unwrap()
     };
-    let staged = told(Phase::Moving, &mapping(A, false));
+    let staged = move_in(Phase::Moving, &mapping(A, false));
     assert_eq!(
         (staged.migration.as_str(), staged.from.as_str(), staged.to.as_str()),
         ("migrations/17", "a.example", "b.example")
@@ -302,61 +307,61 @@ fn a_move_says_when_to_ask_again_only_where_the_hub_may_change() {
         (staged.phase(), staged.retry_after, staged.returning),
         (v1::MemberPhase::Staged, None, false)
     );
-    let instructed = told(Phase::Moving, &mapping(A, true));
+    let instructed = move_in(Phase::Moving, &mapping(A, true));
     assert_eq!(instructed.phase(), v1::MemberPhase::Instructed);
     assert_eq!(instructed.retry_after.map(|after| after.seconds), Some(1));
-    let arrived = told(Phase::Settling, &mapping(B, true));
+    let arrived = move_in(Phase::Settling, &mapping(B, true));
     assert_eq!((arrived.phase(), arrived.retry_after), (v1::MemberPhase::Arrived, None));
-    let returning = told(Phase::RollingBack, &mapping(B, true));
+    let returning = move_in(Phase::RollingBack, &mapping(B, true));
     assert!(returning.returning && returning.retry_after.is_some());
 
-    let nowhere = Migrations::default();
-    assert_eq!(move_message(&topology(), &nowhere, &mapping(A, true), second), None);
-    let alone = Mapping { member: None, ..mapping(A, false) };
-    let some = migrations(spec_of(Mode::Handover, Population::Listed, 2), Phase::Moving, |_| {});
-    assert_eq!(move_message(&topology(), &some, &alone, second), None);
+    let no_migrations = Migrations::default();
+    assert_eq!(move_message(&topology(), &no_migrations, &mapping(A, true), second), None);
+    let non_member = Mapping { member: None, ..mapping(A, false) };
+    let moving = migrations(core_spec(Mode::Handover, Population::Listed, 2), Phase::Moving, |_| {});
+    assert_eq!(move_message(&topology(), &moving, &non_member, second), None);
 }
 
 #[test]
-fn a_member_is_in_a_phase_or_has_an_outcome() {
+fn member_has_either_phase_or_outcome() {
     let topology = topology();
     let chunk = Chunk { source: A, target: B, members: vec![(DeviceId::parse("d").unwrap(), WaveNo(1))] };
-    let of = |phase, mapping: Option<&Mapping>, outcome| {
-        let migrations = migrations(spec_of(Mode::Handover, Population::Listed, 2), phase, |_| {});
+    let member_in = |phase, mapping: Option<&Mapping>, outcome| {
+        let migrations = migrations(core_spec(Mode::Handover, Population::Listed, 2), phase, |_| {});
         member_message(&topology, migrations.get(NO).unwrap(), &chunk, 0, mapping, outcome).unwrap()
     };
-    let pointing = of(Phase::Moving, Some(&mapping(B, true)), None);
+    let active = member_in(Phase::Moving, Some(&mapping(B, true)), None);
     assert_eq!(
-        (pointing.phase(), pointing.outcome()),
+        (active.phase(), active.outcome()),
         (v1::MemberPhase::Arrived, v1::MemberOutcome::Unspecified)
     );
-    assert_eq!((pointing.device_id.as_str(), pointing.wave, pointing.hub.as_str()), ("d", 1, "b.example"));
-    assert_eq!(pointing.straggler_reason(), v1::StragglerReason::Unspecified);
-    let waiting = of(Phase::Moving, Some(&mapping(A, false)), None);
-    assert_eq!(waiting.straggler_reason(), v1::StragglerReason::NoLever, "it is in no scope");
-    let folded = Mapping { member: None, ..mapping(B, true) };
-    let settled = of(Phase::Completed, Some(&folded), None);
+    assert_eq!((active.device_id.as_str(), active.wave, active.hub.as_str()), ("d", 1, "b.example"));
+    assert_eq!(active.straggler_reason(), v1::StragglerReason::Unspecified);
+    let waiting = member_in(Phase::Moving, Some(&mapping(A, false)), None);
+    assert_eq!(waiting.straggler_reason(), v1::StragglerReason::NoLever, "the device has no scope");
+    let finalized = Mapping { member: None, ..mapping(B, true) };
+    let settled = member_in(Phase::Completed, Some(&finalized), None);
     assert_eq!(
         (settled.phase(), settled.outcome()),
         (v1::MemberPhase::Unspecified, v1::MemberOutcome::Settled)
     );
-    let straggler = of(Phase::Completed, Some(&folded), Some(MemberOutcome::Straggler));
+    let straggler = member_in(Phase::Completed, Some(&finalized), Some(MemberOutcome::Straggler));
     assert_eq!(straggler.outcome(), v1::MemberOutcome::Straggler);
-    let removed = of(Phase::Moving, None, Some(MemberOutcome::Removed));
+    let removed = member_in(Phase::Moving, None, Some(MemberOutcome::Removed));
     assert_eq!((removed.outcome(), removed.hub.as_str(), removed.epoch), (v1::MemberOutcome::Removed, "", 0));
-    // One that joined another migration since has left this one.
+    // A device that has joined another migration is no longer a member of this one.
     let elsewhere = Member { migration: MigrationNo(18), ..mapping(B, true).member.unwrap() };
     let joined = Mapping { member: Some(elsewhere), ..mapping(B, true) };
-    assert_eq!(of(Phase::Completed, Some(&joined), None).outcome(), v1::MemberOutcome::Settled);
-    let migrations = migrations(spec_of(Mode::Handover, Population::Listed, 2), Phase::Moving, |_| {});
+    assert_eq!(member_in(Phase::Completed, Some(&joined), None).outcome(), v1::MemberOutcome::Settled);
+    let migrations = migrations(core_spec(Mode::Handover, Population::Listed, 2), Phase::Moving, |_| {});
     assert_eq!(member_message(&topology, migrations.get(NO).unwrap(), &chunk, 1, None, None), None);
 }
 
 #[test]
-fn next_steps_are_those_of_the_phase() {
+fn next_steps_depend_on_phase() {
     use v1::MigrationVerb::*;
     let steps = |population, phase, change: &dyn Fn(&mut MigrationHead)| {
-        let migrations = migrations(spec_of(Mode::Handover, population, 2), phase, change);
+        let migrations = migrations(core_spec(Mode::Handover, population, 2), phase, change);
         let message = migration_message(&topology(), migrations.get(NO).unwrap());
         message.next_steps().collect::<Vec<_>>()
     };
@@ -370,25 +375,37 @@ fn next_steps_are_those_of_the_phase() {
     assert_eq!(listed(Phase::Moving, &|head| head.released = 2), [Complete, Pause, RollBack]);
     assert_eq!(listed(Phase::Paused, &|head| head.paused_in = Some(Phase::Staging)), [Resume, Cancel]);
     assert_eq!(listed(Phase::Paused, &|head| head.paused_in = Some(Phase::Moving)), [Resume, RollBack]);
-    let held = |head: &mut MigrationHead| (head.paused_in, head.released) = (Some(Phase::Moving), 2);
-    assert_eq!(listed(Phase::Paused, &held), [Resume, Complete, RollBack], "nothing is left to be begun");
-    assert_eq!(listed(Phase::RollingBack, &|_| {}), [Complete], "who cannot be brought back is given up");
+    let paused_after_last_wave =
+        |head: &mut MigrationHead| (head.paused_in, head.released) = (Some(Phase::Moving), 2);
+    assert_eq!(
+        listed(Phase::Paused, &paused_after_last_wave),
+        [Resume, Complete, RollBack],
+        "all waves are released"
+    );
+    assert_eq!(
+        listed(Phase::RollingBack, &|_| {}),
+        [Complete],
+        "completing abandons members that cannot return"
+    );
     for phase in Phase::ALL {
-        let ends = matches!(phase, Phase::Completing | Phase::Cancelling);
-        assert_eq!(listed(*phase, &|_| {}).is_empty(), ends, "{phase}");
+        let is_ending = matches!(phase, Phase::Completing | Phase::Cancelling);
+        assert_eq!(listed(*phase, &|_| {}).is_empty(), is_ending, "{phase}");
     }
 }
 
 #[test]
-fn counts_of_a_migration_add_up() {
+fn migration_counts_add_up() {
     let topology = topology();
-    let mut migrations = migrations(spec_of(Mode::Handover, Population::Listed, 2), Phase::Moving, |head| {
-        head.population = 36 + 21;
-        head.released = 1;
-        head.outcomes = Outcomes::from_counts([1, 2, 3, 4, 0, 0, 0, 5, 6]);
-        head.turned =
-            vec![(RouteKey::parse("k").unwrap(), StampNo(1)), (RouteKey::parse("l").unwrap(), StampNo(9))];
-    });
+    let mut migrations =
+        migrations(core_spec(Mode::Handover, Population::Listed, 2), Phase::Moving, |head| {
+            head.population = 36 + 21;
+            head.released = 1;
+            head.outcomes = Outcomes::from_counts([1, 2, 3, 4, 0, 0, 0, 5, 6]);
+            head.turned = vec![
+                (RouteKey::parse("k").unwrap(), StampNo(1)),
+                (RouteKey::parse("l").unwrap(), StampNo(9)),
+            ];
+        });
     let pointing = Tally::from_counts([1, 2, 3, 4, 5, 6, 7, 8]);
     let triple =
         berth_core::migration::Triple { pointing, folded_at_source: 4, folded_at_target: 5, failed: 0 };

@@ -1,4 +1,4 @@
-//! Endpoints of Traffic Manager that turn with a population: what is asked for in, where each stands out.
+//! Conversions for the Traffic Manager steps of a migration and their state.
 
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use super::super::{Violations, duration_message};
 use super::time_message;
 use crate::v1;
 
-/// Reads the endpoints that turn with a population.
 pub(super) fn traffic_from(
     violations: &mut Violations,
     field: &str,
@@ -28,32 +27,32 @@ pub(super) fn traffic_from(
 
 fn step_from(violations: &mut Violations, field: &str, step: &v1::TrafficStep) -> Option<TrafficStep> {
     let v = violations;
-    let at = |part: &str| format!("{field}.{part}");
-    let subscription = v.check(at("subscription"), ArmName::parse(&step.subscription));
-    let resource_group = v.check(at("resource_group"), ArmName::parse(&step.resource_group));
-    let profile = v.check(at("profile"), ArmName::parse(&step.profile));
-    let endpoint = v.check(at("endpoint"), ArmName::parse(&step.endpoint));
+    let path = |part: &str| format!("{field}.{part}");
+    let subscription = v.check(path("subscription"), ArmName::parse(&step.subscription));
+    let resource_group = v.check(path("resource_group"), ArmName::parse(&step.resource_group));
+    let profile = v.check(path("profile"), ArmName::parse(&step.profile));
+    let endpoint = v.check(path("endpoint"), ArmName::parse(&step.endpoint));
     let kind = match step.kind() {
         v1::TrafficEndpointKind::Azure => Some(EndpointKind::Azure),
         v1::TrafficEndpointKind::External => Some(EndpointKind::External),
         v1::TrafficEndpointKind::Nested => Some(EndpointKind::Nested),
         v1::TrafficEndpointKind::Unspecified => {
-            v.add(at("kind"), "is missing; it is AZURE, EXTERNAL or NESTED");
+            v.add(path("kind"), "is missing; expected AZURE, EXTERNAL or NESTED");
             None
         }
     };
-    let legal = |weight: u32| {
-        let legal = u16::try_from(weight).ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
-        legal.ok_or_else(|| {
-            format!("is {weight}; it is 1 to {WEIGHT_MAX}, and none is said by `enabled` = false")
+    let parse_weight = |weight: u32| {
+        let valid = u16::try_from(weight).ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
+        valid.ok_or_else(|| {
+            format!("is {weight}; expected 1 to {WEIGHT_MAX}; to send no traffic, set `enabled` = false")
         })
     };
     let weight = match step.weight {
-        Some(weight) => v.check(at("weight"), legal(weight)).map(Some),
+        Some(weight) => v.check(path("weight"), parse_weight(weight)).map(Some),
         None => Some(None),
     };
     if step.weight.is_none() && step.enabled.is_none() {
-        v.add(at("weight"), "and `enabled` are both missing; say what the endpoint becomes");
+        v.add(path("weight"), "is missing; set `weight`, `enabled` or both");
         return None;
     }
     Some(TrafficStep {
@@ -68,7 +67,6 @@ fn step_from(violations: &mut Violations, field: &str, step: &v1::TrafficStep) -
     })
 }
 
-/// An endpoint that turns with a population as a message.
 pub(super) fn step_message(step: &TrafficStep) -> v1::TrafficStep {
     let kind = match step.kind {
         EndpointKind::Azure => v1::TrafficEndpointKind::Azure,
@@ -86,7 +84,6 @@ pub(super) fn step_message(step: &TrafficStep) -> v1::TrafficStep {
     }
 }
 
-/// The endpoints of a migration as messages.
 pub(super) fn traffic_messages(migration: &Migration) -> Vec<v1::MigrationTraffic> {
     migration.traffic().map(|(_, step, state)| traffic_message(step, state)).collect()
 }

@@ -18,7 +18,7 @@ use proptest::sample::select;
 use super::super::*;
 use super::{device, hub, labels, route, scope, stamp, status};
 
-/// What a row may be long at most in a table of pages.
+/// Maximum size of a row value in the store.
 const ROW_VALUE_BYTES_MAX: usize = 4_096;
 
 pub(super) fn phase() -> impl Strategy<Value = Phase> {
@@ -40,7 +40,6 @@ fn selector() -> impl Strategy<Value = Selector> {
     )
 }
 
-/// How a handover may go.
 pub(crate) fn ramp() -> impl Strategy<Value = Ramp> {
     let (failed, late) = (option::of(0..=SHARE_PARTS), option::of((0..=SHARE_PARTS, any::<u32>())));
     let abort = option::of((failed, late, any::<bool>()));
@@ -68,7 +67,7 @@ fn traffic_before() -> impl Strategy<Value = TrafficBefore> {
     (setting(), any::<u32>()).prop_map(|(setting, ttl_seconds)| TrafficBefore { setting, ttl_seconds })
 }
 
-/// Steps, of which neighbours may be of one profile.
+/// Generates steps from two profiles, so that consecutive steps often share one.
 fn traffic_steps() -> impl Strategy<Value = Vec<TrafficStep>> {
     let profile = (arm_name(), arm_name(), arm_name()).prop_map(|(subscription, resource_group, profile)| {
         TrafficProfile { subscription, resource_group, profile }
@@ -97,7 +96,7 @@ fn traffic_event() -> impl Strategy<Value = TrafficEvent> {
     ]
 }
 
-/// Steps whose names take as many bytes as they may, each of another profile than the one before.
+/// Returns steps with maximum-length names, each in a different profile.
 fn longest_traffic() -> Vec<TrafficStep> {
     let bytes = TRAFFIC_BYTES_MAX / TRAFFIC_STEPS_MAX / 4;
     let name = |n: usize| ArmName::parse(&format!("{n:x>bytes$}")).unwrap();
@@ -118,7 +117,7 @@ fn longest_state() -> TrafficState {
             ttl_seconds: u32::MAX,
         }),
         at: Timestamp(u64::MAX),
-        trouble: long(TROUBLE_BYTES_MAX, str::to_owned),
+        trouble: with_length(TROUBLE_BYTES_MAX, str::to_owned),
     }
 }
 
@@ -178,11 +177,11 @@ fn verb() -> impl Strategy<Value = Verb> {
         },
     );
     let members = vec((device(), any::<u64>().prop_map(Epoch)), 0..30);
-    let note = (event(), select(EvidenceSource::ALL), members)
+    let update = (event(), select(EvidenceSource::ALL), members)
         .prop_map(|(event, evidence, members)| Verb::Note(MemberNotes { event, evidence, members }));
     prop_oneof![
         4 => stage,
-        4 => note,
+        4 => update,
         2 => (any::<u8>(), traffic_event()).prop_map(|(step, event)| Verb::Traffic(TrafficNote { step, event })),
         8 => select(vec![
             Verb::Open,
@@ -253,7 +252,7 @@ fn head() -> impl Strategy<Value = MigrationHead> {
 }
 
 fn chunk() -> impl Strategy<Value = Chunk> {
-    // Neighbours mostly are of one wave; some chunks take several pieces.
+    // Consecutive members usually share a wave. Some chunks need several pieces.
     let member = (device(), prop_oneof![4 => Just(WaveNo(0)), 1 => wave()]);
     (any::<(u32, u32)>(), vec(member, 0..120)).prop_map(|((source, target), members)| Chunk {
         source: HubNo(source),
@@ -262,7 +261,7 @@ fn chunk() -> impl Strategy<Value = Chunk> {
     })
 }
 
-/// Every decoder of what is kept of migrations.
+/// Runs every migration decoder on `bytes`.
 pub(super) fn decode_all(bytes: &[u8]) {
     let _ = decode_migration_spec(bytes);
     let _ = decode_migration_head(bytes);
@@ -278,9 +277,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn what_is_kept_of_a_migration_comes_back(
+    fn migration_records_round_trip(
         spec in spec(), head in head(), (flips, revision, at) in any::<(u16, u64, u64)>(),
-        counts in any::<[u64; 8]>(), folded in any::<(u64, u64, u64)>(), phase in phase(), text in ".{0,40}"
+        counts in any::<[u64; 8]>(), finalized in any::<(u64, u64, u64)>(), phase in phase(), text in ".{0,40}"
     ) {
         prop_assert_eq!(&decode_migration_spec(&encode_migration_spec(&spec)).unwrap(), &spec);
         prop_assert_eq!(&decode_migration_head(&encode_migration_head(&head)).unwrap(), &head);
@@ -288,9 +287,9 @@ proptest! {
         let state = WaveState { flips, flipped_revision, flipped_at };
         prop_assert_eq!(decode_wave_state(&encode_wave_state(&state)).unwrap(), state);
         let pointing = Tally::from_counts(counts);
-        let triple =
-            Triple { pointing, folded_at_source: folded.0, folded_at_target: folded.1, failed: folded.2 };
-        prop_assert_eq!(decode_triple(&encode_triple(&triple)).unwrap(), triple);
+        let pair =
+            Triple { pointing, folded_at_source: finalized.0, folded_at_target: finalized.1, failed: finalized.2 };
+        prop_assert_eq!(decode_triple(&encode_triple(&pair)).unwrap(), pair);
         let change = PhaseChange {
             phase, revision: flipped_revision, at: flipped_at, actor: text.clone(), reason: text,
         };
@@ -298,18 +297,18 @@ proptest! {
     }
 
     #[test]
-    fn a_chunk_comes_back_in_pieces(chunk in chunk()) {
+    fn chunk_round_trips_in_pieces(chunk in chunk()) {
         let pieces = encode_chunk(&chunk);
         prop_assert!(pieces.iter().all(|piece| piece.len() <= CHUNK_PIECE_BYTES_MAX));
         prop_assert_eq!(chunk_pieces(&pieces[0]).unwrap(), pieces.len());
         prop_assert_eq!(&decode_chunk(&pieces).unwrap(), &chunk);
-        // What lies behind the last piece is not looked at.
+        // Extra pieces are ignored.
         let more = pieces.iter().map(Vec::as_slice).chain([b"more".as_slice()]);
         prop_assert_eq!(decode_chunk(more).unwrap(), chunk);
     }
 
     #[test]
-    fn a_chunk_with_a_piece_missing_or_misplaced_is_refused(
+    fn chunk_with_missing_or_reordered_piece_is_rejected(
         mut chunk in chunk(), (one, other) in any::<(prop::sample::Index, prop::sample::Index)>()
     ) {
         chunk.members.extend((0..80).map(|n| (DeviceId::parse(&format!("{n:0>128}")).unwrap(), WaveNo(n % 3))));
@@ -325,56 +324,56 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_chunk_is_an_error_or_a_chunk(
+    fn corrupt_chunk_is_rejected_or_round_trips(
         chunk in chunk(), flips in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)
     ) {
         let mut pieces = encode_chunk(&chunk);
-        for (at, to) in flips {
+        for (at, byte) in flips {
             let piece = at.index(pieces.len());
             let at = at.index(pieces[piece].len());
-            pieces[piece][at] = to;
+            pieces[piece][at] = byte;
         }
-        if let Ok(read) = decode_chunk(&pieces) {
-            prop_assert_eq!(decode_chunk(encode_chunk(&read)).unwrap(), read);
+        if let Ok(decoded) = decode_chunk(&pieces) {
+            prop_assert_eq!(decode_chunk(encode_chunk(&decoded)).unwrap(), decoded);
         }
     }
 }
 
-fn long<T>(length: usize, parse: impl Fn(&str) -> T) -> T {
+fn with_length<T>(length: usize, parse: impl Fn(&str) -> T) -> T {
     parse(&"x".repeat(length))
 }
 
 fn longest_hub() -> HubName {
-    HubName::parse(&[long(63, str::to_owned), long(64 - 1, str::to_owned)].join(".")).unwrap()
+    HubName::parse(&[with_length(63, str::to_owned), with_length(64 - 1, str::to_owned)].join(".")).unwrap()
 }
 
-/// Keys of `count` routes that take as many bytes as they may.
+/// Returns `count` route keys with the maximum total length.
 fn longest_routes(count: usize) -> Vec<RouteKey> {
-    let mut left = ROUTES_BYTES_MAX;
+    let mut remaining = ROUTES_BYTES_MAX;
     let keys = (0..count).map(|n| {
-        let bytes = (left / (count - n)).min(253);
-        left -= bytes;
+        let bytes = (remaining / (count - n)).min(253);
+        remaining -= bytes;
         RouteKey::parse(&format!("{n:x>bytes$}")).unwrap()
     });
     keys.collect()
 }
 
 #[test]
-fn the_largest_legal_rows_fit() {
+fn largest_valid_records_fit_in_a_row() {
     for routes in [ROUTES_MAX, 5] {
         let routes = longest_routes(routes);
         let bytes: usize = routes.iter().map(|key| key.as_str().len()).sum();
         assert_eq!(bytes, ROUTES_BYTES_MAX);
         let mut waves = vec![WaveSize::Devices(u64::MAX); WAVES_MAX - 1];
         waves.push(WaveSize::Rest);
-        let pairs = (0..LABELS_MAX).map(|n| (format!("{n:k>63}"), long(63, str::to_owned)));
+        let pairs = (0..LABELS_MAX).map(|n| (format!("{n:k>63}"), with_length(63, str::to_owned)));
         let spec = MigrationSpec {
-            name: long(MIGRATION_NAME_BYTES_MAX, str::to_owned),
+            name: with_length(MIGRATION_NAME_BYTES_MAX, str::to_owned),
             mode: Mode::CutOver,
             population: Population::Selected(Selector {
                 hub: Some(longest_hub()),
-                stamp: Some(long(63, |text| StampName::parse(text).unwrap())),
-                scope: Some(long(32, |text| ScopeName::parse(text).unwrap())),
+                stamp: Some(with_length(63, |text| StampName::parse(text).unwrap())),
+                scope: Some(with_length(32, |text| ScopeName::parse(text).unwrap())),
                 labels: Labels::parse(pairs).unwrap(),
                 status: Some(Status::Failed),
                 parts: Some(u16::MAX),
@@ -421,8 +420,8 @@ fn the_largest_legal_rows_fit() {
         phase: Phase::Cancelled,
         revision: Revision(u64::MAX),
         at: Timestamp(u64::MAX),
-        actor: long(ACTOR_BYTES_MAX, str::to_owned),
-        reason: long(REASON_BYTES_MAX, str::to_owned),
+        actor: with_length(ACTOR_BYTES_MAX, str::to_owned),
+        reason: with_length(REASON_BYTES_MAX, str::to_owned),
     };
     assert!(encode_phase_change(&change).len() <= ROW_VALUE_BYTES_MAX);
     for outcome in MemberOutcome::ALL {
@@ -430,7 +429,7 @@ fn the_largest_legal_rows_fit() {
     }
 }
 
-/// Members of the longest IDs, each of another wave than its neighbours.
+/// Returns a full chunk of members with maximum-length IDs and alternating waves.
 fn longest_members() -> Vec<(DeviceId, WaveNo)> {
     let member = |n: usize| {
         let wave = u16::MAX - u16::try_from(n % 2).unwrap();
@@ -440,7 +439,7 @@ fn longest_members() -> Vec<(DeviceId, WaveNo)> {
 }
 
 #[test]
-fn the_largest_chunk_takes_no_more_pieces_than_are_read() {
+fn largest_chunk_stays_within_piece_limit() {
     let chunk = Chunk { source: HubNo(u32::MAX), target: HubNo(0), members: longest_members() };
     let pieces = encode_chunk(&chunk);
     assert!(pieces.len() <= CHUNK_PIECES_MAX, "{} pieces", pieces.len());
@@ -449,7 +448,7 @@ fn the_largest_chunk_takes_no_more_pieces_than_are_read() {
 }
 
 #[test]
-fn an_empty_chunk_has_one_piece() {
+fn empty_chunk_has_one_piece() {
     let chunk = Chunk { source: HubNo(1), target: HubNo(2), members: Vec::new() };
     let pieces = encode_chunk(&chunk);
     assert_eq!(pieces.len(), 1);
@@ -468,7 +467,7 @@ fn proposal(verb: Verb) -> Proposal {
 }
 
 #[test]
-fn members_cost_little_beside_their_ids() {
+fn member_encoding_overhead_is_small() {
     let ids = || (0..1_000).map(|n| DeviceId::parse(&format!("device-{n:09}")).unwrap());
     let hub = |name: &str| HubName::parse(name).unwrap();
     let stage = Verb::Stage(StageChunk {
@@ -479,65 +478,66 @@ fn members_cost_little_beside_their_ids() {
     });
     let bytes = encode_proposal(&proposal(stage)).unwrap();
     assert!(bytes.len() < 1_000 * 17 + 80, "{} bytes", bytes.len());
-    let note = Verb::Note(MemberNotes {
+    let update = Verb::Note(MemberNotes {
         event: MemberEvent::Arrived,
         evidence: EvidenceSource::Dps,
         members: ids().map(|device| (device, Epoch(1 << 20))).collect(),
     });
-    let bytes = encode_proposal(&proposal(note)).unwrap();
+    let bytes = encode_proposal(&proposal(update)).unwrap();
     assert!(bytes.len() < 1_000 * 20 + 32, "{} bytes", bytes.len());
 }
 
 #[test]
-fn members_past_the_bound_are_refused_on_both_sides() {
+fn oversized_member_list_fails_to_encode_and_decode() {
     let mut members = longest_members();
     let hub = |name: &str| HubName::parse(name).unwrap();
     let stage = |members| {
         let (source, target) = (hub("a.example"), hub("b.example"));
         proposal(Verb::Stage(StageChunk { chunk: ChunkNo(0), source, target, members }))
     };
-    let note = |members: &[(DeviceId, WaveNo)]| {
+    let update = |members: &[(DeviceId, WaveNo)]| {
         let members = members.iter().map(|(device, _)| (device.clone(), Epoch(1))).collect();
         let (event, evidence) = (MemberEvent::Told, EvidenceSource::Dps);
         proposal(Verb::Note(MemberNotes { event, evidence, members }))
     };
-    for proposal in [stage(members.clone()), note(&members)] {
+    for proposal in [stage(members.clone()), update(&members)] {
         let mut bytes = encode_proposal(&proposal).unwrap().to_vec();
         assert_eq!(decode_proposal(&bytes).unwrap(), proposal);
+        // Find the member count: 10,000 as a varint.
         let at = bytes.windows(2).position(|pair| pair == [0x90, 0x4e]).unwrap();
         bytes[at] += 1;
         let error = decode_proposal(&bytes).unwrap_err().to_string();
         assert!(error.contains("10001") && error.contains("10000"), "{error}");
     }
     members.push(members[0].clone());
-    for proposal in [note(&members), stage(members)] {
+    for proposal in [update(&members), stage(members)] {
         assert!(encode_proposal(&proposal).unwrap_err().to_string().contains("10001"));
     }
 }
 
 #[test]
-fn what_a_newer_build_writes_is_told_apart_from_damage() {
-    let newer = |error: CodecError| assert!(error.is_unknown(), "{error}");
-    newer(decode_member_outcome(&[1, 200]).unwrap_err());
-    newer(decode_member_outcome(&[2, 0]).unwrap_err());
-    newer(decode_migration_spec(&[2]).unwrap_err());
-    newer(decode_chunk([[2, 0].as_slice()]).unwrap_err());
-    // A step of another form, and a verb that this build does not have.
-    newer(decode_proposal(&[1, 6, 0, 0, 0, 0, 4, 0, 1, 0, 0, 0]).unwrap_err());
-    newer(decode_proposal(&[1, 6, 0, 0, 0, 0, 3, 0, 1, 0, 0, 0, 0xf8, 0x06, 1]).unwrap_err());
+fn newer_format_is_distinguished_from_corruption() {
+    let assert_unknown = |error: CodecError| assert!(error.is_unknown(), "{error}");
+    assert_unknown(decode_member_outcome(&[1, 200]).unwrap_err());
+    assert_unknown(decode_member_outcome(&[2, 0]).unwrap_err());
+    assert_unknown(decode_migration_spec(&[2]).unwrap_err());
+    assert_unknown(decode_chunk([[2, 0].as_slice()]).unwrap_err());
+    // An unknown step form, then an unknown action.
+    assert_unknown(decode_proposal(&[1, 6, 0, 0, 0, 0, 4, 0, 1, 0, 0, 0]).unwrap_err());
+    assert_unknown(decode_proposal(&[1, 6, 0, 0, 0, 0, 3, 0, 1, 0, 0, 0, 0xf8, 0x06, 1]).unwrap_err());
     assert!(!decode_member_outcome(&[1]).unwrap_err().is_unknown());
     assert!(!decode_member_outcome(&[1, 0, 0]).unwrap_err().is_unknown());
 }
 
 #[test]
-fn counts_that_an_older_build_did_not_know_are_zero() {
+fn counts_missing_from_older_format_are_zero() {
     use prost::Message;
     let mut bytes = vec![1];
     let disk =
         crate::internal::DiskTriple { pointing: vec![7, 8], folded_at_target: 9, ..Default::default() };
     bytes.extend_from_slice(&disk.encode_to_vec());
-    let triple = decode_triple(&bytes).unwrap();
-    assert_eq!(triple.pointing.counts(), [7, 8, 0, 0, 0, 0, 0, 0]);
+    let pair = decode_triple(&bytes).unwrap();
+    assert_eq!(pair.pointing.counts(), [7, 8, 0, 0, 0, 0, 0, 0]);
     let more = crate::internal::DiskTriple { pointing: vec![1; 9], ..disk };
     let bytes = [&[1], more.encode_to_vec().as_slice()].concat();
     assert!(decode_triple(&bytes).unwrap_err().is_unknown());

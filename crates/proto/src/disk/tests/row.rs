@@ -17,10 +17,10 @@ fn mapping() -> impl Strategy<Value = Mapping> {
         Just(Registration::SameAsDevice),
         registration().prop_map(Registration::Explicit)
     ];
-    let counted = (option::of(0u32..0xff_ffff), 0u64..1 << 48, 0u64..1 << 48, any::<u32>());
+    let numbers = (option::of(0u32..0xff_ffff), 0u64..1 << 48, 0u64..1 << 48, any::<u32>());
     let kinds = (status(), select(Origin::ALL), select(EvidenceSource::ALL));
     let sets = (any::<u16>(), option::of(0..u16::MAX));
-    (counted, kinds, registration, sets, option::of(member())).prop_map(
+    (numbers, kinds, registration, sets, option::of(member())).prop_map(
         |(
             (hub, epoch, revision, seconds),
             (status, origin, source),
@@ -64,7 +64,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn a_mapping_comes_back(mapping in mapping()) {
+    fn mapping_round_trips(mapping in mapping()) {
         let mut bytes = Vec::new();
         encode_mapping(&mapping, &mut bytes).unwrap();
         prop_assert!(bytes.len() <= MAPPING_BYTES_MAX);
@@ -72,32 +72,32 @@ proptest! {
     }
 
     #[test]
-    fn a_mapping_has_one_encoding(bytes in vec(any::<u8>(), 21..60)) {
+    fn mapping_encoding_is_canonical(bytes in vec(any::<u8>(), 21..60)) {
         if let Ok(mapping) = decode_mapping(&bytes) {
-            let mut again = Vec::new();
-            encode_mapping(&mapping, &mut again).unwrap();
-            prop_assert_eq!(again, bytes);
+            let mut encoded = Vec::new();
+            encode_mapping(&mapping, &mut encoded).unwrap();
+            prop_assert_eq!(encoded, bytes);
         }
     }
 
     #[test]
-    fn a_damaged_mapping_has_one_encoding_too(
-        mapping in mapping(), at in any::<prop::sample::Index>(), to in any::<u8>()
+    fn corrupt_mapping_is_rejected_or_canonical(
+        mapping in mapping(), at in any::<prop::sample::Index>(), byte in any::<u8>()
     ) {
         let mut bytes = Vec::new();
         encode_mapping(&mapping, &mut bytes).unwrap();
         let at = at.index(bytes.len());
-        bytes[at] = to;
+        bytes[at] = byte;
         if let Ok(mapping) = decode_mapping(&bytes) {
-            let mut again = Vec::new();
-            encode_mapping(&mapping, &mut again).unwrap();
-            prop_assert_eq!(again, bytes);
+            let mut encoded = Vec::new();
+            encode_mapping(&mapping, &mut encoded).unwrap();
+            prop_assert_eq!(encoded, bytes);
         }
     }
 }
 
 #[test]
-fn numbers_that_do_not_fit_a_row_are_refused() {
+fn out_of_range_numbers_are_rejected() {
     let mapping = Mapping {
         hub: Some(HubNo(0xff_ffff)),
         status: Status::Assigned,
@@ -110,11 +110,13 @@ fn numbers_that_do_not_fit_a_row_are_refused() {
         labels: LabelSetNo::EMPTY,
         member: None,
     };
-    let refused = |mapping: &Mapping| encode_mapping(mapping, &mut Vec::new()).unwrap_err().to_string();
-    assert!(refused(&mapping).contains("16777215"));
-    assert!(refused(&Mapping { hub: None, epoch: Epoch(1 << 48), ..mapping.clone() }).contains("epoch"));
-    let late = Evidence { source: EvidenceSource::Operator, at: Timestamp(1_001) };
-    assert!(refused(&Mapping { hub: None, evidence: late, ..mapping.clone() }).contains("1001 ms"));
+    let encode_error = |mapping: &Mapping| encode_mapping(mapping, &mut Vec::new()).unwrap_err().to_string();
+    assert!(encode_error(&mapping).contains("16777215"));
+    assert!(encode_error(&Mapping { hub: None, epoch: Epoch(1 << 48), ..mapping.clone() }).contains("epoch"));
+    let fractional = Evidence { source: EvidenceSource::Operator, at: Timestamp(1_001) };
+    assert!(
+        encode_error(&Mapping { hub: None, evidence: fractional, ..mapping.clone() }).contains("1001 ms")
+    );
     let member = Member {
         migration: MigrationNo(1),
         wave: WaveNo(0),
@@ -126,10 +128,10 @@ fn numbers_that_do_not_fit_a_row_are_refused() {
         came_online: false,
         home: Origin::Placed,
     };
-    let member_of = |member| Mapping { hub: None, member: Some(member), ..mapping.clone() };
-    assert!(refused(&member_of(member)).contains("16777216"));
+    let with_member = |member| Mapping { hub: None, member: Some(member), ..mapping.clone() };
+    assert!(encode_error(&with_member(member)).contains("16777216"));
     assert!(
-        refused(&member_of(Member { source: HubNo(0xff_ffff), target: HubNo(2), ..member }))
+        encode_error(&with_member(Member { source: HubNo(0xff_ffff), target: HubNo(2), ..member }))
             .contains("16777215")
     );
 }

@@ -1,4 +1,4 @@
-//! Closed lists: states, statuses, tiers and the like.
+//! Conversions between core enums and protobuf enums.
 
 use berth_core::migration::{MemberOutcome, MemberPhase, Mode, Phase};
 use berth_core::reconcile::{Absence, DriftClass};
@@ -6,22 +6,18 @@ use berth_core::{EvidenceSource, ObjectKind, Origin, PlaceState, RepairRule, Sta
 
 use crate::v1;
 
-/// Ties the values of a core enum to those of its message enum, and reads numbers of the wire.
-macro_rules! same {
-    ($to:ident, $from:ident, $core:ident, $wire:ident, $what:literal: $($variant:ident = $message:ident),+ $(,)?) => {
-        #[doc = concat!("The message's value of a ", $what, ".")]
+/// Defines both conversion functions for a core enum and its protobuf enum.
+macro_rules! enum_conversions {
+    ($to:ident, $from:ident, $core:ident, $wire:ident, $type_name:literal: $($variant:ident = $message:ident),+ $(,)?) => {
         pub fn $to(value: $core) -> v1::$wire {
             match value {
                 $($core::$variant => v1::$wire::$message,)+
             }
         }
 
-        #[doc = concat!("Reads a ", $what, "; unspecified is `None`.")]
-        ///
-        /// # Errors
-        /// A sentence that names the unknown number.
+        /// Returns `None` for an unspecified value, and an error for an unknown number.
         pub fn $from(number: i32) -> Result<Option<$core>, String> {
-            match known_kind::<v1::$wire>($what, number)? {
+            match known_kind::<v1::$wire>($type_name, number)? {
                 $(v1::$wire::$message => Ok(Some($core::$variant)),)+
                 #[allow(unreachable_patterns)]
                 _ => Ok(None),
@@ -30,58 +26,56 @@ macro_rules! same {
     };
 }
 
-/// Reads a number of a closed list.
-///
-/// # Errors
-/// A sentence that names the unknown number.
-pub fn known_kind<E: TryFrom<i32>>(what: &str, number: i32) -> Result<E, String> {
+/// Parses a protobuf enum number. `type_name` is used in the error message.
+// RENAME known_kind=parse_enum
+pub fn known_kind<E: TryFrom<i32>>(type_name: &str, number: i32) -> Result<E, String> {
     E::try_from(number)
-        .map_err(|_| format!("{number} is not a known {what}; the caller may be newer than the server"))
+        .map_err(|_| format!("{number} is not a known {type_name}; the caller may be newer than the server"))
 }
 
-same!(status_message, status_from, Status, MappingStatus, "mapping status":
+enum_conversions!(status_message, status_from, Status, MappingStatus, "mapping status":
     Unassigned = Unassigned, Enrolling = Enrolling, Assigned = Assigned, Disabled = Disabled, Failed = Failed);
-same!(origin_message, origin_from, Origin, Origin, "origin":
+enum_conversions!(origin_message, origin_from, Origin, Origin, "origin":
     Imported = Imported, Placed = Placed, Adopted = Adopted, Migrated = Migrated);
-same!(evidence_message, evidence_from, EvidenceSource, EvidenceSource, "evidence source":
+enum_conversions!(evidence_message, evidence_from, EvidenceSource, EvidenceSource, "evidence source":
     Import = Import, Dps = Dps, Gateway = Gateway, Hook = Hook, Operator = Operator);
-same!(state_message, state_from, PlaceState, AcceptState, "state":
+enum_conversions!(state_message, state_from, PlaceState, AcceptState, "state":
     Active = Active, Cordoned = Cordoned, Draining = Draining, Offline = Offline);
-same!(tier_message, tier_from, Tier, HubTier, "hub tier":
+enum_conversions!(tier_message, tier_from, Tier, HubTier, "hub tier":
     Unknown = Unspecified, F1 = F1, B1 = B1, B2 = B2, B3 = B3, S1 = S1, S2 = S2, S3 = S3);
-same!(drift_message, drift_from, DriftClass, DriftClass, "drift class":
+enum_conversions!(drift_message, drift_from, DriftClass, DriftClass, "drift class":
     Missing = Missing, WrongHub = WrongHub, Pending = Pending, Duplicate = Duplicate, Disabled = Disabled,
     Orphan = Orphan, HubUnknown = HubUnknown, HubNotLinked = HubNotLinked);
-same!(absence_message, absence_from, Absence, NegativeKind, "reason for no hub":
+enum_conversions!(absence_message, absence_from, Absence, NegativeKind, "negative kind":
     Unknown = Unknown, Unassigned = Unassigned, Enrolling = Enrolling, Disabled = Disabled, Failed = Failed,
     Missing = Missing);
-same!(repair_message, repair_from, RepairRule, RepairRule, "repair rule": Adopt = Adopt, Enforce = Enforce);
-same!(mode_message, mode_from, Mode, MigrationMode, "mode of migrations":
+enum_conversions!(repair_message, repair_from, RepairRule, RepairRule, "repair rule": Adopt = Adopt, Enforce = Enforce);
+enum_conversions!(mode_message, mode_from, Mode, MigrationMode, "migration mode":
     Handover = Handover, CutOver = CutOver);
-same!(phase_message, phase_from, Phase, MigrationPhase, "phase of migrations":
+enum_conversions!(phase_message, phase_from, Phase, MigrationPhase, "migration phase":
     Planned = Planned, Staging = Staging, Staged = Staged, Moving = Moving, Paused = Paused, Settling = Settling,
     Completing = Completing, RollingBack = RollingBack, Cancelling = Cancelling, Completed = Completed,
     RolledBack = RolledBack, Cancelled = Cancelled);
-same!(member_phase_message, member_phase_from, MemberPhase, MemberPhase, "phase of members":
+enum_conversions!(member_phase_message, member_phase_from, MemberPhase, MemberPhase, "member phase":
     Staged = Staged, Instructed = Instructed, Arrived = Arrived, Settled = Settled);
 
-/// The message's value of how a member left, and why it was given up, if it was.
+/// Converts a member's outcome. The reason is set only for stragglers.
 pub fn outcome_message(outcome: MemberOutcome) -> (v1::MemberOutcome, v1::StragglerReason) {
-    use v1::{MemberOutcome as Told, StragglerReason as Why};
+    use v1::{MemberOutcome as Outcome, StragglerReason as Reason};
     match outcome {
-        MemberOutcome::Settled => (Told::Settled, Why::Unspecified),
-        MemberOutcome::Straggler => (Told::Straggler, Why::NotAgreed),
-        MemberOutcome::StragglerAway => (Told::Straggler, Why::NotCome),
-        MemberOutcome::StragglerUntold => (Told::Straggler, Why::NotTold),
-        MemberOutcome::Diverted => (Told::Diverted, Why::Unspecified),
-        MemberOutcome::ChangedElsewhere => (Told::ChangedElsewhere, Why::Unspecified),
-        MemberOutcome::Removed => (Told::Removed, Why::Unspecified),
-        MemberOutcome::Cancelled => (Told::Cancelled, Why::Unspecified),
-        MemberOutcome::RolledBack => (Told::RolledBack, Why::Unspecified),
+        MemberOutcome::Settled => (Outcome::Settled, Reason::Unspecified),
+        MemberOutcome::Straggler => (Outcome::Straggler, Reason::NotAgreed),
+        MemberOutcome::StragglerAway => (Outcome::Straggler, Reason::NotCome),
+        MemberOutcome::StragglerUntold => (Outcome::Straggler, Reason::NotTold),
+        MemberOutcome::Diverted => (Outcome::Diverted, Reason::Unspecified),
+        MemberOutcome::ChangedElsewhere => (Outcome::ChangedElsewhere, Reason::Unspecified),
+        MemberOutcome::Removed => (Outcome::Removed, Reason::Unspecified),
+        MemberOutcome::Cancelled => (Outcome::Cancelled, Reason::Unspecified),
+        MemberOutcome::RolledBack => (Outcome::RolledBack, Reason::Unspecified),
     }
 }
 
-/// The message's value of a kind of object; devices and migrations are not of the topology.
+/// Converts an object kind. Devices and migrations are not topology objects and map to `Unspecified`.
 pub fn kind_message(kind: ObjectKind) -> v1::TopologyKind {
     match kind {
         ObjectKind::Stamp => v1::TopologyKind::Stamp,
@@ -97,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_comes_back() {
+    fn enum_values_round_trip() {
         for status in Status::ALL {
             assert_eq!(status_from(status_message(*status) as i32), Ok(Some(*status)));
         }
@@ -123,9 +117,9 @@ mod tests {
             assert_eq!(member_phase_from(member_phase_message(*phase) as i32), Ok(Some(*phase)));
         }
         for outcome in MemberOutcome::ALL {
-            let (told, why) = outcome_message(*outcome);
-            assert_eq!(why != v1::StragglerReason::Unspecified, outcome.is_straggler());
-            assert_eq!(told == v1::MemberOutcome::Straggler, outcome.is_straggler());
+            let (message, reason) = outcome_message(*outcome);
+            assert_eq!(reason != v1::StragglerReason::Unspecified, outcome.is_straggler());
+            assert_eq!(message == v1::MemberOutcome::Straggler, outcome.is_straggler());
         }
         for mode in [Mode::Handover, Mode::CutOver] {
             assert_eq!(mode_from(mode_message(mode) as i32), Ok(Some(mode)));

@@ -1,4 +1,4 @@
-//! The metadata of an error: typed values as texts under stable keys.
+//! `ErrorInfo` metadata: the fields of an error, stored as strings under stable keys.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
@@ -8,45 +8,44 @@ use std::time::Duration;
 use berth_core::migration::Phase;
 use berth_core::{ObjectKind, PlaceState};
 
-/// Longest text that an error repeats, in bytes: eight refused items with three texts each must fit a header list.
+/// Maximum length of a value. Eight rejected items with three values each must fit in a header list.
 pub(super) const TEXT_BYTES_MAX: usize = 300;
 
-/// Values under keys, with a prefix in front of each key.
+/// A string map that prepends `prefix` to every key that it reads or writes.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Facts {
+pub(super) struct ErrorMetadata {
     values: BTreeMap<String, String>,
     prefix: String,
-    /// What stands for a text that another writer left out.
+    /// Fallback for a description that the sender omitted.
     message: Option<String>,
 }
 
-impl Facts {
-    pub(super) fn of(values: impl IntoIterator<Item = (String, String)>) -> Self {
+impl ErrorMetadata {
+    pub(super) fn new(values: impl IntoIterator<Item = (String, String)>) -> Self {
         Self { values: values.into_iter().collect(), ..Self::default() }
     }
 
-    /// Lets `message` stand for texts that are missing.
     pub(super) fn fall_back_to(&mut self, message: &str) {
         self.message = Some(message.to_owned());
     }
 
-    pub(super) fn set_missing(self, key: &str, value: Option<impl Display>) -> Self {
+    pub(super) fn set_if_absent(self, key: &str, value: Option<impl Display>) -> Self {
         if self.has(key) { self } else { self.set_some(key, value) }
     }
 
-    /// The text, or the message that stands for it.
-    pub(super) fn told(&self, key: &str) -> Option<String> {
+    /// Returns the value, or the status message if the key is absent.
+    pub(super) fn text_or_message(&self, key: &str) -> Option<String> {
         self.text(key).or_else(|| self.message.clone())
     }
 
-    /// The same facts, with another prefix for what is set and got from now on.
-    pub(super) fn under(mut self, prefix: String) -> Self {
+    /// Replaces the key prefix for later reads and writes.
+    pub(super) fn with_prefix(mut self, prefix: String) -> Self {
         self.prefix = prefix;
         self
     }
 
     pub(super) fn set(mut self, key: &str, value: impl Display) -> Self {
-        self.values.insert(format!("{}{key}", self.prefix), clipped(value.to_string()));
+        self.values.insert(format!("{}{key}", self.prefix), truncate_text(value.to_string()));
         self
     }
 
@@ -57,8 +56,7 @@ impl Facts {
         }
     }
 
-    /// The facts as the metadata of an ErrorInfo.
-    pub(super) fn metadata(&self) -> HashMap<String, String> {
+    pub(super) fn to_map(&self) -> HashMap<String, String> {
         self.values.iter().map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
@@ -98,11 +96,10 @@ impl Facts {
     }
 }
 
-/// The text, cut at a character boundary to what an error may carry.
-pub(super) fn clipped(mut text: String) -> String {
+/// Truncates `text` to [`TEXT_BYTES_MAX`], including the ellipsis.
+pub(super) fn truncate_text(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {
-        let end = (0..=TEXT_BYTES_MAX - 3).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
-        text.truncate(end);
+        text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX - '…'.len_utf8()));
         text.push('…');
     }
     text
