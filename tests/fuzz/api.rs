@@ -1,5 +1,5 @@
-//! A whole node before clients that send rubbish: each call is answered, none by a panic, and the node goes on. And
-//! the command line before topology files that are rubbish.
+//! Sends mutated requests to a running node, and mutated topology files to the CLI. The node must respond to
+//! every call without panicking and must keep serving.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -20,38 +20,41 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::Fuzz;
+use crate::Fuzzer;
 use crate::wire::{assignments, desired, packed};
 
-/// One call takes at most this long: a node that hangs is found.
-const CALL: Duration = Duration::from_secs(30);
+/// Detects a node that hangs.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node of its own, in this process.
-struct Alone {
+/// An in-process single-node cluster.
+struct SingleNode {
     runtime: tokio::runtime::Runtime,
     node: Option<Node>,
     dir: TempDir,
 }
 
-impl Alone {
+impl SingleNode {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let anywhere = || Some("127.0.0.1:0".to_owned());
+        let any_port = || Some("127.0.0.1:0".to_owned());
         let settings = Settings {
             data_dir: Some(dir.path().join("data")),
-            listen: anywhere(),
-            peer_listen: anywhere(),
-            http_listen: anywhere(),
+            listen: any_port(),
+            peer_listen: any_port(),
+            http_listen: any_port(),
             ..Settings::default()
         };
         let config = Config::from_settings([settings]).unwrap();
         let node = runtime.block_on(async {
             let node = Node::start(config, Injected::default()).await.unwrap();
             for mut health in [node.health().watch_read(), node.health().watch_write()] {
-                let serves = health.wait_for(|serving| *serving == Serving::Yes);
-                tokio::time::timeout(CALL, serves).await.expect("the node serves in time").unwrap();
+                let ready = health.wait_for(|serving| *serving == Serving::Yes);
+                tokio::time::timeout(CALL_TIMEOUT, ready)
+                    .await
+                    .expect("the node becomes ready in time")
+                    .unwrap();
             }
             node
         });
@@ -62,19 +65,19 @@ impl Alone {
         self.node.as_ref().unwrap().addresses().client.to_string()
     }
 
-    /// Sends bytes as the messages of one call, and gives the code of its end.
+    /// Sends raw messages in one call. Returns the final status code and message.
     fn call(&self, channel: &Channel, path: &'static str, messages: Vec<Bytes>) -> (Code, String) {
         self.runtime.block_on(async {
             let mut grpc = Grpc::new(channel.clone());
-            grpc.ready().await.expect("the node takes calls");
+            grpc.ready().await.expect("the node accepts calls");
             let call = async {
                 let request = Request::new(stream::iter(messages));
-                let mut answers =
-                    grpc.streaming(request, PathAndQuery::from_static(path), Raw).await?.into_inner();
-                while answers.message().await?.is_some() {}
+                let mut responses =
+                    grpc.streaming(request, PathAndQuery::from_static(path), RawCodec).await?.into_inner();
+                while responses.message().await?.is_some() {}
                 Ok::<(), Status>(())
             };
-            match tokio::time::timeout(CALL, call).await.expect("a call ends") {
+            match tokio::time::timeout(CALL_TIMEOUT, call).await.expect("the call finishes in time") {
                 Ok(()) => (Code::Ok, String::new()),
                 Err(status) => (status.code(), status.message().to_owned()),
             }
@@ -82,7 +85,7 @@ impl Alone {
     }
 }
 
-impl Drop for Alone {
+impl Drop for SingleNode {
     fn drop(&mut self) {
         if let Some(node) = self.node.take() {
             self.runtime.block_on(node.shutdown());
@@ -90,11 +93,11 @@ impl Drop for Alone {
     }
 }
 
-/// Bytes as they are, in both directions.
+/// A gRPC codec that passes bytes through unchanged.
 #[derive(Clone, Copy)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -109,7 +112,7 @@ impl Codec for Raw {
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -119,7 +122,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -128,21 +131,25 @@ impl Decoder for Raw {
     }
 }
 
-/// Calls that a client may make, with messages that are right. Those that change the membership are left out: a
-/// node that let itself be removed would have obeyed.
-fn calls(fuzz: &mut Fuzz) -> Vec<(&'static str, Vec<Vec<u8>>)> {
+/// Returns method paths with seed messages. Membership changes are excluded, because a mutated request could
+/// legitimately remove the node.
+fn calls(fuzz: &mut Fuzzer) -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let assignments = assignments(fuzz);
     let local = || Some(v1::Consistency { level: Some(v1::consistency::Level::Local(v1::Local {})) });
     let request_id = || uuid::Uuid::now_v7().to_string();
     let apply = v1::ApplyRequest { desired: Some(desired()), ..v1::ApplyRequest::default() };
-    let assign = assignments.iter().map(|one| {
-        v1::AssignRequest { request_id: request_id(), assignment: Some(one.clone()), ..Default::default() }
-            .encode_to_vec()
+    let assign = assignments.iter().map(|assignment| {
+        v1::AssignRequest {
+            request_id: request_id(),
+            assignment: Some(assignment.clone()),
+            ..Default::default()
+        }
+        .encode_to_vec()
     });
-    let batch = assignments.chunks(4).map(|some| {
+    let batch = assignments.chunks(4).map(|items| {
         v1::BatchAssignRequest {
-            items: some.to_vec(),
-            packed: vec![packed(&some[0])],
+            items: items.to_vec(),
+            packed: vec![packed(&items[0])],
             ..v1::BatchAssignRequest::default()
         }
         .encode_to_vec()
@@ -254,50 +261,52 @@ fn calls(fuzz: &mut Fuzz) -> Vec<(&'static str, Vec<Vec<u8>>)> {
 }
 
 #[test]
-fn calls_of_clients() {
-    let mut fuzz = Fuzz::new("calls of clients", 3);
-    let alone = Alone::start();
+fn mutated_requests_cause_no_internal_error() {
+    let mut fuzz = Fuzzer::new("client requests", 3);
+    let node = SingleNode::start();
     let channel = {
-        let _inside = alone.runtime.enter();
-        Channel::from_shared(format!("http://{}", alone.address())).unwrap().connect_lazy()
+        let _runtime = node.runtime.enter();
+        Channel::from_shared(format!("http://{}", node.address())).unwrap().connect_lazy()
     };
     let calls = calls(&mut fuzz);
-    let whole: Vec<Vec<u8>> = calls.iter().flat_map(|(_, messages)| messages.clone()).collect();
-    let mut answered = 0;
+    let corpus: Vec<Vec<u8>> = calls.iter().flat_map(|(_, messages)| messages.clone()).collect();
+    let mut succeeded = 0;
     for round in 0..fuzz.rounds as usize {
         let (path, messages) = &calls[round % calls.len()];
-        // A stream is sent whole, with one of its messages wrong; of the others one message is sent.
-        let streams = path.ends_with("Import") || path.ends_with("Stream");
-        let wrong = fuzz.random.random_range(0..messages.len());
-        let other = &whole[fuzz.random.random_range(0..whole.len())];
-        let tampered = fuzz.tampered(&messages[wrong], other);
-        let _shown = fuzz.shown(path, &tampered);
-        let sent = match streams {
+        // A streaming call sends all its messages, one of them mutated. Other calls send only the mutated
+        // one.
+        let is_streaming = path.ends_with("Import") || path.ends_with("Stream");
+        let mutated_index = fuzz.random.random_range(0..messages.len());
+        let other = &corpus[fuzz.random.random_range(0..corpus.len())];
+        let mutated = fuzz.mutate(&messages[mutated_index], other);
+        let _dump = fuzz.dump_on_panic(path, &mutated);
+        let sent = match is_streaming {
             true => (0..messages.len())
-                .map(|at| if at == wrong { tampered.clone() } else { messages[at].clone() })
+                .map(|at| if at == mutated_index { mutated.clone() } else { messages[at].clone() })
                 .map(Bytes::from)
                 .collect(),
-            false => vec![Bytes::from(tampered.clone())],
+            false => vec![Bytes::from(mutated.clone())],
         };
-        let (code, told) = alone.call(&channel, path, sent);
-        // prost's own refusals come as INTERNAL too, with these words.
-        let unread = told.contains("failed to decode Protobuf message");
-        let refused =
-            !matches!(code, Code::Internal | Code::Unknown | Code::DataLoss | Code::Unimplemented) || unread;
-        assert!(refused, "{path} is answered with {code:?}: {told}");
-        answered += u32::from(code == Code::Ok);
+        let (code, message) = node.call(&channel, path, sent);
+        // tonic also reports protobuf decoding errors as INTERNAL.
+        let is_decode_error = message.contains("failed to decode Protobuf message");
+        let is_expected =
+            !matches!(code, Code::Internal | Code::Unknown | Code::DataLoss | Code::Unimplemented)
+                || is_decode_error;
+        assert!(is_expected, "{path} returned {code:?}: {message}");
+        succeeded += u32::from(code == Code::Ok);
     }
-    println!("calls of clients: {answered} done");
-    assert!(answered > fuzz.rounds / 20, "too few calls are done");
+    println!("client requests: {succeeded} succeeded");
+    assert!(succeeded > fuzz.rounds / 20, "too few calls succeeded");
     let recount = v1::DigestRequest { consistency: None, recount: true }.encode_to_vec();
-    let (code, told) = alone.call(&channel, "/berth.v1.ClusterService/Digest", vec![recount.into()]);
-    assert_eq!(code, Code::Ok, "the node no longer agrees with itself: {told}");
+    let (code, message) = node.call(&channel, "/berth.v1.ClusterService/Digest", vec![recount.into()]);
+    assert_eq!(code, Code::Ok, "the recount failed: {message}");
 }
 
 #[derive(Clone, Default)]
-struct Page(Arc<Mutex<Vec<u8>>>);
+struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
-impl Write for Page {
+impl Write for CapturedOutput {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -321,27 +330,27 @@ hubs:
   - { name: h1.azure-devices.net, stamp: prod-1, tier: S2, units: 3 }
 ";
 
-/// A file is done, or refused in one line and with the code of a refusal.
+/// The command either succeeds, or prints a one-line error and exits with code 1 or 3.
 #[test]
-fn topology_files() {
-    let mut fuzz = Fuzz::new("topology files", 8);
-    let alone = Alone::start();
+fn mutated_topology_file_applies_or_fails_cleanly() {
+    let mut fuzz = Fuzzer::new("topology files", 8);
+    let node = SingleNode::start();
     for round in 0..fuzz.rounds {
-        let (name, whole) = [("t.toml", TOPOLOGY), ("t.yaml", TOPOLOGY_YAML)][round as usize % 2];
-        let bytes = fuzz.tampered(whole.as_bytes(), TOPOLOGY.as_bytes());
-        let _shown = fuzz.shown("a topology file", &bytes);
-        let path = alone.dir.path().join(name);
+        let (name, original) = [("t.toml", TOPOLOGY), ("t.yaml", TOPOLOGY_YAML)][round as usize % 2];
+        let bytes = fuzz.mutate(original.as_bytes(), TOPOLOGY.as_bytes());
+        let _dump = fuzz.dump_on_panic("a topology file", &bytes);
+        let path = node.dir.path().join(name);
         std::fs::write(&path, &bytes).unwrap();
-        let (out, err) = (Page::default(), Page::default());
-        let words =
-            ["berth", "apply", "--dry-run", "--endpoints", &alone.address(), "-f", path.to_str().unwrap()]
+        let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
+        let args =
+            ["berth", "apply", "--dry-run", "--endpoints", &node.address(), "-f", path.to_str().unwrap()]
                 .map(str::to_owned);
-        let code = berth::run_with(words, Box::new(out), Box::new(err.clone()));
-        let told = String::from_utf8(err.0.lock().unwrap().clone()).expect("errors are text");
+        let code = berth::run_with(args, Box::new(out), Box::new(err.clone()));
+        let message = String::from_utf8(err.0.lock().unwrap().clone()).expect("stderr is UTF-8");
         match code {
             0 => {}
-            1 | 3 => assert!(told.starts_with("berth: ") && told.lines().count() == 1, "{told}"),
-            other => panic!("exit code {other}: {told}"),
+            1 | 3 => assert!(message.starts_with("berth: ") && message.lines().count() == 1, "{message}"),
+            other => panic!("exit code {other}: {message}"),
         }
     }
 }

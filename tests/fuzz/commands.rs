@@ -1,4 +1,4 @@
-//! What `disk` reads: commands, rows, topology objects, label sets, replies; and the tokens of callers.
+//! Fuzzes the decoders for commands, rows, topology objects, label sets, replies and tokens.
 
 use berth_core::model::Model;
 use berth_core::{Command, Decision, Delta, Proposal, Timestamp, TopologyChange, decide};
@@ -14,32 +14,31 @@ use berth_tests::strategies::{NOW_FIRST, anonymous, command, hostile_proposal};
 use proptest::prelude::any;
 use rand::RngExt;
 
-use crate::Fuzz;
+use crate::Fuzzer;
 use crate::migrations::check_change;
 
-/// Encodings that a test starts from.
-const CORPUS: usize = 60;
-/// Steps of the history that populates a directory.
+const CORPUS_SIZE: usize = 60;
+/// Number of commands used to populate a model.
 const STEPS: usize = 60;
-/// Replies that the directories here remember: few, so that forgetting is tried too.
-pub const REPLIES: u64 = 20;
-/// Longest piece of commands that is kept in a corpus: a batch of ten thousand is tried by itself elsewhere.
-const KEPT_BYTES_MAX: usize = 4_096;
+/// Capacity of the reply cache. It is small so that eviction is exercised.
+pub const REPLIES_MAX: u64 = 20;
+/// Size limit of a corpus entry. Maximum-size batches have their own test.
+const CORPUS_ENTRY_BYTES_MAX: usize = 4_096;
 
-/// A directory in which most commands meet something.
-pub fn populated(fuzz: &mut Fuzz) -> Model {
-    let mut model = Model::with_replies_max(REPLIES);
+/// Returns a model in which most generated commands refer to existing objects.
+pub fn populated_model(fuzz: &mut Fuzzer) -> Model {
+    let mut model = Model::with_replies_max(REPLIES_MAX);
     for (proposal, now) in fuzz.history(STEPS) {
-        // Refusals are part of a history.
+        // Rejections are expected.
         let _ = model.propose(&proposal, now);
     }
     model
 }
 
-/// Encoded proposals, honest and hostile ones.
-pub fn proposals(fuzz: &mut Fuzz) -> Vec<Vec<u8>> {
+/// Returns encoded proposals, both realistic and hostile.
+pub fn proposal_corpus(fuzz: &mut Fuzzer) -> Vec<Vec<u8>> {
     let mut corpus = Vec::new();
-    while corpus.len() < CORPUS {
+    while corpus.len() < CORPUS_SIZE {
         let mut proposal = match corpus.len() % 3 {
             0 => fuzz.draw(&hostile_proposal()),
             _ => anonymous(fuzz.draw(&command())),
@@ -48,14 +47,17 @@ pub fn proposals(fuzz: &mut Fuzz) -> Vec<Vec<u8>> {
             proposal.request_id = Some(berth_tests::strategies::request_id(NOW_FIRST, 3));
         }
         corpus.extend(
-            encode_proposal(&proposal).ok().map(Vec::from).filter(|bytes| bytes.len() < KEPT_BYTES_MAX),
+            encode_proposal(&proposal)
+                .ok()
+                .map(Vec::from)
+                .filter(|bytes| bytes.len() < CORPUS_ENTRY_BYTES_MAX),
         );
     }
     corpus
 }
 
-/// A stamp of a leader, now and then at the ends of time.
-pub fn moment(fuzz: &mut Fuzz) -> Timestamp {
+/// Returns a leader timestamp, occasionally the minimum or maximum.
+pub fn random_timestamp(fuzz: &mut Fuzzer) -> Timestamp {
     match fuzz.random.random_range(0..20) {
         0 => Timestamp(u64::MAX),
         1 => Timestamp(0),
@@ -64,37 +66,37 @@ pub fn moment(fuzz: &mut Fuzz) -> Timestamp {
 }
 
 #[test]
-fn commands() {
-    let mut fuzz = Fuzz::new("commands", 1);
-    let corpus = proposals(&mut fuzz);
-    let mut model = populated(&mut fuzz);
-    let (mut read, mut accepted) = (0, 0);
+fn mutated_commands_round_trip_and_can_be_decided() {
+    let mut fuzz = Fuzzer::new("commands", 1);
+    let corpus = proposal_corpus(&mut fuzz);
+    let mut model = populated_model(&mut fuzz);
+    let (mut decoded, mut accepted) = (0, 0);
     for round in 0..fuzz.rounds {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a command", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a command", &bytes);
         let Ok(proposal) = decode_proposal(&bytes) else { continue };
-        read += 1;
-        let again = encode_proposal(&proposal).expect("what was read can be written");
-        let again = decode_proposal(&again).expect("what was written can be read");
-        assert_eq!(unhashed(&again), unhashed(&proposal), "written again it is another command");
-        accepted += u32::from(decided(&model, &proposal, moment(&mut fuzz)));
-        // The directory moves on, and is now and then another, as tampered commands fill it with rubbish.
+        decoded += 1;
+        let round_trip = encode_proposal(&proposal).expect("a decoded value encodes");
+        let round_trip = decode_proposal(&round_trip).expect("an encoded value decodes");
+        assert_eq!(without_hash(&round_trip), without_hash(&proposal), "the round trip changed the command");
+        accepted += u32::from(decide_and_check(&model, &proposal, random_timestamp(&mut fuzz)));
+        // Mutated commands fill the model with garbage, so replace it periodically.
         let _ = model.propose(&proposal, NOW_FIRST);
         if round % 400 == 399 {
-            model = populated(&mut fuzz);
+            model = populated_model(&mut fuzz);
         }
     }
-    println!("commands: {read} read, {accepted} accepted");
-    assert!(read > fuzz.rounds / 20, "too few tampered commands are still read: {read}");
+    println!("commands: {decoded} decoded, {accepted} accepted");
+    assert!(decoded > fuzz.rounds / 20, "too few mutated commands decoded: {decoded}");
 }
 
-/// A proposal without the hash, which stands for the bytes it was read from and not for its meaning.
-fn unhashed(proposal: &Proposal) -> Proposal {
+/// Clears the payload hash, which differs between two encodings of the same command.
+fn without_hash(proposal: &Proposal) -> Proposal {
     Proposal { payload_hash: 0, ..proposal.clone() }
 }
 
-/// Decides, and checks that all that is to be written can be. True where the proposal was accepted.
-pub fn decided(model: &Model, proposal: &Proposal, now: Timestamp) -> bool {
+/// Runs `decide` and checks that its changes can be stored. Returns true if the proposal was accepted.
+pub fn decide_and_check(model: &Model, proposal: &Proposal, now: Timestamp) -> bool {
     match decide(model, proposal, model.revision.next(), now) {
         Decision::Accepted { delta, .. } => {
             check_writable(&delta);
@@ -104,7 +106,7 @@ pub fn decided(model: &Model, proposal: &Proposal, now: Timestamp) -> bool {
     }
 }
 
-/// Every node must be able to write what was accepted, and to read it again: else all of them stop at this entry.
+/// Checks that accepted changes round-trip and fit in rows. Otherwise every node would halt at this entry.
 fn check_writable(delta: &Delta) {
     for (device, mapping) in &delta.devices {
         let Some(mapping) = mapping else { continue };
@@ -142,7 +144,7 @@ fn check_writable(delta: &Delta) {
             }
             _ => 0,
         };
-        assert!(bytes <= VALUE_BYTES_MAX, "a topology object of {bytes} bytes fits no row");
+        assert!(bytes <= VALUE_BYTES_MAX, "a topology object of {bytes} bytes does not fit in a row");
     }
     delta.migrations.iter().for_each(check_change);
     if let Some((_, reply)) = &delta.reply {
@@ -153,49 +155,49 @@ fn check_writable(delta: &Delta) {
 }
 
 #[test]
-fn rows_have_one_encoding_each() {
-    let mut fuzz = Fuzz::new("rows", 1);
+fn row_encoding_is_canonical() {
+    let mut fuzz = Fuzzer::new("rows", 1);
     let corpus: Vec<Vec<u8>> = (0..5)
-        .flat_map(|_| populated(&mut fuzz).devices.into_values())
+        .flat_map(|_| populated_model(&mut fuzz).devices.into_values())
         .map(|mapping| {
             let mut row = Vec::new();
             encode_mapping(&mapping, &mut row).unwrap();
             row
         })
         .collect();
-    let mut read = 0;
+    let mut decoded = 0;
     for _ in 0..fuzz.rounds * 4 {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a row", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a row", &bytes);
         if let Ok(mapping) = decode_mapping(&bytes) {
-            let mut again = Vec::new();
-            encode_mapping(&mapping, &mut again).expect("what was read can be written");
-            // Equal mappings must have equal bytes: digests are of bytes.
-            assert_eq!(again, bytes, "another encoding of {mapping:?}");
-            read += 1;
+            let mut round_trip = Vec::new();
+            encode_mapping(&mapping, &mut round_trip).expect("a decoded value encodes");
+            // Digests cover the bytes, so equal mappings must have equal encodings.
+            assert_eq!(round_trip, bytes, "non-canonical encoding of {mapping:?}");
+            decoded += 1;
         }
     }
-    assert!(read > fuzz.rounds / 20, "too few tampered rows are still read: {read}");
+    assert!(decoded > fuzz.rounds / 20, "too few mutated rows decoded: {decoded}");
 }
 
-/// Reads, writes again and reads again; true where the bytes were read at all.
-pub fn comes_back<T: PartialEq + std::fmt::Debug, E: std::fmt::Debug>(
+/// If `bytes` decode, asserts that the value round-trips and returns true.
+pub fn check_round_trip<T: PartialEq + std::fmt::Debug, E: std::fmt::Debug>(
     bytes: &[u8],
     decode: impl Fn(&[u8]) -> Result<T, E>,
     encode: impl Fn(&T) -> Vec<u8>,
 ) -> bool {
-    let Ok(read) = decode(bytes) else { return false };
-    let again = decode(&encode(&read)).expect("what was written can be read");
-    assert_eq!(again, read);
+    let Ok(decoded) = decode(bytes) else { return false };
+    let round_trip = decode(&encode(&decoded)).expect("an encoded value decodes");
+    assert_eq!(round_trip, decoded);
     true
 }
 
 #[test]
-fn objects_and_replies() {
-    let mut fuzz = Fuzz::new("objects and replies", 1);
+fn mutated_objects_and_replies_round_trip() {
+    let mut fuzz = Fuzzer::new("objects and replies", 1);
     let (mut objects, mut replies) = (Vec::new(), Vec::new());
     for _ in 0..5 {
-        let model = populated(&mut fuzz);
+        let model = populated_model(&mut fuzz);
         objects.extend(model.topology.stamps().map(encode_stamp));
         objects.extend(model.topology.hubs().map(encode_hub));
         objects.extend(model.topology.scopes().map(encode_scope));
@@ -203,59 +205,59 @@ fn objects_and_replies() {
         objects.extend(model.label_sets.values().map(encode_label_set));
         replies.extend(model.replies.values().map(encode_reply));
     }
-    let mut read = 0;
+    let mut decoded = 0;
     for _ in 0..fuzz.rounds {
-        let bytes = fuzz.tampered_one(&objects);
-        let _shown = fuzz.shown("an object", &bytes);
-        // Each reader meets the others' objects too: a row under the wrong key is such a case.
-        let reads = [
-            comes_back(&bytes, decode_stamp, encode_stamp),
-            comes_back(&bytes, decode_hub, encode_hub),
-            comes_back(&bytes, decode_scope, encode_scope),
-            comes_back(&bytes, decode_route, encode_route),
-            comes_back(&bytes, decode_label_set, encode_label_set),
+        let bytes = fuzz.mutate_any(&objects);
+        let _dump = fuzz.dump_on_panic("an object", &bytes);
+        // Run every decoder on every object, as if a row were stored under the wrong key.
+        let results = [
+            check_round_trip(&bytes, decode_stamp, encode_stamp),
+            check_round_trip(&bytes, decode_hub, encode_hub),
+            check_round_trip(&bytes, decode_scope, encode_scope),
+            check_round_trip(&bytes, decode_route, encode_route),
+            check_round_trip(&bytes, decode_label_set, encode_label_set),
         ];
-        read += u32::from(reads.contains(&true));
+        decoded += u32::from(results.contains(&true));
     }
-    assert!(read > fuzz.rounds / 20, "too few tampered objects are still read: {read}");
+    assert!(decoded > fuzz.rounds / 20, "too few mutated objects decoded: {decoded}");
     for _ in 0..fuzz.rounds {
-        let bytes = fuzz.tampered_one(&replies);
-        let _shown = fuzz.shown("a reply", &bytes);
+        let bytes = fuzz.mutate_any(&replies);
+        let _dump = fuzz.dump_on_panic("a reply", &bytes);
         if let Ok(reply) = decode_reply(&bytes) {
             let written = encode_reply(&reply);
-            // A reply that is too long is cut once, and then stays as it is.
-            let cut = decode_reply(&written).expect("what was written can be read");
-            assert_eq!(encode_reply(&cut), written);
+            // Truncation is idempotent.
+            let truncated = decode_reply(&written).expect("an encoded value decodes");
+            assert_eq!(encode_reply(&truncated), written);
         }
     }
 }
 
 #[test]
-fn tokens_and_packed_ids() {
-    let mut fuzz = Fuzz::new("tokens and packed IDs", 1);
+fn mutated_tokens_and_packed_ids_round_trip() {
+    let mut fuzz = Fuzzer::new("tokens and packed IDs", 1);
     for _ in 0..fuzz.rounds {
         let (numbers, cluster) = fuzz.draw(&(any::<[u64; 4]>(), any::<u128>()));
         let revision = berth_core::Revision(numbers[0]);
-        let read = ReadToken { cluster: uuid::Uuid::from_u128(cluster), restore_epoch: 7, revision };
+        let read_token = ReadToken { cluster: uuid::Uuid::from_u128(cluster), restore_epoch: 7, revision };
         let [node_id, pin, revision, filter] = numbers;
         let snapshot = SnapshotToken { node_id, pin, revision, page: 3, row: 4, filter };
-        let (read, snapshot) = (read.encode(), snapshot.encode());
+        let (read_token, snapshot) = (read_token.encode(), snapshot.encode());
 
-        let bytes = fuzz.tampered(&read, snapshot.as_bytes());
-        let _shown = fuzz.shown("a read token", &bytes);
+        let bytes = fuzz.mutate(&read_token, snapshot.as_bytes());
+        let _dump = fuzz.dump_on_panic("a read token", &bytes);
         if let Ok(token) = ReadToken::decode(&bytes) {
             assert_eq!(token.encode(), bytes);
         }
-        let bytes = fuzz.tampered(snapshot.as_bytes(), &read);
-        let _shown = fuzz.shown("a snapshot token", &bytes);
+        let bytes = fuzz.mutate(snapshot.as_bytes(), &read_token);
+        let _dump = fuzz.dump_on_panic("a snapshot token", &bytes);
         if let Ok(text) = std::str::from_utf8(&bytes)
             && let Ok(token) = SnapshotToken::decode(text)
         {
             assert_eq!(token.encode(), text.to_ascii_lowercase());
         }
         let packed = berth_proto::convert::pack_ids(["d0", "device-1", "x"]);
-        let bytes = fuzz.tampered(&packed, &read);
-        let _shown = fuzz.shown("packed IDs", &bytes);
+        let bytes = fuzz.mutate(&packed, &read_token);
+        let _dump = fuzz.dump_on_panic("packed IDs", &bytes);
         let ids: Vec<_> = PackedIds::new(&bytes).collect();
         assert!(ids.len() <= PackedIds::new(&bytes).count_ids());
         if ids.iter().all(Result::is_ok) {
@@ -264,25 +266,24 @@ fn tokens_and_packed_ids() {
     }
 }
 
-/// The largest batch there may be, and one more.
 #[test]
-fn batches_at_their_bound() {
-    let mut fuzz = Fuzz::new("batches at their bound", 100);
-    let model = populated(&mut fuzz);
-    let one = loop {
+fn largest_batch_survives_mutation() {
+    let mut fuzz = Fuzzer::new("largest batch", 100);
+    let model = populated_model(&mut fuzz);
+    let assign = loop {
         if let Command::BatchAssign(batch) = fuzz.draw(&command())
-            && let Some(one) = batch.first()
+            && let Some(assign) = batch.first()
         {
-            break one.clone();
+            break assign.clone();
         }
     };
-    let batch = |count| anonymous(Command::BatchAssign(vec![one.clone(); count]));
+    let batch = |count| anonymous(Command::BatchAssign(vec![assign.clone(); count]));
     assert!(encode_proposal(&batch(berth_core::BATCH_DEVICES_MAX + 1)).is_err());
-    let whole = Vec::from(encode_proposal(&batch(berth_core::BATCH_DEVICES_MAX)).unwrap());
+    let original = Vec::from(encode_proposal(&batch(berth_core::BATCH_DEVICES_MAX)).unwrap());
     for _ in 0..fuzz.rounds {
-        let bytes = fuzz.tampered(&whole, &[]);
+        let bytes = fuzz.mutate(&original, &[]);
         if let Ok(proposal) = decode_proposal(&bytes) {
-            decided(&model, &proposal, NOW_FIRST);
+            decide_and_check(&model, &proposal, NOW_FIRST);
         }
     }
 }

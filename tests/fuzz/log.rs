@@ -1,4 +1,4 @@
-//! What the log holds: frames, entries, memberships, its files; and applying whatever decodes.
+//! Fuzzes the Raft log's frames, entries, memberships and files, and applies the entries that decode.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,53 +26,53 @@ use rand::RngExt;
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use crate::Fuzz;
-use crate::commands::{REPLIES, moment, proposals};
-use crate::moves::in_force;
+use crate::Fuzzer;
+use crate::commands::{REPLIES_MAX, proposal_corpus, random_timestamp};
+use crate::moves::effective_mappings;
 
-/// Entries of the log that is damaged.
+/// Number of entries in the log file that gets corrupted.
 const ENTRIES: u64 = 30;
-/// Commands of one entry at most.
+/// Maximum number of commands per entry.
 const COMMANDS_MAX: usize = 6;
 
-/// A state machine in a directory of its own, and the log beside it.
-pub struct Bench {
+/// A state machine and its log in a temporary directory.
+pub struct TestMachine {
     pub machine: Machine,
     pub runtime: tokio::runtime::Runtime,
-    /// Index of the entry that comes next.
+    /// Index of the next entry to apply.
     pub next: u64,
     pub dir: TempDir,
 }
 
-/// How long a machine that is dropped may hold on to its directory.
-const LET_GO_MAX: Duration = Duration::from_secs(10);
+/// Maximum wait for a dropped machine to release its directory lock.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first entry of every log here.
+/// Returns the first entry of every test log.
 pub fn genesis() -> Payload {
     Payload::genesis(&Genesis { stamp_ms: 1, cluster_id: Uuid::from_u128(1), hash_key: [7; 16] })
 }
 
-impl Bench {
-    /// A machine whose cluster is born.
+impl TestMachine {
+    /// Creates a machine and applies the genesis entry.
     pub fn new() -> Self {
-        let mut bench = Self::open(tempfile::tempdir().unwrap());
-        bench.apply(vec![genesis()]).unwrap();
-        bench
+        let mut node = Self::open(tempfile::tempdir().unwrap());
+        node.apply(vec![genesis()]).unwrap();
+        node
     }
 
-    /// The machine of a directory, as its last checkpoint has it.
+    /// Opens the machine in `dir` at its last checkpoint.
     pub fn open(dir: TempDir) -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let until = Instant::now() + LET_GO_MAX;
+        let deadline = Instant::now() + UNLOCK_TIMEOUT;
         let data = loop {
             match DataDir::lock(dir.path()) {
-                Err(DiskError::InUse { .. }) if Instant::now() < until => std::thread::yield_now(),
+                Err(DiskError::InUse { .. }) if Instant::now() < deadline => std::thread::yield_now(),
                 locked => break Arc::new(locked.unwrap()),
             }
         };
         let log = LogStore::open(&dir.path().join("log"), PurgeGate::open()).unwrap();
-        let options = MachineOptions { replies_max: REPLIES, ..MachineOptions::default() };
+        let options = MachineOptions { replies_max: REPLIES_MAX, ..MachineOptions::default() };
         let (machine, report) = Machine::open(&data, &log, options).unwrap();
         let next = report.position.map_or(1, |applied| applied.index() + 1);
         Self { machine, runtime, next, dir }
@@ -89,32 +89,32 @@ impl Bench {
         self.runtime.block_on(self.machine.apply(entries))
     }
 
-    /// Every mapping there is.
+    /// Returns all mappings.
     pub fn devices(&self) -> BTreeMap<DeviceId, Mapping> {
         let snapshot = self.machine.handle().reader().snapshot();
         let mut devices = BTreeMap::new();
         for page in 0..snapshot.device_pages() {
-            let read = snapshot.devices_in_page(page, |id, mapping| {
-                devices.insert(DeviceId::parse(id).expect("a stored ID is legal"), mapping);
+            let decoded = snapshot.devices_in_page(page, |id, mapping| {
+                devices.insert(DeviceId::parse(id).expect("stored IDs are valid"), mapping);
             });
-            read.expect("every row can be read");
+            decoded.expect("every row can be read");
         }
         devices
     }
 }
 
 #[test]
-fn frames() {
-    let mut fuzz = Fuzz::new("frames", 1);
-    let corpus = frames_of(&mut fuzz);
-    let mut read = 0;
+fn mutated_frames_round_trip() {
+    let mut fuzz = Fuzzer::new("frames", 1);
+    let corpus = frame_corpus(&mut fuzz);
+    let mut decoded = 0;
     for _ in 0..fuzz.rounds * 2 {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a frame", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a frame", &bytes);
         let payload = Payload::from_slice(&bytes).unwrap();
         let Ok(frame) = payload.frame() else { continue };
-        read += 1;
-        let again = match &frame {
+        decoded += 1;
+        let round_trip = match &frame {
             Frame::Commands { stamp_ms, commands } => {
                 let commands: Vec<Bytes> =
                     commands.iter().map(|command| Bytes::copy_from_slice(command)).collect();
@@ -124,13 +124,13 @@ fn frames() {
             Frame::Admit(admit) => Payload::admit(admit),
             Frame::Rise(rise) => Ok(Payload::rise(rise)),
         };
-        assert_eq!(again.expect("what was read can be framed").frame().as_ref(), Ok(&frame));
+        assert_eq!(round_trip.expect("a decoded frame encodes").frame().as_ref(), Ok(&frame));
     }
-    assert!(read > fuzz.rounds / 20, "too few tampered frames are still read: {read}");
+    assert!(decoded > fuzz.rounds / 20, "too few mutated frames decoded: {decoded}");
 }
 
-fn frames_of(fuzz: &mut Fuzz) -> Vec<Vec<u8>> {
-    let commands: Vec<Bytes> = proposals(fuzz).into_iter().map(Bytes::from).collect();
+fn frame_corpus(fuzz: &mut Fuzzer) -> Vec<Vec<u8>> {
+    let commands: Vec<Bytes> = proposal_corpus(fuzz).into_iter().map(Bytes::from).collect();
     let admit = |node_id| Admit {
         stamp_ms: 5,
         node_id,
@@ -146,13 +146,13 @@ fn frames_of(fuzz: &mut Fuzz) -> Vec<Vec<u8>> {
         Payload::admit(&admit(None)).unwrap(),
         Payload::admit(&admit(Some(0))).unwrap(),
     ];
-    frames.extend(commands.chunks(COMMANDS_MAX).map(|some| Payload::commands(7, some).unwrap()));
+    frames.extend(commands.chunks(COMMANDS_MAX).map(|batch| Payload::commands(7, batch).unwrap()));
     frames.iter().map(|frame| frame.as_slice().to_vec()).collect()
 }
 
 #[test]
-fn entries_and_memberships() {
-    let mut fuzz = Fuzz::new("entries and memberships", 1);
+fn mutated_entries_and_memberships_round_trip() {
+    let mut fuzz = Fuzzer::new("entries and memberships", 1);
     let node = |id: u64| BerthNode {
         name: format!("n{id}"),
         peer_addr: format!("10.0.0.{id}:7401"),
@@ -166,88 +166,92 @@ fn entries_and_memberships() {
     corpus.extend(stored.iter().map(encode_stored_membership));
     corpus.push(encode_stored_membership(&StoredMembership::default()));
     for _ in 0..fuzz.rounds * 2 {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a membership", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a membership", &bytes);
         if let Ok(membership) = decode_membership(&bytes) {
             assert_eq!(decode_membership(&encode_membership(&membership)), Ok(membership));
         }
         if let Ok(stored) = decode_stored_membership(&bytes) {
-            // What every node asks of the membership it finds.
+            // Nodes rely on every voter having a node record.
             let voters = stored.membership().voter_ids().count();
             assert!(voters <= stored.membership().nodes().count());
             assert_eq!(decode_stored_membership(&encode_stored_membership(&stored)), Ok(stored));
         }
         let kind = fuzz.random.random_range(0..5);
         if let Ok(payload) = decode_entry(kind, &bytes) {
-            let (again, body) = encode_entry(&payload);
-            assert_eq!(decode_entry(again, &body), Ok(payload));
+            let (round_trip, body) = encode_entry(&payload);
+            assert_eq!(decode_entry(round_trip, &body), Ok(payload));
         }
     }
 }
 
-/// Whatever command can be read can be applied: an entry that cannot would stop every node of the cluster, for good.
-/// And the directory on its pages goes the way of the model.
+/// Every command that decodes must apply, because a failing entry would halt every node permanently. The
+/// store must also match the model.
 #[test]
-fn applying() {
-    let mut fuzz = Fuzz::new("applying", 4);
-    let corpus = proposals(&mut fuzz);
-    let mut bench = Bench::new();
-    let mut model = Model::with_replies_max(REPLIES);
-    let mut stamped = Timestamp(1);
+fn decodable_entries_apply_and_match_model() {
+    let mut fuzz = Fuzzer::new("applying", 4);
+    let corpus = proposal_corpus(&mut fuzz);
+    let mut node = TestMachine::new();
+    let mut model = Model::with_replies_max(REPLIES_MAX);
+    let mut log_time = Timestamp(1);
     let mut history = Vec::new().into_iter();
     for round in 0..fuzz.rounds {
         if history.len() == 0 {
             history = fuzz.history(60).into_iter();
         }
         let now = match round % 16 {
-            0 => moment(&mut fuzz),
-            _ => Timestamp(stamped.0.saturating_add(7)),
+            0 => random_timestamp(&mut fuzz),
+            _ => Timestamp(log_time.0.saturating_add(7)),
         };
-        // Some entries are honest, so that the tampered ones meet a directory with something in it.
-        let tampered = if round % 3 == 0 { 0 } else { fuzz.random.random_range(0..COMMANDS_MAX) };
+        // Include valid commands, so that the mutated ones run against a populated directory.
+        let mutated_count = if round % 3 == 0 { 0 } else { fuzz.random.random_range(0..COMMANDS_MAX) };
         let mut commands: Vec<Bytes> =
             history.next().iter().map(|(p, _)| encode_proposal(p).unwrap()).collect();
-        commands.extend((0..tampered).map(|_| fuzz.tampered_one(&corpus).into()));
+        commands.extend((0..mutated_count).map(|_| fuzz.mutate_any(&corpus).into()));
         if round % 3 == 1 {
             commands.retain(|bytes| decode_proposal(bytes).is_ok());
         }
-        let read: Vec<_> = commands.iter().map(|bytes| decode_proposal(bytes)).collect();
+        let decoded: Vec<_> = commands.iter().map(|bytes| decode_proposal(bytes)).collect();
         let payload = Payload::commands(now.0, &commands).unwrap();
-        let _shown = fuzz.shown("an entry", payload.as_slice());
-        let before = bench.machine.handle().reader().snapshot().revision();
-        if read.iter().all(Result::is_ok) {
-            bench.apply(vec![payload.clone()]).expect("an entry that can be read can be applied");
-            stamped = stamped.max(now);
-            for proposal in read.into_iter().flatten() {
-                // Both refuse the same: the revisions below would differ if not.
-                let _ = model.propose(&proposal, stamped);
+        let _dump = fuzz.dump_on_panic("an entry", payload.as_slice());
+        let before = node.machine.handle().reader().snapshot().revision();
+        if decoded.iter().all(Result::is_ok) {
+            node.apply(vec![payload.clone()]).expect("a decodable entry applies");
+            log_time = log_time.max(now);
+            for proposal in decoded.into_iter().flatten() {
+                // The revision check below verifies that both reject the same commands.
+                let _ = model.propose(&proposal, log_time);
             }
         } else {
-            bench.apply(vec![payload.clone()]).expect_err("an entry that cannot be read is not passed over");
+            node.apply(vec![payload.clone()]).expect_err("an undecodable entry must fail");
             assert_eq!(
-                bench.machine.handle().reader().snapshot().revision(),
+                node.machine.handle().reader().snapshot().revision(),
                 before,
-                "half an entry was applied"
+                "an entry was partially applied"
             );
         }
-        let snapshot = bench.machine.handle().reader().snapshot();
-        assert_eq!(snapshot.revision(), model.revision, "the pages and the model decided differently");
+        let snapshot = node.machine.handle().reader().snapshot();
+        assert_eq!(snapshot.revision(), model.revision, "the store and the model diverged");
     }
-    let snapshot = bench.machine.handle().reader().snapshot();
-    assert_eq!(bench.devices(), in_force(&model));
+    let snapshot = node.machine.handle().reader().snapshot();
+    assert_eq!(node.devices(), effective_mappings(&model));
     assert_eq!(snapshot.topology(), &model.topology);
     snapshot.recount().expect("the counters agree with the rows");
     println!("applying: {} revisions, {} devices", model.revision.0, model.devices.len());
-    assert!(model.revision.0 > u64::from(fuzz.rounds) / 20, "too little was accepted: {:?}", model.revision);
+    assert!(
+        model.revision.0 > u64::from(fuzz.rounds) / 20,
+        "too few commands were accepted: {:?}",
+        model.revision
+    );
 }
 
-/// Files of the log: what opens holds nothing that was not written.
+/// A corrupt log either fails to open or contains only entries that were written.
 #[test]
-fn files_of_the_log() {
-    let mut fuzz = Fuzz::new("files of the log", 15);
+fn corrupt_log_never_yields_unwritten_entries() {
+    let mut fuzz = Fuzzer::new("log files", 15);
     let dir = tempfile::tempdir().unwrap();
-    let (whole, tried) = (dir.path().join("whole"), dir.path().join("tried"));
-    let frames = frames_of(&mut fuzz);
+    let (original, copy) = (dir.path().join("original"), dir.path().join("copy"));
+    let frames = frame_corpus(&mut fuzz);
     let written: Vec<Entry> = (0..ENTRIES)
         .map(|index| {
             let payload = match index {
@@ -261,38 +265,38 @@ fn files_of_the_log() {
         .collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let mut log = LogStore::open(&whole, PurgeGate::open()).unwrap();
+        let mut log = LogStore::open(&original, PurgeGate::open()).unwrap();
         log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
         log.blocking_append(written.clone()).await.unwrap();
         log.save_committed(Some(log_id(1, ENTRIES - 5))).await.unwrap();
     });
-    let file = log_file(&whole);
+    let file = log_file(&original);
     let bytes = fs::read(&file).unwrap();
-    let name = file.strip_prefix(&whole).unwrap().to_owned();
-    let (mut opened, mut refused) = (0, 0);
+    let name = file.strip_prefix(&original).unwrap().to_owned();
+    let (mut opened, mut rejected) = (0, 0);
     for _ in 0..fuzz.rounds {
-        copy_dir(&whole, &tried);
-        let damaged = fuzz.tampered(&bytes, &bytes);
-        let _shown = fuzz.shown("a log file", &damaged);
-        fs::write(tried.join(&name), &damaged).unwrap();
-        match LogStore::open(&tried, PurgeGate::open()) {
+        copy_dir(&original, &copy);
+        let damaged = fuzz.mutate(&bytes, &bytes);
+        let _dump = fuzz.dump_on_panic("a log file", &damaged);
+        fs::write(copy.join(&name), &damaged).unwrap();
+        match LogStore::open(&copy, PurgeGate::open()) {
             Ok(mut log) => {
                 opened += 1;
                 let end = log.last().map_or(0, |last| last.index() + 1);
-                let read = runtime.block_on(async {
+                let decoded = runtime.block_on(async {
                     log.get_log_reader().await.try_get_log_entries(0..end.min(ENTRIES * 2)).await
                 });
-                for entry in read.expect("an open log can be read") {
+                for entry in decoded.expect("an open log can be read") {
                     assert_eq!(Some(&entry), written.get(entry.log_id.index() as usize), "never written");
                 }
             }
             Err(error) => {
-                refused += 1;
-                assert!(error.to_string().contains("--join"), "the refusal says what to do: {error}");
+                rejected += 1;
+                assert!(error.to_string().contains("--join"), "the error must suggest a fix: {error}");
             }
         }
     }
-    println!("files of the log: {opened} opened, {refused} refused");
+    println!("log files: {opened} opened, {rejected} rejected");
 }
 
 fn log_file(dir: &Path) -> PathBuf {

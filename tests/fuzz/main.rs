@@ -1,11 +1,13 @@
-//! Bytes from disk, log, peers and clients, tampered with: whatever they are, reading them ends in a value or in an
-//! error. No panic, no memory beyond a small multiple of what there is to read; and whatever is read is then used as
-//! a node uses it: a command is decided and applied, a row written again, a snapshot installed.
+//! Mutation fuzzing of all input from disk, the log, peers and clients.
 //!
-//! Each test starts from encodings that are right and changes them a little, so that most of a decoder is reached.
-//! `BERTH_FUZZ_ROUNDS=N` asks for more than the few seconds of the default, `BERTH_SEED=S` for an earlier run again.
+//! Decoding must return a value or an error. It must not panic or allocate more than a small multiple of the
+//! input size. Decoded values are then used as a node would use them: commands are applied, rows re-encoded
+//! and snapshots installed.
+//!
+//! Each test makes small changes to valid encodings, so that it reaches most of a decoder. The default run
+//! takes a few seconds. Set `BERTH_FUZZ_ROUNDS=N` for a longer run, or `BERTH_SEED=S` to replay one.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a test tells its seed and its figures")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and statistics")]
 
 mod api;
 mod commands;
@@ -23,68 +25,69 @@ mod wire;
 use std::sync::Once;
 
 use berth_tests::strategies::{Stamped, histories};
-use mutate::Rubbish;
+use mutate::InputDump;
 use nix::sys::resource::{Resource, setrlimit};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Rounds of the cheapest decoders; costlier ones take a share of them.
+/// Default number of rounds. Expensive tests run a fraction of them.
 const ROUNDS: u32 = 800;
-/// Bytes of data that the whole process may have. It needs a tenth of it; a length that was believed needs more.
+/// Memory limit of the process, about ten times its normal use. It catches decoders that trust a corrupt
+/// length.
 const MEMORY_BYTES_MAX: u64 = 3 << 30;
 
-/// The choices of one test.
-struct Fuzz {
+/// The seeded source of random input for one test.
+struct Fuzzer {
     seed: u64,
     rounds: u32,
     random: StdRng,
     runner: TestRunner,
 }
 
-impl Fuzz {
-    /// `share` is the part of the rounds that a test takes, as a divisor.
-    fn new(what: &str, share: u32) -> Self {
+impl Fuzzer {
+    /// Creates a fuzzer that runs the configured number of rounds divided by `divisor`.
+    fn new(label: &str, divisor: u32) -> Self {
         static LIMIT: Once = Once::new();
         LIMIT.call_once(|| {
-            // An allocation past it fails, and ends the process with the size that was asked for.
+            // An allocation over the limit aborts the process and prints the requested size.
             setrlimit(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX, MEMORY_BYTES_MAX).unwrap();
         });
-        let told = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-        let seed = told("BERTH_SEED").unwrap_or_else(rand::random);
-        let rounds = told("BERTH_FUZZ_ROUNDS").and_then(|n| u32::try_from(n).ok()).unwrap_or(ROUNDS);
-        let rounds = (rounds / share).max(1);
-        println!("{what}: {rounds} rounds, seed {seed}");
+        let env_number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+        let seed = env_number("BERTH_SEED").unwrap_or_else(rand::random);
+        let rounds = env_number("BERTH_FUZZ_ROUNDS").and_then(|n| u32::try_from(n).ok()).unwrap_or(ROUNDS);
+        let rounds = (rounds / divisor).max(1);
+        println!("{label}: {rounds} rounds, seed {seed}");
         let mut random = StdRng::seed_from_u64(seed);
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &random.random::<[u8; 32]>());
         Self { seed, rounds, random, runner: TestRunner::new_with_rng(Config::default(), rng) }
     }
 
-    /// One value of a strategy.
+    /// Generates one value from `strategy`.
     fn draw<S: Strategy>(&mut self, strategy: &S) -> S::Value {
-        strategy.new_tree(&mut self.runner).expect("a value of the strategy").current()
+        strategy.new_tree(&mut self.runner).expect("the strategy generates a value").current()
     }
 
-    /// A history of a small world, cut to `steps`.
+    /// Generates timestamped proposals for a small topology. `steps` bounds their number.
     fn history(&mut self, steps: usize) -> Vec<Stamped> {
         self.draw(&histories(steps))
     }
 
-    /// `whole` changed a little, perhaps with a piece of `other` in it; now and then left as it is.
-    fn tampered(&mut self, whole: &[u8], other: &[u8]) -> Vec<u8> {
-        mutate::tampered(&mut self.random, whole, other)
+    /// Returns `original` with zero or more small changes, which may splice in parts of `other`.
+    fn mutate(&mut self, original: &[u8], other: &[u8]) -> Vec<u8> {
+        mutate::mutate(&mut self.random, original, other)
     }
 
-    /// One of some encodings, tampered with.
-    fn tampered_one(&mut self, whole: &[Vec<u8>]) -> Vec<u8> {
-        let one = self.random.random_range(0..whole.len());
-        let other = self.random.random_range(0..whole.len());
-        self.tampered(&whole[one], &whole[other])
+    /// Mutates a random entry of `corpus`.
+    fn mutate_any(&mut self, corpus: &[Vec<u8>]) -> Vec<u8> {
+        let index = self.random.random_range(0..corpus.len());
+        let other = self.random.random_range(0..corpus.len());
+        self.mutate(&corpus[index], &corpus[other])
     }
 
-    /// Shows these bytes if the test panics before the returned value is dropped.
-    fn shown<'a>(&self, what: &'static str, bytes: &'a [u8]) -> Rubbish<'a> {
-        Rubbish { what, bytes, seed: self.seed }
+    /// Returns a guard that prints `bytes` if the test panics.
+    fn dump_on_panic<'a>(&self, label: &'static str, bytes: &'a [u8]) -> InputDump<'a> {
+        InputDump { label, bytes, seed: self.seed }
     }
 }

@@ -1,4 +1,4 @@
-//! Migrations: tampered commands, rows and chunks of them; and what is decided where a command about one is hostile.
+//! Fuzzes migration commands, rows and chunks, and runs `decide` on hostile migration commands.
 
 use berth_core::migration::{
     EndpointSetting, MemberOutcome, MigrationChange, MigrationSpec, Mode, Population, Selector, Target,
@@ -26,34 +26,35 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use rand::RngExt;
 
-use crate::Fuzz;
-use crate::commands::{REPLIES, comes_back, decided};
+use crate::Fuzzer;
+use crate::commands::{REPLIES_MAX, check_round_trip, decide_and_check};
 
-/// Steps of the history that populates a directory.
+/// Number of commands used to populate a model.
 const STEPS: u32 = 150;
-/// Rounds after which the directory is another one, as tampered commands fill it with rubbish.
-const ROUNDS_OF_A_MODEL: u32 = 300;
-/// Hostile commands that a test starts from.
-const HOSTILE: usize = 60;
+/// Mutated commands fill the model with garbage, so it is replaced after this many rounds.
+const ROUNDS_PER_MODEL: u32 = 300;
+/// Number of hostile entries in a corpus.
+const HOSTILE_ENTRIES: usize = 60;
 
-/// A directory with devices on the move, and the commands and times that brought it there.
-pub fn moving(fuzz: &mut Fuzz, steps: u32) -> (Model, Vec<(Vec<u8>, Timestamp)>) {
-    let mut model = Model::with_replies_max(REPLIES);
-    let mut first = vec![inhabitants(), Command::Topology(small_world())];
+/// Returns a model with running migrations, and the encoded commands and timestamps that produced it.
+pub fn model_with_migrations(fuzz: &mut Fuzzer, steps: u32) -> (Model, Vec<(Vec<u8>, Timestamp)>) {
+    let mut model = Model::with_replies_max(REPLIES_MAX);
+    let mut setup = vec![inhabitants(), Command::Topology(small_world())];
     let mut history = Vec::new();
     for step in 0..steps {
-        let command = first.pop().unwrap_or_else(|| intend(&model, &fuzz.draw(&intention())));
+        let command = setup.pop().unwrap_or_else(|| intend(&model, &fuzz.draw(&intention())));
         let proposal = anonymous(command);
         let now = Timestamp(NOW_FIRST.0 + u64::from(step) * 1_000);
-        // Refusals are part of a history.
+        // Rejections are expected.
         let _ = model.propose(&proposal, now);
-        let bytes = encode_proposal(&proposal).expect("an honest command can be written");
+        let bytes = encode_proposal(&proposal).expect("a valid command encodes");
         history.push((Vec::from(bytes), now));
     }
     (model, history)
 }
 
-/// Every node must be able to write what was accepted, and to read it again: else all of them stop at this entry.
+/// Checks that an accepted change round-trips and fits in a row. Otherwise every node would halt at this
+/// entry.
 pub fn check_change(change: &MigrationChange) {
     let bytes = match change {
         MigrationChange::Spec(_, spec) => {
@@ -71,9 +72,9 @@ pub fn check_change(change: &MigrationChange) {
             assert_eq!(decode_wave_state(&value).as_ref(), Ok(state));
             value.len()
         }
-        MigrationChange::Triple(_, _, _, _, triple) => {
-            let value = encode_triple(triple);
-            assert_eq!(decode_triple(&value).as_ref(), Ok(triple));
+        MigrationChange::Triple(_, _, _, _, counts) => {
+            let value = encode_triple(counts);
+            assert_eq!(decode_triple(&value).as_ref(), Ok(counts));
             value.len()
         }
         MigrationChange::History(_, _, Some(change)) => {
@@ -89,15 +90,15 @@ pub fn check_change(change: &MigrationChange) {
         }
         _ => 0,
     };
-    assert!(bytes <= VALUE_BYTES_MAX, "a part of a migration of {bytes} bytes fits no row");
+    assert!(bytes <= VALUE_BYTES_MAX, "a migration record of {bytes} bytes does not fit in a row");
 }
 
-/// Numbers at the ends of their range, and such as are there.
+/// Generates extreme numbers, and small ones that are likely to refer to existing objects.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![Just(0), Just(1), 0u64..6, Just(u64::MAX), any::<u64>()]
 }
 
-fn cut(number: u64) -> u32 {
+fn saturating_u32(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
@@ -113,13 +114,13 @@ fn hub() -> impl Strategy<Value = HubName> {
     prop_oneof![6 => named(&HUBS), 1 => "[a-z]{1,60}".prop_map(|text| HubName::parse(&text).unwrap())]
 }
 
-/// A specification of which nothing was checked.
+/// Generates specs without regard to the validation rules.
 fn hostile_spec() -> impl Strategy<Value = MigrationSpec> {
     let selector = (option::of(hub()), option::of(named(&STAMPS)), option::of(named(&SCOPES)));
-    let narrowed = (option::of(select(Status::ALL)), any::<Option<u16>>(), any::<bool>());
+    let filters = (option::of(select(Status::ALL)), any::<Option<u16>>(), any::<bool>());
     let population = prop_oneof![
         Just(Population::Listed),
-        (selector, narrowed).prop_map(|((hub, stamp, scope), (status, parts, is_everything))| {
+        (selector, filters).prop_map(|((hub, stamp, scope), (status, parts, is_everything))| {
             let labels = Labels::default();
             Population::Selected(Selector { hub, stamp, scope, labels, status, parts, is_everything })
         }),
@@ -170,15 +171,15 @@ fn hostile_spec() -> impl Strategy<Value = MigrationSpec> {
     )
 }
 
-fn hostile_verb() -> impl Strategy<Value = Verb> {
+fn hostile_action() -> impl Strategy<Value = Verb> {
     let stage = (number(), hub(), hub(), vec((device(), wave()), 0..20)).prop_map(
         |(chunk, source, target, members)| {
-            Verb::Stage(StageChunk { chunk: ChunkNo(cut(chunk)), source, target, members })
+            Verb::Stage(StageChunk { chunk: ChunkNo(saturating_u32(chunk)), source, target, members })
         },
     );
     let event = (0u8..6).prop_map(|byte| MemberEvent::from_byte(byte).unwrap());
     let members = vec((device(), number().prop_map(Epoch)), 0..20);
-    let note = (event, select(EvidenceSource::ALL), members)
+    let update = (event, select(EvidenceSource::ALL), members)
         .prop_map(|(event, evidence, members)| Verb::Note(MemberNotes { event, evidence, members }));
     let setting = any::<(Option<u16>, Option<bool>)>()
         .prop_map(|(weight, is_enabled)| EndpointSetting { weight, is_enabled });
@@ -190,11 +191,12 @@ fn hostile_verb() -> impl Strategy<Value = Verb> {
         ".{0,300}".prop_map(TrafficEvent::LeftAlone),
         ".{0,300}".prop_map(TrafficEvent::Failed),
     ];
-    let turned = (any::<u8>(), event).prop_map(|(step, event)| Verb::Traffic(TrafficNote { step, event }));
+    let traffic_update =
+        (any::<u8>(), event).prop_map(|(step, event)| Verb::Traffic(TrafficNote { step, event }));
     prop_oneof![
         4 => stage,
-        4 => note,
-        3 => turned,
+        4 => update,
+        3 => traffic_update,
         6 => select(vec![
             Verb::Open, Verb::Seal, Verb::Start { accepts_no_lever: true }, Verb::Pause, Verb::Resume, Verb::Cancel, Verb::Settle,
             Verb::Finish, Verb::Forget, Verb::Remark,
@@ -203,15 +205,15 @@ fn hostile_verb() -> impl Strategy<Value = Verb> {
         1 => any::<bool>().prop_map(|at_once| Verb::RollBack { at_once }),
         1 => number().prop_map(|stragglers_max| Verb::Complete { stragglers_max }),
         2 => (number(), any::<bool>()).prop_map(|(chunk, leaves_stragglers)| Verb::Fold {
-            chunk: ChunkNo(cut(chunk)),
+            chunk: ChunkNo(saturating_u32(chunk)),
             leaves_stragglers
         }),
     ]
 }
 
-fn hostile_move() -> impl Strategy<Value = Command> {
-    let step = (number(), option::of(number()), hostile_verb()).prop_map(|(migration, expected, verb)| {
-        let (migration, expected) = (MigrationNo(cut(migration)), expected.map(Revision));
+fn hostile_command() -> impl Strategy<Value = Command> {
+    let step = (number(), option::of(number()), hostile_action()).prop_map(|(migration, expected, verb)| {
+        let (migration, expected) = (MigrationNo(saturating_u32(migration)), expected.map(Revision));
         Command::Migration(MigrationStep { migration, expected, verb })
     });
     prop_oneof![
@@ -221,66 +223,69 @@ fn hostile_move() -> impl Strategy<Value = Command> {
 }
 
 #[test]
-fn commands_of_migrations() {
-    let mut fuzz = Fuzz::new("commands of migrations", 1);
-    let (mut model, history) = moving(&mut fuzz, STEPS);
+fn mutated_migration_commands_round_trip() {
+    let mut fuzz = Fuzzer::new("migration commands", 1);
+    let (mut model, history) = model_with_migrations(&mut fuzz, STEPS);
     let mut corpus: Vec<Vec<u8>> = history.into_iter().map(|(bytes, _)| bytes).collect();
-    for _ in 0..HOSTILE {
-        let proposal = anonymous(fuzz.draw(&hostile_move()));
-        corpus.push(encode_proposal(&proposal).expect("it is within its bounds").into());
+    for _ in 0..HOSTILE_ENTRIES {
+        let proposal = anonymous(fuzz.draw(&hostile_command()));
+        corpus.push(encode_proposal(&proposal).expect("the command is within the size limits").into());
     }
-    let (mut read, mut accepted) = (0, 0);
+    let (mut decoded, mut accepted) = (0, 0);
     for round in 1..=fuzz.rounds {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a command of a migration", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a migration command", &bytes);
         let Ok(proposal) = decode_proposal(&bytes) else { continue };
-        read += 1;
-        let again = encode_proposal(&proposal).expect("what was read can be written");
-        let again = decode_proposal(&again).expect("what was written can be read");
-        assert_eq!(unhashed(again), unhashed(proposal.clone()), "written again it is another command");
-        accepted += u32::from(decided(&model, &proposal, NOW_FIRST));
+        decoded += 1;
+        let round_trip = encode_proposal(&proposal).expect("a decoded value encodes");
+        let round_trip = decode_proposal(&round_trip).expect("an encoded value decodes");
+        assert_eq!(
+            without_hash(round_trip),
+            without_hash(proposal.clone()),
+            "the round trip changed the command"
+        );
+        accepted += u32::from(decide_and_check(&model, &proposal, NOW_FIRST));
         let _ = model.propose(&proposal, NOW_FIRST);
-        if round % ROUNDS_OF_A_MODEL == 0 {
-            (model, _) = moving(&mut fuzz, STEPS);
+        if round % ROUNDS_PER_MODEL == 0 {
+            (model, _) = model_with_migrations(&mut fuzz, STEPS);
         }
     }
-    println!("commands of migrations: {read} read, {accepted} accepted");
-    assert!(read > fuzz.rounds / 20, "too few tampered commands are still read: {read}");
+    println!("migration commands: {decoded} decoded, {accepted} accepted");
+    assert!(decoded > fuzz.rounds / 20, "too few mutated commands decoded: {decoded}");
 }
 
-fn unhashed(proposal: Proposal) -> Proposal {
+fn without_hash(proposal: Proposal) -> Proposal {
     Proposal { payload_hash: 0, ..proposal }
 }
 
-/// What nobody would ask for, of a directory in which devices are on the move.
 #[test]
-fn hostile_moves() {
-    let mut fuzz = Fuzz::new("hostile moves", 2);
-    let (mut model, _) = moving(&mut fuzz, STEPS);
+fn hostile_commands_produce_only_storable_changes() {
+    let mut fuzz = Fuzzer::new("hostile commands", 2);
+    let (mut model, _) = model_with_migrations(&mut fuzz, STEPS);
     let mut accepted = 0;
     for round in 1..=fuzz.rounds {
         let now = Timestamp(NOW_FIRST.0 + u64::from(round));
         let command = match round % 3 {
             0 => intend(&model, &fuzz.draw(&intention())),
-            _ => fuzz.draw(&hostile_move()),
+            _ => fuzz.draw(&hostile_command()),
         };
         let proposal = anonymous(command);
-        accepted += u32::from(decided(&model, &proposal, now));
+        accepted += u32::from(decide_and_check(&model, &proposal, now));
         let _ = model.propose(&proposal, now);
-        if round % ROUNDS_OF_A_MODEL == 0 {
-            (model, _) = moving(&mut fuzz, STEPS);
+        if round % ROUNDS_PER_MODEL == 0 {
+            (model, _) = model_with_migrations(&mut fuzz, STEPS);
         }
     }
-    println!("hostile moves: {accepted} accepted of {}", fuzz.rounds);
-    assert!(accepted > fuzz.rounds / 20, "hardly any was accepted: {accepted}");
+    println!("hostile commands: {accepted} accepted of {}", fuzz.rounds);
+    assert!(accepted > fuzz.rounds / 20, "too few commands were accepted: {accepted}");
 }
 
 #[test]
-fn rows_of_migrations() {
-    let mut fuzz = Fuzz::new("rows of migrations", 1);
+fn mutated_migration_rows_round_trip() {
+    let mut fuzz = Fuzzer::new("migration rows", 1);
     let mut corpus: Vec<Vec<u8>> = MemberOutcome::ALL.iter().copied().map(encode_member_outcome).collect();
     for _ in 0..5 {
-        let (model, _) = moving(&mut fuzz, STEPS);
+        let (model, _) = model_with_migrations(&mut fuzz, STEPS);
         for migration in model.migrations.iter() {
             corpus.push(encode_migration_spec(&migration.spec));
             corpus.push(encode_migration_head(&migration.head));
@@ -289,29 +294,29 @@ fn rows_of_migrations() {
             corpus.extend(migration.history.values().map(encode_phase_change));
         }
     }
-    corpus.extend((0..HOSTILE).map(|_| encode_migration_spec(&fuzz.draw(&hostile_spec()))));
-    let mut read = 0;
+    corpus.extend((0..HOSTILE_ENTRIES).map(|_| encode_migration_spec(&fuzz.draw(&hostile_spec()))));
+    let mut decoded = 0;
     for _ in 0..fuzz.rounds * 2 {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a row of a migration", &bytes);
-        // Each reader meets the others' rows too: a row under the wrong key is such a case.
-        let reads = [
-            comes_back(&bytes, decode_migration_spec, encode_migration_spec),
-            comes_back(&bytes, decode_migration_head, encode_migration_head),
-            comes_back(&bytes, decode_wave_state, encode_wave_state),
-            comes_back(&bytes, decode_triple, encode_triple),
-            comes_back(&bytes, decode_phase_change, encode_phase_change),
-            comes_back(&bytes, decode_member_outcome, |outcome| encode_member_outcome(*outcome)),
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a migration row", &bytes);
+        // Run every decoder on every row, as if it were stored under the wrong key.
+        let results = [
+            check_round_trip(&bytes, decode_migration_spec, encode_migration_spec),
+            check_round_trip(&bytes, decode_migration_head, encode_migration_head),
+            check_round_trip(&bytes, decode_wave_state, encode_wave_state),
+            check_round_trip(&bytes, decode_triple, encode_triple),
+            check_round_trip(&bytes, decode_phase_change, encode_phase_change),
+            check_round_trip(&bytes, decode_member_outcome, |outcome| encode_member_outcome(*outcome)),
         ];
-        read += u32::from(reads.contains(&true));
+        decoded += u32::from(results.contains(&true));
     }
-    assert!(read > fuzz.rounds / 10, "too few tampered rows are still read: {read}");
+    assert!(decoded > fuzz.rounds / 10, "too few mutated rows decoded: {decoded}");
 }
 
 #[test]
-fn chunks_in_pieces() {
-    let mut fuzz = Fuzz::new("chunks in pieces", 4);
-    let mut read = 0;
+fn mutated_chunks_round_trip() {
+    let mut fuzz = Fuzzer::new("chunks in pieces", 4);
+    let mut decoded = 0;
     for _ in 0..fuzz.rounds {
         let members = fuzz.draw(&vec((device(), wave()), 0..200));
         let chunk = berth_core::migration::Chunk {
@@ -322,26 +327,25 @@ fn chunks_in_pieces() {
         let mut pieces = encode_chunk(&chunk);
         let at = fuzz.random.random_range(0..pieces.len());
         let other = pieces[fuzz.random.random_range(0..pieces.len())].clone();
-        pieces[at] = fuzz.tampered(&pieces[at], &other);
-        let _shown = fuzz.shown("a piece of a chunk", &pieces[at]);
+        pieces[at] = fuzz.mutate(&pieces[at], &other);
+        let _dump = fuzz.dump_on_panic("a piece of a chunk", &pieces[at]);
         if let Ok(count) = pieces.first().map_or(Ok(0), |first| chunk_pieces(first)) {
             assert!(count <= CHUNK_PIECES_MAX);
         }
         let Ok(chunk) = decode_chunk(&pieces) else { continue };
-        read += 1;
+        decoded += 1;
         assert!(chunk.members.len() <= BATCH_DEVICES_MAX);
-        let again = encode_chunk(&chunk);
-        assert!(again.iter().all(|piece| piece.len() <= CHUNK_PIECE_BYTES_MAX));
-        assert_eq!(decode_chunk(&again), Ok(chunk));
+        let round_trip = encode_chunk(&chunk);
+        assert!(round_trip.iter().all(|piece| piece.len() <= CHUNK_PIECE_BYTES_MAX));
+        assert_eq!(decode_chunk(&round_trip), Ok(chunk));
     }
-    assert!(read > fuzz.rounds / 20, "too few tampered chunks are still read: {read}");
+    assert!(decoded > fuzz.rounds / 20, "too few mutated chunks decoded: {decoded}");
 }
 
-/// The most members that one command may carry, of everybody and of nobody.
 #[test]
-fn members_at_their_bound() {
-    let mut fuzz = Fuzz::new("members at their bound", 100);
-    let (model, _) = moving(&mut fuzz, STEPS);
+fn largest_member_lists_survive_mutation() {
+    let mut fuzz = Fuzzer::new("largest member lists", 100);
+    let (model, _) = model_with_migrations(&mut fuzz, STEPS);
     let id = |n: usize| DeviceId::parse(DEVICES.get(n).copied().unwrap_or(&format!("d{n}"))).unwrap();
     let step = |verb| {
         anonymous(Command::Migration(MigrationStep { migration: MigrationNo(1), expected: None, verb }))
@@ -351,18 +355,18 @@ fn members_at_their_bound() {
         let (source, target) = (HUBS[0].parse().unwrap(), HUBS[1].parse().unwrap());
         step(Verb::Stage(StageChunk { chunk: ChunkNo(0), source, target, members }))
     };
-    let note = |count: usize| {
+    let update = |count: usize| {
         let members = (0..count).map(|n| (id(n), Epoch(n as u64))).collect();
         step(Verb::Note(MemberNotes { event: MemberEvent::Agreed, evidence: EvidenceSource::Dps, members }))
     };
     assert!(encode_proposal(&stage(BATCH_DEVICES_MAX + 1)).is_err());
-    assert!(encode_proposal(&note(BATCH_DEVICES_MAX + 1)).is_err());
-    let whole = [stage(BATCH_DEVICES_MAX), note(BATCH_DEVICES_MAX)]
+    assert!(encode_proposal(&update(BATCH_DEVICES_MAX + 1)).is_err());
+    let corpus = [stage(BATCH_DEVICES_MAX), update(BATCH_DEVICES_MAX)]
         .map(|proposal| Vec::from(encode_proposal(&proposal).unwrap()));
     for _ in 0..fuzz.rounds {
-        let bytes = fuzz.tampered_one(&whole);
+        let bytes = fuzz.mutate_any(&corpus);
         if let Ok(proposal) = decode_proposal(&bytes) {
-            decided(&model, &proposal, NOW_FIRST);
+            decide_and_check(&model, &proposal, NOW_FIRST);
         }
     }
 }

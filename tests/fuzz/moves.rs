@@ -1,4 +1,4 @@
-//! Devices on the move, in a model and on pages: both go the same way, and the pages come back from disk as they were.
+//! Runs random migrations against the store and the model. They must match, also after a restart.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,20 +18,20 @@ use berth_tests::process::PATIENCE;
 use berth_tests::strategies::{NOW_FIRST, anonymous, small_world};
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 
-use crate::Fuzz;
-use crate::commands::REPLIES;
-use crate::log::Bench;
+use crate::Fuzzer;
+use crate::commands::REPLIES_MAX;
+use crate::log::TestMachine;
 
-/// Commands of one history.
+/// Number of commands per round.
 const STEPS: u32 = 200;
 
 #[test]
-fn moves_on_pages() {
-    let mut fuzz = Fuzz::new("moves on pages", 100);
+fn migrations_in_store_match_model() {
+    let mut fuzz = Fuzzer::new("migrations in the store", 100);
     let (mut accepted, mut migrations) = (0, 0);
     for _ in 0..fuzz.rounds {
-        let mut bench = Bench::new();
-        let mut model = Model::with_replies_max(REPLIES);
+        let mut node = TestMachine::new();
+        let mut model = Model::with_replies_max(REPLIES_MAX);
         let mut commands = vec![Command::Topology(small_world()), inhabitants()].into_iter();
         for step in 0..STEPS {
             let command = match commands.next() {
@@ -41,64 +41,64 @@ fn moves_on_pages() {
                     intend(&model, &intention)
                 }
             };
-            let bytes = encode_proposal(&anonymous(command)).expect("an honest command can be written");
-            let proposal = decode_proposal(&bytes).expect("what was written can be read");
+            let bytes = encode_proposal(&anonymous(command)).expect("a valid command encodes");
+            let proposal = decode_proposal(&bytes).expect("an encoded value decodes");
             let now = Timestamp(NOW_FIRST.0 + u64::from(step) * 1_000);
-            bench.apply(vec![Payload::commands(now.0, &[bytes]).unwrap()]).expect("it can be applied");
-            let decided = model.propose(&proposal, now);
-            let snapshot = bench.snapshot();
-            assert_eq!(snapshot.revision(), model.revision, "decided differently: {decided:?}");
-            if decided.is_ok() {
-                assert_eq!(bench.devices(), in_force(&model), "after {:?}", proposal.command);
+            node.apply(vec![Payload::commands(now.0, &[bytes]).unwrap()]).expect("the entry applies");
+            let result = model.propose(&proposal, now);
+            let snapshot = node.snapshot();
+            assert_eq!(snapshot.revision(), model.revision, "the store and the model diverged: {result:?}");
+            if result.is_ok() {
+                assert_eq!(node.devices(), effective_mappings(&model), "after {:?}", proposal.command);
             }
         }
-        compare(&bench.snapshot(), &model);
-        let digest = bench.snapshot().digest();
-        let again = bench.reopened();
-        compare(&again, &model);
-        assert_eq!(again.digest(), digest, "read back it is another directory");
+        assert_matches_model(&node.snapshot(), &model);
+        let digest = node.snapshot().digest();
+        let restored = node.checkpoint_and_reopen();
+        assert_matches_model(&restored, &model);
+        assert_eq!(restored.digest(), digest, "the digest changed after reopening");
         accepted += model.revision.0;
         migrations += u64::from(model.migrations.next_no().0);
     }
-    println!("moves on pages: {accepted} revisions, {migrations} migrations");
-    assert!(migrations > u64::from(fuzz.rounds) * 4, "hardly anything moved: {migrations}");
+    println!("migrations in the store: {accepted} revisions, {migrations} migrations");
+    assert!(migrations > u64::from(fuzz.rounds) * 4, "too few migrations: {migrations}");
 }
 
-/// The mappings as they are in force: the row of a device that was cut over says where it was until it is let go.
-pub fn in_force(model: &Model) -> BTreeMap<DeviceId, Mapping> {
+/// Returns the effective mappings. After a cut-over, a member's row names the source until it is finalized.
+pub fn effective_mappings(model: &Model) -> BTreeMap<DeviceId, Mapping> {
     model.devices.keys().filter_map(|device| Some((device.clone(), model.device(device)?))).collect()
 }
 
-fn compare(snapshot: &Snapshot, model: &Model) {
+fn assert_matches_model(snapshot: &Snapshot, model: &Model) {
     assert_eq!(snapshot.migrations(), &model.migrations);
     assert_eq!(snapshot.topology(), &model.topology);
     for (&(no, chunk), members) in &model.chunks {
-        assert_eq!(snapshot.chunk(no, chunk).expect("it can be read").as_ref(), Some(members));
+        assert_eq!(snapshot.chunk(no, chunk).expect("the row decodes").as_ref(), Some(members));
     }
     let outcomes: BTreeMap<(MigrationNo, DeviceId), MemberOutcome> = model
         .chunks
         .iter()
         .flat_map(|(&(no, _), chunk)| chunk.members.iter().map(move |(device, _)| (no, device.clone())))
         .filter_map(|(no, device)| {
-            let told = snapshot.member_outcome(no, &device).expect("it can be read")?;
-            Some(((no, device), told))
+            let outcome = snapshot.member_outcome(no, &device).expect("the row decodes")?;
+            Some(((no, device), outcome))
         })
         .collect();
     assert_eq!(outcomes, model.member_outcomes);
     for migration in model.migrations.iter() {
         let beyond = ChunkNo(migration.head.chunks);
-        assert_eq!(snapshot.chunk(migration.head.no, beyond).expect("it can be read"), None);
+        assert_eq!(snapshot.chunk(migration.head.no, beyond).expect("the row decodes"), None);
     }
     snapshot.recount().expect("the counters agree with the rows");
 }
 
-impl Bench {
+impl TestMachine {
     fn snapshot(&self) -> Snapshot {
         self.machine.handle().reader().snapshot()
     }
 
-    /// The directory as it comes back from disk after a checkpoint.
-    fn reopened(self) -> Snapshot {
+    /// Writes a checkpoint, reopens the machine and returns its state.
+    fn checkpoint_and_reopen(self) -> Snapshot {
         let Self { mut machine, runtime, dir, .. } = self;
         runtime.block_on(async {
             let mut builder = machine.get_snapshot_builder().await;
@@ -106,21 +106,21 @@ impl Bench {
         });
         drop(machine);
         drop(runtime);
-        let data = Arc::new(let_go(dir.path()));
+        let data = Arc::new(wait_for_lock(dir.path()));
         let log = LogStore::open(&dir.path().join("log"), PurgeGate::open()).unwrap();
-        let options = MachineOptions { replies_max: REPLIES, ..MachineOptions::default() };
-        let (machine, _) = Machine::open(&data, &log, options).expect("what was written can be read");
+        let options = MachineOptions { replies_max: REPLIES_MAX, ..MachineOptions::default() };
+        let (machine, _) = Machine::open(&data, &log, options).expect("the checkpoint opens");
         machine.handle().reader().snapshot()
     }
 }
 
-/// The directory of a machine that is gone: who writes its checkpoints lets go of it a moment later.
-fn let_go(dir: &Path) -> DataDir {
-    let begin = Instant::now();
+/// Locks `dir`. The checkpoint writer of a dropped machine holds the lock for a moment longer.
+fn wait_for_lock(dir: &Path) -> DataDir {
+    let start = Instant::now();
     loop {
         match DataDir::lock(dir) {
             Ok(data) => return data,
-            Err(DiskError::InUse { .. }) if begin.elapsed() < PATIENCE => std::thread::yield_now(),
+            Err(DiskError::InUse { .. }) if start.elapsed() < PATIENCE => std::thread::yield_now(),
             Err(error) => panic!("the directory cannot be opened again: {error}"),
         }
     }

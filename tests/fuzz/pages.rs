@@ -1,4 +1,4 @@
-//! Pages and manifests: from the disk, and from a peer's snapshot.
+//! Fuzzes pages and manifests, which a node loads from disk or from a peer's snapshot.
 
 use berth_store::disk::Manifest;
 use berth_store::pages::{
@@ -6,9 +6,9 @@ use berth_store::pages::{
 };
 use rand::RngExt;
 
-use crate::Fuzz;
+use crate::Fuzzer;
 
-/// Rows of the tables that pages are taken from.
+/// Number of rows in each generated table.
 const ROWS: u32 = 150;
 const KEY: HashKey = HashKey([3; 16]);
 
@@ -16,21 +16,21 @@ fn row_hash(key: &HashKey, _: TableId, row_key: &[u8]) -> u64 {
     page_hash(key, row_key)
 }
 
-/// All keys of a page are of one hash: a tampered key still lies where it belongs, so that more of the page is read.
-fn one_hash(_: &HashKey, _: TableId, _: &[u8]) -> u64 {
+/// Hashes all keys to 0. A mutated key then still belongs to its page, so decoding gets further.
+fn constant_hash(_: &HashKey, _: TableId, _: &[u8]) -> u64 {
     0
 }
 
-/// Pages of a table, with their numbers.
-fn pages_of(fuzz: &mut Fuzz, row_hash: RowHash, long: bool) -> (u32, Vec<(u32, Vec<u8>)>) {
+/// Builds a table. Returns its page count and its numbered pages.
+fn generate_pages(fuzz: &mut Fuzzer, row_hash: RowHash, long_values: bool) -> (u32, Vec<(u32, Vec<u8>)>) {
     let mut pages = Pages::new(KEY, row_hash, ());
     let mut working = pages.working();
     for row in 0..ROWS {
         let key = format!("device-{row}");
-        let longest = if long { VALUE_BYTES_MAX } else { 60 };
+        let longest = if long_values { VALUE_BYTES_MAX } else { 60 };
         let value = vec![row as u8; fuzz.random.random_range(0..=longest)];
         let hash = working.hash_of(TableId::Devices, key.as_bytes());
-        // A page that is full refuses; what it holds is enough.
+        // A full page rejects the row. The rows that fit are enough.
         let _ = working.put(TableId::Devices, hash, key.as_bytes(), &value);
     }
     let root = working.publish(());
@@ -40,18 +40,19 @@ fn pages_of(fuzz: &mut Fuzz, row_hash: RowHash, long: bool) -> (u32, Vec<(u32, V
 }
 
 #[test]
-fn pages() {
-    let mut fuzz = Fuzz::new("pages", 3);
-    let mut read = 0;
-    for (hash, long) in [(row_hash as RowHash, false), (row_hash, true), (one_hash, false), (one_hash, true)]
+fn mutated_page_is_rejected_or_usable() {
+    let mut fuzz = Fuzzer::new("pages", 3);
+    let mut decoded = 0;
+    for (hash, long_values) in
+        [(row_hash as RowHash, false), (row_hash, true), (constant_hash, false), (constant_hash, true)]
     {
-        let (count, whole) = pages_of(&mut fuzz, hash, long);
-        let bytes: Vec<Vec<u8>> = whole.iter().map(|(_, page)| page.clone()).collect();
+        let (count, original) = generate_pages(&mut fuzz, hash, long_values);
+        let bytes: Vec<Vec<u8>> = original.iter().map(|(_, page)| page.clone()).collect();
         for _ in 0..fuzz.rounds {
-            let (number, page) = &whole[fuzz.random.random_range(0..whole.len())];
+            let (number, page) = &original[fuzz.random.random_range(0..original.len())];
             let other = &bytes[fuzz.random.random_range(0..bytes.len())];
-            let page = fuzz.tampered(page, other);
-            let _shown = fuzz.shown("a page", &page);
+            let page = fuzz.mutate(page, other);
+            let _dump = fuzz.dump_on_panic("a page", &page);
             let mut contents = Contents::expecting(
                 KEY,
                 hash,
@@ -59,19 +60,19 @@ fn pages() {
             );
             match contents.add_page(TableId::Devices, *number, &page) {
                 Ok(()) => {
-                    read += 1;
-                    used(contents);
+                    decoded += 1;
+                    exercise_rows(contents);
                 }
-                Err(PageDamage::NoSuchPage { .. }) => panic!("page {number} of {count} is one of the table"),
+                Err(PageDamage::NoSuchPage { .. }) => panic!("page {number} of {count} must exist"),
                 Err(_) => {}
             }
         }
     }
-    assert!(read > fuzz.rounds / 20, "too few tampered pages are still read: {read}");
+    assert!(decoded > fuzz.rounds / 20, "too few mutated pages decoded: {decoded}");
 }
 
-/// Reads every row, changes it, takes it out.
-fn used(contents: Contents) {
+/// Reads, updates and removes every row.
+fn exercise_rows(contents: Contents) {
     let mut pages = Pages::from_contents(contents, ());
     let root = pages.root().clone();
     assert_eq!(root.recompute_digest(), root.digest());
@@ -85,20 +86,20 @@ fn used(contents: Contents) {
     let mut working = pages.working();
     for key in &keys {
         let hash = working.hash_of(TableId::Devices, key);
-        assert!(working.get(TableId::Devices, hash, key).is_some(), "a row that is there is not found");
-        working.put(TableId::Devices, hash, key, b"another value").expect("a known key fits");
+        assert!(working.get(TableId::Devices, hash, key).is_some(), "an existing row was not found");
+        working.put(TableId::Devices, hash, key, b"another value").expect("an existing row can be updated");
     }
     for key in &keys {
         let hash = working.hash_of(TableId::Devices, key);
-        assert!(working.remove(TableId::Devices, hash, key), "a row that is there cannot be removed");
+        assert!(working.remove(TableId::Devices, hash, key), "an existing row was not removed");
     }
     let root = working.publish(());
     assert_eq!((root.row_count(TableId::Devices), root.digest()), (0, 0));
 }
 
 #[test]
-fn manifests() {
-    let mut fuzz = Fuzz::new("manifests", 1);
+fn mutated_manifest_is_rejected_or_round_trips() {
+    let mut fuzz = Fuzzer::new("manifests", 1);
     let manifest = Manifest {
         generation: 7,
         page_counts: [1, 2, 3, 4, 5, 6, 7],
@@ -108,20 +109,20 @@ fn manifests() {
         hash_key: KEY,
         meta: vec![9; 40],
     };
-    let whole = manifest.encode();
-    let (sealed, _) = whole.split_at(whole.len() - 4);
-    let mut read = 0;
+    let original = manifest.encode();
+    let (body, _) = original.split_at(original.len() - 4);
+    let mut decoded = 0;
     for round in 0..fuzz.rounds {
-        let mut bytes = fuzz.tampered(if round % 2 == 0 { sealed } else { &whole }, &whole);
+        let mut bytes = fuzz.mutate(if round % 2 == 0 { body } else { &original }, &original);
         if round % 2 == 0 {
             let crc = crc32c::crc32c(&bytes);
             bytes.extend_from_slice(&crc.to_le_bytes());
         }
-        let _shown = fuzz.shown("a manifest", &bytes);
+        let _dump = fuzz.dump_on_panic("a manifest", &bytes);
         if let Ok(manifest) = Manifest::decode(&bytes) {
-            read += 1;
+            decoded += 1;
             assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
         }
     }
-    assert!(read > fuzz.rounds / 20, "too few tampered manifests are still read: {read}");
+    assert!(decoded > fuzz.rounds / 20, "too few mutated manifests decoded: {decoded}");
 }

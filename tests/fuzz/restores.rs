@@ -1,5 +1,5 @@
-//! The directory on its pages, however it got where it is: its log applied in groups of any size, opened again after any
-//! checkpoint, taken over by another node. It is the same state, down to the digest that replicas compare.
+//! Checks that the store's state and digest depend only on the log. Batching, checkpoints, restarts and
+//! snapshot transfers must not affect them.
 
 use berth_core::model::Model;
 use berth_core::{Assign, Command, EvidenceSource, Origin, Precondition, Proposal, Timestamp};
@@ -11,25 +11,25 @@ use bytes::Bytes;
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use rand::RngExt;
 
-use crate::Fuzz;
-use crate::commands::REPLIES;
-use crate::log::{Bench, genesis};
-use crate::migrations::moving;
-use crate::moves::in_force;
+use crate::Fuzzer;
+use crate::commands::REPLIES_MAX;
+use crate::log::{TestMachine, genesis};
+use crate::migrations::model_with_migrations;
+use crate::moves::effective_mappings;
 
-/// Devices that come at once: some pages of them.
-const CROWD: u32 = 250;
-/// Commands of one entry at most.
+/// Number of devices in a bulk assignment, enough to fill several pages.
+const BATCH_SIZE: u32 = 250;
+/// Maximum number of commands per entry.
 const COMMANDS_MAX: usize = 4;
-/// Entries that are applied at once at most: more than the machine makes one root of.
+/// Maximum number of entries per `apply` call. It exceeds what the machine publishes as one root.
 const GROUP_MAX: usize = 80;
 
-impl Bench {
-    /// Applies what it lacks of a log, in groups of any size.
-    fn follow(&mut self, log: &[Payload], fuzz: &mut Fuzz) {
-        while let Some(lacking) = log.get(self.next as usize - 1..).filter(|lacking| !lacking.is_empty()) {
-            let group = fuzz.random.random_range(1..=lacking.len().min(GROUP_MAX));
-            self.apply(lacking[..group].to_vec()).unwrap();
+impl TestMachine {
+    /// Applies the missing entries of `log` in groups of random size.
+    fn catch_up(&mut self, log: &[Payload], fuzz: &mut Fuzzer) {
+        while let Some(missing) = log.get(self.next as usize - 1..).filter(|missing| !missing.is_empty()) {
+            let group = fuzz.random.random_range(1..=missing.len().min(GROUP_MAX));
+            self.apply(missing[..group].to_vec()).unwrap();
         }
     }
 
@@ -38,40 +38,40 @@ impl Bench {
         runtime.block_on(async { machine.get_snapshot_builder().await.build_snapshot().await }).unwrap().meta
     }
 
-    /// Ends as a killed process does, and starts again.
+    /// Restarts the machine without a final checkpoint, as after a crash.
     fn reopen(self) -> Self {
         let Self { machine, runtime, dir, .. } = self;
         drop((machine, runtime));
         Self::open(dir)
     }
 
-    /// Another node, which has some of the log and is sent the newest checkpoint of this one.
-    fn successor(&mut self, log: &[Payload], fuzz: &mut Fuzz) -> Self {
+    /// Creates a node that applies a prefix of `log` and then installs a snapshot of this one.
+    fn transfer_to_new_node(&mut self, log: &[Payload], fuzz: &mut Fuzzer) -> Self {
         let meta = self.checkpoint();
         let applied = meta.last_log_id.unwrap().index();
         let mut other = Self::new();
-        other.follow(&log[..fuzz.random.random_range(1..=applied as usize)], fuzz);
-        let (_, sent) = self.machine.handle().last_snapshot().unwrap();
-        let mut reader = self.machine.handle().send_snapshot(&sent).unwrap();
-        let mut receiving = other.machine.handle().receive_snapshot().unwrap();
+        other.catch_up(&log[..fuzz.random.random_range(1..=applied as usize)], fuzz);
+        let (_, snapshot) = self.machine.handle().last_snapshot().unwrap();
+        let mut reader = self.machine.handle().send_snapshot(&snapshot).unwrap();
+        let mut download = other.machine.handle().receive_snapshot().unwrap();
         while let Some(chunk) = reader.next_chunk().unwrap() {
-            receiving.write(chunk).unwrap();
+            download.write(chunk).unwrap();
         }
-        receiving.write(reader.manifest().encode()).unwrap();
-        other.machine.adopt(&meta, &receiving.finish().unwrap()).unwrap();
+        download.write(reader.manifest().encode()).unwrap();
+        other.machine.adopt(&meta, &download.finish().unwrap()).unwrap();
         other.next = applied + 1;
         other
     }
 }
 
-/// Devices on the move, a small world in which all sorts of things happen, and crowds for which pages split.
-fn some_commands(fuzz: &mut Fuzz, first: u32) -> Vec<Proposal> {
+/// Generates migrations, random commands and bulk assignments that split pages.
+fn generate_commands(fuzz: &mut Fuzzer, first: u32) -> Vec<Proposal> {
     let mut commands: Vec<Proposal> =
-        moving(fuzz, 80).1.iter().map(|(bytes, _)| decode_proposal(bytes).unwrap()).collect();
+        model_with_migrations(fuzz, 80).1.iter().map(|(bytes, _)| decode_proposal(bytes).unwrap()).collect();
     commands.extend(fuzz.history(80).into_iter().map(|(proposal, _)| proposal));
-    for crowd in 0..8 {
+    for batch in 0..8 {
         let device = |n| Assign {
-            device: format!("crowd-{}", first + crowd * CROWD / 2 + n).parse().unwrap(),
+            device: format!("bulk-{}", first + batch * BATCH_SIZE / 2 + n).parse().unwrap(),
             hub: (n % 3 > 0).then(|| HUBS[3].parse().unwrap()),
             status: None,
             labels: None,
@@ -82,64 +82,64 @@ fn some_commands(fuzz: &mut Fuzz, first: u32) -> Vec<Proposal> {
             evidence: EvidenceSource::Import,
         };
         let at = fuzz.random.random_range(2..commands.len());
-        commands.insert(at, anonymous(Command::BatchAssign((0..CROWD).map(device).collect())));
+        commands.insert(at, anonymous(Command::BatchAssign((0..BATCH_SIZE).map(device).collect())));
     }
     commands
 }
 
 #[test]
-fn the_same_directory_by_any_way() {
-    let mut fuzz = Fuzz::new("the same directory by any way", 4);
-    let (mut bench, mut twin) = (Bench::new(), Bench::new());
-    let (mut model, mut stamped) = (Model::with_replies_max(REPLIES), NOW_FIRST);
-    let (mut log, mut coming) = (vec![genesis()], Vec::new().into_iter());
+fn state_is_identical_after_restart_or_snapshot() {
+    let mut fuzz = Fuzzer::new("restarts and snapshots", 4);
+    let (mut node, mut reference) = (TestMachine::new(), TestMachine::new());
+    let (mut model, mut log_time) = (Model::with_replies_max(REPLIES_MAX), NOW_FIRST);
+    let (mut log, mut pending) = (vec![genesis()], Vec::new().into_iter());
     let (mut checkpoints, mut restarts, mut installs) = (0, 0, 0);
     for round in 0..fuzz.rounds {
-        if coming.len() == 0 {
-            coming = some_commands(&mut fuzz, round * CROWD).into_iter();
+        if pending.len() == 0 {
+            pending = generate_commands(&mut fuzz, round * BATCH_SIZE).into_iter();
         }
-        stamped = Timestamp(stamped.0 + 7);
+        log_time = Timestamp(log_time.0 + 7);
         let mut commands: Vec<Bytes> = Vec::new();
-        for mut proposal in coming.by_ref().take(fuzz.random.random_range(1..=COMMANDS_MAX)) {
+        for mut proposal in pending.by_ref().take(fuzz.random.random_range(1..=COMMANDS_MAX)) {
             if fuzz.random.random_bool(0.5) {
-                // Few of them, so that some come again.
-                proposal.request_id = Some(request_id(stamped, fuzz.random.random_range(0..3)));
+                // Use few distinct request IDs, so that some repeat.
+                proposal.request_id = Some(request_id(log_time, fuzz.random.random_range(0..3)));
             }
             commands.push(encode_proposal(&proposal).unwrap());
         }
         for command in &commands {
-            // Refusals are part of a history.
-            let _ = model.propose(&decode_proposal(command).unwrap(), stamped);
+            // Rejections are expected.
+            let _ = model.propose(&decode_proposal(command).unwrap(), log_time);
         }
-        log.push(Payload::commands(stamped.0, &commands).unwrap());
-        twin.apply(log[log.len() - 1..].to_vec()).unwrap();
+        log.push(Payload::commands(log_time.0, &commands).unwrap());
+        reference.apply(log[log.len() - 1..].to_vec()).unwrap();
         match fuzz.random.random_range(0..20) {
             0 | 1 => {
-                bench.checkpoint();
+                node.checkpoint();
                 checkpoints += 1;
             }
             2 => {
-                bench = bench.reopen();
+                node = node.reopen();
                 restarts += 1;
             }
             3 => {
-                bench = bench.successor(&log, &mut fuzz);
+                node = node.transfer_to_new_node(&log, &mut fuzz);
                 installs += 1;
             }
             4..8 => {}
             _ => continue,
         }
-        bench.follow(&log, &mut fuzz);
-        let [here, there] = [&bench, &twin].map(|node| node.machine.handle().reader().snapshot());
-        // It has all rows in it, and the positions beside them: the range of replies and the next numbers too.
-        assert_eq!(here.digest(), there.digest(), "entry {}", log.len());
-        assert!(here.label_sets().eq(there.label_sets()));
-        here.recount().expect("the counters agree with the rows");
-        assert_eq!(here.revision(), model.revision, "the pages and the model decided differently");
+        node.catch_up(&log, &mut fuzz);
+        let [actual, expected] = [&node, &reference].map(|node| node.machine.handle().reader().snapshot());
+        // The digest covers all rows and the metadata, including the reply range and the next object numbers.
+        assert_eq!(actual.digest(), expected.digest(), "entry {}", log.len());
+        assert!(actual.label_sets().eq(expected.label_sets()));
+        actual.recount().expect("the counters agree with the rows");
+        assert_eq!(actual.revision(), model.revision, "the store and the model diverged");
     }
-    bench.follow(&log, &mut fuzz);
-    assert_eq!(bench.devices(), in_force(&model));
-    let snapshot = bench.machine.handle().reader().snapshot();
+    node.catch_up(&log, &mut fuzz);
+    assert_eq!(node.devices(), effective_mappings(&model));
+    let snapshot = node.machine.handle().reader().snapshot();
     assert_eq!(snapshot.topology(), &model.topology);
     println!(
         "{checkpoints} checkpoints, {restarts} restarts, {installs} installs, {} pages of devices, revision {}",

@@ -1,4 +1,4 @@
-//! Messages of clients and peers, as prost and the conversions read them; and errors as a client reads them.
+//! Fuzzes the decoding and conversion of client messages, peer messages and error details.
 
 use berth_core::{Command, EvidenceSource, ObjectPatch, Origin, TopologyEdit};
 use berth_proto::convert::{
@@ -17,11 +17,10 @@ use prost::Message;
 use rand::RngExt;
 use tonic::{Code, Status};
 
-use crate::Fuzz;
-use crate::commands::{decided, populated, proposals};
+use crate::Fuzzer;
+use crate::commands::{decide_and_check, populated_model, proposal_corpus};
 
-/// Messages of each kind that a test starts from.
-const CORPUS: usize = 24;
+const CORPUS_SIZE: usize = 24;
 
 fn consistencies() -> Vec<v1::Consistency> {
     use v1::consistency::Level;
@@ -39,7 +38,7 @@ fn consistencies() -> Vec<v1::Consistency> {
     levels.map(|level| v1::Consistency { level: Some(level) }).into()
 }
 
-/// A whole topology with every field set.
+/// Returns a topology with every field set.
 pub fn desired() -> v1::DesiredTopology {
     let limit = |devices| Some(v1::DesiredLimit { devices: Some(devices) });
     let capacity = Some(v1::DesiredCapacity { soft: limit(5), hard: limit(9) });
@@ -77,26 +76,26 @@ pub fn desired() -> v1::DesiredTopology {
     }
 }
 
-pub fn assignments(fuzz: &mut Fuzz) -> Vec<v1::DeviceAssignment> {
-    (0..CORPUS).map(|_| assignment_message(&fuzz.draw(&assign()))).collect()
+pub fn assignments(fuzz: &mut Fuzzer) -> Vec<v1::DeviceAssignment> {
+    (0..CORPUS_SIZE).map(|_| assignment_message(&fuzz.draw(&assign()))).collect()
 }
 
-pub fn packed(one: &v1::DeviceAssignment) -> v1::PackedAssignment {
+pub fn packed(assignment: &v1::DeviceAssignment) -> v1::PackedAssignment {
     v1::PackedAssignment {
-        hub: one.hub.clone(),
+        hub: assignment.hub.clone(),
         packed_device_ids: pack_ids(["d0", "d1", "d#7"]),
-        status: one.status,
-        labels: one.labels.clone(),
-        scope: one.scope.clone(),
-        precondition: one.precondition,
+        status: assignment.status,
+        labels: assignment.labels.clone(),
+        scope: assignment.scope.clone(),
+        precondition: assignment.precondition,
     }
 }
 
-/// Requests that assign: what passes the conversions is a command like any other.
+/// Any request that passes validation must be safe to log and decide.
 #[test]
-fn assignments_of_clients() {
-    let mut fuzz = Fuzz::new("assignments of clients", 1);
-    let model = populated(&mut fuzz);
+fn validated_assignments_can_be_logged_and_decided() {
+    let mut fuzz = Fuzzer::new("assignments", 1);
+    let model = populated_model(&mut fuzz);
     let single = assignments(&mut fuzz);
     let corpus: Vec<Vec<u8>> = single
         .chunks(3)
@@ -109,10 +108,10 @@ fn assignments_of_clients() {
         })
         .map(|request| request.encode_to_vec())
         .collect();
-    let mut read = 0;
+    let mut decoded = 0;
     for _ in 0..fuzz.rounds {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a batch of assignments", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a batch of assignments", &bytes);
         let Ok(request) = v1::BatchAssignRequest::decode(bytes.as_slice()) else { continue };
         let envelope = Envelope::from_fields(&request.request_id, &request.reason);
         let mut reader = AssignReader::new(Origin::Placed, EvidenceSource::Operator);
@@ -124,30 +123,30 @@ fn assignments_of_clients() {
             reader.read_packed(|| format!("packed[{n}]"), item, &mut assigns);
         }
         if let (Ok(()), Ok(envelope)) = (reader.take_error(), envelope) {
-            read += 1;
+            decoded += 1;
             let command = Command::BatchAssign(assigns);
             let mut proposal = anonymous(command);
             (proposal.request_id, proposal.reason) = (envelope.request_id, envelope.reason);
-            let logged = encode_proposal(&proposal).expect("what the conversions let through can be logged");
-            let logged = decode_proposal(&logged).expect("what was logged can be read");
-            decided(&model, &logged, NOW_FIRST);
+            let logged = encode_proposal(&proposal).expect("a validated request encodes");
+            let logged = decode_proposal(&logged).expect("a logged proposal decodes");
+            decide_and_check(&model, &logged, NOW_FIRST);
         }
     }
-    assert!(read > fuzz.rounds / 50, "too few tampered requests are still read: {read}");
+    assert!(decoded > fuzz.rounds / 50, "too few mutated requests decoded: {decoded}");
 }
 
 #[test]
-fn topologies_of_clients() {
-    let mut fuzz = Fuzz::new("topologies of clients", 1);
-    let model = populated(&mut fuzz);
-    let whole = desired();
+fn validated_topologies_can_be_logged_and_decided() {
+    let mut fuzz = Fuzzer::new("topologies", 1);
+    let model = populated_model(&mut fuzz);
+    let topology = desired();
     let stamp = v1::Stamp {
         name: "alpha".to_owned(),
         state: 1,
         labels: [("ring".to_owned(), "2".to_owned())].into(),
         capacity: Some(v1::Capacity { soft: Some(1), hard: None }),
         app_endpoint: "https://a.example".to_owned(),
-        cost: whole.stamps[0].cost.clone(),
+        cost: topology.stamps[0].cost.clone(),
         revision: 3,
     };
     let hub = v1::Hub {
@@ -164,17 +163,17 @@ fn topologies_of_clients() {
     };
     let mask = prost_types::FieldMask { paths: vec!["state".to_owned(), "capacity.soft".to_owned()] };
     let corpus = vec![
-        whole.encode_to_vec(),
+        topology.encode_to_vec(),
         stamp.encode_to_vec(),
         hub.encode_to_vec(),
         scope.encode_to_vec(),
-        whole.routes[0].encode_to_vec(),
+        topology.routes[0].encode_to_vec(),
         mask.encode_to_vec(),
     ];
-    let mut read = 0;
+    let mut decoded = 0;
     for _ in 0..fuzz.rounds {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a topology", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a topology", &bytes);
         let mask = prost_types::FieldMask::decode(bytes.as_slice()).ok();
         let revision = fuzz.random.random_range(0..3);
         let [stamp, updated_stamp] = [(); 2].map(|()| v1::Stamp::decode(bytes.as_slice()).ok());
@@ -203,19 +202,20 @@ fn topologies_of_clients() {
         let edits: Vec<TopologyEdit> =
             single.chain(desired_edit(described, fuzz.random.random()).ok()).collect();
         for edit in edits {
-            read += u32::from(edit.patches.iter().any(|(_, patch)| !matches!(patch, ObjectPatch::Route(_))));
+            decoded +=
+                u32::from(edit.patches.iter().any(|(_, patch)| !matches!(patch, ObjectPatch::Route(_))));
             let proposal = anonymous(Command::Topology(edit));
-            let logged = encode_proposal(&proposal).expect("what the conversions let through can be logged");
-            let logged = decode_proposal(&logged).expect("what was logged can be read");
-            decided(&model, &logged, NOW_FIRST);
+            let logged = encode_proposal(&proposal).expect("a validated request encodes");
+            let logged = decode_proposal(&logged).expect("a logged proposal decodes");
+            decide_and_check(&model, &logged, NOW_FIRST);
         }
     }
-    assert!(read > fuzz.rounds / 50, "too few tampered topologies are still read: {read}");
+    assert!(decoded > fuzz.rounds / 50, "too few mutated topologies decoded: {decoded}");
 }
 
 #[test]
-fn lookups_of_clients() {
-    let mut fuzz = Fuzz::new("lookups of clients", 1);
+fn mutated_lookups_parse_consistently() {
+    let mut fuzz = Fuzzer::new("lookups", 1);
     let corpus: Vec<Vec<u8>> = consistencies()
         .into_iter()
         .map(|consistency| v1::BatchLookupRequest {
@@ -226,8 +226,8 @@ fn lookups_of_clients() {
         .map(|request| request.encode_to_vec())
         .collect();
     for _ in 0..fuzz.rounds {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a batch of lookups", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a batch of lookups", &bytes);
         let Ok(request) = v1::BatchLookupRequest::decode(bytes.as_slice()) else { continue };
         if let Ok(consistency) = Consistency::from_message(request.consistency.as_ref()) {
             assert_eq!(Consistency::from_message(Some(&consistency.to_message())).unwrap(), consistency);
@@ -236,51 +236,54 @@ fn lookups_of_clients() {
     }
 }
 
-/// Errors of a node, as a client reads them: from the details that it finds, or without.
 #[test]
-fn errors_of_nodes() {
-    let mut fuzz = Fuzz::new("errors of nodes", 1);
+fn mutated_error_details_stay_errors_when_forwarded() {
+    let mut fuzz = Fuzzer::new("error details", 1);
     let errors = [
-        ApiError::NotServing { state: "it starts".to_owned() },
+        ApiError::NotServing { state: "it is starting".to_owned() },
         ApiError::DiskFull { free_bytes: 1, needed_bytes: 2 },
         ApiError::invalid("device_id", "is wrong"),
-        ApiError::NoQuorum { cause: "nobody leads".to_owned() },
+        ApiError::NoQuorum { cause: "no leader is known".to_owned() },
         ApiError::NotLeader { leader: None },
     ];
     let statuses: Vec<Status> = errors.into_iter().map(Status::from).collect();
     let corpus: Vec<Vec<u8>> = statuses.iter().map(|status| status.details().to_vec()).collect();
     for _ in 0..fuzz.rounds {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("the details of an error", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("the details of an error", &bytes);
         let code = Code::from_i32(fuzz.random.random_range(0..17));
-        let status = Status::with_details(code, "told", Bytes::from(bytes.clone()));
-        let read = ApiError::from(&status);
-        let told = Status::from(read.clone());
-        assert_ne!(told.code(), Code::Ok, "{read}");
-        // What was understood once is understood alike by the next, though it may be told at more length.
-        assert_eq!(std::mem::discriminant(&ApiError::from(&told)), std::mem::discriminant(&read), "{read}");
+        let status = Status::with_details(code, "message", Bytes::from(bytes.clone()));
+        let decoded = ApiError::from(&status);
+        let forwarded = Status::from(decoded.clone());
+        assert_ne!(forwarded.code(), Code::Ok, "{decoded}");
+        // Forwarding preserves the variant, although the message may grow.
+        assert_eq!(
+            std::mem::discriminant(&ApiError::from(&forwarded)),
+            std::mem::discriminant(&decoded),
+            "{decoded}"
+        );
     }
 }
 
-/// Messages between nodes: appended entries down to their commands, heads of snapshots, envelopes.
+/// Covers append requests and their commands, snapshot heads, votes and envelopes.
 #[test]
-fn messages_of_peers() {
-    let mut fuzz = Fuzz::new("messages of peers", 1);
-    let model = populated(&mut fuzz);
-    let commands: Vec<Bytes> = proposals(&mut fuzz).into_iter().map(Bytes::from).collect();
-    let at = |index| Some(internal::LogPosition { term: 4, index });
+fn mutated_peer_messages_never_panic() {
+    let mut fuzz = Fuzzer::new("peer messages", 1);
+    let model = populated_model(&mut fuzz);
+    let commands: Vec<Bytes> = proposal_corpus(&mut fuzz).into_iter().map(Bytes::from).collect();
+    let position = |index| Some(internal::LogPosition { term: 4, index });
     let vote = internal::VoteState { term: 5, node: 2, committed: true };
     let mut corpus: Vec<Vec<u8>> = commands
         .chunks(4)
         .zip(1..)
-        .map(|(some, index)| {
-            let payload = berth_store::payload::Payload::commands(9, some).unwrap();
+        .map(|(batch, index)| {
+            let payload = berth_store::payload::Payload::commands(9, batch).unwrap();
             let entry = internal::LogEntry { term: 4, index, kind: 1, body: payload.to_bytes() };
             internal::AppendRequest {
                 format: 1,
                 vote: Some(vote),
-                previous: at(index - 1),
-                committed: at(index - 1),
+                previous: position(index - 1),
+                committed: position(index - 1),
                 entries: vec![entry],
             }
             .encode_to_vec()
@@ -288,13 +291,18 @@ fn messages_of_peers() {
         .collect();
     let membership = encode_stored_membership(&berth_store::raft::StoredMembership::default());
     corpus.push(
-        internal::SnapshotHead { format: 1, vote: Some(vote), last: at(9), membership: membership.into() }
-            .encode_to_vec(),
+        internal::SnapshotHead {
+            format: 1,
+            vote: Some(vote),
+            last: position(9),
+            membership: membership.into(),
+        }
+        .encode_to_vec(),
     );
-    let mut read = 0;
+    let mut decoded = 0;
     for _ in 0..fuzz.rounds {
-        let bytes = fuzz.tampered_one(&corpus);
-        let _shown = fuzz.shown("a message of a peer", &bytes);
+        let bytes = fuzz.mutate_any(&corpus);
+        let _dump = fuzz.dump_on_panic("a peer message", &bytes);
         if let Ok(head) = internal::SnapshotHead::decode(bytes.as_slice()) {
             let _ = decode_stored_membership(&head.membership);
         }
@@ -306,10 +314,10 @@ fn messages_of_peers() {
             let Ok(EntryPayload::Normal(payload)) = decode_entry(kind, &entry.body) else { continue };
             let Ok(Frame::Commands { commands, .. }) = payload.frame() else { continue };
             for proposal in commands.into_iter().filter_map(|command| decode_proposal(command).ok()) {
-                read += 1;
-                decided(&model, &proposal, NOW_FIRST);
+                decoded += 1;
+                decide_and_check(&model, &proposal, NOW_FIRST);
             }
         }
     }
-    assert!(read > fuzz.rounds / 50, "too few tampered commands are still read: {read}");
+    assert!(decoded > fuzz.rounds / 50, "too few mutated commands decoded: {decoded}");
 }
