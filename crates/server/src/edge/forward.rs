@@ -253,7 +253,9 @@ fn lost_response_status(method: Method, deadline: Option<Instant>, cause: &str) 
     let timed_out = deadline.is_some_and(|deadline| deadline <= Instant::now());
     match (method.mutates, timed_out) {
         (true, _) => ApiError::OutcomeUnknown { request_id: None, cause, timed_out },
-        (false, true) => ApiError::DeadlineExceeded { waiting_for: "the leader's response".to_owned() },
+        (false, true) => {
+            ApiError::DeadlineExceeded { waiting_for: "waiting for the leader's response".to_owned() }
+        }
         (false, false) => ApiError::NoQuorum { cause },
     }
     .into()

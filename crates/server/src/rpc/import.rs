@@ -96,7 +96,7 @@ impl Api {
     ) -> Result<ImportStream, Status> {
         let first = tokio::time::timeout(START_TIMEOUT, messages.message()).await;
         let first = first.map_err(|_| ApiError::DeadlineExceeded {
-            waiting_for: "the first message of the import".to_owned(),
+            waiting_for: "waiting for the first message of the import".to_owned(),
         })?;
         let options = match first?.and_then(|first| first.message) {
             Some(Message::Start(start)) => ImportOptions::from_start(actor, &start)?,

@@ -140,7 +140,7 @@ async fn next_message(
     match tokio::time::timeout(timeout, messages.message()).await {
         Ok(message) => message,
         Err(_) => {
-            let waiting_for = "the next message of the plan".to_owned();
+            let waiting_for = "waiting for the next message of the plan".to_owned();
             Err(ApiError::DeadlineExceeded { waiting_for }.into())
         }
     }

@@ -68,7 +68,7 @@ impl Api {
     ) -> Result<StageStream, Status> {
         let first = tokio::time::timeout(START_TIMEOUT, messages.message()).await;
         let first = first.map_err(|_| ApiError::DeadlineExceeded {
-            waiting_for: "the first staging message".to_owned(),
+            waiting_for: "waiting for the first staging message".to_owned(),
         })?;
         let Some(Message::Start(start)) = first?.and_then(|first| first.message) else {
             return Err(
