@@ -1,11 +1,11 @@
-//! Azure Resource Manager, as far as endpoints of Traffic Manager need it.
+//! A rate-limited Azure Resource Manager (ARM) client for Traffic Manager endpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::id::{ArmName, HostName};
 use berth_azure::traffic_manager::{
-    EndpointChange, EndpointKind as Kind, EndpointProperties, EndpointStatus, ProfileName, Service,
+    EndpointChange, EndpointKind as ArmEndpointKind, EndpointProperties, EndpointStatus, ProfileName, Service,
 };
 use berth_azure::{
     AzureError, Client, Credential, CredentialLoader, EndpointError, Missing, System, Transport,
@@ -19,57 +19,50 @@ use crate::metrics::ReconcileMetrics;
 use crate::raft::Clock;
 use crate::reconcile::{Trouble, millis, trouble};
 
-/// Calls of ARM a minute, over all profiles: far below what it allows one caller in one subscription (Azure Resource
-/// Manager, request limits and throttling).
+/// Shared by all profiles, and far below ARM's limit per caller and subscription (ARM, request limits and
+/// throttling).
 const CALLS_PER_MINUTE: u64 = 120;
-/// Calls that may be made at once.
 const CALLS_BURST: u64 = 10;
-/// Calls that one look at an endpoint takes at most: it is read, written, and read again where it is not known what came of
-/// that; or it is read, and then its profile.
-const CALLS_OF_A_LOOK: u64 = 3;
-/// What one call costs. A bucket gains its rate a minute in each of these parts of a minute, one a millisecond.
+/// Maximum calls per attempt: a read, a write, and another read if the write's outcome is unknown.
+const CALLS_PER_ATTEMPT: u64 = 3;
+/// Tokens per call. At this scale, a rate of N calls per minute adds N tokens per millisecond.
 const CALL: u64 = 60_000;
-/// How long a read may take.
-const READ_WITHIN: Duration = Duration::from_secs(10);
-/// How long ARM is left alone where it throttled without saying for how long.
-const THROTTLED: Duration = Duration::from_secs(10);
-/// Longest time that ARM is left alone, whatever it asked for.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Back-off after throttling without `Retry-After`.
+const THROTTLED_DEFAULT: Duration = Duration::from_secs(10);
+/// Upper bound for `Retry-After`.
 const THROTTLED_MAX: Duration = Duration::from_secs(3_600);
 
 const GET_ENDPOINT: &str = "get endpoint";
 const GET_PROFILE: &str = "get profile";
 const PATCH_ENDPOINT: &str = "patch endpoint";
 
-/// Azure Resource Manager, within its budget.
+// RENAME Arm=ArmClient
 pub struct Arm {
     client: Client,
     host: HostName,
     credential: Arc<Credential>,
     clock: Arc<dyn Clock>,
     metrics: Arc<ReconcileMetrics>,
-    bucket: Mutex<Bucket>,
+    bucket: Mutex<ArmBudget>,
 }
 
-/// Why ARM gave no answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum NoAnswer {
-    /// It may not be asked now, but after this time.
-    NotNow(Duration),
-    /// It has no such endpoint.
+pub(super) enum ArmError {
+    /// The budget or a back-off forbids calls for this long.
+    RateLimited(Duration),
+    /// The endpoint, profile or resource group does not exist.
     Missing(String),
-    /// It was not the time to write. Nothing was.
+    /// The write fence prevented the write.
     Fenced(NoWrite),
-    /// It cannot be told whether it did what it was asked.
-    Unknown(Trouble),
-    /// It failed, or refused.
+    /// The write may have been applied.
+    OutcomeUnknown(Trouble),
     Failed(Trouble),
 }
 
 impl Arm {
-    /// ARM where the configuration says that it is; none without a credential. Nothing is called or read yet.
-    ///
-    /// # Errors
-    /// [`EndpointError`] where the certificate file is unreadable or addresses make no sense.
+    /// Returns `None` if no credential is configured. Makes no call. Fails on an invalid address or
+    /// certificate file.
     pub fn new(
         config: &AzureConfig,
         clock: Arc<dyn Clock>,
@@ -77,53 +70,53 @@ impl Arm {
     ) -> Result<Option<Self>, EndpointError> {
         let Some(source) = &config.arm_credential else { return Ok(None) };
         let Ok(host) = HostName::new(config.cloud.arm_host()) else { return Ok(None) };
-        let surroundings = Arc::new(System::new());
+        let runtime = Arc::new(System::new());
         let endpoints = config.endpoints()?;
         let transport = Transport::new(endpoints.clone())?;
-        // Who asks decides about repeats, and what has not ended by then is looked at again.
-        let client = Client::new(transport, surroundings.clone()).within(READ_WITHIN).attempts(1);
-        let credential =
-            CredentialLoader::new(config.cloud, endpoints, surroundings).resource_manager(source);
+        // The caller retries.
+        let client = Client::new(transport, runtime.clone()).within(READ_TIMEOUT).attempts(1);
+        let credential = CredentialLoader::new(config.cloud, endpoints, runtime).resource_manager(source);
         Ok(Some(Self { client, host, credential, clock, metrics, bucket: Mutex::default() }))
     }
 
-    /// Begins a term: what the leader before it was about to ask may still come.
-    pub(super) fn begin(&self) {
-        *self.bucket.lock() = Bucket { filled_ms: self.now_ms(), ..Bucket::default() };
+    /// Empties the budget for a new term, because the previous leader's calls may still be in flight.
+    pub(super) fn start_term(&self) {
+        *self.bucket.lock() = ArmBudget { filled_ms: self.now_ms(), ..ArmBudget::default() };
     }
 
-    /// Whether there is room for all calls of one look. Else one of them would be spent on what the next one needs too.
-    pub(super) fn is_ready(&self) -> Result<(), NoAnswer> {
-        self.bucket.lock().has(CALLS_OF_A_LOOK, self.now_ms()).map_err(NoAnswer::NotNow)
+    /// Checks that the budget covers a whole attempt. Otherwise repeated first reads would starve the write.
+    pub(super) fn check_budget(&self) -> Result<(), ArmError> {
+        self.bucket.lock().has(CALLS_PER_ATTEMPT, self.now_ms()).map_err(ArmError::RateLimited)
     }
 
-    /// What an endpoint is.
-    pub(super) async fn endpoint(&self, step: &TrafficStep) -> Result<EndpointSetting, NoAnswer> {
+    pub(super) async fn endpoint(&self, step: &TrafficStep) -> Result<EndpointSetting, ArmError> {
         let (service, name) = self.service(step)?;
         self.take(GET_ENDPOINT)?;
-        let answer = service.endpoint(&kind_of(step.kind), &name).await;
-        let endpoint = self.heard(GET_ENDPOINT, answer, false)?;
-        Ok(setting_of(&endpoint.properties))
+        let response = service.endpoint(&arm_kind(step.kind), &name).await;
+        let endpoint = self.finish_call(GET_ENDPOINT, response, false)?;
+        Ok(endpoint_setting(&endpoint.properties))
     }
 
-    /// For how long answers of the profile are remembered, in seconds.
-    pub(super) async fn ttl(&self, step: &TrafficStep) -> Result<u64, NoAnswer> {
+    /// Returns the profile's DNS TTL in seconds.
+    pub(super) async fn ttl(&self, step: &TrafficStep) -> Result<u64, ArmError> {
         let (service, _) = self.service(step)?;
         self.take(GET_PROFILE)?;
-        let answer = service.profile().await;
-        let profile = self.heard(GET_PROFILE, answer, false)?;
-        profile.properties.dns_config.and_then(|dns| dns.ttl).ok_or_else(|| {
-            NoAnswer::Failed(Trouble::Nonsense("the profile tells no time to live".to_owned()))
-        })
+        let response = service.profile().await;
+        let profile = self.finish_call(GET_PROFILE, response, false)?;
+        profile
+            .properties
+            .dns_config
+            .and_then(|dns| dns.ttl)
+            .ok_or_else(|| ArmError::Failed(Trouble::Nonsense("the profile has no DNS TTL".to_owned())))
     }
 
-    /// Changes an endpoint, with leave that is asked for right before it; what it is then.
+    /// Changes an endpoint and returns its new setting. Calls `permit` immediately before the request.
     pub(super) async fn change(
         &self,
         step: &TrafficStep,
         setting: &EndpointSetting,
-        leave: impl FnOnce() -> Result<WriteLeave, NoWrite>,
-    ) -> Result<EndpointSetting, NoAnswer> {
+        permit: impl FnOnce() -> Result<WriteLeave, NoWrite>,
+    ) -> Result<EndpointSetting, ArmError> {
         let (service, name) = self.service(step)?;
         let status = setting.is_enabled.map(|is_enabled| match is_enabled {
             true => EndpointStatus::Enabled,
@@ -132,16 +125,16 @@ impl Arm {
         let change =
             EndpointChange { status, weight: setting.weight.map(u32::from), ..EndpointChange::default() };
         self.take(PATCH_ENDPOINT)?;
-        let within = leave().map_err(NoAnswer::Fenced)?.within;
-        let answer = service.within(within).patch_endpoint(&kind_of(step.kind), &name, &change).await;
-        let endpoint = self.heard(PATCH_ENDPOINT, answer, true)?;
-        Ok(setting_of(&endpoint.properties))
+        let within = permit().map_err(ArmError::Fenced)?.within;
+        let response = service.within(within).patch_endpoint(&arm_kind(step.kind), &name, &change).await;
+        let endpoint = self.finish_call(PATCH_ENDPOINT, response, true)?;
+        Ok(endpoint_setting(&endpoint.properties))
     }
 
-    fn service(&self, step: &TrafficStep) -> Result<(Service, ArmName), NoAnswer> {
+    fn service(&self, step: &TrafficStep) -> Result<(Service, ArmName), ArmError> {
         let name = |name: &berth_core::ArmName| {
             ArmName::new(name.as_str())
-                .map_err(|error| NoAnswer::Failed(Trouble::Nonsense(error.to_string())))
+                .map_err(|error| ArmError::Failed(Trouble::Nonsense(error.to_string())))
         };
         let profile = ProfileName {
             subscription: name(&step.profile.subscription)?,
@@ -153,40 +146,40 @@ impl Arm {
         Ok((service, name(&step.endpoint)?))
     }
 
-    fn take(&self, operation: &'static str) -> Result<(), NoAnswer> {
+    fn take(&self, operation: &'static str) -> Result<(), ArmError> {
         self.bucket.lock().take(self.now_ms()).map_err(|wait| {
             self.metrics.called(operation, "over_budget");
-            NoAnswer::NotNow(wait)
+            ArmError::RateLimited(wait)
         })
     }
 
-    /// Counts an answer, and minds what it asks for.
-    fn heard<T>(
+    /// Counts the call, backs off after throttling and classifies the error.
+    fn finish_call<T>(
         &self,
         operation: &'static str,
-        answer: Result<T, AzureError>,
+        response: Result<T, AzureError>,
         is_write: bool,
-    ) -> Result<T, NoAnswer> {
-        let error = match answer {
-            Ok(answer) => {
+    ) -> Result<T, ArmError> {
+        let error = match response {
+            Ok(response) => {
                 self.metrics.called(operation, "ok");
-                return Ok(answer);
+                return Ok(response);
             }
             Err(error) => error,
         };
         let kinds = [Missing::Endpoint, Missing::Profile, Missing::ResourceGroup];
         let is_missing = kinds.into_iter().any(|kind| error.is_missing(kind));
         let is_unknown = is_write && error.outcome_unknown();
-        let trouble = trouble(error);
-        self.metrics.called(operation, if is_missing { "missing" } else { trouble.outcome() });
-        if let Trouble::Throttled { retry_after, .. } = &trouble {
-            let wait = retry_after.unwrap_or(THROTTLED).min(THROTTLED_MAX);
-            self.bucket.lock().close(self.now_ms(), wait);
+        let error = trouble(error);
+        self.metrics.called(operation, if is_missing { "missing" } else { error.outcome() });
+        if let Trouble::Throttled { retry_after, .. } = &error {
+            let wait = retry_after.unwrap_or(THROTTLED_DEFAULT).min(THROTTLED_MAX);
+            self.bucket.lock().back_off(self.now_ms(), wait);
         }
         Err(match (is_missing, is_unknown) {
-            (true, _) => NoAnswer::Missing(trouble.to_string()),
-            (false, true) => NoAnswer::Unknown(trouble),
-            (false, false) => NoAnswer::Failed(trouble),
+            (true, _) => ArmError::Missing(error.to_string()),
+            (false, true) => ArmError::OutcomeUnknown(error),
+            (false, false) => ArmError::Failed(error),
         })
     }
 
@@ -195,16 +188,16 @@ impl Arm {
     }
 }
 
-fn kind_of(kind: EndpointKind) -> Kind {
+fn arm_kind(kind: EndpointKind) -> ArmEndpointKind {
     match kind {
-        EndpointKind::Azure => Kind::Azure,
-        EndpointKind::External => Kind::External,
-        EndpointKind::Nested => Kind::Nested,
+        EndpointKind::Azure => ArmEndpointKind::Azure,
+        EndpointKind::External => ArmEndpointKind::External,
+        EndpointKind::Nested => ArmEndpointKind::Nested,
     }
 }
 
-/// What of an endpoint may turn; what Azure tells in a way that is not known is not told.
-fn setting_of(properties: &EndpointProperties) -> EndpointSetting {
+/// Extracts the settings that a migration can change. Unrecognized values become `None`.
+fn endpoint_setting(properties: &EndpointProperties) -> EndpointSetting {
     EndpointSetting {
         weight: properties.weight.and_then(|weight| u16::try_from(weight).ok()),
         is_enabled: match &properties.endpoint_status {
@@ -215,40 +208,39 @@ fn setting_of(properties: &EndpointProperties) -> EndpointSetting {
     }
 }
 
-/// How many calls may be made, by a time that is never set back. A term begins with none.
+/// A token bucket on the monotonic clock. It starts empty.
 #[derive(Debug, Default)]
-struct Bucket {
-    /// In parts of [`CALL`].
-    content: u64,
+struct ArmBudget {
+    /// In tokens. See [`CALL`].
+    tokens: u64,
     filled_ms: u64,
-    closed_until_ms: u64,
+    throttled_until_ms: u64,
 }
 
-impl Bucket {
-    /// Takes leave for one call, or tells when there may be leave.
+impl ArmBudget {
+    /// Charges one call, or returns the time to wait.
     fn take(&mut self, now_ms: u64) -> Result<(), Duration> {
         self.has(1, now_ms)?;
-        self.content = self.content.saturating_sub(CALL);
+        self.tokens = self.tokens.saturating_sub(CALL);
         Ok(())
     }
 
-    /// Tells when there may be leave for so many calls, where there is none now.
+    /// Checks that `calls` are available, or returns the time to wait.
     fn has(&mut self, calls: u64, now_ms: u64) -> Result<(), Duration> {
         let passed_ms = now_ms.saturating_sub(self.filled_ms);
         self.filled_ms = now_ms;
         let gained = passed_ms.saturating_mul(CALLS_PER_MINUTE);
-        self.content = self.content.saturating_add(gained).min(CALLS_BURST * CALL);
-        let closed_ms = self.closed_until_ms.saturating_sub(now_ms);
-        let lacking_ms = (calls * CALL).saturating_sub(self.content).div_ceil(CALLS_PER_MINUTE);
-        match closed_ms.max(lacking_ms) {
+        self.tokens = self.tokens.saturating_add(gained).min(CALLS_BURST * CALL);
+        let throttled_ms = self.throttled_until_ms.saturating_sub(now_ms);
+        let refill_ms = (calls * CALL).saturating_sub(self.tokens).div_ceil(CALLS_PER_MINUTE);
+        match throttled_ms.max(refill_ms) {
             0 => Ok(()),
             wait_ms => Err(Duration::from_millis(wait_ms)),
         }
     }
 
-    /// Leaves ARM alone for so long.
-    fn close(&mut self, now_ms: u64, wait: Duration) {
-        self.closed_until_ms = self.closed_until_ms.max(now_ms.saturating_add(millis(wait)));
+    fn back_off(&mut self, now_ms: u64, wait: Duration) {
+        self.throttled_until_ms = self.throttled_until_ms.max(now_ms.saturating_add(millis(wait)));
     }
 }
 
@@ -257,15 +249,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_bounded_from_the_beginning_of_a_term_on() {
-        let mut bucket = Bucket { filled_ms: 1_000_000, ..Bucket::default() };
-        assert_eq!(bucket.take(1_000_000), Err(Duration::from_millis(500)), "a term begins with none");
+    fn budget_starts_empty_and_limits_the_rate() {
+        let mut bucket = ArmBudget { filled_ms: 1_000_000, ..ArmBudget::default() };
+        assert_eq!(bucket.take(1_000_000), Err(Duration::from_millis(500)), "a term starts with no budget");
         assert_eq!(bucket.take(1_000_200), Err(Duration::from_millis(300)));
         assert_eq!(bucket.take(1_000_500), Ok(()));
         assert_eq!(
-            bucket.has(CALLS_OF_A_LOOK, 1_001_000),
+            bucket.has(CALLS_PER_ATTEMPT, 1_001_000),
             Err(Duration::from_secs(1)),
-            "for all, or for none"
+            "an attempt needs all of its calls"
         );
         let hour_ms = 3_600_000;
         let mut taken = 0;
@@ -276,12 +268,12 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_to_be_left_alone_is() {
-        let mut bucket = Bucket::default();
+    fn throttling_blocks_calls_until_retry_time() {
+        let mut bucket = ArmBudget::default();
         assert_eq!(bucket.take(60_000), Ok(()));
-        bucket.close(60_000, Duration::from_secs(30));
-        // Another call was on its way, and came back with less.
-        bucket.close(61_000, Duration::from_secs(2));
+        bucket.back_off(60_000, Duration::from_secs(30));
+        // A concurrent call returns a shorter delay.
+        bucket.back_off(61_000, Duration::from_secs(2));
         assert_eq!(bucket.take(61_000), Err(Duration::from_secs(29)));
         assert_eq!(bucket.take(90_000), Ok(()));
     }

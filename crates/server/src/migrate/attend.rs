@@ -5,8 +5,8 @@ use std::time::Duration;
 use berth_core::reconcile::{Absence, DriftClass};
 use berth_core::{ScopeNo, Status};
 
-use super::course::{Course, Open, Way, stands};
-use super::follow::LOOK_EVERY;
+use super::course::{ActiveMigration, PendingMember, Way, stands};
+use super::follow::POLL_INTERVAL;
 use crate::directory::Directory;
 use crate::reconcile::{Cause, Draft, Finding, Reconciler, Says, Survey, UNREADABLE};
 
@@ -28,10 +28,10 @@ const REREAD_AFTER: Duration = Duration::from_secs(300);
 pub(super) async fn attend(
     directory: Directory,
     reconciler: Reconciler,
-    member: Open,
-    course: Course,
+    member: PendingMember,
+    course: ActiveMigration,
     scope: Option<ScopeNo>,
-) -> (Open, Came) {
+) -> (PendingMember, Came) {
     if !stands(&directory, course) {
         return (member, Came::Changed);
     }
@@ -40,7 +40,7 @@ pub(super) async fn attend(
     let known = known.filter(|(says, age)| *says != Says::Hub || *age < REREAD_AFTER);
     // Only the hook of its group could tell the device where it goes, and notes it then. Where none ever asks, nobody does.
     let is_untold = !way.is_back() && !member.is_told && !member.is_at_target();
-    let lacks_hook = is_untold && !scope.is_some_and(|scope| reconciler.hook_asks(scope));
+    let lacks_hook = is_untold && !scope.is_some_and(|scope| reconciler.has_hook(scope));
     let came = match known {
         // It has to come, or to return, by itself.
         Some((Says::NoLever(why), _)) => match look(&reconciler, &member, way).await {
@@ -75,7 +75,7 @@ pub(super) async fn attend(
 }
 
 /// Has DPS asked where a member is.
-async fn look(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
+async fn look(reconciler: &Reconciler, member: &PendingMember, way: Way) -> Came {
     let found = reconciler.look(&member.device, member.epoch).await;
     match found.finding {
         Finding::Changed => Came::Changed,
@@ -95,7 +95,7 @@ async fn look(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
 }
 
 /// Has DPS asked whether a member has come all the same whom only the hook of its group could send, while none is known to ask.
-async fn unhooked(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
+async fn unhooked(reconciler: &Reconciler, member: &PendingMember, way: Way) -> Came {
     match look(reconciler, member, way).await {
         Came::Nothing | Came::Blocked(_) => Came::Unsent(OF_GROUP),
         came => came,
@@ -103,7 +103,7 @@ async fn unhooked(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
 }
 
 /// Has DPS asked whether a member that may have been told its target is at its source: then it is let go there.
-async fn stayed(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
+async fn stayed(reconciler: &Reconciler, member: &PendingMember, way: Way) -> Came {
     if way == Way::BackAtOnce {
         return Came::Told;
     }
@@ -112,7 +112,7 @@ async fn stayed(reconciler: &Reconciler, member: &Open, way: Way) -> Came {
         Finding::Changed | Finding::Superseded => Came::Changed,
         // It may be on its way to its target.
         Finding::Negative { kind: Absence::Enrolling, .. } => Came::NotNow(found.again_after),
-        Finding::NotVerified { .. } => Came::NotNow(found.again_after.max(LOOK_EVERY)),
+        Finding::NotVerified { .. } => Came::NotNow(found.again_after.max(POLL_INTERVAL)),
         Finding::Confirmed | Finding::Drift(_) | Finding::Negative { .. } => Came::Told,
     }
 }

@@ -1,42 +1,41 @@
-//! Bringing members back whether or not they were seen there. That asks Azure nothing, and waits for nobody who does.
+//! Resets mappings in the immediate rollback of a handover. This step neither calls Azure nor waits for it.
 
 use berth_core::{EvidenceSource, MemberEvent, MemberNotes, MigrationNo, Verb};
 use berth_store::machine::RowDamage;
 
-use super::rest::Step;
-use super::{Did, Driver, Pointing, pointing};
+use super::rest::StepThrottle;
+use super::{Driver, MemberRow, StepOutcome, member_rows};
 
 impl Driver {
-    /// Puts members of the next chunk that are at their target back on their source. The walk begins anew as long as there
-    /// are any.
-    pub(super) async fn bring_back(&mut self, no: MigrationNo) -> Did {
+    /// Maps the next chunk's arrived members back to their source. Wraps around after the last chunk.
+    pub(super) async fn reset_mappings(&mut self, no: MigrationNo) -> StepOutcome {
         let snapshot = self.directory.newest();
         let chunks = snapshot.migrations().get(no).map_or(0, |migration| migration.head.chunks);
-        let chunk = self.looking.get(&no).copied().filter(|at| *at < chunks).unwrap_or(0);
-        self.looking.insert(no, chunk + 1);
-        let there = |found: Result<Pointing, RowDamage>| match found {
-            Ok(found) if found.mapping.hub != Some(found.member.target) => None,
-            Ok(found) => Some(Ok((found.device, found.mapping.epoch))),
+        let chunk = self.next_chunks.get(&no).copied().filter(|chunk| *chunk < chunks).unwrap_or(0);
+        self.next_chunks.insert(no, chunk + 1);
+        let arrived = |row: Result<MemberRow, RowDamage>| match row {
+            Ok(row) if row.mapping.hub != Some(row.member.target) => None,
+            Ok(row) => Some(Ok((row.device, row.mapping.epoch))),
             Err(damage) => Some(Err(damage)),
         };
-        let there: Result<Vec<_>, _> = pointing(&snapshot, no, chunk, 0).filter_map(there).collect();
+        let arrived: Result<Vec<_>, _> = member_rows(&snapshot, no, chunk, 0).filter_map(arrived).collect();
         drop(snapshot);
-        match there {
+        match arrived {
             Err(damage) => {
                 tracing::error!(%damage, "a chunk of members cannot be read");
-                Did::Failed
+                StepOutcome::Failed
             }
             Ok(members) if members.is_empty() => {
                 tokio::task::yield_now().await;
-                Did::Something
+                StepOutcome::Progress
             }
             Ok(members) => {
                 let evidence = EvidenceSource::Operator;
                 let notes = MemberNotes { event: MemberEvent::Returned, evidence, members };
-                let step = Step::begin(self.directory.work());
-                let did = self.step(no, None, Verb::Note(notes), "back at once").await;
-                step.rest(self.directory.work()).await;
-                did
+                let throttle = StepThrottle::start(self.directory.work());
+                let outcome = self.step(no, None, Verb::Note(notes), "immediate rollback").await;
+                throttle.pause(self.directory.work()).await;
+                outcome
             }
         }
     }

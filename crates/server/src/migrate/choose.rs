@@ -1,4 +1,4 @@
-//! Choosing members: a walk over all devices, for those that a selector means.
+//! Scans the directory and stages the devices that match a migration's selector.
 
 use std::sync::Arc;
 
@@ -7,162 +7,155 @@ use berth_core::{DeviceId, MigrationNo, Rejection, Verb};
 use berth_store::machine::{RowDamage, Snapshot};
 
 use super::stage::Stuck;
-use super::{ACTOR, Arrival, Did, Driver, Stager};
+use super::{ACTOR, Arrival, Driver, Stager, StepOutcome};
 
-/// Devices that are looked at before others get the processor.
+/// Devices to scan before yielding to other tasks.
 const STEP_DEVICES: usize = 20_000;
 
-/// How far the walk for one migration is.
-pub(super) struct Walk {
+pub(super) struct SelectorScan {
     page: u32,
     stager: Stager,
-    others: Others,
+    exceptions: SelectionExceptions,
 }
 
-/// Devices that fit, and are in other migrations.
+/// Counts matching devices that need a mention in the migration's history.
 #[derive(Debug, Clone, Copy, Default)]
-struct Others {
-    /// Those that are left to them.
-    left: u64,
-    /// Those that an evacuation takes along.
+struct SelectionExceptions {
+    /// Devices that stay in other migrations.
+    skipped: u64,
+    /// Devices that an evacuation takes from other migrations.
     taken: u64,
-    /// Those that were refused: they changed since they were looked at, or were members before.
+    /// Devices that changed after the scan, or had already left this migration.
     refused: u64,
 }
 
 impl Driver {
-    /// Takes the next devices that fit into a migration, or seals its population at the end of the walk. Each step looks at
-    /// the newest revision: where a page splits meanwhile, its rows move to a page that is still to come.
-    pub(super) async fn choose(&mut self, no: MigrationNo) -> Did {
+    /// Stages the next matching devices, and seals the migration after the last page.
+    ///
+    /// Each step uses the newest snapshot. No row is skipped, because a page split moves rows only to later
+    /// pages.
+    pub(super) async fn select_members(&mut self, no: MigrationNo) -> StepOutcome {
         let snapshot = self.directory.newest();
-        let found_now = snapshot.migrations().get(no).filter(|found| found.head.phase == Phase::Staging);
-        let Some(spec) = found_now.map(|migration| Arc::clone(&migration.spec)) else { return Did::Nothing };
-        let Population::Selected(selector) = &spec.population else { return Did::Nothing };
-        let walk = match self.walks.remove(&no) {
-            Some(walk) => Some(walk),
+        let staging =
+            snapshot.migrations().get(no).filter(|migration| migration.head.phase == Phase::Staging);
+        let Some(spec) = staging.map(|migration| Arc::clone(&migration.spec)) else {
+            return StepOutcome::Idle;
+        };
+        let Population::Selected(selector) = &spec.population else { return StepOutcome::Idle };
+        let scan = match self.scans.remove(&no) {
+            Some(scan) => Some(scan),
             None => {
-                let who = (ACTOR, "chosen by its selector");
-                Stager::new(&self.directory, no, who, Arrival::ByPage).map(|stager| Walk {
+                let author = (ACTOR, "matched the selector");
+                Stager::new(&self.directory, no, author, Arrival::ByPage).map(|stager| SelectorScan {
                     page: 0,
                     stager,
-                    others: Others::default(),
+                    exceptions: SelectionExceptions::default(),
                 })
             }
         };
-        let Some(mut walk) = walk else { return Did::Nothing };
-        let Found { pages, devices, others } = match found(&snapshot, no, &spec, selector, walk.page) {
-            Ok(found) => found,
-            Err(damage) => {
-                tracing::error!(%damage, "the directory cannot be walked");
-                return Did::Failed;
-            }
-        };
-        walk.page += pages;
-        walk.others.left += others.left;
-        walk.others.taken += others.taken;
-        let is_last = walk.page >= snapshot.device_pages();
+        let Some(mut scan) = scan else { return StepOutcome::Idle };
+        let ScannedPages { pages, devices, exceptions } =
+            match scan_pages(&snapshot, no, &spec, selector, scan.page) {
+                Ok(scanned) => scanned,
+                Err(damage) => {
+                    tracing::error!(%damage, "cannot scan the directory");
+                    return StepOutcome::Failed;
+                }
+            };
+        scan.page += pages;
+        scan.exceptions.skipped += exceptions.skipped;
+        scan.exceptions.taken += exceptions.taken;
+        let is_last = scan.page >= snapshot.device_pages();
         drop(snapshot);
-        let mut went = Ok(());
+        let mut result = Ok(());
         for (device, source) in devices {
-            went = walk.stager.push(device, source, 0).await;
-            if went.is_err() {
+            result = scan.stager.push(device, source, 0).await;
+            if result.is_err() {
                 break;
             }
         }
-        if is_last && went.is_ok() {
-            went = walk.stager.finish().await;
+        if is_last && result.is_ok() {
+            result = scan.stager.finish().await;
         }
-        // They changed since they were looked at, and are not what is selected any more.
-        let left_out = std::mem::take(&mut walk.stager.staged().refused).len();
-        walk.others.refused += left_out as u64;
+        let left_out = std::mem::take(&mut scan.stager.staged().refused).len();
+        scan.exceptions.refused += left_out as u64;
         if left_out > 0 {
-            tracing::info!(
-                migration = no.0,
-                left_out,
-                "devices changed while they were chosen, and are left out"
-            );
+            tracing::info!(migration = no.0, left_out, "skipped devices that changed during staging");
         }
-        match went {
-            Ok(()) if is_last => self.end_of_walk(no, walk.others).await,
+        match result {
+            Ok(()) if is_last => self.finish_selection(no, scan.exceptions).await,
             Ok(()) => {
-                self.walks.insert(no, walk);
+                self.scans.insert(no, scan);
                 tokio::task::yield_now().await;
-                Did::Something
+                StepOutcome::Progress
             }
             Err(Stuck::NoRoom { source }) => {
-                let why = format!(
+                let reason = format!(
                     "the target has no room for more devices of hub `{source}`; raise its capacity and resume, or cancel"
                 );
-                self.pause(no, &why).await
+                self.pause(no, &reason).await
             }
-            // Somebody paused or cancelled it.
-            Err(Stuck::Refused(Rejection::WrongPhase { .. })) => Did::Nothing,
+            // An operator paused or cancelled the migration.
+            Err(Stuck::Refused(Rejection::WrongPhase { .. })) => StepOutcome::Idle,
             Err(Stuck::Refused(rejection)) => self.pause(no, &rejection.to_string()).await,
             Err(Stuck::Failed(error)) => {
-                tracing::debug!(migration = no.0, %error, "members could not be taken in; the walk begins anew");
-                Did::Failed
+                tracing::debug!(migration = no.0, %error, "staging failed; restarting the scan");
+                StepOutcome::Failed
             }
         }
     }
 
-    /// All devices were looked at.
-    async fn end_of_walk(&self, no: MigrationNo, others: Others) -> Did {
+    /// Seals the migration, or cancels it if it has no members.
+    async fn finish_selection(&self, no: MigrationNo, exceptions: SelectionExceptions) -> StepOutcome {
         let snapshot = self.directory.newest();
         let population = snapshot.migrations().get(no).map_or(0, |migration| migration.head.population);
         drop(snapshot);
-        // Whoever empties a hub has to know who stays there.
-        let mut but = match others.left {
+        // An operator who empties a hub needs to know how many devices remain.
+        let mut details = match exceptions.skipped {
             0 => String::new(),
-            left => format!("; {left} more that fit are in other migrations, and left to them"),
+            skipped => format!("; {skipped} more matching devices stay in other migrations"),
         };
-        if others.taken > 0 {
-            but.push_str(&format!(
-                "; {} of them were in other migrations, and have left those",
-                others.taken
-            ));
+        if exceptions.taken > 0 {
+            details.push_str(&format!("; {} of them were taken from other migrations", exceptions.taken));
         }
-        if others.refused > 0 {
-            but.push_str(&format!(
-                "; {} that fitted changed meanwhile, or had left this migration before, and are left out",
-                others.refused
+        if exceptions.refused > 0 {
+            details.push_str(&format!(
+                "; {} matching devices were skipped because they changed or had already left this migration",
+                exceptions.refused
             ));
         }
         match population {
             0 => {
-                let why =
-                    format!("no device is as its selector says, so that nothing is moved or turned{but}");
-                self.step(no, None, Verb::Cancel, &why).await
+                let reason = format!("no device matches the selector, so nothing is moved{details}");
+                self.step(no, None, Verb::Cancel, &reason).await
             }
-            _ => self.step(no, None, Verb::Seal, &format!("all that were selected are staged{but}")).await,
+            _ => self.step(no, None, Verb::Seal, &format!("all selected devices are staged{details}")).await,
         }
     }
 }
 
-/// What some pages of the directory have.
-struct Found {
-    /// How many were looked at.
+struct ScannedPages {
     pages: u32,
-    /// Devices that fit.
     devices: Vec<(DeviceId, Source)>,
-    others: Others,
+    exceptions: SelectionExceptions,
 }
 
-/// The devices that fit from a page on. Those that are in this migration are so already.
-fn found(
+/// Scans from page `from` for matching devices that are not yet members.
+fn scan_pages(
     snapshot: &Snapshot,
     no: MigrationNo,
     spec: &MigrationSpec,
     selector: &Selector,
     from: u32,
-) -> Result<Found, RowDamage> {
-    let (mut pages, mut looked, mut devices, mut others) = (0, 0, Vec::new(), Others::default());
-    while from + pages < snapshot.device_pages() && looked < STEP_DEVICES {
+) -> Result<ScannedPages, RowDamage> {
+    let (mut pages, mut scanned, mut devices, mut exceptions) =
+        (0, 0, Vec::new(), SelectionExceptions::default());
+    while from + pages < snapshot.device_pages() && scanned < STEP_DEVICES {
         snapshot.devices_in_page(from + pages, |device, mapping| {
-            looked += 1;
+            scanned += 1;
             let Some(source) = Source::of(&mapping) else { return };
-            let is_ours = mapping.member.is_some_and(|member| member.migration == no);
-            // Who is there already has nowhere to go.
-            if is_ours || spec.is_at_target(snapshot.topology(), source.hub) {
+            let is_member = mapping.member.is_some_and(|member| member.migration == no);
+            if is_member || spec.is_at_target(snapshot.topology(), source.hub) {
                 return;
             }
             let (Ok(device), Some(labels)) = (DeviceId::parse(device), snapshot.labels(mapping.labels))
@@ -172,14 +165,14 @@ fn found(
             if selector.fits(snapshot.topology(), &device, &mapping, labels) {
                 let member = mapping.member;
                 if member.is_some_and(|member| !snapshot.migrations().gives_up(&member, no)) {
-                    others.left += 1;
+                    exceptions.skipped += 1;
                 } else {
-                    others.taken += u64::from(member.is_some());
+                    exceptions.taken += u64::from(member.is_some());
                     devices.push((device, source));
                 }
             }
         })?;
         pages += 1;
     }
-    Ok(Found { pages, devices, others })
+    Ok(ScannedPages { pages, devices, exceptions })
 }

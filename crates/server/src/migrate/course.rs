@@ -6,15 +6,15 @@ use berth_core::migration::{Member, Migration, Mode, Phase, Ramp};
 use berth_core::{DeviceId, Epoch, HubNo, Mapping, MigrationNo, ScopeNo};
 use berth_store::machine::{RowDamage, Snapshot};
 
-use super::hindered::Hindered;
-use super::pace::Pass;
-use super::{Pointing, pointing};
+use super::hindered::BlockedMembers;
+use super::pace::MemberPass;
+use super::{MemberRow, member_rows};
 use crate::directory::Directory;
 use crate::reconcile::why_not_asked;
 
 /// What is under way: a migration, and where its members go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Course {
+pub(super) struct ActiveMigration {
     pub(super) no: MigrationNo,
     pub(super) way: Way,
     /// Waves that are on their way: with each the passes begin anew.
@@ -36,18 +36,18 @@ pub(super) enum Way {
 
 /// What a pass over the members is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Aim {
+pub(super) enum PassKind {
     /// Telling DPS of those that it was not told of.
-    Tell,
+    Instruct,
     /// Looking whether those that it was told of have come.
-    Look,
+    Poll,
 }
 
 /// A member that Azure has to be asked about.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Open {
+pub(super) struct PendingMember {
     /// Its position in its chunk.
-    pub(super) at: usize,
+    pub(super) position: usize,
     pub(super) device: DeviceId,
     pub(super) epoch: Epoch,
     /// Where it is.
@@ -67,7 +67,7 @@ impl Way {
     }
 }
 
-impl Open {
+impl PendingMember {
     pub(super) fn row(&self) -> (DeviceId, Epoch) {
         (self.device.clone(), self.epoch)
     }
@@ -89,8 +89,8 @@ pub(super) fn are_all_told(snapshot: &Snapshot, no: MigrationNo) -> bool {
 }
 
 /// Migrations whose members are on their way.
-pub(super) fn courses(snapshot: &Snapshot) -> Vec<Course> {
-    let under_way = snapshot.migrations().open().filter_map(|migration| {
+pub(super) fn active_migrations(snapshot: &Snapshot) -> Vec<ActiveMigration> {
+    let active = snapshot.migrations().open().filter_map(|migration| {
         let (head, is_cut_over) = (&migration.head, migration.spec.mode == Mode::CutOver);
         let way = match (head.phase, head.paused_in) {
             (Phase::Moving | Phase::Settling, _) => Way::There,
@@ -101,14 +101,14 @@ pub(super) fn courses(snapshot: &Snapshot) -> Vec<Course> {
             (Phase::RollingBack, _) => Way::Back,
             _ => return None,
         };
-        Some(Course { no: head.no, way, released: head.released })
+        Some(ActiveMigration { no: head.no, way, released: head.released })
     });
-    under_way.collect()
+    active.collect()
 }
 
 /// Whether a migration is still under way as it was when its members were taken on.
-pub(super) fn stands(directory: &Directory, course: Course) -> bool {
-    courses(&directory.newest()).contains(&course)
+pub(super) fn stands(directory: &Directory, course: ActiveMigration) -> bool {
+    active_migrations(&directory.newest()).contains(&course)
 }
 
 /// Whose members a pass goes through.
@@ -125,23 +125,23 @@ pub(super) struct Mine<'a> {
 /// service that could be asked, is `hindered`.
 pub(super) fn open_members(
     snapshot: &Snapshot,
-    (course, aim): (Course, Aim),
+    (course, kind): (ActiveMigration, PassKind),
     mine: Mine<'_>,
-    (pass, most): (&mut Pass, usize),
-    hindered: &mut Hindered,
-) -> Result<Vec<Open>, RowDamage> {
+    (pass, most): (&mut MemberPass, usize),
+    hindered: &mut BlockedMembers,
+) -> Result<Vec<PendingMember>, RowDamage> {
     let mut open = Vec::new();
-    for pointing in pointing(snapshot, course.no, mine.chunk, pass.at) {
-        let Pointing { at, device, mapping, member } = pointing?;
+    for row in member_rows(snapshot, course.no, mine.chunk, pass.position) {
+        let MemberRow { position, device, mapping, member } = row?;
         if mapping.scope != mine.scope {
             mine.strangers.insert(mapping.scope);
             continue;
         }
         if open.len() >= most {
-            pass.at = at;
+            pass.position = position;
             return Ok(open);
         }
-        if !is_open(snapshot, course.way, aim, &mapping, &member) {
+        if !is_open(snapshot, course.way, kind, &mapping, &member) {
             continue;
         }
         let goes_to = snapshot.migrations().hub_to_register_at(&mapping);
@@ -153,20 +153,20 @@ pub(super) fn open_members(
             continue;
         }
         let (epoch, is_told, target, source) = (mapping.epoch, member.is_told, member.target, member.source);
-        open.push(Open { at, device, epoch, hub, goes_to, is_told, target, source });
+        open.push(PendingMember { position, device, epoch, hub, goes_to, is_told, target, source });
     }
-    (pass.nth, pass.at) = (pass.nth + 1, 0);
+    (pass.chunk_index, pass.position) = (pass.chunk_index + 1, 0);
     Ok(open)
 }
 
 /// Whether something is left to do for a member.
-fn is_open(snapshot: &Snapshot, way: Way, aim: Aim, mapping: &Mapping, member: &Member) -> bool {
-    let is_due = member.is_told == (aim == Aim::Look);
+fn is_open(snapshot: &Snapshot, way: Way, kind: PassKind, mapping: &Mapping, member: &Member) -> bool {
+    let is_due = member.is_told == (kind == PassKind::Poll);
     let is_at_target = mapping.hub == Some(member.target);
     is_due
         && match way {
             Way::Back | Way::BackAtOnce => member.is_told || is_at_target,
-            Way::Paused if aim == Aim::Tell => false,
+            Way::Paused if kind == PassKind::Instruct => false,
             Way::There | Way::Paused => {
                 let has_set_out = snapshot.migrations().way_of(mapping).is_some();
                 has_set_out && !(is_at_target && member.is_agreed)

@@ -20,22 +20,25 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::attend::{Came, FIRST_LOOK_AFTER, OF_GROUP, attend};
-use super::course::{Aim, Course, Mine, Open, Way, are_all_told, courses, open_members, ramp_of};
-use super::hindered::Hindered;
-use super::homes::{self, Homes};
-use super::pace::{Bound, Paces, Passes};
+use super::course::{
+    ActiveMigration, Mine, PassKind, PendingMember, Way, active_migrations, are_all_told, open_members,
+    ramp_of,
+};
+use super::hindered::BlockedMembers;
+use super::homes::{self, ChunkIndex};
+use super::pace::{MigrationPasses, StartLimit, StartLimiter};
 use super::record::{Notes, Written, keep, write};
 use super::{ACTOR, propose};
 use crate::directory::Directory;
 use crate::raft::Clock;
-use crate::reconcile::{NudgeRequest, REWRITE_MAX, Reconciler, Says, millis};
+use crate::reconcile::{BULK_WRITE_MAX, NudgeRequest, Reconciler, Says, millis};
 
 /// Devices that Azure is asked about side by side.
 const SIDE_BY_SIDE: usize = 16;
 /// Most devices that a pass takes on together: the other pass, and other migrations, wait for them.
 const TOGETHER_MAX: usize = 250;
 /// As many at the least: their enrollments are written ten in a call.
-const TOGETHER_MIN: usize = 2 * REWRITE_MAX;
+const TOGETHER_MIN: usize = 2 * BULK_WRITE_MAX;
 /// Within how many seconds Azure may be asked about as many, at the least: who has come meanwhile is not seen to have.
 const TOGETHER_SECONDS: u64 = 5;
 /// Operations that telling DPS of a device takes, at the least.
@@ -45,7 +48,7 @@ const WRITES_MAX: usize = 4;
 /// Between two looks at who leads.
 const LEADER_EVERY: Duration = Duration::from_millis(100);
 /// Between two looks at what there is to do.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest wait between two looks at what is under way.
 const WAIT_STEP: Duration = Duration::from_secs(1);
 /// Maximum number of nudges in progress, including those that wait for a retry. The next pass sends any others.
@@ -85,29 +88,30 @@ impl Follower {
 
     /// Follows while the node leads. Does not end.
     pub async fn run(self) {
-        let (mut leads, mut lanes, mut begun) = (None, JoinSet::new(), BTreeSet::new());
-        let (mut paces, mut homes) = (Arc::<Mutex<Paces>>::default(), Arc::<Mutex<Homes>>::default());
+        let (mut leads, mut lanes, mut started) = (None, JoinSet::new(), BTreeSet::new());
+        let (mut limiter, mut homes) =
+            (Arc::<Mutex<StartLimiter>>::default(), Arc::<Mutex<ChunkIndex>>::default());
         loop {
             let term = self.reconciler.leading_term();
             if term != leads {
                 lanes.shutdown().await;
-                begun.clear();
-                (paces, homes) = Default::default();
+                started.clear();
+                (limiter, homes) = Default::default();
                 // Whoever leads has to have seen what the leader before it did.
                 leads = match term {
                     Some(_) if self.directory.barrier().await.is_ok() => term,
                     _ => None,
                 };
                 if leads.is_some() {
-                    lanes.spawn(homes::find(self.directory.clone(), Arc::clone(&homes)));
+                    lanes.spawn(homes::maintain_index(self.directory.clone(), Arc::clone(&homes)));
                 }
             }
             if let Some(term) = leads {
                 // There are no more of them than scopes. Who is in none can be asked about nowhere, and is told of.
                 let snapshot = self.directory.newest();
                 let scopes = snapshot.topology().scopes().map(|scope| Some(scope.no)).chain([None]);
-                for scope in scopes.filter(|scope| begun.insert(*scope)) {
-                    lanes.spawn(Lane::new(&self, term, scope, (&paces, &homes)).run());
+                for scope in scopes.filter(|scope| started.insert(*scope)) {
+                    lanes.spawn(Lane::new(&self, term, scope, (&limiter, &homes)).run());
                 }
             }
             tokio::time::sleep(LEADER_EVERY).await;
@@ -123,16 +127,16 @@ struct Lane {
     term: u64,
     scope: Option<ScopeNo>,
     /// Where it is in each migration that is under way.
-    passes: BTreeMap<Course, Passes>,
+    passes: BTreeMap<ActiveMigration, MigrationPasses>,
     /// Of all lanes, as is the next: a migration and a hub may have devices of several scopes.
-    paces: Arc<Mutex<Paces>>,
+    limiter: Arc<Mutex<StartLimiter>>,
     /// Which chunks have members of this one.
-    homes: Arc<Mutex<Homes>>,
+    homes: Arc<Mutex<ChunkIndex>>,
     /// Devices that are being told to register again.
     nudges: JoinSet<()>,
     nudge_calls: Arc<Semaphore>,
     /// The migration that began with devices last.
-    began_last: Option<Course>,
+    began_last: Option<ActiveMigration>,
 }
 
 impl Lane {
@@ -140,7 +144,7 @@ impl Lane {
         of: &Follower,
         term: u64,
         scope: Option<ScopeNo>,
-        (paces, homes): (&Arc<Mutex<Paces>>, &Arc<Mutex<Homes>>),
+        (limiter, homes): (&Arc<Mutex<StartLimiter>>, &Arc<Mutex<ChunkIndex>>),
     ) -> Self {
         Self {
             directory: of.directory.clone(),
@@ -149,7 +153,7 @@ impl Lane {
             term,
             scope,
             passes: BTreeMap::new(),
-            paces: Arc::clone(paces),
+            limiter: Arc::clone(limiter),
             homes: Arc::clone(homes),
             nudges: JoinSet::new(),
             nudge_calls: Arc::new(Semaphore::new(NUDGE_CALLS_MAX)),
@@ -165,9 +169,9 @@ impl Lane {
                 continue;
             }
             let next_ms =
-                self.passes.values().map(Passes::not_before_ms).min().filter(|_| self.has_members());
+                self.passes.values().map(MigrationPasses::not_before_ms).min().filter(|_| self.has_members());
             match next_ms {
-                None => tokio::time::sleep(LOOK_EVERY).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
                 Some(at_ms) => {
                     let wait = Duration::from_millis(at_ms.saturating_sub(self.now_ms()));
                     self.clock.sleep(wait.clamp(Duration::from_millis(1), WAIT_STEP)).await;
@@ -178,17 +182,17 @@ impl Lane {
 
     /// Looks at the next members of each migration. False where there was nothing to do yet.
     async fn look(&mut self) -> bool {
-        let mut under_way = courses(&self.directory.newest());
-        self.passes.retain(|course, _| under_way.contains(course));
-        self.paces.lock().retain(&under_way);
+        let mut active = active_migrations(&self.directory.newest());
+        self.passes.retain(|course, _| active.contains(course));
+        self.limiter.lock().retain(&active);
         // Those of one hub take turns.
-        let first = under_way.iter().position(|course| self.began_last.is_some_and(|last| *course > last));
-        under_way.rotate_left(first.unwrap_or_default());
+        let first = active.iter().position(|course| self.began_last.is_some_and(|last| *course > last));
+        active.rotate_left(first.unwrap_or_default());
         let mut has_done = false;
-        for course in under_way {
-            has_done |= self.pass_on(course, Aim::Tell).await;
+        for course in active {
+            has_done |= self.pass_on(course, PassKind::Instruct).await;
             has_done |= self.look_for_expected(course).await;
-            has_done |= self.pass_on(course, Aim::Look).await;
+            has_done |= self.pass_on(course, PassKind::Poll).await;
         }
         has_done
     }
@@ -211,55 +215,56 @@ impl Lane {
     }
 
     /// Whether a member was told so lately that it is looked for by itself.
-    fn is_early(&self, member: &Open) -> bool {
+    fn is_early(&self, member: &PendingMember) -> bool {
         let known = self.reconciler.knows_lever(&member.device, member.epoch, member.goes_to);
         known.is_some_and(|(says, since)| !matches!(says, Says::NoLever(_)) && since < PASS_LOOKS_AFTER)
     }
 
     /// Has a member that was told just now looked for as soon as it may have come. Who comes later is found by the pass that looks.
-    fn expect(&mut self, course: Course, member: &Open) {
-        let expected: usize = self.passes.values().map(|passes| passes.expected.len()).sum();
-        if !course.way.is_back() && expected < EXPECTED_MAX {
-            let one = (self.now_ms() + millis(FIRST_LOOK_AFTER), Open { is_told: true, ..member.clone() });
-            self.passes.entry(course).or_default().expected.push_back(one);
+    fn expect(&mut self, course: ActiveMigration, member: &PendingMember) {
+        let first_polls: usize = self.passes.values().map(|passes| passes.first_polls.len()).sum();
+        if !course.way.is_back() && first_polls < EXPECTED_MAX {
+            let one =
+                (self.now_ms() + millis(FIRST_LOOK_AFTER), PendingMember { is_told: true, ..member.clone() });
+            self.passes.entry(course).or_default().first_polls.push_back(one);
         }
     }
 
     /// Looks for the next of those that may have come by now.
-    async fn look_for_expected(&mut self, course: Course) -> bool {
+    async fn look_for_expected(&mut self, course: ActiveMigration) -> bool {
         let now_ms = self.now_ms();
-        let expected = &mut self.passes.entry(course).or_default().expected;
-        let due = expected.iter().take(TOGETHER_MAX).take_while(|(at_ms, _)| *at_ms <= now_ms).count();
-        let members: Vec<Open> = expected.drain(..due).map(|(_, member)| member).collect();
+        let first_polls = &mut self.passes.entry(course).or_default().first_polls;
+        let due = first_polls.iter().take(TOGETHER_MAX).take_while(|(at_ms, _)| *at_ms <= now_ms).count();
+        let members: Vec<PendingMember> = first_polls.drain(..due).map(|(_, member)| member).collect();
         if members.is_empty() {
             return false;
         }
         let nudge = ramp_of(&self.directory.newest(), course.no).nudge;
         // Whoever is hindered is met again by the pass, which tells of it.
-        self.ask(course, members, nudge.as_ref(), &mut Hindered::default()).await;
+        self.ask(course, members, nudge.as_ref(), &mut BlockedMembers::default()).await;
         true
     }
 
     /// Takes a pass on by the next members that it has to do with.
-    async fn pass_on(&mut self, course: Course, aim: Aim) -> bool {
+    async fn pass_on(&mut self, course: ActiveMigration, kind: PassKind) -> bool {
         let now_ms = self.now_ms();
         let snapshot = self.directory.newest();
         let Some(chunks) = self.chunks(&snapshot, course.no) else {
-            self.passes.entry(course).or_default().of(aim).wait(now_ms, HOMES_WAIT_MS);
+            self.passes.entry(course).or_default().pass_mut(kind).wait(now_ms, HOMES_WAIT_MS);
             return false;
         };
         if chunks == 0 {
-            self.passes.entry(course).or_default().of(aim).wait(now_ms, millis(WAIT_STEP));
+            self.passes.entry(course).or_default().pass_mut(kind).wait(now_ms, millis(WAIT_STEP));
             return false;
         }
-        let mut pass = *self.passes.entry(course).or_default().of(aim);
-        if pass.nth >= chunks {
+        let mut pass = *self.passes.entry(course).or_default().pass_mut(kind);
+        if pass.chunk_index >= chunks {
             let passes = self.passes.entry(course).or_default();
-            *passes.of(aim) = pass.again(aim, now_ms);
-            let mut hindered = passes.hindered.remove(&aim).unwrap_or_default();
+            *passes.pass_mut(kind) = pass.next_pass(kind, now_ms);
+            let mut hindered = passes.hindered.remove(&kind).unwrap_or_default();
             // A new leader hears of the hook when the next device registers.
-            if self.scope.is_some_and(|scope| self.reconciler.hook_asks(scope)) {
-                hindered.forget(OF_GROUP);
+            if self.scope.is_some_and(|scope| self.reconciler.has_hook(scope)) {
+                hindered.remove(OF_GROUP);
             }
             let remarks = snapshot.migrations().get(course.no).map(|migration| hindered.remarks(migration));
             drop(snapshot);
@@ -271,32 +276,32 @@ impl Lane {
         if now_ms < pass.not_before_ms {
             return false;
         }
-        if aim == Aim::Tell && !course.way.is_back() && are_all_told(&snapshot, course.no) {
-            self.passes.entry(course).or_default().of(aim).wait(now_ms, millis(WAIT_MAX));
+        if kind == PassKind::Instruct && !course.way.is_back() && are_all_told(&snapshot, course.no) {
+            self.passes.entry(course).or_default().pass_mut(kind).wait(now_ms, millis(WAIT_MAX));
             return false;
         }
         // A pass that went on now would put all of its members off.
         if let Some(wait) = self.reconciler.writes_nothing_for() {
-            self.passes.entry(course).or_default().of(aim).wait(now_ms, millis(wait));
+            self.passes.entry(course).or_default().pass_mut(kind).wait(now_ms, millis(wait));
             return false;
         }
         let ramp = ramp_of(&snapshot, course.no);
         let together = self.together(&snapshot);
         // While others are told, most of the budget is for them.
-        let most = if aim == Aim::Look { together / 2 } else { together };
-        let mut nth = pass.nth;
-        let mut hindered = self.passes.entry(course).or_default().hindered.remove(&aim).unwrap_or_default();
+        let most = if kind == PassKind::Poll { together / 2 } else { together };
+        let mut chunk_index = pass.chunk_index;
+        let mut hindered = self.passes.entry(course).or_default().hindered.remove(&kind).unwrap_or_default();
         let mut open = Vec::new();
         // Chunks with nobody left to do with are passed over at once. Were others asked about after each of them, a new leader would
         // take the longer to find whom to go on with, the more were told before.
-        while open.is_empty() && pass.nth < chunks {
-            nth = pass.nth;
-            let chunk = self.homes.lock().chunk(course.no, self.scope, pass.chunk(aim, self.term, chunks));
+        while open.is_empty() && pass.chunk_index < chunks {
+            chunk_index = pass.chunk_index;
+            let chunk = self.homes.lock().chunk(course.no, self.scope, pass.chunk(kind, self.term, chunks));
             // It has ended meanwhile.
             let Some(chunk) = chunk else { break };
             let mut strangers = BTreeSet::new();
             let mine = Mine { scope: self.scope, chunk, strangers: &mut strangers };
-            let found = open_members(&snapshot, (course, aim), mine, (&mut pass, most), &mut hindered);
+            let found = open_members(&snapshot, (course, kind), mine, (&mut pass, most), &mut hindered);
             for scope in strangers {
                 self.homes.lock().add(course.no, scope, chunk);
             }
@@ -305,22 +310,22 @@ impl Lane {
                 Err(damage) => {
                     tracing::error!(%damage, "a chunk of members cannot be read");
                     // The others of its chunk wait with it; those of other chunks do not.
-                    (pass.nth, pass.at) = (nth + 1, 0);
+                    (pass.chunk_index, pass.position) = (chunk_index + 1, 0);
                     Vec::new()
                 }
             };
             // Others get the processor between two chunks.
             tokio::task::yield_now().await;
         }
-        if aim == Aim::Look {
+        if kind == PassKind::Poll {
             let all = open.len();
             open.retain(|member| !self.is_early(member));
-            pass.has_noted |= open.len() < all;
+            pass.has_progress |= open.len() < all;
         }
-        let bounds = self.bounds(&snapshot, (course, aim), &ramp, &open);
-        let room = self.paces.lock().take(&bounds, now_ms, open.len());
+        let limits = self.limits(&snapshot, (course, kind), &ramp, &open);
+        let room = self.limiter.lock().take(&limits, now_ms, open.len());
         if let Some(next) = open.get(room.unwrap_or_default()) {
-            (pass.nth, pass.at) = (nth, next.at);
+            (pass.chunk_index, pass.position) = (chunk_index, next.position);
             pass.wait(now_ms, room.err().unwrap_or_default());
         }
         open.truncate(room.unwrap_or_default());
@@ -328,22 +333,22 @@ impl Lane {
         if !open.is_empty() {
             // Whoever could not be asked about now is asked about in the next pass: one that never can holds up nobody.
             let went = self.ask(course, open, ramp.nudge.as_ref(), &mut hindered).await;
-            pass.has_noted |= went.has_noted;
-            self.paces.lock().give_back(&bounds, room.unwrap_or_default().saturating_sub(went.begun));
-            self.began_last = Some(course).filter(|_| went.begun > 0).or(self.began_last);
-            pass.has_put_off |= went.has_put_off;
+            pass.has_progress |= went.has_progress;
+            self.limiter.lock().refund(&limits, room.unwrap_or_default().saturating_sub(went.started));
+            self.began_last = Some(course).filter(|_| went.started > 0).or(self.began_last);
+            pass.has_deferred |= went.has_deferred;
             if let Some(wait) = went.wait {
                 pass.wait(self.now_ms(), millis(wait.min(WAIT_MAX)));
             }
             if went.is_refused {
                 // So it will be with all others: people are told now, and not when as many were refused as there are.
-                (pass.nth, pass.at) = (chunks, 0);
+                (pass.chunk_index, pass.position) = (chunks, 0);
                 pass.wait(self.now_ms(), millis(WAIT_MAX));
             }
         }
         let passes = self.passes.entry(course).or_default();
-        *passes.of(aim) = pass;
-        passes.hindered.insert(aim, hindered);
+        *passes.pass_mut(kind) = pass;
+        passes.hindered.insert(kind, hindered);
         true
     }
 
@@ -360,14 +365,14 @@ impl Lane {
     /// DPS creates the identity of each device at its new hub. Where more devices register than that hub takes in, the others wait
     /// without any hub. Devices of a cut-over that nobody nudges come when they do: their old hub may be lost. And nobody waits with
     /// taking back what DPS was told.
-    fn bounds(
+    fn limits(
         &self,
         snapshot: &Snapshot,
-        (course, aim): (Course, Aim),
+        (course, kind): (ActiveMigration, PassKind),
         ramp: &Ramp,
-        open: &[Open],
-    ) -> Vec<(Bound, u64)> {
-        if aim != Aim::Tell || course.way.is_back() {
+        open: &[PendingMember],
+    ) -> Vec<(StartLimit, u64)> {
+        if kind != PassKind::Instruct || course.way.is_back() {
             return Vec::new();
         }
         let migration = snapshot.migrations().get(course.no);
@@ -376,8 +381,8 @@ impl Lane {
         let hubs = open.first().filter(|_| leaves_a_hub).map(|member| [member.source, member.target]);
         let hubs = hubs.into_iter().flatten().filter_map(|no| snapshot.topology().hub(no));
         let registries =
-            hubs.map(|hub| (Bound::Registry(hub.no), self.reconciler.quotas().hub_registry(hub)));
-        let ramp = ramp.per_minute.map(|per_minute| (Bound::Ramp(course), per_minute.into()));
+            hubs.map(|hub| (StartLimit::Registry(hub.no), self.reconciler.quotas().hub_registry(hub)));
+        let ramp = ramp.per_minute.map(|per_minute| (StartLimit::Ramp(course), per_minute.into()));
         ramp.into_iter().chain(registries).collect()
     }
 
@@ -392,12 +397,12 @@ impl Lane {
     /// Asks Azure about some members, tells it of those that it has to be told of, and notes what came of it.
     async fn ask(
         &mut self,
-        course: Course,
-        members: Vec<Open>,
+        course: ActiveMigration,
+        members: Vec<PendingMember>,
         nudge: Option<&Nudge>,
-        hindered: &mut Hindered,
+        hindered: &mut BlockedMembers,
     ) -> Went {
-        let (mut notes, mut has_noted, mut begun, mut is_refused) = (Notes::default(), false, 0, false);
+        let (mut notes, mut has_progress, mut started, mut is_refused) = (Notes::default(), false, 0, false);
         let taken = members.len();
         // Each owns what it needs: a borrow here would have to outlive whoever runs this.
         let (directory, reconciler, scope) = (self.directory.clone(), self.reconciler.clone(), self.scope);
@@ -426,15 +431,15 @@ impl Lane {
                         Came::Told if !course.way.is_back() && !member.is_told => {
                             notes.add(MemberEvent::Told, &member);
                             self.expect(course, &member);
-                            begun += 1;
+                            started += 1;
                             self.nudge(course, &member, nudge, false);
                         }
                         Came::Agreed => notes.add(MemberEvent::Agreed, &member),
                         // Who was told a moment ago is looked for soon.
-                        Came::Changed | Came::Early => has_noted = true,
+                        Came::Changed | Came::Early => has_progress = true,
                         // The leader before may have gone before it told the device, too.
                         Came::Told if member.is_told || course.way.is_back() => {
-                            has_noted = true;
+                            has_progress = true;
                             self.nudge(course, &member, nudge, false);
                         }
                         // It has not heard of it, or was not there.
@@ -457,9 +462,9 @@ impl Lane {
                     }
                 }
                 Event::Asked(None) => is_done = true,
-                Event::Kept(is_any) => has_noted |= is_any,
+                Event::Kept(is_any) => has_progress |= is_any,
                 Event::Written(Written { members, unwritten, wait, is_refused: lacks_access }) => {
-                    has_noted |= !members.is_empty();
+                    has_progress |= !members.is_empty();
                     is_refused |= lacks_access;
                     for member in &unwritten {
                         if lacks_access {
@@ -488,21 +493,21 @@ impl Lane {
                 kept_ms = self.now_ms();
             }
             // While some are written, others are asked about: the budget is for both.
-            if drafts.len() >= REWRITE_MAX || (is_done && !drafts.is_empty()) {
+            if drafts.len() >= BULK_WRITE_MAX || (is_done && !drafts.is_empty()) {
                 let some = std::mem::take(&mut drafts);
-                begun += some.iter().filter(|(member, _)| !member.is_told && !course.way.is_back()).count();
+                started += some.iter().filter(|(member, _)| !member.is_told && !course.way.is_back()).count();
                 writes.push(write(self.directory.clone(), self.reconciler.clone(), course, some));
             }
         }
         drop((asked, writes));
-        has_noted |= keep(self.directory.clone(), course, notes.events).await;
+        has_progress |= keep(self.directory.clone(), course, notes.events).await;
         // One that is in trouble holds up no other.
         let wait = notes.wait.filter(|_| 2 * notes.put_off >= taken);
-        Went { has_noted, begun, has_put_off: notes.put_off > 0, wait, is_refused }
+        Went { has_progress, started, has_deferred: notes.put_off > 0, wait, is_refused }
     }
 
     /// Keeps what hinders a member, or that nothing does, for whoever lists it.
-    fn keep_hindrance(&self, member: &Open, came: &Came) {
+    fn keep_hindrance(&self, member: &PendingMember, came: &Came) {
         let why = match came {
             Came::NoLever(why) => Some(why.as_str()),
             Came::Unsent(why) | Came::Blocked(why) => Some(*why),
@@ -516,7 +521,13 @@ impl Lane {
     }
 
     /// Tells a device that is not where it is to register to do so again.
-    fn nudge(&mut self, course: Course, member: &Open, nudge: Option<&Nudge>, is_charged: bool) {
+    fn nudge(
+        &mut self,
+        course: ActiveMigration,
+        member: &PendingMember,
+        nudge: Option<&Nudge>,
+        is_charged: bool,
+    ) {
         while self.nudges.try_join_next().is_some() {}
         let hub = match course.way {
             Way::Paused => None,
@@ -546,11 +557,11 @@ impl Lane {
 /// What came of asking about some members.
 struct Went {
     /// Whether anything was noted, or soon will be.
-    has_noted: bool,
+    has_progress: bool,
     /// Members whose move was begun.
-    begun: usize,
+    started: usize,
     /// Whether some could not be asked about now.
-    has_put_off: bool,
+    has_deferred: bool,
     /// When to go on, where that is so of many.
     wait: Option<Duration>,
     /// Whether that is so for want of a credential.
@@ -559,7 +570,7 @@ struct Went {
 
 /// What happens while members are asked about.
 enum Event {
-    Asked(Option<(Open, Came)>),
+    Asked(Option<(PendingMember, Came)>),
     Written(Written),
     /// Whether any notes were kept.
     Kept(bool),

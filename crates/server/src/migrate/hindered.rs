@@ -1,42 +1,42 @@
-//! Members that cannot be brought to their hub, by the reason: kept with the migration, where people look.
+//! Summarizes blocked members by reason, for the migration's history.
 
 use std::collections::BTreeMap;
 
 use berth_core::DeviceId;
 use berth_core::migration::Migration;
 
-/// Most reasons that one pass keeps.
+/// Maximum distinct reasons per pass.
 const REASONS_MAX: usize = 8;
 
-/// What a pass over members has met that kept some of them.
+/// The blocked members that one pass has found.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Hindered {
-    /// How many, and the first of them.
+pub(super) struct BlockedMembers {
+    /// The number of members and the first of them.
     by_reason: BTreeMap<String, (u64, DeviceId)>,
 }
 
-impl Hindered {
-    pub(super) fn add(&mut self, why: &str, device: &DeviceId) {
-        if let Some((members, _)) = self.by_reason.get_mut(why) {
+impl BlockedMembers {
+    pub(super) fn add(&mut self, reason: &str, device: &DeviceId) {
+        if let Some((members, _)) = self.by_reason.get_mut(reason) {
             *members += 1;
         } else if self.by_reason.len() < REASONS_MAX {
-            self.by_reason.insert(why.to_owned(), (1, device.clone()));
+            self.by_reason.insert(reason.to_owned(), (1, device.clone()));
         }
     }
 
-    /// Takes a reason back that has turned out to be none.
-    pub(super) fn forget(&mut self, why: &str) {
-        self.by_reason.remove(why);
+    pub(super) fn remove(&mut self, reason: &str) {
+        self.by_reason.remove(reason);
     }
 
-    /// A sentence for each reason that the history of the migration does not tell yet: once is enough, however many follow.
+    /// Returns one remark for each reason that is not yet in the migration's history.
     pub(super) fn remarks(&self, migration: &Migration) -> Vec<String> {
-        let is_told = |why: &str| migration.history.values().any(|change| change.reason.starts_with(why));
-        let untold = self.by_reason.iter().filter(|(why, _)| !is_told(why));
-        let remark = |(why, (members, first)): (&String, &(u64, DeviceId))| match members {
-            1 => format!("{why}: so it is with `{first}`"),
-            _ => format!("{why}: so it is with {members} members, such as `{first}`"),
+        let is_recorded =
+            |reason: &str| migration.history.values().any(|change| change.reason.starts_with(reason));
+        let unrecorded = self.by_reason.iter().filter(|(reason, _)| !is_recorded(reason));
+        let remark = |(reason, (members, first)): (&String, &(u64, DeviceId))| match members {
+            1 => format!("{reason}: affects `{first}`"),
+            _ => format!("{reason}: affects {members} members, such as `{first}`"),
         };
-        untold.map(remark).collect()
+        unrecorded.map(remark).collect()
     }
 }

@@ -1,7 +1,7 @@
-//! Which chunks have members of which scope: found out once in a term, for all provisioning services together.
+//! Indexes each migration's chunks by scope, once per term.
 //!
-//! Members are staged by scope, so that the first one of a chunk tells where the others belong. Where one does not, whoever meets it
-//! adds its chunk to those of its scope. A member keeps its scope as long as it is one.
+//! Staging groups members by scope, so the first member determines a chunk's scope. A worker that finds a
+//! member of another scope adds the chunk to that scope too. A member's scope never changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,37 +11,33 @@ use berth_core::{MigrationNo, ScopeNo};
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 
-use super::course::courses;
-use super::pointing;
+use super::course::active_migrations;
+use super::member_rows;
 use crate::directory::Directory;
 
-/// Between two looks at whether there are further chunks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-
-/// The chunks of the migrations that are under way, by the scope of their members.
-#[derive(Debug, Default)]
-pub(super) struct Homes(BTreeMap<MigrationNo, Home>);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
-struct Home {
-    /// How many were looked into, from the first on.
-    known: u32,
+pub(super) struct ChunkIndex(BTreeMap<MigrationNo, ChunksByScope>);
+
+#[derive(Debug, Default)]
+struct ChunksByScope {
+    /// The number of leading chunks that are indexed.
+    indexed: u32,
     chunks: BTreeMap<Option<ScopeNo>, Vec<u32>>,
 }
 
-impl Homes {
-    /// How many of the chunks of a migration have members of this scope; none while not all of them were looked into.
+impl ChunkIndex {
+    /// Returns the number of chunks with members of `scope`, or `None` while the index is incomplete.
     pub(super) fn count(&self, no: MigrationNo, chunks: u32, scope: Option<ScopeNo>) -> Option<u32> {
-        let home = self.0.get(&no).filter(|home| home.known >= chunks)?;
-        u32::try_from(home.chunks.get(&scope).map_or(0, Vec::len)).ok()
+        let entry = self.0.get(&no).filter(|entry| entry.indexed >= chunks)?;
+        u32::try_from(entry.chunks.get(&scope).map_or(0, Vec::len)).ok()
     }
 
-    /// One of them.
     pub(super) fn chunk(&self, no: MigrationNo, scope: Option<ScopeNo>, nth: u32) -> Option<u32> {
         self.0.get(&no)?.chunks.get(&scope)?.get(usize::try_from(nth).ok()?).copied()
     }
 
-    /// Adds a chunk to those of a scope, unless it is one.
     pub(super) fn add(&mut self, no: MigrationNo, scope: Option<ScopeNo>, chunk: u32) {
         let chunks = self.0.entry(no).or_default().chunks.entry(scope).or_default();
         if !chunks.contains(&chunk) {
@@ -49,42 +45,42 @@ impl Homes {
         }
     }
 
-    /// Looks into the next chunk of a migration. False where all are known.
-    fn look_into_next(homes: &Mutex<Self>, snapshot: &Snapshot, no: MigrationNo) -> bool {
+    /// Indexes the next chunk. Returns false if none is left.
+    fn index_next(index: &Mutex<Self>, snapshot: &Snapshot, no: MigrationNo) -> bool {
         let chunks = snapshot.migrations().get(no).map_or(0, |migration| migration.head.chunks);
-        let chunk = homes.lock().0.get(&no).map_or(0, |home| home.known);
+        let chunk = index.lock().0.get(&no).map_or(0, |entry| entry.indexed);
         if chunk >= chunks {
             return false;
         }
-        let scopes: BTreeSet<Option<ScopeNo>> = match pointing(snapshot, no, chunk, 0).next() {
-            // All have left.
+        let scopes: BTreeSet<Option<ScopeNo>> = match member_rows(snapshot, no, chunk, 0).next() {
+            // The chunk has no members left.
             None => BTreeSet::new(),
             Some(Ok(first)) => [first.mapping.scope].into(),
-            // Whoever comes there says so, and tries again.
+            // Every worker then visits the damaged chunk, logs the error and retries.
             Some(Err(_)) => snapshot.topology().scopes().map(|scope| Some(scope.no)).chain([None]).collect(),
         };
-        let mut homes = homes.lock();
-        scopes.into_iter().for_each(|scope| homes.add(no, scope, chunk));
-        homes.0.entry(no).or_default().known = chunk + 1;
+        let mut index = index.lock();
+        scopes.into_iter().for_each(|scope| index.add(no, scope, chunk));
+        index.0.entry(no).or_default().indexed = chunk + 1;
         true
     }
 }
 
-/// Looks into the chunks of all migrations that are under way. Does not end.
-pub(super) async fn find(directory: Directory, homes: Arc<Mutex<Homes>>) {
+/// Keeps the index current. Runs until it is dropped.
+pub(super) async fn maintain_index(directory: Directory, index: Arc<Mutex<ChunkIndex>>) {
     loop {
         let snapshot = directory.newest();
-        let under_way: BTreeSet<MigrationNo> = courses(&snapshot).iter().map(|course| course.no).collect();
-        homes.lock().0.retain(|no, _| under_way.contains(no));
-        let mut has_found = false;
-        for no in under_way {
-            has_found |= Homes::look_into_next(&homes, &snapshot, no);
-            // Others get the processor between two chunks.
+        let active: BTreeSet<MigrationNo> =
+            active_migrations(&snapshot).iter().map(|course| course.no).collect();
+        index.lock().0.retain(|no, _| active.contains(no));
+        let mut has_progress = false;
+        for no in active {
+            has_progress |= ChunkIndex::index_next(&index, &snapshot, no);
             tokio::task::yield_now().await;
         }
         drop(snapshot);
-        if !has_found {
-            tokio::time::sleep(LOOK_EVERY).await;
+        if !has_progress {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -94,19 +90,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_known_by_scope_once_all_were_looked_into() {
+    fn counts_are_available_once_all_chunks_are_indexed() {
         let (no, [one, other]) = (MigrationNo(1), [Some(ScopeNo(1)), Some(ScopeNo(2))]);
-        let mut homes = Homes::default();
-        assert_eq!(homes.count(no, 0, one), None, "nobody has looked");
+        let mut index = ChunkIndex::default();
+        assert_eq!(index.count(no, 0, one), None, "not indexed yet");
         for chunk in [0, 2, 2] {
-            homes.add(no, one, chunk);
+            index.add(no, one, chunk);
         }
-        assert_eq!(homes.count(no, 3, one), None);
-        homes.0.entry(no).or_default().known = 3;
-        assert_eq!((homes.count(no, 3, one), homes.count(no, 3, other)), (Some(2), Some(0)));
-        assert_eq!([0, 1, 2].map(|nth| homes.chunk(no, one, nth)), [Some(0), Some(2), None]);
-        // Somebody met one of the other scope among them.
-        homes.add(no, other, 2);
-        assert_eq!((homes.count(no, 3, other), homes.chunk(no, other, 0)), (Some(1), Some(2)));
+        assert_eq!(index.count(no, 3, one), None);
+        index.0.entry(no).or_default().indexed = 3;
+        assert_eq!((index.count(no, 3, one), index.count(no, 3, other)), (Some(2), Some(0)));
+        assert_eq!([0, 1, 2].map(|nth| index.chunk(no, one, nth)), [Some(0), Some(2), None]);
+        // A worker found a member of the other scope in chunk 2.
+        index.add(no, other, 2);
+        assert_eq!((index.count(no, 3, other), index.chunk(no, other, 0)), (Some(1), Some(2)));
     }
 }

@@ -33,53 +33,47 @@ use berth_proto::error::ApiError;
 use berth_store::machine::{Machine, RowDamage, Snapshot};
 
 pub use self::arm::Arm;
-use self::choose::Walk;
+use self::choose::SelectorScan;
 pub use self::follow::Follower;
-use self::rest::Step;
-use self::settle::Rest;
+use self::rest::StepThrottle;
+use self::settle::SettleBackoff;
 pub(crate) use self::stage::{Arrival, Stager, Stuck};
 pub use self::traffic::Turner;
-use self::why::why;
+use self::why::step_reason;
 use crate::directory::Directory;
 use crate::raft::{Clock, RaftNode};
 
-/// Who is told to have asked for what the driver does by itself.
+/// The actor recorded for automatic steps.
 pub(crate) const ACTOR: &str = "berth";
-/// Between two looks at what there is to do, where nothing changes.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Between two looks, however much changes.
-const LOOK_SPACING: Duration = Duration::from_millis(10);
-/// How long the driver waits after something failed that it will try again.
-const AGAIN_AFTER: Duration = Duration::from_millis(200);
+/// Maximum wait between rounds while the directory is unchanged.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum wait between idle rounds.
+const ROUND_SPACING: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The driver of one node.
+/// The leader task that advances migrations through their phases.
 pub struct Driver {
     directory: Directory,
     raft: Arc<RaftNode<Machine>>,
     clock: Arc<dyn Clock>,
     /// Extra wait after the DNS TTL of a Traffic Manager change.
     traffic_margin: Duration,
-    /// Where the driver is looking for members.
-    walks: BTreeMap<MigrationNo, Walk>,
-    /// The chunk of each migration that is settling, or back at once, that is looked at next.
-    looking: BTreeMap<MigrationNo, u32>,
-    /// Until when a settling migration whose members were all looked at is left alone.
-    resting: BTreeMap<MigrationNo, Rest>,
+    /// The selector scans of migrations that are staging.
+    scans: BTreeMap<MigrationNo, SelectorScan>,
+    /// The next chunk of each migration that is settling or rolling back immediately.
+    next_chunks: BTreeMap<MigrationNo, u32>,
+    backoffs: BTreeMap<MigrationNo, SettleBackoff>,
 }
 
-/// What came of looking after a migration; of several, the greatest.
+/// The outcome of a step. The outcome of a round is the maximum over its steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Did {
-    /// There was nothing to do yet.
-    Nothing,
-    /// It could not be done now.
+enum StepOutcome {
+    Idle,
     Failed,
-    /// Something changed.
-    Something,
+    Progress,
 }
 
 impl Driver {
-    /// The driver of the node that `raft` and `directory` belong to.
     pub fn new(
         directory: Directory,
         raft: Arc<RaftNode<Machine>>,
@@ -91,96 +85,100 @@ impl Driver {
             raft,
             clock,
             traffic_margin,
-            walks: BTreeMap::new(),
-            looking: BTreeMap::new(),
-            resting: BTreeMap::new(),
+            scans: BTreeMap::new(),
+            next_chunks: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
         }
     }
 
-    /// Drives migrations while the node leads. Does not end.
+    /// Runs forever, and works while this node is the leader.
     pub async fn run(mut self) {
         let mut positions = self.directory.positions();
         let mut leads = None;
         loop {
             let term = self.raft.leading_term();
             if term != leads {
-                self.walks.clear();
-                self.looking.clear();
-                self.resting.clear();
+                self.scans.clear();
+                self.next_chunks.clear();
+                self.backoffs.clear();
                 // Whoever leads has to have seen what the leader before it did.
                 leads = match term {
                     Some(_) if self.directory.barrier().await.is_ok() => term,
                     _ => None,
                 };
             }
-            let did = match leads {
-                Some(_) => self.look().await,
-                None => Did::Nothing,
+            let outcome = match leads {
+                Some(_) => self.run_round().await,
+                None => StepOutcome::Idle,
             };
-            match did {
-                Did::Something => {}
-                Did::Nothing => {
-                    tokio::time::sleep(LOOK_SPACING).await;
+            match outcome {
+                StepOutcome::Progress => {}
+                StepOutcome::Idle => {
+                    tokio::time::sleep(ROUND_SPACING).await;
                     positions.borrow_and_update();
-                    let _ = tokio::time::timeout(LOOK_EVERY, positions.changed()).await;
+                    let _ = tokio::time::timeout(POLL_INTERVAL, positions.changed()).await;
                 }
-                Did::Failed => tokio::time::sleep(AGAIN_AFTER).await,
+                StepOutcome::Failed => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
-    /// Takes each migration as far as one step goes, so that a long one does not hold up the others.
-    async fn look(&mut self) -> Did {
+    /// Takes one step in each migration, so that a large one does not delay the others.
+    async fn run_round(&mut self) -> StepOutcome {
         let snapshot = self.directory.newest();
         let now = Timestamp(self.clock.now_ms());
-        let is_under_way = |no: &MigrationNo| {
+        let is_active = |no: &MigrationNo| {
             snapshot.migrations().get(*no).is_some_and(|migration| !migration.head.phase.is_terminal())
         };
-        self.walks.retain(|no, _| is_under_way(no));
-        self.looking.retain(|no, _| is_under_way(no));
-        self.resting.retain(|no, _| is_under_way(no));
+        self.scans.retain(|no, _| is_active(no));
+        self.next_chunks.retain(|no, _| is_active(no));
+        self.backoffs.retain(|no, _| is_active(no));
         let todo = snapshot.migrations().open().filter_map(|migration| {
-            let (head, next) = (&migration.head, next_where(&snapshot, migration, now));
-            let is_ending = matches!(next, Next::Do(Verb::Settle | Verb::Complete { .. } | Verb::Fold { .. } | Verb::Finish));
+            let (head, next) = (&migration.head, next_step(&snapshot, migration, now));
+            let is_ending = matches!(
+                next,
+                Next::Do(Verb::Settle | Verb::Complete { .. } | Verb::Fold { .. } | Verb::Finish)
+            );
             if is_ending && self.is_in_traffic_margin(migration, now) {
                 return None;
             }
-            let why = match (&next, snapshot.migrations().dead_end(snapshot.topology(), migration)) {
+            let reason = match (&next, snapshot.migrations().dead_end(snapshot.topology(), migration)) {
                 (Next::Do(Verb::Pause), Some(hub)) => format!(
-                    "devices are sent away from hub `{}`, where members were to go: roll this back, or open that hub and resume",
+                    "target hub `{}` is being drained or is offline: roll this back, or open that hub and \
+                     resume",
                     hub.name
                 ),
-                (Next::Do(verb), _) => why(migration, verb),
+                (Next::Do(verb), _) => step_reason(migration, verb),
                 _ => String::new(),
             };
-            (next != Next::Wait).then_some((head.no, head.revision, next, why))
+            (next != Next::Wait).then_some((head.no, head.revision, next, reason))
         });
         let todo: Vec<(MigrationNo, Revision, Next, String)> = todo.collect();
         drop(snapshot);
-        let mut all = Did::Nothing;
-        for (no, revision, next, why) in todo {
-            let did = match next {
-                Next::Wait => Did::Nothing,
+        let mut round = StepOutcome::Idle;
+        for (no, revision, next, reason) in todo {
+            let outcome = match next {
+                Next::Wait => StepOutcome::Idle,
                 Next::Do(verb @ Verb::Fold { .. }) => {
-                    let step = Step::begin(self.directory.work());
-                    let did = self.go_on(no, revision, verb, &why).await;
-                    step.rest(self.directory.work()).await;
-                    did
+                    let throttle = StepThrottle::start(self.directory.work());
+                    let outcome = self.advance(no, revision, verb, &reason).await;
+                    throttle.pause(self.directory.work()).await;
+                    outcome
                 }
-                Next::Do(verb) => self.go_on(no, revision, verb, &why).await,
+                Next::Do(verb) => self.advance(no, revision, verb, &reason).await,
                 Next::Abort(verb, breach) => {
-                    tracing::warn!(migration = no.0, %breach, "a migration stops by itself");
+                    tracing::warn!(migration = no.0, %breach, "abort rule stopped a migration");
                     self.step(no, Some(revision), verb, &breach.to_string()).await
                 }
-                Next::Choose => self.choose(no).await,
+                Next::Choose => self.select_members(no).await,
                 Next::Settle => self.settle(no).await,
-                Next::ReturnAtOnce => self.bring_back(no).await,
-                // The follower does, and notes it; and so does whoever turns Traffic Manager.
-                Next::Return | Next::Traffic(_) => Did::Nothing,
+                Next::ReturnAtOnce => self.reset_mappings(no).await,
+                // The scope workers and the traffic switcher perform these.
+                Next::Return | Next::Traffic(_) => StepOutcome::Idle,
             };
-            all = all.max(did);
+            round = round.max(outcome);
         }
-        all
+        round
     }
 
     /// True while DNS may still return the endpoints that the migration has changed.
@@ -189,55 +187,60 @@ impl Driver {
         expiries.any(|expiry| Duration::from_millis(now.0.saturating_sub(expiry.0)) < self.traffic_margin)
     }
 
-    /// Takes the step that comes next. A migration that may not begin with its next wave, or be completed, is paused, with the reason:
-    /// its target went away, and that is for people to see.
-    async fn go_on(&self, no: MigrationNo, revision: Revision, verb: Verb, why: &str) -> Did {
-        let begins = matches!(verb, Verb::Start { .. } | Verb::Release(_) | Verb::Complete { .. });
-        match self.take(no, Some(revision), verb, why).await {
-            Err(refused) if begins => self.pause(no, &refused.to_string()).await,
-            Err(_) => Did::Failed,
-            Ok(did) => did,
+    /// Proposes the next step. If a start, release or completion is rejected, pauses the migration so that
+    /// operators see the reason.
+    async fn advance(&self, no: MigrationNo, revision: Revision, verb: Verb, reason: &str) -> StepOutcome {
+        let pauses_on_rejection =
+            matches!(verb, Verb::Start { .. } | Verb::Release(_) | Verb::Complete { .. });
+        match self.try_step(no, Some(revision), verb, reason).await {
+            Err(rejection) if pauses_on_rejection => self.pause(no, &rejection.to_string()).await,
+            Err(_) => StepOutcome::Failed,
+            Ok(outcome) => outcome,
         }
     }
 
-    /// Proposes one step.
-    async fn step(&self, no: MigrationNo, expected: Option<Revision>, verb: Verb, reason: &str) -> Did {
-        self.take(no, expected, verb, reason).await.unwrap_or(Did::Failed)
-    }
-
-    /// Proposes one step; why it is refused, where it is.
-    async fn take(
+    async fn step(
         &self,
         no: MigrationNo,
         expected: Option<Revision>,
         verb: Verb,
         reason: &str,
-    ) -> Result<Did, Rejection> {
-        let taken = propose(&self.directory, (ACTOR, reason), no, expected, verb).await;
-        Ok(match taken {
-            Ok(Ok(_)) => Did::Something,
-            // Somebody was faster: the next look shows what comes next now.
-            Ok(Err(Rejection::EtagMismatch { .. } | Rejection::OutOfTurn { .. })) => Did::Something,
+    ) -> StepOutcome {
+        self.try_step(no, expected, verb, reason).await.unwrap_or(StepOutcome::Failed)
+    }
+
+    /// Proposes a step. A rejection caused by a concurrent change counts as progress.
+    async fn try_step(
+        &self,
+        no: MigrationNo,
+        expected: Option<Revision>,
+        verb: Verb,
+        reason: &str,
+    ) -> Result<StepOutcome, Rejection> {
+        let result = propose(&self.directory, (ACTOR, reason), no, expected, verb).await;
+        Ok(match result {
+            Ok(Ok(_)) => StepOutcome::Progress,
+            Ok(Err(Rejection::EtagMismatch { .. } | Rejection::OutOfTurn { .. })) => StepOutcome::Progress,
             Ok(Err(rejection)) => {
-                tracing::warn!(migration = no.0, %rejection, "a step of a migration is refused");
+                tracing::warn!(migration = no.0, %rejection, "migration step rejected");
                 return Err(rejection);
             }
             Err(error) => {
-                tracing::debug!(migration = no.0, %error, "a step of a migration could not be taken");
-                Did::Failed
+                tracing::debug!(migration = no.0, %error, "migration step failed");
+                StepOutcome::Failed
             }
         })
     }
 
-    /// Stops a migration that cannot go on by itself; why is kept with it.
-    async fn pause(&self, no: MigrationNo, why: &str) -> Did {
-        tracing::warn!(migration = no.0, why, "a migration is paused");
-        self.step(no, None, Verb::Pause, why).await
+    /// Pauses a migration and records the reason.
+    async fn pause(&self, no: MigrationNo, reason: &str) -> StepOutcome {
+        tracing::warn!(migration = no.0, why = reason, "migration paused");
+        self.step(no, None, Verb::Pause, reason).await
     }
 }
 
-/// What comes next in a migration, as places are: devices are neither sent nor brought back to where others are sent away from.
-fn next_where(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> Next {
+/// Returns the next step. Pauses instead of moving or returning devices to a hub that is being drained.
+fn next_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> Next {
     let (topology, migrations) = (snapshot.topology(), snapshot.migrations());
     if migrations.dead_end(topology, migration).is_some() {
         return Next::Do(Verb::Pause);
@@ -253,7 +256,7 @@ fn next_where(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> Nex
     }
 }
 
-/// Proposes a step of a migration for somebody. What is too long of the reason is cut off.
+/// Proposes a migration step. Truncates a reason that is too long.
 pub(crate) async fn propose(
     directory: &Directory,
     (actor, reason): (&str, &str),
@@ -261,55 +264,54 @@ pub(crate) async fn propose(
     expected: Option<Revision>,
     verb: Verb,
 ) -> Result<Result<Outcome, Rejection>, ApiError> {
-    let end = (0..=REASON_BYTES_MAX.min(reason.len())).rev().find(|at| reason.is_char_boundary(*at));
     let proposal = Proposal {
         request_id: None,
         payload_hash: 0,
         actor: actor.to_owned(),
-        reason: reason.get(..end.unwrap_or(0)).unwrap_or_default().to_owned(),
+        reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
         command: Command::Migration(MigrationStep { migration, expected, verb }),
     };
     directory.try_propose(proposal).await
 }
 
-/// A member whose row points at its migration.
-struct Pointing {
-    /// Its position in its chunk.
-    at: usize,
+/// A current member of a chunk.
+struct MemberRow {
+    position: usize,
     device: DeviceId,
     mapping: Mapping,
     member: Member,
 }
 
-/// Devices of a chunk that have not left their migration.
+/// Returns the devices of a chunk that are still members.
+// RENAME members_of=chunk_members
 pub(crate) fn members_of(
     snapshot: &Snapshot,
     no: MigrationNo,
     chunk: u32,
 ) -> Result<Vec<(DeviceId, Mapping, Member)>, RowDamage> {
-    let members = pointing(snapshot, no, chunk, 0);
-    members.map(|found| found.map(|found| (found.device, found.mapping, found.member))).collect()
+    let members = member_rows(snapshot, no, chunk, 0);
+    members.map(|row| row.map(|row| (row.device, row.mapping, row.member))).collect()
 }
 
-/// The members of a chunk that have not left their migration, from a position on.
-fn pointing(
+/// Iterates over the devices of a chunk that are still members, starting at position `from`.
+fn member_rows(
     snapshot: &Snapshot,
     no: MigrationNo,
     chunk: u32,
     from: usize,
-) -> impl Iterator<Item = Result<Pointing, RowDamage>> {
+) -> impl Iterator<Item = Result<MemberRow, RowDamage>> {
     let (chunk, damage) = match snapshot.chunk(no, ChunkNo(chunk)) {
         Ok(chunk) => (chunk, None),
         Err(damage) => (None, Some(Err(damage))),
     };
     let members = chunk.into_iter().flat_map(|chunk| chunk.members).enumerate().skip(from);
-    let pointing = members.filter_map(move |(at, (device, _))| {
+    let rows = members.filter_map(move |(position, (device, _))| {
         let mapping = match snapshot.device(&device) {
             Ok(mapping) => mapping?,
             Err(damage) => return Some(Err(damage)),
         };
         let member = mapping.member.filter(|member| member.migration == no)?;
-        Some(Ok(Pointing { at, device, mapping, member }))
+        Some(Ok(MemberRow { position, device, mapping, member }))
     });
-    damage.into_iter().chain(pointing)
+    damage.into_iter().chain(rows)
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberNotes, MigrationNo, Outcome, Verb};
 
-use super::course::{Course, Open, stands};
-use super::follow::LOOK_EVERY;
+use super::course::{ActiveMigration, PendingMember, stands};
+use super::follow::POLL_INTERVAL;
 use super::{ACTOR, propose};
 use crate::directory::Directory;
 use crate::reconcile::{self, Draft, Reconciler};
@@ -14,9 +14,9 @@ use crate::reconcile::{self, Draft, Reconciler};
 /// Result of updating a batch of enrollments.
 pub(super) struct Written {
     /// Members whose enrollments were updated.
-    pub(super) members: Vec<Open>,
+    pub(super) members: Vec<PendingMember>,
     /// The other members of the batch.
-    pub(super) unwritten: Vec<Open>,
+    pub(super) unwritten: Vec<PendingMember>,
     /// Delay before the next attempt, if the update failed.
     pub(super) wait: Option<Duration>,
     /// True if DPS rejected the credential.
@@ -24,7 +24,7 @@ pub(super) struct Written {
 }
 
 impl Written {
-    fn none(unwritten: Vec<Open>, wait: Option<Duration>) -> Self {
+    fn none(unwritten: Vec<PendingMember>, wait: Option<Duration>) -> Self {
         Self { members: Vec::new(), unwritten, wait, is_refused: false }
     }
 }
@@ -33,21 +33,21 @@ impl Written {
 pub(super) async fn write(
     directory: Directory,
     reconciler: Reconciler,
-    course: Course,
-    some: Vec<(Open, Draft)>,
+    course: ActiveMigration,
+    some: Vec<(PendingMember, Draft)>,
 ) -> Written {
-    let (members, drafts): (Vec<Open>, Vec<Draft>) = some.into_iter().unzip();
+    let (members, drafts): (Vec<PendingMember>, Vec<Draft>) = some.into_iter().unzip();
     if !stands(&directory, course) {
         return Written::none(members, None);
     }
     // Noted before it is done: what may have been told is taken back when members return.
     let untold = members.iter().filter(|member| !member.is_told && !course.way.is_back());
-    let untold: Vec<_> = untold.map(Open::row).collect();
+    let untold: Vec<_> = untold.map(PendingMember::row).collect();
     if !untold.is_empty() && !note(&directory, course.no, MemberEvent::Told, untold.clone()).await {
-        return Written::none(members, Some(LOOK_EVERY));
+        return Written::none(members, Some(POLL_INTERVAL));
     }
     let reconcile::Written { devices, wait, is_refused } = reconciler.write(drafts).await;
-    let (written, others): (Vec<Open>, Vec<Open>) =
+    let (written, others): (Vec<PendingMember>, Vec<PendingMember>) =
         members.into_iter().partition(|member| devices.contains(&member.row()));
     if is_refused {
         // So it was not, and they are told in their turn once somebody has mended the credential.
@@ -62,7 +62,7 @@ pub(super) async fn write(
 /// Notes what came of asking about members. Tells whether anything was to be noted.
 pub(super) async fn keep(
     directory: Directory,
-    course: Course,
+    course: ActiveMigration,
     events: BTreeMap<MemberEvent, Vec<(DeviceId, Epoch)>>,
 ) -> bool {
     let mut has_noted = false;
@@ -107,7 +107,7 @@ pub(super) struct Notes {
 }
 
 impl Notes {
-    pub(super) fn add(&mut self, event: MemberEvent, member: &Open) {
+    pub(super) fn add(&mut self, event: MemberEvent, member: &PendingMember) {
         self.events.entry(event).or_default().push(member.row());
     }
 

@@ -1,91 +1,93 @@
-//! Settling: seeing of each member that is at its target whether Azure agrees.
+//! Settles members that are at their target and have no DPS to confirm it.
 
 use std::time::{Duration, Instant};
 
 use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberNotes, MigrationNo, Verb};
 use berth_store::machine::{RowDamage, Snapshot};
 
-use super::rest::Step;
-use super::{Did, Driver, Pointing, pointing};
-use crate::reconcile::can_be_asked_of;
+use super::rest::StepThrottle;
+use super::{Driver, MemberRow, StepOutcome, member_rows};
+use crate::reconcile::has_dps;
 
-/// Between two walks over the members of a migration, where the one before has found nobody to note: the first time, and
-/// at the longest. Who is found later has lost its provisioning service meanwhile, which is seldom.
-const REST: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
-/// Chunks that are looked at in one step.
+/// First and maximum delay after a scan that found no such member. Later scans matter only if a member loses
+/// its DPS, which is rare.
+const RESCAN_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
+/// Chunks per driver step.
 const STEP_CHUNKS: u32 = 4;
 
-/// A migration that is left alone.
-pub(super) struct Rest {
+/// Delays the next scan of a migration.
+pub(super) struct SettleBackoff {
     until: Instant,
-    /// How long it is.
     length: Duration,
-    /// Waves that were on their way: the next one has members that nobody has looked at.
+    /// The number of released waves. A new wave ends the back-off.
     released: u16,
 }
 
 impl Driver {
-    /// Notes the members of the next chunks with which nobody can disagree: those of no DPS instance.
-    pub(super) async fn settle(&mut self, no: MigrationNo) -> Did {
+    /// Settles the members without DPS in the next few chunks.
+    pub(super) async fn settle(&mut self, no: MigrationNo) -> StepOutcome {
         let snapshot = self.directory.newest();
         let Some((chunks, released)) =
             snapshot.migrations().get(no).map(|migration| (migration.head.chunks, migration.head.released))
         else {
-            return Did::Nothing;
+            return StepOutcome::Idle;
         };
-        let rest = self.resting.get(&no).filter(|rest| rest.released == released);
-        if rest.is_some_and(|rest| Instant::now() < rest.until) {
-            return Did::Nothing;
+        let backoff = self.backoffs.get(&no).filter(|backoff| backoff.released == released);
+        if backoff.is_some_and(|backoff| Instant::now() < backoff.until) {
+            return StepOutcome::Idle;
         }
-        let (first_rest, longest) = REST;
-        let length = rest.map_or(first_rest, |rest| (rest.length * 2).min(longest));
-        let first = self.looking.get(&no).copied().filter(|at| *at < chunks).unwrap_or(0);
+        let (shortest, longest) = RESCAN_DELAYS;
+        let length = backoff.map_or(shortest, |backoff| (backoff.length * 2).min(longest));
+        let first = self.next_chunks.get(&no).copied().filter(|chunk| *chunk < chunks).unwrap_or(0);
         let last = first.saturating_add(STEP_CHUNKS).min(chunks);
-        self.looking.insert(no, last);
-        let mut did = Did::Nothing;
+        self.next_chunks.insert(no, last);
+        let mut outcome = StepOutcome::Idle;
         for chunk in first..last {
-            let members = match undisputed(&snapshot, no, chunk) {
+            let members = match members_without_dps(&snapshot, no, chunk) {
                 Ok(members) => members,
                 Err(damage) => {
                     tracing::error!(%damage, "a chunk of members cannot be read");
-                    return Did::Failed;
+                    return StepOutcome::Failed;
                 }
             };
             if !members.is_empty() {
                 let notes =
                     MemberNotes { event: MemberEvent::Agreed, evidence: EvidenceSource::Operator, members };
-                let step = Step::begin(self.directory.work());
-                did = self.step(no, None, Verb::Note(notes), "of no DPS instance").await;
-                step.rest(self.directory.work()).await;
-                if did == Did::Failed {
+                let throttle = StepThrottle::start(self.directory.work());
+                outcome = self.step(no, None, Verb::Note(notes), "the members have no DPS instance").await;
+                throttle.pause(self.directory.work()).await;
+                if outcome == StepOutcome::Failed {
                     break;
                 }
             }
         }
-        // Others get the processor between two steps of a long walk.
         tokio::task::yield_now().await;
-        match did {
-            // There may be more of them further on.
-            Did::Nothing if last < chunks => Did::Something,
-            Did::Nothing => {
-                self.resting.insert(no, Rest { until: Instant::now() + length, length, released });
-                Did::Nothing
+        match outcome {
+            // Continue with the remaining chunks at once.
+            StepOutcome::Idle if last < chunks => StepOutcome::Progress,
+            StepOutcome::Idle => {
+                self.backoffs.insert(no, SettleBackoff { until: Instant::now() + length, length, released });
+                StepOutcome::Idle
             }
-            did => {
-                self.resting.remove(&no);
-                did
+            outcome => {
+                self.backoffs.remove(&no);
+                outcome
             }
         }
     }
 }
 
-/// The members of a chunk that are at the target, and of which no DPS instance could say otherwise.
-fn undisputed(snapshot: &Snapshot, no: MigrationNo, chunk: u32) -> Result<Vec<(DeviceId, Epoch)>, RowDamage> {
+/// Returns a chunk's unsettled members that are at the target and have no DPS.
+fn members_without_dps(
+    snapshot: &Snapshot,
+    no: MigrationNo,
+    chunk: u32,
+) -> Result<Vec<(DeviceId, Epoch)>, RowDamage> {
     let mut members = Vec::new();
-    for pointing in pointing(snapshot, no, chunk, 0) {
-        let Pointing { device, mapping, member, .. } = pointing?;
-        let is_open = mapping.hub == Some(member.target) && !member.is_agreed;
-        if is_open && !can_be_asked_of(snapshot, &device, &mapping) {
+    for row in member_rows(snapshot, no, chunk, 0) {
+        let MemberRow { device, mapping, member, .. } = row?;
+        let is_unsettled = mapping.hub == Some(member.target) && !member.is_agreed;
+        if is_unsettled && !has_dps(snapshot, &device, &mapping) {
             members.push((device, mapping.epoch));
         }
     }

@@ -1,9 +1,11 @@
-//! Turning endpoints of Traffic Manager with a population, and back.
+//! Switches Traffic Manager endpoints for a migration, and restores them in a rollback.
 //!
-//! What comes next is read off the directory, as for all of a migration, and so is what was there before: it is noted before
-//! anything is written. An endpoint has no version that a write could name, so that each write follows a read that showed
-//! what was noted; what is as it should be already counts as done. What cannot be done pauses a cut-over, with what ARM
-//! said, and unflips nothing. A handover, whose endpoints follow when it is completed, waits for them in that phase.
+//! The leader records an endpoint's previous setting in the directory before it writes. Endpoints have no
+//! etag, so each write follows a read that matched the recorded setting. An endpoint that already has the new
+//! setting counts as done.
+//!
+//! A lasting failure pauses a cut-over with ARM's error, and undoes no flip. A handover switches endpoints
+//! while it completes, and waits in that phase.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,51 +18,50 @@ use berth_core::migration::{
 use berth_core::{MigrationNo, Rejection, Timestamp, Verb};
 use berth_store::machine::{Machine, Snapshot};
 
-use super::arm::{Arm, NoAnswer};
+use super::arm::{Arm, ArmError};
 use super::{ACTOR, propose};
 use crate::directory::Directory;
 use crate::fence::{Fence, NoWrite};
 use crate::raft::{Clock, RaftNode};
 use crate::reconcile::{Trouble, millis};
 
-/// Between two looks at what there is to do.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How often ARM may fail one after the other before it is said that it does.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Consecutive failures after which the error is recorded in the migration.
 const ATTEMPTS_MAX: u32 = 5;
-/// Wait after the first failure; it doubles with each.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
-/// Longest wait that ARM may ask for before it is said that it does.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two tries to turn an endpoint of which it was said that it fails, where that pauses nothing.
-const TRY_AGAIN_AFTER: Duration = Duration::from_secs(60);
+/// Delay after the first failure. It doubles with each further one.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A longer `Retry-After` is recorded as a failure.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+/// Retry interval after a recorded failure that did not pause the migration.
+const FAILED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Turns endpoints of Traffic Manager as the migrations of one node's directory ask for, while the node leads.
+/// The leader task that switches endpoints.
+// RENAME Turner=TrafficSwitcher
 pub struct Turner {
     directory: Directory,
     raft: Arc<RaftNode<Machine>>,
     fence: Arc<Fence>,
     arm: Option<Arm>,
     clock: Arc<dyn Clock>,
-    /// How ARM has failed of late.
-    tries: BTreeMap<Turning, Tries>,
+    retries: BTreeMap<EndpointSwitch, RetryState>,
 }
 
-/// A step, and in which direction it goes.
+/// One traffic step of a migration, with its direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Turning {
+struct EndpointSwitch {
     no: MigrationNo,
     step: u8,
-    is_back: bool,
+    is_rollback: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Tries {
-    failed: u32,
+struct RetryState {
+    failures: u32,
     not_before_ms: u64,
 }
 
 impl Turner {
-    /// A turner that asks `arm`, where there is a credential for it, and has it write as `fence` says.
+    /// `arm` is `None` if no credential is configured.
     pub fn new(
         directory: Directory,
         raft: Arc<RaftNode<Machine>>,
@@ -68,18 +69,18 @@ impl Turner {
         arm: Option<Arm>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { directory, raft, fence, arm, clock, tries: BTreeMap::new() }
+        Self { directory, raft, fence, arm, clock, retries: BTreeMap::new() }
     }
 
-    /// Turns endpoints while the node leads. Does not end.
+    /// Runs forever, and works while this node is the leader.
     pub async fn run(mut self) {
         let mut leads = None;
         loop {
             let term = self.raft.leading_term();
             if term != leads {
-                self.tries.clear();
+                self.retries.clear();
                 if let Some(arm) = &self.arm {
-                    arm.begin();
+                    arm.start_term();
                 }
                 // Whoever leads has to have seen what the leader before it did.
                 leads = match term {
@@ -87,202 +88,201 @@ impl Turner {
                     _ => None,
                 };
             }
-            let has_done = match leads {
-                Some(term) => self.look(term).await,
+            let has_changed = match leads {
+                Some(term) => self.advance_all(term).await,
                 None => false,
             };
-            if !has_done {
-                tokio::time::sleep(LOOK_EVERY).await;
+            if !has_changed {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
 
-    /// Takes the next step of each migration a bit further. False where nothing changed.
-    async fn look(&mut self, term: u64) -> bool {
-        // What is read now may be overwritten yet by the leader before.
+    /// Advances every due step. Returns true if anything changed, as do the methods below.
+    async fn advance_all(&mut self, term: u64) -> bool {
+        // The previous leader's write may still be in flight, so a read could be stale.
         if self.fence.waits(term).is_some() {
             return false;
         }
         let snapshot = self.directory.newest();
-        let due: Vec<Turning> = snapshot.migrations().open().flat_map(due_of).collect();
+        let due: Vec<EndpointSwitch> = snapshot.migrations().open().flat_map(due_switches).collect();
         drop(snapshot);
-        self.tries.retain(|turning, _| due.contains(turning));
-        let mut has_done = false;
-        for turning in due {
-            let not_before_ms = self.tries.get(&turning).map_or(0, |tries| tries.not_before_ms);
+        self.retries.retain(|switch, _| due.contains(switch));
+        let mut has_changed = false;
+        for switch in due {
+            let not_before_ms = self.retries.get(&switch).map_or(0, |retries| retries.not_before_ms);
             if self.now_ms() >= not_before_ms {
-                has_done |= self.turn(term, turning).await;
+                has_changed |= self.advance(term, switch).await;
             }
         }
-        has_done
+        has_changed
     }
 
-    /// Reads an endpoint, and does what follows from that.
-    async fn turn(&mut self, term: u64, turning: Turning) -> bool {
-        let Some((step, state)) = standing(&self.directory.newest(), turning) else { return false };
+    /// Reads an endpoint and performs the step's next action.
+    async fn advance(&mut self, term: u64, switch: EndpointSwitch) -> bool {
+        let Some((step, state)) = due_step(&self.directory.newest(), switch) else { return false };
         let Some(arm) = &self.arm else {
-            let why = "there is no credential for it; set `arm_credential` in [azure]".to_owned();
-            return self.fail(turning, &state, why).await;
+            let problem = "no credential is configured; set `arm_credential` in [azure]".to_owned();
+            return self.fail(switch, &state, problem).await;
         };
-        if let Err(no_answer) = arm.is_ready() {
-            return self.stumble(turning, &state, no_answer).await;
+        if let Err(error) = arm.check_budget() {
+            return self.handle_error(switch, &state, error).await;
         }
-        let found = match arm.endpoint(&step).await {
-            Ok(found) => found,
-            Err(no_answer) => return self.stumble(turning, &state, no_answer).await,
+        let actual = match arm.endpoint(&step).await {
+            Ok(actual) => actual,
+            Err(error) => return self.handle_error(switch, &state, error).await,
         };
-        let next = match turning.is_back {
-            true => step.returning(&state, &found),
-            false => step.turning(&state, &found),
+        let next = match switch.is_rollback {
+            true => step.returning(&state, &actual),
+            false => step.turning(&state, &actual),
         };
         match next {
             TrafficMove::Keep => match arm.ttl(&step).await {
-                Ok(ttl) => self.keep(turning, &state, found, ttl).await,
-                Err(no_answer) => self.stumble(turning, &state, no_answer).await,
+                Ok(ttl) => self.record_previous(switch, &state, actual, ttl).await,
+                Err(error) => self.handle_error(switch, &state, error).await,
             },
-            TrafficMove::Note(TrafficEvent::Failed(why)) => self.fail(turning, &state, why).await,
-            TrafficMove::Note(event) => self.note(turning, event).await.is_ok(),
-            TrafficMove::Write(setting) => self.write(term, turning, (step, state), setting).await,
+            TrafficMove::Note(TrafficEvent::Failed(problem)) => self.fail(switch, &state, problem).await,
+            TrafficMove::Note(event) => self.record(switch, event).await.is_ok(),
+            TrafficMove::Write(setting) => self.write(term, switch, (step, state), setting).await,
         }
     }
 
-    /// Notes what an endpoint was before.
-    async fn keep(
+    /// Records the endpoint's setting before the switch.
+    async fn record_previous(
         &mut self,
-        turning: Turning,
+        switch: EndpointSwitch,
         state: &TrafficState,
-        found: EndpointSetting,
+        actual: EndpointSetting,
         ttl: u64,
     ) -> bool {
         let ttl_seconds = u32::try_from(ttl).unwrap_or(u32::MAX);
-        let before = TrafficBefore { setting: found, ttl_seconds };
-        match self.note(turning, TrafficEvent::Intended(before)).await {
+        let before = TrafficBefore { setting: actual, ttl_seconds };
+        match self.record(switch, TrafficEvent::Intended(before)).await {
             Ok(()) => true,
-            Err(Some(Rejection::BadMigration { problem, .. })) => self.fail(turning, state, problem).await,
+            Err(Some(Rejection::BadMigration { problem, .. })) => self.fail(switch, state, problem).await,
             Err(_) => false,
         }
     }
 
-    /// Has an endpoint changed, and sees whether it was.
+    /// Changes an endpoint and checks the result.
     async fn write(
         &mut self,
         term: u64,
-        turning: Turning,
+        switch: EndpointSwitch,
         (step, state): (TrafficStep, TrafficState),
         setting: EndpointSetting,
     ) -> bool {
         let Some(arm) = &self.arm else { return false };
-        let leave = || match standing(&self.directory.newest(), turning) {
-            Some((_, now)) if now == state => self.fence.leave(term),
+        let permit = || match due_step(&self.directory.newest(), switch) {
+            Some((_, current)) if current == state => self.fence.leave(term),
             _ => Err(NoWrite::Overtaken),
         };
-        let told = match arm.change(&step, &setting, leave).await {
-            // It may have been changed all the same.
-            Err(NoAnswer::Unknown(trouble)) => match arm.endpoint(&step).await {
-                Ok(found) if setting.holds_in(&found) => Ok(found),
-                _ => Err(NoAnswer::Failed(trouble)),
+        let result = match arm.change(&step, &setting, permit).await {
+            // The write may have been applied.
+            Err(ArmError::OutcomeUnknown(cause)) => match arm.endpoint(&step).await {
+                Ok(actual) if setting.holds_in(&actual) => Ok(actual),
+                _ => Err(ArmError::Failed(cause)),
             },
-            told => told,
+            result => result,
         };
-        match told {
-            Ok(found) if setting.holds_in(&found) => {
-                let done = if turning.is_back { TrafficEvent::Returned } else { TrafficEvent::Done };
-                self.note(turning, done).await.is_ok()
+        match result {
+            Ok(actual) if setting.holds_in(&actual) => {
+                let done = if switch.is_rollback { TrafficEvent::Returned } else { TrafficEvent::Done };
+                self.record(switch, done).await.is_ok()
             }
-            Ok(found) => {
-                let why = format!("it is {found} after it was to be {setting}");
-                self.stumble(turning, &state, NoAnswer::Failed(Trouble::Nonsense(why))).await
+            Ok(actual) => {
+                let problem = format!("the endpoint is {actual} after it was set to {setting}");
+                self.handle_error(switch, &state, ArmError::Failed(Trouble::Nonsense(problem))).await
             }
-            Err(no_answer) => self.stumble(turning, &state, no_answer).await,
+            Err(error) => self.handle_error(switch, &state, error).await,
         }
     }
 
-    /// Minds that ARM gave no answer: it is asked again, or it is said what stands against it.
-    async fn stumble(&mut self, turning: Turning, state: &TrafficState, no_answer: NoAnswer) -> bool {
-        let trouble = match no_answer {
-            NoAnswer::Fenced(no_write) => {
-                self.wait(turning, no_write.retry_after());
+    /// Schedules a retry, or records the failure if retries will not help.
+    async fn handle_error(&mut self, switch: EndpointSwitch, state: &TrafficState, error: ArmError) -> bool {
+        let cause = match error {
+            ArmError::Fenced(error) => {
+                self.wait(switch, error.retry_after());
                 return false;
             }
-            NoAnswer::NotNow(wait) if wait <= PATIENCE => {
-                self.wait(turning, wait);
+            ArmError::RateLimited(wait) if wait <= RETRY_AFTER_MAX => {
+                self.wait(switch, wait);
                 return false;
             }
-            NoAnswer::NotNow(wait) => {
-                let why =
-                    format!("it asked to be left alone for {} s more", wait.as_secs().saturating_add(1));
-                return self.fail(turning, state, why).await;
+            ArmError::RateLimited(wait) => {
+                let problem =
+                    format!("ARM is throttling requests for another {} s", wait.as_secs().saturating_add(1));
+                return self.fail(switch, state, problem).await;
             }
-            NoAnswer::Missing(why) if turning.is_back => {
-                return self.note(turning, TrafficEvent::LeftAlone(plain(&why))).await.is_ok();
+            ArmError::Missing(problem) if switch.is_rollback => {
+                return self.record(switch, TrafficEvent::LeftAlone(sanitize(&problem))).await.is_ok();
             }
-            NoAnswer::Missing(why) => return self.fail(turning, state, why).await,
-            NoAnswer::Unknown(trouble) | NoAnswer::Failed(trouble) => trouble,
+            ArmError::Missing(problem) => return self.fail(switch, state, problem).await,
+            ArmError::OutcomeUnknown(cause) | ArmError::Failed(cause) => cause,
         };
-        let asked = match &trouble {
+        let retry_after = match &cause {
             Trouble::Throttled { retry_after, .. } => *retry_after,
             Trouble::Away(_) => None,
-            // It would be the same again.
+            // A retry would fail in the same way.
             Trouble::Nonsense(_) | Trouble::NoAccess(_) => {
-                return self.fail(turning, state, trouble.to_string()).await;
+                return self.fail(switch, state, cause.to_string()).await;
             }
         };
-        let tries = self.tries.entry(turning).or_default();
-        tries.failed += 1;
-        let wait = asked.unwrap_or(AGAIN_AFTER * 2u32.pow((tries.failed - 1).min(ATTEMPTS_MAX)));
-        if tries.failed >= ATTEMPTS_MAX || wait > PATIENCE {
-            return self.fail(turning, state, trouble.to_string()).await;
+        let retries = self.retries.entry(switch).or_default();
+        retries.failures += 1;
+        let wait = retry_after.unwrap_or(RETRY_DELAY * 2u32.pow((retries.failures - 1).min(ATTEMPTS_MAX)));
+        if retries.failures >= ATTEMPTS_MAX || wait > RETRY_AFTER_MAX {
+            return self.fail(switch, state, cause.to_string()).await;
         }
-        tracing::debug!(migration = turning.no.0, step = turning.step, %trouble, "an endpoint is turned later");
-        self.wait(turning, wait);
+        tracing::debug!(migration = switch.no.0, step = switch.step, trouble = %cause, "endpoint switch will be retried");
+        self.wait(switch, wait);
         false
     }
 
-    /// Says what stands against a step. That pauses a cut-over; while a migration is rolled back, or a handover completed, the
-    /// step is tried again after a while.
-    async fn fail(&mut self, turning: Turning, state: &TrafficState, why: String) -> bool {
-        let why = plain(&why);
+    /// Records a failure, which pauses a moving cut-over. In other phases, the step is retried later.
+    async fn fail(&mut self, switch: EndpointSwitch, state: &TrafficState, problem: String) -> bool {
+        let problem = sanitize(&problem);
         let phase = |migration: &Migration| migration.head.phase;
-        let pauses = self.directory.newest().migrations().get(turning.no).map(phase) == Some(Phase::Moving);
+        let pauses = self.directory.newest().migrations().get(switch.no).map(phase) == Some(Phase::Moving);
         if !pauses {
-            self.tries.remove(&turning);
-            self.wait(turning, TRY_AGAIN_AFTER);
-            if state.trouble == why {
+            self.retries.remove(&switch);
+            self.wait(switch, FAILED_RETRY_INTERVAL);
+            if state.trouble == problem {
                 return false;
             }
         }
-        tracing::warn!(migration = turning.no.0, step = turning.step, why, "an endpoint could not be turned");
-        let is_noted = self.note(turning, TrafficEvent::Failed(why)).await.is_ok();
+        tracing::warn!(migration = switch.no.0, step = switch.step, why = problem, "cannot switch endpoint");
+        let is_recorded = self.record(switch, TrafficEvent::Failed(problem)).await.is_ok();
         if pauses {
-            self.tries.remove(&turning);
+            self.retries.remove(&switch);
         }
-        is_noted
+        is_recorded
     }
 
-    /// Notes something of a step; the refusal, where it is refused.
-    async fn note(&self, turning: Turning, event: TrafficEvent) -> Result<(), Option<Rejection>> {
+    /// Commits an event. The error is `None` if the proposal failed without a rejection.
+    async fn record(&self, switch: EndpointSwitch, event: TrafficEvent) -> Result<(), Option<Rejection>> {
         let reason = match &event {
-            TrafficEvent::Failed(why) => format!("Traffic Manager: {why}"),
-            _ => "what Traffic Manager says".to_owned(),
+            TrafficEvent::Failed(problem) => format!("Traffic Manager: {problem}"),
+            _ => "observed in Traffic Manager".to_owned(),
         };
-        let verb = Verb::Traffic(TrafficNote { step: turning.step, event });
-        match propose(&self.directory, (ACTOR, &reason), turning.no, None, verb).await {
+        let verb = Verb::Traffic(TrafficNote { step: switch.step, event });
+        match propose(&self.directory, (ACTOR, &reason), switch.no, None, verb).await {
             Ok(Ok(_)) => Ok(()),
-            // It is paused or rolled back meanwhile: the next look shows what comes next now.
+            // The migration was paused or rolled back. The next round sees the new state.
             Ok(Err(rejection)) => {
-                tracing::debug!(migration = turning.no.0, %rejection, "an endpoint could not be noted");
+                tracing::debug!(migration = switch.no.0, %rejection, "cannot record endpoint state");
                 Err(Some(rejection))
             }
             Err(error) => {
-                tracing::debug!(migration = turning.no.0, %error, "an endpoint could not be noted");
+                tracing::debug!(migration = switch.no.0, %error, "cannot record endpoint state");
                 Err(None)
             }
         }
     }
 
-    fn wait(&mut self, turning: Turning, wait: Duration) {
+    fn wait(&mut self, switch: EndpointSwitch, wait: Duration) {
         let not_before_ms = self.now_ms().saturating_add(millis(wait));
-        self.tries.entry(turning).or_default().not_before_ms = not_before_ms;
+        self.retries.entry(switch).or_default().not_before_ms = not_before_ms;
     }
 
     fn now_ms(&self) -> u64 {
@@ -290,37 +290,31 @@ impl Turner {
     }
 }
 
-/// What is to be turned now for a migration.
-fn due_of(migration: &Migration) -> Vec<Turning> {
+fn due_switches(migration: &Migration) -> Vec<EndpointSwitch> {
     let no = migration.head.no;
-    // What is to be turned does not depend on the time.
+    // The time affects only waits, which do not matter here.
     let mut due = match migration.traffic_due(Timestamp(0)) {
-        Some(TrafficDue::Turn(step)) => vec![Turning { no, step, is_back: false }],
+        Some(TrafficDue::Turn(step)) => vec![EndpointSwitch { no, step, is_rollback: false }],
         _ => Vec::new(),
     };
     let returning = migration.traffic_returning();
-    due.extend(returning.into_iter().map(|step| Turning { no, step, is_back: true }));
+    due.extend(returning.into_iter().map(|step| EndpointSwitch { no, step, is_rollback: true }));
     due
 }
 
-/// A step that is to be turned so now, and where it stands.
-fn standing(snapshot: &Snapshot, turning: Turning) -> Option<(TrafficStep, TrafficState)> {
-    let migration = snapshot.migrations().get(turning.no)?;
-    due_of(migration).contains(&turning).then_some(())?;
-    let found = migration.traffic().find(|(at, ..)| *at == turning.step);
+/// Returns the step and its state if the switch is still due.
+fn due_step(snapshot: &Snapshot, switch: EndpointSwitch) -> Option<(TrafficStep, TrafficState)> {
+    let migration = snapshot.migrations().get(switch.no)?;
+    due_switches(migration).contains(&switch).then_some(())?;
+    let found = migration.traffic().find(|(index, ..)| *index == switch.step);
     found.map(|(_, step, state)| (step.clone(), state))
 }
 
-/// A text as it may be kept: in one line, and no longer than that.
-fn plain(text: &str) -> String {
-    let mut kept = String::new();
-    for c in text.chars().map(|c| if c.is_control() { ' ' } else { c }) {
-        if kept.len() + c.len_utf8() > TROUBLE_BYTES_MAX {
-            break;
-        }
-        kept.push(c);
-    }
-    kept
+/// Makes a message fit the replicated state: one line of bounded length.
+fn sanitize(text: &str) -> String {
+    let mut line = text.replace(char::is_control, " ");
+    line.truncate(line.floor_char_boundary(TROUBLE_BYTES_MAX));
+    line
 }
 
 #[cfg(test)]
@@ -328,9 +322,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_of_a_text_is_short_and_in_one_line() {
-        assert_eq!(plain("two\nlines\t"), "two lines ");
-        let long = plain(&"ü".repeat(TROUBLE_BYTES_MAX));
+    fn sanitized_message_is_one_bounded_line() {
+        assert_eq!(sanitize("two\nlines\t"), "two lines ");
+        let long = sanitize(&"ü".repeat(TROUBLE_BYTES_MAX));
         assert_eq!(long, "ü".repeat(TROUBLE_BYTES_MAX / 2));
     }
 }

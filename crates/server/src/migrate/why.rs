@@ -1,42 +1,38 @@
-//! Why whoever leads takes a step by itself, for the record: what has come about, and who asked for it and why.
+//! The reasons that a migration's history shows for the driver's steps.
 
 use berth_core::Verb;
 use berth_core::migration::{Migration, Mode, THINKING_SECONDS};
 
 use super::ACTOR;
 
-/// The reason of a step that comes next in a migration.
-pub(super) fn why(migration: &Migration, verb: &Verb) -> String {
+pub(super) fn step_reason(migration: &Migration, verb: &Verb) -> String {
     let tally = migration.tally();
     let is_cut_over = migration.spec.mode == Mode::CutOver;
     match verb {
-        Verb::Open => "it is automatic: all that its selector fits are chosen".to_owned(),
-        Verb::Start { .. } => format!("it is automatic, and its {} members are staged", tally.all()),
+        Verb::Open => "automatic: staging all devices that match the selector".to_owned(),
+        Verb::Start { .. } => format!("automatic: {} members are staged", tally.all()),
         Verb::Release(_) if is_cut_over => {
-            format!("it is automatic, and Azure agrees of {} members of the waves before", tally.agreed())
+            format!("automatic: {} members of earlier waves have settled", tally.agreed())
         }
-        Verb::Release(_) => format!("it is automatic, and {} members have come", tally.at(true)),
+        Verb::Release(_) => format!("automatic: {} members have arrived", tally.at(true)),
         Verb::Settle if is_cut_over => format!("all {} members are at their targets", tally.at(true)),
-        Verb::Settle => format!("{} of {} members have come", tally.at(true), tally.all()),
+        Verb::Settle => format!("{} of {} members have arrived", tally.at(true), tally.all()),
         Verb::Complete { .. } if is_cut_over => {
             let minutes = THINKING_SECONDS / 60;
-            format!(
-                "it is automatic: nobody of its {} members is missed, {minutes} min after the last flip",
-                tally.all()
-            )
+            format!("automatic: all {} members have settled, {minutes} min after the last flip", tally.all())
         }
-        Verb::Complete { .. } => format!("it is automatic, and all {} members have come", tally.all()),
-        _ => as_asked(migration),
+        Verb::Complete { .. } => format!("automatic: all {} members have arrived", tally.all()),
+        _ => inherited_reason(migration),
     }
 }
 
-/// Who began to end it, and why: what follows from that by itself has the same reason.
-fn as_asked(migration: &Migration) -> String {
-    let began = migration.history.values().rev().find(|change| change.phase == migration.head.phase);
-    match began {
-        Some(began) if began.actor == ACTOR => began.reason.clone(),
-        Some(began) if began.reason.is_empty() => format!("as {} has asked", began.actor),
-        Some(began) => format!("as {} has asked: {}", began.actor, began.reason),
+/// Repeats the actor and reason of the latest history entry of the current phase.
+fn inherited_reason(migration: &Migration) -> String {
+    let entry = migration.history.values().rev().find(|change| change.phase == migration.head.phase);
+    match entry {
+        Some(entry) if entry.actor == ACTOR => entry.reason.clone(),
+        Some(entry) if entry.reason.is_empty() => format!("requested by {}", entry.actor),
+        Some(entry) => format!("requested by {}: {}", entry.actor, entry.reason),
         None => String::new(),
     }
 }

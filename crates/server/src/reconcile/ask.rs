@@ -8,10 +8,10 @@ use berth_core::{DeviceId, Hub, HubNo, RegistrationId, Scope, Timestamp};
 use futures_util::future::BoxFuture;
 
 use super::authority::Enrolled;
-use super::budget::{NoLeave, Place, Quotas, Rate, millis};
+use super::budget::{BudgetError, BudgetKey, Quotas, Rate, millis};
 use super::finding::{Cause, Found};
-use super::learn::Freshness;
-use super::{Inner, OfTerm, Question, REMEMBER_TROUBLE, Trouble};
+use super::learn::ScanFreshness;
+use super::{DeviceQuery, Inner, REMEMBER_TROUBLE, TermState, Trouble};
 
 /// Operations that a question of DPS may need: the record of the registration, and where there is none the enrollment.
 /// Leave is taken for both at once: who gets it for the first alone would ask that again and again.
@@ -37,25 +37,25 @@ impl NoAnswer {
         match self {
             Self::NotAsked(found) => (found, None),
             Self::Trouble(found) | Self::NoAccess(found) => {
-                let for_ms = millis(found.again_after);
-                (found, Some(for_ms))
+                let ttl_ms = millis(found.again_after);
+                (found, Some(ttl_ms))
             }
         }
     }
 }
 
 impl Inner {
-    pub(super) async fn ask(self: &Arc<Self>, question: &Question) -> Result<Verdict, NoAnswer> {
-        let Question { term, why, scope, registration, .. } = question;
+    pub(super) async fn ask(self: &Arc<Self>, query: &DeviceQuery) -> Result<Verdict, NoAnswer> {
+        let DeviceQuery { term, why, scope, registration, .. } = query;
         let (_, registration) =
-            self.read_registration(*term, *why, scope, &question.device, Some(registration)).await?;
-        let topology = question.snapshot.topology();
+            self.read_registration(*term, *why, scope, &query.device, Some(registration)).await?;
+        let topology = query.snapshot.topology();
         let verdict = |identity| {
             let case = Case {
                 scope,
-                device: &question.device,
-                mapping: Some(&question.mapping),
-                way: question.way,
+                device: &query.device,
+                mapping: Some(&query.mapping),
+                way: query.way,
                 registration: &registration,
                 identity,
                 why: *why,
@@ -66,11 +66,11 @@ impl Inner {
         match verdict(None) {
             Verdict::AskIdentity(hub) => {
                 let is_registered = matches!(registration, RegistrationSeen::Assigned { .. });
-                let identity = match self.ask_hub(question, hub).await {
+                let identity = match self.ask_hub(query, hub).await {
                     // A hub's credential may be left out. DPS alone has said that the device was about to register, and so it may
                     // alone say that it has: nobody else would.
                     Err(NoAnswer::NoAccess(_))
-                        if is_registered && question.mapping.status.awaits_registration() =>
+                        if is_registered && query.mapping.status.awaits_registration() =>
                     {
                         IdentitySeen::Enabled
                     }
@@ -84,7 +84,7 @@ impl Inner {
 
     /// DPS's word on a registration: its record, and where there is none the enrollment. What is asked for the sake of
     /// lookups is within their share of the budget too.
-    pub(super) async fn ask_dps(
+    pub(super) async fn get_registration(
         &self,
         term: u64,
         why: Why,
@@ -92,12 +92,12 @@ impl Inner {
         registration: &RegistrationId,
     ) -> Result<RegistrationSeen, NoAnswer> {
         let rates = DpsRates::of(&self.quotas, why, scope);
-        let (place, name, rates) = (Place::Scope(scope.no), scope.name.as_str(), rates.as_slice());
+        let (place, name, rates) = (BudgetKey::Scope(scope.no), scope.name.as_str(), rates.as_slice());
         self.take_leave(term, rates, DPS_OPERATIONS, name, "get registration")?;
         let record = self.authority.registration(scope, registration);
         let record = self.send(term, (place, name), "get registration", record).await;
         if !matches!(record, Ok(None)) {
-            self.of_term(term, |held| held.budgets.give_back(rates));
+            self.with_term(term, |state| state.budgets.refund(rates));
         }
         if let Some(seen) = record? {
             return Ok(seen);
@@ -111,27 +111,33 @@ impl Inner {
     /// begun nothing yet.
     pub(super) fn shut(&self, term: u64, why: Why, scope: &Scope) -> Option<Found> {
         let (rates, now_ms) = (DpsRates::of(&self.quotas, why, scope), self.clock.now_ms());
-        let lacking = |held: &mut OfTerm| held.budgets.lacking(rates.as_slice(), DPS_OPERATIONS, now_ms);
-        let no_leave = self.of_term(term, lacking).flatten()?;
+        let lacking = |state: &mut TermState| state.budgets.refusal(rates.as_slice(), DPS_OPERATIONS, now_ms);
+        let no_leave = self.with_term(term, lacking).flatten()?;
         Some(self.refused(no_leave, rates.as_slice(), scope.name.as_str(), "get registration"))
     }
 
-    pub(super) async fn ask_hub(&self, question: &Question, no: HubNo) -> Result<IdentitySeen, NoAnswer> {
-        match question.snapshot.topology().hub(no) {
-            Some(hub) => self.ask_identity(question.term, hub, &question.device).await,
+    pub(super) async fn ask_hub(&self, query: &DeviceQuery, no: HubNo) -> Result<IdentitySeen, NoAnswer> {
+        match query.snapshot.topology().hub(no) {
+            Some(hub) => self.get_identity(query.term, hub, &query.device).await,
             None => Err(NoAnswer::NotAsked(Found::superseded())),
         }
     }
 
     /// A hub's word on a device.
-    pub(super) async fn ask_identity(
+    pub(super) async fn get_identity(
         &self,
         term: u64,
         hub: &Hub,
         device: &DeviceId,
     ) -> Result<IdentitySeen, NoAnswer> {
-        let (place, name) = (Place::Hub(hub.no), hub.name.as_str());
-        self.take_leave(term, &[(place, self.quotas.of_hub(hub))], HUB_OPERATIONS, name, "get identity")?;
+        let (place, name) = (BudgetKey::Hub(hub.no), hub.name.as_str());
+        self.take_leave(
+            term,
+            &[(place, self.quotas.registry_rate(hub))],
+            HUB_OPERATIONS,
+            name,
+            "get identity",
+        )?;
         let identity = self.authority.identity(&hub.name, device);
         self.send(term, (place, name), "get identity", identity).await
     }
@@ -143,7 +149,7 @@ impl Inner {
         scope: &Scope,
         registration: &RegistrationId,
     ) -> Result<Option<RegistrationSeen>, NoAnswer> {
-        let (place, name) = (Place::Scope(scope.no), scope.name.as_str());
+        let (place, name) = (BudgetKey::Scope(scope.no), scope.name.as_str());
         self.take_leave(term, &[self.at(scope)], ENROLLMENT_OPERATIONS, name, "get enrollment")?;
         let enrollment = self.authority.enrollment(scope, registration);
         self.send(term, (place, name), "get enrollment", enrollment).await
@@ -163,7 +169,7 @@ impl Inner {
         if let Some(enrolled) = self.get_enrolled(term, scope, id).await?.filter(is_own) {
             return Ok(Some(enrolled));
         }
-        let found = self.find_registration(term, scope, device, Freshness::ThisTerm).await;
+        let found = self.find_registration(term, scope, device, ScanFreshness::ThisTerm).await;
         match found.map_err(NoAnswer::NotAsked)? {
             Some(found) if found != *id => Ok(self.get_enrolled(term, scope, &found).await?.filter(is_own)),
             _ => Ok(None),
@@ -176,7 +182,7 @@ impl Inner {
         scope: &Scope,
         registration: &RegistrationId,
     ) -> Result<Option<Enrolled>, NoAnswer> {
-        let (place, name, operation) = (Place::Scope(scope.no), scope.name.as_str(), "get enrollment");
+        let (place, name, operation) = (BudgetKey::Scope(scope.no), scope.name.as_str(), "get enrollment");
         self.take_leave(term, &[self.at(scope)], ENROLLMENT_OPERATIONS, name, operation)?;
         let enrolled = self.authority.enrolled(scope, registration);
         self.send(term, (place, name), operation, enrolled).await
@@ -193,7 +199,7 @@ impl Inner {
     ) -> Result<(), NoAnswer> {
         let now_ms = self.clock.now_ms();
         let leave = match self.leading_term() == Some(term) {
-            true => self.of_term(term, |held| held.budgets.take(rates, operations, now_ms)),
+            true => self.with_term(term, |state| state.budgets.take(rates, operations, now_ms)),
             false => None,
         };
         let found = match leave {
@@ -208,11 +214,11 @@ impl Inner {
     }
 
     /// What is found where there is no leave; counts it.
-    fn refused(&self, no_leave: NoLeave, rates: &[Rate], name: &str, operation: &'static str) -> Found {
+    fn refused(&self, no_leave: BudgetError, rates: &[Rate], name: &str, operation: &'static str) -> Found {
         self.metrics.called(operation, "over_budget");
         match no_leave {
-            NoLeave::Closed(place, wait) => left_alone(place, name, wait),
-            NoLeave::Spent(place, wait) => {
+            BudgetError::Throttled(place, wait) => left_alone(place, name, wait),
+            BudgetError::Spent(place, wait) => {
                 let rate = rates.iter().find(|(of, _)| *of == place);
                 let per_minute = rate.map_or(0, |(_, per_minute)| *per_minute);
                 let (spent, scope) = (format_args!("the budget of {name} is spent"), place.scope());
@@ -229,14 +235,14 @@ impl Inner {
     pub(super) async fn send<T>(
         &self,
         term: u64,
-        (place, name): (Place, &str),
+        (place, name): (BudgetKey, &str),
         operation: &'static str,
         call: BoxFuture<'_, Result<T, Trouble>>,
     ) -> Result<T, NoAnswer> {
         let now_ms = self.clock.now_ms();
         // Much may have happened while the question before was on its way.
         let closed = match self.leading_term() == Some(term) {
-            true => self.of_term(term, |held| held.budgets.closed_for(place, now_ms)),
+            true => self.with_term(term, |state| state.budgets.throttled_for(place, now_ms)),
             false => None,
         };
         match closed {
@@ -257,7 +263,7 @@ impl Inner {
         tracing::warn!(operation, place = name, %trouble, "Azure gave no answer about a device");
         let now_ms = self.clock.now_ms();
         if let Trouble::Throttled { retry_after, .. } = &trouble {
-            let closed = self.of_term(term, |held| held.budgets.close(place, *retry_after, now_ms));
+            let closed = self.with_term(term, |state| state.budgets.back_off(place, *retry_after, now_ms));
             return Err(NoAnswer::Trouble(Found::not_verified(&trouble, closed.unwrap_or_default())));
         }
         let found = Found::not_verified(&trouble, REMEMBER_TROUBLE);
@@ -274,7 +280,7 @@ impl Inner {
 }
 
 /// What is found where a place has asked to be left alone for so long yet.
-fn left_alone(place: Place, name: &str, wait: Duration) -> Found {
+fn left_alone(place: BudgetKey, name: &str, wait: Duration) -> Found {
     Found::not_verified(format_args!("{name} asked to be left alone"), wait)
         .because(Cause::LeftAlone { scope: place.scope() })
 }
@@ -287,8 +293,8 @@ struct DpsRates {
 
 impl DpsRates {
     fn of(quotas: &Quotas, why: Why, scope: &Scope) -> Self {
-        let all = (Place::Scope(scope.no), quotas.of_scope(scope));
-        let share = (Place::ReadThrough(scope.no), quotas.of_read_through(scope));
+        let all = (BudgetKey::Scope(scope.no), quotas.scope_rate(scope));
+        let share = (BudgetKey::ReadThrough(scope.no), quotas.read_through_rate(scope));
         Self { rates: [all, share], count: if why == Why::ReadThrough { 2 } else { 1 } }
     }
 

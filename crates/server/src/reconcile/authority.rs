@@ -76,7 +76,7 @@ pub trait Authority: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(says_nothing_of("keys"))))
     }
 
-    /// Has up to [`REWRITE_MAX`] devices assigned to these hubs when they register again: those of their enrollments that
+    /// Has up to [`BULK_WRITE_MAX`] devices assigned to these hubs when they register again: those of their enrollments that
     /// are as they were read. Sends one request, with leave that was asked for right before it, and within the time that
     /// this leaves.
     fn rewrite<'a>(
@@ -184,7 +184,7 @@ pub enum Enforced {
 }
 
 /// Most enrollments that are rewritten together (DPS REST API, bulk enrollment operations).
-pub const REWRITE_MAX: usize = 10;
+pub const BULK_WRITE_MAX: usize = 10;
 
 /// An enrollment as it was read, to be written again.
 #[derive(Debug)]

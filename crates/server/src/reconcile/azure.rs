@@ -1,4 +1,4 @@
-//! The real Azure as an [`Authority`].
+//! Implements [`Authority`] with Azure's REST APIs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,91 +25,86 @@ use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
 use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
 use crate::config::AzureConfig;
 
-/// What is asked of a hub's registry: so little that a page of a thousand rows is small.
-const IDENTITIES: &str = "SELECT deviceId, status FROM devices";
-/// How long one question may take: a hub delays reads for seconds before it refuses any (IoT Hub, quotas and throttling).
-const CALL_WITHIN: Duration = Duration::from_secs(10);
+/// Selects few columns, to keep pages small.
+const IDENTITIES_QUERY: &str = "SELECT deviceId, status FROM devices";
+/// A hub delays reads for several seconds before it rejects them (IoT Hub, quotas and throttling).
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a device has for its answer to a nudge, in seconds: the least that a hub allows (IoT Hub REST API, direct
-/// methods).
-const NUDGE_WITHIN_S: u32 = 5;
-/// Longest status of a registration that is repeated, in characters: those known have up to ten.
+/// The shortest response timeout that a hub allows (IoT Hub REST API, direct methods).
+const NUDGE_TIMEOUT_SECONDS: u32 = 5;
+/// Maximum length of an unknown status in an error message. Known statuses have up to ten characters.
 const STATUS_CHARS_MAX: usize = 20;
 
-/// DPS instances and hubs, as the topology and the configuration name them.
+/// A client for the DPS instances and hubs of the topology.
 pub struct AzureAuthority {
     client: Client,
     hub_credentials: BTreeMap<HubName, CredentialRef>,
     credentials: CredentialLoader,
-    /// One for each scope and hub of the topology that was ever asked.
-    doors: Mutex<Doors>,
+    /// Created on first use.
+    services: Mutex<ServiceCache>,
     writer: EnrollmentWriter,
 }
 
 #[derive(Default)]
-struct Doors {
+struct ServiceCache {
     scopes: BTreeMap<ScopeNo, (Scope, dps::Service)>,
     hubs: BTreeMap<HubName, hub::Service>,
 }
 
 impl AzureAuthority {
-    /// Azure where the configuration says that it is. Nothing is called and no credential is read yet.
-    ///
-    /// # Errors
-    /// [`EndpointError`] where the certificate file is unreadable or addresses make no sense.
+    /// Creates a client without calling Azure or reading credentials. Fails on an invalid address or
+    /// certificate file.
     pub fn new(config: &AzureConfig) -> Result<Self, EndpointError> {
         Self::on(config, Arc::new(System::new()))
     }
 
-    /// As [`AzureAuthority::new`], with the client's clock and randomness from `surroundings`.
-    ///
-    /// # Errors
-    /// As [`AzureAuthority::new`].
-    pub fn on(config: &AzureConfig, surroundings: Arc<dyn Surroundings>) -> Result<Self, EndpointError> {
+    /// Like [`AzureAuthority::new`], with an injected clock and random source.
+    // RENAME on=with_runtime
+    pub fn on(config: &AzureConfig, runtime: Arc<dyn Surroundings>) -> Result<Self, EndpointError> {
         let endpoints = config.endpoints()?;
         let transport = Transport::new(endpoints.clone())?;
-        let credentials = CredentialLoader::new(config.cloud, endpoints, Arc::clone(&surroundings));
-        let writer = EnrollmentWriter::new(Arc::clone(&surroundings));
-        // The budget is taken by the caller, for one request a question.
-        let client = Client::new(transport, surroundings).within(CALL_WITHIN).attempts(1);
+        let credentials = CredentialLoader::new(config.cloud, endpoints, Arc::clone(&runtime));
+        let writer = EnrollmentWriter::new(Arc::clone(&runtime));
+        // No retries: the caller has charged the budget for one request.
+        let client = Client::new(transport, runtime).within(CALL_TIMEOUT).attempts(1);
         Ok(Self {
             client,
             hub_credentials: config.hub_credentials.clone(),
             credentials,
-            doors: Mutex::default(),
+            services: Mutex::default(),
             writer,
         })
     }
 
     fn dps(&self, scope: &Scope) -> Result<dps::Service, Trouble> {
-        if let Some((of, service)) = self.doors.lock().scopes.get(&scope.no)
-            && (&of.service_host, &of.credential_ref) == (&scope.service_host, &scope.credential_ref)
+        if let Some((cached, service)) = self.services.lock().scopes.get(&scope.no)
+            && (&cached.service_host, &cached.credential_ref) == (&scope.service_host, &scope.credential_ref)
         {
             return Ok(service.clone());
         }
-        let refused = |problem: String| Trouble::NoAccess(format!("scope `{}`: {problem}", scope.name));
-        let host = id::HostName::new(&scope.service_host).map_err(|error| refused(error.to_string()))?;
-        let reference = CredentialRef::parse(&scope.credential_ref).map_err(&refused)?;
+        let no_access = |problem: String| Trouble::NoAccess(format!("scope `{}`: {problem}", scope.name));
+        let host = id::HostName::new(&scope.service_host).map_err(|error| no_access(error.to_string()))?;
+        let reference = CredentialRef::parse(&scope.credential_ref).map_err(&no_access)?;
         let credential =
-            self.credentials.dps(&reference, &host).map_err(|error| refused(error.to_string()))?;
+            self.credentials.dps(&reference, &host).map_err(|error| no_access(error.to_string()))?;
         let service = dps::Service::new(self.client.clone(), host, credential);
-        self.doors.lock().scopes.insert(scope.no, (scope.clone(), service.clone()));
+        self.services.lock().scopes.insert(scope.no, (scope.clone(), service.clone()));
         Ok(service)
     }
 
     fn hub(&self, name: &HubName) -> Result<hub::Service, Trouble> {
-        if let Some(service) = self.doors.lock().hubs.get(name) {
+        if let Some(service) = self.services.lock().hubs.get(name) {
             return Ok(service.clone());
         }
-        let refused = |problem: String| Trouble::NoAccess(format!("hub `{name}`: {problem}"));
+        let no_access = |problem: String| Trouble::NoAccess(format!("hub `{name}`: {problem}"));
         let entries = self.hub_credentials.iter().filter(|(key, _)| key.same_hub(name));
         let (key, source) = entries.min_by_key(|(key, _)| *key != name).ok_or_else(|| {
-            refused("no credential is configured; name one in [azure.hub_credentials]".to_owned())
+            no_access("no credential is configured; name one in [azure.hub_credentials]".to_owned())
         })?;
-        let host = id::HostName::new(key.as_str()).map_err(|error| refused(error.to_string()))?;
-        let credential = self.credentials.hub(source, &host).map_err(|error| refused(error.to_string()))?;
+        let host = id::HostName::new(key.as_str()).map_err(|error| no_access(error.to_string()))?;
+        let credential = self.credentials.hub(source, &host).map_err(|error| no_access(error.to_string()))?;
         let service = hub::Service::new(self.client.clone(), host, credential);
-        self.doors.lock().hubs.insert(name.clone(), service.clone());
+        self.services.lock().hubs.insert(name.clone(), service.clone());
         Ok(service)
     }
 }
@@ -121,9 +116,9 @@ impl Authority for AzureAuthority {
         id: &'a RegistrationId,
     ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
         Box::pin(async move {
-            let asked = registration_id(id)?;
-            match self.dps(scope)?.registration(&asked).await {
-                Ok(state) => seen(&asked, &state).map(Some),
+            let azure_id = registration_id(id)?;
+            match self.dps(scope)?.registration(&azure_id).await {
+                Ok(state) => parse_registration(&azure_id, &state).map(Some),
                 Err(error) if error.is_missing(Missing::Registration) => Ok(None),
                 Err(error) => Err(trouble(error)),
             }
@@ -136,13 +131,13 @@ impl Authority for AzureAuthority {
         id: &'a RegistrationId,
     ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
         Box::pin(async move {
-            let asked = registration_id(id)?;
-            let enrollment = match self.dps(scope)?.enrollment(&asked).await {
+            let azure_id = registration_id(id)?;
+            let enrollment = match self.dps(scope)?.enrollment(&azure_id).await {
                 Ok(enrollment) => enrollment,
                 Err(error) if error.is_missing(Missing::Enrollment) => return Ok(None),
                 Err(error) => return Err(trouble(error)),
             };
-            seen_in(&asked, &enrollment).map(Some)
+            embedded_registration(&azure_id, &enrollment).map(Some)
         })
     }
 
@@ -152,8 +147,9 @@ impl Authority for AzureAuthority {
         device: &'a DeviceId,
     ) -> BoxFuture<'a, Result<IdentitySeen, Trouble>> {
         Box::pin(async move {
-            let asked = id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
-            match self.hub(hub)?.identity(&asked).await {
+            let azure_id =
+                id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
+            match self.hub(hub)?.identity(&azure_id).await {
                 Ok(identity) if identity.is_enabled() => Ok(IdentitySeen::Enabled),
                 Ok(_) => Ok(IdentitySeen::Disabled),
                 Err(error) if error.is_missing(Missing::Device) => Ok(IdentitySeen::Missing),
@@ -168,8 +164,9 @@ impl Authority for AzureAuthority {
         device: &'a DeviceId,
     ) -> BoxFuture<'a, Result<Option<u64>, Trouble>> {
         Box::pin(async move {
-            let asked = id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
-            match self.hub(hub)?.identity(&asked).await {
+            let azure_id =
+                id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
+            match self.hub(hub)?.identity(&azure_id).await {
                 Ok(identity) => Ok(identity.cloud_to_device_message_count),
                 Err(error) if error.is_missing(Missing::Device) => Ok(None),
                 Err(error) => Err(trouble(error)),
@@ -185,9 +182,9 @@ impl Authority for AzureAuthority {
         leave: &'a MayWrite<'a>,
     ) -> BoxFuture<'a, Result<Enforced, Trouble>> {
         Box::pin(async move {
-            let asked = registration_id(id)?;
+            let azure_id = registration_id(id)?;
             let service = self.dps(scope)?;
-            let mut enrollment = match service.enrollment(&asked).await {
+            let mut enrollment = match service.enrollment(&azure_id).await {
                 Ok(enrollment) => enrollment,
                 Err(error) if error.is_missing(Missing::Enrollment) => {
                     return Ok(Enforced::NoLever(
@@ -196,7 +193,7 @@ impl Authority for AzureAuthority {
                 }
                 Err(error) => return Err(trouble(error)),
             };
-            match shape_of(&enrollment).lever(hub) {
+            match enrollment_policy(&enrollment).lever(hub) {
                 Lever::Already => return Ok(Enforced::Already),
                 Lever::Webhook => {
                     return Ok(Enforced::NoLever("a webhook chooses its hub; let it answer with this one"));
@@ -205,11 +202,11 @@ impl Authority for AzureAuthority {
                 Lever::Write => {}
             }
             let Some(etag) = enrollment.etag.clone() else {
-                return Err(Trouble::Nonsense(format!("enrollment `{asked}` has no etag")));
+                return Err(Trouble::Nonsense(format!("enrollment `{azure_id}` has no etag")));
             };
             if enrollment.attestation.kind == AttestationKind::SymmetricKey {
                 // A write replaces the whole object, and reads leave the keys out.
-                enrollment.attestation.merge_keys(service.attestation(&asked).await.map_err(trouble)?);
+                enrollment.attestation.merge_keys(service.attestation(&azure_id).await.map_err(trouble)?);
             }
             self.writer.put(&service, scope.no, (enrollment, etag), hub, leave).await
         })
@@ -221,17 +218,17 @@ impl Authority for AzureAuthority {
         id: &'a RegistrationId,
     ) -> BoxFuture<'a, Result<Option<Enrolled>, Trouble>> {
         Box::pin(async move {
-            let asked = registration_id(id)?;
-            let enrollment = match self.dps(scope)?.enrollment(&asked).await {
+            let azure_id = registration_id(id)?;
+            let enrollment = match self.dps(scope)?.enrollment(&azure_id).await {
                 Ok(enrollment) => enrollment,
                 Err(error) if error.is_missing(Missing::Enrollment) => return Ok(None),
                 Err(error) => return Err(trouble(error)),
             };
             if enrollment.etag.is_none() {
-                return Err(Trouble::Nonsense(format!("enrollment `{asked}` has no etag")));
+                return Err(Trouble::Nonsense(format!("enrollment `{azure_id}` has no etag")));
             }
-            let seen = seen_in(&asked, &enrollment)?;
-            let shape = shape_of(&enrollment);
+            let seen = embedded_registration(&azure_id, &enrollment)?;
+            let shape = enrollment_policy(&enrollment);
             Ok(Some(Enrolled { registration: id.clone(), seen, shape, body: Some(Box::new(enrollment)) }))
         })
     }
@@ -242,8 +239,8 @@ impl Authority for AzureAuthority {
         mut enrolled: Enrolled,
     ) -> BoxFuture<'a, Result<Enrolled, Trouble>> {
         Box::pin(async move {
-            let asked = registration_id(&enrolled.registration)?;
-            let attestation = self.dps(scope)?.attestation(&asked).await.map_err(trouble)?;
+            let azure_id = registration_id(&enrolled.registration)?;
+            let attestation = self.dps(scope)?.attestation(&azure_id).await.map_err(trouble)?;
             if let Some(body) = &mut enrolled.body {
                 body.attestation.merge_keys(attestation);
             }
@@ -271,12 +268,14 @@ impl Authority for AzureAuthority {
         method: &'a str,
     ) -> BoxFuture<'a, Result<(), Trouble>> {
         Box::pin(async move {
-            let asked = id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
-            let call = MethodCall { response_timeout_s: Some(NUDGE_WITHIN_S), ..MethodCall::new(method) };
-            match self.hub(hub)?.invoke(&asked, &call).await {
-                Ok(answer) if answer.status < 400 => Ok(()),
-                Ok(answer) => {
-                    Err(Trouble::Nonsense(format!("the device answers with status {}", answer.status)))
+            let azure_id =
+                id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
+            let call =
+                MethodCall { response_timeout_s: Some(NUDGE_TIMEOUT_SECONDS), ..MethodCall::new(method) };
+            match self.hub(hub)?.invoke(&azure_id, &call).await {
+                Ok(response) if response.status < 400 => Ok(()),
+                Ok(response) => {
+                    Err(Trouble::Nonsense(format!("the device responded with status {}", response.status)))
                 }
                 Err(error) => Err(trouble(error)),
             }
@@ -291,11 +290,12 @@ impl Authority for AzureAuthority {
         within: Duration,
     ) -> BoxFuture<'a, Result<(), Trouble>> {
         Box::pin(async move {
-            let asked = id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
+            let azure_id =
+                id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
             let desired = serde_json::json!({ property: value });
             let change = TwinChange { desired: Some(desired), tags: None };
-            // Whatever else is in the twin, and whoever wrote it, stays.
-            let written = self.hub(hub)?.within(within).patch_twin(&asked, &change, &IfMatch::Any).await;
+            // A patch leaves the rest of the twin unchanged, so it needs no etag.
+            let written = self.hub(hub)?.within(within).patch_twin(&azure_id, &change, &IfMatch::Any).await;
             written.map(drop).map_err(trouble)
         })
     }
@@ -303,12 +303,12 @@ impl Authority for AzureAuthority {
     fn enrollments<'a>(
         &'a self,
         scope: &'a Scope,
-        from: Option<&Cursor>,
+        cursor: Option<&Cursor>,
     ) -> BoxFuture<'a, Result<Listing<EnrollmentRow>, Trouble>> {
-        let query = page_of("SELECT * FROM enrollments", from);
+        let query = page_query("SELECT * FROM enrollments", cursor);
         Box::pin(async move {
             let pages = self.dps(scope)?.enrollments(query?);
-            listing(pages, |enrollment| {
+            first_page(pages, |enrollment| {
                 let registration = &enrollment.registration_id;
                 let device =
                     enrollment.device_id.as_ref().map_or(registration.as_str(), id::DeviceId::as_str);
@@ -317,7 +317,7 @@ impl Authority for AzureAuthority {
                     registration: RegistrationId::parse(registration.as_str()).ok()?,
                     device: DeviceId::parse(device).ok()?,
                     is_disabled: enrollment.provisioning_status == Some(ProvisioningStatus::Disabled),
-                    seen: state.map(|state| seen(registration, state)).transpose().ok()?,
+                    seen: state.map(|state| parse_registration(registration, state)).transpose().ok()?,
                 })
             })
             .await
@@ -327,12 +327,12 @@ impl Authority for AzureAuthority {
     fn groups<'a>(
         &'a self,
         scope: &'a Scope,
-        from: Option<&Cursor>,
+        cursor: Option<&Cursor>,
     ) -> BoxFuture<'a, Result<Listing<String>, Trouble>> {
-        let query = page_of("SELECT * FROM enrollmentGroups", from);
+        let query = page_query("SELECT * FROM enrollmentGroups", cursor);
         Box::pin(async move {
             let pages = self.dps(scope)?.groups(query?);
-            listing(pages, |group| Some(group.enrollment_group_id.to_string())).await
+            first_page(pages, |group| Some(group.enrollment_group_id.to_string())).await
         })
     }
 
@@ -340,17 +340,17 @@ impl Authority for AzureAuthority {
         &'a self,
         scope: &'a Scope,
         group: &str,
-        from: Option<&Cursor>,
+        cursor: Option<&Cursor>,
     ) -> BoxFuture<'a, Result<Listing<RegistrationRow>, Trouble>> {
-        let query = page_of("SELECT *", from);
+        let query = page_query("SELECT *", cursor);
         let group = id::EnrollmentGroupId::new(group).map_err(|error| Trouble::Nonsense(error.to_string()));
         Box::pin(async move {
             let pages = self.dps(scope)?.registrations(&group?, query?);
-            listing(pages, |state| {
+            first_page(pages, |state| {
                 let registration = state.registration_id.as_ref()?;
                 Some(RegistrationRow {
                     registration: RegistrationId::parse(registration.as_str()).ok()?,
-                    seen: seen(registration, state).ok()?,
+                    seen: parse_registration(registration, state).ok()?,
                 })
             })
             .await
@@ -360,12 +360,12 @@ impl Authority for AzureAuthority {
     fn identities<'a>(
         &'a self,
         hub: &'a HubName,
-        from: Option<&Cursor>,
+        cursor: Option<&Cursor>,
     ) -> BoxFuture<'a, Result<Listing<IdentityRow>, Trouble>> {
-        let query = page_of(IDENTITIES, from);
+        let query = page_query(IDENTITIES_QUERY, cursor);
         Box::pin(async move {
             let pages = self.hub(hub)?.rows(query?);
-            listing(pages, |row: &Value| {
+            first_page(pages, |row: &Value| {
                 let is_enabled = match row.get("status")?.as_str()? {
                     "enabled" => true,
                     "disabled" => false,
@@ -379,22 +379,21 @@ impl Authority for AzureAuthority {
     }
 }
 
-/// What an enrollment tells of its device's registration.
-fn seen_in(
-    asked: &id::RegistrationId,
+/// Returns the registration state that an enrollment contains.
+fn embedded_registration(
+    azure_id: &id::RegistrationId,
     enrollment: &IndividualEnrollment,
 ) -> Result<RegistrationSeen, Trouble> {
     if enrollment.provisioning_status == Some(ProvisioningStatus::Disabled) {
         return Ok(RegistrationSeen::Disabled);
     }
     match &enrollment.registration_state {
-        Some(state) => seen(asked, state),
+        Some(state) => parse_registration(azure_id, state),
         None => Ok(RegistrationSeen::Unassigned),
     }
 }
 
-/// What of an enrollment decides where its device is assigned.
-fn shape_of(enrollment: &IndividualEnrollment) -> Shape {
+fn enrollment_policy(enrollment: &IndividualEnrollment) -> Shape {
     let policy = enrollment.reprovision_policy.as_ref();
     Shape {
         hubs: listed_hubs(enrollment),
@@ -407,17 +406,17 @@ fn shape_of(enrollment: &IndividualEnrollment) -> Shape {
     }
 }
 
-/// One page of a query, from where an earlier one ended.
-fn page_of(text: &str, from: Option<&Cursor>) -> Result<Query, Trouble> {
+/// Builds the query for the page at `cursor`.
+fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, Trouble> {
     let query = Query::new(text).page_items(PAGE_ROWS).pages_max(1);
-    let Some(Cursor(token)) = from else { return Ok(query) };
-    let next = Continuation::new(token)
-        .ok_or_else(|| Trouble::Nonsense("a continuation that cannot be sent back".to_owned()))?;
+    let Some(Cursor(token)) = cursor else { return Ok(query) };
+    let next =
+        Continuation::new(token).ok_or_else(|| Trouble::Nonsense("invalid continuation token".to_owned()))?;
     Ok(query.from(next))
 }
 
-/// The first of these pages, and nothing more: each costs a request.
-async fn listing<T, R>(
+/// Reads only the first page, because each page costs a request.
+async fn first_page<T, R>(
     pages: impl Stream<Item = Result<Page<T>, AzureError>>,
     read: impl Fn(&T) -> Option<R>,
 ) -> Result<Listing<R>, Trouble> {
@@ -425,7 +424,7 @@ async fn listing<T, R>(
     let page = match first {
         Some(Ok(page)) => page,
         Some(Err(error)) => return Err(trouble(error)),
-        None => return Err(Trouble::Nonsense("a listing without a page".to_owned())),
+        None => return Err(Trouble::Nonsense("the listing returned no page".to_owned())),
     };
     let rows: Vec<R> = page.items.iter().filter_map(read).collect();
     let odd = page.odd.len() + page.items.len() - rows.len();
@@ -436,13 +435,19 @@ fn registration_id(id: &RegistrationId) -> Result<id::RegistrationId, Trouble> {
     id::RegistrationId::new(id.as_str()).map_err(|error| Trouble::Nonsense(error.to_string()))
 }
 
-/// A registration as the core knows it. Half an answer is none.
-fn seen(asked: &id::RegistrationId, state: &RegistrationState) -> Result<RegistrationSeen, Trouble> {
-    // The client has looked at this where one registration was asked for; the states of a listing are first seen here.
-    if state.registration_id.as_ref().is_some_and(|told| told != asked) {
-        return Err(Trouble::Nonsense(format!("the state of registration `{asked}` is that of another")));
+/// Converts a registration state, and rejects an incomplete one.
+fn parse_registration(
+    azure_id: &id::RegistrationId,
+    state: &RegistrationState,
+) -> Result<RegistrationSeen, Trouble> {
+    // The client checks this for single reads, but not for listings.
+    if state.registration_id.as_ref().is_some_and(|actual| actual != azure_id) {
+        return Err(Trouble::Nonsense(format!(
+            "the state of registration `{azure_id}` has another registration ID"
+        )));
     }
-    let lacks = |what: &str| Trouble::Nonsense(format!("registration `{asked}` is assigned, without {what}"));
+    let lacks =
+        |field: &str| Trouble::Nonsense(format!("registration `{azure_id}` is assigned, without {field}"));
     let illegal = |error: berth_core::IdError| Trouble::Nonsense(error.to_string());
     let updated = state.last_updated_date_time_utc.and_then(|at| at.since_unix());
     let updated = updated.map(|at| Timestamp(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)));
@@ -461,16 +466,15 @@ fn seen(asked: &id::RegistrationId, state: &RegistrationState) -> Result<Registr
         RegistrationStatus::Disabled => RegistrationSeen::Disabled,
         RegistrationStatus::Failed => RegistrationSeen::Failed { updated },
         RegistrationStatus::Other(word) => {
-            // A word like the known ones; anything else may be what the service was shown.
+            // Show only a plain word. Other text could echo a secret from the request.
             let is_plain =
                 word.len() <= STATUS_CHARS_MAX && word.bytes().all(|byte| byte.is_ascii_lowercase());
             let shown = if is_plain { format!(" `{word}`") } else { String::new() };
-            return Err(Trouble::Nonsense(format!("registration `{asked}` has an unknown status{shown}")));
+            return Err(Trouble::Nonsense(format!("registration `{azure_id}` has an unknown status{shown}")));
         }
     })
 }
 
-/// Why Azure gave no answer, as far as that matters to whoever asked.
 pub(crate) fn trouble(error: AzureError) -> Trouble {
     let problem = error.to_string();
     match error {

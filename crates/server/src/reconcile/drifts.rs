@@ -1,4 +1,4 @@
-//! The list of devices that Azure and the directory disagree over: in the leader's memory only, and of one term.
+//! The list of unrepaired mismatches with Azure. The leader keeps it in memory for one term.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -6,41 +6,42 @@ use std::ops::Bound;
 use berth_core::reconcile::{Drift, DriftClass};
 use berth_core::{DeviceId, HubNo, ScopeNo};
 
-/// Drifts that are listed; beyond it the one listed longest is dropped.
+/// Maximum number of entries. The oldest is evicted first.
 pub const DRIFTS_MAX: usize = 10_000;
 
-/// What of a device is in disagreement. Each is found and settled on its own.
+/// The part of a device's state that differs. Each aspect is recorded and cleared separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+// RENAME Aspect=DriftAspect
 pub enum Aspect {
-    /// What DPS's record and the device's own hub say.
+    /// The DPS registration, or the identity on the mapped hub.
+    // RENAME Own=Main
     Own,
-    /// Its enrollment is disabled.
+    /// The enrollment is disabled.
+    // RENAME Barred=DisabledEnrollment
     Barred,
     /// A second enrollment names the same device ID.
     SecondEnrollment,
-    /// An identity on a hub that is not its own.
+    /// An identity exists on this hub, which is not the mapped one.
+    // RENAME Left=StrayIdentity
     Left(HubNo),
 }
 
-/// A drift by its device and aspect.
 pub type DriftKey = (DeviceId, Aspect);
 
-/// A listed drift.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Listed=DriftEntry
 pub struct Listed {
-    /// Both sides.
     pub drift: Drift,
-    /// The scope whose provisioning service was asked, where one was.
+    /// The scope that was queried, if any.
     pub scope: Option<ScopeNo>,
-    /// Since when the two are known to disagree in this way, in milliseconds since 1970.
+    /// Unix time at which this class of drift was first found.
     pub since_ms: u64,
-    /// When that was last found.
+    /// Unix time at which it was last confirmed.
     pub checked_ms: u64,
 }
 
-/// Drifts by device.
 #[derive(Debug, Default)]
-pub struct Drifts {
+pub struct DriftList {
     by_device: BTreeMap<DriftKey, (u64, Listed)>,
     by_age: BTreeMap<u64, DriftKey>,
     next: u64,
@@ -48,9 +49,9 @@ pub struct Drifts {
     dropped: u64,
 }
 
-impl Drifts {
-    /// Lists a device. Where it is listed with the same class already, it has been so since then.
-    pub fn list(
+impl DriftList {
+    /// Adds or updates an entry. An entry keeps its age if its class is unchanged.
+    pub fn insert(
         &mut self,
         device: &DeviceId,
         aspect: Aspect,
@@ -61,8 +62,8 @@ impl Drifts {
         let key = (device.clone(), aspect);
         let (mut age, mut since_ms) = (self.next, now_ms);
         match self.take(&key) {
-            Some((listed_at, before)) if before.drift.class == drift.class => {
-                (age, since_ms) = (listed_at, before.since_ms);
+            Some((previous_age, previous)) if previous.drift.class == drift.class => {
+                (age, since_ms) = (previous_age, previous.since_ms);
             }
             _ => self.next += 1,
         }
@@ -74,66 +75,63 @@ impl Drifts {
         }
         *self.counts.entry(drift.class).or_default() += 1;
         self.by_age.insert(age, key.clone());
-        let listed = Listed { drift: drift.clone(), scope, since_ms, checked_ms: now_ms };
-        self.by_device.insert(key, (age, listed));
+        let entry = Listed { drift: drift.clone(), scope, since_ms, checked_ms: now_ms };
+        self.by_device.insert(key, (age, entry));
     }
 
-    /// Takes one aspect of a device from the list; whether it was there.
-    pub fn unlist(&mut self, device: &DeviceId, aspect: Aspect) -> bool {
+    /// Returns true if the entry existed.
+    pub fn remove(&mut self, device: &DeviceId, aspect: Aspect) -> bool {
         self.take(&(device.clone(), aspect)).is_some()
     }
 
-    /// Takes a device from the list; whether it was there.
-    pub fn unlist_all(&mut self, device: &DeviceId) -> bool {
-        let aspects: Vec<Aspect> = self.of(device).map(|(aspect, _)| aspect).collect();
-        aspects.iter().filter(|aspect| self.unlist(device, **aspect)).count() > 0
+    /// Returns true if the device had any entry.
+    pub fn remove_device(&mut self, device: &DeviceId) -> bool {
+        let aspects: Vec<Aspect> = self.for_device(device).map(|(aspect, _)| aspect).collect();
+        aspects.iter().filter(|aspect| self.remove(device, **aspect)).count() > 0
     }
 
-    /// A device's drift under one aspect.
     pub fn get(&self, device: &DeviceId, aspect: Aspect) -> Option<&Listed> {
-        self.by_device.get(&(device.clone(), aspect)).map(|(_, listed)| listed)
+        self.by_device.get(&(device.clone(), aspect)).map(|(_, entry)| entry)
     }
 
-    /// All drifts of a device.
-    pub fn of(&self, device: &DeviceId) -> impl Iterator<Item = (Aspect, &Listed)> {
+    pub fn for_device(&self, device: &DeviceId) -> impl Iterator<Item = (Aspect, &Listed)> {
         let rows = self.by_device.range((device.clone(), Aspect::Own)..);
         let rows = rows.take_while({
             let device = device.clone();
-            move |((of, _), _)| *of == device
+            move |((owner, _), _)| *owner == device
         });
-        rows.map(|((_, aspect), (_, listed))| (*aspect, listed))
+        rows.map(|((_, aspect), (_, entry))| (*aspect, entry))
     }
 
-    /// The drifts after this one, by device ID.
+    /// Iterates over the entries after `key`, ordered by device ID.
     pub fn after(&self, key: Option<&DriftKey>) -> impl Iterator<Item = (&DriftKey, &Listed)> {
         let from = key.map_or(Bound::Unbounded, Bound::Excluded);
         let rows = self.by_device.range::<DriftKey, _>((from, Bound::Unbounded));
-        rows.map(|(key, (_, listed))| (key, listed))
+        rows.map(|(key, (_, entry))| (key, entry))
     }
 
-    /// What was last found before then.
+    /// Returns the entries that were last confirmed before `ms`.
     pub fn unchecked_since(&self, ms: u64) -> Vec<DriftKey> {
-        let rows = self.by_device.iter().filter(|(_, (_, listed))| listed.checked_ms < ms);
+        let rows = self.by_device.iter().filter(|(_, (_, entry))| entry.checked_ms < ms);
         rows.map(|(key, _)| key.clone()).collect()
     }
 
-    /// How many are listed of each class.
     pub fn counts(&self) -> impl Iterator<Item = (DriftClass, usize)> {
         DriftClass::ALL.iter().map(|class| (*class, self.counts.get(class).copied().unwrap_or_default()))
     }
 
-    /// Drifts that were dropped because the list was full.
+    /// Returns the number of evicted entries.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
 
     fn take(&mut self, key: &DriftKey) -> Option<(u64, Listed)> {
-        let (age, listed) = self.by_device.remove(key)?;
+        let (age, entry) = self.by_device.remove(key)?;
         self.by_age.remove(&age);
-        if let Some(count) = self.counts.get_mut(&listed.drift.class) {
+        if let Some(count) = self.counts.get_mut(&entry.drift.class) {
             *count -= 1;
         }
-        Some((age, listed))
+        Some((age, entry))
     }
 }
 
@@ -153,29 +151,29 @@ mod tests {
         Drift { class, ours: Side::default(), theirs: Side::default() }
     }
 
-    fn listed(drifts: &mut Drifts, n: usize, class: DriftClass, now_ms: u64) {
-        drifts.list(&device(n), Aspect::Own, &drift(class), SCOPE, now_ms);
+    fn insert(drifts: &mut DriftList, n: usize, class: DriftClass, now_ms: u64) {
+        drifts.insert(&device(n), Aspect::Own, &drift(class), SCOPE, now_ms);
     }
 
     #[test]
-    fn the_list_is_bounded_counted_and_drops_what_was_listed_longest() {
-        let mut drifts = Drifts::default();
+    fn full_list_evicts_oldest_and_keeps_counts() {
+        let mut drifts = DriftList::default();
         for n in 0..DRIFTS_MAX {
-            listed(&mut drifts, n, DriftClass::Pending, 0);
+            insert(&mut drifts, n, DriftClass::Pending, 0);
         }
-        // Found again: listed for as long as before.
-        listed(&mut drifts, 0, DriftClass::Pending, 9);
+        // Confirming an entry keeps its age.
+        insert(&mut drifts, 0, DriftClass::Pending, 9);
         let first = drifts.get(&device(0), Aspect::Own).unwrap();
         assert_eq!((first.since_ms, first.checked_ms, drifts.dropped()), (0, 9, 0));
-        listed(&mut drifts, DRIFTS_MAX, DriftClass::Pending, 10);
+        insert(&mut drifts, DRIFTS_MAX, DriftClass::Pending, 10);
         assert!(
             drifts.get(&device(0), Aspect::Own).is_none() && drifts.get(&device(1), Aspect::Own).is_some()
         );
         assert_eq!(drifts.dropped(), 1);
-        // Another disagreement than before begins anew.
-        listed(&mut drifts, 5, DriftClass::Missing, 11);
+        // A change of class resets the age.
+        insert(&mut drifts, 5, DriftClass::Missing, 11);
         assert_eq!(drifts.get(&device(5), Aspect::Own).unwrap().since_ms, 11);
-        assert!(drifts.unlist(&device(6), Aspect::Own) && !drifts.unlist(&device(6), Aspect::Own));
+        assert!(drifts.remove(&device(6), Aspect::Own) && !drifts.remove(&device(6), Aspect::Own));
         let counts: BTreeMap<_, _> = drifts.counts().collect();
         assert_eq!((counts[&DriftClass::Pending], counts[&DriftClass::Missing]), (DRIFTS_MAX - 2, 1));
         let fourth = (device(4), Aspect::Own);
@@ -187,19 +185,19 @@ mod tests {
     }
 
     #[test]
-    fn the_aspects_of_a_device_are_settled_one_by_one_or_together() {
-        let mut drifts = Drifts::default();
+    fn aspects_are_removed_singly_or_together() {
+        let mut drifts = DriftList::default();
         let aspects = [Aspect::Left(HubNo(7)), Aspect::Own, Aspect::Barred, Aspect::Left(HubNo(3))];
         for (n, aspect) in aspects.into_iter().enumerate() {
-            drifts.list(&device(1), aspect, &drift(DriftClass::Duplicate), SCOPE, n as u64);
+            drifts.insert(&device(1), aspect, &drift(DriftClass::Duplicate), SCOPE, n as u64);
         }
-        listed(&mut drifts, 0, DriftClass::Pending, 0);
-        listed(&mut drifts, 2, DriftClass::Pending, 0);
-        let of: Vec<_> = drifts.of(&device(1)).map(|(aspect, _)| aspect).collect();
-        assert_eq!(of, [Aspect::Own, Aspect::Barred, Aspect::Left(HubNo(3)), Aspect::Left(HubNo(7))]);
-        assert!(drifts.unlist(&device(1), Aspect::Own));
-        assert_eq!(drifts.of(&device(1)).count(), 3);
-        assert!(drifts.unlist_all(&device(1)) && !drifts.unlist_all(&device(1)));
+        insert(&mut drifts, 0, DriftClass::Pending, 0);
+        insert(&mut drifts, 2, DriftClass::Pending, 0);
+        let aspects: Vec<_> = drifts.for_device(&device(1)).map(|(aspect, _)| aspect).collect();
+        assert_eq!(aspects, [Aspect::Own, Aspect::Barred, Aspect::Left(HubNo(3)), Aspect::Left(HubNo(7))]);
+        assert!(drifts.remove(&device(1), Aspect::Own));
+        assert_eq!(drifts.for_device(&device(1)).count(), 3);
+        assert!(drifts.remove_device(&device(1)) && !drifts.remove_device(&device(1)));
         assert_eq!(drifts.after(None).count(), 2);
     }
 }

@@ -9,7 +9,7 @@ use berth_core::{DeviceId, Epoch, Scope};
 use super::ask::NoAnswer;
 use super::authority::{ENFORCE_READS, ENFORCE_WRITES, Enforced};
 use super::instruct::Says;
-use super::{Finding, Found, Inner, RETRY, Reconciler};
+use super::{Finding, Found, Inner, RETRY_DELAY, Reconciler};
 use crate::fence::NoWrite;
 
 /// What came of making DPS follow.
@@ -35,7 +35,7 @@ impl Reconciler {
     pub async fn enforce(&self, device: &DeviceId, epoch: Epoch) -> Enforcement {
         match self.inner.leading_term() {
             Some(term) => self.inner.enforce(term, device, epoch).await,
-            None => not_now("the leadership changed", RETRY),
+            None => not_now("the leadership changed", RETRY_DELAY),
         }
     }
 }
@@ -44,26 +44,26 @@ impl Inner {
     /// As [`Reconciler::enforce`], in one term. At most one write takes effect for a device and epoch: this term remembers
     /// it, and another one finds the enrollment written.
     pub(super) async fn enforce(&self, term: u64, device: &DeviceId, epoch: Epoch) -> Enforcement {
-        let question = match self.question(term, Why::Sweep, device, epoch) {
-            Ok(question) => question,
+        let query = match self.device_query(term, Why::Sweep, device, epoch) {
+            Ok(query) => query,
             Err(found) => return not_done(found),
         };
-        let hub = question.snapshot.migrations().hub_to_register_at(&question.mapping);
-        let hub = hub.filter(|hub| question.scope.linked_hubs.contains(hub));
-        let Some(hub) = hub.and_then(|no| question.snapshot.topology().hub(no)) else {
+        let hub = query.snapshot.migrations().hub_to_register_at(&query.mapping);
+        let hub = hub.filter(|hub| query.scope.linked_hubs.contains(hub));
+        let Some(hub) = hub.and_then(|no| query.snapshot.topology().hub(no)) else {
             let problem = "the device has no hub that its scope is linked to; link it first";
             return Enforcement::NoLever(problem.to_owned());
         };
-        if question.way.is_some() && question.mapping.member.is_some_and(|member| !member.is_told) {
+        if query.way.is_some() && query.mapping.member.is_some_and(|member| !member.is_told) {
             // What may have been told is taken back when its migration is rolled back, and only that.
-            return not_now("the device is in a migration, which has not told DPS of it yet", RETRY);
+            return not_now("the device is in a migration, which has not told DPS of it yet", RETRY_DELAY);
         }
         let now_ms = self.clock.now_ms();
-        let done = self.of_term(term, |held| held.enforced.get(device, epoch, now_ms)).flatten();
+        let done = self.with_term(term, |state| state.enforced.get(device, epoch, now_ms)).flatten();
         if done.is_some_and(|(known, _)| known == (hub.no, Says::Hub)) {
             return Enforcement::Already;
         }
-        let scope = &question.scope;
+        let scope = &query.scope;
         // Nobody reads what may not be written then.
         if let Err(no_write) = self.fence.leave(term) {
             return fenced(no_write);
@@ -76,8 +76,8 @@ impl Inner {
             true => self.fence.leave(term),
             false => Err(NoWrite::Overtaken),
         };
-        self.of_term(term, |held| held.enforced.forget(device));
-        let enforced = match self.authority.enforce(scope, &question.registration, &hub.name, &leave).await {
+        self.with_term(term, |state| state.enforced.remove(device));
+        let enforced = match self.authority.enforce(scope, &query.registration, &hub.name, &leave).await {
             Ok(enforced) => {
                 let is_fenced = matches!(enforced, Enforced::Fenced(_));
                 self.metrics.called("put enrollment", if is_fenced { "fenced" } else { "ok" });
@@ -93,7 +93,9 @@ impl Inner {
             Enforced::Already => Enforcement::Already,
             Enforced::NoLever(why) => return Enforcement::NoLever(why.to_owned()),
             Enforced::Fenced(no_write) => return fenced(no_write),
-            Enforced::Changed => return not_now("somebody else changed the enrollment meanwhile", RETRY),
+            Enforced::Changed => {
+                return not_now("somebody else changed the enrollment meanwhile", RETRY_DELAY);
+            }
         };
         self.keep_lever(term, (device, hub.no), epoch, Says::Hub);
         enforcement
@@ -105,7 +107,7 @@ impl Inner {
         self.take_leave(term, &rates, ENFORCE_WRITES, name, operation)?;
         let reads = self.take_leave(term, &rates[..1], ENFORCE_READS, name, operation);
         if reads.is_err() {
-            self.of_term(term, |held| held.budgets.give_back(&rates));
+            self.with_term(term, |state| state.budgets.refund(&rates));
         }
         reads
     }
@@ -125,6 +127,9 @@ fn not_done(found: Found) -> Enforcement {
         Finding::NotVerified { problem, .. } => {
             Enforcement::NotNow { problem, retry_after: found.again_after }
         }
-        _ => Enforcement::NotNow { problem: "the device changed meanwhile".to_owned(), retry_after: RETRY },
+        _ => Enforcement::NotNow {
+            problem: "the device changed meanwhile".to_owned(),
+            retry_after: RETRY_DELAY,
+        },
     }
 }

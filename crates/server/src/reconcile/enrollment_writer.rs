@@ -76,13 +76,13 @@ impl EnrollmentWriter {
         scope: ScopeNo,
         (enrollment, etag): (IndividualEnrollment, id::Etag),
         hub: &HubName,
-        leave: &MayWrite<'_>,
+        permit: &MayWrite<'_>,
     ) -> Result<Enforced, Trouble> {
         let (mut update, if_match) = (self.plan(scope, enrollment, hub), IfMatch::Etag(etag));
         loop {
             let body = self.prepare(&update)?;
-            let within = match leave() {
-                Ok(leave) => leave.within,
+            let within = match permit() {
+                Ok(permit) => permit.within,
                 Err(no_write) => return Ok(Enforced::Fenced(no_write)),
             };
             match service.within(within).put_enrollment(&body, &if_match).await {
@@ -105,7 +105,7 @@ impl EnrollmentWriter {
         service: &dps::Service,
         scope: ScopeNo,
         changes: Vec<(IndividualEnrollment, HubName)>,
-        leave: &MayWrite<'_>,
+        permit: &MayWrite<'_>,
     ) -> Result<Rewritten, Trouble> {
         let mut updates: Vec<_> =
             changes.into_iter().map(|(body, hub)| self.plan(scope, body, &hub)).collect();
@@ -113,8 +113,8 @@ impl EnrollmentWriter {
         let (mut changed, mut refused, mut batch_error) = (Vec::new(), Vec::new(), None);
         while !updates.is_empty() {
             let bodies = updates.iter().map(|update| self.prepare(update)).collect::<Result<Vec<_>, _>>()?;
-            let within = match leave() {
-                Ok(leave) => leave.within,
+            let within = match permit() {
+                Ok(permit) => permit.within,
                 Err(no_write) if updates.len() == total => return Ok(Rewritten::Fenced(no_write)),
                 Err(_) => break,
             };
@@ -252,7 +252,7 @@ fn opposite(endpoint: HubEndpoint) -> HubEndpoint {
 }
 
 fn is_bad_request(error: &AzureError) -> bool {
-    error.told_by_azure().is_some_and(|told| told.status == 400)
+    error.told_by_azure().is_some_and(|response| response.status == 400)
 }
 
 /// Returns `true` if the result identifies every item that failed.

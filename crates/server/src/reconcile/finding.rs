@@ -6,7 +6,7 @@ use berth_core::reconcile::{Absence, Drift, Why};
 use berth_core::{DeviceId, Epoch, ScopeNo, Status};
 use berth_proto::error::ApiError;
 
-use super::{RETRY, crowded};
+use super::{RETRY_DELAY, crowded};
 
 /// Longest text that tells what stood in the way, in bytes.
 pub(super) const PROBLEM_BYTES_MAX: usize = 256;
@@ -106,7 +106,7 @@ impl Found {
     }
 
     /// The scope of which nobody may be asked for now, where that is why this was not verified.
-    pub fn shut_scope(&self) -> Option<ScopeNo> {
+    pub fn exhausted_scope(&self) -> Option<ScopeNo> {
         match &self.finding {
             Finding::NotVerified {
                 cause: Cause::LeftAlone { scope } | Cause::BudgetSpent { scope, .. },
@@ -117,7 +117,7 @@ impl Found {
     }
 
     pub(super) fn crowded() -> Self {
-        Self::not_verified("too many calls wait for Azure", RETRY).because(Cause::Crowded)
+        Self::not_verified("too many calls wait for Azure", RETRY_DELAY).because(Cause::Crowded)
     }
 
     pub(super) fn superseded() -> Self {
@@ -144,7 +144,7 @@ impl Landed {
         if says_enough && (&self.device, self.epoch) == (device, epoch) {
             return self.found.clone();
         }
-        Found::not_verified("another question about this registration was on its way", RETRY)
+        Found::not_verified("another question about this registration was on its way", RETRY_DELAY)
     }
 }
 

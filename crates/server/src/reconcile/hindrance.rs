@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_core::{DeviceId, Epoch};
 
-use super::{OfTerm, Reconciler};
+use super::{Reconciler, TermState};
 
 /// How long it is kept, in milliseconds. Whom it still keeps is met again before, unless so many members are told first.
 const REMEMBER_MS: u64 = 6 * 3_600_000;
@@ -14,25 +14,25 @@ impl Reconciler {
     pub fn keep_hindrance(&self, device: &DeviceId, epoch: Epoch, why: Option<&str>) {
         let Some(term) = self.leading_term() else { return };
         let now_ms = self.inner.clock.now_ms();
-        let keep = |held: &mut OfTerm| match why {
-            Some(why) => held.hindered.put(device.clone(), epoch, Arc::from(why), REMEMBER_MS, now_ms),
-            None => held.hindered.forget(device),
+        let keep = |state: &mut TermState| match why {
+            Some(why) => state.hindered.put(device.clone(), epoch, Arc::from(why), REMEMBER_MS, now_ms),
+            None => state.hindered.remove(device),
         };
-        self.inner.of_term(term, keep);
+        self.inner.with_term(term, keep);
     }
 
     /// What hinders members, each at an epoch, as far as this leader knows.
     pub fn hindrances(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Arc<str>>> {
         let now_ms = self.inner.clock.now_ms();
-        let known = |held: &mut OfTerm| {
-            let reason = |(device, epoch): &(DeviceId, Epoch)| match held.hindered.get(device, *epoch, now_ms)
-            {
-                Some((reason, _)) => Some(reason),
-                None => held.nudged.get(device, *epoch, now_ms)?.0.failure.map(Arc::from),
-            };
+        let known = |state: &mut TermState| {
+            let reason =
+                |(device, epoch): &(DeviceId, Epoch)| match state.hindered.get(device, *epoch, now_ms) {
+                    Some((reason, _)) => Some(reason),
+                    None => state.nudged.get(device, *epoch, now_ms)?.0.failure.map(Arc::from),
+                };
             members.iter().map(reason).collect()
         };
         let term = self.leading_term();
-        term.and_then(|term| self.inner.of_term(term, known)).unwrap_or_else(|| vec![None; members.len()])
+        term.and_then(|term| self.inner.with_term(term, known)).unwrap_or_else(|| vec![None; members.len()])
     }
 }

@@ -10,13 +10,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Reconciler;
 use super::drifts::Aspect;
-use super::learn::{Freshness, holder};
+use super::learn::{ScanFreshness, holder};
 
 /// How long a hook call waits for DPS before it replaces a guessed registration ID.
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// What the hook lists, and takes from the list when it has a hub to answer.
-const OF_THE_HOOK: [DriftClass; 3] =
+/// The drift classes that the hook records, and clears after a successful allocation.
+const HOOK_DRIFT_CLASSES: [DriftClass; 3] =
     [DriftClass::HubNotLinked, DriftClass::HubUnknown, DriftClass::Duplicate];
 
 impl Reconciler {
@@ -47,7 +47,7 @@ impl Reconciler {
             }
             // The guess may be right. If DPS does not confirm it in time, the call wins and the next sweep checks.
             let Some(guess) = mapping.registration.of(&affected).filter(|_| is_served) else { continue };
-            let seen = timeout_at(deadline, inner.ask_dps(term, Why::Sweep, scope, &guess)).await;
+            let seen = timeout_at(deadline, inner.get_registration(term, Why::Sweep, scope, &guess)).await;
             if matches!(seen, Ok(Ok(RegistrationSeen::Assigned { device, .. })) if device == affected) {
                 return false;
             }
@@ -56,41 +56,46 @@ impl Reconciler {
         let _ = inner.store_ids(term, scope, vec![(device.clone(), id.clone())]).await;
         if is_new && is_served {
             // At feature level 1, the ID is free only after its holder's real ID is stored.
-            let _ =
-                timeout_at(deadline, inner.find_registration(term, scope, device, Freshness::Recent)).await;
+            let _ = timeout_at(deadline, inner.find_registration(term, scope, device, ScanFreshness::Recent))
+                .await;
         }
         true
     }
 
-    /// Keeps that the allocation hook was asked for a device of this scope.
+    /// Records that DPS has called the allocation hook for this scope.
+    // RENAME note_hook=record_hook_call
     pub fn note_hook(&self, scope: ScopeNo) {
         if let Some(term) = self.inner.leading_term() {
-            self.inner.of_term(term, |held| held.hooked.insert(scope));
+            self.inner.with_term(term, |state| state.hooked.insert(scope));
         }
     }
 
-    /// Whether the allocation hook was asked in this term for any device of this scope: that of its groups is ours then.
-    pub fn hook_asks(&self, scope: ScopeNo) -> bool {
+    /// Returns true if DPS has called the hook for this scope in this term. Berth then assumes that the
+    /// scope's groups use it.
+    pub fn has_hook(&self, scope: ScopeNo) -> bool {
         let term = self.inner.leading_term();
-        term.and_then(|term| self.inner.of_term(term, |held| held.hooked.contains(&scope))).unwrap_or(false)
+        term.and_then(|term| self.inner.with_term(term, |state| state.hooked.contains(&scope)))
+            .unwrap_or(false)
     }
 
-    /// Lists a disagreement that the allocation hook met in this scope.
+    /// Records drift that the allocation hook has found.
+    // RENAME list_allocation=record_allocation_drift
     pub fn list_allocation(&self, device: &DeviceId, drift: &Drift, scope: ScopeNo) {
         let inner = &self.inner;
         let Some(term) = inner.leading_term() else { return };
         let now_ms = inner.clock.now_ms();
-        inner.of_term(term, |held| held.drifts.list(device, Aspect::Own, drift, Some(scope), now_ms));
+        inner.with_term(term, |state| state.drifts.insert(device, Aspect::Own, drift, Some(scope), now_ms));
     }
 
-    /// Takes from the list what the allocation hook put there of a device, which now has an answer.
+    /// Clears the hook's drift entry after a successful allocation.
+    // RENAME settle_allocation=clear_allocation_drift
     pub fn settle_allocation(&self, device: &DeviceId) {
         let inner = &self.inner;
         let Some(term) = inner.leading_term() else { return };
-        inner.of_term(term, |held| {
-            let own = held.drifts.get(device, Aspect::Own);
-            if own.is_some_and(|listed| OF_THE_HOOK.contains(&listed.drift.class)) {
-                held.drifts.unlist(device, Aspect::Own);
+        inner.with_term(term, |state| {
+            let own = state.drifts.get(device, Aspect::Own);
+            if own.is_some_and(|entry| HOOK_DRIFT_CLASSES.contains(&entry.drift.class)) {
+                state.drifts.remove(device, Aspect::Own);
             }
         });
     }

@@ -17,10 +17,10 @@ use berth_core::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::authority::{Enrolled, Lever, REWRITE_MAX, Rewritten, Trouble};
-use super::budget::{Place, Rate, millis};
+use super::authority::{BULK_WRITE_MAX, Enrolled, Lever, Rewritten, Trouble};
+use super::budget::{BudgetKey, Rate, millis};
 use super::finding::Cause;
-use super::{Finding, Found, Inner, OfTerm, Question, RETRY, Reconciler, proposal_of};
+use super::{DeviceQuery, Finding, Found, Inner, RETRY_DELAY, Reconciler, TermState, proposal_of};
 use crate::fence::NoWrite;
 
 /// How long it is known what an enrollment says, in milliseconds. Who forgets it reads the enrollment again.
@@ -124,7 +124,7 @@ impl Reconciler {
     pub fn knows_lever(&self, device: &DeviceId, epoch: Epoch, hub: HubNo) -> Option<(Says, Duration)> {
         let inner = &self.inner;
         let (term, now_ms) = (inner.leading_term()?, inner.clock.now_ms());
-        let known = inner.of_term(term, |held| held.enforced.get(device, epoch, now_ms)).flatten();
+        let known = inner.with_term(term, |state| state.enforced.get(device, epoch, now_ms)).flatten();
         let ((_, says), left) = known.filter(|((known, _), _)| *known == hub)?;
         Some((says, Duration::from_millis(says.remember_ms()).saturating_sub(left)))
     }
@@ -137,15 +137,15 @@ impl Reconciler {
     /// Reads what the enrollment of a member says.
     pub async fn survey(&self, device: &DeviceId, epoch: Epoch) -> Survey {
         let inner = &self.inner;
-        let Some(term) = inner.leading_term() else { return not_now(RETRY) };
-        let question = match inner.question(term, Why::Move, device, epoch) {
-            Ok(question) => question,
+        let Some(term) = inner.leading_term() else { return not_now(RETRY_DELAY) };
+        let query = match inner.device_query(term, Why::Move, device, epoch) {
+            Ok(query) => query,
             Err(found) => return not_read(found),
         };
-        let migrations = question.snapshot.migrations();
-        let Some(hub_no) = migrations.hub_to_register_at(&question.mapping) else { return Survey::Changed };
-        let hub = question.snapshot.topology().hub(hub_no);
-        let Some(hub) = hub.filter(|hub| question.scope.linked_hubs.contains(&hub.no)) else {
+        let migrations = query.snapshot.migrations();
+        let Some(hub_no) = migrations.hub_to_register_at(&query.mapping) else { return Survey::Changed };
+        let hub = query.snapshot.topology().hub(hub_no);
+        let Some(hub) = hub.filter(|hub| query.scope.linked_hubs.contains(&hub.no)) else {
             let problem = "its scope is not linked to the hub that it goes to; link it";
             inner.keep_lever(term, (device, hub_no), epoch, Says::NoLever(problem));
             return Survey::NoLever(problem.to_owned());
@@ -155,7 +155,7 @@ impl Reconciler {
         if let Err(no_write) = inner.fence.leave(term) {
             return not_now(no_write.retry_after());
         }
-        let enrolled = match self.read_enrolled(&question).await {
+        let enrolled = match self.read_enrolled(&query).await {
             Ok(enrolled) => enrolled,
             Err(found) => return not_read(found),
         };
@@ -164,20 +164,20 @@ impl Reconciler {
             inner.keep_lever(term, (device, hub_no), epoch, Says::OfGroup);
             return Survey::OfGroup;
         };
-        let returns = question.way == Some(Way::Return);
+        let returns = query.way == Some(Way::Return);
         if returns && enrolled.seen == RegistrationSeen::Assigning {
             // It may be on its way to where it was sent before.
-            return not_now(RETRY);
+            return not_now(RETRY_DELAY);
         }
         // Whoever is kept where it is, and belongs there, needs to be told nothing: it would be waited for in vain.
         let is_there = match &enrolled.seen {
             _ if returns => true,
             // The directory has it back, wherever it is.
-            RegistrationSeen::Assigned { hub: at, .. } => question.is_rolled_back() && at.same_hub(&hub),
+            RegistrationSeen::Assigned { hub: at, .. } => query.is_rolled_back() && at.same_hub(&hub),
             _ => false,
         };
-        let is_kept_there = is_there && question.mapping.hub == Some(hub_no) && enrolled.shape.keeps_hub;
-        let lever = match question.is_elsewhere(&enrolled) {
+        let is_kept_there = is_there && query.mapping.hub == Some(hub_no) && enrolled.shape.keeps_hub;
+        let lever = match query.is_elsewhere(&enrolled) {
             _ if is_kept_there => Lever::Already,
             true => Lever::None(
                 "its enrollment names a third hub, as somebody has decided; write it, or its mapping",
@@ -186,10 +186,10 @@ impl Reconciler {
         };
         if lever == Lever::Write {
             // Who is where it belongs need not register again.
-            let stays = returns && question.mapping.hub == Some(hub_no);
-            return match inner.make_ready(term, &question.scope, enrolled, stays).await {
+            let stays = returns && query.mapping.hub == Some(hub_no);
+            return match inner.make_ready(term, &query.scope, enrolled, stays).await {
                 Ok(enrolled) => {
-                    let (device, scope) = (device.clone(), question.scope.clone());
+                    let (device, scope) = (device.clone(), query.scope.clone());
                     Survey::Write(Box::new(Draft { device, epoch, term, scope, hub_no, hub, enrolled }))
                 }
                 Err(found) => not_read(found),
@@ -199,13 +199,13 @@ impl Reconciler {
         inner.keep_lever(term, (device, hub_no), epoch, says);
         // What was read tells where the device is, too; a disabled enrollment does not.
         let is_registered = matches!(enrolled.seen, RegistrationSeen::Assigned { .. });
-        match inner.judge_move(&question, &enrolled) {
+        match inner.judge_move(&query, &enrolled) {
             Verdict::Moved(event) => {
-                let found = inner.note_move(&question, event).await;
+                let found = inner.note_move(&query, event).await;
                 return if found.finding == Finding::Changed { Survey::Changed } else { not_read(found) };
             }
             // Who was told by a leader before, or is forgotten here, need not be asked about once more.
-            Verdict::Confirmed if is_registered && question.is_where_it_goes(hub_no, lever) => {
+            Verdict::Confirmed if is_registered && query.is_where_it_goes(hub_no, lever) => {
                 return Survey::Agreed;
             }
             _ => {}
@@ -217,23 +217,23 @@ impl Reconciler {
     }
 
     /// The enrollment, asked for by nobody else at the same time; none where the device has none of its own.
-    async fn read_enrolled(&self, question: &Question) -> Result<Option<Enrolled>, Found> {
+    async fn read_enrolled(&self, query: &DeviceQuery) -> Result<Option<Enrolled>, Found> {
         let inner = &self.inner;
-        let (term, scope) = (question.term, question.scope.clone());
+        let (term, scope) = (query.term, query.scope.clone());
         inner.leave_for_moves(term, &[inner.at(&scope)], LOOK_OPERATIONS).await?;
-        let key = (term, scope.no, question.registration.folded());
+        let key = (term, scope.no, query.registration.folded());
         let read = Arc::new(Mutex::new(None));
-        let (put, registration) = (Arc::clone(&read), question.registration.clone());
-        let device = question.device.clone();
-        let fly = |inner: Arc<Inner>| async move {
+        let (put, registration) = (Arc::clone(&read), query.registration.clone());
+        let device = query.device.clone();
+        let run = |inner: Arc<Inner>| async move {
             match inner.ask_enrolled(term, &scope, &device, &registration).await {
                 Ok(enrolled) => *put.lock() = Some(enrolled),
                 Err(no_answer) => return no_answer.told().0,
             }
-            Found::not_verified("it was read for another purpose", RETRY)
+            Found::not_verified("it was read for another purpose", RETRY_DELAY)
         };
-        let about = (&question.device, question.mapping.epoch);
-        let found = self.aboard(key, about, Instant::now() + ANSWER_WAIT_MAX, Why::Move, fly).await;
+        let about = (&query.device, query.mapping.epoch);
+        let found = self.run_shared(key, about, Instant::now() + ANSWER_WAIT_MAX, Why::Move, run).await;
         read.lock().take().ok_or(found)
     }
 
@@ -249,7 +249,7 @@ impl Reconciler {
                 drafts.into_iter().partition(|draft| self.inner.writes_alone(draft));
             let (mut alone, mut others) = (alone.into_iter(), others.into_iter());
             loop {
-                let mut together: Vec<Draft> = others.by_ref().take(REWRITE_MAX).collect();
+                let mut together: Vec<Draft> = others.by_ref().take(BULK_WRITE_MAX).collect();
                 if together.is_empty() {
                     together.extend(alone.next());
                 }
@@ -273,11 +273,11 @@ impl Reconciler {
     pub async fn look(&self, device: &DeviceId, epoch: Epoch) -> Found {
         let inner = &self.inner;
         let Some(term) = inner.leading_term() else { return Found::superseded() };
-        let question = match inner.question(term, Why::Move, device, epoch) {
-            Ok(question) => question,
+        let query = match inner.device_query(term, Why::Move, device, epoch) {
+            Ok(query) => query,
             Err(found) => return found,
         };
-        if let Err(found) = inner.leave_for_moves(term, &[inner.at(&question.scope)], LOOK_OPERATIONS).await {
+        if let Err(found) = inner.leave_for_moves(term, &[inner.at(&query.scope)], LOOK_OPERATIONS).await {
             return found;
         }
         self.verify_for(Why::Move, device, epoch, Instant::now() + ANSWER_WAIT_MAX).await
@@ -287,13 +287,13 @@ impl Reconciler {
 impl Inner {
     /// What may be asked of a DPS instance in all.
     pub(super) fn at(&self, scope: &Scope) -> Rate {
-        (Place::Scope(scope.no), self.quotas.of_scope(scope))
+        (BudgetKey::Scope(scope.no), self.quotas.scope_rate(scope))
     }
 
     /// As [`Self::at`], and what may be written there.
     pub(super) fn at_for_writes(&self, scope: &Scope) -> [Rate; 2] {
         let (place, rate) = self.at(scope);
-        [(place, rate), (Place::Writes(scope.no), rate)]
+        [(place, rate), (BudgetKey::Writes(scope.no), rate)]
     }
 
     /// Whether a device is still at this epoch, and is to register at this hub.
@@ -303,16 +303,16 @@ impl Inner {
         matches!(snapshot.device(device), Ok(Some(now)) if now.epoch == epoch && goes_to(&now))
     }
 
-    /// Writes up to [`REWRITE_MAX`] enrollments of one scope; which, or when to try again.
+    /// Writes up to [`BULK_WRITE_MAX`] enrollments of one scope; which, or when to try again.
     async fn write_together(&self, drafts: Vec<Draft>) -> Result<Vec<(DeviceId, Epoch)>, Unwritten> {
         let Some((term, scope)) = drafts.first().map(|draft| (draft.term, draft.scope.clone())) else {
             return Ok(Vec::new());
         };
         let rates = self.at_for_writes(&scope);
-        self.leave_for_moves(term, &rates, 1).await.map_err(|found| found.again_after.max(RETRY))?;
+        self.leave_for_moves(term, &rates, 1).await.map_err(|found| found.again_after.max(RETRY_DELAY))?;
         let operation = "bulk enrollments";
         self.take_leave(term, &rates, 1, scope.name.as_str(), operation)
-            .map_err(|no_answer| no_answer.told().0.again_after.max(RETRY))?;
+            .map_err(|no_answer| no_answer.told().0.again_after.max(RETRY_DELAY))?;
         let stands =
             |(device, epoch, hub): &(DeviceId, Epoch, HubNo)| self.still_goes_to(*hub, device, *epoch);
         let (mut about, mut changes) = (BTreeMap::new(), Vec::new());
@@ -331,7 +331,7 @@ impl Inner {
             true => self.fence.leave(term),
             false => Err(NoWrite::Overtaken),
         };
-        self.of_term(term, |held| about.values().for_each(|(device, ..)| held.enforced.forget(device)));
+        self.with_term(term, |state| about.values().for_each(|(device, ..)| state.enforced.remove(device)));
         match self.authority.rewrite(&scope, changes, &leave).await {
             Ok(Rewritten::AllBut { changed, refused }) => {
                 self.metrics.called(operation, "ok");
@@ -346,7 +346,7 @@ impl Inner {
                 let done = about.into_values().map(|(device, epoch, hub)| {
                     self.keep_lever(term, (&device, hub), epoch, Says::Hub);
                     // Where it was before that says nothing of where it is.
-                    self.of_term(term, |held| held.memory.forget(&device));
+                    self.with_term(term, |state| state.memory.remove(&device));
                     (device, epoch)
                 });
                 Ok(done.collect())
@@ -360,12 +360,12 @@ impl Inner {
                 self.troubled(term, &scope, operation, &trouble);
                 if about.len() > 1 {
                     let now_ms = self.clock.now_ms();
-                    self.of_term(term, |held| {
+                    self.with_term(term, |state| {
                         for (device, epoch, _) in about.into_values() {
-                            held.alone.put(device, epoch, (), ALONE_MS, now_ms);
+                            state.alone.put(device, epoch, (), ALONE_MS, now_ms);
                         }
                     });
-                    return Err(RETRY.into());
+                    return Err(RETRY_DELAY.into());
                 }
                 for (device, epoch, hub) in about.into_values() {
                     self.keep_lever(term, (&device, hub), epoch, Says::NoLever(REFUSED));
@@ -382,8 +382,8 @@ impl Inner {
     /// Whether a call carries nothing but this enrollment.
     fn writes_alone(&self, draft: &Draft) -> bool {
         let now_ms = self.clock.now_ms();
-        let alone = |held: &mut OfTerm| held.alone.get(&draft.device, draft.epoch, now_ms).is_some();
-        self.of_term(draft.term, alone).unwrap_or(false)
+        let alone = |state: &mut TermState| state.alone.get(&draft.device, draft.epoch, now_ms).is_some();
+        self.with_term(draft.term, alone).unwrap_or(false)
     }
 
     /// Reserves a registration unless the device stays on its hub, then reads the keys that the update must include.
@@ -395,10 +395,10 @@ impl Inner {
         stays: bool,
     ) -> Result<Enrolled, Found> {
         if !stays {
-            let rates = [(Place::Registrations(scope.no), self.quotas.0.registration_budget(scope))];
+            let rates = [(BudgetKey::Registrations(scope.no), self.quotas.0.registration_budget(scope))];
             self.leave_for_moves(term, &rates, 1).await?;
             let now_ms = self.clock.now_ms();
-            if let Some(Err(spent)) = self.of_term(term, |held| held.budgets.take(&rates, 1, now_ms)) {
+            if let Some(Err(spent)) = self.with_term(term, |state| state.budgets.take(&rates, 1, now_ms)) {
                 return Err(Found::not_verified("the registration budget is spent", spent.wait()));
             }
         }
@@ -411,7 +411,7 @@ impl Inner {
         let told = |no_answer: super::ask::NoAnswer| no_answer.told().0;
         self.take_leave(term, &rates, 1, name, operation).map_err(told)?;
         let keys = self.authority.keys(scope, enrolled);
-        self.send(term, (Place::Scope(scope.no), name), operation, keys).await.map_err(told)
+        self.send(term, (BudgetKey::Scope(scope.no), name), operation, keys).await.map_err(told)
     }
 
     /// Waits until there is leave for so many operations beside what reports may need at once. Takes nothing.
@@ -427,10 +427,10 @@ impl Inner {
                 return Err(Found::superseded());
             }
             let now_ms = self.clock.now_ms();
-            let spare = self.of_term(term, |held| {
+            let spare = self.with_term(term, |state| {
                 let waits = rates.iter().enumerate().filter_map(|(n, rate)| match n {
-                    0 => held.budgets.spare(*rate, operations, now_ms).err(),
-                    _ => held.budgets.lacking(&[*rate], operations, now_ms).map(|lacks| lacks.wait()),
+                    0 => state.budgets.spare(*rate, operations, now_ms).err(),
+                    _ => state.budgets.refusal(&[*rate], operations, now_ms).map(|lacks| lacks.wait()),
                 });
                 waits.max()
             });
@@ -446,15 +446,15 @@ impl Inner {
     }
 
     /// Notes that a device has come to the other of its migration's hubs.
-    pub(super) async fn note_move(&self, question: &Question, event: MemberEvent) -> Found {
-        let Some(member) = question.mapping.member else { return Found::superseded() };
-        let members = vec![(question.device.clone(), question.mapping.epoch)];
-        let notes = MemberNotes { event, evidence: question.why.evidence(), members };
-        self.note_member(question.term, member.migration, notes, "what DPS says of a member").await
+    pub(super) async fn note_move(&self, query: &DeviceQuery, event: MemberEvent) -> Found {
+        let Some(member) = query.mapping.member else { return Found::superseded() };
+        let members = vec![(query.device.clone(), query.mapping.epoch)];
+        let notes = MemberNotes { event, evidence: query.why.evidence(), members };
+        self.record_member_event(query.term, member.migration, notes, "what DPS says of a member").await
     }
 
     /// Notes something of one member.
-    pub(super) async fn note_member(
+    pub(super) async fn record_member_event(
         &self,
         term: u64,
         migration: MigrationNo,
@@ -465,33 +465,33 @@ impl Inner {
         let step = MigrationStep { migration, expected: None, verb: Verb::Note(notes) };
         match self.directory.try_propose(proposal_of(reason, Command::Migration(step))).await {
             Ok(Ok(Outcome::MigrationStepped { members: 1.., .. })) => {
-                self.of_term(term, |held| devices.iter().for_each(|device| held.memory.forget(device)));
+                self.with_term(term, |state| devices.iter().for_each(|device| state.memory.remove(device)));
                 Found { finding: Finding::Changed, again_after: Duration::ZERO }
             }
             Ok(_) => Found::superseded(),
-            Err(error) => Found::not_verified(error, RETRY),
+            Err(error) => Found::not_verified(error, RETRY_DELAY),
         }
     }
 
-    fn judge_move(&self, question: &Question, enrolled: &Enrolled) -> Verdict {
+    fn judge_move(&self, query: &DeviceQuery, enrolled: &Enrolled) -> Verdict {
         let case = Case {
-            scope: &question.scope,
-            device: &question.device,
-            mapping: Some(&question.mapping),
-            way: question.way,
+            scope: &query.scope,
+            device: &query.device,
+            mapping: Some(&query.mapping),
+            way: query.way,
             registration: &enrolled.seen,
             identity: None,
             why: Why::Move,
             now: Timestamp(self.clock.now_ms()),
         };
-        judge(question.snapshot.topology(), &case)
+        judge(query.snapshot.topology(), &case)
     }
 
     /// Remembers what this enrollment says, so that it need not be read again for a mapping of this epoch.
     pub(super) fn keep_lever(&self, term: u64, (device, hub): (&DeviceId, HubNo), epoch: Epoch, says: Says) {
-        let (for_ms, now_ms) = (says.remember_ms(), self.clock.now_ms());
-        self.of_term(term, |held| {
-            held.enforced.put(device.clone(), epoch, (hub, says), for_ms, now_ms);
+        let (ttl_ms, now_ms) = (says.remember_ms(), self.clock.now_ms());
+        self.with_term(term, |state| {
+            state.enforced.put(device.clone(), epoch, (hub, says), ttl_ms, now_ms);
         });
     }
 
@@ -505,10 +505,10 @@ impl Inner {
     ) -> Duration {
         self.metrics.called(operation, trouble.outcome());
         tracing::warn!(place = %scope.name, %trouble, "DPS could not be made to follow");
-        let (place, now_ms) = (Place::Scope(scope.no), self.clock.now_ms());
+        let (place, now_ms) = (BudgetKey::Scope(scope.no), self.clock.now_ms());
         let wait = match trouble {
             Trouble::Throttled { retry_after, .. } => {
-                self.of_term(term, |held| held.budgets.close(place, *retry_after, now_ms))
+                self.with_term(term, |state| state.budgets.back_off(place, *retry_after, now_ms))
             }
             _ => None,
         };
@@ -525,7 +525,7 @@ impl Says {
     }
 }
 
-impl Question {
+impl DeviceQuery {
     /// Whether the migration that the device is in is on its way back.
     fn is_rolled_back(&self) -> bool {
         let migration =

@@ -20,11 +20,11 @@ use berth_core::{
 };
 use berth_store::machine::Snapshot;
 
-pub(super) use pass::Pass;
-pub(super) use scan::{Freshness, Scans};
+pub(super) use pass::EnrollmentPass;
+pub(super) use scan::{ScanFreshness, Scans};
 
 use super::ask::NoAnswer;
-use super::{Found, Inner, RETRY, proposal_of, served_scope};
+use super::{Found, Inner, RETRY_DELAY, proposal_of, served_scope};
 
 /// Maximum number of cached IDs. Devices that are not in the directory may fill half of the cache.
 const CACHE_MAX: usize = 200_000;
@@ -34,7 +34,7 @@ pub(super) type IdCache = HashMap<(ScopeNo, DeviceId), (RegistrationId, u64)>;
 
 impl Inner {
     /// Returns the best known registration ID of a device: stored, cached or guessed.
-    pub(super) fn registration_of(
+    pub(super) fn known_registration(
         &self,
         term: u64,
         scope: ScopeNo,
@@ -45,7 +45,7 @@ impl Inner {
         if mapping.is_some_and(|mapping| !mapping.registration_is_guess()) {
             return stored();
         }
-        let cached = self.of_term(term, |state| state.ids.get(&(scope, device.clone())).cloned());
+        let cached = self.with_term(term, |state| state.ids.get(&(scope, device.clone())).cloned());
         cached.flatten().map(|(id, _)| id).or_else(stored)
     }
 
@@ -55,10 +55,10 @@ impl Inner {
         term: u64,
         scope: &Scope,
         device: &DeviceId,
-        freshness: Freshness,
+        freshness: ScanFreshness,
     ) -> Result<Option<RegistrationId>, Found> {
         self.await_scan(term, scope, freshness, self.mapping(device)?.as_ref()).await?;
-        Ok(self.registration_of(term, scope.no, device, self.mapping(device)?.as_ref()))
+        Ok(self.known_registration(term, scope.no, device, self.mapping(device)?.as_ref()))
     }
 
     /// Returns whether DPS can be queried about a device. Scans its scope if the device has no registration ID.
@@ -69,10 +69,10 @@ impl Inner {
     ) -> Result<bool, Found> {
         let Some(mapping) = self.mapping(device)? else { return Ok(false) };
         let Ok(scope) = served_scope(&self.directory.newest(), &mapping).cloned() else { return Ok(false) };
-        if self.registration_of(term, scope.no, device, Some(&mapping)).is_some() {
+        if self.known_registration(term, scope.no, device, Some(&mapping)).is_some() {
             return Ok(true);
         }
-        Ok(self.find_registration(term, &scope, device, Freshness::Recent).await?.is_some())
+        Ok(self.find_registration(term, &scope, device, ScanFreshness::Recent).await?.is_some())
     }
 
     /// Reads a device's registration, first under `id` and then under the ID that a scan finds, if that differs.
@@ -88,7 +88,7 @@ impl Inner {
     ) -> Result<(Option<RegistrationId>, RegistrationSeen), NoAnswer> {
         let read = |id: Option<RegistrationId>| async move {
             let seen = match &id {
-                Some(id) => self.ask_dps(term, why, scope, id).await?,
+                Some(id) => self.get_registration(term, why, scope, id).await?,
                 None => RegistrationSeen::NotEnrolled,
             };
             Ok::<_, NoAnswer>((id, seen))
@@ -104,9 +104,9 @@ impl Inner {
                 }
                 return Ok(first);
             }
-            RegistrationSeen::Assigned { .. } | RegistrationSeen::NotEnrolled => Freshness::Recent,
+            RegistrationSeen::Assigned { .. } | RegistrationSeen::NotEnrolled => ScanFreshness::Recent,
             // The other states name no device, so a guessed ID may have matched another device's enrollment.
-            _ if is_guess => Freshness::ThisTerm,
+            _ if is_guess => ScanFreshness::ThisTerm,
             _ => return Ok(first),
         };
         let found =
@@ -137,25 +137,25 @@ impl Inner {
             let mapping = snapshot.device(&device).ok().flatten();
             let is_stored = holder(&snapshot, scope.no, &id).is_some_and(|(holder, _)| holder == device);
             let limit = if mapping.is_some() { CACHE_MAX } else { CACHE_MAX / 2 };
-            self.of_term(term, |state| {
+            self.with_term(term, |state| {
                 let key = (scope.no, device);
                 let cached = state.ids.remove(&key);
                 if cached.as_ref().is_none_or(|(cached, _)| *cached != id) {
                     // These results were read under another ID.
-                    state.memory.forget(&key.1);
-                    state.enforced.forget(&key.1);
-                    state.absent.forget(&key);
+                    state.memory.remove(&key.1);
+                    state.enforced.remove(&key.1);
+                    state.absent.remove(&key);
                 }
                 if !is_stored && (cached.is_some() || state.ids.len() < limit) {
                     state.ids.insert(key, (id, now_ms));
                 }
             });
         }
-        result.map_err(|error| Found::not_verified(error, RETRY))
+        result.map_err(|error| Found::not_verified(error, RETRY_DELAY))
     }
 
     fn mapping(&self, device: &DeviceId) -> Result<Option<Mapping>, Found> {
-        self.directory.newest().device(device).map_err(|damage| Found::not_verified(damage, RETRY))
+        self.directory.newest().device(device).map_err(|damage| Found::not_verified(damage, RETRY_DELAY))
     }
 }
 

@@ -1,5 +1,5 @@
-//! A look at some enrollments before any device is moved: whether DPS could be made to send their devices elsewhere, and what would
-//! be left behind. Nothing is written, and nothing of it is remembered.
+//! Samples enrollments for a migration plan. The sample shows whether DPS can move the devices, and how many
+//! messages they would leave behind. It changes no enrollment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,109 +11,107 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::authority::Shape;
-use super::budget::Place;
+use super::budget::BudgetKey;
 use super::finding::Found;
-use super::{Finding, Inner, Reconciler, whom_to_ask};
+use super::{Finding, Inner, Reconciler, dps_address};
 
-/// Enrollments that are read side by side.
-const SIDE_BY_SIDE: usize = 8;
-/// How long all of it may take: less than a node waits for the leader.
-const WITHIN: Duration = Duration::from_secs(4);
-/// Enrollments that could not be read before the others of their scope are left alone, too.
-const TROUBLES_MAX: usize = 3;
-/// How long a hub may take to tell what waits for a device. It may be lost, and then is not asked again.
-const HUB_WITHIN: Duration = Duration::from_secs(1);
-/// What a hub is asked for that, in operations of its registry.
+const CONCURRENCY_MAX: usize = 8;
+/// Time limit for the sample. It is shorter than a follower's timeout for forwarded calls.
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// Number of failed reads after which the rest of a scope is skipped.
+const FAILURES_MAX: usize = 3;
+/// Time limit for a hub query. The hub may be down, so it is skipped after one failure.
+const HUB_TIMEOUT: Duration = Duration::from_secs(1);
 const HUB_OPERATIONS: u64 = 1;
 
-/// What keeps DPS from sending a device to another hub.
+/// The reason why DPS cannot assign a device to another hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Against=EnrollmentObstacle
 pub enum Against {
-    /// Its re-provisioning policy keeps it where it is.
+    /// The reprovisioning policy forbids a change of hub.
     KeepsHub,
-    /// It has no enrollment of its own, and our hook is not asked, as far as is known.
+    /// The device has no individual enrollment, and DPS has not called Berth's hook in this term.
+    // RENAME OfGroup=GroupWithoutHook
     OfGroup,
-    /// A webhook chooses its hub, and ours is not asked, as far as is known.
+    /// The enrollment uses a webhook, and DPS has not called Berth's hook in this term.
     OtherWebhook,
 }
 
-/// A device whose enrollment could be read.
 #[derive(Debug)]
-pub struct Read {
-    /// Which.
+pub struct SampledEnrollment {
     pub device: DeviceId,
-    /// What stands against its being sent elsewhere.
+    // RENAME against=obstacle
     pub against: Option<Against>,
-    /// Messages that wait for it on its hub, where that has told.
+    /// Pending cloud-to-device messages, if the hub reported them.
     pub messages: Option<u64>,
     /// Whether its individual enrollment has no reprovisioning policy.
     pub lacks_policy: bool,
 }
 
-/// What some enrollments say.
 #[derive(Debug, Default)]
-pub struct Levers {
-    /// Those that could be read.
-    pub read: Vec<Read>,
-    /// Why not all were read, where they were not.
+pub struct EnrollmentSample {
+    // RENAME read=enrollments
+    pub read: Vec<SampledEnrollment>,
+    /// The first error, if the sample is incomplete.
+    // RENAME trouble=error
     pub trouble: Option<String>,
 }
 
 impl Reconciler {
-    /// Reads the enrollments of some devices, as many as budget and time allow.
-    pub async fn levers(&self, devices: Vec<DeviceId>) -> Levers {
+    /// Reads as many of the devices' enrollments as the budget and the time limit allow.
+    // RENAME levers=sample_enrollments
+    pub async fn levers(&self, devices: Vec<DeviceId>) -> EnrollmentSample {
         let Some(term) = self.inner.leading_term() else {
-            return Levers { read: Vec::new(), trouble: Some("the leadership changed".to_owned()) };
+            return EnrollmentSample { read: Vec::new(), trouble: Some("the leadership changed".to_owned()) };
         };
-        let (inner, troubles) = (Arc::clone(&self.inner), Arc::new(Mutex::new(Troubles::default())));
-        let asked = stream::iter(devices).map(move |device| {
-            let (inner, troubles) = (Arc::clone(&inner), Arc::clone(&troubles));
-            async move { inner.read_lever(term, device, &troubles).await }
+        let (inner, failures) = (Arc::clone(&self.inner), Arc::new(Mutex::new(SampleFailures::default())));
+        let reads = stream::iter(devices).map(move |device| {
+            let (inner, failures) = (Arc::clone(&inner), Arc::clone(&failures));
+            async move { inner.sample_enrollment(term, device, &failures).await }
         });
-        let mut asked = std::pin::pin!(asked.buffer_unordered(SIDE_BY_SIDE));
-        let (deadline, mut levers) = (Instant::now() + WITHIN, Levers::default());
+        let mut reads = std::pin::pin!(reads.buffer_unordered(CONCURRENCY_MAX));
+        let (deadline, mut sample) = (Instant::now() + TIMEOUT, EnrollmentSample::default());
         loop {
-            match timeout_at(deadline, asked.next()).await {
-                Ok(Some(Ok(read))) => levers.read.push(read),
+            match timeout_at(deadline, reads.next()).await {
+                Ok(Some(Ok(read))) => sample.read.push(read),
                 Ok(Some(Err(problem))) => {
-                    levers.trouble.get_or_insert(problem);
+                    sample.trouble.get_or_insert(problem);
                 }
                 Ok(None) => break,
                 Err(_) => {
-                    let late = || format!("there was no time for more within {} s", WITHIN.as_secs());
-                    levers.trouble.get_or_insert_with(late);
+                    let late = || format!("the sample reached its time limit of {} s", TIMEOUT.as_secs());
+                    sample.trouble.get_or_insert_with(late);
                     break;
                 }
             }
         }
-        levers
+        sample
     }
 }
 
-/// Who gave no answers.
+/// Failure counts of scopes, and the hubs that have failed.
 #[derive(Default)]
-struct Troubles {
+struct SampleFailures {
     scopes: BTreeMap<ScopeNo, usize>,
     hubs: BTreeSet<HubNo>,
 }
 
 impl Inner {
-    /// What keeps DPS from sending a device elsewhere, or why that cannot be told.
-    async fn read_lever(
+    async fn sample_enrollment(
         self: &Arc<Self>,
         term: u64,
         device: DeviceId,
-        troubles: &Mutex<Troubles>,
-    ) -> Result<Read, String> {
+        failures: &Mutex<SampleFailures>,
+    ) -> Result<SampledEnrollment, String> {
         let snapshot = self.directory.newest();
         let mapping = snapshot.device(&device).map_err(|damage| damage.to_string())?;
-        let mapping = mapping.ok_or("the device was removed meanwhile")?;
-        let (scope, registration) = whom_to_ask(&snapshot, &device, &mapping)?;
+        let mapping = mapping.ok_or("the device was removed")?;
+        let (scope, registration) = dps_address(&snapshot, &device, &mapping)?;
         let scope = scope.clone();
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no)).cloned();
         drop(snapshot);
-        if troubles.lock().scopes.get(&scope.no).is_some_and(|count| *count >= TROUBLES_MAX) {
-            return Err(format!("{} gives no answers", scope.name));
+        if failures.lock().scopes.get(&scope.no).is_some_and(|count| *count >= FAILURES_MAX) {
+            return Err(format!("scope {} is not responding", scope.name));
         }
         let asked = async {
             self.leave_for_moves(term, &[self.at(&scope)], 1).await?;
@@ -122,53 +120,53 @@ impl Inner {
                 .map_err(|no_answer| no_answer.told().0)
         };
         let enrolled = asked.await.map_err(|found| {
-            *troubles.lock().scopes.entry(scope.no).or_default() += 1;
+            *failures.lock().scopes.entry(scope.no).or_default() += 1;
             problem_of(found)
         })?;
-        let asks_us = self.of_term(term, |held| held.hooked.contains(&scope.no)).unwrap_or(false);
-        let against = against(enrolled.as_ref().map(|enrolled| &enrolled.shape), asks_us);
-        let messages = match hub.filter(|hub| !troubles.lock().hubs.contains(&hub.no)) {
-            Some(hub) => self.messages(term, &hub, &device, troubles).await,
+        let has_hook = self.with_term(term, |state| state.hooked.contains(&scope.no)).unwrap_or(false);
+        let against = find_obstacle(enrolled.as_ref().map(|enrolled| &enrolled.shape), has_hook);
+        let messages = match hub.filter(|hub| !failures.lock().hubs.contains(&hub.no)) {
+            Some(hub) => self.messages(term, &hub, &device, failures).await,
             None => None,
         };
         let lacks_policy = enrolled.is_some_and(|enrolled| enrolled.shape.lacks_policy);
-        Ok(Read { device, against, messages, lacks_policy })
+        Ok(SampledEnrollment { device, against, messages, lacks_policy })
     }
 
-    /// Messages that wait for a device on its hub. Whoever plans can do without.
+    /// Reads a device's pending message count. A plan does not depend on it, so errors yield `None`.
     async fn messages(
         &self,
         term: u64,
         hub: &Hub,
         device: &DeviceId,
-        troubles: &Mutex<Troubles>,
+        failures: &Mutex<SampleFailures>,
     ) -> Option<u64> {
-        let (operation, rate) = ("get identity", (Place::Hub(hub.no), self.quotas.of_hub(hub)));
+        let (operation, rate) = ("get identity", (BudgetKey::Hub(hub.no), self.quotas.registry_rate(hub)));
         // Reports are left their part.
         let now_ms = self.clock.now_ms();
-        self.of_term(term, |held| held.budgets.spare(rate, HUB_OPERATIONS, now_ms).ok())??;
+        self.with_term(term, |state| state.budgets.spare(rate, HUB_OPERATIONS, now_ms).ok())??;
         self.take_leave(term, &[rate], HUB_OPERATIONS, hub.name.as_str(), operation).ok()?;
-        match timeout(HUB_WITHIN, self.authority.messages(&hub.name, device)).await {
+        match timeout(HUB_TIMEOUT, self.authority.messages(&hub.name, device)).await {
             Ok(Ok(messages)) => {
                 self.metrics.called(operation, "ok");
                 messages
             }
             // A hub's credential may be left out.
             Ok(Err(_)) | Err(_) => {
-                troubles.lock().hubs.insert(hub.no);
+                failures.lock().hubs.insert(hub.no);
                 None
             }
         }
     }
 }
 
-/// What stands against it by an enrollment of its own, where it has one.
-fn against(shape: Option<&Shape>, asks_us: bool) -> Option<Against> {
-    match shape {
-        // The hook is offered no other hub then (DPS, custom allocation).
-        Some(shape) if shape.keeps_hub => Some(Against::KeepsHub),
-        Some(shape) if shape.asks_webhook && !asks_us => Some(Against::OtherWebhook),
-        None if !asks_us => Some(Against::OfGroup),
+/// `policy` is `None` for a device without an individual enrollment.
+fn find_obstacle(policy: Option<&Shape>, has_hook: bool) -> Option<Against> {
+    match policy {
+        // DPS offers no other hub to the hook either (DPS, custom allocation).
+        Some(policy) if policy.keeps_hub => Some(Against::KeepsHub),
+        Some(policy) if policy.asks_webhook && !has_hook => Some(Against::OtherWebhook),
+        None if !has_hook => Some(Against::OfGroup),
         _ => None,
     }
 }
@@ -185,17 +183,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_keeps_a_device_is_told_by_its_enrollment_and_by_whether_our_hook_is_asked() {
+    fn obstacle_depends_on_policy_and_hook() {
         let plain = Shape::default();
-        let kept = Shape { keeps_hub: true, asks_webhook: true, ..Shape::default() };
+        let pinned = Shape { keeps_hub: true, asks_webhook: true, ..Shape::default() };
         let webhook = Shape { asks_webhook: true, ..Shape::default() };
-        for (shape, alone, with_hook) in [
+        for (policy, without_hook, with_hook) in [
             (Some(&plain), None, None),
-            (Some(&kept), Some(Against::KeepsHub), Some(Against::KeepsHub)),
+            (Some(&pinned), Some(Against::KeepsHub), Some(Against::KeepsHub)),
             (Some(&webhook), Some(Against::OtherWebhook), None),
             (None, Some(Against::OfGroup), None),
         ] {
-            assert_eq!((against(shape, false), against(shape, true)), (alone, with_hook));
+            assert_eq!(
+                (find_obstacle(policy, false), find_obstacle(policy, true)),
+                (without_hook, with_hook)
+            );
         }
     }
 }

@@ -1,63 +1,57 @@
-//! Pages of what Azure has: rows that are hints, to be verified one by one before anything follows from them.
+//! Pages of Azure's listings. Rows can be stale, so callers verify them before acting.
 
 use berth_core::reconcile::RegistrationSeen;
 use berth_core::{DeviceId, RegistrationId};
 
-/// Rows that a page is asked for (IoT Hub, query: at most 1,000; DPS does not say, and may give fewer).
+/// Requested page size. IoT Hub allows at most 1,000. DPS documents no limit and may return fewer rows.
 pub const PAGE_ROWS: u32 = 1_000;
 
 /// Maximum pages of one listing: ten times the largest hub, if pages are full (IoT Hub, quotas).
 pub const PAGES_MAX: u32 = 10_000;
 
-/// Where a listing goes on; means something to who gave it only.
+/// An opaque continuation token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cursor(pub String);
 
-/// A page.
+/// One page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listing<T> {
-    /// Its rows, in an order that means nothing.
+    /// In no particular order.
     pub rows: Vec<T>,
-    /// Rows that could not be read: what is missing among `rows` may be one of them.
+    /// Number of rows that could not be parsed. A device that is absent from `rows` may be one of them.
+    // RENAME odd=malformed
     pub odd: usize,
-    /// Where the listing goes on; none on the last page.
+    /// `None` on the last page.
     pub next: Option<Cursor>,
 }
 
-/// An enrollment of one device.
+/// An individual enrollment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnrollmentRow {
-    /// Its name to DPS.
     pub registration: RegistrationId,
-    /// Its name in a hub.
     pub device: DeviceId,
-    /// Whether it may not register.
     pub is_disabled: bool,
-    /// What DPS has of its registration, where it says so: its queries leave that out (DPS REST API, query).
+    /// The registration state, which DPS usually omits from query results (DPS REST API, query).
+    // RENAME seen=state
     pub seen: Option<RegistrationSeen>,
 }
 
 impl EnrollmentRow {
-    /// Returns the device ID and the registration ID.
     pub(super) fn ids(&self) -> (DeviceId, RegistrationId) {
         (self.device.clone(), self.registration.clone())
     }
 }
 
-/// The record of a registration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistrationRow {
-    /// Its name to DPS.
     pub registration: RegistrationId,
-    /// What DPS has of it.
+    // RENAME seen=state
     pub seen: RegistrationSeen,
 }
 
 /// An identity in a hub's registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdentityRow {
-    /// The device.
     pub device: DeviceId,
-    /// Whether it may connect.
     pub is_enabled: bool,
 }

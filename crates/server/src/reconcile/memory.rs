@@ -1,5 +1,4 @@
-//! What was found lately, so that a report repeated ten thousand times asks Azure once: in the leader's memory only,
-//! and of one term.
+//! A bounded cache of per-device values. Each value expires and is valid for one epoch only.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -9,64 +8,62 @@ use berth_core::Epoch;
 
 use super::Finding;
 
-/// Devices whose findings are remembered; beyond it the oldest is forgotten.
+/// Maximum number of entries. The oldest is evicted first.
 pub const DEVICES_MAX: usize = 65_536;
 
-/// Findings, or other values, by device and epoch.
 #[derive(Debug)]
-pub struct Memory<K, V = Finding> {
-    known: Ageing<K, Known<V>>,
+pub struct EpochCache<K, V = Finding> {
+    entries: FifoMap<K, CacheEntry<V>>,
 }
 
-impl<K, V> Default for Memory<K, V> {
+impl<K, V> Default for EpochCache<K, V> {
     fn default() -> Self {
-        Self { known: Ageing::default() }
+        Self { entries: FifoMap::default() }
     }
 }
 
 #[derive(Debug)]
-struct Known<V> {
+struct CacheEntry<V> {
     epoch: Epoch,
     from_ms: u64,
     until_ms: u64,
     value: V,
 }
 
-impl<K: Clone + Eq + Hash, V: Clone> Memory<K, V> {
-    /// Remembers a value at an epoch, instead of any before.
-    pub fn put(&mut self, device: K, epoch: Epoch, value: V, for_ms: u64, now_ms: u64) {
-        let until_ms = now_ms.saturating_add(for_ms);
-        self.known.put(device, Known { epoch, from_ms: now_ms, until_ms, value }, DEVICES_MAX);
+impl<K: Clone + Eq + Hash, V: Clone> EpochCache<K, V> {
+    pub fn put(&mut self, device: K, epoch: Epoch, value: V, ttl_ms: u64, now_ms: u64) {
+        let until_ms = now_ms.saturating_add(ttl_ms);
+        self.entries.put(device, CacheEntry { epoch, from_ms: now_ms, until_ms, value }, DEVICES_MAX);
     }
 
-    /// Forgets what was found of a device.
-    pub fn forget(&mut self, device: &K) {
-        self.known.remove(device);
+    pub fn remove(&mut self, device: &K) {
+        self.entries.remove(device);
     }
 
-    /// What was found at this epoch, and for how long that still stands. A clock that was set back ends it.
+    /// Returns the value for `epoch` with its remaining lifetime. A value is invalid if the clock has gone
+    /// back past its insertion.
     pub fn get(&self, device: &K, epoch: Epoch, now_ms: u64) -> Option<(V, Duration)> {
-        let known = self.known.get(device).filter(|known| known.epoch == epoch)?;
-        let stands = (known.from_ms..known.until_ms).contains(&now_ms);
-        stands.then(|| (known.value.clone(), Duration::from_millis(known.until_ms - now_ms)))
+        let entry = self.entries.get(device).filter(|entry| entry.epoch == epoch)?;
+        let is_valid = (entry.from_ms..entry.until_ms).contains(&now_ms);
+        is_valid.then(|| (entry.value.clone(), Duration::from_millis(entry.until_ms - now_ms)))
     }
 }
 
-/// Values by device, of which the oldest go first.
+/// A map that evicts in insertion order.
 #[derive(Debug)]
-struct Ageing<K, T> {
+struct FifoMap<K, T> {
     by_device: HashMap<K, (u64, T)>,
     by_age: BTreeMap<u64, K>,
     next: u64,
 }
 
-impl<K, T> Default for Ageing<K, T> {
+impl<K, T> Default for FifoMap<K, T> {
     fn default() -> Self {
         Self { by_device: HashMap::new(), by_age: BTreeMap::new(), next: 0 }
     }
 }
 
-impl<K: Clone + Eq + Hash, T> Ageing<K, T> {
+impl<K: Clone + Eq + Hash, T> FifoMap<K, T> {
     fn get(&self, device: &K) -> Option<&T> {
         self.by_device.get(device).map(|(_, value)| value)
     }
@@ -101,24 +98,24 @@ mod tests {
     }
 
     #[test]
-    fn a_finding_stands_for_its_time_at_its_epoch() {
-        let mut memory = Memory::default();
-        memory.put(device(1), Epoch(3), Finding::Confirmed, 5_000, 1_000);
-        assert!(memory.get(&device(1), Epoch(3), 5_999).is_some_and(|(_, left)| left.as_millis() == 1));
-        assert!(memory.get(&device(1), Epoch(3), 6_000).is_none());
-        assert!(memory.get(&device(1), Epoch(4), 1_000).is_none());
-        assert!(memory.get(&device(1), Epoch(3), 999).is_none(), "the clock was set back");
+    fn entry_is_valid_for_its_ttl_and_epoch() {
+        let mut cache = EpochCache::default();
+        cache.put(device(1), Epoch(3), Finding::Confirmed, 5_000, 1_000);
+        assert!(cache.get(&device(1), Epoch(3), 5_999).is_some_and(|(_, left)| left.as_millis() == 1));
+        assert!(cache.get(&device(1), Epoch(3), 6_000).is_none());
+        assert!(cache.get(&device(1), Epoch(4), 1_000).is_none());
+        assert!(cache.get(&device(1), Epoch(3), 999).is_none(), "the clock was set back");
     }
 
     #[test]
-    fn the_memory_is_bounded_and_the_oldest_go_first() {
-        let mut memory = Memory::default();
+    fn full_cache_evicts_oldest_entry() {
+        let mut cache = EpochCache::default();
         for n in 0..=DEVICES_MAX {
-            memory.put(device(n), Epoch(1), Finding::Confirmed, 5_000, 0);
+            cache.put(device(n), Epoch(1), Finding::Confirmed, 5_000, 0);
         }
-        assert!(memory.get(&device(0), Epoch(1), 0).is_none());
-        assert!(memory.get(&device(1), Epoch(1), 0).is_some());
-        memory.forget(&device(1));
-        assert!(memory.get(&device(1), Epoch(1), 0).is_none());
+        assert!(cache.get(&device(0), Epoch(1), 0).is_none());
+        assert!(cache.get(&device(1), Epoch(1), 0).is_some());
+        cache.remove(&device(1));
+        assert!(cache.get(&device(1), Epoch(1), 0).is_none());
     }
 }

@@ -51,7 +51,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 pub use authority::{
-    Authority, ENFORCE_READS, ENFORCE_WRITES, Enforced, Enrolled, Lever, MayWrite, REWRITE_MAX, Rewritten,
+    Authority, BULK_WRITE_MAX, ENFORCE_READS, ENFORCE_WRITES, Enforced, Enrolled, Lever, MayWrite, Rewritten,
     Shape, Trouble,
 };
 pub use azure::AzureAuthority;
@@ -60,7 +60,7 @@ pub use drifts::{Aspect, DriftKey, Listed};
 pub use enforce::Enforcement;
 pub use finding::{Cause, Finding, Found};
 pub use instruct::{Draft, Says, Survey, UNREADABLE, Written};
-pub use levers::{Against, Levers};
+pub use levers::{Against, EnrollmentSample};
 pub use listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
 pub use nudge::NudgeRequest;
 pub use operator::{BudgetLeft, DriftPage};
@@ -70,12 +70,12 @@ pub use sweep::{NoSweep, SweepOrder, SweepPhase, SweepPlan, SweepReport, SweepSt
 use budget::Budgets;
 pub(crate) use budget::millis;
 pub use budget::{GRANT_LASTS, Quotas};
-use drifts::Drifts;
+use drifts::DriftList;
 use finding::{Landed, absence_of, negative};
-use flight::{Boarding, Flights, Kind};
-use memory::Memory;
-use nudge::Nudged;
-use spent::Spent;
+use flight::{FlightKind, FlightRole, SingleFlight};
+use memory::EpochCache;
+use nudge::NudgeHistory;
+use spent::ExhaustedScopes;
 use sweep::Sweeps;
 
 use crate::directory::Directory;
@@ -92,7 +92,7 @@ const RECHECK_WAIT_MAX: Duration = Duration::from_secs(2);
 /// knows leave room in the gates for those that need no question.
 const WAITING_MAX: usize = 2_048;
 /// When a report is worth repeating that waited in vain, or found too many waiting.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long it is remembered that Azure could not be asked about a device.
 const REMEMBER_TROUBLE: Duration = Duration::from_secs(5);
 /// Who the reconciler is in the records of commands.
@@ -116,42 +116,42 @@ struct Inner {
     clock: Arc<dyn Clock>,
     metrics: Arc<ReconcileMetrics>,
     quotas: Quotas,
-    flights: Flights<FlightKey, Landed>,
+    flights: SingleFlight<FlightKey, Landed>,
     /// The questions on their way, which end with the node.
     under_way: Mutex<JoinSet<()>>,
     waiting: Semaphore,
     /// What the leader has told this node, where that is another one.
-    spent: Mutex<Spent>,
-    term: Mutex<OfTerm>,
+    spent: Mutex<ExhaustedScopes>,
+    term: Mutex<TermState>,
     sweeps: Sweeps,
 }
 
 /// What belongs to one term of leadership.
 #[derive(Default)]
-struct OfTerm {
+struct TermState {
     term: u64,
     budgets: Budgets,
-    memory: Memory<DeviceId>,
+    memory: EpochCache<DeviceId>,
     /// What was found of devices that the directory does not have.
-    absent: Memory<(ScopeNo, DeviceId)>,
-    drifts: Drifts,
+    absent: EpochCache<(ScopeNo, DeviceId)>,
+    drifts: DriftList,
     ids: learn::IdCache,
     scans: learn::Scans,
     /// Devices of which it is known whether DPS has them register at this hub; forgotten before any write, whose fate may
     /// stay unknown.
-    enforced: Memory<DeviceId, (HubNo, Says)>,
+    enforced: EpochCache<DeviceId, (HubNo, Says)>,
     /// Devices whose enrollments are written one by one, since a call with several was refused as a whole.
-    alone: Memory<DeviceId, ()>,
+    alone: EpochCache<DeviceId, ()>,
     /// Scopes whose DPS has asked the allocation hook.
     hooked: BTreeSet<ScopeNo>,
     /// Devices that were told to register again.
-    nudged: Memory<DeviceId, Nudged>,
+    nudged: EpochCache<DeviceId, NudgeHistory>,
     /// What keeps members of migrations from coming.
-    hindered: Memory<DeviceId, Arc<str>>,
+    hindered: EpochCache<DeviceId, Arc<str>>,
 }
 
 /// One device, as it stood when the question began.
-struct Question {
+struct DeviceQuery {
     term: u64,
     why: Why,
     device: DeviceId,
@@ -182,7 +182,7 @@ impl Reconciler {
             clock,
             metrics,
             quotas,
-            flights: Flights::default(),
+            flights: SingleFlight::default(),
             under_way: Mutex::default(),
             waiting: Semaphore::new(WAITING_MAX),
             spent: Mutex::default(),
@@ -201,7 +201,7 @@ impl Reconciler {
     pub async fn watch_terms(self) {
         let inner = self.inner;
         let begun = |term| {
-            inner.of_term(term, |_| ());
+            inner.with_term(term, |_| ());
         };
         inner.fence.watch(begun).await;
     }
@@ -267,59 +267,59 @@ impl Reconciler {
     async fn verify_for(&self, why: Why, device: &DeviceId, epoch: Epoch, deadline: Instant) -> Found {
         let inner = &self.inner;
         let Some(term) = inner.leading_term() else { return Found::superseded() };
-        if let Some(found) = inner.remembered(term, why, device, epoch) {
+        if let Some(found) = inner.cached_finding(term, why, device, epoch) {
             return found;
         }
-        let question = match timeout_at(deadline, inner.ensure_registration(term, device)).await {
-            Ok(scanned) => scanned.and_then(|_| inner.question(term, why, device, epoch)),
-            Err(_) => Err(Found::not_verified("Azure has not answered yet", RETRY)),
+        let query = match timeout_at(deadline, inner.ensure_registration(term, device)).await {
+            Ok(scanned) => scanned.and_then(|_| inner.device_query(term, why, device, epoch)),
+            Err(_) => Err(Found::not_verified("Azure has not answered yet", RETRY_DELAY)),
         };
-        let question = match question {
-            Ok(question) => question,
+        let query = match query {
+            Ok(query) => query,
             Err(found) if why == Why::Report => {
-                return self.seek(term, device, epoch, deadline).await.unwrap_or(found);
+                return self.verify_at_both_hubs(term, device, epoch, deadline).await.unwrap_or(found);
             }
             Err(found) => return found,
         };
-        let key = (term, question.scope.no, question.registration.folded());
-        if let Some(found) = inner.shut_to(&key, why, &question.scope) {
+        let key = (term, query.scope.no, query.registration.folded());
+        if let Some(found) = inner.shut_to(&key, why, &query.scope) {
             // A question may have landed since the looks into memory and directory.
-            let known = inner.remembered(term, why, device, epoch);
-            return known.or_else(|| inner.question(term, why, device, epoch).err()).unwrap_or(found);
+            let known = inner.cached_finding(term, why, device, epoch);
+            return known.or_else(|| inner.device_query(term, why, device, epoch).err()).unwrap_or(found);
         }
-        let fly = |inner: Arc<Inner>| async move { inner.resolve(question).await };
-        self.aboard(key, (device, epoch), deadline, why, fly).await
+        let run = |inner: Arc<Inner>| async move { inner.resolve(query).await };
+        self.run_shared(key, (device, epoch), deadline, why, run).await
     }
 
     /// Joins the question on its way, or begins it, and waits for what it finds of this device at this epoch.
-    async fn aboard<F>(
+    async fn run_shared<F>(
         &self,
         key: FlightKey,
         (device, epoch): (&DeviceId, Epoch),
         deadline: Instant,
         why: Why,
-        fly: impl FnOnce(Arc<Inner>) -> F,
+        run: impl FnOnce(Arc<Inner>) -> F,
     ) -> Found
     where
         F: Future<Output = Found> + Send + 'static,
     {
         let inner = &self.inner;
-        let kind = if why == Why::Move { Kind::Move } else { Kind::Call };
+        let kind = if why == Why::Move { FlightKind::Move } else { FlightKind::Call };
         // Migrations ask about so many members at once and no more.
-        let waits = (kind == Kind::Call).then(|| inner.waiting.try_acquire()).transpose();
+        let waits = (kind == FlightKind::Call).then(|| inner.waiting.try_acquire()).transpose();
         let Ok(_waits) = waits else { return Found::crowded() };
-        let mut answer = match inner.flights.board(key, kind) {
-            Boarding::Full => return Found::crowded(),
-            Boarding::Passenger(answer) => {
+        let mut answer = match inner.flights.join(key, kind) {
+            FlightRole::Full => return Found::crowded(),
+            FlightRole::Joined(answer) => {
                 inner.metrics.joined();
                 answer
             }
-            Boarding::Pilot(pilot, answer) => {
-                let (device, flight) = (device.clone(), fly(Arc::clone(inner)));
+            FlightRole::Started(pilot, answer) => {
+                let (device, flight) = (device.clone(), run(Arc::clone(inner)));
                 // On its own: whoever waits may give up, and the answer is worth having all the same.
                 inner.spawn(async move {
                     let found = flight.await;
-                    pilot.land(Landed { device, epoch, why, found });
+                    pilot.publish(Landed { device, epoch, why, found });
                 });
                 answer
             }
@@ -328,8 +328,8 @@ impl Reconciler {
             Ok(Ok(landed)) => {
                 landed.as_ref().map_or_else(Found::superseded, |landed| landed.about(device, epoch, why))
             }
-            Ok(Err(_)) => Found::not_verified("the question broke off", RETRY),
-            Err(_) => Found::not_verified("Azure has not answered yet", RETRY),
+            Ok(Err(_)) => Found::not_verified("the question broke off", RETRY_DELAY),
+            Err(_) => Found::not_verified("Azure has not answered yet", RETRY_DELAY),
         }
     }
 
@@ -339,8 +339,8 @@ impl Reconciler {
         move || {
             if let Some(inner) = inner.upgrade() {
                 let term = inner.leading_term();
-                let counts = |held: &mut OfTerm| held.drifts.counts().collect();
-                let counts = term.and_then(|term| inner.of_term(term, counts));
+                let counts = |state: &mut TermState| state.drifts.counts().collect();
+                let counts = term.and_then(|term| inner.with_term(term, counts));
                 inner.metrics.set_drift(&counts.unwrap_or_default());
                 inner.metrics.sample(inner.clock.now_ms());
             }
@@ -362,20 +362,20 @@ impl Inner {
     }
 
     /// Runs on what belongs to `term`; `None` where a later one has begun.
-    fn of_term<T>(&self, term: u64, run: impl FnOnce(&mut OfTerm) -> T) -> Option<T> {
-        let mut held = self.term.lock();
-        if held.term < term {
-            let budgets = Budgets::beginning(self.clock.now_ms());
-            *held = OfTerm { term, budgets, ..OfTerm::default() };
+    fn with_term<T>(&self, term: u64, run: impl FnOnce(&mut TermState) -> T) -> Option<T> {
+        let mut state = self.term.lock();
+        if state.term < term {
+            let budgets = Budgets::new(self.clock.now_ms());
+            *state = TermState { term, budgets, ..TermState::default() };
         }
-        (held.term == term).then(|| run(&mut held))
+        (state.term == term).then(|| run(&mut state))
     }
 
     /// What was found lately. Who looks whether a device has come is not served by where others saw it before: only by why
     /// nobody could be asked.
-    fn remembered(&self, term: u64, why: Why, device: &DeviceId, epoch: Epoch) -> Option<Found> {
+    fn cached_finding(&self, term: u64, why: Why, device: &DeviceId, epoch: Epoch) -> Option<Found> {
         let now_ms = self.clock.now_ms();
-        let known = self.of_term(term, |held| held.memory.get(device, epoch, now_ms)).flatten();
+        let known = self.with_term(term, |state| state.memory.get(device, epoch, now_ms)).flatten();
         let serves = |finding: &Finding| why != Why::Move || matches!(finding, Finding::NotVerified { .. });
         let (finding, again_after) = known.filter(|(finding, _)| serves(finding))?;
         self.metrics.remembered();
@@ -385,46 +385,52 @@ impl Inner {
     /// Why nothing can be begun for this question now: nobody asks it yet, and there is no leave to. Who learns that here
     /// has cost next to nothing. Who joins a question needs no leave, and no answer that is known already does.
     fn shut_to(&self, key: &FlightKey, why: Why, scope: &Scope) -> Option<Found> {
-        if self.flights.is_asked(key) { None } else { self.shut(key.0, why, scope) }
+        if self.flights.contains(key) { None } else { self.shut(key.0, why, scope) }
     }
 
     /// The device as it stands now, and whom to ask about it.
-    fn question(&self, term: u64, why: Why, device: &DeviceId, epoch: Epoch) -> Result<Question, Found> {
+    fn device_query(
+        &self,
+        term: u64,
+        why: Why,
+        device: &DeviceId,
+        epoch: Epoch,
+    ) -> Result<DeviceQuery, Found> {
         let snapshot = self.directory.newest();
         let mapping = match snapshot.device(device) {
             Ok(Some(mapping)) if mapping.epoch == epoch => mapping,
             Ok(_) => return Err(Found::superseded()),
-            Err(damage) => return Err(Found::not_verified(damage, RETRY)),
+            Err(damage) => return Err(Found::not_verified(damage, RETRY_DELAY)),
         };
         let way = snapshot.migrations().way_of(&mapping);
         let unverifiable = |problem: &str| Found::not_verified(problem, Duration::ZERO);
         let scope = served_scope(&snapshot, &mapping).map_err(unverifiable)?.clone();
-        let registration = self.registration_of(term, scope.no, device, Some(&mapping));
+        let registration = self.known_registration(term, scope.no, device, Some(&mapping));
         let registration = registration.ok_or_else(|| unverifiable(NO_REGISTRATION))?;
-        Ok(Question { term, why, device: device.clone(), mapping, way, scope, registration, snapshot })
+        Ok(DeviceQuery { term, why, device: device.clone(), mapping, way, scope, registration, snapshot })
     }
 
     /// Asks, judges, and does what follows.
-    async fn resolve(self: &Arc<Self>, question: Question) -> Found {
+    async fn resolve(self: &Arc<Self>, query: DeviceQuery) -> Found {
         // Between the look into memory and this flight another one may have landed.
-        let (term, epoch) = (question.term, question.mapping.epoch);
-        if let Some(found) = self.remembered(term, question.why, &question.device, epoch) {
+        let (term, epoch) = (query.term, query.mapping.epoch);
+        if let Some(found) = self.cached_finding(term, query.why, &query.device, epoch) {
             return found;
         }
-        let verdict = match self.ask(&question).await {
+        let verdict = match self.ask(&query).await {
             Ok(verdict) => verdict,
             Err(no_answer) => {
                 let (found, remember_ms) = no_answer.told();
-                if let Some(for_ms) = remember_ms {
-                    let (device, now_ms) = (question.device.clone(), self.clock.now_ms());
-                    self.of_term(term, |held| {
-                        held.memory.put(device, epoch, found.finding.clone(), for_ms, now_ms);
+                if let Some(ttl_ms) = remember_ms {
+                    let (device, now_ms) = (query.device.clone(), self.clock.now_ms());
+                    self.with_term(term, |state| {
+                        state.memory.put(device, epoch, found.finding.clone(), ttl_ms, now_ms);
                     });
                 }
                 return found;
             }
         };
-        let changed = match self.directory.newest().device(&question.device) {
+        let changed = match self.directory.newest().device(&query.device) {
             Ok(Some(now)) => now.epoch != epoch,
             _ => true,
         };
@@ -432,81 +438,77 @@ impl Inner {
             return Found::superseded();
         }
         match verdict {
-            Verdict::Write(assign) => self.write(&question, *assign).await,
-            Verdict::Moved(event) => self.note_move(&question, event).await,
-            Verdict::Confirmed => {
-                self.keep(&question, epoch, Finding::Confirmed, REMEMBER_CONFIRMED_MS, None)
-            }
+            Verdict::Write(assign) => self.write(&query, *assign).await,
+            Verdict::Moved(event) => self.note_move(&query, event).await,
+            Verdict::Confirmed => self.keep(&query, epoch, Finding::Confirmed, REMEMBER_CONFIRMED_MS, None),
             Verdict::Drift(drift) => {
                 let finding = Finding::Drift(drift.clone());
-                self.keep(&question, epoch, finding, REMEMBER_DRIFT_MS, Some(&drift))
+                self.keep(&query, epoch, finding, REMEMBER_DRIFT_MS, Some(&drift))
             }
             Verdict::Negative { kind, remember_ms, drift } => {
                 let finding = Finding::Negative { kind, drift: drift.clone() };
-                self.keep(&question, epoch, finding, remember_ms, drift.as_ref())
+                self.keep(&query, epoch, finding, remember_ms, drift.as_ref())
             }
-            Verdict::AskIdentity(_) => Found::not_verified("the hub's answer decides nothing", RETRY),
+            Verdict::AskIdentity(_) => Found::not_verified("the hub's answer decides nothing", RETRY_DELAY),
         }
     }
 
-    async fn write(&self, question: &Question, assign: Assign) -> Found {
+    async fn write(&self, query: &DeviceQuery, assign: Assign) -> Found {
         let (hub, status) = (assign.hub.clone(), assign.status);
         let proposal = proposal("what Azure says of a reported device", assign);
         match self.directory.try_propose(proposal).await {
             Ok(Ok(outcome)) => {
                 let Outcome::Assigned { epoch, .. } = outcome else { return Found::superseded() };
                 // Reports of the new epoch need not ask again at once.
-                let (known, for_ms) = match status.and_then(absence_of) {
+                let (known, ttl_ms) = match status.and_then(absence_of) {
                     None => (Finding::Confirmed, REMEMBER_CONFIRMED_MS),
                     Some(Absence::Enrolling) => (negative(Absence::Enrolling), REMEMBER_ASSIGNING_MS),
                     Some(kind) => (negative(kind), REMEMBER_NEGATIVE_MS),
                 };
-                self.keep(question, epoch, known, for_ms, None);
+                self.keep(query, epoch, known, ttl_ms, None);
                 Found { finding: Finding::Changed, again_after: Duration::ZERO }
             }
             Ok(Err(Rejection::EpochMismatch { .. } | Rejection::DeviceUnknown { .. })) => Found::superseded(),
             Ok(Err(rejection)) => {
                 tracing::debug!(%rejection, "what Azure says of a device cannot be taken over, and is drift");
-                let hub_of = |no: HubNo| question.snapshot.topology().hub(no).map(|hub| hub.name.clone());
-                let ours = Side {
-                    hub: question.mapping.hub.and_then(hub_of),
-                    status: Some(question.mapping.status),
-                };
-                let drift = Drift { class: class_of(&rejection), ours, theirs: Side { hub, status } };
-                let (epoch, finding) = (question.mapping.epoch, Finding::Drift(drift.clone()));
-                self.keep(question, epoch, finding, REMEMBER_DRIFT_MS, Some(&drift))
+                let hub_of = |no: HubNo| query.snapshot.topology().hub(no).map(|hub| hub.name.clone());
+                let ours =
+                    Side { hub: query.mapping.hub.and_then(hub_of), status: Some(query.mapping.status) };
+                let drift = Drift { class: drift_class(&rejection), ours, theirs: Side { hub, status } };
+                let (epoch, finding) = (query.mapping.epoch, Finding::Drift(drift.clone()));
+                self.keep(query, epoch, finding, REMEMBER_DRIFT_MS, Some(&drift))
             }
-            Err(error) => Found::not_verified(error, RETRY),
+            Err(error) => Found::not_verified(error, RETRY_DELAY),
         }
     }
 
     /// Remembers what was found of a device, and lists or unlists its drift.
     fn keep(
         &self,
-        question: &Question,
+        query: &DeviceQuery,
         epoch: Epoch,
         finding: Finding,
-        for_ms: u64,
+        ttl_ms: u64,
         drift: Option<&Drift>,
     ) -> Found {
-        let (device, now_ms) = (&question.device, self.clock.now_ms());
-        if question.why == Why::Move {
+        let (device, now_ms) = (&query.device, self.clock.now_ms());
+        if query.why == Why::Move {
             // Its hub was not asked: those who want to know that of it ask anew.
-            return Found { finding, again_after: Duration::from_millis(for_ms) };
+            return Found { finding, again_after: Duration::from_millis(ttl_ms) };
         }
-        let kept = self.of_term(question.term, |held| {
-            held.memory.put(device.clone(), epoch, finding.clone(), for_ms, now_ms);
+        let kept = self.with_term(query.term, |state| {
+            state.memory.put(device.clone(), epoch, finding.clone(), ttl_ms, now_ms);
             match drift {
                 Some(drift) => {
-                    held.drifts.list(device, Aspect::Own, drift, Some(question.scope.no), now_ms);
+                    state.drifts.insert(device, Aspect::Own, drift, Some(query.scope.no), now_ms);
                 }
                 None => {
-                    held.drifts.unlist(device, Aspect::Own);
+                    state.drifts.remove(device, Aspect::Own);
                 }
             }
         });
         match kept {
-            Some(()) => Found { finding, again_after: Duration::from_millis(for_ms) },
+            Some(()) => Found { finding, again_after: Duration::from_millis(ttl_ms) },
             None => Found::superseded(),
         }
     }
@@ -528,8 +530,8 @@ fn proposal_of(reason: &str, command: Command) -> Proposal {
 }
 
 /// Whether there is a DPS instance that answers for a device.
-pub(crate) fn can_be_asked_of(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> bool {
-    whom_to_ask(snapshot, device, mapping).is_ok()
+pub(crate) fn has_dps(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> bool {
+    dps_address(snapshot, device, mapping).is_ok()
 }
 
 /// Why no DPS instance answers for a device; none where one does.
@@ -538,11 +540,11 @@ pub(crate) fn why_not_asked(
     device: &DeviceId,
     mapping: &Mapping,
 ) -> Option<&'static str> {
-    whom_to_ask(snapshot, device, mapping).err()
+    dps_address(snapshot, device, mapping).err()
 }
 
 /// The DPS instance that answers for a device, and the device's name there.
-fn whom_to_ask<'a>(
+fn dps_address<'a>(
     snapshot: &'a Snapshot,
     device: &DeviceId,
     mapping: &Mapping,
@@ -559,7 +561,7 @@ fn served_scope<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Result<&'a Sco
 }
 
 /// How Azure and the directory disagree where the directory may not take over what Azure says.
-fn class_of(rejection: &Rejection) -> DriftClass {
+fn drift_class(rejection: &Rejection) -> DriftClass {
     match rejection {
         Rejection::RegistrationTaken { .. } => DriftClass::Duplicate,
         _ => DriftClass::WrongHub,
@@ -568,5 +570,5 @@ fn class_of(rejection: &Rejection) -> DriftClass {
 
 fn crowded() -> ApiError {
     let what = "calls that wait for the provisioning service".to_owned();
-    ApiError::Overloaded { what, limit: WAITING_MAX as u64, retry_after: RETRY }
+    ApiError::Overloaded { what, limit: WAITING_MAX as u64, retry_after: RETRY_DELAY }
 }

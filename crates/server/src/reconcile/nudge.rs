@@ -9,20 +9,20 @@ use berth_core::migration::Nudge;
 use berth_core::{DeviceId, Epoch, HubNo, MigrationNo};
 use tokio::sync::Semaphore;
 
-use super::budget::Place;
-use super::{Inner, OfTerm, Reconciler, Trouble};
+use super::budget::BudgetKey;
+use super::{Inner, Reconciler, TermState, Trouble};
 
 const OPERATION: &str = "nudge device";
 /// Delays before the delivery attempts of one nudge, in seconds.
 const ATTEMPT_DELAYS: [u64; 6] = [0, 1, 2, 4, 8, 16];
 /// Minimum interval between the first two nudges of a device. The interval doubles with each nudge.
-const AGAIN_AFTER_MS: u64 = 60_000;
+const FIRST_INTERVAL_MS: u64 = 60_000;
 /// Maximum number of doublings, which gives an interval of about four hours.
-const DOUBLED_MAX: u32 = 8;
+const DOUBLINGS_MAX: u32 = 8;
 /// Maximum number of nudges for one move of a device. The last is sent after about a week.
-const EACH_MAX: u32 = 48;
+const NUDGES_PER_MOVE_MAX: u32 = 48;
 /// How long the leader remembers a nudge.
-const REMEMBER_MS: u64 = 30 * 86_400_000;
+const HISTORY_TTL_MS: u64 = 30 * 86_400_000;
 
 const NOT_DELIVERED: &str = "the last nudge failed: the device is offline or rejected it; check the device";
 const HUB_UNAVAILABLE: &str = "the last nudge failed: the hub or the device did not answer";
@@ -31,9 +31,7 @@ const NO_CREDENTIAL: &str = "the last nudge failed: the hub credential is missin
 /// A request to nudge one member of a migration.
 #[derive(Debug)]
 pub struct NudgeRequest {
-    /// The migration that moves the device.
     pub migration: MigrationNo,
-    /// The device.
     pub device: DeviceId,
     /// The mapping's epoch. The nudge is dropped when the epoch changes.
     pub epoch: Epoch,
@@ -41,7 +39,6 @@ pub struct NudgeRequest {
     pub hub: HubNo,
     /// True if the device returns to its source.
     pub is_rollback: bool,
-    /// The method or property to use.
     pub nudge: Nudge,
     /// True if the registration that follows is already charged to the DPS budget.
     pub is_charged: bool,
@@ -49,21 +46,25 @@ pub struct NudgeRequest {
 
 /// The nudges sent for one move of a device.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Nudged {
+pub(super) struct NudgeHistory {
     /// The migration and the hub to leave. A rollback or another migration starts a new schedule.
     purpose: Option<(MigrationNo, HubNo)>,
-    times: u32,
+    count: u32,
     at_ms: u64,
     /// The reason why the last nudge failed.
     pub(super) failure: Option<&'static str>,
 }
 
-impl Nudged {
+impl NudgeHistory {
     /// Counts one more nudge, or returns `None` if none is due.
-    fn again(self, now_ms: u64) -> Option<Self> {
-        let gap_ms = AGAIN_AFTER_MS << self.times.saturating_sub(1).min(DOUBLED_MAX);
-        let is_due = self.times == 0 || now_ms.saturating_sub(self.at_ms) >= gap_ms;
-        (is_due && self.times < EACH_MAX).then_some(Self { times: self.times + 1, at_ms: now_ms, ..self })
+    fn next(self, now_ms: u64) -> Option<Self> {
+        let gap_ms = FIRST_INTERVAL_MS << self.count.saturating_sub(1).min(DOUBLINGS_MAX);
+        let is_due = self.count == 0 || now_ms.saturating_sub(self.at_ms) >= gap_ms;
+        (is_due && self.count < NUDGES_PER_MOVE_MAX).then_some(Self {
+            count: self.count + 1,
+            at_ms: now_ms,
+            ..self
+        })
     }
 }
 
@@ -82,18 +83,19 @@ impl Reconciler {
         let Some(term) = inner.leading_term() else { return };
         let (device, epoch) = (request.device.clone(), request.epoch);
         let (purpose, now_ms) = (Some((request.migration, request.hub)), inner.clock.now_ms());
-        let stored = |held: &OfTerm| {
-            let entry = held.nudged.get(&device, epoch, inner.clock.now_ms());
-            entry.map(|(nudged, _)| nudged).filter(|nudged| nudged.purpose == purpose)
+        let stored = |state: &TermState| {
+            let entry = state.nudged.get(&device, epoch, inner.clock.now_ms());
+            entry.map(|(history, _)| history).filter(|history| history.purpose == purpose)
         };
-        let store =
-            |held: &mut OfTerm, nudged| held.nudged.put(device.clone(), epoch, nudged, REMEMBER_MS, now_ms);
+        let store = |state: &mut TermState, history| {
+            state.nudged.put(device.clone(), epoch, history, HISTORY_TTL_MS, now_ms)
+        };
         // A nudge for a newer move may have replaced the entry.
-        let update = |nudged| inner.of_term(term, |held| stored(held).map(|_| store(held, nudged)));
-        let claim = inner.of_term(term, |held| {
-            let previous = stored(held).unwrap_or(Nudged { purpose, ..Nudged::default() });
-            let current = previous.again(now_ms)?;
-            store(held, current);
+        let update = |history| inner.with_term(term, |state| stored(state).map(|_| store(state, history)));
+        let claim = inner.with_term(term, |state| {
+            let previous = stored(state).unwrap_or(NudgeHistory { purpose, ..NudgeHistory::default() });
+            let current = previous.next(now_ms)?;
+            store(state, current);
             Some((previous, current))
         });
         let Some((previous, current)) = claim.flatten() else { return };
@@ -101,17 +103,17 @@ impl Reconciler {
         for delay in ATTEMPT_DELAYS {
             tokio::time::sleep(Duration::from_secs(delay)).await;
             let Ok(_permit) = calls.acquire().await else { return };
-            match inner.deliver(term, &mut request, current.times).await {
+            match inner.deliver(term, &mut request, current.count).await {
                 // The migration may be paused. It must be able to nudge at once when it resumes.
                 None => break,
                 Some(Delivery::Deferred) => {}
                 Some(Delivery::Delivered) => {
-                    update(Nudged { failure: None, ..current });
+                    update(NudgeHistory { failure: None, ..current });
                     return;
                 }
                 Some(Delivery::Failed(reason)) => {
-                    update(Nudged { failure: Some(reason), ..current });
-                    if current.times > 1 || ATTEMPT_DELAYS.last() == Some(&delay) {
+                    update(NudgeHistory { failure: Some(reason), ..current });
+                    if current.count > 1 || ATTEMPT_DELAYS.last() == Some(&delay) {
                         return;
                     }
                 }
@@ -125,7 +127,7 @@ impl Inner {
     /// Makes one delivery attempt. Returns `None` if the device no longer has to leave the hub.
     ///
     /// The device need not be a member any more: an immediate rollback releases members before they have reconnected.
-    async fn deliver(&self, term: u64, request: &mut NudgeRequest, times: u32) -> Option<Delivery> {
+    async fn deliver(&self, term: u64, request: &mut NudgeRequest, count: u32) -> Option<Delivery> {
         let (snapshot, device) = (self.directory.newest(), &request.device);
         let mapping = snapshot.device(device).ok().flatten().filter(|now| now.epoch == request.epoch)?;
         if snapshot.migrations().hub_to_register_at(&mapping)? == request.hub {
@@ -133,8 +135,8 @@ impl Inner {
         }
         let hub = snapshot.topology().hub(request.hub)?;
         let at_hub = match request.nudge {
-            Nudge::Method(_) => (Place::HubMethods(hub.no), self.quotas.of_hub_methods(hub)),
-            Nudge::Property(_) => (Place::HubTwins(hub.no), self.quotas.of_hub_twins(hub)),
+            Nudge::Method(_) => (BudgetKey::HubMethods(hub.no), self.quotas.method_rate(hub)),
+            Nudge::Property(_) => (BudgetKey::HubTwins(hub.no), self.quotas.twin_rate(hub)),
         };
         let mut rates = vec![at_hub];
         let scope =
@@ -152,14 +154,14 @@ impl Inner {
                 Err(_) => return defer("fenced"),
             },
         };
-        if self.of_term(term, |held| held.budgets.take(&rates, 1, self.clock.now_ms()))?.is_err() {
+        if self.with_term(term, |state| state.budgets.take(&rates, 1, self.clock.now_ms()))?.is_err() {
             return defer("over_budget");
         }
         request.is_charged = true;
         let result = match &request.nudge {
             Nudge::Method(method) => self.authority.nudge(&hub.name, device, method).await,
             Nudge::Property(property) => {
-                let value = value_of(request, times);
+                let value = property_value(request, count);
                 self.authority.want(&hub.name, device, (property, &value), within).await
             }
         };
@@ -168,7 +170,9 @@ impl Inner {
         tracing::debug!(%device, hub = %hub.name, %error, "nudge failed");
         Some(match error {
             Trouble::Throttled { retry_after, .. } => {
-                self.of_term(term, |held| held.budgets.close(at_hub.0, retry_after, self.clock.now_ms()));
+                self.with_term(term, |state| {
+                    state.budgets.back_off(at_hub.0, retry_after, self.clock.now_ms())
+                });
                 Delivery::Deferred
             }
             Trouble::Away(_) => Delivery::Failed(HUB_UNAVAILABLE),
@@ -181,8 +185,8 @@ impl Inner {
 /// The value of a nudge property. A device acts once on each value, so every nudge needs a new one.
 ///
 /// An immediate rollback can nudge at the same epoch as the move that it undoes, so it counts in a range of its own.
-fn value_of(request: &NudgeRequest, times: u32) -> String {
-    let sequence = if request.is_rollback { EACH_MAX + times } else { times };
+fn property_value(request: &NudgeRequest, count: u32) -> String {
+    let sequence = if request.is_rollback { NUDGES_PER_MOVE_MAX + count } else { count };
     format!("migrations/{}/{}/{sequence}", request.migration.0, request.epoch.0)
 }
 
@@ -191,16 +195,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_is_nudged_less_and_less_often_and_at_last_no_more() {
-        let (mut nudged, mut at_ms) = (Nudged::default(), Vec::new());
+    fn nudges_back_off_and_eventually_stop() {
+        let (mut history, mut at_ms) = (NudgeHistory::default(), Vec::new());
         for now_ms in (0..1_000_000_000).step_by(10_000) {
-            if let Some(again) = nudged.again(now_ms) {
-                nudged = again;
+            if let Some(next) = history.next(now_ms) {
+                history = next;
                 at_ms.push(now_ms);
             }
         }
-        assert_eq!(at_ms.len(), EACH_MAX as usize);
-        let gaps: Vec<u64> = at_ms.windows(2).map(|pair| (pair[1] - pair[0]) / AGAIN_AFTER_MS).collect();
+        assert_eq!(at_ms.len(), NUDGES_PER_MOVE_MAX as usize);
+        let gaps: Vec<u64> = at_ms.windows(2).map(|pair| (pair[1] - pair[0]) / FIRST_INTERVAL_MS).collect();
         assert_eq!(gaps[..10], [1, 2, 4, 8, 16, 32, 64, 128, 256, 256]);
     }
 }

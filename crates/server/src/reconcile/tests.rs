@@ -1,4 +1,4 @@
-//! What no caller can bring about: changes that come between the last look at a device and the commit.
+//! Tests of races between a verification and its commit, which the API cannot provoke.
 
 use berth_core::reconcile::Why;
 use berth_core::{Assign, DeviceId, Epoch, EvidenceSource, Origin, Precondition, Remove, Status};
@@ -6,15 +6,15 @@ use berth_core::{Assign, DeviceId, Epoch, EvidenceSource, Origin, Precondition, 
 use super::*;
 use crate::run::tests::asking::Asking;
 
-/// A question about a device that has its answer, and what the directory is to take from it.
-struct Answered {
-    question: Question,
+/// A query and the assignment that resulted from it.
+struct PendingRepair {
+    query: DeviceQuery,
     assign: Assign,
 }
 
-fn answered(inner: &Inner, device: &DeviceId, epoch: Epoch) -> Answered {
+fn pending_repair(inner: &Inner, device: &DeviceId, epoch: Epoch) -> PendingRepair {
     let term = inner.leading_term().unwrap();
-    let question = inner.question(term, Why::Report, device, epoch).unwrap();
+    let query = inner.device_query(term, Why::Report, device, epoch).unwrap();
     let assign = Assign {
         device: device.clone(),
         hub: None,
@@ -26,57 +26,60 @@ fn answered(inner: &Inner, device: &DeviceId, epoch: Epoch) -> Answered {
         origin: Origin::Placed,
         evidence: EvidenceSource::Gateway,
     };
-    Answered { question, assign }
+    PendingRepair { query, assign }
 }
 
-/// Nothing was found of the device, in memory or on the list.
-fn is_untold(inner: &Inner, term: u64, device: &DeviceId, epoch: Epoch) -> bool {
-    let is_listed = inner.of_term(term, |held| held.drifts.get(device, Aspect::Own).is_some());
-    is_listed == Some(false) && inner.remembered(term, Why::Report, device, epoch).is_none()
+/// Returns true if the device has neither a cached finding nor a drift entry.
+fn has_no_findings(inner: &Inner, term: u64, device: &DeviceId, epoch: Epoch) -> bool {
+    let is_listed = inner.with_term(term, |state| state.drifts.get(device, Aspect::Own).is_some());
+    is_listed == Some(false) && inner.cached_finding(term, Why::Report, device, epoch).is_none()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_decided_of_a_device_that_changes_before_the_commit_is_stale_and_no_drift() {
-    let mut stage = Asking::start().await;
-    let inner = Arc::clone(&stage.reconciler().inner);
-    // Moved meanwhile.
-    let (moved, then) = (DeviceId::parse("d-0").unwrap(), stage.assign("d-0", 0).await);
-    let Answered { question, assign } = answered(&inner, &moved, then);
-    let now = stage.assign("d-0", 1).await;
-    let term = question.term;
-    assert_eq!(inner.write(&question, assign).await, Found::superseded());
+async fn change_before_commit_is_stale_and_not_drift() {
+    let mut bed = Asking::start().await;
+    let inner = Arc::clone(&bed.reconciler().inner);
+    // The device moves before the commit.
+    let (moved, old_epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
+    let PendingRepair { query, assign } = pending_repair(&inner, &moved, old_epoch);
+    let new_epoch = bed.assign("d-0", 1).await;
+    let term = query.term;
+    assert_eq!(inner.write(&query, assign).await, Found::superseded());
     let mapping = inner.directory.newest().device(&moved).unwrap().unwrap();
-    assert_eq!((mapping.epoch, mapping.status), (now, Status::Assigned));
-    assert!(is_untold(&inner, term, &moved, then) && is_untold(&inner, term, &moved, now));
-    // Removed meanwhile.
-    let (gone, then) = (DeviceId::parse("d-1").unwrap(), stage.assign("d-1", 0).await);
-    let Answered { question, assign } = answered(&inner, &gone, then);
-    let remove = Command::Remove(Remove { device: gone.clone(), precondition: Precondition::Epoch(then) });
+    assert_eq!((mapping.epoch, mapping.status), (new_epoch, Status::Assigned));
+    assert!(
+        has_no_findings(&inner, term, &moved, old_epoch) && has_no_findings(&inner, term, &moved, new_epoch)
+    );
+    // The device is removed before the commit.
+    let (removed, old_epoch) = (DeviceId::parse("d-1").unwrap(), bed.assign("d-1", 0).await);
+    let PendingRepair { query, assign } = pending_repair(&inner, &removed, old_epoch);
+    let remove =
+        Command::Remove(Remove { device: removed.clone(), precondition: Precondition::Epoch(old_epoch) });
     inner.directory.propose(proposal_of("", remove)).await.unwrap();
-    assert_eq!(inner.write(&question, assign).await, Found::superseded());
-    assert!(is_untold(&inner, term, &gone, then));
-    // Where nothing comes between, that is what the directory has.
-    let (still, then) = (DeviceId::parse("d-2").unwrap(), stage.assign("d-2", 0).await);
-    let Answered { question, assign } = answered(&inner, &still, then);
-    assert_eq!(inner.write(&question, assign).await.finding, Finding::Changed);
-    let mapping = inner.directory.newest().device(&still).unwrap().unwrap();
-    assert_eq!((mapping.epoch, mapping.status), (then.next(), Status::Disabled));
+    assert_eq!(inner.write(&query, assign).await, Found::superseded());
+    assert!(has_no_findings(&inner, term, &removed, old_epoch));
+    // Without a concurrent change, the write succeeds.
+    let (unchanged, old_epoch) = (DeviceId::parse("d-2").unwrap(), bed.assign("d-2", 0).await);
+    let PendingRepair { query, assign } = pending_repair(&inner, &unchanged, old_epoch);
+    assert_eq!(inner.write(&query, assign).await.finding, Finding::Changed);
+    let mapping = inner.directory.newest().device(&unchanged).unwrap().unwrap();
+    assert_eq!((mapping.epoch, mapping.status), (old_epoch.next(), Status::Disabled));
     drop(inner);
-    stage.stop().await;
+    bed.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_looks_for_a_device_on_its_way_is_not_told_where_it_was() {
-    let mut stage = Asking::start().await;
-    let inner = Arc::clone(&stage.reconciler().inner);
-    let (device, epoch) = (DeviceId::parse("d-0").unwrap(), stage.assign("d-0", 0).await);
+async fn migration_poll_ignores_cached_location() {
+    let mut bed = Asking::start().await;
+    let inner = Arc::clone(&bed.reconciler().inner);
+    let (device, epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
     let (term, now_ms) = (inner.leading_term().unwrap(), inner.clock.now_ms());
-    let recalled = |why, finding: Finding| {
-        inner.of_term(term, |held| held.memory.put(device.clone(), epoch, finding, 30_000, now_ms));
-        inner.remembered(term, why, &device, epoch).is_some()
+    let is_cached = |why, finding: Finding| {
+        inner.with_term(term, |state| state.memory.put(device.clone(), epoch, finding, 30_000, now_ms));
+        inner.cached_finding(term, why, &device, epoch).is_some()
     };
-    assert!(recalled(Why::Report, Finding::Confirmed) && !recalled(Why::Move, Finding::Confirmed));
-    // Why nobody could be asked holds for both.
-    assert!(recalled(Why::Move, Found::not_verified("closed", RETRY).finding));
-    stage.stop().await;
+    assert!(is_cached(Why::Report, Finding::Confirmed) && !is_cached(Why::Move, Finding::Confirmed));
+    // Cached failures also apply to polls.
+    assert!(is_cached(Why::Move, Found::not_verified("closed", RETRY_DELAY).finding));
+    bed.stop().await;
 }

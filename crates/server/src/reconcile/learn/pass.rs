@@ -14,7 +14,7 @@ use crate::reconcile::{Aspect, Found, Inner};
 const TRACKED_MAX: usize = 1_500_000;
 
 /// One pass over a scope's enrollments, made by a scan or a sweep.
-pub(in crate::reconcile) struct Pass<'a> {
+pub(in crate::reconcile) struct EnrollmentPass<'a> {
     inner: &'a Inner,
     term: u64,
     scope: &'a Scope,
@@ -32,7 +32,7 @@ enum Match {
     Registered(Option<Timestamp>),
 }
 
-impl<'a> Pass<'a> {
+impl<'a> EnrollmentPass<'a> {
     pub(in crate::reconcile) fn new(inner: &'a Inner, term: u64, scope: &'a Scope) -> Self {
         let coverage = Coverage::new(&inner.directory.newest(), scope.no);
         Self { inner, term, scope, began_ms: inner.clock.now_ms(), coverage, devices: HashSet::new() }
@@ -71,14 +71,14 @@ impl<'a> Pass<'a> {
     /// Records that all individual enrollments were read, and drops cached IDs that DPS no longer lists.
     pub(in crate::reconcile) fn finish(&self) {
         let (no, now_ms) = (self.scope.no, self.inner.clock.now_ms());
-        self.inner.of_term(self.term, |state| {
+        self.inner.with_term(self.term, |state| {
             state.ids.retain(|(scope, _), (_, read_ms)| *scope != no || *read_ms >= self.began_ms);
             state.scans.entry(no).or_default().completed = Some((self.coverage, now_ms));
         });
     }
 
     fn is_duplicate(&self, device: &DeviceId) -> bool {
-        self.inner.of_term(self.term, |state| state.drifts.get(device, Aspect::SecondEnrollment).is_some())
+        self.inner.with_term(self.term, |state| state.drifts.get(device, Aspect::SecondEnrollment).is_some())
             == Some(true)
     }
 
@@ -86,7 +86,7 @@ impl<'a> Pass<'a> {
     async fn resolve_conflict(&self, device: DeviceId, other: RegistrationId) -> Result<bool, Found> {
         let (inner, term, scope) = (self.inner, self.term, self.scope);
         let mapping = inner.mapping(&device)?;
-        let current = match inner.registration_of(term, scope.no, &device, mapping.as_ref()) {
+        let current = match inner.known_registration(term, scope.no, &device, mapping.as_ref()) {
             Some(current) if current.same_as(other.as_str()) => return Ok(false),
             Some(current) => self.read(&device, &current).await?,
             None => (Match::None, Side::default()),
@@ -102,15 +102,15 @@ impl<'a> Pass<'a> {
         let ours = Side { hub, status: Some(mapping.status) };
         let (drift, now_ms) =
             (Drift { class: DriftClass::Duplicate, ours, theirs: worse.1 }, inner.clock.now_ms());
-        inner.of_term(term, |state| {
-            state.drifts.list(&device, Aspect::SecondEnrollment, &drift, Some(scope.no), now_ms);
+        inner.with_term(term, |state| {
+            state.drifts.insert(&device, Aspect::SecondEnrollment, &drift, Some(scope.no), now_ms);
         });
         Ok(true)
     }
 
     async fn read(&self, device: &DeviceId, id: &RegistrationId) -> Result<(Match, Side), Found> {
         self.inner.leave_for_moves(self.term, &[self.inner.at(self.scope)], DPS_OPERATIONS).await?;
-        let seen = self.inner.ask_dps(self.term, Why::Sweep, self.scope, id).await;
+        let seen = self.inner.get_registration(self.term, Why::Sweep, self.scope, id).await;
         Ok(match seen.map_err(|error| error.told().0)? {
             RegistrationSeen::Assigned { hub, device: named, updated } if named == *device => {
                 (Match::Registered(updated), Side { hub: Some(hub), status: Some(Status::Assigned) })

@@ -10,12 +10,12 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Pass, feature_level};
+use super::{EnrollmentPass, feature_level};
 use crate::reconcile::ask::NoAnswer;
-use crate::reconcile::budget::Place;
+use crate::reconcile::budget::BudgetKey;
 use crate::reconcile::listing::PAGES_MAX;
 use crate::reconcile::{
-    Cause, Cursor, EnrollmentRow, Finding, Found, Inner, Listing, RETRY, Reconciler, millis,
+    Cause, Cursor, EnrollmentRow, Finding, Found, Inner, Listing, RETRY_DELAY, Reconciler, millis,
 };
 
 /// How long after the start of a scan callers wait for it. The scan continues without them.
@@ -29,7 +29,7 @@ const ATTEMPTS_MAX: u32 = 8;
 
 /// How old a completed scan may be.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::reconcile) enum Freshness {
+pub(in crate::reconcile) enum ScanFreshness {
     /// Any scan of the leader's term is enough.
     ThisTerm,
     /// The scope has had the same number of devices since the scan, or the scan is recent.
@@ -81,7 +81,7 @@ impl Reconciler {
         let scopes = populated_scopes(&self.inner.directory.newest());
         let mut scans = Vec::new();
         for scope in &scopes {
-            scans.push(self.inner.await_scan(term, scope, Freshness::SameSize, None));
+            scans.push(self.inner.await_scan(term, scope, ScanFreshness::SameSize, None));
         }
         join_all(scans).await;
     }
@@ -93,7 +93,7 @@ impl Inner {
         let snapshot = self.directory.newest();
         if snapshot.migrations().open().any(|migration| migration.head.without_lever > 0) {
             for scope in populated_scopes(&snapshot) {
-                self.start_scan(term, &scope, Freshness::SameSize, None);
+                self.start_scan(term, &scope, ScanFreshness::SameSize, None);
             }
         }
     }
@@ -103,14 +103,14 @@ impl Inner {
         self: &Arc<Self>,
         term: u64,
         scope: &Scope,
-        freshness: Freshness,
+        freshness: ScanFreshness,
         mapping: Option<&Mapping>,
     ) -> Result<(), Found> {
         if let Some((deadline, mut ended)) = self.start_scan(term, scope, freshness, mapping) {
             let _permit = self.waiting.try_acquire().map_err(|_| Found::crowded())?;
             let _ = timeout_at(deadline, ended.changed()).await;
         }
-        let result = self.of_term(term, |state| {
+        let result = self.with_term(term, |state| {
             let scan = state.scans.entry(scope.no).or_default();
             match &scan.failed {
                 _ if scan.completed.is_some_and(|(coverage, _)| coverage.includes(mapping)) => Ok(()),
@@ -120,7 +120,7 @@ impl Inner {
                 None => {
                     let problem =
                         format!("the leader is still reading the registration IDs of scope `{}`", scope.name);
-                    Err(Found::not_verified(problem, RETRY))
+                    Err(Found::not_verified(problem, RETRY_DELAY))
                 }
             }
         });
@@ -132,21 +132,21 @@ impl Inner {
         self: &Arc<Self>,
         term: u64,
         scope: &Scope,
-        freshness: Freshness,
+        freshness: ScanFreshness,
         mapping: Option<&Mapping>,
     ) -> Option<Running> {
         let (now, now_ms) = (Coverage::new(&self.directory.newest(), scope.no), self.clock.now_ms());
         let page_ms = (BUDGET_DIVISOR * self.operation_ms(scope)).max(RECENT_MS_MIN);
         let is_enough = |(last, ended_ms): (Coverage, u64)| {
             let is_fresh = now_ms.abs_diff(ended_ms) < last.pages * page_ms
-                || freshness == Freshness::ThisTerm
-                || freshness == Freshness::SameSize && last.devices == now.devices;
+                || freshness == ScanFreshness::ThisTerm
+                || freshness == ScanFreshness::SameSize && last.devices == now.devices;
             is_fresh && last.includes(mapping) && last.feature_level == now.feature_level
         };
         let backs_off =
             |(error, ended_ms): &(Found, u64)| now_ms.abs_diff(*ended_ms) < millis(error.again_after);
         let mut started = None;
-        let running = self.of_term(term, |state| {
+        let running = self.with_term(term, |state| {
             let scan = state.scans.entry(scope.no).or_default();
             if scan.completed.is_some_and(is_enough) || scan.failed.as_ref().is_some_and(backs_off) {
                 return None;
@@ -162,7 +162,7 @@ impl Inner {
             let (inner, scope) = (Arc::clone(self), scope.clone());
             self.spawn(async move {
                 let failed = inner.scan(term, &scope).await.err().map(|error| (error, inner.clock.now_ms()));
-                inner.of_term(term, |state| {
+                inner.with_term(term, |state| {
                     let scan = state.scans.entry(scope.no).or_default();
                     (scan.running, scan.failed) = (None, failed);
                 });
@@ -173,7 +173,7 @@ impl Inner {
     }
 
     async fn scan(&self, term: u64, scope: &Scope) -> Result<(), Found> {
-        let (mut pass, mut cursor) = (Pass::new(self, term, scope), None);
+        let (mut pass, mut cursor) = (EnrollmentPass::new(self, term, scope), None);
         for _ in 0..PAGES_MAX {
             let page = self.scan_page(term, scope, cursor.as_ref()).await?;
             pass.add_page(page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
@@ -184,7 +184,7 @@ impl Inner {
             }
             // Reports may depend on this scan, so it slows to half the budget instead of yielding to them.
             let now_ms = self.clock.now_ms();
-            if self.of_term(term, |state| state.budgets.spare(self.at(scope), 1, now_ms)) != Some(Ok(())) {
+            if self.with_term(term, |state| state.budgets.spare(self.at(scope), 1, now_ms)) != Some(Ok(())) {
                 self.clock.sleep(Duration::from_millis(2 * self.operation_ms(scope))).await;
             }
         }
@@ -205,7 +205,7 @@ impl Inner {
             let page = async {
                 self.take_leave(term, &[self.at(scope)], 1, name, operation)?;
                 let call = self.authority.enrollments(scope, cursor);
-                self.send(term, (Place::Scope(scope.no), name), operation, call).await
+                self.send(term, (BudgetKey::Scope(scope.no), name), operation, call).await
             };
             let error = match page.await {
                 Ok(page) => return Ok(page),
@@ -223,7 +223,7 @@ impl Inner {
 
     /// Returns the time in which the scope's budget gains one operation.
     fn operation_ms(&self, scope: &Scope) -> u64 {
-        60_000u64.div_ceil(self.quotas.of_scope(scope).max(1))
+        60_000u64.div_ceil(self.quotas.scope_rate(scope).max(1))
     }
 }
 

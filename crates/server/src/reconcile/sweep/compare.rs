@@ -1,4 +1,4 @@
-//! Which rows of a listing, and which devices without a row, are worth a question. Nothing else follows from them.
+//! Selects the suspects of a sweep: listed rows and unlisted devices that need verification.
 
 use berth_core::reconcile::RegistrationSeen;
 use berth_core::{
@@ -7,58 +7,55 @@ use berth_core::{
 use berth_core::{ScopeNo, Topology};
 
 use super::super::listing::{EnrollmentRow, IdentityRow};
-use super::seen::{Listed, Seen};
+use super::seen::{ListedNames, SweepTarget};
 
-/// How long a placement may wait for its device to register before it is released, in milliseconds.
-pub const PLACEMENT_WAITS_MS: u64 = 24 * 3_600_000;
+/// Time that a placed device has to register before its placement is released.
+pub const PLACEMENT_TTL_MS: u64 = 24 * 3_600_000;
 
-/// A device that may be in disagreement.
+/// A device for which Azure and the directory may differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Suspect {
-    /// The directory has it: compare it.
-    Known(DeviceId),
-    /// A hub has an identity of it, and the directory has it elsewhere or not at all.
-    At(DeviceId, HubNo),
-    /// DPS has given it a hub, and the directory does not have it.
-    Registered(DeviceId, RegistrationId, ScopeNo),
-    /// A placement that waits for its device.
-    Placed(DeviceId),
-    /// Its enrollment is disabled, and the directory has it as one that may connect.
-    Barred(DeviceId),
+    /// The mapping differs from a listing.
+    Mismatch(DeviceId),
+    /// This hub has an identity, but the device is mapped elsewhere or not at all.
+    StrayIdentity(DeviceId, HubNo),
+    /// DPS has assigned a hub, but the device has no mapping.
+    Unmapped(DeviceId, RegistrationId, ScopeNo),
+    /// The allocation hook placed the device, but it never registered.
+    ExpiredPlacement(DeviceId),
+    /// The enrollment is disabled, but the mapping is not.
+    DisabledEnrollment(DeviceId),
 }
 
 impl Suspect {
-    /// The device.
     pub fn device(&self) -> &DeviceId {
         match self {
-            Self::Known(device)
-            | Self::At(device, _)
-            | Self::Registered(device, ..)
-            | Self::Placed(device)
-            | Self::Barred(device) => device,
+            Self::Mismatch(device)
+            | Self::StrayIdentity(device, _)
+            | Self::Unmapped(device, ..)
+            | Self::ExpiredPlacement(device)
+            | Self::DisabledEnrollment(device) => device,
         }
     }
 }
 
-/// What an enrollment says against the mapping of its device.
-pub fn enrollment(
+pub fn compare_enrollment(
     topology: &Topology,
     scope: &Scope,
     row: &EnrollmentRow,
     mapping: Option<&Mapping>,
 ) -> Option<Suspect> {
     if let Some(seen) = &row.seen {
-        return registration(topology, scope, &row.registration, seen, &row.device, mapping);
+        return compare_registration(topology, scope, &row.registration, seen, &row.device, mapping);
     }
-    // Whether a device that the directory lacks has a hub is for the hubs to show.
+    // The hub listings reveal unmapped devices that have a hub.
     let mapping = mapping?;
-    let is_ours = mapping.scope == Some(scope.no);
+    let is_in_scope = mapping.scope == Some(scope.no);
     let contradicts = row.is_disabled && mapping.status == Status::Assigned;
-    (is_ours && contradicts).then(|| Suspect::Barred(row.device.clone()))
+    (is_in_scope && contradicts).then(|| Suspect::DisabledEnrollment(row.device.clone()))
 }
 
-/// What the record of a registration says against the mapping of its device.
-pub fn registration(
+pub fn compare_registration(
     topology: &Topology,
     scope: &Scope,
     registration: &RegistrationId,
@@ -72,20 +69,20 @@ pub fn registration(
     };
     let Some(mapping) = mapping else {
         let has_hub = matches!(seen, RegistrationSeen::Assigned { .. });
-        return has_hub.then(|| Suspect::Registered(device.clone(), registration.clone(), scope.no));
+        return has_hub.then(|| Suspect::Unmapped(device.clone(), registration.clone(), scope.no));
     };
-    let known = || Some(Suspect::Known(device.clone()));
+    let known = || Some(Suspect::Mismatch(device.clone()));
     if mapping.scope != Some(scope.no) {
-        // Another scope answers for it; what this one made of it, hubs show.
+        // The device belongs to another scope. The hub listings reveal any identity that this scope created.
         return None;
     }
     match seen {
         RegistrationSeen::Assigned { hub, .. } => {
             let named = topology.resolve_hub(hub).map(|hub| hub.no);
             let agrees = named.is_some() && named == mapping.hub;
-            // That a device is disabled in the very hub, the hub shows.
-            let is_there = matches!(mapping.status, Status::Assigned | Status::Disabled);
-            if agrees && is_there { None } else { known() }
+            // The hub listing reveals whether the identity is disabled.
+            let is_registered = matches!(mapping.status, Status::Assigned | Status::Disabled);
+            if agrees && is_registered { None } else { known() }
         }
         RegistrationSeen::Disabled if mapping.status == Status::Disabled => None,
         RegistrationSeen::Assigning if mapping.status == Status::Enrolling => None,
@@ -97,47 +94,55 @@ pub fn registration(
     }
 }
 
-/// What an identity in a hub says against the mapping of its device.
-pub fn identity(hub: HubNo, row: &IdentityRow, mapping: Option<&Mapping>) -> Option<Suspect> {
+pub fn compare_identity(hub: HubNo, row: &IdentityRow, mapping: Option<&Mapping>) -> Option<Suspect> {
     let device = || row.device.clone();
     let Some(mapping) = mapping.filter(|mapping| mapping.hub == Some(hub)) else {
-        return Some(Suspect::At(device(), hub));
+        return Some(Suspect::StrayIdentity(device(), hub));
     };
     let agrees = match mapping.status {
         Status::Assigned => row.is_enabled,
         Status::Disabled => !row.is_enabled,
         Status::Unassigned | Status::Enrolling | Status::Failed => false,
     };
-    (!agrees).then(|| Suspect::Known(device()))
+    (!agrees).then(|| Suspect::Mismatch(device()))
 }
 
-/// The places that show a device with this mapping where both sides agree, and under which name.
-pub fn shown_by(device: &DeviceId, mapping: &Mapping) -> impl Iterator<Item = (Listed, String)> {
-    // The others have no identity before their device registers, and those of a group no record either.
-    let is_shown = matches!(mapping.status, Status::Assigned | Status::Disabled);
+/// Returns the listings that should contain a device, each with the device's name in it.
+pub fn expected_listings(
+    device: &DeviceId,
+    mapping: &Mapping,
+) -> impl Iterator<Item = (SweepTarget, String)> {
+    // Before a device registers, it has no identity. In a group, it has no DPS record either.
+    let is_expected = matches!(mapping.status, Status::Assigned | Status::Disabled);
     let registration = mapping.registration.of(device).map(|id| id.folded());
-    let scope = mapping.scope.map(Listed::Scope).zip(registration);
-    let hub = mapping.hub.map(|hub| (Listed::Hub(hub), device.as_str().to_owned()));
-    [scope, hub].into_iter().flatten().filter(move |_| is_shown)
+    let scope = mapping.scope.map(SweepTarget::Scope).zip(registration);
+    let hub = mapping.hub.map(|hub| (SweepTarget::Hub(hub), device.as_str().to_owned()));
+    [scope, hub].into_iter().flatten().filter(move |_| is_expected)
 }
 
-/// What it says of a mapping that places which were listed to their end did not show it.
-pub fn unseen(seen: &Seen, device: &DeviceId, mapping: &Mapping, now_ms: u64) -> Option<Suspect> {
+/// Returns a suspect if a complete listing lacks the device.
+pub fn compare_unlisted(
+    listed: &ListedNames,
+    device: &DeviceId,
+    mapping: &Mapping,
+    now_ms: u64,
+) -> Option<Suspect> {
     if mapping.status == Status::Enrolling {
-        let lacks_hub = mapping.hub.is_some_and(|hub| seen.lacks(Listed::Hub(hub), device.as_str()));
-        return (lacks_hub && waits_too_long(mapping, now_ms)).then(|| Suspect::Placed(device.clone()));
+        let lacks_hub = mapping.hub.is_some_and(|hub| listed.lacks(SweepTarget::Hub(hub), device.as_str()));
+        return (lacks_hub && is_expired_placement(mapping, now_ms))
+            .then(|| Suspect::ExpiredPlacement(device.clone()));
     }
-    let is_lacking = shown_by(device, mapping).any(|(place, name)| seen.lacks(place, &name));
-    is_lacking.then(|| Suspect::Known(device.clone()))
+    let is_lacking = expected_listings(device, mapping).any(|(target, name)| listed.lacks(target, &name));
+    is_lacking.then(|| Suspect::Mismatch(device.clone()))
 }
 
-/// Whether a placement of the allocation hook has waited for its device for longer than it may.
-pub fn waits_too_long(mapping: &Mapping, now_ms: u64) -> bool {
+/// Returns true if the allocation hook placed a new device that has not registered in time.
+pub fn is_expired_placement(mapping: &Mapping, now_ms: u64) -> bool {
     let is_placement = (mapping.status, mapping.origin, mapping.evidence.source)
         == (Status::Enrolling, Origin::Placed, EvidenceSource::Hook);
-    // One with labels was there before it was placed, and is not to be forgotten with its place.
+    // A device with labels existed before its placement and must not be removed.
     let is_new = mapping.labels == LabelSetNo::EMPTY;
-    is_placement && is_new && now_ms.saturating_sub(mapping.evidence.at.0) > PLACEMENT_WAITS_MS
+    is_placement && is_new && now_ms.saturating_sub(mapping.evidence.at.0) > PLACEMENT_TTL_MS
 }
 
 #[cfg(test)]

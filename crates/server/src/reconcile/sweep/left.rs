@@ -1,5 +1,5 @@
-//! Disagreements that DPS's record and a device's own hub do not tell of: an identity on a hub where it does not belong,
-//! an enrollment that is disabled while its device is not, and devices that no provisioning service knows.
+//! Checks that a normal verification omits: an identity on a foreign hub, a disabled enrollment of an enabled
+//! device, and devices without DPS.
 
 use berth_core::reconcile::{
     Absence, Case, Drift, DriftClass, IdentitySeen, REMEMBER_DRIFT_MS, REMEMBER_NEGATIVE_MS,
@@ -9,30 +9,35 @@ use berth_core::{DeviceId, Epoch, Hub, Mapping, ScopeNo, Status, Timestamp};
 
 use super::super::drifts::Aspect;
 use super::super::finding::negative;
-use super::super::{Finding, Found, Inner, RETRY, can_be_asked_of};
+use super::super::{Finding, Found, Inner, RETRY_DELAY, has_dps};
 use super::pace::Looked;
 
 impl Inner {
-    /// Looks whether a hub has an identity that the directory's mapping does not name, and lists it or takes it from the
-    /// list. Where the device is in drift with this very hub, that tells of it already.
-    pub(in crate::reconcile) async fn look_left(&self, term: u64, device: &DeviceId, hub: &Hub) -> Looked {
+    /// Checks whether `hub` has an identity of a device that is not mapped to it, and updates the drift list.
+    /// Skips the check if the device's main drift entry already names that hub.
+    pub(in crate::reconcile) async fn check_stray_identity(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        hub: &Hub,
+    ) -> Looked {
         let aspect = Aspect::Left(hub.no);
         let snapshot = self.directory.newest();
         let mapping = match snapshot.device(device) {
             Ok(mapping) => mapping,
-            Err(damage) => return Looked::Unsure(Found::not_verified(damage, RETRY)),
+            Err(damage) => return Looked::Unsure(Found::not_verified(damage, RETRY_DELAY)),
         };
-        let is_home = mapping.as_ref().is_some_and(|mapping| mapping.hub == Some(hub.no));
-        let own = self.of_term(term, |held| held.drifts.get(device, Aspect::Own).cloned()).flatten();
-        if is_home || own.is_some_and(|own| own.drift.theirs.hub.as_ref() == Some(&hub.name)) {
-            self.settle(term, device, aspect);
+        let is_mapped_hub = mapping.as_ref().is_some_and(|mapping| mapping.hub == Some(hub.no));
+        let entry = self.with_term(term, |state| state.drifts.get(device, Aspect::Own).cloned()).flatten();
+        if is_mapped_hub || entry.is_some_and(|entry| entry.drift.theirs.hub.as_ref() == Some(&hub.name)) {
+            self.clear_drift(term, device, aspect);
             return Looked::Agreed;
         }
-        let status = match self.ask_identity(term, hub, device).await {
+        let status = match self.get_identity(term, hub, device).await {
             Ok(IdentitySeen::Enabled) => Status::Assigned,
             Ok(IdentitySeen::Disabled) => Status::Disabled,
             Ok(IdentitySeen::Missing) => {
-                self.settle(term, device, aspect);
+                self.clear_drift(term, device, aspect);
                 return Looked::Agreed;
             }
             Err(no_answer) => return Looked::Unsure(no_answer.told().0),
@@ -50,42 +55,42 @@ impl Inner {
         self.list(term, device, aspect, &drift, scope)
     }
 
-    /// Looks whether an enrollment is disabled while its device may connect, and lists it or takes it from the list.
-    pub(in crate::reconcile) async fn look_barred(
+    /// Checks whether an enabled device has a disabled enrollment, and updates the drift list.
+    pub(in crate::reconcile) async fn check_disabled_enrollment(
         &self,
         term: u64,
         device: &DeviceId,
         epoch: Epoch,
     ) -> Looked {
-        let question = match self.question(term, Why::Sweep, device, epoch) {
-            Ok(question) => question,
+        let query = match self.device_query(term, Why::Sweep, device, epoch) {
+            Ok(query) => query,
             Err(found) => return Looked::Unsure(found),
         };
-        let scope = &question.scope;
-        let registration = match self.ask_enrollment(term, scope, &question.registration).await {
+        let scope = &query.scope;
+        let registration = match self.ask_enrollment(term, scope, &query.registration).await {
             Ok(seen) => seen,
             Err(no_answer) => return Looked::Unsure(no_answer.told().0),
         };
         let barred = RegistrationSeen::Disabled;
         if registration.as_ref() != Some(&barred) {
-            self.settle(term, device, Aspect::Barred);
+            self.clear_drift(term, device, Aspect::Barred);
             return Looked::Agreed;
         }
         let verdict = |identity| {
             let case = Case {
                 scope,
                 device,
-                mapping: Some(&question.mapping),
-                way: question.way,
+                mapping: Some(&query.mapping),
+                way: query.way,
                 registration: &barred,
                 identity,
                 why: Why::Sweep,
                 now: Timestamp(self.clock.now_ms()),
             };
-            judge(question.snapshot.topology(), &case)
+            judge(query.snapshot.topology(), &case)
         };
         let decided = match verdict(None) {
-            Verdict::AskIdentity(hub) => match self.ask_hub(&question, hub).await {
+            Verdict::AskIdentity(hub) => match self.ask_hub(&query, hub).await {
                 Ok(identity) => verdict(Some(identity)),
                 Err(no_answer) => return Looked::Unsure(no_answer.told().0),
             },
@@ -97,14 +102,14 @@ impl Inner {
             }
             // What else is to be said of the device, its record and its hub say.
             _ => {
-                self.settle(term, device, Aspect::Barred);
+                self.clear_drift(term, device, Aspect::Barred);
                 Looked::Agreed
             }
         }
     }
 
-    /// Compares a device that no provisioning service can be asked about with its hub. The directory stands: who enables
-    /// and disables such devices tells it so.
+    /// Compares a device without DPS with its hub. Never changes the mapping: the application that enables or
+    /// disables such a device must also update the directory.
     pub(in crate::reconcile) async fn verify_by_hub(
         &self,
         term: u64,
@@ -114,11 +119,11 @@ impl Inner {
         let snapshot = self.directory.newest();
         let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else {
             return Found::not_verified(
-                "the device is in no scope whose provisioning service may be asked, and on no hub",
+                "the device has no hub, and no scope with a DPS host",
                 std::time::Duration::ZERO,
             );
         };
-        let identity = match self.ask_identity(term, hub, device).await {
+        let identity = match self.get_identity(term, hub, device).await {
             Ok(identity) => identity,
             Err(no_answer) => return no_answer.told().0,
         };
@@ -130,7 +135,7 @@ impl Inner {
         let class = match theirs {
             None => DriftClass::Missing,
             Some(status) if status == mapping.status => {
-                self.settle(term, device, Aspect::Own);
+                self.clear_drift(term, device, Aspect::Own);
                 let finding = match status {
                     Status::Disabled => negative(Absence::Disabled),
                     _ => Finding::Confirmed,
@@ -145,16 +150,16 @@ impl Inner {
             theirs: Side { hub: None, status: theirs },
         };
         self.list(term, device, Aspect::Own, &drift, mapping.scope);
-        let (finding, for_ms) = match theirs {
+        let (finding, ttl_ms) = match theirs {
             None => (Finding::Negative { kind: Absence::Missing, drift: Some(drift) }, REMEMBER_NEGATIVE_MS),
             Some(_) => (Finding::Drift(drift), REMEMBER_DRIFT_MS),
         };
-        Found { finding, again_after: std::time::Duration::from_millis(for_ms) }
+        Found { finding, again_after: std::time::Duration::from_millis(ttl_ms) }
     }
 
     /// Whether there is a provisioning service that knows this device by a name.
     pub(in crate::reconcile) fn can_ask_dps(&self, device: &DeviceId, mapping: &Mapping) -> bool {
-        can_be_asked_of(&self.directory.newest(), device, mapping)
+        has_dps(&self.directory.newest(), device, mapping)
     }
 
     fn list(
@@ -166,8 +171,8 @@ impl Inner {
         scope: Option<ScopeNo>,
     ) -> Looked {
         let now_ms = self.clock.now_ms();
-        let listed = self.of_term(term, |held| {
-            held.drifts.list(device, aspect, drift, scope, now_ms);
+        let listed = self.with_term(term, |state| {
+            state.drifts.insert(device, aspect, drift, scope, now_ms);
         });
         match listed {
             Some(()) => Looked::Listed(drift.clone()),

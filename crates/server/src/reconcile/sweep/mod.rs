@@ -1,8 +1,7 @@
-//! The sweep: all devices compared with Azure, by listings of every DPS instance and every hub, at a pace that leaves
-//! reports their share.
+//! Sweeps compare all devices with Azure by listing every DPS instance and hub. They use only spare budget.
 //!
-//! A listing is a hint: hubs' queries lag, and devices move meanwhile. What it shows to be odd is verified by the same
-//! questions that a report causes before anything is listed or repaired. So what a sweep says was so at that moment.
+//! A listing is only a hint, because hub queries lag and devices move. The sweep verifies each suspect
+//! individually before it records drift or repairs a mapping.
 
 mod compare;
 mod left;
@@ -22,35 +21,31 @@ use tokio::sync::{Notify, watch};
 
 pub(super) use pace::Looked;
 pub use report::{SweepPhase, SweepPlan, SweepReport, SweepState};
-use seen::Listed;
+use seen::SweepTarget;
 
 use super::listing::PAGE_ROWS;
 use super::{Inner, Reconciler, millis};
 use berth_store::machine::Snapshot;
 
-/// How long a new leader waits before its first sweep, beside up to as much again: it has just been elected, and the
-/// leader before it may have swept.
-const FIRST_AFTER: Duration = Duration::from_secs(600);
-/// Between two looks at whether a sweep is due.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Minimum delay before a new leader's first sweep. The previous leader may have just run one.
+const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What to sweep, and for whom.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+// RENAME SweepOrder=SweepOptions
 pub struct SweepOrder {
     /// Only this scope's DPS instance and the hubs linked to it.
     pub scope: Option<ScopeNo>,
     /// Only this hub.
     pub hub: Option<HubNo>,
-    /// Identity of the request, so that its repeat finds the sweep that it started.
+    /// Lets a retry find the sweep that the first attempt started.
     pub request_id: Option<RequestId>,
 }
 
-/// Why no sweep was started.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME NoSweep=StartSweepError
 pub enum NoSweep {
-    /// This node does not lead.
     NotLeader,
-    /// There is one under way.
     Running,
 }
 
@@ -66,26 +61,22 @@ pub(super) struct Sweeps {
 #[derive(Debug, Default)]
 struct Slot {
     /// Taken up by whoever runs sweeps.
-    order: Option<SweepOrder>,
+    options: Option<SweepOrder>,
     last: Option<SweepReport>,
     request_id: Option<RequestId>,
     number: u64,
 }
 
 impl Sweeps {
-    /// Whether the sweep under way was called off.
     fn is_cancelled(&self) -> bool {
         *self.cancelled.borrow()
     }
 
-    /// Waits until the sweep under way is called off.
     async fn cancelled(&self) {
-        // A sender that is gone says the same; this one is not.
         let _ = self.cancelled.subscribe().wait_for(|cancelled| *cancelled).await;
     }
 
-    /// Changes what is told of the sweep under way.
-    fn tell(&self, change: impl FnOnce(&mut SweepReport)) {
+    fn update_report(&self, change: impl FnOnce(&mut SweepReport)) {
         if let Some(report) = &mut self.slot.lock().last {
             change(report);
         }
@@ -93,18 +84,15 @@ impl Sweeps {
 }
 
 impl Reconciler {
-    /// Starts a sweep; what is told of it so far comes back. The repeat of a request finds the sweep that it started.
-    ///
-    /// # Errors
-    /// [`NoSweep`].
-    pub fn start_sweep(&self, order: SweepOrder) -> Result<SweepReport, NoSweep> {
+    /// Starts a sweep and returns its report. A retry returns the report of the original sweep.
+    pub fn start_sweep(&self, options: SweepOrder) -> Result<SweepReport, NoSweep> {
         let inner = &self.inner;
         if inner.leading_term().is_none() {
             return Err(NoSweep::NotLeader);
         }
         let mut slot = inner.sweeps.slot.lock();
         if let Some(last) = &slot.last {
-            if order.request_id.is_some() && slot.request_id == order.request_id {
+            if options.request_id.is_some() && slot.request_id == options.request_id {
                 return Ok(last.clone());
             }
             if last.state == SweepState::Running {
@@ -116,26 +104,23 @@ impl Reconciler {
         let report = SweepReport {
             number: slot.number,
             began_ms: inner.clock.now_ms(),
-            scope: order.scope.and_then(|no| snapshot.topology().scope(no)).map(|scope| scope.name.clone()),
-            hub: order.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| hub.name.clone()),
-            pages_expected: inner.plan(&snapshot, &order).iter().map(|plan| plan.pages).sum(),
+            scope: options.scope.and_then(|no| snapshot.topology().scope(no)).map(|scope| scope.name.clone()),
+            hub: options.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| hub.name.clone()),
+            pages_expected: inner.plan(&snapshot, &options).iter().map(|plan| plan.pages).sum(),
             ..SweepReport::default()
         };
         inner.sweeps.cancelled.send_replace(false);
-        slot.request_id = order.request_id;
+        slot.request_id = options.request_id;
         slot.last = Some(report.clone());
-        slot.order = Some(order);
+        slot.options = Some(options);
         drop(slot);
         inner.sweeps.ordered.notify_one();
         Ok(report)
     }
 
-    /// Calls the sweep under way off: it ends before it asks the next question. What is told of it comes back, or of the
-    /// last one, which nothing changes any more; none where this node has begun none. Where `number` says which one is
-    /// meant, no other is called off.
+    /// Cancels the running sweep, unless `number` names another one. It stops before its next Azure call.
     ///
-    /// # Errors
-    /// [`NoSweep::NotLeader`].
+    /// Returns the report of this node's latest sweep.
     pub fn cancel_sweep(&self, number: Option<u64>) -> Result<Option<SweepReport>, NoSweep> {
         let inner = &self.inner;
         if inner.leading_term().is_none() {
@@ -149,14 +134,15 @@ impl Reconciler {
         Ok(Some(last.clone()))
     }
 
-    /// What is told of the sweep under way, or of the last one that this node began.
+    /// Returns the report of this node's latest sweep.
+    // RENAME sweep=latest_sweep
     pub fn sweep(&self) -> Option<SweepReport> {
         self.inner.sweeps.slot.lock().last.clone()
     }
 
-    /// What a sweep would have to ask, for each place, by what the directory has there.
-    pub fn sweep_plan(&self, snapshot: &Snapshot, order: &SweepOrder) -> Vec<SweepPlan> {
-        self.inner.plan(snapshot, order)
+    /// Estimates the cost of a sweep from the directory's device counts.
+    pub fn sweep_plan(&self, snapshot: &Snapshot, options: &SweepOrder) -> Vec<SweepPlan> {
+        self.inner.plan(snapshot, options)
     }
 
     /// Runs the sweeps that are ordered, and one every so often; never by itself where `every` is none. Does not end.
@@ -168,12 +154,12 @@ impl Reconciler {
             let Some(term) = inner.leading_term() else {
                 due = None;
                 inner.sweeps.abandon(now_ms);
-                let _ = tokio::time::timeout(LOOK_EVERY, inner.sweeps.ordered.notified()).await;
+                let _ = tokio::time::timeout(POLL_INTERVAL, inner.sweeps.ordered.notified()).await;
                 continue;
             };
             inner.scan_for_migrations(term);
             if let Some(every) = every {
-                let first_ms = first_after(term, inner.directory.node().id);
+                let first_ms = first_sweep_delay_ms(term, inner.directory.node().id);
                 let (_, at_ms) = *due.filter(|(of, _)| *of == term).get_or_insert((term, now_ms + first_ms));
                 // The clock may have been set back since.
                 let at_ms = at_ms.min(now_ms.saturating_add(first_ms.max(millis(every))));
@@ -184,11 +170,11 @@ impl Reconciler {
                     let _ = Self { inner: inner.clone() }.start_sweep(SweepOrder::default());
                 }
             }
-            let order = inner.sweeps.slot.lock().order.take();
-            match order {
-                Some(order) => inner.sweep(term, order).await,
+            let options = inner.sweeps.slot.lock().options.take();
+            match options {
+                Some(options) => inner.run_sweep(term, options).await,
                 None => {
-                    let _ = tokio::time::timeout(LOOK_EVERY, inner.sweeps.ordered.notified()).await;
+                    let _ = tokio::time::timeout(POLL_INTERVAL, inner.sweeps.ordered.notified()).await;
                 }
             }
         }
@@ -199,7 +185,7 @@ impl Sweeps {
     /// Gives up what was ordered of a node that no longer leads.
     fn abandon(&self, now_ms: u64) {
         let mut slot = self.slot.lock();
-        if slot.order.take().is_some()
+        if slot.options.take().is_some()
             && let Some(report) = &mut slot.last
         {
             report.end(SweepState::Interrupted, now_ms);
@@ -209,48 +195,48 @@ impl Sweeps {
 
 impl Inner {
     /// The places of a sweep, scopes first: what DPS calls a device is known before its hub shows it.
-    fn plan(&self, snapshot: &Snapshot, order: &SweepOrder) -> Vec<SweepPlan> {
+    fn plan(&self, snapshot: &Snapshot, options: &SweepOrder) -> Vec<SweepPlan> {
         let topology = snapshot.topology();
-        let of_scope = order.scope.and_then(|no| topology.scope(no));
+        let selected_scope = options.scope.and_then(|no| topology.scope(no));
         let pages = |devices: u64| devices / u64::from(PAGE_ROWS) + 1;
         let scopes = topology.scopes().filter(|scope| {
-            let wanted = order.hub.is_none() && order.scope.is_none_or(|no| no == scope.no);
-            wanted && !scope.service_host.is_empty()
+            let is_selected = options.hub.is_none() && options.scope.is_none_or(|no| no == scope.no);
+            is_selected && !scope.service_host.is_empty()
         });
         let scopes = scopes.map(|scope| {
             let devices = snapshot.scope_devices(scope.no);
-            // One more lists the groups.
+            // One more page lists the groups.
             let pages = pages(devices) + 1;
             SweepPlan {
-                place: Listed::Scope(scope.no),
+                target: SweepTarget::Scope(scope.no),
                 name: scope.name.to_string(),
                 devices,
                 pages,
-                per_minute: self.quotas.of_scope(scope),
+                per_minute: self.quotas.scope_rate(scope),
             }
         });
-        let hubs = topology.hubs().filter(|hub| match (order.hub, of_scope) {
+        let hubs = topology.hubs().filter(|hub| match (options.hub, selected_scope) {
             (Some(no), _) => no == hub.no,
             (None, Some(scope)) => scope.linked_hubs.contains(&hub.no),
-            (None, None) => order.scope.is_none(),
+            (None, None) => options.scope.is_none(),
         });
         let hubs = hubs.map(|hub| {
             let devices = snapshot.hub_seats(hub.no).devices;
             SweepPlan {
-                place: Listed::Hub(hub.no),
+                target: SweepTarget::Hub(hub.no),
                 name: hub.name.to_string(),
                 devices,
                 pages: pages(devices),
-                per_minute: self.quotas.of_hub_queries(hub),
+                per_minute: self.quotas.query_rate(hub),
             }
         });
         scopes.chain(hubs).collect()
     }
 }
 
-/// When the first sweep of a term is due, in milliseconds after it began. Spread by term and node, so that clusters which
-/// start together do not sweep together.
-fn first_after(term: u64, node: u64) -> u64 {
-    let first_ms = millis(FIRST_AFTER);
-    first_ms + seen::hash(term, Listed::Hub(HubNo(0)), &node.to_string()) % first_ms
+/// Returns the delay before a term's first sweep. The jitter keeps clusters that start together from sweeping
+/// together.
+fn first_sweep_delay_ms(term: u64, node: u64) -> u64 {
+    let first_ms = millis(FIRST_SWEEP_DELAY);
+    first_ms + seen::hash(term, SweepTarget::Hub(HubNo(0)), &node.to_string()) % first_ms
 }

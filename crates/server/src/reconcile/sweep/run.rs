@@ -1,4 +1,4 @@
-//! One sweep, from its beginning to its end.
+//! Runs one sweep: lists the targets, then scans the directory for devices that the listings lack.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -12,55 +12,56 @@ use parking_lot::Mutex;
 use super::super::Inner;
 use super::compare::{self, Suspect};
 use super::list::damaged;
-use super::pace::Stop;
+use super::pace::SweepError;
 use super::report::{SweepPhase, SweepPlan, SweepReport, SweepState};
-use super::seen::{HASHES_MAX, Listed, Seen};
+use super::seen::{HASHES_MAX, ListedNames, SweepTarget};
 use super::{SweepOrder, seen};
 
-/// Places that are listed at once. Each has a budget of its own, so that they do not wait for each other.
-const PLACES_MAX: usize = 16;
-/// Devices of the directory that are looked at before others get the processor.
+/// Maximum concurrent listings. Each target has its own budget.
+const TARGETS_MAX: usize = 16;
+/// Devices to scan before yielding to other tasks.
 pub(super) const STEP_DEVICES: usize = 20_000;
-/// Devices that are known to have been verified in this sweep; beyond it some are verified twice.
+/// Maximum size of the set of verified devices. Beyond it, some devices are verified twice.
 const VERIFIED_MAX: usize = 1_000_000;
 
-/// A sweep under way.
-pub(super) struct Run {
+pub(super) struct SweepRun {
     pub(super) inner: Arc<Inner>,
     pub(super) term: u64,
     pub(super) seed: u64,
     pub(super) began_ms: u64,
-    /// Hashes held, of all places that are listed now.
-    held: AtomicUsize,
+    /// Hashes in memory, over all current listings.
+    hash_count: AtomicUsize,
     verified: Mutex<HashSet<u64>>,
-    /// Pages still expected, and how many may be read a minute.
-    expected: Mutex<BTreeMap<Listed, (u64, u64)>>,
+    /// Remaining pages and pages per minute, by target.
+    expected: Mutex<BTreeMap<SweepTarget, (u64, u64)>>,
 }
 
 impl Inner {
-    /// Sweeps, and tells how it ended.
-    pub(super) async fn sweep(self: &Arc<Self>, term: u64, order: SweepOrder) {
+    /// Runs a sweep and finishes its report.
+    pub(super) async fn run_sweep(self: &Arc<Self>, term: u64, options: SweepOrder) {
         let (snapshot, began_ms) = (self.directory.newest(), self.clock.now_ms());
-        let plan = self.plan(&snapshot, &order);
-        let run = Run {
+        let plan = self.plan(&snapshot, &options);
+        let run = SweepRun {
             inner: Arc::clone(self),
             term,
-            seed: seen::hash(began_ms, Listed::Scope(ScopeNo(0)), "seed"),
+            seed: seen::hash(began_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
             began_ms,
-            held: AtomicUsize::new(0),
+            hash_count: AtomicUsize::new(0),
             verified: Mutex::default(),
-            expected: Mutex::new(plan.iter().map(|at| (at.place, (at.pages, at.per_minute))).collect()),
+            expected: Mutex::new(
+                plan.iter().map(|plan| (plan.target, (plan.pages, plan.per_minute))).collect(),
+            ),
         };
         drop(snapshot);
-        tracing::info!(places = plan.len(), "a sweep begins");
-        let ended = run.places(plan).await;
-        let ended = match ended {
-            Ok(()) if order.scope.is_none() && order.hub.is_none() => run.recheck().await,
-            ended => ended,
+        tracing::info!(places = plan.len(), "sweep started");
+        let result = run.sweep_targets(plan).await;
+        let result = match result {
+            Ok(()) if options.scope.is_none() && options.hub.is_none() => run.recheck().await,
+            result => result,
         };
         let now_ms = self.clock.now_ms();
-        self.sweeps.tell(|report| {
-            let state = match ended {
+        self.sweeps.update_report(|report| {
+            let state = match result {
                 Err(_) if self.sweeps.is_cancelled() => SweepState::Cancelled,
                 Err(_) => SweepState::Interrupted,
                 Ok(()) if report.problems.is_empty() => SweepState::Completed,
@@ -68,7 +69,7 @@ impl Inner {
             };
             report.end(state, now_ms);
             if state == SweepState::Completed {
-                self.metrics.swept(report.of(), now_ms);
+                self.metrics.swept(report.metric_label(), now_ms);
             }
             tracing::info!(
                 ?state,
@@ -77,146 +78,162 @@ impl Inner {
                 found = report.found_in_all(),
                 repaired = report.repaired,
                 adopted = report.adopted,
-                "a sweep ended"
+                "sweep ended"
             );
         });
     }
 }
 
-impl Run {
-    /// # Errors
-    /// [`Stop::Ended`] where the term is over, or the sweep was called off.
-    pub(super) fn check(&self) -> Result<(), Stop> {
+impl SweepRun {
+    /// Fails if the term has ended or the sweep was cancelled.
+    pub(super) fn ensure_running(&self) -> Result<(), SweepError> {
         self.inner.goes_on(self.term)
     }
 
-    pub(super) fn tell(&self, change: impl FnOnce(&mut SweepReport)) {
-        self.inner.sweeps.tell(change);
+    pub(super) fn update_report(&self, change: impl FnOnce(&mut SweepReport)) {
+        self.inner.sweeps.update_report(change);
     }
 
-    /// All places, as many together as there is room for; scopes before hubs.
-    async fn places(&self, plan: Vec<SweepPlan>) -> Result<(), Stop> {
+    /// Sweeps all scopes and then all hubs, in groups that fit in memory.
+    async fn sweep_targets(&self, plan: Vec<SweepPlan>) -> Result<(), SweepError> {
         let (hubs, scopes): (Vec<_>, Vec<_>) = plan.into_iter().partition(SweepPlan::is_hub);
         for mut waiting in [scopes, hubs] {
             waiting.reverse();
             while !waiting.is_empty() {
-                let mut together = Vec::new();
-                let mut room = HASHES_MAX as u64;
-                while together.len() < PLACES_MAX
-                    && let Some(next) = waiting.pop_if(|next| together.is_empty() || next.weight() <= room)
+                let mut group = Vec::new();
+                let mut capacity = HASHES_MAX as u64;
+                while group.len() < TARGETS_MAX
+                    && let Some(next) =
+                        waiting.pop_if(|next| group.is_empty() || next.expected_names() <= capacity)
                 {
-                    room = room.saturating_sub(next.weight());
-                    together.push(next);
+                    capacity = capacity.saturating_sub(next.expected_names());
+                    group.push(next);
                 }
-                self.together(together).await?;
+                self.sweep_group(group).await?;
             }
         }
         Ok(())
     }
 
-    /// Lists places side by side, and walks over the directory for what they did not show.
-    async fn together(&self, places: Vec<SweepPlan>) -> Result<(), Stop> {
-        self.tell(|report| report.phase = SweepPhase::Listing);
-        self.held.store(0, Ordering::Relaxed);
+    /// Lists a group concurrently. A target that exceeds the memory limit is listed again on its own.
+    async fn sweep_group(&self, plans: Vec<SweepPlan>) -> Result<(), SweepError> {
+        self.update_report(|report| report.phase = SweepPhase::Listing);
+        self.hash_count.store(0, Ordering::Relaxed);
         // Rows that change after this revision are newer than the listings.
-        let began = self.inner.directory.newest().revision();
+        let start_revision = self.inner.directory.newest().revision();
         let mut listing = FuturesUnordered::new();
-        for at in &places {
-            listing.push(async move { (at, self.list(at.place).await) });
+        for plan in &plans {
+            listing.push(async move { (plan, self.list(plan.target).await) });
         }
-        let (mut shown, mut alone) = (Vec::new(), Vec::new());
-        while let Some((at, listed)) = listing.next().await {
-            match listed {
-                Ok(hashes) => shown.push((at.place, hashes)),
-                Err(Stop::Full) if places.len() > 1 => alone.push(at),
-                Err(Stop::Full) => self.gap(at, "it shows more than any such service may have"),
-                Err(Stop::Gap(problem)) => self.gap(at, &problem),
-                Err(Stop::Ended) => return Err(Stop::Ended),
+        let (mut listings, mut oversized) = (Vec::new(), Vec::new());
+        while let Some((plan, result)) = listing.next().await {
+            match result {
+                Ok(hashes) => listings.push((plan.target, hashes)),
+                Err(SweepError::MemoryLimit) if plans.len() > 1 => oversized.push(plan),
+                Err(SweepError::MemoryLimit) => {
+                    self.skip_target(plan, "its listing exceeds Azure's device limit")
+                }
+                Err(SweepError::Skipped(problem)) => self.skip_target(plan, &problem),
+                Err(SweepError::Aborted) => return Err(SweepError::Aborted),
             }
         }
         drop(listing);
-        self.walk(&places, Seen::new(self.seed, shown), began).await?;
-        for at in alone {
-            self.held.store(0, Ordering::Relaxed);
-            match self.list(at.place).await {
-                Ok(hashes) => self.walk(&places, Seen::new(self.seed, [(at.place, hashes)]), began).await?,
-                Err(Stop::Full) => self.gap(at, "it shows more than any such service may have"),
-                Err(Stop::Gap(problem)) => self.gap(at, &problem),
-                Err(Stop::Ended) => return Err(Stop::Ended),
+        self.verify_unlisted(&plans, ListedNames::new(self.seed, listings), start_revision).await?;
+        for plan in oversized {
+            self.hash_count.store(0, Ordering::Relaxed);
+            match self.list(plan.target).await {
+                Ok(hashes) => {
+                    self.verify_unlisted(
+                        &plans,
+                        ListedNames::new(self.seed, [(plan.target, hashes)]),
+                        start_revision,
+                    )
+                    .await?
+                }
+                Err(SweepError::MemoryLimit) => {
+                    self.skip_target(plan, "its listing exceeds Azure's device limit")
+                }
+                Err(SweepError::Skipped(problem)) => self.skip_target(plan, &problem),
+                Err(SweepError::Aborted) => return Err(SweepError::Aborted),
             }
         }
         Ok(())
     }
 
-    /// Walks over all devices for those that places which were listed to their end did not show. Each step looks at the
-    /// newest revision: where a page splits meanwhile, its rows move to a page that is still to come.
-    async fn walk(&self, places: &[SweepPlan], seen: Seen, began: Revision) -> Result<(), Stop> {
-        if seen.is_empty() {
+    /// Scans the directory and verifies devices that the listings lack.
+    ///
+    /// Each step uses the newest snapshot. No row is skipped, because a page split moves rows only to later
+    /// pages.
+    async fn verify_unlisted(
+        &self,
+        plans: &[SweepPlan],
+        listed: ListedNames,
+        start_revision: Revision,
+    ) -> Result<(), SweepError> {
+        if listed.is_empty() {
             return Ok(());
         }
-        self.tell(|report| report.phase = SweepPhase::Walking);
-        let seen = self.trusted(places, seen, began).await?;
+        self.update_report(|report| report.phase = SweepPhase::Walking);
+        let listed = self.drop_untrusted(plans, listed, start_revision).await?;
         let mut page = 0;
         loop {
             let snapshot = self.inner.directory.newest();
-            let (mut suspects, mut looked, now_ms) = (Vec::new(), 0, self.inner.clock.now_ms());
-            while page < snapshot.device_pages() && looked < STEP_DEVICES {
+            let (mut suspects, mut scanned, now_ms) = (Vec::new(), 0, self.inner.clock.now_ms());
+            while page < snapshot.device_pages() && scanned < STEP_DEVICES {
                 let visited = snapshot.devices_in_page(page, |device, mapping| {
-                    looked += 1;
-                    // What changed since then is newer than what was listed.
-                    if mapping.revision <= began
+                    scanned += 1;
+                    if mapping.revision <= start_revision
                         && let Ok(device) = DeviceId::parse(device)
                     {
-                        suspects.extend(compare::unseen(&seen, &device, &mapping, now_ms));
+                        suspects.extend(compare::compare_unlisted(&listed, &device, &mapping, now_ms));
                     }
                 });
-                if let Err(Stop::Gap(problem)) = visited.map_err(damaged) {
-                    self.tell(|report| report.problem(problem));
+                if let Err(SweepError::Skipped(problem)) = visited.map_err(damaged) {
+                    self.update_report(|report| report.add_problem(problem));
                 }
                 page += 1;
             }
             let is_last = page >= snapshot.device_pages();
             drop(snapshot);
-            self.tell(|report| report.walked += looked as u64);
-            self.settle_all(suspects).await?;
+            self.update_report(|report| report.walked += scanned as u64);
+            self.verify_suspects(suspects).await?;
             if is_last {
                 return Ok(());
             }
-            self.check()?;
+            self.ensure_running()?;
             tokio::task::yield_now().await;
         }
     }
 
-    pub(super) fn gap(&self, at: &SweepPlan, problem: &str) {
-        let kind = if at.is_hub() { "hub" } else { "scope" };
-        let problem = format!("{kind} `{}` could not be compared: {problem}", at.name);
-        tracing::warn!(%problem, "a sweep has a gap");
-        self.tell(|report| report.problem(problem));
-        self.expected.lock().remove(&at.place);
+    pub(super) fn skip_target(&self, plan: &SweepPlan, problem: &str) {
+        let kind = if plan.is_hub() { "hub" } else { "scope" };
+        let problem = format!("{kind} `{}` could not be compared: {problem}", plan.name);
+        tracing::warn!(%problem, "sweep skipped a target");
+        self.update_report(|report| report.add_problem(problem));
+        self.expected.lock().remove(&plan.target);
     }
 
-    /// Notes more hashes that are held.
-    pub(super) fn make_room(&self, more: usize) -> Result<(), Stop> {
-        let held = self.held.fetch_add(more, Ordering::Relaxed) + more;
-        if held > HASHES_MAX { Err(Stop::Full) } else { Ok(()) }
+    /// Counts `more` hashes against the memory limit.
+    pub(super) fn reserve_hashes(&self, more: usize) -> Result<(), SweepError> {
+        let hash_count = self.hash_count.fetch_add(more, Ordering::Relaxed) + more;
+        if hash_count > HASHES_MAX { Err(SweepError::MemoryLimit) } else { Ok(()) }
     }
 
-    /// Notes that a page was read.
-    pub(super) fn page_read(&self, of: Listed) {
+    pub(super) fn page_read(&self, target: SweepTarget) {
         let mut expected = self.expected.lock();
-        if let Some((pages, _)) = expected.get_mut(&of) {
+        if let Some((pages, _)) = expected.get_mut(&target) {
             *pages = pages.saturating_sub(1);
         }
         let reads = expected.values().map(|(_, per_minute)| *per_minute).min().unwrap_or(1);
-        self.tell(|report| report.guess(expected.values().copied(), reads));
+        self.update_report(|report| report.update_estimate(expected.values().copied(), reads));
     }
 
-    /// True the first time that a device comes up in this sweep.
-    pub(super) fn is_first(&self, suspect: &Suspect) -> bool {
+    /// Returns true the first time that this sweep encounters the device.
+    pub(super) fn is_first_visit(&self, suspect: &Suspect) -> bool {
         let mut verified = self.verified.lock();
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
         }
-        verified.insert(seen::hash(self.seed, Listed::Scope(ScopeNo(0)), suspect.device().as_str()))
+        verified.insert(seen::hash(self.seed, SweepTarget::Scope(ScopeNo(0)), suspect.device().as_str()))
     }
 }

@@ -1,30 +1,28 @@
-//! What listings showed, as hashes: so that many millions of devices are joined with the directory in little memory.
+//! The names in Azure's listings, stored as hashes so that millions of devices fit in little memory.
 
 use std::collections::BTreeSet;
 
 use berth_core::{HubNo, ScopeNo};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Hashes that are held at once, of all places that are listed together: 64 MiB. Azure lets a hub have 1,000,000 devices
-/// and a DPS instance as many registrations beside as many enrollments (quotas and limits), so that each fits alone.
+/// Maximum hashes in memory (64 MiB). Any single target fits: Azure allows 1,000,000 devices per hub, and as
+/// many enrollments and registrations per DPS instance.
 pub const HASHES_MAX: usize = 8 * 1024 * 1024;
 
-/// A service of Azure that is listed.
+/// A DPS instance or hub that a sweep lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Listed {
-    /// The DPS instance of a scope, and the registrations that it has.
+pub enum SweepTarget {
     Scope(ScopeNo),
-    /// A hub, and its identities.
     Hub(HubNo),
 }
 
-/// The hash of a name at a place. Two names that share one, once in many millions of devices among a million million, hide
-/// each other's absence until the next sweep, whose seed is another.
-pub fn hash(seed: u64, place: Listed, name: &str) -> u64 {
+/// Hashes a name at a target. A collision can hide a missing device until the next sweep, which uses another
+/// seed.
+pub fn hash(seed: u64, target: SweepTarget, name: &str) -> u64 {
     let mut hasher = Xxh3::with_seed(seed);
-    let (kind, no) = match place {
-        Listed::Scope(ScopeNo(no)) => (0u8, u32::from(no)),
-        Listed::Hub(HubNo(no)) => (1, no),
+    let (kind, no) = match target {
+        SweepTarget::Scope(ScopeNo(no)) => (0u8, u32::from(no)),
+        SweepTarget::Hub(HubNo(no)) => (1, no),
     };
     hasher.update(&[kind]);
     hasher.update(&no.to_le_bytes());
@@ -32,45 +30,41 @@ pub fn hash(seed: u64, place: Listed, name: &str) -> u64 {
     hasher.digest()
 }
 
-/// The names that some places showed.
+/// The names at all targets that were listed completely.
 #[derive(Debug)]
-pub struct Seen {
+pub struct ListedNames {
     seed: u64,
-    places: BTreeSet<Listed>,
+    targets: BTreeSet<SweepTarget>,
     /// Sorted.
     hashes: Vec<u64>,
 }
 
-impl Seen {
-    /// What these places showed.
-    pub fn new(seed: u64, shown: impl IntoIterator<Item = (Listed, Vec<u64>)>) -> Self {
-        let (mut places, mut hashes) = (BTreeSet::new(), Vec::new());
-        for (place, mut of_place) in shown {
-            places.insert(place);
-            hashes.append(&mut of_place);
+impl ListedNames {
+    pub fn new(seed: u64, listings: impl IntoIterator<Item = (SweepTarget, Vec<u64>)>) -> Self {
+        let (mut targets, mut hashes) = (BTreeSet::new(), Vec::new());
+        for (target, mut listing) in listings {
+            targets.insert(target);
+            hashes.append(&mut listing);
         }
         hashes.sort_unstable();
-        Self { seed, places, hashes }
+        Self { seed, targets, hashes }
     }
 
-    /// Whether no place was listed to its end.
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.targets.is_empty()
     }
 
-    /// Whether the place was listed to its end.
-    pub fn has(&self, place: Listed) -> bool {
-        self.places.contains(&place)
+    pub fn has(&self, target: SweepTarget) -> bool {
+        self.targets.contains(&target)
     }
 
-    /// Takes it back that this place was listed to its end.
-    pub fn distrust(&mut self, place: Listed) {
-        self.places.remove(&place);
+    pub fn distrust(&mut self, target: SweepTarget) {
+        self.targets.remove(&target);
     }
 
-    /// True where the place was listed to its end, and did not show this name.
-    pub fn lacks(&self, place: Listed, name: &str) -> bool {
-        self.places.contains(&place) && self.hashes.binary_search(&hash(self.seed, place, name)).is_err()
+    /// Returns true if the target was listed completely and its listing lacks `name`.
+    pub fn lacks(&self, target: SweepTarget, name: &str) -> bool {
+        self.targets.contains(&target) && self.hashes.binary_search(&hash(self.seed, target, name)).is_err()
     }
 }
 
@@ -79,16 +73,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_listed_place_did_not_show_is_lacking() {
-        let (a, b, other) = (Listed::Hub(HubNo(1)), Listed::Scope(ScopeNo(1)), Listed::Hub(HubNo(2)));
-        let of = |place, names: &[&str]| (place, names.iter().map(|name| hash(9, place, name)).collect());
-        let mut seen = Seen::new(9, [of(a, &["d-1", "d-3"]), of(b, &["d-2"])]);
-        assert!(!seen.lacks(a, "d-1") && !seen.lacks(a, "d-3") && !seen.lacks(b, "d-2"));
-        assert!(seen.lacks(a, "d-2") && seen.lacks(b, "d-1") && seen.lacks(a, "D-1"));
-        assert!(!seen.lacks(other, "d-1"), "it was not listed");
-        assert!(seen.has(a) && !seen.has(other));
-        seen.distrust(a);
-        assert!(!seen.has(a) && !seen.lacks(a, "d-2") && seen.lacks(b, "d-1"));
-        assert!(Seen::new(9, []).is_empty());
+    fn only_complete_listings_report_missing_names() {
+        let (a, b, other) =
+            (SweepTarget::Hub(HubNo(1)), SweepTarget::Scope(ScopeNo(1)), SweepTarget::Hub(HubNo(2)));
+        let listing =
+            |target, names: &[&str]| (target, names.iter().map(|name| hash(9, target, name)).collect());
+        let mut listed = ListedNames::new(9, [listing(a, &["d-1", "d-3"]), listing(b, &["d-2"])]);
+        assert!(!listed.lacks(a, "d-1") && !listed.lacks(a, "d-3") && !listed.lacks(b, "d-2"));
+        assert!(listed.lacks(a, "d-2") && listed.lacks(b, "d-1") && listed.lacks(a, "D-1"));
+        assert!(!listed.lacks(other, "d-1"), "it was not listed");
+        assert!(listed.has(a) && !listed.has(other));
+        listed.distrust(a);
+        assert!(!listed.has(a) && !listed.lacks(a, "d-2") && listed.lacks(b, "d-1"));
+        assert!(ListedNames::new(9, []).is_empty());
     }
 }

@@ -1,130 +1,136 @@
-//! Listings that are not to be gone by: one that lacks an implausible share of a place's devices is compared with what the
-//! place says of some of them, one by one, before each of the others is asked about.
+//! Detects incomplete listings.
+//!
+//! If a listing lacks implausibly many devices, the sweep reads a sample of them directly. It ignores the
+//! listing if the sample contradicts it, which avoids one verification per missing device.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::reconcile::{IdentitySeen, RegistrationSeen, Why};
 use berth_core::{DeviceId, Revision};
 
-use super::super::whom_to_ask;
+use super::super::dps_address;
 use super::compare;
 use super::list::{at_scope, damaged};
-use super::pace::Stop;
+use super::pace::SweepError;
 use super::report::SweepPlan;
-use super::run::{Run, STEP_DEVICES};
-use super::seen::{Listed, Seen, hash};
-use super::settle::{READS_OF_DPS, TRIES_MAX, worth_a_try};
+use super::run::{STEP_DEVICES, SweepRun};
+use super::seen::{ListedNames, SweepTarget, hash};
+use super::settle::{ATTEMPTS_MAX, READS_OF_DPS, worth_a_try};
 
-/// A listing that lacks more devices than this, and the share below, is looked into. Fewer are sooner asked about one by
-/// one.
-const LACKING_MAX: u64 = 100;
-/// Share of a place's devices, in percent, that may be missing from a listing that is taken as it is: far more than devices
-/// that were removed unseen since the last sweep, or than those that a query does not show yet.
-const LACKING_PERCENT_MAX: u64 = 10;
-/// Devices of a doubtful listing that are looked for one by one: with a listing that is wrong about half of what it lacks,
-/// one such sample in a thousand would not tell.
-const SAMPLE: usize = 32;
-/// A listing is wrong where one in so many of the devices that it lacks is there all the same.
-const THERE_ONE_IN: usize = 4;
+/// A listing is suspicious if it lacks more than this many devices and more than [`MISSING_PERCENT_MAX`].
+const MISSING_MAX: u64 = 100;
+/// Far above the share that deletions since the last sweep, or query lag, can explain.
+const MISSING_PERCENT_MAX: u64 = 10;
+/// If half of the missing devices exist, a sample of this size misses that once in a thousand times.
+const SAMPLE_SIZE: usize = 32;
+/// A listing is wrong if at least one in this many sampled devices exists.
+const PRESENT_ONE_IN: usize = 4;
 
-/// Devices that a place should have shown, and how many of them it did not.
+/// Counts the devices that one listing should contain and those that it lacks.
 #[derive(Debug, Default)]
-struct Tally {
+struct MissingDevices {
     expected: u64,
-    lacking: u64,
-    /// Those with the smallest hashes: a sample that nothing about the devices has a part in, and that needs no more room.
+    missing: u64,
+    /// The missing devices with the smallest hashes: an unbiased sample of bounded size.
     sample: BTreeSet<(u64, DeviceId)>,
 }
 
-impl Tally {
-    fn lacks(&mut self, hash: u64, device: &DeviceId) {
-        self.lacking += 1;
-        if self.sample.len() >= SAMPLE && self.sample.last().is_some_and(|(largest, _)| *largest <= hash) {
+impl MissingDevices {
+    fn add_missing(&mut self, hash: u64, device: &DeviceId) {
+        self.missing += 1;
+        if self.sample.len() >= SAMPLE_SIZE && self.sample.last().is_some_and(|(largest, _)| *largest <= hash)
+        {
             return;
         }
         self.sample.insert((hash, device.clone()));
-        if self.sample.len() > SAMPLE {
+        if self.sample.len() > SAMPLE_SIZE {
             self.sample.pop_last();
         }
     }
 
-    fn is_doubtful(&self) -> bool {
-        let share = self.lacking.saturating_mul(100) > self.expected.saturating_mul(LACKING_PERCENT_MAX);
-        self.lacking > LACKING_MAX && share
+    fn is_suspicious(&self) -> bool {
+        let share = self.missing.saturating_mul(100) > self.expected.saturating_mul(MISSING_PERCENT_MAX);
+        self.missing > MISSING_MAX && share
     }
 }
 
-/// What was found of a sample.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Sampled {
-    there: usize,
+struct SampleResult {
+    present: usize,
     absent: usize,
     unanswered: usize,
 }
 
-impl Sampled {
-    /// What speaks against going by the listing.
+impl SampleResult {
+    /// Returns the reason to distrust the listing, if any.
     fn objection(self) -> Option<String> {
-        let Self { there, absent, unanswered } = self;
-        let answered = there + absent;
+        let Self { present, absent, unanswered } = self;
+        let answered = present + absent;
         if unanswered > answered {
             return Some(format!(
-                "{unanswered} of {} that were looked for got no answer",
+                "{unanswered} of {} sampled devices could not be read",
                 answered + unanswered
             ));
         }
-        (there * THERE_ONE_IN >= answered && there > 0)
-            .then(|| format!("{there} of {answered} that were looked for are there"))
+        (present * PRESENT_ONE_IN >= answered && present > 0)
+            .then(|| format!("{present} of {answered} sampled devices exist"))
     }
 }
 
-impl Run {
-    /// What was seen, without the listings that their place's own word on single devices contradicts.
-    pub(super) async fn trusted(
+impl SweepRun {
+    /// Removes the listings that a sample contradicts.
+    pub(super) async fn drop_untrusted(
         &self,
-        places: &[SweepPlan],
-        mut seen: Seen,
-        began: Revision,
-    ) -> Result<Seen, Stop> {
-        for (place, tally) in self.tally(&seen, began).await? {
-            if !tally.is_doubtful() {
+        plans: &[SweepPlan],
+        mut listed: ListedNames,
+        start_revision: Revision,
+    ) -> Result<ListedNames, SweepError> {
+        for (target, tally) in self.count_missing(&listed, start_revision).await? {
+            if !tally.is_suspicious() {
                 continue;
             }
-            let Some(objection) = self.sample(place, &tally).await?.objection() else { continue };
-            seen.distrust(place);
-            if let Some(at) = places.iter().find(|at| at.place == place) {
-                let (lacking, expected) = (tally.lacking, tally.expected);
-                self.gap(at, &format!("its listing lacks {lacking} of {expected} devices, and {objection}"));
-                self.inner.metrics.distrusted(&at.name);
-                self.tell(|report| report.distrusted += 1);
+            let Some(objection) = self.sample(target, &tally).await?.objection() else { continue };
+            listed.distrust(target);
+            if let Some(plan) = plans.iter().find(|plan| plan.target == target) {
+                let (missing, expected) = (tally.missing, tally.expected);
+                self.skip_target(
+                    plan,
+                    &format!("its listing lacks {missing} of {expected} devices, and {objection}"),
+                );
+                self.inner.metrics.distrusted(&plan.name);
+                self.update_report(|report| report.distrusted += 1);
             }
         }
-        Ok(seen)
+        Ok(listed)
     }
 
-    /// Walks over all devices and counts, for each place that was listed to its end, what it did not show.
-    async fn tally(&self, seen: &Seen, began: Revision) -> Result<BTreeMap<Listed, Tally>, Stop> {
-        let (mut tallies, mut page) = (BTreeMap::<Listed, Tally>::new(), 0);
+    /// Scans the directory and counts the missing devices of each complete listing.
+    async fn count_missing(
+        &self,
+        listed: &ListedNames,
+        start_revision: Revision,
+    ) -> Result<BTreeMap<SweepTarget, MissingDevices>, SweepError> {
+        let (mut tallies, mut page) = (BTreeMap::<SweepTarget, MissingDevices>::new(), 0);
         loop {
-            self.check()?;
-            let (snapshot, mut looked) = (self.inner.directory.newest(), 0);
-            while page < snapshot.device_pages() && looked < STEP_DEVICES {
-                // Damaged rows are told of by the walk that follows.
+            self.ensure_running()?;
+            let (snapshot, mut scanned) = (self.inner.directory.newest(), 0);
+            while page < snapshot.device_pages() && scanned < STEP_DEVICES {
+                // The comparison that follows reports damaged rows.
                 let _ = snapshot.devices_in_page(page, |device, mapping| {
-                    looked += 1;
+                    scanned += 1;
                     let Ok(device) = DeviceId::parse(device) else { return };
-                    if mapping.revision > began {
+                    if mapping.revision > start_revision {
                         return;
                     }
-                    for (place, name) in compare::shown_by(&device, &mapping) {
-                        if !seen.has(place) {
+                    for (target, name) in compare::expected_listings(&device, &mapping) {
+                        if !listed.has(target) {
                             continue;
                         }
-                        let tally = tallies.entry(place).or_default();
+                        let tally = tallies.entry(target).or_default();
                         tally.expected += 1;
-                        if seen.lacks(place, &name) {
-                            // Another hash than that of the listing: two sweeps have two samples, and so have two places.
-                            tally.lacks(hash(!self.seed, place, &name), &device);
+                        if listed.lacks(target, &name) {
+                            // The hash depends on the sweep and the target, so each gets a different sample.
+                            tally.add_missing(hash(!self.seed, target, &name), &device);
                         }
                     }
                 });
@@ -138,11 +144,11 @@ impl Run {
         }
     }
 
-    async fn sample(&self, place: Listed, tally: &Tally) -> Result<Sampled, Stop> {
-        let mut sampled = Sampled::default();
+    async fn sample(&self, target: SweepTarget, tally: &MissingDevices) -> Result<SampleResult, SweepError> {
+        let mut sampled = SampleResult::default();
         for (_, device) in &tally.sample {
-            match self.is_there(place, device).await? {
-                Some(true) => sampled.there += 1,
+            match self.exists(target, device).await? {
+                Some(true) => sampled.present += 1,
                 Some(false) => sampled.absent += 1,
                 None => sampled.unanswered += 1,
             }
@@ -150,32 +156,33 @@ impl Run {
         Ok(sampled)
     }
 
-    /// Whether a place has a device, by its own word on it; none where it does not say, or is no longer to be asked.
-    async fn is_there(&self, place: Listed, device: &DeviceId) -> Result<Option<bool>, Stop> {
-        for _ in 0..TRIES_MAX {
+    /// Reads a device directly. Returns `None` if that fails or the device no longer belongs to the target.
+    async fn exists(&self, target: SweepTarget, device: &DeviceId) -> Result<Option<bool>, SweepError> {
+        for _ in 0..ATTEMPTS_MAX {
             let snapshot = self.inner.directory.newest();
             let Some(mapping) = snapshot.device(device).map_err(damaged)? else { return Ok(None) };
-            let answer = match place {
-                Listed::Hub(no) => {
+            let answer = match target {
+                SweepTarget::Hub(no) => {
                     let Some(hub) = snapshot.topology().hub(no) else { return Ok(None) };
                     self.leave_of_hub(hub).await?;
-                    let identity = self.inner.ask_identity(self.term, hub, device).await;
+                    let identity = self.inner.get_identity(self.term, hub, device).await;
                     identity.map(|seen| seen != IdentitySeen::Missing)
                 }
-                Listed::Scope(no) => {
-                    let Ok((scope, registration)) = whom_to_ask(&snapshot, device, &mapping) else {
+                SweepTarget::Scope(no) => {
+                    let Ok((scope, registration)) = dps_address(&snapshot, device, &mapping) else {
                         return Ok(None);
                     };
                     if scope.no != no {
                         return Ok(None);
                     }
                     self.inner.spare(self.term, at_scope(&self.inner.quotas, scope), READS_OF_DPS).await?;
-                    let record = self.inner.ask_dps(self.term, Why::Sweep, scope, &registration).await;
+                    let record =
+                        self.inner.get_registration(self.term, Why::Sweep, scope, &registration).await;
                     record.map(|seen| seen != RegistrationSeen::NotEnrolled)
                 }
             };
             match answer {
-                Ok(is_there) => return Ok(Some(is_there)),
+                Ok(exists) => return Ok(Some(exists)),
                 Err(no_answer) => match worth_a_try(&no_answer.told().0) {
                     Some(wait) => self.inner.wait(self.term, wait).await?,
                     None => return Ok(None),
@@ -194,45 +201,46 @@ mod tests {
         format!("d-{n}").parse().unwrap()
     }
 
-    fn tally(expected: u64, lacking: u64) -> Tally {
-        let mut tally = Tally { expected, ..Tally::default() };
-        (0..lacking).for_each(|n| tally.lacks(n, &device(n)));
+    fn tally(expected: u64, missing: u64) -> MissingDevices {
+        let mut tally = MissingDevices { expected, ..MissingDevices::default() };
+        (0..missing).for_each(|n| tally.add_missing(n, &device(n)));
         tally
     }
 
     #[test]
-    fn only_a_large_number_and_a_large_share_are_in_doubt() {
-        assert!(!tally(100, 100).is_doubtful(), "so many are asked about one by one");
-        assert!(tally(101, 101).is_doubtful());
-        assert!(tally(1_009, 101).is_doubtful());
-        assert!(!tally(1_010, 101).is_doubtful(), "a tenth may be");
-        assert!(!tally(0, 0).is_doubtful());
+    fn suspicion_needs_large_count_and_large_share() {
+        assert!(!tally(100, 100).is_suspicious(), "this many are verified individually");
+        assert!(tally(101, 101).is_suspicious());
+        assert!(tally(1_009, 101).is_suspicious());
+        assert!(!tally(1_010, 101).is_suspicious(), "a tenth may be missing");
+        assert!(!tally(0, 0).is_suspicious());
     }
 
     #[test]
-    fn a_sample_is_bounded_and_depends_on_hashes_alone() {
-        let (mut one, mut other) = (Tally::default(), Tally::default());
+    fn sample_is_bounded_and_independent_of_order() {
+        let (mut one, mut other) = (MissingDevices::default(), MissingDevices::default());
         for n in 0..1_000 {
-            one.lacks(hash(1, Listed::Hub(berth_core::HubNo(1)), &n.to_string()), &device(n));
+            one.add_missing(hash(1, SweepTarget::Hub(berth_core::HubNo(1)), &n.to_string()), &device(n));
         }
         for n in (0..1_000).rev() {
-            other.lacks(hash(1, Listed::Hub(berth_core::HubNo(1)), &n.to_string()), &device(n));
+            other.add_missing(hash(1, SweepTarget::Hub(berth_core::HubNo(1)), &n.to_string()), &device(n));
         }
-        assert_eq!((one.lacking, one.sample.len()), (1_000, SAMPLE));
+        assert_eq!((one.missing, one.sample.len()), (1_000, SAMPLE_SIZE));
         assert_eq!(one.sample, other.sample);
-        let early = one.sample.iter().filter(|(_, of)| (0..500).any(|n| device(n) == *of)).count();
+        let early = one.sample.iter().filter(|(_, sampled)| (0..500).any(|n| device(n) == *sampled)).count();
         assert!((4..=28).contains(&early), "{early} of the first half");
     }
 
     #[test]
-    fn a_sample_objects_where_devices_are_there_or_nobody_answers() {
-        let told = |there, absent, unanswered| Sampled { there, absent, unanswered }.objection();
-        assert_eq!(told(0, 32, 0), None);
-        assert_eq!(told(7, 25, 0), None, "a query may lag");
-        assert_eq!(told(8, 24, 0).unwrap(), "8 of 32 that were looked for are there");
-        assert_eq!(told(32, 0, 0).unwrap(), "32 of 32 that were looked for are there");
-        assert_eq!(told(0, 16, 16), None);
-        assert_eq!(told(0, 15, 17).unwrap(), "17 of 32 that were looked for got no answer");
-        assert_eq!(told(0, 0, 32).unwrap(), "32 of 32 that were looked for got no answer");
+    fn sample_objects_if_devices_exist_or_reads_fail() {
+        let objection =
+            |present, absent, unanswered| SampleResult { present, absent, unanswered }.objection();
+        assert_eq!(objection(0, 32, 0), None);
+        assert_eq!(objection(7, 25, 0), None, "a query may lag");
+        assert_eq!(objection(8, 24, 0).unwrap(), "8 of 32 sampled devices exist");
+        assert_eq!(objection(32, 0, 0).unwrap(), "32 of 32 sampled devices exist");
+        assert_eq!(objection(0, 16, 16), None);
+        assert_eq!(objection(0, 15, 17).unwrap(), "17 of 32 sampled devices could not be read");
+        assert_eq!(objection(0, 0, 32).unwrap(), "32 of 32 sampled devices could not be read");
     }
 }

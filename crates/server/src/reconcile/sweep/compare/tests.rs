@@ -9,13 +9,13 @@ use berth_core::{
 use super::super::seen::hash;
 use super::*;
 
-/// The device's own hub, another one, and one that nobody knows.
+/// The device's hub, another hub, and a hub that is not in the topology.
 const HUBS: [&str; 3] = ["a.example", "b.example", "stranger.example"];
 const SCOPES: [&str; 2] = ["0ne1", "0ne2"];
 const NOW: u64 = 1_700_000_000_000;
 const STATUSES: &[Status] = Status::ALL;
 
-fn world() -> Topology {
+fn topology() -> Topology {
     let mut model = Model::default();
     let mut patches = vec![ObjectPatch::Stamp(StampPatch::of("s".parse().unwrap()))];
     for name in &HUBS[..2] {
@@ -36,7 +36,7 @@ fn world() -> Topology {
     model.topology
 }
 
-struct World {
+struct Fixture {
     topology: Topology,
     scope: Scope,
     other: Scope,
@@ -44,9 +44,9 @@ struct World {
     other_hub: HubNo,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        let topology = world();
+        let topology = topology();
         let scope = |name: &str| topology.scope_named(&name.parse::<ScopeName>().unwrap()).unwrap().clone();
         let hub = |name: &str| topology.hub_named(&name.parse::<HubName>().unwrap()).unwrap().no;
         let [scope, other] = SCOPES.map(scope);
@@ -71,11 +71,11 @@ impl World {
     }
 
     fn registered(&self, seen: &RegistrationSeen, mapping: Option<&Mapping>) -> Option<Suspect> {
-        registration(&self.topology, &self.scope, &id("d"), seen, &device("d"), mapping)
+        compare_registration(&self.topology, &self.scope, &id("d"), seen, &device("d"), mapping)
     }
 
     fn enrolled(&self, row: &EnrollmentRow, mapping: Option<&Mapping>) -> Option<Suspect> {
-        enrollment(&self.topology, &self.scope, row, mapping)
+        compare_enrollment(&self.topology, &self.scope, row, mapping)
     }
 }
 
@@ -95,7 +95,7 @@ fn row(is_disabled: bool) -> EnrollmentRow {
     EnrollmentRow { registration: id("d"), device: device("d"), is_disabled, seen: None }
 }
 
-/// What DPS may say of a registration without naming a hub.
+/// Registration states that name no hub.
 const HUBLESS: [RegistrationSeen; 5] = [
     RegistrationSeen::Assigning,
     RegistrationSeen::Unassigned,
@@ -105,51 +105,55 @@ const HUBLESS: [RegistrationSeen; 5] = [
 ];
 
 #[test]
-fn an_enrollment_is_odd_only_where_it_bars_a_device_that_may_connect() {
-    let world = World::new();
+fn disabled_enrollment_of_assigned_device_is_suspect() {
+    let fixture = Fixture::new();
     for status in STATUSES {
-        let mapping = world.mapping(*status);
-        let expected = (*status == Status::Assigned).then(|| Suspect::Barred(device("d")));
-        assert_eq!(world.enrolled(&row(true), Some(&mapping)), expected, "{status:?}");
-        assert_eq!(world.enrolled(&row(false), Some(&mapping)), None, "{status:?}");
+        let mapping = fixture.mapping(*status);
+        let expected = (*status == Status::Assigned).then(|| Suspect::DisabledEnrollment(device("d")));
+        assert_eq!(fixture.enrolled(&row(true), Some(&mapping)), expected, "{status:?}");
+        assert_eq!(fixture.enrolled(&row(false), Some(&mapping)), None, "{status:?}");
     }
-    // Another scope answers for the device, or none does; or the directory does not have it.
-    for scope in [Some(world.other.no), None] {
-        let mapping = Mapping { scope, ..world.mapping(Status::Assigned) };
-        assert_eq!(world.enrolled(&row(true), Some(&mapping)), None);
+    // The device is in another scope, in no scope, or not in the directory.
+    for scope in [Some(fixture.other.no), None] {
+        let mapping = Mapping { scope, ..fixture.mapping(Status::Assigned) };
+        assert_eq!(fixture.enrolled(&row(true), Some(&mapping)), None);
     }
-    assert_eq!(world.enrolled(&row(true), None), None);
+    assert_eq!(fixture.enrolled(&row(true), None), None);
 }
 
 #[test]
-fn an_enrollment_with_a_registration_says_what_that_says() {
-    let world = World::new();
+fn enrollment_with_registration_compares_as_registration() {
+    let fixture = Fixture::new();
     for seen in HUBLESS.into_iter().chain([assigned(HUBS[0], "d"), assigned(HUBS[1], "d")]) {
         let row = EnrollmentRow { seen: Some(seen.clone()), ..row(true) };
-        for mapping in STATUSES.iter().map(|status| Some(world.mapping(*status))).chain([None]) {
-            let expected = world.registered(&seen, mapping.as_ref());
-            assert_eq!(world.enrolled(&row, mapping.as_ref()), expected, "{seen:?} {mapping:?}");
+        for mapping in STATUSES.iter().map(|status| Some(fixture.mapping(*status))).chain([None]) {
+            let expected = fixture.registered(&seen, mapping.as_ref());
+            assert_eq!(fixture.enrolled(&row, mapping.as_ref()), expected, "{seen:?} {mapping:?}");
         }
     }
 }
 
 #[test]
-fn a_registration_without_a_device_is_odd_where_it_has_a_hub() {
-    let world = World::new();
+fn unmapped_registration_is_suspect_if_assigned() {
+    let fixture = Fixture::new();
     for seen in HUBLESS {
-        assert_eq!(world.registered(&seen, None), None, "{seen:?}");
+        assert_eq!(fixture.registered(&seen, None), None, "{seen:?}");
     }
     for hub in HUBS {
-        let expected = Suspect::Registered(device("D-1"), id("d"), world.scope.no);
-        assert_eq!(world.registered(&assigned(hub, "D-1"), None), Some(expected), "as it is called there");
+        let expected = Suspect::Unmapped(device("D-1"), id("d"), fixture.scope.no);
+        assert_eq!(
+            fixture.registered(&assigned(hub, "D-1"), None),
+            Some(expected),
+            "uses the device ID from the registration"
+        );
     }
 }
 
 #[test]
-fn a_registration_is_odd_where_it_does_not_say_what_the_mapping_says() {
+fn registration_that_differs_from_mapping_is_suspect() {
     use Status::{Assigned, Disabled, Enrolling, Failed, Unassigned};
-    let world = World::new();
-    // With which statuses it is in agreement.
+    let fixture = Fixture::new();
+    // Each registration state, with the statuses that match it.
     let cases: [(RegistrationSeen, &[Status]); 8] = [
         (assigned(HUBS[0], "d"), &[Assigned, Disabled]),
         (assigned(HUBS[1], "d"), &[]),
@@ -162,122 +166,140 @@ fn a_registration_is_odd_where_it_does_not_say_what_the_mapping_says() {
     ];
     for (seen, agrees) in cases {
         for status in STATUSES {
-            let mapping = world.mapping(*status);
-            let expected = (!agrees.contains(status)).then(|| Suspect::Known(device("d")));
-            assert_eq!(world.registered(&seen, Some(&mapping)), expected, "{seen:?} {status:?}");
-            for scope in [Some(world.other.no), None] {
+            let mapping = fixture.mapping(*status);
+            let expected = (!agrees.contains(status)).then(|| Suspect::Mismatch(device("d")));
+            assert_eq!(fixture.registered(&seen, Some(&mapping)), expected, "{seen:?} {status:?}");
+            for scope in [Some(fixture.other.no), None] {
                 let mapping = Mapping { scope, ..mapping.clone() };
-                assert_eq!(world.registered(&seen, Some(&mapping)), None, "another answers for it: {seen:?}");
+                assert_eq!(
+                    fixture.registered(&seen, Some(&mapping)),
+                    None,
+                    "belongs to another scope: {seen:?}"
+                );
             }
         }
     }
-    // A hub that nobody knows is not where a device without a hub is; and whose hub it is, the record says.
-    let nowhere = Mapping { hub: None, ..world.mapping(Disabled) };
-    let suspect = world.registered(&assigned(HUBS[2], "D-1"), Some(&nowhere));
-    assert_eq!(suspect, Some(Suspect::Known(device("D-1"))));
+    // An unknown hub does not match a mapping without a hub. The device ID comes from the registration.
+    let nowhere = Mapping { hub: None, ..fixture.mapping(Disabled) };
+    let suspect = fixture.registered(&assigned(HUBS[2], "D-1"), Some(&nowhere));
+    assert_eq!(suspect, Some(Suspect::Mismatch(device("D-1"))));
 }
 
 #[test]
-fn an_identity_is_odd_where_the_device_is_elsewhere_or_may_not_do_what_it_may() {
-    let world = World::new();
+fn identity_with_other_hub_or_status_is_suspect() {
+    let fixture = Fixture::new();
     let row = |is_enabled| IdentityRow { device: device("d"), is_enabled };
-    let at = || Some(Suspect::At(device("d"), world.hub));
+    let stray = || Some(Suspect::StrayIdentity(device("d"), fixture.hub));
     for is_enabled in [true, false] {
-        assert_eq!(identity(world.hub, &row(is_enabled), None), at());
+        assert_eq!(compare_identity(fixture.hub, &row(is_enabled), None), stray());
         for status in STATUSES {
-            for hub in [Some(world.other_hub), None] {
-                let mapping = Mapping { hub, ..world.mapping(*status) };
-                assert_eq!(identity(world.hub, &row(is_enabled), Some(&mapping)), at(), "{status:?}");
+            for hub in [Some(fixture.other_hub), None] {
+                let mapping = Mapping { hub, ..fixture.mapping(*status) };
+                assert_eq!(
+                    compare_identity(fixture.hub, &row(is_enabled), Some(&mapping)),
+                    stray(),
+                    "{status:?}"
+                );
             }
             let agrees = match status {
                 Status::Assigned => is_enabled,
                 Status::Disabled => !is_enabled,
                 _ => false,
             };
-            let expected = (!agrees).then(|| Suspect::Known(device("d")));
-            let mapping = world.mapping(*status);
-            assert_eq!(identity(world.hub, &row(is_enabled), Some(&mapping)), expected, "{status:?}");
+            let expected = (!agrees).then(|| Suspect::Mismatch(device("d")));
+            let mapping = fixture.mapping(*status);
+            assert_eq!(
+                compare_identity(fixture.hub, &row(is_enabled), Some(&mapping)),
+                expected,
+                "{status:?}"
+            );
         }
     }
 }
 
-/// What these places showed.
-fn seen(shown: &[(Listed, &[&str])]) -> Seen {
-    let hashes = |place: Listed, names: &[&str]| names.iter().map(|name| hash(9, place, name)).collect();
-    Seen::new(9, shown.iter().map(|(place, names)| (*place, hashes(*place, names))))
+fn listed(entries: &[(SweepTarget, &[&str])]) -> ListedNames {
+    let hashes =
+        |target: SweepTarget, names: &[&str]| names.iter().map(|name| hash(9, target, name)).collect();
+    ListedNames::new(9, entries.iter().map(|(target, names)| (*target, hashes(*target, names))))
 }
 
 #[test]
-fn a_device_is_looked_for_where_it_would_be_and_under_the_name_that_it_has_there() {
-    let world = World::new();
-    let (scope, hub) = (Listed::Scope(world.scope.no), Listed::Hub(world.hub));
-    let names = |mapping: &Mapping, id: &str| shown_by(&device(id), mapping).collect::<BTreeSet<_>>();
-    let shown =
-        |scoped: &str, there: &str| BTreeSet::from([(scope, scoped.to_owned()), (hub, there.to_owned())]);
+fn device_is_expected_under_its_name_at_each_target() {
+    let fixture = Fixture::new();
+    let (scope, hub) = (SweepTarget::Scope(fixture.scope.no), SweepTarget::Hub(fixture.hub));
+    let names =
+        |mapping: &Mapping, id: &str| expected_listings(&device(id), mapping).collect::<BTreeSet<_>>();
+    let entries =
+        |at_dps: &str, at_hub: &str| BTreeSet::from([(scope, at_dps.to_owned()), (hub, at_hub.to_owned())]);
     for status in STATUSES {
         let expected = match status {
-            Status::Assigned | Status::Disabled => shown("dev-1", "Dev-1"),
+            Status::Assigned | Status::Disabled => entries("dev-1", "Dev-1"),
             _ => BTreeSet::new(),
         };
-        assert_eq!(names(&world.mapping(*status), "Dev-1"), expected, "{status:?}");
+        assert_eq!(names(&fixture.mapping(*status), "Dev-1"), expected, "{status:?}");
     }
     let other = Registration::Explicit(id("Reg-1"));
-    let mapping = Mapping { registration: other, ..world.mapping(Status::Assigned) };
-    assert_eq!(names(&mapping, "d"), shown("reg-1", "d"));
-    let alone = BTreeSet::from([(hub, "d#1".to_owned())]);
-    // A name that DPS cannot have, no registration, no scope.
-    assert_eq!(names(&world.mapping(Status::Assigned), "d#1"), alone);
-    let mapping = Mapping { registration: Registration::None, ..world.mapping(Status::Assigned) };
-    assert_eq!(names(&mapping, "d#1"), alone);
-    let mapping = Mapping { scope: None, ..world.mapping(Status::Assigned) };
-    assert_eq!(names(&mapping, "d#1"), alone);
-    let mapping = Mapping { hub: None, scope: None, ..world.mapping(Status::Disabled) };
+    let mapping = Mapping { registration: other, ..fixture.mapping(Status::Assigned) };
+    assert_eq!(names(&mapping, "d"), entries("reg-1", "d"));
+    let hub_only = BTreeSet::from([(hub, "d#1".to_owned())]);
+    // An ID that DPS does not allow, no registration ID, and no scope.
+    assert_eq!(names(&fixture.mapping(Status::Assigned), "d#1"), hub_only);
+    let mapping = Mapping { registration: Registration::None, ..fixture.mapping(Status::Assigned) };
+    assert_eq!(names(&mapping, "d#1"), hub_only);
+    let mapping = Mapping { scope: None, ..fixture.mapping(Status::Assigned) };
+    assert_eq!(names(&mapping, "d#1"), hub_only);
+    let mapping = Mapping { hub: None, scope: None, ..fixture.mapping(Status::Disabled) };
     assert_eq!(names(&mapping, "d"), BTreeSet::new());
 }
 
 #[test]
-fn a_device_that_a_listing_does_not_show_is_odd_where_it_should_have() {
-    let world = World::new();
-    let (scope, hub) = (Listed::Scope(world.scope.no), Listed::Hub(world.hub));
-    let both = seen(&[(scope, &["d"]), (hub, &["d"])]);
+fn unlisted_device_is_suspect_only_if_expected() {
+    let fixture = Fixture::new();
+    let (scope, hub) = (SweepTarget::Scope(fixture.scope.no), SweepTarget::Hub(fixture.hub));
+    let both = listed(&[(scope, &["d"]), (hub, &["d"])]);
     let lacking = [
-        seen(&[(scope, &[]), (hub, &["d"])]),
-        seen(&[(scope, &["d"]), (hub, &[])]),
-        seen(&[(scope, &[]), (hub, &[])]),
-        seen(&[(hub, &["D", "d-1"])]),
-        seen(&[(scope, &["d-1"])]),
+        listed(&[(scope, &[]), (hub, &["d"])]),
+        listed(&[(scope, &["d"]), (hub, &[])]),
+        listed(&[(scope, &[]), (hub, &[])]),
+        listed(&[(hub, &["D", "d-1"])]),
+        listed(&[(scope, &["d-1"])]),
     ];
-    let elsewhere = seen(&[(Listed::Scope(world.other.no), &[]), (Listed::Hub(world.other_hub), &[])]);
+    let elsewhere =
+        listed(&[(SweepTarget::Scope(fixture.other.no), &[]), (SweepTarget::Hub(fixture.other_hub), &[])]);
     for status in STATUSES {
-        let mapping = world.mapping(*status);
-        assert_eq!(unseen(&both, &device("d"), &mapping, NOW), None, "{status:?}");
-        assert_eq!(unseen(&elsewhere, &device("d"), &mapping, NOW), None, "{status:?}");
-        for seen in &lacking {
-            let is_odd = matches!(status, Status::Assigned | Status::Disabled);
-            let expected = is_odd.then(|| Suspect::Known(device("d")));
-            assert_eq!(unseen(seen, &device("d"), &mapping, NOW), expected, "{status:?} {seen:?}");
+        let mapping = fixture.mapping(*status);
+        assert_eq!(compare_unlisted(&both, &device("d"), &mapping, NOW), None, "{status:?}");
+        assert_eq!(compare_unlisted(&elsewhere, &device("d"), &mapping, NOW), None, "{status:?}");
+        for listed in &lacking {
+            let is_suspect = matches!(status, Status::Assigned | Status::Disabled);
+            let expected = is_suspect.then(|| Suspect::Mismatch(device("d")));
+            assert_eq!(
+                compare_unlisted(listed, &device("d"), &mapping, NOW),
+                expected,
+                "{status:?} {listed:?}"
+            );
         }
     }
 }
 
 #[test]
-fn a_placement_is_odd_once_it_has_waited_for_longer_than_a_day() {
-    let world = World::new();
+fn placement_is_suspect_after_one_day() {
+    let fixture = Fixture::new();
     let placed = Mapping {
         origin: Origin::Placed,
         evidence: Evidence { source: EvidenceSource::Hook, at: Timestamp(NOW) },
-        ..world.mapping(Status::Enrolling)
+        ..fixture.mapping(Status::Enrolling)
     };
-    let (scope, hub) = (Listed::Scope(world.scope.no), Listed::Hub(world.hub));
-    let (absent, came) = (seen(&[(hub, &[])]), seen(&[(scope, &[]), (hub, &["d"])]));
-    let late = NOW + PLACEMENT_WAITS_MS + 1;
-    let suspect = unseen(&absent, &device("d"), &placed, late);
-    assert_eq!(suspect, Some(Suspect::Placed(device("d"))));
-    assert_eq!(unseen(&absent, &device("d"), &placed, late - 1), None, "it has a day");
-    assert_eq!(unseen(&came, &device("d"), &placed, late), None);
-    assert_eq!(unseen(&seen(&[]), &device("d"), &placed, late), None, "its hub was not listed");
-    assert_eq!(unseen(&absent, &device("d"), &Mapping { hub: None, ..placed.clone() }, late), None);
-    assert!(!waits_too_long(&placed, NOW - 1), "a clock that was set back releases nobody");
+    let (scope, hub) = (SweepTarget::Scope(fixture.scope.no), SweepTarget::Hub(fixture.hub));
+    let (absent, present) = (listed(&[(hub, &[])]), listed(&[(scope, &[]), (hub, &["d"])]));
+    let late = NOW + PLACEMENT_TTL_MS + 1;
+    let suspect = compare_unlisted(&absent, &device("d"), &placed, late);
+    assert_eq!(suspect, Some(Suspect::ExpiredPlacement(device("d"))));
+    assert_eq!(compare_unlisted(&absent, &device("d"), &placed, late - 1), None, "not expired yet");
+    assert_eq!(compare_unlisted(&present, &device("d"), &placed, late), None);
+    assert_eq!(compare_unlisted(&listed(&[]), &device("d"), &placed, late), None, "its hub was not listed");
+    assert_eq!(compare_unlisted(&absent, &device("d"), &Mapping { hub: None, ..placed.clone() }, late), None);
+    assert!(!is_expired_placement(&placed, NOW - 1), "a clock step backwards must not expire it");
     for other in [
         Mapping { origin: Origin::Adopted, ..placed.clone() },
         Mapping { status: Status::Assigned, ..placed.clone() },
@@ -287,7 +309,7 @@ fn a_placement_is_odd_once_it_has_waited_for_longer_than_a_day() {
             ..placed.clone()
         },
     ] {
-        assert!(!waits_too_long(&other, late), "{other:?}");
+        assert!(!is_expired_placement(&other, late), "{other:?}");
     }
     assert_eq!(suspect.unwrap().device(), &device("d"));
 }
