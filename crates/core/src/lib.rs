@@ -16,6 +16,7 @@ mod id;
 mod label;
 pub mod limits;
 mod mapping;
+pub mod member_check;
 pub mod migration;
 pub mod model;
 mod number;

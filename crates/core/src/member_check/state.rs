@@ -1,0 +1,157 @@
+//! The inputs of a check: the member's replicated state and its enrollment.
+
+use crate::migration::{Migration, Migrations, Mode, Phase};
+use crate::{HubName, HubNo, Mapping};
+
+/// The direction in which a migration moves its members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MoveDirection {
+    Forward,
+    /// A paused handover. No enrollment changes, but instructed members can still arrive.
+    Paused,
+    /// Each mapping returns after the device has registered at the source.
+    Rollback,
+    /// Mappings return first, wherever the devices are. DPS is updated afterwards.
+    ImmediateRollback,
+}
+
+impl MoveDirection {
+    /// Returns `None` if the migration moves no devices in its current phase.
+    pub fn from_migration(migration: &Migration) -> Option<Self> {
+        let (head, is_cut_over) = (&migration.head, migration.spec.mode == Mode::CutOver);
+        Some(match (head.phase, head.paused_in) {
+            (Phase::Moving | Phase::Settling, _) => Self::Forward,
+            // Lookups already return the target, so DPS must follow even during a pause.
+            (Phase::Paused, Some(Phase::Moving)) if is_cut_over => Self::Forward,
+            (Phase::Paused, Some(Phase::Moving)) => Self::Paused,
+            (Phase::RollingBack, _) if is_cut_over || head.returns_at_once => Self::ImmediateRollback,
+            (Phase::RollingBack, _) => Self::Rollback,
+            _ => return None,
+        })
+    }
+
+    pub fn is_rollback(self) -> bool {
+        matches!(self, Self::Rollback | Self::ImmediateRollback)
+    }
+}
+
+/// The replicated state of a member that needs a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MoveState {
+    pub direction: MoveDirection,
+    /// The hub that lookups return.
+    pub hub: HubNo,
+    /// The hub at which the device should register next.
+    pub destination: HubNo,
+    pub source: HubNo,
+    pub target: HubNo,
+    pub is_instructed: bool,
+    pub is_evacuation: bool,
+}
+
+impl MoveState {
+    /// Returns `None` if the device needs no check now.
+    pub fn pending(migrations: &Migrations, mapping: &Mapping) -> Option<Self> {
+        let member = mapping.member?;
+        let migration = migrations.get(member.migration)?;
+        let state = Self {
+            direction: MoveDirection::from_migration(migration)?,
+            hub: mapping.hub?,
+            destination: migrations.hub_to_register_at(mapping)?,
+            source: member.source,
+            target: member.target,
+            is_instructed: member.is_told,
+            is_evacuation: migration.spec.is_evacuation(),
+        };
+        let is_released = migrations.way_of(mapping).is_some();
+        let is_pending = match state.direction {
+            MoveDirection::Rollback | MoveDirection::ImmediateRollback => {
+                state.is_instructed || state.is_at_target()
+            }
+            MoveDirection::Paused if !state.is_instructed => false,
+            MoveDirection::Forward | MoveDirection::Paused => {
+                is_released && !(state.is_at_target() && member.is_agreed)
+            }
+        };
+        is_pending.then_some(state)
+    }
+
+    pub(super) fn is_at_target(&self) -> bool {
+        self.hub == self.target
+    }
+
+    pub(super) fn needs_instruction(&self) -> bool {
+        !self.direction.is_rollback() && !self.is_instructed
+    }
+
+    /// True during a rollback if lookups return the source. The device itself may be on either hub.
+    pub(super) fn is_back_at_source(&self) -> bool {
+        self.direction.is_rollback() && !self.is_at_target()
+    }
+
+    /// Returns the hub that the device may still be connected to and has to leave.
+    pub(super) fn hub_to_leave(&self) -> Option<HubNo> {
+        match self.direction {
+            MoveDirection::Forward => Some(self.source),
+            MoveDirection::Paused => None,
+            MoveDirection::Rollback => self.is_at_target().then_some(self.target),
+            MoveDirection::ImmediateRollback => Some(self.target),
+        }
+    }
+}
+
+/// The leader's cached knowledge of an enrollment. It is valid for one term, epoch and destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CachedEnrollment {
+    /// The individual enrollment names the destination or uses a webhook.
+    UpToDate,
+    /// The device has no individual enrollment. Only the allocation hook can move it.
+    Group,
+    /// Berth cannot make DPS assign the destination, for this reason.
+    NoLever(&'static str),
+}
+
+/// The fields of an individual enrollment that determine the device's hub.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct EnrollmentPolicy {
+    /// The allowed hubs. An empty list allows every linked hub.
+    pub hubs: Vec<HubName>,
+    /// True if the enrollment has the form that Berth writes: a hub list with the static allocation policy.
+    pub is_static: bool,
+    pub uses_webhook: bool,
+    /// True if the reprovisioning policy forbids a change of hub.
+    pub keeps_hub: bool,
+    /// True if the reprovisioning policy is unset. Devices with old SDKs then stay on their hub.
+    pub lacks_policy: bool,
+}
+
+/// The change that makes an enrollment assign its device to a given hub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequiredChange {
+    Nothing,
+    Write,
+    /// The enrollment's webhook must return the hub.
+    Webhook,
+    Impossible(&'static str),
+}
+
+impl EnrollmentPolicy {
+    pub fn required_change(&self, hub: &HubName) -> RequiredChange {
+        let names_only_hub = self.only_hub().is_some_and(|named| named.same_hub(hub));
+        if self.keeps_hub {
+            // DPS offers no other hub to a webhook either (DPS, custom allocation).
+            RequiredChange::Impossible("its re-provisioning policy keeps it where it is")
+        } else if self.uses_webhook {
+            RequiredChange::Webhook
+        } else if names_only_hub && self.is_static && !self.lacks_policy {
+            RequiredChange::Nothing
+        } else {
+            RequiredChange::Write
+        }
+    }
+
+    /// Returns the hub if all listed host names address the same one.
+    pub(super) fn only_hub(&self) -> Option<&HubName> {
+        self.hubs.first().filter(|first| self.hubs.iter().all(|hub| hub.same_hub(first)))
+    }
+}

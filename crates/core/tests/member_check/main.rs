@@ -1,0 +1,45 @@
+//! Simulates migrations with the real member state machine, `judge` and `decide`, against a model of DPS and devices.
+//!
+//! Each run first injects faults and operator commands, and checks safety after every step. It then stops the faults
+//! and checks progress. `BERTH_SEED=N` replays one run, and `BERTH_RUNS=N` sets the number of runs.
+//!
+//! The model assumes what the write fence provides: DPS never applies a write after its call has ended.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod cluster;
+mod simulation;
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use simulation::Simulation;
+
+const RUNS: u64 = 3_000;
+
+fn env_number(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap())
+}
+
+fn run(seed: u64) -> Simulation {
+    let mut simulation = Simulation::new(seed);
+    let result = catch_unwind(AssertUnwindSafe(|| simulation.run()));
+    assert!(result.is_ok(), "{}\nreplay with BERTH_SEED={seed}", simulation.trace.join("\n"));
+    simulation
+}
+
+#[test]
+fn members_move_safely_and_settle_or_show_a_reason() {
+    if let Some(seed) = env_number("BERTH_SEED") {
+        run(seed);
+        return;
+    }
+    let seeds = 0..env_number("BERTH_RUNS").unwrap_or(RUNS);
+    let endings: BTreeSet<_> = seeds.map(|seed| run(seed).ending()).collect();
+    assert_eq!(endings.len(), 5, "runs must end in three handover and two cut-over directions: {endings:?}");
+}
+
+#[test]
+fn same_seed_gives_same_trace() {
+    assert_eq!(run(7).trace, run(7).trace);
+    assert_ne!(run(7).trace, run(8).trace);
+}
