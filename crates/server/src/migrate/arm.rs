@@ -17,7 +17,7 @@ use crate::config::AzureConfig;
 use crate::fence::{NoWrite, WriteLeave};
 use crate::metrics::ReconcileMetrics;
 use crate::raft::Clock;
-use crate::reconcile::{Trouble, millis, trouble};
+use crate::reconcile::{Trouble, classify_error, millis};
 
 /// Shared by all profiles, and far below ARM's limit per caller and subscription (ARM, request limits and
 /// throttling).
@@ -53,8 +53,6 @@ pub(super) enum ArmError {
     RateLimited(Duration),
     /// The endpoint, profile or resource group does not exist.
     Missing(String),
-    /// The write fence prevented the write.
-    Fenced(NoWrite),
     /// The write may have been applied.
     OutcomeUnknown(Trouble),
     Failed(Trouble),
@@ -125,7 +123,7 @@ impl Arm {
         let change =
             EndpointChange { status, weight: setting.weight.map(u32::from), ..EndpointChange::default() };
         self.take(PATCH_ENDPOINT)?;
-        let within = permit().map_err(ArmError::Fenced)?.within;
+        let within = permit().map_err(|error| ArmError::Failed(error.into()))?.within;
         let response = service.within(within).patch_endpoint(&arm_kind(step.kind), &name, &change).await;
         let endpoint = self.finish_call(PATCH_ENDPOINT, response, true)?;
         Ok(endpoint_setting(&endpoint.properties))
@@ -170,8 +168,8 @@ impl Arm {
         let kinds = [Missing::Endpoint, Missing::Profile, Missing::ResourceGroup];
         let is_missing = kinds.into_iter().any(|kind| error.is_missing(kind));
         let is_unknown = is_write && error.outcome_unknown();
-        let error = trouble(error);
-        self.metrics.called(operation, if is_missing { "missing" } else { error.outcome() });
+        let error = classify_error(error);
+        self.metrics.called(operation, if is_missing { "missing" } else { error.metric_label() });
         if let Trouble::Throttled { retry_after, .. } = &error {
             let wait = retry_after.unwrap_or(THROTTLED_DEFAULT).min(THROTTLED_MAX);
             self.bucket.lock().back_off(self.now_ms(), wait);

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, poll};
 use parking_lot::Mutex;
 
-use super::propose;
+use super::members::propose;
 use crate::directory::{Directory, data_loss};
 
 /// Maximum devices per chunk. One log entry stages, updates or finalizes a chunk, and reads wait while it is

@@ -19,11 +19,11 @@ use berth_core::{MigrationNo, Rejection, Timestamp, Verb};
 use berth_store::machine::{Machine, Snapshot};
 
 use super::arm::{Arm, ArmError};
-use super::{ACTOR, propose};
+use super::members::{ACTOR, propose};
 use crate::directory::Directory;
 use crate::fence::{Fence, NoWrite};
 use crate::raft::{Clock, RaftNode};
-use crate::reconcile::{Trouble, millis};
+use crate::reconcile::{Trouble, millis, while_leading};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive failures after which the error is recorded in the migration.
@@ -35,13 +35,14 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// Retry interval after a recorded failure that did not pause the migration.
 const FAILED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The leader task that switches endpoints.
+/// The leader task that switches endpoints. Each term runs on a fresh clone.
+#[derive(Clone)]
 // RENAME Turner=TrafficSwitcher
 pub struct Turner {
     directory: Directory,
     raft: Arc<RaftNode<Machine>>,
     fence: Arc<Fence>,
-    arm: Option<Arm>,
+    arm: Option<Arc<Arm>>,
     clock: Arc<dyn Clock>,
     retries: BTreeMap<EndpointSwitch, RetryState>,
 }
@@ -69,30 +70,20 @@ impl Turner {
         arm: Option<Arm>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { directory, raft, fence, arm, clock, retries: BTreeMap::new() }
+        Self { directory, raft, fence, arm: arm.map(Arc::new), clock, retries: BTreeMap::new() }
     }
 
     /// Runs forever, and works while this node is the leader.
-    pub async fn run(mut self) {
-        let mut leads = None;
+    pub async fn run(self) {
+        while_leading(&self.raft, &self.directory, |term| self.clone().run_term(term)).await;
+    }
+
+    async fn run_term(mut self, term: u64) {
+        if let Some(arm) = &self.arm {
+            arm.start_term();
+        }
         loop {
-            let term = self.raft.leading_term();
-            if term != leads {
-                self.retries.clear();
-                if let Some(arm) = &self.arm {
-                    arm.start_term();
-                }
-                // Whoever leads has to have seen what the leader before it did.
-                leads = match term {
-                    Some(_) if self.directory.barrier().await.is_ok() => term,
-                    _ => None,
-                };
-            }
-            let has_changed = match leads {
-                Some(term) => self.advance_all(term).await,
-                None => false,
-            };
-            if !has_changed {
+            if !self.advance_all(term).await {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
@@ -201,10 +192,6 @@ impl Turner {
     /// Schedules a retry, or records the failure if retries will not help.
     async fn handle_error(&mut self, switch: EndpointSwitch, state: &TrafficState, error: ArmError) -> bool {
         let cause = match error {
-            ArmError::Fenced(error) => {
-                self.wait(switch, error.retry_after());
-                return false;
-            }
             ArmError::RateLimited(wait) if wait <= RETRY_AFTER_MAX => {
                 self.wait(switch, wait);
                 return false;
@@ -221,6 +208,10 @@ impl Turner {
             ArmError::OutcomeUnknown(cause) | ArmError::Failed(cause) => cause,
         };
         let retry_after = match &cause {
+            Trouble::Fenced(error) => {
+                self.wait(switch, error.retry_after());
+                return false;
+            }
             Trouble::Throttled { retry_after, .. } => *retry_after,
             Trouble::Away(_) => None,
             // A retry would fail in the same way.

@@ -6,49 +6,55 @@ use berth_core::reconcile::{Drift, DriftClass, RegistrationSeen, Side, Why};
 use berth_core::{DeviceId, RegistrationId, Scope, Status, Timestamp};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::scan::Coverage;
-use crate::reconcile::ask::DPS_OPERATIONS;
-use crate::reconcile::{Aspect, Found, Inner};
+use crate::reconcile::gate::DPS_OPERATIONS;
+use crate::reconcile::outcome::QueryResult;
+use crate::reconcile::reconciler::{Reconciler, directory_side};
+use crate::reconcile::state::drifts::Aspect;
+use crate::reconcile::state::scans::ScanCoverage;
 
 /// Maximum number of devices tracked for duplicates. DPS allows 1,000,000 individual enrollments.
 const TRACKED_MAX: usize = 1_500_000;
 
 /// One pass over a scope's enrollments, made by a scan or a sweep.
-pub(in crate::reconcile) struct EnrollmentPass<'a> {
-    inner: &'a Inner,
+pub struct EnrollmentPass<'a> {
+    reconciler: &'a Reconciler,
     term: u64,
     scope: &'a Scope,
     began_ms: u64,
-    coverage: Coverage,
+    coverage: ScanCoverage,
     /// Hashes of the device IDs seen so far.
     devices: HashSet<u64>,
 }
 
 /// How well a registration matches a device, from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Match {
+enum RegistrationMatch {
     None,
     Enrolled,
     Registered(Option<Timestamp>),
 }
 
 impl<'a> EnrollmentPass<'a> {
-    pub(in crate::reconcile) fn new(inner: &'a Inner, term: u64, scope: &'a Scope) -> Self {
-        let coverage = Coverage::new(&inner.directory.newest(), scope.no);
-        Self { inner, term, scope, began_ms: inner.clock.now_ms(), coverage, devices: HashSet::new() }
+    pub(crate) fn new(reconciler: &'a Reconciler, term: u64, scope: &'a Scope) -> Self {
+        let coverage = ScanCoverage::new(&reconciler.directory.newest(), scope.no);
+        Self {
+            reconciler,
+            term,
+            scope,
+            began_ms: reconciler.clock.now_ms(),
+            coverage,
+            devices: HashSet::new(),
+        }
     }
 
     /// Stores the IDs of one page. Returns the number of devices listed as duplicates.
-    pub(in crate::reconcile) async fn add_page(
-        &mut self,
-        rows: Vec<(DeviceId, RegistrationId)>,
-    ) -> Result<u64, Found> {
+    pub(crate) async fn add_page(&mut self, rows: Vec<(DeviceId, RegistrationId)>) -> QueryResult<u64> {
         self.coverage.pages += 1;
         let (mut learned, mut conflicts) = (Vec::new(), Vec::new());
         for (device, id) in rows {
             let is_repeat =
                 self.devices.len() < TRACKED_MAX && !self.devices.insert(xxh3_64(device.as_str().as_bytes()));
-            let mapping = self.inner.mapping(&device)?;
+            let mapping = self.reconciler.mapping(&device)?;
             let stored =
                 mapping.as_ref().map_or_else(|| device.as_registration(), |m| m.registration.of(&device));
             match mapping {
@@ -59,7 +65,7 @@ impl<'a> EnrollmentPass<'a> {
                 _ => learned.push((device, id)),
             }
         }
-        self.inner.store_ids(self.term, self.scope, learned).await?;
+        self.reconciler.store_ids(self.term, self.scope, learned).await?;
         let mut duplicates = 0;
         for (device, id) in conflicts {
             // A registration that cannot be read must not block the rest of the scope. The next pass retries it.
@@ -69,56 +75,52 @@ impl<'a> EnrollmentPass<'a> {
     }
 
     /// Records that all individual enrollments were read, and drops cached IDs that DPS no longer lists.
-    pub(in crate::reconcile) fn finish(&self) {
-        let (no, now_ms) = (self.scope.no, self.inner.clock.now_ms());
-        self.inner.with_term(self.term, |state| {
+    pub(crate) fn finish(&self) {
+        let (no, now_ms) = (self.scope.no, self.reconciler.clock.now_ms());
+        self.reconciler.with_term(self.term, |state| {
             state.ids.retain(|(scope, _), (_, read_ms)| *scope != no || *read_ms >= self.began_ms);
             state.scans.entry(no).or_default().completed = Some((self.coverage, now_ms));
         });
     }
 
     fn is_duplicate(&self, device: &DeviceId) -> bool {
-        self.inner.with_term(self.term, |state| state.drifts.get(device, Aspect::SecondEnrollment).is_some())
+        self.reconciler
+            .with_term(self.term, |state| state.drifts.get(device, Aspect::SecondEnrollment).is_some())
             == Some(true)
     }
 
     /// Keeps the better of a device's current ID and `other`. Lists a duplicate and returns true if both are in use.
-    async fn resolve_conflict(&self, device: DeviceId, other: RegistrationId) -> Result<bool, Found> {
-        let (inner, term, scope) = (self.inner, self.term, self.scope);
-        let mapping = inner.mapping(&device)?;
-        let current = match inner.known_registration(term, scope.no, &device, mapping.as_ref()) {
+    async fn resolve_conflict(&self, device: DeviceId, other: RegistrationId) -> QueryResult<bool> {
+        let (reconciler, term, scope) = (self.reconciler, self.term, self.scope);
+        let mapping = reconciler.mapping(&device)?;
+        let current = match reconciler.known_registration(term, scope.no, &device, mapping.as_ref()) {
             Some(current) if current.same_as(other.as_str()) => return Ok(false),
             Some(current) => self.read(&device, &current).await?,
-            None => (Match::None, Side::default()),
+            None => (RegistrationMatch::None, Side::default()),
         };
         let mut worse = self.read(&device, &other).await?;
         if worse.0 > current.0 {
-            inner.store_ids(term, scope, vec![(device.clone(), other)]).await?;
+            reconciler.store_ids(term, scope, vec![(device.clone(), other)]).await?;
             worse = current;
         }
-        let Some(mapping) = mapping.filter(|_| worse.0 != Match::None) else { return Ok(false) };
-        let snapshot = inner.directory.newest();
-        let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| hub.name.clone());
-        let ours = Side { hub, status: Some(mapping.status) };
-        let (drift, now_ms) =
-            (Drift { class: DriftClass::Duplicate, ours, theirs: worse.1 }, inner.clock.now_ms());
-        inner.with_term(term, |state| {
-            state.drifts.insert(&device, Aspect::SecondEnrollment, &drift, Some(scope.no), now_ms);
-        });
+        let Some(mapping) = mapping.filter(|_| worse.0 != RegistrationMatch::None) else { return Ok(false) };
+        let ours = directory_side(&reconciler.directory.newest(), &mapping);
+        let drift = Drift { class: DriftClass::Duplicate, ours, theirs: worse.1 };
+        reconciler.record_drift(term, &device, Aspect::SecondEnrollment, &drift, Some(scope.no));
         Ok(true)
     }
 
-    async fn read(&self, device: &DeviceId, id: &RegistrationId) -> Result<(Match, Side), Found> {
-        self.inner.leave_for_moves(self.term, &[self.inner.at(self.scope)], DPS_OPERATIONS).await?;
-        let seen = self.inner.get_registration(self.term, Why::Sweep, self.scope, id).await;
-        Ok(match seen.map_err(|error| error.told().0)? {
-            RegistrationSeen::Assigned { hub, device: named, updated } if named == *device => {
-                (Match::Registered(updated), Side { hub: Some(hub), status: Some(Status::Assigned) })
-            }
+    async fn read(&self, device: &DeviceId, id: &RegistrationId) -> QueryResult<(RegistrationMatch, Side)> {
+        self.reconciler.dps_gate(self.term, self.scope).wait_for_spare(DPS_OPERATIONS).await?;
+        Ok(match self.reconciler.get_registration(self.term, Why::Sweep, self.scope, id).await? {
+            RegistrationSeen::Assigned { hub, device: named, updated } if named == *device => (
+                RegistrationMatch::Registered(updated),
+                Side { hub: Some(hub), status: Some(Status::Assigned) },
+            ),
             RegistrationSeen::Assigned { .. }
             | RegistrationSeen::NotEnrolled
-            | RegistrationSeen::Disabled => (Match::None, Side::default()),
-            _ => (Match::Enrolled, Side { hub: None, status: Some(Status::Unassigned) }),
+            | RegistrationSeen::Disabled => (RegistrationMatch::None, Side::default()),
+            _ => (RegistrationMatch::Enrolled, Side { hub: None, status: Some(Status::Unassigned) }),
         })
     }
 }

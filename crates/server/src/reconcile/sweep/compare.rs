@@ -2,12 +2,13 @@
 
 use berth_core::reconcile::RegistrationSeen;
 use berth_core::{
-    DeviceId, EvidenceSource, HubNo, LabelSetNo, Mapping, Origin, RegistrationId, Scope, Status,
+    DeviceId, EvidenceSource, HubNo, LabelSetNo, Mapping, Origin, RegistrationId, Scope, ScopeNo, Status,
+    Topology,
 };
-use berth_core::{ScopeNo, Topology};
 
-use super::super::listing::{EnrollmentRow, IdentityRow};
-use super::seen::{ListedNames, SweepTarget};
+use super::names::ListedNames;
+use crate::reconcile::azure::listing::{EnrollmentRow, IdentityRow};
+use crate::reconcile::state::sweep::SweepTarget;
 
 /// Time that a placed device has to register before its placement is released.
 pub const PLACEMENT_TTL_MS: u64 = 24 * 3_600_000;
@@ -45,8 +46,8 @@ pub fn compare_enrollment(
     row: &EnrollmentRow,
     mapping: Option<&Mapping>,
 ) -> Option<Suspect> {
-    if let Some(seen) = &row.seen {
-        return compare_registration(topology, scope, &row.registration, seen, &row.device, mapping);
+    if let Some(dps_state) = &row.seen {
+        return compare_registration(topology, scope, &row.registration, dps_state, &row.device, mapping);
     }
     // The hub listings reveal unmapped devices that have a hub.
     let mapping = mapping?;
@@ -59,16 +60,16 @@ pub fn compare_registration(
     topology: &Topology,
     scope: &Scope,
     registration: &RegistrationId,
-    seen: &RegistrationSeen,
+    dps_state: &RegistrationSeen,
     enrolled: &DeviceId,
     mapping: Option<&Mapping>,
 ) -> Option<Suspect> {
-    let device = match seen {
+    let device = match dps_state {
         RegistrationSeen::Assigned { device, .. } => device,
         _ => enrolled,
     };
     let Some(mapping) = mapping else {
-        let has_hub = matches!(seen, RegistrationSeen::Assigned { .. });
+        let has_hub = matches!(dps_state, RegistrationSeen::Assigned { .. });
         return has_hub.then(|| Suspect::Unmapped(device.clone(), registration.clone(), scope.no));
     };
     let known = || Some(Suspect::Mismatch(device.clone()));
@@ -76,7 +77,7 @@ pub fn compare_registration(
         // The device belongs to another scope. The hub listings reveal any identity that this scope created.
         return None;
     }
-    match seen {
+    match dps_state {
         RegistrationSeen::Assigned { hub, .. } => {
             let named = topology.resolve_hub(hub).map(|hub| hub.no);
             let agrees = named.is_some() && named == mapping.hub;

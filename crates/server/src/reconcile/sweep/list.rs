@@ -2,17 +2,18 @@
 
 use berth_core::reconcile::{DriftClass, RegistrationSeen};
 use berth_core::{DeviceId, Hub, RegistrationId, Scope};
-use futures_util::future::BoxFuture;
 
-use super::super::budget::{BudgetKey, Quotas};
-use super::super::finding::PROBLEM_BYTES_MAX;
-use super::super::learn::EnrollmentPass;
-use super::super::listing::{EnrollmentRow, Listing, PAGES_MAX};
-use super::super::{Finding, Trouble};
-use super::compare::{self, Suspect};
-use super::pace::{At, PageBackoff, SweepError};
-use super::run::SweepRun;
-use super::seen::{SweepTarget, hash};
+use super::compare::{Suspect, compare_enrollment, compare_identity, compare_registration};
+use super::names::hash;
+use super::retry::PageBackoff;
+use super::run::{SweepError, SweepRun, damaged};
+use crate::reconcile::azure::authority::AuthorityFuture;
+use crate::reconcile::azure::listing::{EnrollmentRow, Listing, PAGES_MAX};
+use crate::reconcile::gate::AzureGate;
+use crate::reconcile::learn::pass::EnrollmentPass;
+use crate::reconcile::outcome::Cause;
+use crate::reconcile::state::budget::BudgetKey;
+use crate::reconcile::state::sweep::SweepTarget;
 
 /// Maximum enrollment groups. DPS allows 100 per attestation type (DPS, quotas and limits).
 const GROUPS_MAX: usize = 1_000;
@@ -22,7 +23,7 @@ const SUSPECTS_MAX: usize = 1_000;
 impl SweepRun {
     /// Lists a target and returns the hashes of its names.
     pub(super) async fn list(&self, target: SweepTarget) -> Result<Vec<u64>, SweepError> {
-        let snapshot = self.inner.directory.newest();
+        let snapshot = self.reconciler.directory.newest();
         match target {
             SweepTarget::Scope(no) => match snapshot.topology().scope(no) {
                 Some(scope) => self.list_scope(scope).await,
@@ -37,18 +38,17 @@ impl SweepRun {
 
     async fn list_hub(&self, hub: &Hub) -> Result<Vec<u64>, SweepError> {
         let target = SweepTarget::Hub(hub.no);
-        let name = hub.name.as_str();
-        let at =
-            At { place: BudgetKey::HubQueries(hub.no), name, per_minute: self.inner.quotas.query_rate(hub) };
+        let rate = (BudgetKey::HubQueries(hub.no), self.reconciler.quotas.query_rate(hub));
+        let gate = self.reconciler.gate(self.term, hub.name.as_str(), rate);
         let (mut progress, mut cursor) = (ListingProgress::default(), None);
         for _ in 0..PAGES_MAX {
-            let fetch = || self.inner.authority.identities(&hub.name, cursor.as_ref());
-            let page = self.read_page(target, at, "query identities", fetch).await?;
-            let snapshot = self.inner.directory.newest();
+            let fetch = || self.reconciler.authority.identities(&hub.name, cursor.as_ref());
+            let page = self.read_page(target, &gate, "query identities", fetch).await?;
+            let snapshot = self.reconciler.directory.newest();
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
                 progress.hashes.push(hash(self.seed, target, row.device.as_str()));
-                progress.suspects.extend(compare::compare_identity(hub.no, &row, mapping.as_ref()));
+                progress.suspects.extend(compare_identity(hub.no, &row, mapping.as_ref()));
             }
             cursor = page.next;
             self.finish_page(&mut progress, cursor.is_none()).await?;
@@ -61,7 +61,7 @@ impl SweepRun {
 
     async fn list_scope(&self, scope: &Scope) -> Result<Vec<u64>, SweepError> {
         let mut progress = ListingProgress::default();
-        let mut pass = EnrollmentPass::new(&self.inner, self.term, scope);
+        let mut pass = EnrollmentPass::new(&self.reconciler, self.term, scope);
         self.list_enrollments(scope, &mut pass, &mut progress).await?;
         for group in self.groups(scope).await? {
             self.list_registrations(scope, &group, &mut pass, &mut progress).await?;
@@ -75,16 +75,16 @@ impl SweepRun {
         pass: &mut EnrollmentPass<'_>,
         progress: &mut ListingProgress,
     ) -> Result<(), SweepError> {
-        let (target, at) = (SweepTarget::Scope(scope.no), at_scope(&self.inner.quotas, scope));
+        let (target, gate) = (SweepTarget::Scope(scope.no), self.reconciler.dps_gate(self.term, scope));
         let mut cursor = None;
         for _ in 0..PAGES_MAX {
-            let fetch = || self.inner.authority.enrollments(scope, cursor.as_ref());
-            let page = self.read_page(target, at, "query enrollments", fetch).await?;
+            let fetch = || self.reconciler.authority.enrollments(scope, cursor.as_ref());
+            let page = self.read_page(target, &gate, "query enrollments", fetch).await?;
             self.learn(pass, page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
             if page.next.is_none() {
                 pass.finish();
             }
-            let snapshot = self.inner.directory.newest();
+            let snapshot = self.reconciler.directory.newest();
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
                 progress.hashes.push(hash(self.seed, target, &row.registration.folded()));
@@ -93,7 +93,7 @@ impl SweepRun {
                     // The device is enrolled, although the directory stores another ID for it.
                     progress.hashes.push(hash(self.seed, target, &stored.folded()));
                 }
-                let suspect = compare::compare_enrollment(snapshot.topology(), scope, &row, mapping.as_ref());
+                let suspect = compare_enrollment(snapshot.topology(), scope, &row, mapping.as_ref());
                 progress.suspects.extend(suspect);
             }
             cursor = page.next;
@@ -108,15 +108,9 @@ impl SweepRun {
     async fn groups(&self, scope: &Scope) -> Result<Vec<String>, SweepError> {
         let (mut groups, mut cursor): (Vec<String>, _) = (Vec::new(), None);
         while groups.len() <= GROUPS_MAX {
-            let fetch = || self.inner.authority.groups(scope, cursor.as_ref());
-            let page = self
-                .read_page(
-                    SweepTarget::Scope(scope.no),
-                    at_scope(&self.inner.quotas, scope),
-                    "query groups",
-                    fetch,
-                )
-                .await?;
+            let fetch = || self.reconciler.authority.groups(scope, cursor.as_ref());
+            let gate = self.reconciler.dps_gate(self.term, scope);
+            let page = self.read_page(SweepTarget::Scope(scope.no), &gate, "query groups", fetch).await?;
             groups.extend(page.rows);
             cursor = page.next;
             if cursor.is_none() {
@@ -133,11 +127,11 @@ impl SweepRun {
         pass: &mut EnrollmentPass<'_>,
         progress: &mut ListingProgress,
     ) -> Result<(), SweepError> {
-        let (target, at) = (SweepTarget::Scope(scope.no), at_scope(&self.inner.quotas, scope));
+        let (target, gate) = (SweepTarget::Scope(scope.no), self.reconciler.dps_gate(self.term, scope));
         let mut cursor = None;
         for _ in 0..PAGES_MAX {
-            let fetch = || self.inner.authority.registrations(scope, group, cursor.as_ref());
-            let page = self.read_page(target, at, "query registrations", fetch).await?;
+            let fetch = || self.reconciler.authority.registrations(scope, group, cursor.as_ref());
+            let page = self.read_page(target, &gate, "query registrations", fetch).await?;
             let mut ids = Vec::new();
             for row in &page.rows {
                 if let RegistrationSeen::Assigned { device, .. } = &row.seen {
@@ -145,7 +139,7 @@ impl SweepRun {
                 }
             }
             self.learn(pass, ids).await?;
-            let snapshot = self.inner.directory.newest();
+            let snapshot = self.reconciler.directory.newest();
             for row in page.rows {
                 progress.hashes.push(hash(self.seed, target, &row.registration.folded()));
                 // In a group, the device ID equals the registration ID (DPS, concepts).
@@ -156,7 +150,7 @@ impl SweepRun {
                 };
                 let mapping = snapshot.device(device).map_err(damaged)?;
                 let topology = snapshot.topology();
-                progress.suspects.extend(compare::compare_registration(
+                progress.suspects.extend(compare_registration(
                     topology,
                     scope,
                     &row.registration,
@@ -182,18 +176,18 @@ impl SweepRun {
     ) -> Result<(), SweepError> {
         let result = tokio::select! {
             result = pass.add_page(ids) => result,
-            () = self.inner.sweeps.cancelled() => return Err(SweepError::Aborted),
+            () = self.reconciler.sweeps.cancelled() => return Err(SweepError::Aborted),
         };
         self.ensure_running()?;
-        match result.map_err(|error| error.finding) {
+        match result {
             Ok(0) => {}
             Ok(count) => {
                 self.update_report(|report| *report.found.entry(DriftClass::Duplicate).or_default() += count)
             }
-            Err(Finding::NotVerified { problem, .. }) => {
-                return Err(SweepError::Skipped(format!("cannot store registration IDs: {problem}")));
+            Err(error) if error.cause == Cause::Superseded => return Err(SweepError::Aborted),
+            Err(error) => {
+                return Err(SweepError::Skipped(format!("cannot store registration IDs: {}", error.problem)));
             }
-            Err(_) => return Err(SweepError::Aborted),
         }
         Ok(())
     }
@@ -213,42 +207,23 @@ impl SweepRun {
     async fn read_page<'a, T>(
         &self,
         target: SweepTarget,
-        at: At<'_>,
+        gate: &AzureGate<'_>,
         operation: &'static str,
-        fetch: impl Fn() -> BoxFuture<'a, Result<Listing<T>, Trouble>>,
+        fetch: impl Fn() -> AuthorityFuture<'a, Listing<T>>,
     ) -> Result<Listing<T>, SweepError> {
-        let inner = &self.inner;
         let mut backoff = PageBackoff::default();
         loop {
-            inner.spare(self.term, at, 1).await?;
-            let now_ms = inner.clock.now_ms();
-            let leave = inner
-                .with_term(self.term, |state| state.budgets.take(&[(at.place, at.per_minute)], 1, now_ms));
-            match leave {
-                None => return Err(SweepError::Aborted),
-                // Somebody was quicker.
-                Some(Err(_)) => continue,
-                Some(Ok(left)) => inner.metrics.left(at.name, left),
-            }
-            let trouble = match fetch().await {
+            self.wait_for_spare(gate, 1).await?;
+            match gate.call(operation, &fetch).await {
                 Ok(page) => {
-                    inner.metrics.called(operation, "ok");
-                    self.count_page(target, at.name, &page);
+                    self.count_page(target, gate.name, &page);
                     return Ok(page);
                 }
-                Err(trouble) => trouble,
-            };
-            inner.metrics.called(operation, trouble.outcome());
-            tracing::warn!(operation, place = at.name, %trouble, "Azure gave no page of a listing");
-            let now_ms = inner.clock.now_ms();
-            if let Trouble::Throttled { retry_after, .. } = &trouble {
-                inner.with_term(self.term, |state| state.budgets.back_off(at.place, *retry_after, now_ms));
-            }
-            match backoff.next_delay(&trouble, now_ms) {
-                Some(wait) => inner.wait(self.term, wait).await?,
-                None => {
-                    let problem: String = trouble.to_string().chars().take(PROBLEM_BYTES_MAX).collect();
-                    return Err(SweepError::Skipped(problem));
+                // Another caller took the budget first, or the term has ended. The wait above handles both.
+                Err(error) if !error.is_from_azure => {}
+                Err(error) => {
+                    let delay = backoff.next_delay(&error.cause, self.reconciler.clock.now_ms());
+                    self.sleep(delay.ok_or(SweepError::Skipped(error.problem))?).await?;
                 }
             }
         }
@@ -257,7 +232,7 @@ impl SweepRun {
     fn count_page<T>(&self, target: SweepTarget, name: &str, page: &Listing<T>) {
         let (rows, odd) = ((page.rows.len() + page.odd) as u64, page.odd as u64);
         if odd > 0 {
-            self.inner.metrics.odd_rows(odd);
+            self.reconciler.metrics.odd_rows(odd);
             tracing::warn!(
                 place = name,
                 odd,
@@ -279,15 +254,6 @@ struct ListingProgress {
     /// Hashes already counted against the memory limit.
     counted: usize,
     suspects: Vec<Suspect>,
-}
-
-/// The DPS instance of a scope.
-pub(super) fn at_scope<'a>(quotas: &Quotas, scope: &'a Scope) -> At<'a> {
-    At { place: BudgetKey::Scope(scope.no), name: scope.name.as_str(), per_minute: quotas.scope_rate(scope) }
-}
-
-pub(super) fn damaged(damage: impl std::fmt::Display) -> SweepError {
-    SweepError::Skipped(format!("a row of the directory cannot be read: {damage}"))
 }
 
 fn too_many_pages() -> SweepError {

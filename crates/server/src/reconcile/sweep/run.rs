@@ -1,7 +1,6 @@
 //! Runs one sweep: lists the targets, then scans the directory for devices that the listings lack.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use berth_core::{DeviceId, Revision, ScopeNo};
@@ -9,13 +8,12 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
-use super::super::Inner;
-use super::compare::{self, Suspect};
-use super::list::damaged;
-use super::pace::SweepError;
-use super::report::{SweepPhase, SweepPlan, SweepReport, SweepState};
-use super::seen::{HASHES_MAX, ListedNames, SweepTarget};
-use super::{SweepOrder, seen};
+use super::compare::{Suspect, compare_unlisted};
+use super::names::{HASHES_MAX, ListedNames, hash};
+use crate::reconcile::reconciler::Reconciler;
+use crate::reconcile::state::sweep::{
+    SweepOrder, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget,
+};
 
 /// Maximum concurrent listings. Each target has its own budget.
 const TARGETS_MAX: usize = 16;
@@ -25,7 +23,7 @@ pub(super) const STEP_DEVICES: usize = 20_000;
 const VERIFIED_MAX: usize = 1_000_000;
 
 pub(super) struct SweepRun {
-    pub(super) inner: Arc<Inner>,
+    pub(super) reconciler: Reconciler,
     pub(super) term: u64,
     pub(super) seed: u64,
     pub(super) began_ms: u64,
@@ -36,20 +34,20 @@ pub(super) struct SweepRun {
     expected: Mutex<BTreeMap<SweepTarget, (u64, u64)>>,
 }
 
-impl Inner {
+impl Reconciler {
     /// Runs a sweep and finishes its report.
-    pub(super) async fn run_sweep(self: &Arc<Self>, term: u64, options: SweepOrder) {
+    pub(super) async fn run_sweep(&self, term: u64, options: SweepOrder) {
         let (snapshot, began_ms) = (self.directory.newest(), self.clock.now_ms());
-        let plan = self.plan(&snapshot, &options);
+        let plan = self.sweep_plan(&snapshot, &options);
         let run = SweepRun {
-            inner: Arc::clone(self),
+            reconciler: self.clone(),
             term,
-            seed: seen::hash(began_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
+            seed: hash(began_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
             began_ms,
             hash_count: AtomicUsize::new(0),
             verified: Mutex::default(),
             expected: Mutex::new(
-                plan.iter().map(|plan| (plan.target, (plan.pages, plan.per_minute))).collect(),
+                plan.iter().map(|item| (item.target, (item.pages, item.per_minute))).collect(),
             ),
         };
         drop(snapshot);
@@ -85,13 +83,8 @@ impl Inner {
 }
 
 impl SweepRun {
-    /// Fails if the term has ended or the sweep was cancelled.
-    pub(super) fn ensure_running(&self) -> Result<(), SweepError> {
-        self.inner.goes_on(self.term)
-    }
-
     pub(super) fn update_report(&self, change: impl FnOnce(&mut SweepReport)) {
-        self.inner.sweeps.update_report(change);
+        self.reconciler.sweeps.update_report(change);
     }
 
     /// Sweeps all scopes and then all hubs, in groups that fit in memory.
@@ -120,7 +113,7 @@ impl SweepRun {
         self.update_report(|report| report.phase = SweepPhase::Listing);
         self.hash_count.store(0, Ordering::Relaxed);
         // Rows that change after this revision are newer than the listings.
-        let start_revision = self.inner.directory.newest().revision();
+        let start_revision = self.reconciler.directory.newest().revision();
         let mut listing = FuturesUnordered::new();
         for plan in &plans {
             listing.push(async move { (plan, self.list(plan.target).await) });
@@ -177,15 +170,15 @@ impl SweepRun {
         let listed = self.drop_untrusted(plans, listed, start_revision).await?;
         let mut page = 0;
         loop {
-            let snapshot = self.inner.directory.newest();
-            let (mut suspects, mut scanned, now_ms) = (Vec::new(), 0, self.inner.clock.now_ms());
+            let snapshot = self.reconciler.directory.newest();
+            let (mut suspects, mut scanned, now_ms) = (Vec::new(), 0, self.reconciler.clock.now_ms());
             while page < snapshot.device_pages() && scanned < STEP_DEVICES {
                 let visited = snapshot.devices_in_page(page, |device, mapping| {
                     scanned += 1;
                     if mapping.revision <= start_revision
                         && let Ok(device) = DeviceId::parse(device)
                     {
-                        suspects.extend(compare::compare_unlisted(&listed, &device, &mapping, now_ms));
+                        suspects.extend(compare_unlisted(&listed, &device, &mapping, now_ms));
                     }
                 });
                 if let Err(SweepError::Skipped(problem)) = visited.map_err(damaged) {
@@ -234,6 +227,21 @@ impl SweepRun {
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
         }
-        verified.insert(seen::hash(self.seed, SweepTarget::Scope(ScopeNo(0)), suspect.device().as_str()))
+        verified.insert(hash(self.seed, SweepTarget::Scope(ScopeNo(0)), suspect.device().as_str()))
     }
+}
+
+/// The reason why part of a sweep ended early.
+#[derive(Debug)]
+pub(super) enum SweepError {
+    /// The term ended or the sweep was cancelled.
+    Aborted,
+    /// This part cannot be compared, for the given reason.
+    Skipped(String),
+    /// The concurrent listings exceed the memory limit. This one may fit on its own.
+    MemoryLimit,
+}
+
+pub(super) fn damaged(damage: impl std::fmt::Display) -> SweepError {
+    SweepError::Skipped(format!("a row of the directory cannot be read: {damage}"))
 }

@@ -8,14 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_core::reconcile::{IdentitySeen, RegistrationSeen, Why};
 use berth_core::{DeviceId, Revision};
 
-use super::super::dps_address;
-use super::compare;
-use super::list::{at_scope, damaged};
-use super::pace::SweepError;
-use super::report::SweepPlan;
-use super::run::{STEP_DEVICES, SweepRun};
-use super::seen::{ListedNames, SweepTarget, hash};
-use super::settle::{ATTEMPTS_MAX, READS_OF_DPS, worth_a_try};
+use super::compare::expected_listings;
+use super::names::{ListedNames, hash};
+use super::run::{STEP_DEVICES, SweepError, SweepRun, damaged};
+use crate::reconcile::reconciler::dps_address;
+use crate::reconcile::state::sweep::{SweepPlan, SweepTarget};
 
 /// A listing is suspicious if it lacks more than this many devices and more than [`MISSING_PERCENT_MAX`].
 const MISSING_MAX: u64 = 100;
@@ -97,7 +94,7 @@ impl SweepRun {
                     plan,
                     &format!("its listing lacks {missing} of {expected} devices, and {objection}"),
                 );
-                self.inner.metrics.distrusted(&plan.name);
+                self.reconciler.metrics.distrusted(&plan.name);
                 self.update_report(|report| report.distrusted += 1);
             }
         }
@@ -113,7 +110,7 @@ impl SweepRun {
         let (mut tallies, mut page) = (BTreeMap::<SweepTarget, MissingDevices>::new(), 0);
         loop {
             self.ensure_running()?;
-            let (snapshot, mut scanned) = (self.inner.directory.newest(), 0);
+            let (snapshot, mut scanned) = (self.reconciler.directory.newest(), 0);
             while page < snapshot.device_pages() && scanned < STEP_DEVICES {
                 // The comparison that follows reports damaged rows.
                 let _ = snapshot.devices_in_page(page, |device, mapping| {
@@ -122,7 +119,7 @@ impl SweepRun {
                     if mapping.revision > start_revision {
                         return;
                     }
-                    for (target, name) in compare::expected_listings(&device, &mapping) {
+                    for (target, name) in expected_listings(&device, &mapping) {
                         if !listed.has(target) {
                             continue;
                         }
@@ -158,38 +155,25 @@ impl SweepRun {
 
     /// Reads a device directly. Returns `None` if that fails or the device no longer belongs to the target.
     async fn exists(&self, target: SweepTarget, device: &DeviceId) -> Result<Option<bool>, SweepError> {
-        for _ in 0..ATTEMPTS_MAX {
-            let snapshot = self.inner.directory.newest();
-            let Some(mapping) = snapshot.device(device).map_err(damaged)? else { return Ok(None) };
-            let answer = match target {
-                SweepTarget::Hub(no) => {
-                    let Some(hub) = snapshot.topology().hub(no) else { return Ok(None) };
-                    self.leave_of_hub(hub).await?;
-                    let identity = self.inner.get_identity(self.term, hub, device).await;
-                    identity.map(|seen| seen != IdentitySeen::Missing)
-                }
-                SweepTarget::Scope(no) => {
-                    let Ok((scope, registration)) = dps_address(&snapshot, device, &mapping) else {
-                        return Ok(None);
-                    };
-                    if scope.no != no {
-                        return Ok(None);
-                    }
-                    self.inner.spare(self.term, at_scope(&self.inner.quotas, scope), READS_OF_DPS).await?;
-                    let record =
-                        self.inner.get_registration(self.term, Why::Sweep, scope, &registration).await;
-                    record.map(|seen| seen != RegistrationSeen::NotEnrolled)
-                }
-            };
-            match answer {
-                Ok(exists) => return Ok(Some(exists)),
-                Err(no_answer) => match worth_a_try(&no_answer.told().0) {
-                    Some(wait) => self.inner.wait(self.term, wait).await?,
-                    None => return Ok(None),
-                },
+        let (reconciler, term, snapshot) = (&self.reconciler, self.term, self.reconciler.directory.newest());
+        let Some(mapping) = snapshot.device(device).map_err(damaged)? else { return Ok(None) };
+        Ok(match target {
+            SweepTarget::Hub(no) => {
+                let Some(hub) = snapshot.topology().hub(no) else { return Ok(None) };
+                let identity =
+                    self.retry(&[self.hub_cost(hub)], || reconciler.get_identity(term, hub, device)).await?;
+                identity.ok().map(|identity| identity != IdentitySeen::Missing)
             }
-        }
-        Ok(None)
+            SweepTarget::Scope(no) => {
+                let address = dps_address(&snapshot, device, &mapping).ok();
+                let Some((scope, id)) = address.filter(|(scope, _)| scope.no == no) else { return Ok(None) };
+                let read = || reconciler.get_registration(term, Why::Sweep, scope, &id);
+                self.retry(&[self.dps_cost(scope)], read)
+                    .await?
+                    .ok()
+                    .map(|state| state != RegistrationSeen::NotEnrolled)
+            }
+        })
     }
 }
 

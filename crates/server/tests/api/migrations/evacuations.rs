@@ -115,7 +115,7 @@ async fn a_device_is_left_to_its_migration_unless_its_hub_is_evacuated() {
     assert_eq!(moved.population, 60);
     assert_eq!(moves.hubs(&ids("d", 0..60)).await[HUB_2], 60, "no lookup names the hub that is lost");
     let why = moved.history.iter().find(|change| change.phase() == v1::MigrationPhase::Staged).unwrap();
-    assert!(why.reason.contains("40 of them were in other migrations"), "{}", why.reason);
+    assert!(why.reason.contains("40 of them were taken from other migrations"), "{}", why.reason);
     assert_eq!(moves.get("migrations/1").await.outcomes.unwrap().changed_elsewhere, 40);
     moves.recount();
     moves.bench.stop().await;
@@ -146,7 +146,7 @@ async fn an_evacuation_can_be_thought_better_of() {
     let done = moves.until("migrations/1", v1::MigrationPhase::RolledBack).await;
     assert_eq!(moves.hubs(&ids("d", 0..3)).await[HUB_1], 3);
     let why = &done.history.last().unwrap().reason;
-    assert!(why.ends_with("has asked: it is up again"), "{why}");
+    assert!(why.starts_with("requested by ") && why.ends_with(": it is up again"), "{why}");
 
     // Nobody is on the third hub: it is closed all the same, and that is all.
     let answer = moves.migrations.evacuate(evacuate(HUB_3, HUB_2)).await.unwrap().into_inner();

@@ -57,7 +57,7 @@ async fn a_member_that_nobody_sends_comes_by_a_report() {
     let members = migrations.list_members(request).await.unwrap().into_inner().members;
     assert_eq!(members[0].straggler_reason(), v1::StragglerReason::NoLever);
     let is_told = |migration: &v1::Migration| {
-        migration.history.iter().any(|change| change.reason.contains("so it is with `loner`"))
+        migration.history.iter().any(|change| change.reason.contains("affects `loner`"))
     };
     let mut tries = 0;
     while !is_told(&get(&mut migrations).await) {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope};
 use berth_server::reconcile::{
-    Authority, Cursor, Enforced, EnrollmentRow, IdentityRow, Listing, MayWrite, RegistrationRow, Trouble,
+    Authority, Cursor, EnrollmentRecord, EnrollmentRow, IdentityRow, Listing, MayWrite, RegistrationRow,
+    SkippedWrites, Trouble, WriteMethod,
 };
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -211,23 +212,29 @@ impl Authority for Scripted {
         Box::pin(self.answer(false, say))
     }
 
-    /// Reads, and then writes.
-    fn enforce<'a>(
+    fn read_enrollment<'a>(
         &'a self,
         _: &'a Scope,
-        _: &'a RegistrationId,
-        _: &'a HubName,
-        leave: &'a MayWrite<'a>,
-    ) -> BoxFuture<'a, Result<Enforced, Trouble>> {
+        id: &'a RegistrationId,
+    ) -> BoxFuture<'a, Result<Option<EnrollmentRecord>, Trouble>> {
+        let (state, policy) = (RegistrationSeen::Unassigned, Default::default());
+        let record = EnrollmentRecord { registration: id.clone(), state, policy, body: None };
+        Box::pin(self.answer(false, |_| Ok(Some(record))))
+    }
+
+    fn write_enrollments<'a>(
+        &'a self,
+        _: &'a Scope,
+        _: Vec<(EnrollmentRecord, HubName)>,
+        _: WriteMethod,
+        permit: &'a MayWrite<'a>,
+    ) -> BoxFuture<'a, Result<SkippedWrites, Trouble>> {
         Box::pin(async move {
-            self.answer(false, |_| ()).await;
             self.begun.send_modify(|begun| *begun += 1);
             self.writes_held.subscribe().wait_for(|held| !held).await.unwrap();
-            if let Err(no_write) = leave() {
-                return Ok(Enforced::Fenced(no_write));
-            }
+            permit()?;
             self.script.lock().written += 1;
-            Ok(Enforced::Written)
+            Ok(SkippedWrites::default())
         })
     }
 

@@ -339,7 +339,7 @@ async fn a_listing_that_its_hub_contradicts_is_not_gone_by() {
     assert_eq!((sweep.state(), sweep.distrusted_listings), (SweepState::Incomplete, 1), "{sweep:?}");
     assert_eq!((sweep.verified, sweep.found.len()), (0, 0), "what it lacks is left alone: {sweep:?}");
     let problem = format!(
-        "hub `{HUB_1}` could not be compared: its listing lacks 101 of 141 devices, and 32 of 32 that were looked for are there"
+        "hub `{HUB_1}` could not be compared: its listing lacks 101 of 141 devices, and 32 of 32 sampled devices exist"
     );
     assert_eq!(sweep.problems, [problem]);
     let line = format!("berth_azure_listings_distrusted_total{{place=\"{HUB_1}\"}}");
@@ -379,7 +379,7 @@ async fn a_provisioning_service_that_lists_too_little_is_not_gone_by_either() {
     play.stage.authority.forget_enrollments();
     let sweep = play.sweep().await;
     assert_eq!((sweep.state(), sweep.distrusted_listings, sweep.verified), (SweepState::Incomplete, 1, 0));
-    let problem = "its listing lacks 120 of 120 devices, and 32 of 32 that were looked for are there";
+    let problem = "its listing lacks 120 of 120 devices, and 32 of 32 sampled devices exist";
     assert!(sweep.problems[0].contains(problem) && sweep.problems[0].contains(SCOPE), "{sweep:?}");
     play.stage.stop().await;
 }

@@ -6,7 +6,7 @@ use berth_core::{
     Revision, ScopeName, ScopePatch, StampPatch, Timestamp, TopologyEdit,
 };
 
-use super::super::seen::hash;
+use super::super::names::hash;
 use super::*;
 
 /// The device's hub, another hub, and a hub that is not in the topology.
@@ -70,8 +70,8 @@ impl Fixture {
         }
     }
 
-    fn registered(&self, seen: &RegistrationSeen, mapping: Option<&Mapping>) -> Option<Suspect> {
-        compare_registration(&self.topology, &self.scope, &id("d"), seen, &device("d"), mapping)
+    fn registered(&self, state: &RegistrationSeen, mapping: Option<&Mapping>) -> Option<Suspect> {
+        compare_registration(&self.topology, &self.scope, &id("d"), state, &device("d"), mapping)
     }
 
     fn enrolled(&self, row: &EnrollmentRow, mapping: Option<&Mapping>) -> Option<Suspect> {
@@ -124,11 +124,11 @@ fn disabled_enrollment_of_assigned_device_is_suspect() {
 #[test]
 fn enrollment_with_registration_compares_as_registration() {
     let fixture = Fixture::new();
-    for seen in HUBLESS.into_iter().chain([assigned(HUBS[0], "d"), assigned(HUBS[1], "d")]) {
-        let row = EnrollmentRow { seen: Some(seen.clone()), ..row(true) };
+    for state in HUBLESS.into_iter().chain([assigned(HUBS[0], "d"), assigned(HUBS[1], "d")]) {
+        let row = EnrollmentRow { seen: Some(state.clone()), ..row(true) };
         for mapping in STATUSES.iter().map(|status| Some(fixture.mapping(*status))).chain([None]) {
-            let expected = fixture.registered(&seen, mapping.as_ref());
-            assert_eq!(fixture.enrolled(&row, mapping.as_ref()), expected, "{seen:?} {mapping:?}");
+            let expected = fixture.registered(&state, mapping.as_ref());
+            assert_eq!(fixture.enrolled(&row, mapping.as_ref()), expected, "{state:?} {mapping:?}");
         }
     }
 }
@@ -136,8 +136,8 @@ fn enrollment_with_registration_compares_as_registration() {
 #[test]
 fn unmapped_registration_is_suspect_if_assigned() {
     let fixture = Fixture::new();
-    for seen in HUBLESS {
-        assert_eq!(fixture.registered(&seen, None), None, "{seen:?}");
+    for state in HUBLESS {
+        assert_eq!(fixture.registered(&state, None), None, "{state:?}");
     }
     for hub in HUBS {
         let expected = Suspect::Unmapped(device("D-1"), id("d"), fixture.scope.no);
@@ -164,17 +164,17 @@ fn registration_that_differs_from_mapping_is_suspect() {
         (RegistrationSeen::Failed { updated: None }, &[Failed]),
         (RegistrationSeen::NotEnrolled, &[]),
     ];
-    for (seen, agrees) in cases {
+    for (state, agrees) in cases {
         for status in STATUSES {
             let mapping = fixture.mapping(*status);
             let expected = (!agrees.contains(status)).then(|| Suspect::Mismatch(device("d")));
-            assert_eq!(fixture.registered(&seen, Some(&mapping)), expected, "{seen:?} {status:?}");
+            assert_eq!(fixture.registered(&state, Some(&mapping)), expected, "{state:?} {status:?}");
             for scope in [Some(fixture.other.no), None] {
                 let mapping = Mapping { scope, ..mapping.clone() };
                 assert_eq!(
-                    fixture.registered(&seen, Some(&mapping)),
+                    fixture.registered(&state, Some(&mapping)),
                     None,
-                    "belongs to another scope: {seen:?}"
+                    "belongs to another scope: {state:?}"
                 );
             }
         }

@@ -1,0 +1,38 @@
+//! The reasons that a migration's history shows for the driver's steps.
+
+use berth_core::Verb;
+use berth_core::migration::{Migration, Mode, THINKING_SECONDS};
+
+use crate::migrate::members::ACTOR;
+
+pub(super) fn step_reason(migration: &Migration, verb: &Verb) -> String {
+    let tally = migration.tally();
+    let is_cut_over = migration.spec.mode == Mode::CutOver;
+    match verb {
+        Verb::Open => "automatic: staging all devices that match the selector".to_owned(),
+        Verb::Start { .. } => format!("automatic: {} members are staged", tally.all()),
+        Verb::Release(_) if is_cut_over => {
+            format!("automatic: {} members of earlier waves have settled", tally.agreed())
+        }
+        Verb::Release(_) => format!("automatic: {} members have arrived", tally.at(true)),
+        Verb::Settle if is_cut_over => format!("all {} members are at their targets", tally.at(true)),
+        Verb::Settle => format!("{} of {} members have arrived", tally.at(true), tally.all()),
+        Verb::Complete { .. } if is_cut_over => {
+            let minutes = THINKING_SECONDS / 60;
+            format!("automatic: all {} members have settled, {minutes} min after the last flip", tally.all())
+        }
+        Verb::Complete { .. } => format!("automatic: all {} members have arrived", tally.all()),
+        _ => inherited_reason(migration),
+    }
+}
+
+/// Repeats the actor and reason of the latest history entry of the current phase.
+fn inherited_reason(migration: &Migration) -> String {
+    let entry = migration.history.values().rev().find(|change| change.phase == migration.head.phase);
+    match entry {
+        Some(entry) if entry.actor == ACTOR => entry.reason.clone(),
+        Some(entry) if entry.reason.is_empty() => format!("requested by {}", entry.actor),
+        Some(entry) => format!("requested by {}: {}", entry.actor, entry.reason),
+        None => String::new(),
+    }
+}

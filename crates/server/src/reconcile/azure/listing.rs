@@ -1,0 +1,57 @@
+//! Pages of Azure's listings. Rows can be stale, so callers verify them before acting.
+
+use berth_core::reconcile::RegistrationSeen;
+use berth_core::{DeviceId, RegistrationId};
+
+/// Requested page size. IoT Hub allows at most 1,000. DPS documents no limit and may return fewer rows.
+pub const PAGE_ROWS: u32 = 1_000;
+
+/// Maximum pages of one listing: ten times the largest hub, if pages are full (IoT Hub, quotas).
+pub const PAGES_MAX: u32 = 10_000;
+
+/// An opaque continuation token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cursor(pub String);
+
+/// One page of a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listing<T> {
+    /// In no particular order.
+    pub rows: Vec<T>,
+    /// Number of rows that could not be parsed. A device that is absent from `rows` may be one of them.
+    // RENAME odd=malformed
+    pub odd: usize,
+    /// `None` on the last page.
+    pub next: Option<Cursor>,
+}
+
+/// An individual enrollment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EnrollmentRow {
+    pub registration: RegistrationId,
+    pub device: DeviceId,
+    pub is_disabled: bool,
+    /// The registration state, which DPS usually omits from query results (DPS REST API, query).
+    // RENAME seen=state
+    pub seen: Option<RegistrationSeen>,
+}
+
+impl EnrollmentRow {
+    pub(crate) fn ids(&self) -> (DeviceId, RegistrationId) {
+        (self.device.clone(), self.registration.clone())
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegistrationRow {
+    pub registration: RegistrationId,
+    // RENAME seen=state
+    pub seen: RegistrationSeen,
+}
+
+/// An identity in a hub's registry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IdentityRow {
+    pub device: DeviceId,
+    pub is_enabled: bool,
+}

@@ -1,0 +1,6 @@
+//! The reconciler's interface to DPS and hubs, and its REST implementation.
+
+pub mod authority;
+pub mod client;
+mod enrollment_writer;
+pub mod listing;

@@ -1,0 +1,7 @@
+//! Makes DPS and devices follow the directory.
+
+pub mod enforce;
+mod member;
+pub mod nudge;
+pub mod sample;
+pub mod writer;

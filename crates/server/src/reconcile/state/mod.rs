@@ -1,0 +1,46 @@
+//! The reconciler's in-memory state. None of it is replicated.
+
+pub mod budget;
+pub mod cache;
+pub mod drifts;
+pub mod exhausted;
+pub mod nudges;
+pub mod scans;
+pub mod singleflight;
+pub mod sweep;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use berth_core::member_check::CachedEnrollment;
+use berth_core::{DeviceId, HubNo, RegistrationId, ScopeNo};
+
+use self::budget::Budgets;
+use self::cache::EpochCache;
+use self::drifts::DriftList;
+use self::nudges::NudgeHistory;
+use self::scans::ScanState;
+
+/// The state that belongs to one term of leadership.
+#[derive(Default)]
+pub struct TermState {
+    pub term: u64,
+    pub budgets: Budgets,
+    /// Recent findings, so that repeated reports cause one Azure query.
+    pub findings: EpochCache<DeviceId>,
+    /// Recent findings for devices that are not in the directory.
+    pub absent: EpochCache<(ScopeNo, DeviceId)>,
+    pub drifts: DriftList,
+    /// Registration IDs that the directory does not store, each with the time it was read.
+    pub ids: HashMap<(ScopeNo, DeviceId), (RegistrationId, u64)>,
+    pub scans: BTreeMap<ScopeNo, ScanState>,
+    /// Each device's destination and the state of its enrollment.
+    pub enrollments: EpochCache<DeviceId, (HubNo, CachedEnrollment)>,
+    /// Devices whose enrollments are written one at a time, because DPS rejected their whole batch.
+    pub unbatched: EpochCache<DeviceId, ()>,
+    /// Scopes whose DPS has called the allocation hook.
+    pub hooked: BTreeSet<ScopeNo>,
+    pub nudged: EpochCache<DeviceId, NudgeHistory>,
+    /// The reasons why members have not settled.
+    pub blocked: EpochCache<DeviceId, Arc<str>>,
+}

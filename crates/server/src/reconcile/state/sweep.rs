@@ -1,0 +1,216 @@
+//! The options, plan and progress of a sweep.
+
+use std::collections::BTreeMap;
+
+use berth_core::reconcile::DriftClass;
+use berth_core::{HubName, HubNo, RequestId, ScopeName, ScopeNo};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+/// Maximum number of problems in a report.
+const PROBLEMS_MAX: usize = 32;
+/// Expected reads per suspect, for the time estimate.
+const READS_PER_SUSPECT: u64 = 2;
+
+/// A DPS instance or hub that a sweep lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum SweepTarget {
+    Scope(ScopeNo),
+    Hub(HubNo),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum SweepState {
+    #[default]
+    Running,
+    Completed,
+    /// Some targets could not be compared. The report's problems give the reasons.
+    Incomplete,
+    /// The node lost leadership. The next leader starts a new sweep.
+    Interrupted,
+    Cancelled,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum SweepPhase {
+    /// Listing DPS instances and hubs, and verifying suspicious rows.
+    #[default]
+    Listing,
+    /// Scanning the directory for devices that the listings lack.
+    Walking,
+    /// Verifying older drift entries.
+    Rechecking,
+    Ended,
+}
+
+/// The estimated cost of listing one target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SweepPlan {
+    pub(crate) target: SweepTarget,
+    /// Name of the scope or hub.
+    pub name: String,
+    /// Devices that the directory has at the target.
+    pub devices: u64,
+    /// Expected pages, if Azure has the same number of devices.
+    pub pages: u64,
+    /// Budget in pages per minute.
+    pub per_minute: u64,
+}
+
+impl SweepPlan {
+    /// True for a hub, false for the DPS instance of a scope.
+    pub fn is_hub(&self) -> bool {
+        matches!(self.target, SweepTarget::Hub(_))
+    }
+
+    /// Estimates the number of listed names. DPS lists both enrollments and registrations, and some devices
+    /// are new.
+    pub(crate) fn expected_names(&self) -> u64 {
+        self.devices * 2 + 1_000
+    }
+
+    // RENAME takes_ms=duration_ms
+    pub fn takes_ms(&self) -> u64 {
+        time_for_calls_ms(self.pages, self.per_minute)
+    }
+}
+
+fn time_for_calls_ms(calls: u64, per_minute: u64) -> u64 {
+    calls.saturating_mul(60_000) / per_minute.max(1)
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SweepReport {
+    /// Sequence number since this node started.
+    pub number: u64,
+    pub state: SweepState,
+    pub phase: SweepPhase,
+    /// Unix time.
+    // RENAME began_ms=started_ms
+    pub began_ms: u64,
+    pub ended_ms: Option<u64>,
+    /// Only this scope's DPS instance and its linked hubs.
+    pub scope: Option<ScopeName>,
+    /// Only this hub.
+    pub hub: Option<HubName>,
+    /// Pages read.
+    pub pages: u64,
+    /// The estimate at the start.
+    pub pages_expected: u64,
+    /// Rows read.
+    pub rows: u64,
+    /// Rows that could not be parsed.
+    // RENAME odd_rows=malformed_rows
+    pub odd_rows: u64,
+    /// Directory entries compared with the listings.
+    pub walked: u64,
+    /// Suspects that wait for verification.
+    pub waiting: u64,
+    /// Suspects verified.
+    pub verified: u64,
+    /// Unrepaired drift by class.
+    pub found: BTreeMap<DriftClass, u64>,
+    /// Mappings changed to match Azure.
+    pub repaired: u64,
+    /// Devices added to the directory.
+    pub adopted: u64,
+    /// Placements released because the device never registered.
+    pub released: u64,
+    /// Enrollments changed to match the directory.
+    pub enforced: u64,
+    /// Devices that could not be verified.
+    pub unverified: u64,
+    /// Listings ignored because a sample contradicted them.
+    pub distrusted: u64,
+    pub problems: Vec<String>,
+    pub(crate) left_ms: u64,
+}
+
+impl SweepReport {
+    /// Returns the estimated remaining time of a running sweep.
+    // RENAME left_ms=remaining_ms
+    pub fn left_ms(&self) -> Option<u64> {
+        (self.state == SweepState::Running).then_some(self.left_ms)
+    }
+
+    // RENAME found_in_all=drift_total
+    pub fn found_in_all(&self) -> u64 {
+        self.found.values().sum()
+    }
+
+    pub(crate) fn metric_label(&self) -> &str {
+        match (&self.scope, &self.hub) {
+            (Some(scope), _) => scope.as_str(),
+            (None, Some(hub)) => hub.as_str(),
+            (None, None) => "all",
+        }
+    }
+
+    pub(crate) fn add_problem(&mut self, problem: String) {
+        if self.problems.len() < PROBLEMS_MAX {
+            self.problems.push(problem);
+        }
+    }
+
+    pub(crate) fn end(&mut self, state: SweepState, now_ms: u64) {
+        (self.state, self.phase, self.ended_ms, self.left_ms) = (state, SweepPhase::Ended, Some(now_ms), 0);
+        self.waiting = 0;
+    }
+
+    /// Updates the time estimate from each target's remaining pages and pages per minute.
+    pub(crate) fn update_estimate(
+        &mut self,
+        targets: impl Iterator<Item = (u64, u64)>,
+        reads_per_minute: u64,
+    ) {
+        let pages_ms =
+            targets.map(|(pages, per_minute)| time_for_calls_ms(pages, per_minute)).max().unwrap_or(0);
+        self.left_ms = pages_ms + time_for_calls_ms(self.waiting * READS_PER_SUSPECT, reads_per_minute);
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+// RENAME SweepOrder=SweepOptions
+pub struct SweepOrder {
+    /// Only this scope's DPS instance and the hubs linked to it.
+    pub scope: Option<ScopeNo>,
+    /// Only this hub.
+    pub hub: Option<HubNo>,
+    /// Lets a retry find the sweep that the first attempt started.
+    pub request_id: Option<RequestId>,
+}
+
+/// Connects the API with the task that runs sweeps. A node runs at most one sweep at a time.
+#[derive(Debug, Default)]
+pub struct SweepControl {
+    pub slot: Mutex<SweepSlot>,
+    pub requested: Notify,
+    pub cancelled: watch::Sender<bool>,
+}
+
+/// The node's latest sweep.
+#[derive(Debug, Default)]
+pub struct SweepSlot {
+    /// Set until the sweep task picks up the request.
+    pub options: Option<SweepOrder>,
+    pub last: Option<SweepReport>,
+    pub request_id: Option<RequestId>,
+    pub number: u64,
+    pub term: u64,
+}
+
+impl SweepControl {
+    pub fn is_cancelled(&self) -> bool {
+        *self.cancelled.borrow()
+    }
+
+    pub async fn cancelled(&self) {
+        let _ = self.cancelled.subscribe().wait_for(|cancelled| *cancelled).await;
+    }
+
+    pub fn update_report(&self, change: impl FnOnce(&mut SweepReport)) {
+        if let Some(report) = &mut self.slot.lock().last {
+            change(report);
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Compares single devices with Azure.
+
+pub mod device;
+pub mod forward;
+pub mod operator;
+mod read_through;
+mod registry;
+mod secondary;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,123 @@
+//! Checks that a normal verification omits: an identity on a foreign hub, a disabled enrollment of an enabled device,
+//! and devices without DPS. They update the drift list and never change a mapping.
+
+use berth_core::reconcile::{
+    Absence, Drift, DriftClass, IdentitySeen, REMEMBER_DRIFT_MS, REMEMBER_NEGATIVE_MS, RegistrationSeen,
+    Side, Verdict, Why,
+};
+use berth_core::{DeviceId, Epoch, Hub, Mapping, ScopeNo, Status};
+
+use crate::reconcile::outcome::{Finding, Found, QueryError, QueryResult};
+use crate::reconcile::reconciler::{Reconciler, directory_side};
+use crate::reconcile::state::drifts::Aspect;
+
+impl Reconciler {
+    /// Checks whether `hub` has an identity of a device that is not mapped to it.
+    pub(crate) async fn check_stray_identity(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        hub: &Hub,
+    ) -> QueryResult<Found> {
+        let mapping = self.mapping(device)?;
+        let ours = mapping
+            .as_ref()
+            .map(|mapping| directory_side(&self.directory.newest(), mapping))
+            .unwrap_or_default();
+        // The device's main drift entry may already name this hub.
+        let drifted_to =
+            self.with_term(term, |state| state.drifts.get(device, Aspect::Own)?.drift.theirs.hub.clone());
+        let name = Some(hub.name.clone());
+        let status = match ours.hub == name || drifted_to.flatten() == name {
+            true => None,
+            false => identity_status(self.get_identity(term, hub, device).await?),
+        };
+        let class = if mapping.is_some() { DriftClass::Duplicate } else { DriftClass::Orphan };
+        let drift = status.map(|_| Drift { class, ours, theirs: Side { hub: name, status } });
+        Ok(self.update_drift(
+            term,
+            device,
+            Aspect::Left(hub.no),
+            drift,
+            mapping.and_then(|mapping| mapping.scope),
+        ))
+    }
+
+    /// Checks whether an enabled device has a disabled enrollment.
+    pub(crate) async fn check_disabled_enrollment(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        epoch: Epoch,
+    ) -> QueryResult<Found> {
+        let query = self.device_query(term, Why::Sweep, device, epoch)?;
+        let read = || self.authority.enrollment(&query.scope, &query.registration);
+        let drift = match self.dps_gate(term, &query.scope).call("get enrollment", read).await? {
+            Some(state @ RegistrationSeen::Disabled) => match self.judge_with_hub(&query, &state).await? {
+                Verdict::Drift(drift) if drift.class == DriftClass::Disabled => Some(drift),
+                // A normal verification finds any other mismatch.
+                _ => None,
+            },
+            _ => None,
+        };
+        Ok(self.update_drift(term, device, Aspect::Barred, drift, Some(query.scope.no)))
+    }
+
+    /// Compares a device without DPS with its hub. An application that enables or disables such a device must update
+    /// the directory itself.
+    pub(super) async fn verify_by_hub(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> QueryResult<Found> {
+        let snapshot = self.directory.newest();
+        let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else {
+            return Err(QueryError::permanent("the device is in no scope with a DPS host, and on no hub"));
+        };
+        let status = identity_status(self.get_identity(term, hub, device).await?);
+        if status == Some(mapping.status) {
+            self.clear_drift(term, device, Aspect::Own);
+            return Ok(match mapping.status {
+                Status::Disabled => Found::new(Finding::negative(Absence::Disabled), 0),
+                _ => Found::new(Finding::Confirmed, 0),
+            });
+        }
+        let class = if status.is_some() { DriftClass::Disabled } else { DriftClass::Missing };
+        let drift =
+            Drift { class, ours: directory_side(&snapshot, mapping), theirs: Side { hub: None, status } };
+        self.record_drift(term, device, Aspect::Own, &drift, mapping.scope);
+        Ok(match status {
+            None => Found::new(
+                Finding::Negative { kind: Absence::Missing, drift: Some(drift) },
+                REMEMBER_NEGATIVE_MS,
+            ),
+            Some(_) => Found::new(Finding::Drift(drift), REMEMBER_DRIFT_MS),
+        })
+    }
+
+    /// Records or clears one drift entry, and returns the matching finding.
+    pub(super) fn update_drift(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        aspect: Aspect,
+        drift: Option<Drift>,
+        scope: Option<ScopeNo>,
+    ) -> Found {
+        let Some(drift) = drift else {
+            self.clear_drift(term, device, aspect);
+            return Found::new(Finding::Confirmed, 0);
+        };
+        let recorded = self.record_drift(term, device, aspect, &drift, scope);
+        Found::new(recorded.map_or(Finding::Superseded, |()| Finding::Drift(drift)), 0)
+    }
+}
+
+fn identity_status(identity: IdentitySeen) -> Option<Status> {
+    match identity {
+        IdentitySeen::Enabled => Some(Status::Assigned),
+        IdentitySeen::Disabled => Some(Status::Disabled),
+        IdentitySeen::Missing => None,
+    }
+}
