@@ -1,4 +1,4 @@
-//! Devices that register at the emulator, whose DPS asks a node of Berth which hub they get.
+//! Device registrations at an emulated DPS that calls Berth's allocation hook.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,41 +18,41 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::scenarios::Stage;
-use super::{DPS, HUBS, KEY, stage};
+use super::{DPS, HUBS, KEY, start_emulator};
 
 const SCOPE: &str = "0ne00000001";
 const SECRET: &str = "a/secret+of=the-hook";
 
-/// Azure, emulated, and a node that it asks.
-struct World {
+/// The emulator and a node that serves the hook.
+struct HookTest {
     azure: Stage,
-    /// Ends with the emulator.
+    /// Keeps the emulator running.
     _running: Arc<Running>,
     dps: dps::Service,
     client: Client,
     node: Option<Node>,
     settings: Settings,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
-impl World {
+impl HookTest {
     async fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let (azure, running) = stage(&folder).await;
+        let dir = tempfile::tempdir().unwrap();
+        let (azure, running) = start_emulator(&dir).await;
         azure.controls.assign_slowly(false).await.unwrap();
         let transport = Transport::new(azure.endpoints.clone()).unwrap();
         let client = Client::new(transport, Arc::clone(&azure.surroundings)).within(Duration::from_secs(60));
         let credential = Credential::connection_string(azure.dps.clone()).unwrap();
         let dps = dps::Service::new(client.clone(), HostName::new(DPS).unwrap(), credential);
-        let secret = folder.path().join("hook-secret");
+        let secret = dir.path().join("hook-secret");
         std::fs::write(&secret, SECRET).unwrap();
-        let ca = folder.path().join("ca.pem");
+        let ca = dir.path().join("ca.pem");
         std::fs::write(&ca, running.ca_pem()).unwrap();
         let hub = |name: &str, file: &str| {
-            (name.to_owned(), format!("file:{}", folder.path().join(file).display()))
+            (name.to_owned(), format!("file:{}", dir.path().join(file).display()))
         };
         let settings = Settings {
-            data_dir: Some(folder.path().join("data")),
+            data_dir: Some(dir.path().join("data")),
             listen: Some("127.0.0.1:0".to_owned()),
             peer_listen: Some("127.0.0.1:0".to_owned()),
             http_listen: Some("127.0.0.1:0".to_owned()),
@@ -66,26 +66,26 @@ impl World {
             ..Settings::default()
         };
         let node = start(&settings).await;
-        let mut world =
-            Self { azure, _running: running, dps, client, node: Some(node), settings, _folder: folder };
-        let reference = format!("file:{}", world._folder.path().join("dps").display());
-        world.apply(HUBS.map(|name| (name, 100)), Some(reference)).await;
-        world
+        let mut test =
+            Self { azure, _running: running, dps, client, node: Some(node), settings, _dir: dir };
+        let reference = format!("file:{}", test._dir.path().join("dps").display());
+        test.apply(HUBS.map(|name| (name, 100)), Some(reference)).await;
+        test
     }
 
     fn node(&self) -> &Node {
         self.node.as_ref().unwrap()
     }
 
-    /// The hubs with so many seats.
+    /// Applies a topology with the given hard capacity for each hub.
     async fn apply(&mut self, hubs: [(&str, u64); 2], credential_ref: Option<String>) {
-        let hub = |(name, seats): (&str, u64)| v1::DesiredHub {
+        let hub = |(name, capacity): (&str, u64)| v1::DesiredHub {
             name: name.to_owned(),
             stamp: Some("prod-1".to_owned()),
             tier: Some(v1::HubTier::S3 as i32),
             units: Some(1),
             capacity: Some(v1::DesiredCapacity {
-                hard: Some(v1::DesiredLimit { devices: Some(seats) }),
+                hard: Some(v1::DesiredLimit { devices: Some(capacity) }),
                 ..v1::DesiredCapacity::default()
             }),
             ..v1::DesiredHub::default()
@@ -107,7 +107,7 @@ impl World {
         TopologyServiceClient::connect(address).await.unwrap().apply(request).await.unwrap();
     }
 
-    /// An enrollment whose webhook is the node, as it is reached now.
+    /// Creates or replaces an enrollment whose webhook is the node's current address.
     async fn enroll(&self, id: &str, device: Option<&str>, code: &str) {
         let url =
             format!("http://{}/hooks/dps/allocate?scope={SCOPE}&code={code}", self.node().addresses().http);
@@ -132,14 +132,14 @@ impl World {
         device.register(None).await.unwrap()
     }
 
-    async fn assigned(&self, id: &str) -> (String, String) {
+    async fn expect_assigned(&self, id: &str) -> (String, String) {
         let operation = self.register(id).await;
         let state = operation.registration_state.clone().unwrap_or_else(|| panic!("{operation:?}")).state;
         assert_eq!(operation.status, dps::RegistrationStatus::Assigned, "{operation:?}");
         (state.assigned_hub.unwrap().to_string(), state.device_id.unwrap().to_string())
     }
 
-    fn row(&self, device: &str) -> Option<String> {
+    fn mapped_hub(&self, device: &str) -> Option<String> {
         let snapshot = self.node().directory().newest();
         let mapping = snapshot.device(&device.parse::<DeviceId>().unwrap()).unwrap()?;
         mapping.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| hub.name.to_string())
@@ -155,20 +155,20 @@ async fn start(settings: &Settings) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn devices_land_where_berth_places_them() {
-    let mut world = World::start().await;
-    world.apply([(HUBS[0], 101), (HUBS[1], 100)], None).await;
-    world.enroll("Pump-1", None, "a%2Fsecret%2Bof%3Dthe-hook").await;
-    world.enroll("valve-2", Some("Valve#2"), SECRET).await;
-    assert_eq!(world.assigned("Pump-1").await, (HUBS[0].to_owned(), "Pump-1".to_owned()));
+async fn devices_register_on_the_hub_that_the_hook_chooses() {
+    let mut test = HookTest::start().await;
+    test.apply([(HUBS[0], 101), (HUBS[1], 100)], None).await;
+    test.enroll("Pump-1", None, "a%2Fsecret%2Bof%3Dthe-hook").await;
+    test.enroll("valve-2", Some("Valve#2"), SECRET).await;
+    assert_eq!(test.expect_assigned("Pump-1").await, (HUBS[0].to_owned(), "Pump-1".to_owned()));
     // The first hub is full now.
-    world.apply([(HUBS[0], 1), (HUBS[1], 1)], None).await;
-    assert_eq!(world.assigned("valve-2").await, (HUBS[1].to_owned(), "Valve#2".to_owned()));
-    assert_eq!(world.row("Pump-1").as_deref(), Some(HUBS[0]));
-    assert_eq!(world.row("Valve#2").as_deref(), Some(HUBS[1]));
+    test.apply([(HUBS[0], 1), (HUBS[1], 1)], None).await;
+    assert_eq!(test.expect_assigned("valve-2").await, (HUBS[1].to_owned(), "Valve#2".to_owned()));
+    assert_eq!(test.mapped_hub("Pump-1").as_deref(), Some(HUBS[0]));
+    assert_eq!(test.mapped_hub("Valve#2").as_deref(), Some(HUBS[1]));
 
-    // What was placed is confirmed by Azure's word, and by nothing less.
-    let address = format!("http://{}", world.node().addresses().client);
+    // The mapping stays `Enrolling` until Azure confirms it.
+    let address = format!("http://{}", test.node().addresses().client);
     let mut devices = DeviceServiceClient::connect(address.clone()).await.unwrap();
     let get = |id: &str| v1::GetRequest {
         device: Some(v1::get_request::Device::DeviceId(id.to_owned())),
@@ -183,22 +183,22 @@ async fn devices_land_where_berth_places_them() {
         observation: v1::HubObservation::NotFound as i32,
     };
     let mut lookups = v1::lookup_service_client::LookupServiceClient::connect(address).await.unwrap();
-    let answer = lookups.report(report).await.unwrap().into_inner();
-    assert_eq!(answer.finding(), v1::ReportFinding::Changed, "{answer:?}");
+    let response = lookups.report(report).await.unwrap().into_inner();
+    assert_eq!(response.finding(), v1::ReportFinding::Changed, "{response:?}");
     let confirmed = devices.get(get("Valve#2")).await.unwrap().into_inner().mapping.unwrap();
     assert_eq!((confirmed.status(), confirmed.epoch), (v1::MappingStatus::Assigned, placed.epoch + 1));
 
-    // No room: DPS asks again and again, and the device waits; with room it lands.
-    world.enroll("late-3", None, SECRET).await;
+    // Both hubs are full. DPS retries the hook until there is capacity.
+    test.enroll("late-3", None, SECRET).await;
     let waiting = {
         let key = DeviceKey::Held(SharedKey::decode(&Secret::new(KEY.to_owned())).unwrap());
-        let (host, scope) = (world.azure.device_host.clone(), world.azure.id_scope.clone());
+        let (host, scope) = (test.azure.device_host.clone(), test.azure.id_scope.clone());
         let id = RegistrationId::new("late-3").unwrap();
-        let device = dps::Device::new(world.client.clone(), host, scope, id, key).unwrap();
+        let device = dps::Device::new(test.client.clone(), host, scope, id, key).unwrap();
         tokio::spawn(async move { device.register(None).await })
     };
-    let refused = || {
-        let metrics = world.node().addresses().http;
+    let was_rejected = || {
+        let metrics = test.node().addresses().http;
         async move {
             let mut stream = tokio::net::TcpStream::connect(metrics).await.unwrap();
             use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -208,34 +208,34 @@ async fn devices_land_where_berth_places_them() {
             text.contains("berth_hook_allocations_total{outcome=\"no_room\"} 1")
         }
     };
-    while !refused().await {
+    while !was_rejected().await {
         tokio::task::yield_now().await;
     }
-    assert_eq!(world.row("late-3"), None);
-    world.apply([(HUBS[0], 1), (HUBS[1], 9)], None).await;
+    assert_eq!(test.mapped_hub("late-3"), None);
+    test.apply([(HUBS[0], 1), (HUBS[1], 9)], None).await;
     let operation = waiting.await.unwrap().unwrap();
     assert_eq!(operation.registration_state.unwrap().state.assigned_hub.unwrap().as_str(), HUBS[1]);
 
-    // The node starts again; the device registers again, with room on either hub, and stays.
-    world.node.take().unwrap().shutdown().await;
-    world.node = Some(start(&world.settings).await);
-    world.apply([(HUBS[0], 900), (HUBS[1], 9)], None).await;
-    world.enroll("valve-2", Some("Valve#2"), SECRET).await;
-    assert_eq!(world.assigned("valve-2").await, (HUBS[1].to_owned(), "Valve#2".to_owned()));
-    assert_eq!(world.row("Valve#2").as_deref(), Some(HUBS[1]));
-    world.node.unwrap().shutdown().await;
+    // After a node restart, the device keeps its hub although the other hub has more free capacity.
+    test.node.take().unwrap().shutdown().await;
+    test.node = Some(start(&test.settings).await);
+    test.apply([(HUBS[0], 900), (HUBS[1], 9)], None).await;
+    test.enroll("valve-2", Some("Valve#2"), SECRET).await;
+    assert_eq!(test.expect_assigned("valve-2").await, (HUBS[1].to_owned(), "Valve#2".to_owned()));
+    assert_eq!(test.mapped_hub("Valve#2").as_deref(), Some(HUBS[1]));
+    test.node.unwrap().shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_secret_and_a_hub_that_is_not_linked_fail_the_registration() {
-    let world = World::start().await;
-    world.enroll("pump-1", None, "wrong").await;
-    let failed = world.register("pump-1").await;
+async fn wrong_secret_or_unlinked_hub_fails_registration() {
+    let test = HookTest::start().await;
+    test.enroll("pump-1", None, "wrong").await;
+    let failed = test.register("pump-1").await;
     assert_eq!(failed.status, dps::RegistrationStatus::Failed, "{failed:?}");
     assert_eq!(failed.registration_state.unwrap().state.error_code, Some(400_209));
-    assert_eq!(world.row("pump-1"), None);
+    assert_eq!(test.mapped_hub("pump-1"), None);
     // The directory has the device on a hub that the enrollment does not allow.
-    let address = format!("http://{}", world.node().addresses().client);
+    let address = format!("http://{}", test.node().addresses().client);
     let assignment = v1::DeviceAssignment {
         device_id: "pump-2".to_owned(),
         hub: HUBS[0].to_owned(),
@@ -244,17 +244,17 @@ async fn a_wrong_secret_and_a_hub_that_is_not_linked_fail_the_registration() {
     };
     let assign = v1::AssignRequest { assignment: Some(assignment), ..v1::AssignRequest::default() };
     DeviceServiceClient::connect(address).await.unwrap().assign(assign).await.unwrap();
-    world.enroll("pump-2", None, SECRET).await;
+    test.enroll("pump-2", None, SECRET).await;
     let id = RegistrationId::new("pump-2").unwrap();
-    let mut enrollment = world.dps.enrollment(&id).await.unwrap();
-    enrollment.attestation = world.dps.attestation(&id).await.unwrap();
+    let mut enrollment = test.dps.enrollment(&id).await.unwrap();
+    enrollment.attestation = test.dps.attestation(&id).await.unwrap();
     enrollment.iot_hubs = Some(vec![HostName::new(HUBS[1]).unwrap()]);
-    world.dps.put_enrollment(&enrollment, &IfMatch::Any).await.unwrap();
-    let failed = world.register("pump-2").await;
+    test.dps.put_enrollment(&enrollment, &IfMatch::Any).await.unwrap();
+    let failed = test.register("pump-2").await;
     assert_eq!(failed.status, dps::RegistrationStatus::Failed, "{failed:?}");
     let state = failed.registration_state.unwrap().state;
     assert_eq!(state.error_code, Some(400_207));
     assert!(state.error_message.unwrap().contains("409"), "{:?}", failed.status);
-    assert_eq!(world.row("pump-2").as_deref(), Some(HUBS[0]), "the mapping stands");
-    world.node.unwrap().shutdown().await;
+    assert_eq!(test.mapped_hub("pump-2").as_deref(), Some(HUBS[0]), "the mapping must not change");
+    test.node.unwrap().shutdown().await;
 }

@@ -1,7 +1,9 @@
-//! Berth's client of Azure and Berth's emulator of Azure, which share no line of code, over real TCP and TLS: the
-//! scenario that Azure's own SDKs are taken through as well.
+//! Tests of Berth against the Azure emulator, over TCP and TLS.
+//!
+//! This file runs `berth-azure` through the same scenario as the official Azure SDKs. The client and the
+//! emulator share no code.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
-// The scenario offers more than one caller needs.
+// These tests use only part of the shared module.
 #[allow(dead_code)]
 #[path = "../../crates/azure/tests/scenarios.rs"]
 mod scenarios;
@@ -10,10 +12,10 @@ mod client;
 mod gateway;
 mod hook;
 mod hub_names;
-mod moves;
+mod migrations;
 mod sweep;
 mod traffic;
-mod world;
+mod test_bed;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,26 +33,26 @@ const HUBS: [&str; 2] = ["hub-a.azure-devices.net", "hub-b.azure-devices.net"];
 /// Bytes 0 to 31, as in documented test vectors, and bytes 31 to 0.
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const OTHER_KEY: &str = "Hx4dHBsaGRgXFhUUExIREA8ODQwLCgkIBwYFBAMCAQA=";
-/// What the scenarios of the SDKs run against too.
+/// Emulator configuration, shared with the SDK tests.
 const CONFIG: &str = include_str!("../sdk/emulator.toml");
-/// How long an assignment takes where it is to be slow: longer than a device waits before its first poll.
+/// Duration of a slow assignment. It exceeds the delay before a device's first poll.
 const SLOW_MS: u64 = 2_500;
 
-struct Levers(Arc<Running>);
+struct EmulatorControls(Arc<Running>);
 
-impl Levers {
+impl EmulatorControls {
     fn run(&self, commands: Vec<Command>) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             for command in commands {
-                let told = format!("{command:?}");
-                self.0.command(command).await.map_err(|problem| format!("{told}: {problem}"))?;
+                let description = format!("{command:?}");
+                self.0.command(command).await.map_err(|error| format!("{description}: {error}"))?;
             }
             Ok(())
         })
     }
 }
 
-impl Controls for Levers {
+impl Controls for EmulatorControls {
     fn presence<'a>(
         &'a self,
         hub: &'a HostName,
@@ -63,7 +65,7 @@ impl Controls for Levers {
                 Command::Connect { hub, device: device.clone() },
                 Command::Behave { device, behaviour: Behaviour::Echo },
             ]),
-            // One that never connected has no connection to cut.
+            // `Disconnect` fails if the device never connected.
             Presence::Offline => Box::pin(async {
                 let _ = self.0.command(Command::Disconnect { hub, device }).await;
                 Ok(())
@@ -96,48 +98,48 @@ impl Controls for Levers {
     }
 }
 
-/// A connection string in a file of its own.
-fn connection_string(folder: &Path, name: &str, host: &str, policy: &str, key: &str) -> KeySource {
-    let path = folder.join(name);
+/// Writes a connection string to the file `name`.
+fn connection_string(dir: &Path, name: &str, host: &str, policy: &str, key: &str) -> KeySource {
+    let path = dir.join(name);
     std::fs::write(&path, format!("HostName={host};SharedAccessKeyName={policy};SharedAccessKey={key}"))
         .unwrap();
     KeySource::File(path)
 }
 
-async fn stage(folder: &TempDir) -> (Stage, Arc<Running>) {
+async fn start_emulator(dir: &TempDir) -> (Stage, Arc<Running>) {
     let config = Config::from_toml(CONFIG).unwrap();
     let running = Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await;
     let running = Arc::new(running.unwrap());
     let address = HostName::new(&running.https_address().to_string()).unwrap();
-    let key = |name, host, policy, key| connection_string(folder.path(), name, host, policy, key);
-    let stage = Stage {
+    let key = |name, host, policy, key| connection_string(dir.path(), name, host, policy, key);
+    let bed = Stage {
         endpoints: Endpoints::public().all_at(address).trust_pem(running.ca_pem().as_bytes()).unwrap(),
         surroundings: Arc::new(System::new()),
         dps: key("dps", DPS, "provisioningserviceowner", KEY),
-        dps_wrong_key: key("stranger", DPS, "provisioningserviceowner", OTHER_KEY),
+        dps_wrong_key: key("wrong-key", DPS, "provisioningserviceowner", OTHER_KEY),
         device_host: HostName::new(berth_azure::dps::GLOBAL_HOST).unwrap(),
         id_scope: IdScope::new("0ne00000001").unwrap(),
         hubs: [key("hub-a", HUBS[0], "iothubowner", KEY), key("hub-b", HUBS[1], "iothubowner", KEY)],
-        controls: Arc::new(Levers(Arc::clone(&running))),
+        controls: Arc::new(EmulatorControls(Arc::clone(&running))),
     };
-    (stage, running)
+    (bed, running)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_client_plays_the_scenario_of_the_sdks() {
-    let folder = tempfile::tempdir().unwrap();
-    let (stage, running) = stage(&folder).await;
-    let played = scenarios::play(&stage).await.unwrap_or_else(|failed| panic!("{failed}"));
-    assert_eq!(played.len(), scenarios::steps().len());
+async fn azure_client_passes_the_sdk_scenario() {
+    let dir = tempfile::tempdir().unwrap();
+    let (bed, running) = start_emulator(&dir).await;
+    let steps = scenarios::play(&bed).await.unwrap_or_else(|failed| panic!("{failed}"));
+    assert_eq!(steps.len(), scenarios::steps().len());
     let status = running.command(Command::Status).await.unwrap();
     assert!(matches!(status, Value::Object(_)), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_outage_ends_the_scenario_where_it_begins() {
-    let folder = tempfile::tempdir().unwrap();
-    let (stage, running) = stage(&folder).await;
+async fn hub_outage_fails_the_first_hub_step() {
+    let dir = tempfile::tempdir().unwrap();
+    let (bed, running) = start_emulator(&dir).await;
     running.command(Command::Outage { service: HUBS[0].to_owned(), out: true }).await.unwrap();
-    let failed = scenarios::play(&stage).await.expect_err("a hub that is out went unseen");
+    let failed = scenarios::play(&bed).await.expect_err("the scenario should fail during a hub outage");
     assert_eq!(failed.step, "hub_keeps_identities", "{failed}");
 }

@@ -1,6 +1,6 @@
-//! Apps that call with access tokens of Microsoft Entra ID, as they call a hub.
+//! Gateway authentication with Microsoft Entra ID access tokens.
 
-// It offers more than one test needs.
+// This test uses only part of the shared module.
 #[allow(dead_code)]
 #[path = "../../../crates/gateway/src/entra/issuer.rs"]
 mod issuer;
@@ -12,23 +12,23 @@ use berth_azure::id::HostName;
 use berth_azure::{Credential, Endpoints, HUB_SCOPE, IfMatch, KeySource, StoredToken, System, Transport};
 use berth_gateway::config::{EntraSettings, TlsSettings};
 
-use super::{HOST, Stage, device};
-use crate::world::HUBS;
+use super::{HOST, GatewayTest, device};
+use crate::test_bed::HUBS;
 use issuer::{Issuer, Publisher, TENANT, claims};
 
 const READER: &str = "aaaaaaaa-0000-0000-0000-000000000001";
-const STRANGER: &str = "aaaaaaaa-0000-0000-0000-000000000002";
+const UNAUTHORIZED: &str = "aaaaaaaa-0000-0000-0000-000000000002";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_app_calls_with_an_access_token() {
+async fn access_token_grants_only_the_callers_policy() {
     let issuer = Issuer::new("k1");
     let publisher = Publisher::of(&[&issuer]).await;
-    let made = rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap();
+    let certified = rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap();
     let files = tempfile::tempdir().unwrap();
     let (certificate_file, key_file) = (files.path().join("cert.pem"), files.path().join("key.pem"));
-    std::fs::write(&certificate_file, made.cert.pem()).unwrap();
-    std::fs::write(&key_file, made.signing_key.serialize_pem()).unwrap();
-    let stage = Stage::with(|settings| {
+    std::fs::write(&certificate_file, certified.cert.pem()).unwrap();
+    std::fs::write(&key_file, certified.signing_key.serialize_pem()).unwrap();
+    let test = GatewayTest::with_settings(|settings| {
         settings.tls = TlsSettings { certificate_file: Some(certificate_file), key_file: Some(key_file) };
         settings.entra = EntraSettings {
             tenant: Some(TENANT.to_owned()),
@@ -39,11 +39,11 @@ async fn an_app_calls_with_an_access_token() {
         reader.callers = Some(vec![format!("app:{READER}")]);
     })
     .await;
-    stage.world.agree("a-", HUBS[0], 1).await;
-    let address = HostName::new(&stage.gateway.addresses().calls.to_string()).unwrap();
+    test.bed.seed_and_assign("a-", HUBS[0], 1).await;
+    let address = HostName::new(&test.gateway.addresses().calls.to_string()).unwrap();
     let host = HostName::new(HOST).unwrap();
     let endpoints =
-        Endpoints::public().at(host.clone(), address).trust_pem(made.cert.pem().as_bytes()).unwrap();
+        Endpoints::public().at(host.clone(), address).trust_pem(certified.cert.pem().as_bytes()).unwrap();
     let app = |name: &str, token: String| {
         let file = files.path().join(name);
         std::fs::write(&file, token).unwrap();
@@ -55,21 +55,21 @@ async fn an_app_calls_with_an_access_token() {
     let id = device("a-000000");
     let reader = app("reader", issuer.token(&claims(READER)));
     let identity = reader.identity(&id).await.unwrap();
-    // It may read, and nothing else; who is granted nothing may not even do that.
+    // The reader may only read identities. A caller without a policy has no access.
     let disabled = Identity { status: Some(DeviceStatus::Disabled), ..identity };
-    let stranger = app("stranger", issuer.token(&claims(STRANGER)));
-    for refused in [
+    let unauthorized = app("unauthorized", issuer.token(&claims(UNAUTHORIZED)));
+    for error in [
         reader.put_identity(&disabled, &IfMatch::Any).await.unwrap_err(),
         reader.twin(&id).await.unwrap_err(),
-        stranger.identity(&id).await.unwrap_err(),
+        unauthorized.identity(&id).await.unwrap_err(),
     ] {
-        let told = refused.told_by_azure().unwrap();
-        assert_eq!((told.status, told.name.as_deref()), (401, Some("IotHubUnauthorized")), "{refused}");
+        let details = error.told_by_azure().unwrap();
+        assert_eq!((details.status, details.name.as_deref()), (401, Some("IotHubUnauthorized")), "{error}");
     }
     let forged = app("forged", Issuer::new("k1").token(&claims(READER)));
-    let refused = forged.identity(&id).await.unwrap_err();
-    assert_eq!(refused.told_by_azure().unwrap().name.as_deref(), Some("IotHubUnauthorized"), "{refused}");
-    let metrics = stage.gateway.metrics().unwrap();
+    let error = forged.identity(&id).await.unwrap_err();
+    assert_eq!(error.told_by_azure().unwrap().name.as_deref(), Some("IotHubUnauthorized"), "{error}");
+    let metrics = test.gateway.metrics().unwrap();
     assert!(metrics.contains("berth_gateway_token_key_reads_total{outcome=\"ok\"} 1"), "{metrics}");
-    stage.stop().await;
+    test.stop().await;
 }

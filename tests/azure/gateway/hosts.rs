@@ -17,7 +17,7 @@ async fn every_mix_of_host_names_reaches_the_hub() {
                 .map(|form| format!("h{n}.{}azure-devices.{}", forms[form % 3], ["net", "us", "cn"][n / 27]))
         })
         .collect();
-    let world = World::configured("", |config| {
+    let bed = TestBed::configured("", |config| {
         config.switches.distrust_national_classic_hosts = true;
         let template = config.hubs[0].clone();
         let hub =
@@ -25,15 +25,15 @@ async fn every_mix_of_host_names_reaches_the_hub() {
         config.hubs.extend(cases.iter().map(hub));
     })
     .await;
-    let mut settings = settings(&world);
+    let mut settings = settings(&bed);
     let mut server = AzureConfig {
-        all_at: Some(world.azure.https_address().to_string().parse().unwrap()),
+        all_at: Some(bed.azure.https_address().to_string().parse().unwrap()),
         authority_file: settings.azure.authority_file.clone(),
         ..AzureConfig::default()
     };
     let mut desired = v1::DesiredTopology::default();
     for [name, key, host] in &cases {
-        let path = world.folder.path().join(key);
+        let path = bed.dir.path().join(key);
         std::fs::write(
             &path,
             format!("HostName={host};SharedAccessKeyName=iothubowner;SharedAccessKey={KEY}"),
@@ -54,10 +54,10 @@ async fn every_mix_of_host_names_reaches_the_hub() {
             ..Default::default()
         });
     }
-    world.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
+    bed.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
     let gateway = Gateway::start(Config::from_settings([settings]).unwrap()).await.unwrap();
     gateway.ready().await;
-    let (app, authority) = (app(&world, &gateway, "owner", KEY), AzureAuthority::new(&server).unwrap());
+    let (app, authority) = (app(&bed, &gateway, "owner", KEY), AzureAuthority::new(&server).unwrap());
     let client = berth_azure::Client::new(
         Transport::new(server.endpoints().unwrap()).unwrap(),
         Arc::new(System::new()),
@@ -65,9 +65,9 @@ async fn every_mix_of_host_names_reaches_the_hub() {
     for case @ [name, key, host] in &cases {
         let prefix = format!("{key};pump=");
         let id = format!("{prefix}000000");
-        world.assign_in("", &prefix, key, 1).await;
+        bed.assign_in("", &prefix, key, 1).await;
         let credential =
-            Credential::connection_string(KeySource::File(world.folder.path().join(key))).unwrap();
+            Credential::connection_string(KeySource::File(bed.dir.path().join(key))).unwrap();
         let direct = hub::Service::new(client.clone(), key.parse().unwrap(), credential);
         let is_public_classic = !host.contains("ice.azure") && host.ends_with(".net");
         assert_eq!(direct.host().as_str().contains(".service."), !is_public_classic, "{case:?}");
@@ -77,5 +77,5 @@ async fn every_mix_of_host_names_reaches_the_hub() {
         assert_eq!(seen, Ok(IdentitySeen::Enabled), "{case:?}");
     }
     gateway.shutdown().await;
-    world.stop().await;
+    bed.stop().await;
 }

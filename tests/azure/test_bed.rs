@@ -1,7 +1,7 @@
-//! A node of Berth beside an emulated Azure, over real TCP, for whole stories to be played in.
+//! A test bed of one Berth node and the Azure emulator, connected over TCP.
 //!
-//! Quotas are the documented ones. Time is one clock for both, which jumps whenever the node waits: hours of a paced sweep
-//! pass in seconds, and no call is made that the quotas of that time would not allow.
+//! By default the emulator enforces Azure's documented quotas. Both share a clock that advances whenever the
+//! node sleeps, so a sweep of several hours takes seconds and still respects the quotas.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -25,20 +25,19 @@ use crate::KEY;
 
 pub(super) const SCOPE: &str = "0ne00000001";
 pub(super) const DPS: &str = "dps-a.azure-devices-provisioning.net";
-/// A provisioning service that takes calls, and answers none.
+/// A DPS instance that accepts connections but never responds.
 pub(super) const SILENT_DPS: &str = "dps-silent.azure-devices-provisioning.net";
-/// Two hubs that the scope is linked to, one that it is not, and one that Berth does not know.
+/// Two hubs linked to the scope, one unlinked hub, and one hub that is not in the topology.
 pub(super) const HUBS: [&str; 4] = [
     "hub-a.azure-devices.net",
     "hub-b.azure-devices.net",
     "hub-c.azure-devices.net",
     "hub-d.azure-devices.net",
 ];
-/// What DPS says of itself to the allocation hook.
 pub(super) const HOOK_SECRET: &str = "a-secret-that-only-dps-knows";
-/// What opens Azure Resource Manager.
+/// Bearer token for Azure Resource Manager.
 pub(super) const ARM_TOKEN: &str = "owner-token";
-/// A profile of Traffic Manager whose answers are remembered for three seconds.
+/// A Traffic Manager profile with a TTL of three seconds.
 const PROFILE: &str = r#"
 [[profiles]]
 subscription = "sub"
@@ -50,14 +49,14 @@ endpoints = [
     { name = "green", target = "green.example.com", weight = 5, enabled = false },
 ]
 "#;
-/// How long a sweep may take by the clock on the wall.
-pub(super) const PATIENCE: Duration = Duration::from_secs(600);
+/// Measured in real time.
+pub(super) const SWEEP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// One time for Azure and the node. It goes on by itself, and jumps over what the node waits for.
+/// The emulator's clock, adapted for the node. `sleep` advances it instead of waiting.
 #[derive(Clone)]
-struct Jumping(Arc<WallClock>);
+struct FastForwardClock(Arc<WallClock>);
 
-impl Clock for Jumping {
+impl Clock for FastForwardClock {
     fn now_ms(&self) -> u64 {
         self.0.now().micros() / 1_000
     }
@@ -72,13 +71,13 @@ impl Clock for Jumping {
     }
 }
 
-/// The same for the client of Azure: tokens end by it, and calls take their own time.
-struct Around {
+/// Time source for the Azure client. Token expiry uses the emulator's clock, and timeouts use real time.
+struct EmulatorEnvironment {
     clock: Arc<WallClock>,
     start: Instant,
 }
 
-impl Surroundings for Around {
+impl Surroundings for EmulatorEnvironment {
     fn elapsed(&self) -> Duration {
         self.start.elapsed()
     }
@@ -100,22 +99,21 @@ impl Surroundings for Around {
     }
 }
 
-pub(super) struct World {
+pub(super) struct TestBed {
     pub(super) clock: Arc<WallClock>,
     pub(super) azure: Running,
     pub(super) dps: dps::Service,
     pub(super) hubs: BTreeMap<&'static str, hub::Service>,
     pub(super) node: Node,
     pub(super) client: Client,
-    pub(super) folder: TempDir,
-    /// Where [`SILENT_DPS`] is.
+    pub(super) dir: TempDir,
+    /// The listener of [`SILENT_DPS`].
     _silent: TcpListener,
-    /// What the node is started with.
     settings: Settings,
     injected: Box<dyn Fn() -> Injected + Send + Sync>,
 }
 
-fn emulator(fleet: &str) -> Config {
+fn emulator_config(fleet: &str) -> Config {
     let policy = format!("primary_key = \"{KEY}\"\n");
     let mut text = format!("listen_http = \"127.0.0.1:0\"\n[[bearers]]\ntoken = \"{ARM_TOKEN}\"\n{PROFILE}");
     for hub in HUBS {
@@ -153,30 +151,32 @@ fn topology() -> v1::DesiredTopology {
     }
 }
 
-impl World {
+impl TestBed {
+    /// Starts with a [`FastForwardClock`]. `fleet` is TOML that is appended to the emulator's configuration.
     pub(super) async fn start(fleet: &str) -> Self {
-        Self::of(emulator(fleet), None).await
+        Self::from_config(emulator_config(fleet), None).await
     }
 
-    /// One in which time goes as it does, and Azure's quotas are raised by this factor; `fleet` says so to the emulator.
-    pub(super) async fn raised(fleet: &str, factor: u32) -> Self {
-        Self::of(emulator(fleet), Some(factor)).await
+    /// Starts with the system clock and the node's quotas multiplied by `factor`. Set the emulator's factor
+    /// in `fleet`.
+    pub(super) async fn real_time(fleet: &str, factor: u32) -> Self {
+        Self::from_config(emulator_config(fleet), Some(factor)).await
     }
 
     /// Like [`Self::start`], with changes to the emulator's configuration.
     pub(super) async fn configured(fleet: &str, edit: impl FnOnce(&mut Config)) -> Self {
-        let mut config = emulator(fleet);
+        let mut config = emulator_config(fleet);
         edit(&mut config);
-        Self::of(config, None).await
+        Self::from_config(config, None).await
     }
 
-    async fn of(config: Config, factor: Option<u32>) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+    async fn from_config(config: Config, factor: Option<u32>) -> Self {
+        let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(WallClock::new());
         let azure = Emulator::start(config, clock.clone(), Arc::new(SystemRandomness)).await.unwrap();
         let address = HostName::new(&azure.http_address().unwrap().to_string()).unwrap();
         let key = |host: &str, policy: &str| {
-            let path = folder.path().join(host);
+            let path = dir.path().join(host);
             let text = format!("HostName={host};SharedAccessKeyName={policy};SharedAccessKey={KEY}");
             std::fs::write(&path, text).unwrap();
             KeySource::File(path)
@@ -187,7 +187,7 @@ impl World {
         let silent_address = HostName::new(&silent.local_addr().unwrap().to_string()).unwrap();
         let hub_keys: BTreeMap<_, _> = HUBS.iter().map(|host| (*host, key(host, "iothubowner"))).collect();
 
-        let around = || Arc::new(Around { clock: clock.clone(), start: Instant::now() });
+        let environment = || Arc::new(EmulatorEnvironment { clock: clock.clone(), start: Instant::now() });
         let hosts = HUBS.iter().chain([&DPS]).map(|host| HostName::new(host).unwrap());
         let config = AzureConfig {
             plain_http: true,
@@ -201,33 +201,33 @@ impl World {
                 .collect(),
             ..AzureConfig::default()
         };
-        let authority = AzureAuthority::on(&config, around()).unwrap();
+        let authority = AzureAuthority::on(&config, environment()).unwrap();
 
         let endpoints: Endpoints = config.endpoints().unwrap();
-        let planting = berth_azure::Client::new(Transport::new(endpoints).unwrap(), around());
+        let azure_client = berth_azure::Client::new(Transport::new(endpoints).unwrap(), environment());
         let credential = |key: &KeySource| Credential::connection_string(key.clone()).unwrap();
-        let dps = dps::Service::new(planting.clone(), HostName::new(DPS).unwrap(), credential(&dps_key));
+        let dps = dps::Service::new(azure_client.clone(), HostName::new(DPS).unwrap(), credential(&dps_key));
         let hubs = hub_keys.iter().map(|(host, key)| {
-            (*host, hub::Service::new(planting.clone(), HostName::new(host).unwrap(), credential(key)))
+            (*host, hub::Service::new(azure_client.clone(), HostName::new(host).unwrap(), credential(key)))
         });
         let hubs = hubs.collect();
 
-        let (token, authorities) = (folder.path().join("arm-token"), folder.path().join("authorities.pem"));
+        let (token, authorities) = (dir.path().join("arm-token"), dir.path().join("authorities.pem"));
         std::fs::write(&token, ARM_TOKEN).unwrap();
-        let hook_secret = folder.path().join("hook-secret");
+        let hook_secret = dir.path().join("hook-secret");
         std::fs::write(&hook_secret, HOOK_SECRET).unwrap();
         std::fs::write(&authorities, azure.ca_pem()).unwrap();
         let settings = Settings {
-            data_dir: Some(folder.path().join("data")),
+            data_dir: Some(dir.path().join("data")),
             listen: Some("127.0.0.1:0".to_owned()),
             peer_listen: Some("127.0.0.1:0".to_owned()),
             http_listen: Some("127.0.0.1:0".to_owned()),
-            // Where time jumps, a sweep of its own would come in between.
+            // Disable scheduled sweeps, which a clock jump would trigger in the middle of a test.
             azure: AzureSettings {
                 sweep_every: Some("0".to_owned()),
                 traffic_margin_seconds: Some(2),
                 quota_factor: factor,
-                // Bearer tokens go by TLS only.
+                // Bearer tokens require TLS.
                 all_at: Some(azure.https_address().to_string()),
                 authority_file: Some(authorities),
                 arm_credential: Some(format!("file:{}", token.display())),
@@ -239,24 +239,24 @@ impl World {
         let (authority, time) = (Arc::new(authority), clock.clone());
         let injected = Box::new(move || Injected {
             clock: match factor {
-                None => Arc::new(Jumping(time.clone())),
+                None => Arc::new(FastForwardClock(time.clone())),
                 Some(_) => Arc::new(SystemClock),
             },
             authority: Some(authority.clone()),
             ..Injected::default()
         });
-        let (node, client) = started(&settings, injected()).await;
+        let (node, client) = start_node(&settings, injected()).await;
         let mut desired = topology();
-        let path = folder.path().join(DPS);
+        let path = dir.path().join(DPS);
         desired.scopes[0].credential_ref = Some(format!("file:{}", path.display()));
         client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
-        Self { clock, azure, dps, hubs, node, client, folder, _silent: silent, settings, injected }
+        Self { clock, azure, dps, hubs, node, client, dir, _silent: silent, settings, injected }
     }
 
-    /// Has the node end and begin again, with another term.
+    /// Restarts the node, which begins a new Raft term.
     pub(super) async fn restart(self) -> Self {
         self.node.shutdown().await;
-        let (node, client) = started(&self.settings, (self.injected)()).await;
+        let (node, client) = start_node(&self.settings, (self.injected)()).await;
         Self { node, client, ..self }
     }
 
@@ -268,27 +268,27 @@ impl World {
             injected.machine.feature_level = level;
             injected
         });
-        self.settings.data_dir = Some(self.folder.path().join("recreated"));
-        let world = self.restart().await;
+        self.settings.data_dir = Some(self.dir.path().join("recreated"));
+        let bed = self.restart().await;
         let mut desired = topology();
-        desired.scopes[0].credential_ref = Some(format!("file:{}", world.folder.path().join(DPS).display()));
-        world.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
-        world
+        desired.scopes[0].credential_ref = Some(format!("file:{}", bed.dir.path().join(DPS).display()));
+        bed.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
+        bed
     }
 
     pub(super) async fn run(&self, command: Command) -> serde_json::Value {
-        let told = format!("{command:?}");
-        self.azure.command(command).await.unwrap_or_else(|problem| panic!("{told}: {problem}"))
+        let description = format!("{command:?}");
+        self.azure.command(command).await.unwrap_or_else(|error| panic!("{description}: {error}"))
     }
 
-    /// Devices that DPS has put on a hub. The directory does not know of them.
+    /// Creates registered devices in Azure only.
     pub(super) async fn seed(&self, prefix: &str, hub: &str, count: u32) {
         let (dps, hub, prefix) = (DPS.to_owned(), hub.to_owned(), prefix.to_owned());
         self.run(Command::Seed { dps, hub, prefix, registration_prefix: None, first: 0, count }).await;
     }
 
-    /// Devices that both know to be on this hub.
-    pub(super) async fn agree(&self, prefix: &str, hub: &str, count: u32) {
+    /// Creates devices in both Azure and the directory.
+    pub(super) async fn seed_and_assign(&self, prefix: &str, hub: &str, count: u32) {
         self.seed(prefix, hub, count).await;
         self.assign(prefix, hub, count).await;
     }
@@ -299,10 +299,10 @@ impl World {
 
     pub(super) async fn assign_in(&self, scope: &str, prefix: &str, hub: &str, count: u32) {
         let ids: Vec<String> = ids(prefix, count).collect();
-        for some in ids.chunks(5_000) {
+        for batch in ids.chunks(5_000) {
             let packed = v1::PackedAssignment {
                 hub: hub.to_owned(),
-                packed_device_ids: berth_client::pack_ids(some).unwrap().into(),
+                packed_device_ids: berth_client::pack_ids(batch).unwrap().into(),
                 scope: scope.to_owned(),
                 ..Default::default()
             };
@@ -323,16 +323,16 @@ impl World {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, ended).await.expect("the sweep ends")
+        tokio::time::timeout(SWEEP_TIMEOUT, ended).await.expect("the sweep ends")
     }
 
     pub(super) async fn mapping(&self, id: &str) -> v1::Mapping {
         let device = Some(v1::get_request::Device::DeviceId(id.to_owned()));
-        let answer = self.client.get(v1::GetRequest { device, consistency: None }).await;
-        answer.unwrap_or_else(|error| panic!("{id}: {error}")).mapping.unwrap()
+        let response = self.client.get(v1::GetRequest { device, consistency: None }).await;
+        response.unwrap_or_else(|error| panic!("{id}: {error}")).mapping.unwrap()
     }
 
-    /// Calls that Azure had to refuse for their number.
+    /// Counts the calls that Azure throttled.
     pub(super) fn throttled(&self) -> u64 {
         self.azure.calls().iter().filter(|((_, status), _)| *status == 429).map(|(_, count)| count).sum()
     }
@@ -340,11 +340,11 @@ impl World {
     pub(super) async fn stop(self) {
         self.node.shutdown().await;
         self.azure.stop().await.unwrap();
-        drop(self.folder);
+        drop(self.dir);
     }
 }
 
-async fn started(settings: &Settings, injected: Injected) -> (Node, Client) {
+async fn start_node(settings: &Settings, injected: Injected) -> (Node, Client) {
     let node = Node::start(NodeConfig::from_settings([settings.clone()]).unwrap(), injected).await.unwrap();
     node.health().watch_write().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
     let client = Client::connect(&[node.addresses().client.to_string()], Options::default()).unwrap();
@@ -359,7 +359,7 @@ pub(super) fn device(id: &str) -> DeviceId {
     DeviceId::new(id).unwrap()
 }
 
-/// The next calls of an operation fail with this status.
+/// Builds a command that fails the next `count` calls of an operation.
 pub(super) fn fail(operation: &str, status: u16, body: Option<&str>, count: u32) -> Command {
     let fault = FailNext {
         operation: operation.to_owned(),

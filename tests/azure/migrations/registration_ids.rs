@@ -10,8 +10,8 @@ use berth_emulator::Command;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::Moves;
-use crate::world::{DPS, HOOK_SECRET, HUBS, SCOPE, World, device, fail, ids};
+use super::MigrationTest;
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, device, fail, ids};
 
 /// Prefixes of device IDs and registration IDs: different, not a legal guess, swapped, and equal.
 const KINDS: [(&str, &str); 5] = [
@@ -30,7 +30,7 @@ fn fleet() -> impl Iterator<Item = (String, String)> {
 }
 
 /// Starts a node at a feature level, beside simulated devices on the first hub. The directory is empty.
-async fn enrolled(level: u32) -> Moves {
+async fn enrolled(level: u32) -> MigrationTest {
     let mut config = "[throttle]\nfactor = 100.0\n[switches]\nquery_page_max = 4\n".to_owned();
     for (device, id) in KINDS {
         config += &format!(
@@ -38,51 +38,51 @@ async fn enrolled(level: u32) -> Moves {
              registration_prefix = \"{id}\"\nback_off = {{ start_spread_ms = 1 }}\n"
         );
     }
-    let world = World::raised(&config, 100).await.recreate_at_level(level).await;
+    let bed = TestBed::real_time(&config, 100).await.recreate_at_level(level).await;
     for hub in HUBS {
-        world.run(Command::QueryLag { hub: hub.to_owned(), ms: 0 }).await;
+        bed.run(Command::QueryLag { hub: hub.to_owned(), ms: 0 }).await;
     }
-    let moves = Moves::over(world).await;
-    moves.connected(0, DEVICES).await;
-    moves
+    let test = MigrationTest::new(bed).await;
+    test.wait_for_connected(0, DEVICES).await;
+    test
 }
 
-async fn imported(level: u32) -> Moves {
-    let moves = enrolled(level).await;
-    assert_eq!(import(&moves.world).await.created, u64::from(DEVICES));
-    moves
+async fn imported(level: u32) -> MigrationTest {
+    let test = enrolled(level).await;
+    assert_eq!(import(&test.bed).await.created, u64::from(DEVICES));
+    test
 }
 
-async fn import(world: &World) -> berth_client::ImportTotals {
+async fn import(bed: &TestBed) -> berth_client::ImportTotals {
     let (default_hub, default_scope) = (HUBS[0].to_owned(), SCOPE.to_owned());
     let rows = fleet().map(|(device_id, _)| v1::DeviceAssignment { device_id, ..Default::default() });
     let (sender, chunks) = tokio::sync::mpsc::channel(1);
     sender.send(v1::ImportChunk { chunk_no: 1, rows: rows.collect(), ..Default::default() }).await.unwrap();
     drop(sender);
     let start = v1::ImportStart { default_hub, default_scope, ..Default::default() };
-    world.client.import(start, chunks, |_| ()).await.unwrap()
+    bed.client.import(start, chunks, |_| ()).await.unwrap()
 }
 
-async fn drift_after_sweep(world: &World) -> Vec<(String, DriftClass)> {
-    let sweep = world.sweep(v1::StartSweepRequest::default()).await;
+async fn drift_after_sweep(bed: &TestBed) -> Vec<(String, DriftClass)> {
+    let sweep = bed.sweep(v1::StartSweepRequest::default()).await;
     assert_eq!((sweep.state(), sweep.unverified), (v1::SweepState::Completed, 0), "{sweep:?}");
-    drift(world).await
+    drift(bed).await
 }
 
-async fn drift(world: &World) -> Vec<(String, DriftClass)> {
-    let drifts = world.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
+async fn drift(bed: &TestBed) -> Vec<(String, DriftClass)> {
+    let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
     drifts.iter().map(|drift| (drift.device_id.clone(), drift.class())).collect()
 }
 
-async fn report(world: &World, device: &str) -> ReportFinding {
-    let v1::Mapping { device_id, hub, epoch, .. } = world.mapping(device).await;
+async fn report(bed: &TestBed, device: &str) -> ReportFinding {
+    let v1::Mapping { device_id, hub, epoch, .. } = bed.mapping(device).await;
     let observation = v1::HubObservation::NotFound.into();
-    world.client.report(v1::ReportRequest { device_id, hub, epoch, observation }).await.unwrap().finding()
+    bed.client.report(v1::ReportRequest { device_id, hub, epoch, observation }).await.unwrap().finding()
 }
 
-async fn verified_report(world: &World, device: &str) -> ReportFinding {
+async fn verified_report(bed: &TestBed, device: &str) -> ReportFinding {
     for _ in 0..300 {
-        match report(world, device).await {
+        match report(bed, device).await {
             ReportFinding::NotVerified => tokio::time::sleep(Duration::from_millis(100)).await,
             finding => return finding,
         }
@@ -91,7 +91,7 @@ async fn verified_report(world: &World, device: &str) -> ReportFinding {
 }
 
 /// Calls the hook for a device whose enrollment allows only the first hub. Returns the HTTP status.
-async fn call_hook(world: &World, device: &str, id: &str) -> u16 {
+async fn call_hook(bed: &TestBed, device: &str, id: &str) -> u16 {
     let body = json!({
         "individualEnrollment": { "registrationId": id, "deviceId": device },
         "deviceRuntimeContext": { "registrationId": id, "currentIotHubHostName": HUBS[0] },
@@ -103,7 +103,7 @@ async fn call_hook(world: &World, device: &str, id: &str) -> u16 {
          content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let mut stream = tokio::net::TcpStream::connect(world.node.addresses().http).await.unwrap();
+    let mut stream = tokio::net::TcpStream::connect(bed.node.addresses().http).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
@@ -112,169 +112,169 @@ async fn call_hook(world: &World, device: &str, id: &str) -> u16 {
     status
 }
 
-async fn assert_learned(world: &World) {
+async fn assert_learned(bed: &TestBed) {
     for (device, id) in fleet() {
-        assert_eq!(world.mapping(&device).await.registration_id, id, "{device}");
+        assert_eq!(bed.mapping(&device).await.registration_id, id, "{device}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_learns_ids_and_reports_only_real_drift() {
     for level in [1, 2] {
-        let moves = imported(level).await;
-        let (world, gone) = (&moves.world, "boiler-000001");
-        let epoch = world.mapping("boiler-000000").await.epoch;
-        world.hubs[HUBS[0]].delete_identity(&device(gone), &IfMatch::Any).await.unwrap();
-        assert_eq!(drift_after_sweep(world).await, [(gone.to_owned(), DriftClass::Missing)]);
-        assert_eq!(import(world).await.unchanged, u64::from(DEVICES));
-        let mapping = world.mapping("boiler-000000").await;
+        let test = imported(level).await;
+        let (bed, gone) = (&test.bed, "boiler-000001");
+        let epoch = bed.mapping("boiler-000000").await.epoch;
+        bed.hubs[HUBS[0]].delete_identity(&device(gone), &IfMatch::Any).await.unwrap();
+        assert_eq!(drift_after_sweep(bed).await, [(gone.to_owned(), DriftClass::Missing)]);
+        assert_eq!(import(bed).await.unchanged, u64::from(DEVICES));
+        let mapping = bed.mapping("boiler-000000").await;
         assert_eq!((mapping.registration_id.as_str(), mapping.epoch), ("sn-000000", epoch));
         if level == 2 {
-            assert_learned(world).await;
+            assert_learned(bed).await;
         }
-        moves.stop().await;
+        test.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_follow_moves_with_one_scan() {
     for (level, first) in [(1, "left-000000"), (2, "boiler-000000"), (2, "device@product000000")] {
-        let moves = imported(level).await;
-        moves.register_all(&fleet().map(|(_, id)| id).collect::<Vec<_>>(), HUBS[1]).await;
+        let test = imported(level).await;
+        test.register_all(&fleet().map(|(_, id)| id).collect::<Vec<_>>(), HUBS[1]).await;
         let others = fleet().map(|(device, _)| device).filter(|device| device != first);
         for device in std::iter::once(first.to_owned()).chain(others) {
-            verified_report(&moves.world, &device).await;
-            assert_eq!(moves.world.mapping(&device).await.hub, HUBS[1], "{device}");
+            verified_report(&test.bed, &device).await;
+            assert_eq!(test.bed.mapping(&device).await.hub, HUBS[1], "{device}");
         }
-        assert_eq!(moves.calls("dps.enrollment.query"), 4, "one scan of four pages");
-        assert_eq!(drift(&moves.world).await, []);
-        moves.stop().await;
+        assert_eq!(test.calls("dps.enrollment.query"), 4, "one scan of four pages");
+        assert_eq!(drift(&test.bed).await, []);
+        test.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_scan_reports_no_orphan() {
-    let moves = imported(2).await;
-    moves.world.run(fail("dps.enrollment.query", 503, None, 1)).await;
-    assert_eq!(report(&moves.world, "boiler-000000").await, ReportFinding::NotVerified);
-    assert_eq!(drift(&moves.world).await, []);
-    assert_eq!(verified_report(&moves.world, "boiler-000000").await, ReportFinding::Confirmed);
-    moves.stop().await;
+    let test = imported(2).await;
+    test.bed.run(fail("dps.enrollment.query", 503, None, 1)).await;
+    assert_eq!(report(&test.bed, "boiler-000000").await, ReportFinding::NotVerified);
+    assert_eq!(drift(&test.bed).await, []);
+    assert_eq!(verified_report(&test.bed, "boiler-000000").await, ReportFinding::Confirmed);
+    test.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lookups_read_through() {
-    let moves = enrolled(2).await;
+    let test = enrolled(2).await;
     let scope = v1::DesiredScope { name: SCOPE.to_owned(), read_through: Some(true), ..Default::default() };
     let desired = Some(v1::DesiredTopology { scopes: vec![scope], ..Default::default() });
-    moves.world.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
+    test.bed.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
     for (device, _) in fleet() {
-        moves.world.client.lookup(&device, berth_client::linearizable()).await.unwrap();
+        test.bed.client.lookup(&device, berth_client::linearizable()).await.unwrap();
     }
-    assert_learned(&moves.world).await;
-    moves.stop().await;
+    assert_learned(&test.bed).await;
+    test.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hook_learns_ids_and_refuses_duplicates() {
     for level in [1, 2] {
-        let moves = imported(level).await;
+        let test = imported(level).await;
         for (device, id) in fleet() {
-            assert_eq!(call_hook(&moves.world, &device, &id).await, 200, "{device}");
+            assert_eq!(call_hook(&test.bed, &device, &id).await, 200, "{device}");
         }
-        assert_eq!(drift(&moves.world).await, []);
+        assert_eq!(drift(&test.bed).await, []);
         for (device, id) in [("boiler-000000", "new"), ("same-000000", "new"), ("new", "same-000001")] {
-            assert_eq!(call_hook(&moves.world, device, id).await, 409, "{device}");
+            assert_eq!(call_hook(&test.bed, device, id).await, 409, "{device}");
         }
         if level == 2 {
-            assert_learned(&moves.world).await;
+            assert_learned(&test.bed).await;
         }
-        moves.stop().await;
+        test.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_enrollment_is_a_duplicate_until_the_first_is_deleted() {
-    let moves = imported(2).await;
-    let world = &moves.world;
+    let test = imported(2).await;
+    let bed = &test.bed;
     // One is listed before the device's own enrollment, and one after it.
     let spares = [("boiler-000000", "z-spare"), ("same-000000", "a-spare")];
     for (device, id) in spares {
         let body =
             json!({ "registrationId": id, "deviceId": device, "attestation": { "type": "symmetricKey" } });
-        world.dps.put_enrollment(&serde_json::from_value(body).unwrap(), &IfMatch::Absent).await.unwrap();
+        bed.dps.put_enrollment(&serde_json::from_value(body).unwrap(), &IfMatch::Absent).await.unwrap();
     }
     let duplicates = spares.map(|(device, _)| (device.to_owned(), DriftClass::Duplicate));
     for _ in 0..2 {
-        assert_eq!(drift_after_sweep(world).await, duplicates);
-        assert_learned(world).await;
+        assert_eq!(drift_after_sweep(bed).await, duplicates);
+        assert_learned(bed).await;
     }
     let old = RegistrationId::new("sn-000000").unwrap();
-    world.dps.delete_registration(&old, &IfMatch::Any).await.unwrap();
-    world.dps.delete_enrollment(&old, &IfMatch::Any).await.unwrap();
-    assert_eq!(drift_after_sweep(world).await, duplicates[1..]);
-    assert_eq!(world.mapping("boiler-000000").await.registration_id, "z-spare");
-    moves.stop().await;
+    bed.dps.delete_registration(&old, &IfMatch::Any).await.unwrap();
+    bed.dps.delete_enrollment(&old, &IfMatch::Any).await.unwrap();
+    assert_eq!(drift_after_sweep(bed).await, duplicates[1..]);
+    assert_eq!(bed.mapping("boiler-000000").await.registration_id, "z-spare");
+    test.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_adopts_seeded_devices() {
-    let world = World::start("").await;
+    let bed = TestBed::start("").await;
     let (dps, hub, prefix) = (DPS.to_owned(), HUBS[0].to_owned(), "pump@".to_owned());
     let registration_prefix = Some("sn-".to_owned());
-    world.run(Command::Seed { dps, hub, prefix, registration_prefix, first: 7, count: 1 }).await;
-    world.run(Command::Advance { ms: 60_000 }).await;
-    assert_eq!(drift_after_sweep(&world).await, []);
-    assert_eq!(world.mapping("pump@000007").await.registration_id, "sn-000007");
-    world.stop().await;
+    bed.run(Command::Seed { dps, hub, prefix, registration_prefix, first: 7, count: 1 }).await;
+    bed.run(Command::Advance { ms: 60_000 }).await;
+    assert_eq!(drift_after_sweep(&bed).await, []);
+    assert_eq!(bed.mapping("pump@000007").await.registration_id, "sn-000007");
+    bed.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_finds_every_enrollment() {
-    let mut moves = imported(2).await;
-    let plan = moves.planned(50).await;
+    let mut test = imported(2).await;
+    let plan = test.plan(50).await;
     assert_eq!((plan.conflicts, plan.enrollments.unwrap().read), (Vec::new(), DEVICES));
-    moves.stop().await;
+    test.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handover_and_rollback_need_no_sweep() {
     for level in [1, 2] {
-        let mut moves = imported(level).await;
+        let mut test = imported(level).await;
         let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
-        moves.hand_over(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
-        moves.settled(DEVICES).await;
-        moves.connected(1, DEVICES).await;
-        moves.roll_back(false).await;
-        let outcomes = moves.until(MigrationPhase::RolledBack).await.outcomes.unwrap();
+        test.start_handover(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
+        test.wait_for_settled(DEVICES).await;
+        test.wait_for_connected(1, DEVICES).await;
+        test.roll_back(false).await;
+        let outcomes = test.wait_for_phase(MigrationPhase::RolledBack).await.outcomes.unwrap();
         assert_eq!(outcomes.rolled_back, u64::from(DEVICES));
-        moves.connected(0, DEVICES).await;
-        moves.stop().await;
+        test.wait_for_connected(0, DEVICES).await;
+        test.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn evacuation_learns_ids_of_members_and_locks_none_out() {
-    let mut moves = imported(2).await;
-    let epoch = moves.world.mapping("boiler-000000").await.epoch;
+    let mut test = imported(2).await;
+    let epoch = test.bed.mapping("boiler-000000").await.epoch;
     let outage = |out| Command::Outage { service: DPS.to_owned(), out };
-    moves.world.run(outage(true)).await;
-    moves.evacuate().await;
+    test.bed.run(outage(true)).await;
+    test.evacuate().await;
     // Members without a registration ID settle without DPS at first.
-    moves.settled(PER_KIND).await;
-    assert_eq!(call_hook(&moves.world, "boiler-000000", "sn-000000").await, 200);
-    assert_eq!(drift(&moves.world).await, [("boiler-000000".to_owned(), DriftClass::HubNotLinked)]);
-    moves.world.run(outage(false)).await;
+    test.wait_for_settled(PER_KIND).await;
+    assert_eq!(call_hook(&test.bed, "boiler-000000", "sn-000000").await, 200);
+    assert_eq!(drift(&test.bed).await, [("boiler-000000".to_owned(), DriftClass::HubNotLinked)]);
+    test.bed.run(outage(false)).await;
     let updated = async {
-        while moves.writes().await != (u64::from(DEVICES), 1) {
+        while test.enrollment_writes().await != (u64::from(DEVICES), 1) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(90), updated).await.expect("every enrollment is updated once");
-    moves.register_all(&fleet().map(|(_, id)| id).collect::<Vec<_>>(), HUBS[1]).await;
-    moves.settled(DEVICES).await;
+    test.register_all(&fleet().map(|(_, id)| id).collect::<Vec<_>>(), HUBS[1]).await;
+    test.wait_for_settled(DEVICES).await;
     for (device, _) in fleet() {
-        assert_eq!(moves.world.mapping(&device).await.epoch, epoch + 1, "{device}");
+        assert_eq!(test.bed.mapping(&device).await.epoch, epoch + 1, "{device}");
     }
-    moves.stop().await;
+    test.stop().await;
 }

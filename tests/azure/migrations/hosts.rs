@@ -9,9 +9,9 @@ use berth_emulator::{Clock as _, Command, Config, LinkedHub};
 use berth_tests::process::eventually;
 use serde_json::{Value, json};
 
-use super::{DEVICES, Moves};
+use super::{DEVICES, MigrationTest};
 use crate::KEY;
-use crate::world::{DPS, HOOK_SECRET, HUBS, SCOPE, World};
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed};
 
 const A: &str = HUBS[0];
 const B: &str = HUBS[1];
@@ -25,28 +25,28 @@ fn link(config: &mut Config, hosts: &[&str]) {
 }
 
 /// Starts with all devices enrolled and assigned under the host name `start`.
-async fn linked(hosts: &[&str], start: &str) -> Moves {
-    let world = World::configured("", |config| link(config, hosts)).await;
-    world.agree("unit-", start, DEVICES).await;
-    Moves::over(world).await
+async fn linked(hosts: &[&str], start: &str) -> MigrationTest {
+    let bed = TestBed::configured("", |config| link(config, hosts)).await;
+    bed.seed_and_assign("unit-", start, DEVICES).await;
+    MigrationTest::new(bed).await
 }
 
 /// Reads an enrollment with its keys, without the fields that DPS sets on each write.
-async fn read(world: &World, id: &str) -> Value {
+async fn read(bed: &TestBed, id: &str) -> Value {
     let id = RegistrationId::new(id).unwrap();
-    let mut enrollment = world.dps.enrollment(&id).await.unwrap();
-    enrollment.attestation.symmetric_key = world.dps.attestation(&id).await.unwrap().symmetric_key;
+    let mut enrollment = bed.dps.enrollment(&id).await.unwrap();
+    enrollment.attestation.symmetric_key = bed.dps.attestation(&id).await.unwrap().symmetric_key;
     (enrollment.etag, enrollment.last_updated_date_time_utc, enrollment.created_date_time_utc) =
         (None, None, None);
     serde_json::to_value(enrollment).unwrap()
 }
 
 /// Replaces an enrollment with one that has `fields` and a known key. Returns the body.
-async fn replace(world: &World, id: &str, mut fields: Value) -> Value {
+async fn replace(bed: &TestBed, id: &str, mut fields: Value) -> Value {
     fields["registrationId"] = json!(id);
     fields["attestation"]["type"] = json!("symmetricKey");
     fields["attestation"]["symmetricKey"] = json!({ "primaryKey": KEY, "secondaryKey": KEY });
-    world.dps.put_enrollment(&serde_json::from_value(fields.clone()).unwrap(), &IfMatch::Any).await.unwrap();
+    bed.dps.put_enrollment(&serde_json::from_value(fields.clone()).unwrap(), &IfMatch::Any).await.unwrap();
     fields
 }
 
@@ -61,64 +61,64 @@ async fn handover_and_rollback_write_linked_names_and_keep_the_endpoint() {
         (&[A, A_DEVICE, B_DEVICE], A, B_DEVICE),
     ] {
         println!("links {links:?}, start {start}");
-        let mut moves = linked(links, start).await;
+        let mut test = linked(links, start).await;
         let selector = v1::DeviceSelector { hub: start.to_uppercase(), ..Default::default() };
-        moves.begin(1, selector, v1::MigrationSpec::default()).await;
-        moves.told(target).await;
-        moves.register(target, DEVICES / 2).await;
-        moves.settled(DEVICES / 2).await;
-        assert_eq!(moves.world.mapping("unit-000000").await.hub, B);
+        test.start_migration(1, selector, v1::MigrationSpec::default()).await;
+        test.wait_for_enrollments(target).await;
+        test.register(target, DEVICES / 2).await;
+        test.wait_for_settled(DEVICES / 2).await;
+        assert_eq!(test.bed.mapping("unit-000000").await.hub, B);
 
-        moves.roll_back(false).await;
-        moves.told(start).await;
-        moves.register(start, DEVICES / 2).await;
-        moves.until(v1::MigrationPhase::RolledBack).await;
-        moves.all_on(A).await;
-        assert_eq!(moves.writes().await, (2 * u64::from(DEVICES), 2));
-        moves.stop().await;
+        test.roll_back(false).await;
+        test.wait_for_enrollments(start).await;
+        test.register(start, DEVICES / 2).await;
+        test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
+        test.assert_all_on(A).await;
+        assert_eq!(test.enrollment_writes().await, (2 * u64::from(DEVICES), 2));
+        test.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn report_and_sweep_accept_device_names() {
-    let Moves { world, .. } = linked(&[A_DEVICE, B_DEVICE], A_DEVICE).await;
+    let MigrationTest { bed, .. } = linked(&[A_DEVICE, B_DEVICE], A_DEVICE).await;
     let key = format!("HostName={A_DEVICE};SharedAccessKeyName=iothubowner;SharedAccessKey={KEY}");
-    std::fs::write(world.folder.path().join(A), key).unwrap();
-    world.seed("new-", B_DEVICE, 3).await;
-    world.sweep(v1::StartSweepRequest::default()).await;
-    assert_eq!(world.mapping("new-000002").await.hub, B);
-    assert_eq!(world.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts, []);
+    std::fs::write(bed.dir.path().join(A), key).unwrap();
+    bed.seed("new-", B_DEVICE, 3).await;
+    bed.sweep(v1::StartSweepRequest::default()).await;
+    assert_eq!(bed.mapping("new-000002").await.hub, B);
+    assert_eq!(bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts, []);
 
     let request = v1::ReportRequest {
         device_id: "unit-000000".to_owned(),
         hub: "Hub-A.service.azure-devices.net".to_owned(),
-        epoch: world.mapping("unit-000000").await.epoch,
+        epoch: bed.mapping("unit-000000").await.epoch,
         observation: v1::HubObservation::NotFound.into(),
     };
-    world.clock.advance(std::time::Duration::from_secs(60));
-    assert_eq!(world.client.report(request).await.unwrap().finding(), v1::ReportFinding::Confirmed);
-    world.stop().await;
+    bed.clock.advance(std::time::Duration::from_secs(60));
+    assert_eq!(bed.client.report(request).await.unwrap().finding(), v1::ReportFinding::Confirmed);
+    bed.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hook_keeps_a_device_on_its_hub_and_endpoint() {
-    let world = World::configured("", |config| link(config, &[A, B, B_DEVICE])).await;
-    let address = HostName::new(&world.azure.http_address().unwrap().to_string()).unwrap();
+    let bed = TestBed::configured("", |config| link(config, &[A, B, B_DEVICE])).await;
+    let address = HostName::new(&bed.azure.http_address().unwrap().to_string()).unwrap();
     let transport = Transport::new(Endpoints::public().plain_at(DPS.parse().unwrap(), address)).unwrap();
     let client = berth_azure::Client::new(transport, Arc::new(System::new()));
     let url =
-        format!("http://{}/hooks/dps/allocate?scope={SCOPE}&code={HOOK_SECRET}", world.node.addresses().http);
+        format!("http://{}/hooks/dps/allocate?scope={SCOPE}&code={HOOK_SECRET}", bed.node.addresses().http);
     for (prefix, current, offered, expected) in [
         ("p-", B_DEVICE, &[A, B_DEVICE][..], B_DEVICE),
         ("q-", B_DEVICE, &[B, B_DEVICE], B_DEVICE),
         ("r-", B, &[B_DEVICE, B], B),
         ("s-", B, &[A, B_DEVICE], B_DEVICE),
     ] {
-        world.seed(prefix, current, 1).await;
+        bed.seed(prefix, current, 1).await;
         let id = format!("{prefix}000000");
         let webhook = json!({ "webhookUrl": url, "apiVersion": "2021-10-01" });
         let fields = json!({ "iotHubs": offered, "allocationPolicy": "custom", "customAllocationDefinition": webhook });
-        replace(&world, &id, fields).await;
+        replace(&bed, &id, fields).await;
         let key = DeviceKey::Held(SharedKey::decode(&Secret::new(KEY.to_owned())).unwrap());
         let scope = IdScope::new(SCOPE).unwrap();
         let device =
@@ -128,16 +128,16 @@ async fn hook_keeps_a_device_on_its_hub_and_endpoint() {
             let result = serde_json::to_value(device.register(None).await.unwrap()).unwrap();
             assert_eq!(result["status"], "assigned", "{result}");
             assert_eq!(result["registrationState"]["assignedHub"], expected, "{id}");
-            assert_eq!(world.mapping(&id).await.hub, B);
+            assert_eq!(bed.mapping(&id).await.hub, B);
         }
     }
-    world.stop().await;
+    bed.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bulk_and_single_writes_change_only_the_hub() {
     for operation in ["dps.enrollment.bulk", "dps.enrollment.put"] {
-        let mut moves = linked(&[A, B_DEVICE], A).await;
+        let mut test = linked(&[A, B_DEVICE], A).await;
         let future = json!({ "nested": [1, { "deep": null }] });
         let fields = json!({
             "iotHubs": [A], "allocationPolicy": "static", "provisioningStatus": "enabled",
@@ -148,27 +148,27 @@ async fn bulk_and_single_writes_change_only_the_hub() {
             "reprovisionPolicy": { "updateHubAssignment": true, "migrateDeviceData": false, "future": future },
             "initialTwin": { "tags": { "ring": 1 }, "properties": { "desired": {}, "future": future }, "future": future },
         });
-        let mut expected = replace(&moves.world, "unit-000000", fields).await;
+        let mut expected = replace(&test.bed, "unit-000000", fields).await;
         expected["iotHubs"] = json!([B_DEVICE]);
-        let before = moves.calls(operation);
+        let before = test.calls(operation);
         if operation == "dps.enrollment.bulk" {
-            moves.hand_over(v1::MigrationSpec::default()).await;
-            moves.told(B_DEVICE).await;
+            test.start_handover(v1::MigrationSpec::default()).await;
+            test.wait_for_enrollments(B_DEVICE).await;
         } else {
-            let world = &moves.world;
+            let bed = &test.bed;
             let repair = Some(v1::RepairRule::Enforce.into());
             let scopes = vec![v1::DesiredScope { name: SCOPE.to_owned(), repair, ..Default::default() }];
             let desired = Some(v1::DesiredTopology { scopes, ..Default::default() });
-            world.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
-            world.assign("unit-", B, 1).await;
+            bed.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
+            bed.assign("unit-", B, 1).await;
             let enforced = eventually(|| async {
-                world.sweep(v1::StartSweepRequest::default()).await;
-                (moves.calls(operation) > before).then_some(())
+                bed.sweep(v1::StartSweepRequest::default()).await;
+                (test.calls(operation) > before).then_some(())
             });
             enforced.await.expect("a sweep rewrites the enrollment");
         }
-        assert_eq!(read(&moves.world, "unit-000000").await, expected, "{operation}");
-        moves.stop().await;
+        assert_eq!(read(&test.bed, "unit-000000").await, expected, "{operation}");
+        test.stop().await;
     }
 }
 
@@ -176,18 +176,18 @@ async fn bulk_and_single_writes_change_only_the_hub() {
 async fn old_devices_move_on_a_dps_that_refuses_the_new_api_version() {
     let fleet = "[switches]\ndps_api_version_max = \"2021-10-01\"\n[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = 10\n\
                  api_version = \"2018-04-01\"\n[fleets.back_off]\nstart_spread_ms = 1\n";
-    let mut moves = Moves::over(World::configured(fleet, |config| link(config, &[A, B_DEVICE])).await).await;
-    moves.connected(0, 10).await;
-    moves.world.assign("sim-", A, 10).await;
-    moves.world.run(Command::Advance { ms: 60_000 }).await;
-    let warnings = moves.planned(10).await.warnings;
+    let mut test = MigrationTest::new(TestBed::configured(fleet, |config| link(config, &[A, B_DEVICE])).await).await;
+    test.wait_for_connected(0, 10).await;
+    test.bed.assign("sim-", A, 10).await;
+    test.bed.run(Command::Advance { ms: 60_000 }).await;
+    let warnings = test.plan(10).await.warnings;
     let expected = "10 of 10 sampled enrollments have no reprovisioning policy";
     assert!(warnings.iter().any(|warning| warning.starts_with(expected)), "{warnings:?}");
 
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
-    moves.hand_over(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
-    moves.settled(10).await;
-    moves.connected(1, 10).await;
-    assert_eq!(read(&moves.world, "sim-000000").await["reprovisionPolicy"]["migrateDeviceData"], true);
-    moves.stop().await;
+    test.start_handover(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
+    test.wait_for_settled(10).await;
+    test.wait_for_connected(1, 10).await;
+    assert_eq!(read(&test.bed, "sim-000000").await["reprovisionPolicy"]["migrateDeviceData"], true);
+    test.stop().await;
 }
