@@ -24,11 +24,17 @@ async fn dps_fallback_stays_within_its_grant() {
     // The first lookup may exceed `patience`. Disable the DPS fallback until the cluster has responded.
     let cluster_only = resolver.with_last_resort(Source::Bounded);
     let warm_up = async {
-        while !cluster_only.resolve("d-000000").await.is_ok_and(|resolved| resolved.source == Source::Linearizable) {
+        while !cluster_only
+            .resolve("d-000000")
+            .await
+            .is_ok_and(|resolved| resolved.source == Source::Linearizable)
+        {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), warm_up).await.expect("no linearizable response from the cluster");
+    tokio::time::timeout(Duration::from_secs(20), warm_up)
+        .await
+        .expect("no linearizable response from the cluster");
     while resolver.stats().dps_operations_left < 2 {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

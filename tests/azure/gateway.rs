@@ -166,7 +166,7 @@ async fn reimport(bed: &TestBed, device: &str, hub: &str) {
     drop(chunks);
     let (default_hub, default_scope) = (hub.to_owned(), "0ne00000001".to_owned());
     let start = ImportStart { default_hub, default_scope, ..Default::default() };
-    assert_eq!(bed.client.reimport(start, receiver, |_| ()).await.unwrap().created, 1);
+    assert_eq!(bed.client.import(start, receiver, |_| ()).await.unwrap().created, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,7 +193,7 @@ async fn calls_reach_each_device_on_its_hub() {
     test.app.invoke(&device("a-000001"), &MethodCall::new("ping")).await.unwrap();
     assert_eq!(test.bed.mapping("a-000001").await.hub, b);
     assert_eq!(metric(&test.gateway, "berth_gateway_followed_total{operation=\"invoke method\"}").await, 1);
-    let unknown = test.app.twin(&device("nobody")).await.unwrap_err();
+    let unknown = test.app.twin(&device("unknown")).await.unwrap_err();
     assert!(unknown.is_missing(Missing::Device) && unknown.code() == Some(404_001), "{unknown}");
     test.stop().await;
 }
@@ -239,7 +239,7 @@ async fn policy_limits_caller_permissions() {
     let id = device("a-000000");
     let reader = app(&test.bed, &test.gateway, "reader", KEY);
     reader.identity(&id).await.unwrap();
-    for error in [reader.twin(&id).await.unwrap_err(), reader.twin(&device("nobody")).await.unwrap_err()] {
+    for error in [reader.twin(&id).await.unwrap_err(), reader.twin(&device("unknown")).await.unwrap_err()] {
         assert_eq!(
             error.told_by_azure().unwrap().name.as_deref(),
             Some("IotHubUnauthorizedAccess"),
@@ -366,7 +366,11 @@ async fn directory_outage_allows_cached_reads_but_no_writes() {
     let resolutions = async |source| {
         metric(&gateway, &format!("berth_gateway_resolutions_total{{source=\"{source}\"}}")).await
     };
-    assert_eq!((resolutions("linearizable").await, resolutions("last_known").await), (1, 2), "resolutions by source");
+    assert_eq!(
+        (resolutions("linearizable").await, resolutions("last_known").await),
+        (1, 2),
+        "resolutions by source"
+    );
     assert!(metric(&gateway, "berth_gateway_directory_repeats_total").await > 0);
     assert_eq!(metric(&gateway, "berth_gateway_directory_hedges_total").await, 0);
     // The cached hub may be stale, and a write to it could be lost silently.

@@ -48,9 +48,8 @@ impl HookTest {
         std::fs::write(&secret, SECRET).unwrap();
         let ca = dir.path().join("ca.pem");
         std::fs::write(&ca, running.ca_pem()).unwrap();
-        let hub = |name: &str, file: &str| {
-            (name.to_owned(), format!("file:{}", dir.path().join(file).display()))
-        };
+        let hub =
+            |name: &str, file: &str| (name.to_owned(), format!("file:{}", dir.path().join(file).display()));
         let settings = Settings {
             data_dir: Some(dir.path().join("data")),
             listen: Some("127.0.0.1:0".to_owned()),
@@ -66,8 +65,7 @@ impl HookTest {
             ..Settings::default()
         };
         let node = start(&settings).await;
-        let mut test =
-            Self { azure, _running: running, dps, client, node: Some(node), settings, _dir: dir };
+        let mut test = Self { azure, _running: running, dps, client, node: Some(node), settings, _dir: dir };
         let reference = format!("file:{}", test._dir.path().join("dps").display());
         test.apply(HUBS.map(|name| (name, 100)), Some(reference)).await;
         test

@@ -14,8 +14,8 @@ mod hook;
 mod hub_names;
 mod migrations;
 mod sweep;
-mod traffic;
 mod test_bed;
+mod traffic;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -4,13 +4,13 @@
 //! first, and each mapping after its device has registered at the target.
 
 mod evacuations;
+mod faults;
 mod groups;
 mod hosts;
 mod nudges;
 mod plans;
 mod registration_ids;
 mod retries;
-mod faults;
 
 use std::time::Duration;
 
@@ -82,7 +82,8 @@ impl MigrationTest {
             ..spec
         };
         let request = v1::CreateMigrationRequest { spec: Some(spec), ..Default::default() };
-        let migration = self.migrations.create_migration(request).await.unwrap().into_inner().migration.unwrap();
+        let migration =
+            self.migrations.create_migration(request).await.unwrap().into_inner().migration.unwrap();
         assert_eq!(migration.name, format!("migrations/{number}"));
         if migration.spec.is_some_and(|spec| spec.automatic) {
             return;
@@ -385,7 +386,7 @@ async fn handover_keeps_mapping_until_device_registers() {
         assert_eq!(mapping.origin() == v1::Origin::Migrated, arrived);
     }
     let error = test.complete(1).await.unwrap_err();
-    assert!(error.message().contains("2 members"), "{error:?}");
+    assert!(error.message().contains("2 unsettled members"), "{error:?}");
     // A report also detects an arrival.
     test.register(HUBS[1], DEVICES - 1).await;
     let late = ids("unit-", DEVICES).nth(DEVICES as usize - 2).unwrap();
@@ -569,7 +570,7 @@ async fn automatic_handover_releases_waves_and_pauses_when_late() {
     test.bed.clock.advance(Duration::from_secs(1_800));
     let paused = test.wait_for_phase(v1::MigrationPhase::Paused).await;
     let entry = paused.history.last().unwrap();
-    assert!(entry.reason.contains("50 of 60 devices have not come"), "{entry:?}");
+    assert!(entry.reason.contains("50 of 60 devices have not arrived"), "{entry:?}");
     assert_eq!(test.enrollment_writes().await, (u64::from(DEVICES), 1), "each enrollment was written once");
     // Instructed members can still arrive during the pause.
     let late = test.members(v1::MemberPhase::Instructed).await;

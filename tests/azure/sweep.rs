@@ -11,7 +11,7 @@ use berth_client::v1;
 use berth_client::v1::{DriftClass, SweepState};
 use berth_emulator::{Clock, Command};
 
-use crate::test_bed::{DPS, HUBS, SWEEP_TIMEOUT, SCOPE, TestBed, device, fail, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, TestBed, device, fail, ids};
 
 /// Number of devices without drift. Set `BERTH_SWEEP_DEVICES=200000` to simulate a large hub.
 const DEVICES: u32 = 5_000;
@@ -120,7 +120,9 @@ async fn wait_for_group(bed: &TestBed) {
             .azure
             .assignments(SCOPE)
             .iter()
-            .filter(|assignment| assignment.registration_id.starts_with("grouped-") && assignment.hub.is_some())
+            .filter(|assignment| {
+                assignment.registration_id.starts_with("grouped-") && assignment.hub.is_some()
+            })
             .count()
             < PER_KIND as usize
         {

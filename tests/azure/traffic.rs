@@ -217,7 +217,11 @@ async fn cut_over_flips_then_updates_endpoints_then_waits_for_dns() {
     while test.calls() == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(test.hubs_and_route().await, at_target(), "mappings and route must change before ARM is called");
+    assert_eq!(
+        test.hubs_and_route().await,
+        at_target(),
+        "mappings and route must change before ARM is called"
+    );
     let done = test.wait_for_stages(&[Done, Done]).await;
     let flip = done.waves.iter().map(|wave| wave.flip_revision).max().unwrap();
     assert!(flip > 0 && done.revision > flip);
@@ -226,7 +230,7 @@ async fn cut_over_flips_then_updates_endpoints_then_waits_for_dns() {
 
     let error = test.base.complete(0).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
-    assert!(error.message().contains("what DNS answered before"), "{error:?}");
+    assert!(error.message().contains("old DNS answers may be cached"), "{error:?}");
     assert!(!done.next_steps.contains(&v1::MigrationVerb::Complete.into()), "{:?}", done.next_steps);
     let settling = test.base.wait_for_phase(v1::MigrationPhase::Settling).await;
     let until = done.traffic.iter().map(|step| seconds(step.waits_until.as_ref())).fold(0.0, f64::max);
@@ -270,7 +274,11 @@ async fn handover_updates_endpoints_on_completion() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let blocked = test.base.get().await;
-    assert_eq!((blocked.phase(), blocked.next_steps().count()), (v1::MigrationPhase::Completing, 1), "{blocked:?}");
+    assert_eq!(
+        (blocked.phase(), blocked.next_steps().count()),
+        (v1::MigrationPhase::Completing, 1),
+        "{blocked:?}"
+    );
     test.base.complete(0).await.unwrap();
     let done = test.wait_for_stages(&[LeftAlone, LeftAlone]).await;
     assert!(done.traffic[0].trouble.contains("not today"), "{done:?}");
@@ -295,7 +303,10 @@ async fn rollback_flips_then_restores_endpoints() {
     assert_eq!(test.endpoint_state("blue").await, (Some(100), Some(EndpointStatus::Enabled)));
     let ended = test.base.wait_for_phase(v1::MigrationPhase::RolledBack).await;
     let until = reverted.traffic.iter().map(|step| seconds(step.waits_until.as_ref())).fold(0.0, f64::max);
-    assert!(seconds(ended.history.last().unwrap().time.as_ref()) >= until, "the rollback did not wait for the TTL");
+    assert!(
+        seconds(ended.history.last().unwrap().time.as_ref()) >= until,
+        "the rollback did not wait for the TTL"
+    );
     assert_eq!(test.base.calls(PATCH), 4, "each endpoint was written once in each direction");
     assert_eq!(ended.outcomes.unwrap().rolled_back, DEVICES as u64);
     test.base.stop().await;
@@ -366,7 +377,11 @@ async fn new_leader_resumes_interrupted_endpoint_update() {
     let mut test = TrafficTest { base: MigrationTest::new(bed).await, profile };
     let done = test.wait_for_stages(&[Done]).await;
     let before = done.traffic[0].before.unwrap();
-    assert_eq!((before.weight, before.enabled), (Some(5), Some(false)), "the original state must survive the restart");
+    assert_eq!(
+        (before.weight, before.enabled),
+        (Some(5), Some(false)),
+        "the original state must survive the restart"
+    );
     assert!(test.base.calls(PATCH) <= 2, "expected at most one write per leader");
     test.base.roll_back(false).await;
     test.base.wait_for_phase(v1::MigrationPhase::RolledBack).await;

@@ -12,7 +12,7 @@ use berth_azure::id::HostName;
 use berth_azure::{Credential, Endpoints, HUB_SCOPE, IfMatch, KeySource, StoredToken, System, Transport};
 use berth_gateway::config::{EntraSettings, TlsSettings};
 
-use super::{HOST, GatewayTest, device};
+use super::{GatewayTest, HOST, device};
 use crate::test_bed::HUBS;
 use issuer::{Issuer, Publisher, TENANT, claims};
 

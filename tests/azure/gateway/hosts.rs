@@ -66,8 +66,7 @@ async fn every_mix_of_host_names_reaches_the_hub() {
         let prefix = format!("{key};pump=");
         let id = format!("{prefix}000000");
         bed.assign_in("", &prefix, key, 1).await;
-        let credential =
-            Credential::connection_string(KeySource::File(bed.dir.path().join(key))).unwrap();
+        let credential = Credential::connection_string(KeySource::File(bed.dir.path().join(key))).unwrap();
         let direct = hub::Service::new(client.clone(), key.parse().unwrap(), credential);
         let is_public_classic = !host.contains("ice.azure") && host.ends_with(".net");
         assert_eq!(direct.host().as_str().contains(".service."), !is_public_classic, "{case:?}");

@@ -181,7 +181,10 @@ async fn create_after_immediate_rollback_makes_no_duplicate() {
     let (status, headers, body) = create_device(&test, "a-000000", 2_000).await;
     assert!(status == 503 && headers.contains_key("retry-after"), "{status} {body}");
     let new_reads = reads() - before;
-    assert!(new_reads < HUBS.len() as u64, "{new_reads} reads: one hub's outage must not repeat reads on the others");
+    assert!(
+        new_reads < HUBS.len() as u64,
+        "{new_reads} reads: one hub's outage must not repeat reads on the others"
+    );
     assert!(test.bed.hubs[HUBS[0]].identity(&id).await.is_err());
     test.stop().await;
 }
@@ -195,7 +198,8 @@ async fn not_found_from_cached_hub_returns_503() {
     let GatewayTest { bed, gateway, app } = test;
     let TestBed { node, azure, dir, .. } = bed;
     node.shutdown().await;
-    let (status, headers, body) = send(&app, Method::GET, &["twins", "a-000000"], timeout_header(5_000), "").await;
+    let (status, headers, body) =
+        send(&app, Method::GET, &["twins", "a-000000"], timeout_header(5_000), "").await;
     assert!(status == 503 && headers.contains_key("retry-after"), "{status} {body}");
     gateway.shutdown().await;
     azure.stop().await.unwrap();
@@ -225,7 +229,8 @@ async fn twin_left_on_source_is_read_only() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
     evacuate(&test, "a-000000").await;
-    let (status, _, body) = send(&test.app, Method::GET, &["twins", "a-000000"], timeout_header(10_000), "").await;
+    let (status, _, body) =
+        send(&test.app, Method::GET, &["twins", "a-000000"], timeout_header(10_000), "").await;
     assert!(status == 200 && body.contains("a-000000"), "{status} {body}");
     let change = r#"{"tags":{"ring":1}}"#;
     let (status, headers, body) =

@@ -33,7 +33,11 @@ async fn evacuation_takes_over_pending_handover_members() {
     let done = test.wait_for_phase(v1::MigrationPhase::Completed).await;
     assert_eq!(done.outcomes.unwrap().settled, 20);
     test.wait_for_enrollments(HUBS[1]).await;
-    assert_eq!(test.enrollment_writes().await, (u64::from(DEVICES), 1), "the enrollments already named the target");
+    assert_eq!(
+        test.enrollment_writes().await,
+        (u64::from(DEVICES), 1),
+        "the enrollments already named the target"
+    );
     test.stop().await;
 }
 
@@ -69,7 +73,11 @@ async fn cancelled_evacuation_restores_enrollments() {
     let ended = test.wait_for_phase_of("migrations/2", v1::MigrationPhase::RolledBack).await;
     assert_eq!(ended.outcomes.unwrap().rolled_back, u64::from(DEVICES));
     test.assert_all_on(HUBS[0]).await;
-    assert_eq!(test.enrollment_writes().await, (2 * u64::from(DEVICES), 2), "each enrollment was written once in each direction");
+    assert_eq!(
+        test.enrollment_writes().await,
+        (2 * u64::from(DEVICES), 2),
+        "each enrollment was written once in each direction"
+    );
     test.stop().await;
 }
 

@@ -102,7 +102,10 @@ async fn late_arrival_is_detected_while_others_are_instructed() {
     }
     test.register_all(std::slice::from_ref(&first), HUBS[1]).await;
     while test.bed.mapping(&first).await.hub != HUBS[1] {
-        assert!(test.get().await.members.unwrap().staged > 0, "the arrival was not detected before all members were instructed");
+        assert!(
+            test.get().await.members.unwrap().staged > 0,
+            "the arrival was not detected before all members were instructed"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     test.stop().await;

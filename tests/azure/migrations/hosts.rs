@@ -51,7 +51,7 @@ async fn replace(bed: &TestBed, id: &str, mut fields: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn handover_and_rollback_write_linked_names_and_keep_the_endpoint() {
+async fn handover_and_rollback_use_linked_names_and_keep_endpoint() {
     for (links, start, target) in [
         (&[A, B_DEVICE][..], A, B_DEVICE),
         (&[A_DEVICE, B], A_DEVICE, B),
@@ -176,7 +176,8 @@ async fn bulk_and_single_writes_change_only_the_hub() {
 async fn old_devices_move_on_a_dps_that_refuses_the_new_api_version() {
     let fleet = "[switches]\ndps_api_version_max = \"2021-10-01\"\n[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = 10\n\
                  api_version = \"2018-04-01\"\n[fleets.back_off]\nstart_spread_ms = 1\n";
-    let mut test = MigrationTest::new(TestBed::configured(fleet, |config| link(config, &[A, B_DEVICE])).await).await;
+    let mut test =
+        MigrationTest::new(TestBed::configured(fleet, |config| link(config, &[A, B_DEVICE])).await).await;
     test.wait_for_connected(0, 10).await;
     test.bed.assign("sim-", A, 10).await;
     test.bed.run(Command::Advance { ms: 60_000 }).await;

@@ -18,7 +18,8 @@ async fn migrate_with_nudge(mode: v1::MigrationMode, ramp: v1::MigrationRamp) ->
     // They register at the hub that is linked first.
     test.wait_for_connected(0, 40).await;
     test.bed.assign("sim-", HUBS[0], 40).await;
-    test.start_handover(v1::MigrationSpec { mode: mode.into(), ramp: Some(ramp), ..Default::default() }).await;
+    test.start_handover(v1::MigrationSpec { mode: mode.into(), ramp: Some(ramp), ..Default::default() })
+        .await;
     test.wait_for_enrollments(HUBS[1]).await;
     // Only the simulated devices are connected and receive the nudge.
     test.wait_for_settled(40).await;
@@ -91,7 +92,11 @@ async fn handover_is_paced_by_target_registration_rate() {
         let members = test.get().await.members.unwrap();
         let (uninstructed, arrived) = (members.staged, members.arrived + members.settled);
         let limit = PER_SECOND * start.elapsed().as_secs_f64() + 1.0;
-        assert!(80.0 - uninstructed as f64 <= limit, "{uninstructed} of 80 are uninstructed after {:?}", start.elapsed());
+        assert!(
+            80.0 - uninstructed as f64 <= limit,
+            "{uninstructed} of 80 are uninstructed after {:?}",
+            start.elapsed()
+        );
         if uninstructed == 0 {
             break;
         }

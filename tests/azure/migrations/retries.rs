@@ -49,7 +49,9 @@ impl MigrationTest {
     }
 
     async fn wait_for_retry(&self, hub: usize) {
-        tokio::time::timeout(RETRY_WITHIN, self.wait_for_connected(hub, 1)).await.expect("the nudge was not retried");
+        tokio::time::timeout(RETRY_WITHIN, self.wait_for_connected(hub, 1))
+            .await
+            .expect("the nudge was not retried");
     }
 }
 
@@ -87,7 +89,8 @@ async fn earlier_migration_does_not_delay_a_nudge() {
     test.roll_back(false).await;
     test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
     test.set_behaviour(Behaviour::Echo).await;
-    test.start_migration(2, v1::DeviceSelector { hub: HUBS[0].to_owned(), ..Default::default() }, spec()).await;
+    test.start_migration(2, v1::DeviceSelector { hub: HUBS[0].to_owned(), ..Default::default() }, spec())
+        .await;
     test.wait_for_retry(1).await;
     test.stop().await;
 }

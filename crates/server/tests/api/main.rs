@@ -1,4 +1,4 @@
-//! The public API of a real node, over real gRPC and a real disk.
+//! Tests of the public API, against in-process nodes with real gRPC connections and storage.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod devices;
@@ -25,8 +25,8 @@ use tempfile::TempDir;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// A node with three hubs in two stamps, and clients of it.
-struct Bench {
+/// A node with three hubs in two stamps, and its gRPC clients.
+struct TestNode {
     lookups: LookupServiceClient<Channel>,
     devices: DeviceServiceClient<Channel>,
     topology: TopologyServiceClient<Channel>,
@@ -34,24 +34,24 @@ struct Bench {
     _dir: TempDir,
 }
 
-impl Bench {
+impl TestNode {
     async fn start() -> Self {
-        Self::start_with(LimitSettings::default()).await
+        Self::with_limits(LimitSettings::default()).await
     }
 
-    async fn start_with(limits: LimitSettings) -> Self {
+    async fn with_limits(limits: LimitSettings) -> Self {
         let settings = Settings { limits, ..Settings::default() };
-        Self::start_on(settings, Injected::default()).await
+        Self::with_settings(settings, Injected::default()).await
     }
 
-    async fn start_on(settings: Settings, injected: Injected) -> Self {
-        let mut bench = Self::open(tempfile::tempdir().unwrap(), settings, injected).await;
-        // Whoever is told that writes are served need not try twice.
-        bench.topology.apply(apply(start_topology())).await.unwrap();
-        bench
+    async fn with_settings(settings: Settings, injected: Injected) -> Self {
+        let mut server = Self::open(tempfile::tempdir().unwrap(), settings, injected).await;
+        // The first write must succeed once the node reports that it serves writes.
+        server.topology.apply(apply(initial_topology())).await.unwrap();
+        server
     }
 
-    /// Ends the node, and starts it again on its directory.
+    /// Restarts the node on the same data directory.
     async fn restart(self, injected: Injected) -> Self {
         let Self { node, _dir: dir, .. } = self;
         node.shutdown().await;
@@ -103,8 +103,8 @@ impl Bench {
             device: Some(v1::get_request::Device::DeviceId(device.to_owned())),
             ..v1::GetRequest::default()
         };
-        let answer = self.devices.get(request).await.map_err(ApiError::from)?;
-        Ok(answer.into_inner().mapping.unwrap())
+        let response = self.devices.get(request).await.map_err(ApiError::from)?;
+        Ok(response.into_inner().mapping.unwrap())
     }
 }
 
@@ -112,7 +112,7 @@ const HUB_1: &str = "hub-1.azure-devices.net";
 const HUB_2: &str = "hub-2.azure-devices.net";
 const HUB_3: &str = "hub-3.azure-devices.net";
 
-fn start_topology() -> v1::DesiredTopology {
+fn initial_topology() -> v1::DesiredTopology {
     let stamp = |name: &str, lifecycle: &str| v1::DesiredStamp {
         name: name.to_owned(),
         labels: Some(v1::DesiredLabels { labels: labels([("lifecycle", lifecycle)]) }),
@@ -152,18 +152,17 @@ fn assignment(device: &str, hub: &str) -> v1::DeviceAssignment {
     }
 }
 
-fn refused<T: std::fmt::Debug>(answer: Result<tonic::Response<T>, Status>) -> (tonic::Code, ApiError) {
-    let status = answer.unwrap_err();
+fn expect_error<T: std::fmt::Debug>(response: Result<tonic::Response<T>, Status>) -> (tonic::Code, ApiError) {
+    let status = response.unwrap_err();
     (status.code(), ApiError::from(&status))
 }
 
-/// A UUIDv7 of now.
 fn request_id() -> String {
     uuid::Uuid::now_v7().to_string()
 }
 
-/// An address on the loopback that nobody else has: each has a host of its own, so that no connection of another test can take its
-/// port before it is listened on.
+/// Returns a free loopback address. Each call uses a different IP, so another test cannot take the port
+/// before the node binds it.
 fn free_address() -> String {
     static HOSTS: AtomicU16 = AtomicU16::new(1);
     let [high, low] = HOSTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();

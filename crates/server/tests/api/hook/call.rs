@@ -1,4 +1,4 @@
-//! A call of DPS, byte by byte, on a connection of its own.
+//! A minimal HTTP client for the hook. Each request uses a new connection.
 
 use std::net::SocketAddr;
 
@@ -8,9 +8,8 @@ use tokio::net::TcpStream;
 
 use super::{SCOPE, SECRET};
 
-/// What came back.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct HookResponse {
     pub status: u16,
     /// Status line and headers, in lower case.
     pub head: String,
@@ -18,7 +17,7 @@ pub struct Answer {
     pub body: Value,
 }
 
-impl Answer {
+impl HookResponse {
     pub fn hub(&self) -> Option<&str> {
         self.body["iotHubHostName"].as_str()
     }
@@ -28,7 +27,7 @@ impl Answer {
     }
 }
 
-/// The URL's query as an enrollment has it.
+/// Returns the query string of a valid webhook URL.
 pub fn query() -> String {
     format!("scope={SCOPE}&code={SECRET}")
 }
@@ -49,43 +48,43 @@ pub fn body(id: &str, hubs: &[&str]) -> Value {
     })
 }
 
-pub async fn allocate(to: SocketAddr, id: &str, hubs: &[&str]) -> Answer {
-    post(to, &query(), body(id, hubs).to_string().as_bytes()).await
+pub async fn allocate(address: SocketAddr, id: &str, hubs: &[&str]) -> HookResponse {
+    post(address, &query(), body(id, hubs).to_string().as_bytes()).await
 }
 
-pub async fn post(to: SocketAddr, query: &str, body: &[u8]) -> Answer {
-    try_post(to, query, body).await.unwrap()
+pub async fn post(address: SocketAddr, query: &str, body: &[u8]) -> HookResponse {
+    try_post(address, query, body).await.unwrap()
 }
 
-pub async fn try_post(to: SocketAddr, query: &str, body: &[u8]) -> std::io::Result<Answer> {
+pub async fn try_post(address: SocketAddr, query: &str, body: &[u8]) -> std::io::Result<HookResponse> {
     let head = format!(
         "POST /hooks/dps/allocate?{query} HTTP/1.1\r\nhost: berth.example\r\nconnection: close\r\n\
          content-type: application/json; charset=utf-8\r\ncontent-length: {}\r\n\r\n",
         body.len()
     );
-    send(to, head.as_bytes(), body).await
+    send(address, head.as_bytes(), body).await
 }
 
-pub async fn send(to: SocketAddr, head: &[u8], body: &[u8]) -> std::io::Result<Answer> {
-    let mut stream = TcpStream::connect(to).await?;
+pub async fn send(address: SocketAddr, head: &[u8], body: &[u8]) -> std::io::Result<HookResponse> {
+    let mut stream = TcpStream::connect(address).await?;
     stream.write_all(head).await?;
-    // One who is refused may find the door shut before all is said.
+    // The server may reject the request and close the connection before it reads the body.
     let _ = stream.write_all(body).await;
-    let mut answer = Vec::new();
-    let ended = stream.read_to_end(&mut answer).await;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let Some((head, text)) = answer.split_once("\r\n\r\n") else {
-        return Err(ended.err().unwrap_or_else(|| std::io::ErrorKind::UnexpectedEof.into()));
+    let mut response = Vec::new();
+    let result = stream.read_to_end(&mut response).await;
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let Some((head, text)) = response.split_once("\r\n\r\n") else {
+        return Err(result.err().unwrap_or_else(|| std::io::ErrorKind::UnexpectedEof.into()));
     };
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or_default();
     let body = serde_json::from_str(text).unwrap_or_default();
-    Ok(Answer { status, head: head.to_ascii_lowercase(), text: text.to_owned(), body })
+    Ok(HookResponse { status, head: head.to_ascii_lowercase(), text: text.to_owned(), body })
 }
 
-/// The value of a line of `/metrics`; 0 where it is not there.
-pub async fn metric(of: SocketAddr, line: &str) -> u64 {
+/// Scrapes one metric by name and labels. Returns 0 if it is absent.
+pub async fn metric(address: SocketAddr, name: &str) -> u64 {
     let request = "GET /metrics HTTP/1.1\r\nhost: berth\r\nconnection: close\r\n\r\n";
-    let text = send(of, request.as_bytes(), b"").await.unwrap().text;
-    let value = text.lines().find_map(|seen| seen.strip_prefix(line)?.strip_prefix(' '));
+    let text = send(address, request.as_bytes(), b"").await.unwrap().text;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.map_or(0, |value| value.trim().parse().unwrap())
 }

@@ -1,4 +1,5 @@
-//! The hook of a cluster: any node takes a call, the leader alone decides, and what it told survives it.
+//! The hook on three nodes: any node accepts a call, the leader decides, and placements survive a leader
+//! crash.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,19 +12,19 @@ use berth_server::run::{Injected, Node};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
-use super::call::{Answer, allocate, body, query, try_post};
+use super::call::{HookResponse, allocate, body, query, try_post};
 use super::{SECRET, topology};
 use crate::{HUB_1, HUB_2, HUB_3, apply, free_address};
 
 const HUBS: [&str; 3] = [HUB_1, HUB_2, HUB_3];
 
-struct Three {
+struct TestCluster {
     nodes: Vec<Node>,
     settings: Vec<Settings>,
     _dirs: Vec<TempDir>,
 }
 
-impl Three {
+impl TestCluster {
     async fn start() -> Self {
         let peers: Vec<(String, String)> = (1..=3).map(|n| (format!("n{n}"), free_address())).collect();
         let list: Vec<String> = peers.iter().map(|(name, addr)| format!("{name}={addr}")).collect();
@@ -34,23 +35,23 @@ impl Three {
             .map(|((name, addr), dir)| settings(name, addr, &list.join(","), dir.path()))
             .collect();
         let nodes = join_all(settings.iter().map(start)).await;
-        let three = Self { nodes, settings, _dirs: dirs };
-        three.serves().await;
+        let cluster = Self { nodes, settings, _dirs: dirs };
+        cluster.wait_until_serving().await;
         let mut done = false;
         while !done {
-            let Some(leader) = three.leader() else {
+            let Some(leader) = cluster.leader() else {
                 tokio::task::yield_now().await;
                 continue;
             };
             let address = format!("http://{}", leader.addresses().client);
             let mut topologies = TopologyServiceClient::connect(address).await.unwrap();
-            // A leader that is replaced meanwhile refuses.
+            // This fails if the leader has changed.
             done = topologies.apply(apply(topology())).await.is_ok();
         }
-        three
+        cluster
     }
 
-    async fn serves(&self) {
+    async fn wait_until_serving(&self) {
         for node in &self.nodes {
             node.health().watch_read().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
             node.health().watch_write().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
@@ -89,20 +90,20 @@ async fn start(settings: &Settings) -> Node {
     Node::start(config, Injected::default()).await.unwrap()
 }
 
-/// Calls as DPS does: again where the answer is 429 or above, until there is a hub.
-async fn until_told(node: &Node, id: &str) -> Answer {
+/// Retries on status 429 and above, as DPS does, until the hook returns a hub.
+async fn allocate_with_retry(node: &Node, id: &str) -> HookResponse {
     loop {
-        let answer = allocate(node.addresses().http, id, &HUBS).await;
-        if answer.status < 429 {
-            assert_eq!(answer.status, 200, "{answer:?}");
-            return answer;
+        let response = allocate(node.addresses().http, id, &HUBS).await;
+        if response.status < 429 {
+            assert_eq!(response.status, 200, "{response:?}");
+            return response;
         }
-        assert_eq!((answer.status, answer.reason()), (503, "UNAVAILABLE"), "{answer:?}");
-        assert!(answer.head.contains("retry-after: 1"), "{answer:?}");
+        assert_eq!((response.status, response.reason()), (503, "UNAVAILABLE"), "{response:?}");
+        assert!(response.head.contains("retry-after: 1"), "{response:?}");
     }
 }
 
-fn hub_in(node: &Node, id: &str) -> Option<String> {
+fn mapped_hub(node: &Node, id: &str) -> Option<String> {
     let snapshot = node.directory().newest();
     let mapping = snapshot.device(&id.parse::<DeviceId>().unwrap()).unwrap()?;
     assert_eq!(mapping.evidence.source, EvidenceSource::Hook);
@@ -110,85 +111,85 @@ fn hub_in(node: &Node, id: &str) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_takes_the_call_and_one_decides() {
-    let three = Three::start().await;
-    let mut told = BTreeMap::new();
-    for (n, node) in three.nodes.iter().enumerate() {
+async fn all_nodes_return_the_leaders_decision() {
+    let cluster = TestCluster::start().await;
+    let mut returned = BTreeMap::new();
+    for (n, node) in cluster.nodes.iter().enumerate() {
         let id = format!("pump-{n}");
-        told.insert(id.clone(), until_told(node, &id).await.hub().unwrap().to_owned());
+        returned.insert(id.clone(), allocate_with_retry(node, &id).await.hub().unwrap().to_owned());
     }
-    for node in &three.nodes {
-        for (id, hub) in &told {
-            assert_eq!(until_told(node, id).await.hub(), Some(hub.as_str()));
+    for node in &cluster.nodes {
+        for (id, hub) in &returned {
+            assert_eq!(allocate_with_retry(node, id).await.hub(), Some(hub.as_str()));
         }
     }
-    // A refusal of the leader comes through a follower as it is.
-    for node in &three.nodes {
-        let refused = loop {
-            let answer = allocate(node.addresses().http, "pump-9", &["stranger.example"]).await;
-            if answer.status != 503 {
-                break answer;
+    // Followers forward the leader's errors unchanged.
+    for node in &cluster.nodes {
+        let rejected = loop {
+            let response = allocate(node.addresses().http, "pump-9", &["stranger.example"]).await;
+            if response.status != 503 {
+                break response;
             }
         };
-        assert_eq!((refused.status, refused.reason()), (422, "HUBS_UNKNOWN"), "{refused:?}");
-        assert!(refused.text.contains("stranger.example"), "{refused:?}");
+        assert_eq!((rejected.status, rejected.reason()), (422, "HUBS_UNKNOWN"), "{rejected:?}");
+        assert!(rejected.text.contains("stranger.example"), "{rejected:?}");
     }
-    three.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_leader_told_stands_when_it_is_killed() {
-    let mut three = Three::start().await;
+async fn placements_survive_leader_crash() {
+    let mut cluster = TestCluster::start().await;
     let leader = loop {
-        match three.nodes.iter().position(|node| node.raft().leads() && !node.raft().lacks_quorum()) {
-            Some(at) => break at,
+        match cluster.nodes.iter().position(|node| node.raft().leads() && !node.raft().lacks_quorum()) {
+            Some(index) => break index,
             None => tokio::task::yield_now().await,
         }
     };
-    let killed = three.nodes.remove(leader);
+    let killed = cluster.nodes.remove(leader);
     let ids: Vec<String> = (0..64).map(|n| format!("pump-{n}")).collect();
-    let to = killed.addresses().http;
+    let address = killed.addresses().http;
     let calls: Vec<_> = ids
         .iter()
         .map(|id| {
             let text = body(id, &HUBS).to_string();
-            tokio::spawn(async move { try_post(to, &query(), text.as_bytes()).await })
+            tokio::spawn(async move { try_post(address, &query(), text.as_bytes()).await })
         })
         .collect();
-    // Some are committed by then, some of them not yet told, and some not begun.
+    // Crash while calls are in different states: completed, committed but unanswered, and not started.
     while killed.directory().newest().device_count() < 8 {
         tokio::task::yield_now().await;
     }
     killed.halt().await;
-    let mut told = BTreeMap::new();
+    let mut returned = BTreeMap::new();
     for (id, call) in ids.iter().zip(calls) {
         match call.await.unwrap() {
-            Ok(answer) if answer.status == 200 => {
-                told.insert(id.clone(), answer.hub().unwrap().to_owned());
+            Ok(response) if response.status == 200 => {
+                returned.insert(id.clone(), response.hub().unwrap().to_owned());
             }
-            Ok(answer) => assert_eq!(answer.status, 503, "{answer:?}"),
+            Ok(response) => assert_eq!(response.status, 503, "{response:?}"),
             // The connection broke.
             Err(_) => {}
         }
     }
     let mut committed = BTreeMap::new();
     for id in &ids {
-        let before = hub_in(&three.nodes[0], id);
-        let hub = until_told(&three.nodes[0], id).await.hub().unwrap().to_owned();
-        assert!(told.get(id).is_none_or(|told| *told == hub), "{id} was told another hub");
+        let before = mapped_hub(&cluster.nodes[0], id);
+        let hub = allocate_with_retry(&cluster.nodes[0], id).await.hub().unwrap().to_owned();
+        assert!(returned.get(id).is_none_or(|returned| *returned == hub), "{id} got two different hubs");
         assert!(before.is_none_or(|before| before == hub), "{id} was placed again");
         committed.insert(id.clone(), hub);
     }
-    println!("{} of {} were told before the leader went", told.len(), ids.len());
-    // It starts again on its disk, and all agree.
-    let settings = three.settings[leader].clone();
-    three.nodes.push(start(&settings).await);
-    three.serves().await;
-    for node in &three.nodes {
+    println!("{} of {} calls returned before the crash", returned.len(), ids.len());
+    // After the old leader restarts, all nodes return the same hubs.
+    let settings = cluster.settings[leader].clone();
+    cluster.nodes.push(start(&settings).await);
+    cluster.wait_until_serving().await;
+    for node in &cluster.nodes {
         for (id, hub) in &committed {
-            assert_eq!(until_told(node, id).await.hub(), Some(hub.as_str()));
+            assert_eq!(allocate_with_retry(node, id).await.hub(), Some(hub.as_str()));
         }
         assert_eq!(node.directory().barrier().await.unwrap().snapshot.device_count(), ids.len() as u64);
     }
-    three.stop().await;
+    cluster.stop().await;
 }

@@ -1,4 +1,4 @@
-//! The same through the client of Azure: a service that speaks DPS's and IoT Hub's bodies, on a plain connection.
+//! Reports verified through the real Azure client, against a stub HTTP server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,27 +12,27 @@ use berth_server::config::{AzureSettings, Settings};
 use berth_server::run::Injected;
 use parking_lot::Mutex;
 
-use super::stage::{SCOPE, hub_of, negative_of, topology};
-use crate::{Bench, HUB_1, HUB_2, apply, assignment};
+use super::test_bed::{SCOPE, hub_of, negative_of, topology};
+use crate::{HUB_1, HUB_2, TestNode, apply, assignment};
 use berth_proto::v1;
 
 const DPS: &str = "dps.example";
 /// Bytes 0 to 31.
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-/// What is answered, by host and path.
-type Answers = Arc<Mutex<BTreeMap<String, (u16, &'static str, String)>>>;
+/// Status, `Retry-After` value and body, keyed by host and path.
+type StubResponses = Arc<Mutex<BTreeMap<String, (u16, &'static str, String)>>>;
 
-async fn azure(answers: Answers) -> String {
+async fn start_stub(responses: StubResponses) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let answer = move |request: Request| {
+    let handler = move |request: Request| {
         let host = request.headers().get("host").and_then(|host| host.to_str().ok()).unwrap_or_default();
         let is_signed = request.headers().get("authorization").is_some_and(|value| {
             value.to_str().is_ok_and(|text| text.starts_with("SharedAccessSignature sr="))
         });
         let request_path = request.uri().path().to_owned();
-        let found = answers.lock().get(&format!("{host}{request_path}")).cloned();
+        let found = responses.lock().get(&format!("{host}{request_path}")).cloned();
         async move {
             let (status, retry_after, body) = match found {
                 _ if !is_signed => (401, "", String::new()),
@@ -50,7 +50,7 @@ async fn azure(answers: Answers) -> String {
             (StatusCode::from_u16(status).unwrap(), headers, body).into_response()
         }
     };
-    let service = Router::new().fallback(answer);
+    let service = Router::new().fallback(handler);
     tokio::spawn(async move { axum::serve(listener, service).await.unwrap() });
     address
 }
@@ -67,8 +67,8 @@ fn identity(id: &str, status: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_are_verified_by_dps_and_the_hub() {
-    let answers = Answers::default();
-    let address = azure(Arc::clone(&answers)).await;
+    let responses = StubResponses::default();
+    let address = start_stub(Arc::clone(&responses)).await;
     let dir = tempfile::tempdir().unwrap();
     let credential = |host: &str| {
         let path = dir.path().join(host);
@@ -85,30 +85,30 @@ async fn reports_are_verified_by_dps_and_the_hub() {
         },
         ..Settings::default()
     };
-    let mut bench = Bench::start_on(settings, Injected::default()).await;
+    let mut server = TestNode::with_settings(settings, Injected::default()).await;
     let mut desired = topology();
     desired.scopes[0].credential_ref = Some(credential(DPS));
-    bench.topology.apply(apply(desired)).await.unwrap();
+    server.topology.apply(apply(desired)).await.unwrap();
 
     let put = |path: String, status: u16, retry_after: &'static str, body: String| {
-        answers.lock().insert(path, (status, retry_after, body));
+        responses.lock().insert(path, (status, retry_after, body));
     };
-    let of_dps = |id: &str| format!("{DPS}/registrations/{id}");
-    let of_hub = |id: &str| format!("{HUB_1}/devices/{id}");
+    let dps_path = |id: &str| format!("{DPS}/registrations/{id}");
+    let hub_path = |id: &str| format!("{HUB_1}/devices/{id}");
     put(format!("{DPS}/enrollments/query"), 200, "", "[]".to_owned());
-    put(of_dps("fine"), 200, "", registration("fine", HUB_1));
-    put(of_hub("fine"), 200, "", identity("fine", "enabled"));
-    put(of_dps("barred"), 200, "", registration("barred", HUB_1));
-    put(of_hub("barred"), 200, "", identity("barred", "disabled"));
-    put(of_dps("gone"), 200, "", registration("gone", HUB_1));
+    put(dps_path("fine"), 200, "", registration("fine", HUB_1));
+    put(hub_path("fine"), 200, "", identity("fine", "enabled"));
+    put(dps_path("barred"), 200, "", registration("barred", HUB_1));
+    put(hub_path("barred"), 200, "", identity("barred", "disabled"));
+    put(dps_path("gone"), 200, "", registration("gone", HUB_1));
     let gone = r#"{"Message":"ErrorCode:DeviceNotFound;gone","ExceptionMessage":"Tracking ID:t"}"#;
-    put(of_hub("gone"), 404, "", gone.to_owned());
-    put(of_dps("pending"), 200, "", registration("pending", HUB_2));
-    put(of_dps("half"), 200, "", r#"{"registrationId":"half","status":"assigned"}"#.to_owned());
-    put(of_dps("other"), 200, "", registration("somebody-else", HUB_1));
-    put(of_dps("page"), 200, "", "<html>".to_owned());
+    put(hub_path("gone"), 404, "", gone.to_owned());
+    put(dps_path("pending"), 200, "", registration("pending", HUB_2));
+    put(dps_path("half"), 200, "", r#"{"registrationId":"half","status":"assigned"}"#.to_owned());
+    put(dps_path("other"), 200, "", registration("another-id", HUB_1));
+    put(dps_path("page"), 200, "", "<html>".to_owned());
     put(
-        of_dps("slow"),
+        dps_path("slow"),
         429,
         "17",
         r#"{"errorCode":429001,"trackingId":"t","message":"throttled"}"#.to_owned(),
@@ -122,11 +122,11 @@ async fn reports_are_verified_by_dps_and_the_hub() {
         ("half", ReportFinding::NotVerified, DriftClass::Unspecified),
         ("other", ReportFinding::NotVerified, DriftClass::Unspecified),
         ("page", ReportFinding::NotVerified, DriftClass::Unspecified),
-        ("nobody", ReportFinding::Negative, DriftClass::Orphan),
+        ("unknown", ReportFinding::Negative, DriftClass::Orphan),
         ("slow", ReportFinding::NotVerified, DriftClass::Unspecified),
     ] {
         let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment(device, HUB_1) };
-        let epoch = bench.try_assign(row).await.unwrap().epoch;
+        let epoch = server.try_assign(row).await.unwrap().epoch;
         let request = v1::ReportRequest {
             device_id: device.to_owned(),
             hub: HUB_1.to_owned(),
@@ -134,21 +134,21 @@ async fn reports_are_verified_by_dps_and_the_hub() {
             observation: HubObservation::NotFound as i32,
         };
         // The budget of a new leader may be spent for a moment.
-        let answer = loop {
-            let answer = bench.lookups.report(request.clone()).await.unwrap().into_inner();
-            if !answer.problem.contains("budget") {
-                break answer;
+        let response = loop {
+            let response = server.lookups.report(request.clone()).await.unwrap().into_inner();
+            if !response.problem.contains("budget") {
+                break response;
             }
         };
-        assert_eq!((answer.finding(), answer.drift()), (finding, drift), "{device}: {answer:?}");
-        assert!(!answer.problem.contains(KEY), "{}", answer.problem);
+        assert_eq!((response.finding(), response.drift()), (finding, drift), "{device}: {response:?}");
+        assert!(!response.problem.contains(KEY), "{}", response.problem);
         match device {
-            "barred" => assert_eq!(negative_of(&answer).kind(), NegativeKind::Disabled),
-            "gone" => assert_eq!(negative_of(&answer).kind(), NegativeKind::Missing),
-            "nobody" => assert_eq!(negative_of(&answer).kind(), NegativeKind::Unknown),
-            "slow" => assert_eq!(answer.retry_after.unwrap().seconds, 17),
-            _ => assert_eq!(hub_of(&answer), HUB_1),
+            "barred" => assert_eq!(negative_of(&response).kind(), NegativeKind::Disabled),
+            "gone" => assert_eq!(negative_of(&response).kind(), NegativeKind::Missing),
+            "unknown" => assert_eq!(negative_of(&response).kind(), NegativeKind::Unknown),
+            "slow" => assert_eq!(response.retry_after.unwrap().seconds, 17),
+            _ => assert_eq!(hub_of(&response), HUB_1),
         }
     }
-    bench.stop().await;
+    server.stop().await;
 }

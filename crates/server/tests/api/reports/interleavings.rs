@@ -1,5 +1,9 @@
-//! Whatever happens in whatever order, at Azure, at gateways and to the node: nothing is asked beyond the budget or
-//! twice at once, no epoch falls, and once Azure can be asked and devices have registered the directory is right.
+//! Property test of reconciliation, with random sequences of Azure changes, requests and restarts.
+//!
+//! - DPS queries respect the budget and `Retry-After`.
+//! - A device has at most one DPS query in flight.
+//! - Epochs never decrease.
+//! - The directory matches Azure once faults stop and the devices have registered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,45 +25,46 @@ use proptest::test_runner::{Config, RngSeed, TestRunner};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::read_through::asked;
-use super::stage::{SCOPE, StandingClock, request, topology};
-use crate::{Bench, HUB_1, HUB_2, apply, assignment};
+use super::read_through::lookup_request;
+use super::test_bed::{ManualClock, SCOPE, request, topology};
+use crate::{HUB_1, HUB_2, TestNode, apply, assignment};
 
 const DEVICES: [&str; 3] = ["d-0", "d-1", "d-2"];
 const HUBS: [&str; 2] = [HUB_1, HUB_2];
-/// Of 1,000 a minute.
+/// Share of the DPS quota of 1,000 calls per minute.
 const BUDGET_PERCENT: u32 = 3;
 const PER_MINUTE: usize = 30;
-/// What a new leader may ask at once, and what a bucket may hold: room for one question, and a call that has just begun.
+/// Calls allowed above the rate: a token bucket's burst of two, plus one call that has just started.
 const BURST: usize = 3;
-/// Looks at each device, a minute apart, within which the directory has to be right.
+/// The directory must converge within this many rounds, one minute apart.
 const ROUNDS_MAX: usize = 8;
 const CASES: u32 = 12;
 
+/// An event. Devices and hubs are indexes into [`DEVICES`] and [`HUBS`].
 #[derive(Debug, Clone)]
 enum Step {
     /// The device registers and gets this hub.
     Register(usize, usize),
-    /// DPS says this of the device from now on.
-    Record(usize, Record),
+    /// Sets the device's state in DPS.
+    DpsState(usize, DpsState),
     Identity(usize, IdentitySeen),
     /// An operator puts the device on a hub.
     Assign(usize, usize),
-    /// A gateway says that the hub does not know the device; by an old epoch, where this is true.
+    /// A gateway reports the device as not found. `true` uses a stale epoch.
     Report(usize, bool),
     LookUp(usize),
-    Pass(u64),
-    Away(bool),
-    /// The next call to DPS is refused, for so many seconds.
+    AdvanceMs(u64),
+    Outage(bool),
+    /// Throttles the next DPS call, with this `Retry-After` in seconds.
     Throttle(u64),
-    /// Nothing is answered until it is released.
+    /// Delays all Azure responses until `Release`.
     Hold,
     Release,
     Restart,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Record {
+enum DpsState {
     None,
     Unassigned,
     Assigning,
@@ -69,19 +74,23 @@ enum Record {
 
 fn step() -> impl Strategy<Value = Step> {
     let (device, hub) = (0..DEVICES.len(), 0..HUBS.len());
-    let record =
-        prop::sample::select(vec![Record::None, Record::Unassigned, Record::Assigning, Record::Failed]);
+    let record = prop::sample::select(vec![
+        DpsState::None,
+        DpsState::Unassigned,
+        DpsState::Assigning,
+        DpsState::Failed,
+    ]);
     let identity =
         prop::sample::select(vec![IdentitySeen::Enabled, IdentitySeen::Disabled, IdentitySeen::Missing]);
     prop_oneof![
         4 => (device.clone(), hub.clone()).prop_map(|(device, hub)| Step::Register(device, hub)),
-        2 => (device.clone(), record).prop_map(|(device, record)| Step::Record(device, record)),
+        2 => (device.clone(), record).prop_map(|(device, record)| Step::DpsState(device, record)),
         2 => (device.clone(), identity).prop_map(|(device, identity)| Step::Identity(device, identity)),
         2 => (device.clone(), hub).prop_map(|(device, hub)| Step::Assign(device, hub)),
         8 => (device.clone(), prop::bool::weighted(0.1)).prop_map(|(device, stale)| Step::Report(device, stale)),
         5 => device.prop_map(Step::LookUp),
-        5 => prop::sample::select(vec![100, 2_000, 6_000, 61_000]).prop_map(Step::Pass),
-        1 => any::<bool>().prop_map(Step::Away),
+        5 => prop::sample::select(vec![100, 2_000, 6_000, 61_000]).prop_map(Step::AdvanceMs),
+        1 => any::<bool>().prop_map(Step::Outage),
         1 => (1..100u64).prop_map(Step::Throttle),
         2 => Just(Step::Hold),
         2 => Just(Step::Release),
@@ -89,93 +98,93 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-struct Registered {
-    record: Record,
+struct AzureDevice {
+    record: DpsState,
     updated: u64,
     identity: IdentitySeen,
 }
 
-/// Azure, and what was done to it.
-struct World {
-    devices: BTreeMap<String, Registered>,
-    is_away: bool,
+/// The simulated Azure and its call history. An incarnation is one run of the node between restarts.
+struct AzureModel {
+    devices: BTreeMap<String, AzureDevice>,
+    is_down: bool,
     throttle: Option<u64>,
-    /// Calls to DPS on their way, by life of the node and registration.
-    under_way: BTreeMap<(usize, String), usize>,
-    /// When DPS was called, by life of the node.
+    /// DPS calls in flight, by incarnation and registration ID.
+    in_flight: BTreeMap<(usize, String), usize>,
+    /// Times of DPS calls, by incarnation.
     calls: BTreeMap<usize, Vec<u64>>,
-    /// Until when DPS asked to be left alone, by life of the node.
-    closed: BTreeMap<usize, u64>,
-    faults: Vec<String>,
+    /// End of the `Retry-After` period, by incarnation.
+    throttled_until: BTreeMap<usize, u64>,
+    violations: Vec<String>,
 }
 
-/// Azure as one life of the node sees it.
-struct Door {
-    world: Arc<Mutex<World>>,
-    life: usize,
-    clock: StandingClock,
-    held: watch::Receiver<bool>,
+/// One incarnation's connection to [`AzureModel`].
+struct ModelAuthority {
+    azure: Arc<Mutex<AzureModel>>,
+    incarnation: usize,
+    clock: ManualClock,
+    paused: watch::Receiver<bool>,
 }
 
-impl Door {
-    async fn dps<T>(&self, id: &str, say: impl FnOnce(Record, u64) -> T) -> Result<T, Trouble> {
-        let key = (self.life, id.to_owned());
-        let said = {
-            let (mut world, now) = (self.world.lock(), self.clock.now());
-            world.calls.entry(self.life).or_default().push(now);
-            if world.closed.get(&self.life).is_some_and(|until| now < *until) {
-                world.faults.push(format!("DPS was called at {now}, and had asked to be left alone"));
+impl ModelAuthority {
+    async fn dps<T>(&self, id: &str, respond: impl FnOnce(DpsState, u64) -> T) -> Result<T, Trouble> {
+        let key = (self.incarnation, id.to_owned());
+        let response = {
+            let (mut azure, now) = (self.azure.lock(), self.clock.now());
+            azure.calls.entry(self.incarnation).or_default().push(now);
+            if azure.throttled_until.get(&self.incarnation).is_some_and(|until| now < *until) {
+                azure.violations.push(format!("DPS was called at {now}, during a Retry-After period"));
             }
-            let under_way = world.under_way.entry(key.clone()).or_default();
-            *under_way += 1;
-            if *under_way > 1 {
-                world.faults.push(format!("DPS was asked about {id} twice at once"));
+            let in_flight = azure.in_flight.entry(key.clone()).or_default();
+            *in_flight += 1;
+            if *in_flight > 1 {
+                azure.violations.push(format!("two concurrent DPS queries for {id}"));
             }
-            let registered = &world.devices[id];
-            let said = say(registered.record, registered.updated);
-            match world.throttle.take() {
+            let state = &azure.devices[id];
+            let response = respond(state.record, state.updated);
+            match azure.throttle.take() {
                 Some(seconds) => Err(Trouble::Throttled {
                     problem: "too many".to_owned(),
                     retry_after: Some(Duration::from_secs(seconds)),
                 }),
-                None if world.is_away => Err(Trouble::Away("no route".to_owned())),
-                None => Ok(said),
+                None if azure.is_down => Err(Trouble::Away("no route".to_owned())),
+                None => Ok(response),
             }
         };
-        let _ = self.held.clone().wait_for(|held| !held).await;
-        let mut world = self.world.lock();
-        if let Some(under_way) = world.under_way.get_mut(&key) {
-            *under_way -= 1;
+        let _ = self.paused.clone().wait_for(|paused| !paused).await;
+        let mut azure = self.azure.lock();
+        if let Some(in_flight) = azure.in_flight.get_mut(&key) {
+            *in_flight -= 1;
         }
-        if let Err(Trouble::Throttled { retry_after: Some(wait), .. }) = &said {
+        if let Err(Trouble::Throttled { retry_after: Some(wait), .. }) = &response {
             let until = self.clock.now() + u64::try_from(wait.as_millis()).unwrap();
-            let closed = world.closed.entry(self.life).or_default();
-            *closed = until.max(*closed);
+            let throttled_until = azure.throttled_until.entry(self.incarnation).or_default();
+            *throttled_until = until.max(*throttled_until);
         }
-        said
+        response
     }
 }
 
-impl Authority for Door {
+impl Authority for ModelAuthority {
     fn registration<'a>(
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
     ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
-        let say = |record, updated| {
+        let respond = |record, updated| {
             let updated = Some(Timestamp(updated));
             match record {
-                Record::None | Record::Unassigned => None,
-                Record::Assigning => Some(RegistrationSeen::Assigning),
-                Record::Failed => Some(RegistrationSeen::Failed { updated }),
-                Record::Assigned(hub) => Some(RegistrationSeen::Assigned {
+                DpsState::None | DpsState::Unassigned => None,
+                DpsState::Assigning => Some(RegistrationSeen::Assigning),
+                DpsState::Failed => Some(RegistrationSeen::Failed { updated }),
+                DpsState::Assigned(hub) => Some(RegistrationSeen::Assigned {
                     hub: HUBS[hub].parse().unwrap(),
                     device: id.as_str().parse().unwrap(),
                     updated,
                 }),
             }
         };
-        Box::pin(self.dps(id.as_str(), say))
+        Box::pin(self.dps(id.as_str(), respond))
     }
 
     fn enrollment<'a>(
@@ -183,8 +192,8 @@ impl Authority for Door {
         _: &'a Scope,
         id: &'a RegistrationId,
     ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
-        let say = |record, _| (record == Record::Unassigned).then_some(RegistrationSeen::Unassigned);
-        Box::pin(self.dps(id.as_str(), say))
+        let respond = |record, _| (record == DpsState::Unassigned).then_some(RegistrationSeen::Unassigned);
+        Box::pin(self.dps(id.as_str(), respond))
     }
 
     fn identity<'a>(
@@ -193,168 +202,169 @@ impl Authority for Door {
         device: &'a DeviceId,
     ) -> BoxFuture<'a, Result<IdentitySeen, Trouble>> {
         Box::pin(async move {
-            let _ = self.held.clone().wait_for(|held| !held).await;
-            Ok(self.world.lock().devices[device.as_str()].identity)
+            let _ = self.paused.clone().wait_for(|paused| !paused).await;
+            Ok(self.azure.lock().devices[device.as_str()].identity)
         })
     }
 }
 
-/// A node, what it asks, and what was seen of it.
-struct Play {
-    bench: Bench,
-    clock: StandingClock,
-    world: Arc<Mutex<World>>,
-    held: watch::Sender<bool>,
-    life: usize,
-    /// Calls that wait for what is held.
+struct Simulation {
+    server: TestNode,
+    clock: ManualClock,
+    azure: Arc<Mutex<AzureModel>>,
+    paused: watch::Sender<bool>,
+    incarnation: usize,
+    /// Requests that are waiting for a delayed Azure response.
     waiting: JoinSet<()>,
     epochs: BTreeMap<usize, u64>,
-    /// Hubs that anybody gave a device.
-    given: BTreeSet<(usize, String)>,
+    /// Every (device, hub) pair that DPS or an operator has assigned.
+    assigned_hubs: BTreeSet<(usize, String)>,
 }
 
-impl Play {
+impl Simulation {
     async fn start() -> Self {
-        let (clock, held) = (StandingClock::new(), watch::Sender::new(false));
+        let (clock, paused) = (ManualClock::new(), watch::Sender::new(false));
         let device = |id: &&str| {
-            let registered =
-                Registered { record: Record::None, updated: clock.now(), identity: IdentitySeen::Enabled };
-            ((*id).to_owned(), registered)
+            let state =
+                AzureDevice { record: DpsState::None, updated: clock.now(), identity: IdentitySeen::Enabled };
+            ((*id).to_owned(), state)
         };
-        let world = Arc::new(Mutex::new(World {
+        let azure = Arc::new(Mutex::new(AzureModel {
             devices: DEVICES.iter().map(device).collect(),
-            is_away: false,
+            is_down: false,
             throttle: None,
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             calls: BTreeMap::new(),
-            closed: BTreeMap::new(),
-            faults: Vec::new(),
+            throttled_until: BTreeMap::new(),
+            violations: Vec::new(),
         }));
-        let injected = injected(&world, 0, &clock, &held);
-        let mut bench = Bench::start_on(Settings::default(), injected).await;
+        let injected = injected(&azure, 0, &clock, &paused);
+        let mut server = TestNode::with_settings(Settings::default(), injected).await;
         let mut topology = topology();
         topology.scopes[0].budget_percent = Some(BUDGET_PERCENT);
-        bench.topology.apply(apply(topology)).await.unwrap();
-        let (waiting, epochs, given) = (JoinSet::new(), BTreeMap::new(), BTreeSet::new());
-        Self { bench, clock, world, held, life: 0, waiting, epochs, given }
+        server.topology.apply(apply(topology)).await.unwrap();
+        let (waiting, epochs, assigned_hubs) = (JoinSet::new(), BTreeMap::new(), BTreeSet::new());
+        Self { server, clock, azure, paused, incarnation: 0, waiting, epochs, assigned_hubs }
     }
 
-    async fn take(mut self, step: Step) -> Self {
+    async fn run_step(mut self, step: Step) -> Self {
         let now = self.clock.now();
         match step {
             Step::Register(device, hub) => {
-                self.given.insert((device, HUBS[hub].to_owned()));
-                self.change(device, |registered| {
-                    (registered.record, registered.updated) = (Record::Assigned(hub), now);
+                self.assigned_hubs.insert((device, HUBS[hub].to_owned()));
+                self.change(device, |state| {
+                    (state.record, state.updated) = (DpsState::Assigned(hub), now);
                 });
             }
-            Step::Record(device, record) => self.change(device, |registered| {
-                (registered.record, registered.updated) = (record, now);
+            Step::DpsState(device, record) => self.change(device, |state| {
+                (state.record, state.updated) = (record, now);
             }),
             Step::Identity(device, identity) => {
-                self.change(device, |registered| registered.identity = identity);
+                self.change(device, |state| state.identity = identity);
             }
             Step::Assign(device, hub) => {
-                self.given.insert((device, HUBS[hub].to_owned()));
+                self.assigned_hubs.insert((device, HUBS[hub].to_owned()));
                 let row = assignment(DEVICES[device], HUBS[hub]);
                 let row = v1::DeviceAssignment {
                     scope: SCOPE.to_owned(),
                     status: v1::MappingStatus::Assigned as i32,
                     ..row
                 };
-                self.bench.try_assign(row).await.unwrap();
+                self.server.try_assign(row).await.unwrap();
             }
             Step::Report(device, is_stale) => self.report(device, is_stale).await,
             Step::LookUp(device) => self.look_up(device).await,
-            Step::Pass(ms) => self.clock.advance(Duration::from_millis(ms)),
-            Step::Away(is_away) => self.world.lock().is_away = is_away,
-            Step::Throttle(seconds) => self.world.lock().throttle = Some(seconds),
+            Step::AdvanceMs(ms) => self.clock.advance(Duration::from_millis(ms)),
+            Step::Outage(is_down) => self.azure.lock().is_down = is_down,
+            Step::Throttle(seconds) => self.azure.lock().throttle = Some(seconds),
             Step::Hold => {
-                self.held.send_replace(true);
+                self.paused.send_replace(true);
             }
             Step::Release => self.release().await,
             Step::Restart => {
-                // A question on its way keeps the old life's directory from the new one.
+                // A query in flight would keep the data directory locked.
                 self.release().await;
-                self.life += 1;
-                let injected = injected(&self.world, self.life, &self.clock, &self.held);
-                self.bench = self.bench.restart(injected).await;
+                self.incarnation += 1;
+                let injected = injected(&self.azure, self.incarnation, &self.clock, &self.paused);
+                self.server = self.server.restart(injected).await;
             }
         }
-        self.look_around().await;
+        self.check_invariants().await;
         self
     }
 
-    fn change(&self, device: usize, change: impl FnOnce(&mut Registered)) {
-        change(self.world.lock().devices.get_mut(DEVICES[device]).unwrap());
+    fn change(&self, device: usize, change: impl FnOnce(&mut AzureDevice)) {
+        change(self.azure.lock().devices.get_mut(DEVICES[device]).unwrap());
     }
 
     async fn report(&mut self, device: usize, is_stale: bool) {
-        let Ok(mapping) = self.bench.get(DEVICES[device]).await else { return };
+        let Ok(mapping) = self.server.get(DEVICES[device]).await else { return };
         if mapping.hub.is_empty() {
             return;
         }
         let epoch = mapping.epoch - u64::from(is_stale && mapping.epoch > 0);
-        let asked = request(DEVICES[device], &mapping.hub, epoch, HubObservation::NotFound);
-        let mut lookups = self.bench.lookups.clone();
-        self.call(async move { drop(lookups.report(asked).await) }).await;
+        let request = request(DEVICES[device], &mapping.hub, epoch, HubObservation::NotFound);
+        let mut lookups = self.server.lookups.clone();
+        self.call(async move { drop(lookups.report(request).await) }).await;
     }
 
     async fn look_up(&mut self, device: usize) {
-        let mut lookups = self.bench.lookups.clone();
-        let asked = asked(DEVICES[device], Consistency::Linearizable);
-        self.call(async move { drop(lookups.lookup(asked).await) }).await;
+        let mut lookups = self.server.lookups.clone();
+        let request = lookup_request(DEVICES[device], Consistency::Linearizable);
+        self.call(async move { drop(lookups.lookup(request).await) }).await;
     }
 
     async fn call(&mut self, call: impl Future<Output = ()> + Send + 'static) {
         self.waiting.spawn(call);
-        if !*self.held.borrow() {
+        if !*self.paused.borrow() {
             while self.waiting.join_next().await.is_some() {}
         }
     }
 
     async fn release(&mut self) {
-        self.held.send_replace(false);
+        self.paused.send_replace(false);
         while self.waiting.join_next().await.is_some() {}
     }
 
-    /// No epoch falls, and nobody is where nobody put it.
-    async fn look_around(&mut self) {
+    /// Asserts that no epoch has decreased and that each device is on a hub it was assigned to.
+    async fn check_invariants(&mut self) {
         for (device, id) in DEVICES.iter().enumerate() {
-            let Ok(mapping) = self.bench.get(id).await else {
+            let Ok(mapping) = self.server.get(id).await else {
                 assert!(!self.epochs.contains_key(&device), "{id} is gone");
                 continue;
             };
             let before = self.epochs.insert(device, mapping.epoch);
             assert!(before.is_none_or(|before| before <= mapping.epoch), "{id} fell from {before:?}");
-            let stands = mapping.hub.is_empty() || self.given.contains(&(device, mapping.hub.clone()));
-            assert!(stands, "nobody put {id} on {}", mapping.hub);
+            let is_valid =
+                mapping.hub.is_empty() || self.assigned_hubs.contains(&(device, mapping.hub.clone()));
+            assert!(is_valid, "{id} was never assigned to {}", mapping.hub);
         }
     }
 
-    /// All is well with Azure and with each device, which registers once more; now the directory has to be right.
-    async fn settle(mut self, hubs: &[usize]) {
+    /// Stops all faults, registers each device on its entry in `hubs`, and asserts that the directory
+    /// converges.
+    async fn check_convergence(mut self, hubs: &[usize]) {
         self.release().await;
         {
-            let mut world = self.world.lock();
-            (world.is_away, world.throttle) = (false, None);
+            let mut azure = self.azure.lock();
+            (azure.is_down, azure.throttle) = (false, None);
         }
         self.clock.advance(Duration::from_secs(100));
         for (device, hub) in hubs.iter().enumerate() {
-            self = self.take(Step::Register(device, *hub)).await;
-            self = self.take(Step::Identity(device, IdentitySeen::Enabled)).await;
+            self = self.run_step(Step::Register(device, *hub)).await;
+            self = self.run_step(Step::Identity(device, IdentitySeen::Enabled)).await;
         }
         self.clock.advance(Duration::from_secs(61));
         let mut wrong = Vec::new();
         for _ in 0..ROUNDS_MAX {
             wrong.clear();
             for (device, hub) in hubs.iter().enumerate() {
-                // Gateways report what is not where they were told; whoever has no hub looks up.
-                let wanted = |mapping: &v1::Mapping| {
+                // Act as a gateway: report a wrong hub, and look up a device that has none.
+                let is_correct = |mapping: &v1::Mapping| {
                     mapping.hub == HUBS[*hub] && mapping.status() == v1::MappingStatus::Assigned
                 };
-                match self.bench.get(DEVICES[device]).await {
-                    Ok(mapping) if wanted(&mapping) => {}
+                match self.server.get(DEVICES[device]).await {
+                    Ok(mapping) if is_correct(&mapping) => {}
                     Ok(mapping) if mapping.status() == v1::MappingStatus::Assigned => {
                         wrong.push((DEVICES[device], HUBS[*hub], Some(mapping)));
                         self.report(device, false).await;
@@ -370,38 +380,38 @@ impl Play {
             }
             self.clock.advance(Duration::from_secs(61));
         }
-        assert!(wrong.is_empty(), "the directory is not right: {wrong:?}");
-        self.look_around().await;
+        assert!(wrong.is_empty(), "the directory did not converge: {wrong:?}");
+        self.check_invariants().await;
         {
-            let world = self.world.lock();
-            assert!(world.faults.is_empty(), "{:?}", world.faults);
-            for calls in world.calls.values() {
-                for (at, first) in calls.iter().enumerate() {
-                    let in_minute = calls[at..].iter().take_while(|call| **call < first + 60_000).count();
+            let azure = self.azure.lock();
+            assert!(azure.violations.is_empty(), "{:?}", azure.violations);
+            for calls in azure.calls.values() {
+                for (index, first) in calls.iter().enumerate() {
+                    let in_minute = calls[index..].iter().take_while(|call| **call < first + 60_000).count();
                     assert!(in_minute <= PER_MINUTE + BURST, "{in_minute} calls in a minute: {calls:?}");
                 }
             }
         }
-        self.bench.stop().await;
+        self.server.stop().await;
     }
 }
 
 fn injected(
-    world: &Arc<Mutex<World>>,
-    life: usize,
-    clock: &StandingClock,
-    held: &watch::Sender<bool>,
+    azure: &Arc<Mutex<AzureModel>>,
+    incarnation: usize,
+    clock: &ManualClock,
+    paused: &watch::Sender<bool>,
 ) -> Injected {
-    let (world, held) = (Arc::clone(world), held.subscribe());
-    let door = Door { world, life, clock: clock.clone(), held };
+    let (azure, paused) = (Arc::clone(azure), paused.subscribe());
+    let authority = ModelAuthority { azure, incarnation, clock: clock.clone(), paused };
     let clock: Arc<dyn Clock> = Arc::new(clock.clone());
-    Injected { clock, authority: Some(Arc::new(door)), ..Injected::default() }
+    Injected { clock, authority: Some(Arc::new(authority)), ..Injected::default() }
 }
 
-/// `BERTH_SEED=S` repeats the choices of an earlier run.
+/// Set `BERTH_SEED` to generate the steps of an earlier run.
 #[test]
-#[allow(clippy::print_stdout, reason = "a test tells its seed")]
-fn whatever_the_order_the_directory_ends_up_right() {
+#[allow(clippy::print_stdout, reason = "the test prints its seed")]
+fn directory_converges_under_any_interleaving() {
     let seed = std::env::var("BERTH_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(|| uuid::Uuid::now_v7().as_u64_pair().1);
     println!("seed {seed}");
@@ -417,11 +427,11 @@ fn whatever_the_order_the_directory_ends_up_right() {
     let hubs = prop::collection::vec(0..HUBS.len(), DEVICES.len());
     let outcome = TestRunner::new(config).run(&(steps, hubs), |(steps, hubs)| {
         runtime.block_on(async {
-            let mut play = Play::start().await;
+            let mut test = Simulation::start().await;
             for step in steps {
-                play = play.take(step).await;
+                test = test.run_step(step).await;
             }
-            play.settle(&hubs).await;
+            test.check_convergence(&hubs).await;
         });
         Ok(())
     });

@@ -1,4 +1,4 @@
-//! Members of a handover that no provisioning service knows: a gateway misses them, and their other hub has them.
+//! Reports for handover members without a scope. Only the hubs can show that such a member has arrived.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use berth_proto::v1::{HubObservation, MigrationPhase, ReportFinding};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::stage::{Stage, hub_of};
+use super::test_bed::{TestBed, hub_of};
 use crate::{HUB_1, HUB_2};
 
 const NAME: &str = "migrations/1";
@@ -19,8 +19,8 @@ async fn get(migrations: &mut MigrationServiceClient<Channel>) -> v1::Migration 
     migrations.get_migration(request).await.unwrap().into_inner().migration.unwrap()
 }
 
-/// Writes down a handover of all that is on the first hub, and has it staged.
-async fn hand_over(migrations: &mut MigrationServiceClient<Channel>) {
+/// Creates and stages a handover of all devices on the first hub.
+async fn stage_handover(migrations: &mut MigrationServiceClient<Channel>) {
     let selector = v1::DeviceSelector { hub: HUB_1.to_owned(), ..Default::default() };
     let target = v1::migration_place::Place::Hub(HUB_2.to_owned());
     let spec = v1::MigrationSpec {
@@ -40,45 +40,45 @@ async fn hand_over(migrations: &mut MigrationServiceClient<Channel>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_nobody_sends_comes_by_a_report() {
-    let mut stage = Stage::start().await;
-    let epoch = stage.bench.assign("loner", HUB_1).await.epoch;
-    let uri = format!("http://{}", stage.bench.node.addresses().client);
+async fn report_detects_arrival_of_unscoped_member() {
+    let mut bed = TestBed::start().await;
+    let epoch = bed.server.assign("unscoped", HUB_1).await.epoch;
+    let uri = format!("http://{}", bed.server.node.addresses().client);
     let mut migrations = MigrationServiceClient::connect(uri).await.unwrap();
-    hand_over(&mut migrations).await;
+    stage_handover(&mut migrations).await;
 
-    // That nobody can send it is said before it begins, and afterwards where people look.
+    // Starting requires `accept_no_lever`. The member list and the history then show the reason.
     let start = v1::StartMigrationRequest { name: NAME.to_owned(), ..Default::default() };
-    let refused = migrations.start_migration(start.clone()).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
+    let error = migrations.start_migration(start.clone()).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition, "{error:?}");
     let start = v1::StartMigrationRequest { accept_no_lever: true, ..start };
     migrations.start_migration(start).await.unwrap();
     let request = v1::ListMembersRequest { parent: NAME.to_owned(), ..Default::default() };
     let members = migrations.list_members(request).await.unwrap().into_inner().members;
     assert_eq!(members[0].straggler_reason(), v1::StragglerReason::NoLever);
-    let is_told = |migration: &v1::Migration| {
-        migration.history.iter().any(|change| change.reason.contains("affects `loner`"))
+    let has_reason = |migration: &v1::Migration| {
+        migration.history.iter().any(|change| change.reason.contains("affects `unscoped`"))
     };
     let mut tries = 0;
-    while !is_told(&get(&mut migrations).await) {
+    while !has_reason(&get(&mut migrations).await) {
         tries += 1;
         assert!(tries < 3_000, "{:?}", get(&mut migrations).await.history);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
-    stage.authority.identity("loner", Ok(IdentitySeen::Missing));
-    let missed = stage.report("loner", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
-    assert_eq!((missed.finding(), hub_of(&missed)), (ReportFinding::NotVerified, HUB_1), "{missed:?}");
-    assert!(missed.problem.contains(HUB_2), "{}", missed.problem);
-    stage.authority.identity("loner", Ok(IdentitySeen::Enabled));
-    stage.clock.advance(Duration::from_secs(10));
-    // The gateway is mistaken: its hub has it, though the identity at the other one is made already.
-    let there = stage.report("loner", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
-    assert_eq!((there.finding(), hub_of(&there)), (ReportFinding::Confirmed, HUB_1), "{there:?}");
-    stage.authority.gone_from(HUB_1, "loner");
-    stage.clock.advance(Duration::from_secs(10));
-    let come = stage.report("loner", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
-    assert_eq!((come.finding(), hub_of(&come)), (ReportFinding::Changed, HUB_2), "{come:?}");
-    assert_eq!(stage.authority.registrations(), 0, "there is no provisioning service to ask");
-    stage.stop().await;
+    bed.authority.set_identity("unscoped", Ok(IdentitySeen::Missing));
+    let missing = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+    assert_eq!((missing.finding(), hub_of(&missing)), (ReportFinding::NotVerified, HUB_1), "{missing:?}");
+    assert!(missing.problem.contains(HUB_2), "{}", missing.problem);
+    bed.authority.set_identity("unscoped", Ok(IdentitySeen::Enabled));
+    bed.clock.advance(Duration::from_secs(10));
+    // Both hubs have the identity, so the mapping stays on the source.
+    let confirmed = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+    assert_eq!((confirmed.finding(), hub_of(&confirmed)), (ReportFinding::Confirmed, HUB_1), "{confirmed:?}");
+    bed.authority.remove_identity(HUB_1, "unscoped");
+    bed.clock.advance(Duration::from_secs(10));
+    let arrived = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+    assert_eq!((arrived.finding(), hub_of(&arrived)), (ReportFinding::Changed, HUB_2), "{arrived:?}");
+    assert_eq!(bed.authority.registration_queries(), 0, "an unscoped device needs no DPS query");
+    bed.stop().await;
 }

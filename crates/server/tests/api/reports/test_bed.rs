@@ -1,4 +1,4 @@
-//! A node with a scope, a clock that stands, and an authority that is told what to say.
+//! A test bed of one node with a DPS scope, a manual clock and a mock of Azure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +8,7 @@ use berth_core::reconcile::RegistrationSeen;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
-use berth_proto::v1::report_response::Result as Answer;
+use berth_proto::v1::report_response::Result as ReportOutcome;
 use berth_server::config::{AzureSettings, Settings};
 use berth_server::raft::Clock;
 use berth_server::run::{Injected, Node};
@@ -16,19 +16,19 @@ use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Channel;
 
-use super::script::Scripted;
-use crate::{Bench, HUB_1, HUB_2, apply, assignment, start_topology};
+use super::mock_authority::MockAuthority;
+use crate::{HUB_1, HUB_2, TestNode, apply, assignment, initial_topology};
 
 pub const SCOPE: &str = "0ne00000001";
 
-/// A clock that stands until it is moved.
+/// A clock that moves only on `advance` or `sleep`.
 #[derive(Clone)]
-pub struct StandingClock {
+pub struct ManualClock {
     now: Arc<AtomicU64>,
     start_ms: u64,
 }
 
-impl StandingClock {
+impl ManualClock {
     pub fn new() -> Self {
         let start_ms = 1_700_000_000_000;
         Self { now: Arc::new(AtomicU64::new(start_ms)), start_ms }
@@ -47,7 +47,7 @@ impl StandingClock {
     }
 }
 
-impl Clock for StandingClock {
+impl Clock for ManualClock {
     fn now_ms(&self) -> u64 {
         self.now()
     }
@@ -56,16 +56,16 @@ impl Clock for StandingClock {
         Duration::from_millis(self.now())
     }
 
-    /// Whoever waits finds that the time has passed.
+    /// Advances the clock instead of waiting.
     fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
         self.advance(time);
         Box::pin(tokio::task::yield_now())
     }
 }
 
-/// The scope as reports need it, and hubs with room in their budgets.
+/// A topology with a read-through scope, and S3 hubs so that hub budgets do not limit tests.
 pub fn topology() -> v1::DesiredTopology {
-    let mut topology = start_topology();
+    let mut topology = initial_topology();
     for hub in &mut topology.hubs {
         (hub.tier, hub.units) = (Some(v1::HubTier::S3 as i32), Some(1));
     }
@@ -87,45 +87,44 @@ pub fn assigned(device: &str, hub: &str, updated_ms: Option<u64>) -> Registratio
     }
 }
 
-pub fn hub_of(answer: &v1::ReportResponse) -> &str {
-    match &answer.result {
-        Some(Answer::Found(found)) => &found.hub,
-        other => panic!("no hub: {other:?} in {answer:?}"),
+pub fn hub_of(response: &v1::ReportResponse) -> &str {
+    match &response.result {
+        Some(ReportOutcome::Found(found)) => &found.hub,
+        other => panic!("no hub: {other:?} in {response:?}"),
     }
 }
 
-pub fn negative_of(answer: &v1::ReportResponse) -> v1::Negative {
-    match &answer.result {
-        Some(Answer::Negative(negative)) => *negative,
-        other => panic!("no negative: {other:?} in {answer:?}"),
+pub fn negative_of(response: &v1::ReportResponse) -> v1::Negative {
+    match &response.result {
+        Some(ReportOutcome::Negative(negative)) => *negative,
+        other => panic!("no negative: {other:?} in {response:?}"),
     }
 }
 
-/// One node.
-pub struct Stage {
-    pub bench: Bench,
-    pub clock: StandingClock,
-    pub authority: Scripted,
+pub struct TestBed {
+    pub server: TestNode,
+    pub clock: ManualClock,
+    pub authority: MockAuthority,
 }
 
-impl Stage {
+impl TestBed {
     pub async fn start() -> Self {
-        let (clock, authority) = (StandingClock::new(), Scripted::new());
+        let (clock, authority) = (ManualClock::new(), MockAuthority::new());
         let injected = Injected {
             clock: Arc::new(clock.clone()),
             authority: Some(Arc::new(authority.clone())),
             ..Injected::default()
         };
         let azure = AzureSettings { sweep_every: Some("0".to_owned()), ..AzureSettings::default() };
-        let mut bench = Bench::start_on(Settings { azure, ..Settings::default() }, injected).await;
-        bench.topology.apply(apply(topology())).await.unwrap();
-        Self { bench, clock, authority }
+        let mut server = TestNode::with_settings(Settings { azure, ..Settings::default() }, injected).await;
+        server.topology.apply(apply(topology())).await.unwrap();
+        Self { server, clock, authority }
     }
 
-    /// Puts a device of the scope on a hub; its epoch.
+    /// Assigns a device in [`SCOPE`] to a hub. Returns its epoch.
     pub async fn enroll(&mut self, device: &str, hub: &str) -> u64 {
         let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment(device, hub) };
-        self.bench.try_assign(row).await.unwrap().epoch
+        self.server.try_assign(row).await.unwrap().epoch
     }
 
     pub fn request(&self, device: &str, hub: &str, epoch: u64) -> v1::ReportRequest {
@@ -140,38 +139,36 @@ impl Stage {
         observation: v1::HubObservation,
     ) -> Result<v1::ReportResponse, ApiError> {
         let request = request(device, hub, epoch, observation);
-        self.bench.lookups.report(request).await.map(tonic::Response::into_inner).map_err(ApiError::from)
+        self.server.lookups.report(request).await.map(tonic::Response::into_inner).map_err(ApiError::from)
     }
 
-    /// The value of a line of `/metrics`; 0 where it is not there.
-    pub async fn metric(&self, line: &str) -> u64 {
-        metric_of(&self.bench.node, line).await
+    pub async fn metric(&self, name: &str) -> u64 {
+        node_metric(&self.server.node, name).await
     }
 
-    pub async fn until_metric(&self, line: &str, at_least: u64) {
-        while self.metric(line).await < at_least {
+    pub async fn wait_for_metric(&self, name: &str, at_least: u64) {
+        while self.metric(name).await < at_least {
             tokio::task::yield_now().await;
         }
     }
 
     pub async fn stop(self) {
-        self.bench.stop().await;
+        self.server.stop().await;
     }
 }
 
-/// The value of a line of a node's `/metrics`; 0 where it is not there.
-pub async fn metric_of(node: &Node, line: &str) -> u64 {
+/// Scrapes one metric by name and labels. Returns 0 if it is absent.
+pub async fn node_metric(node: &Node, name: &str) -> u64 {
     let mut stream = tokio::net::TcpStream::connect(node.addresses().http).await.unwrap();
     let request = "GET /metrics HTTP/1.1\r\nhost: berth\r\nconnection: close\r\n\r\n";
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).await.unwrap();
-    let value = text.lines().find_map(|seen| seen.strip_prefix(line)?.strip_prefix(' '));
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.map_or(0, |value| value.trim().parse().unwrap())
 }
 
-/// A client of one node's lookups.
-pub async fn lookups_of(node: &Node) -> LookupServiceClient<Channel> {
+pub async fn lookup_client(node: &Node) -> LookupServiceClient<Channel> {
     LookupServiceClient::connect(format!("http://{}", node.addresses().client)).await.unwrap()
 }
 

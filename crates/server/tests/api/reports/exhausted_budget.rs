@@ -1,0 +1,161 @@
+//! Reports while the DPS budget is exhausted.
+
+use std::time::{Duration, Instant};
+
+use berth_core::reconcile::IdentitySeen;
+use berth_proto::v1;
+use berth_proto::v1::device_service_client::DeviceServiceClient;
+use berth_proto::v1::topology_service_client::TopologyServiceClient;
+use berth_proto::v1::{HubObservation, NodeRole, ReportFinding};
+use berth_server::run::Node;
+
+use super::cluster::TestCluster;
+use super::test_bed::{SCOPE, TestBed, assigned, hub_of, lookup_client, node_metric, request, topology};
+use crate::{HUB_1, apply, assignment};
+
+/// Time for which a follower caches that the leader's budget is exhausted.
+const CACHE_TTL: Duration = Duration::from_secs(1);
+
+/// Ten operations per minute. A new leader can run one query and must then wait several seconds.
+fn small_budget() -> v1::ApplyRequest {
+    let mut desired = topology();
+    desired.scopes[0].budget_percent = Some(1);
+    apply(desired)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn joined_and_cached_reports_need_no_budget() {
+    let mut bed = TestBed::start().await;
+    bed.server.topology.apply(small_budget()).await.unwrap();
+    let (first, second) = (bed.enroll("d-1", HUB_1).await, bed.enroll("d-2", HUB_1).await);
+    for id in ["d-1", "d-2"] {
+        bed.authority.set_registration(id, Ok(Some(assigned(id, HUB_1, None))));
+        bed.authority.set_identity(id, Ok(IdentitySeen::Enabled));
+    }
+    bed.authority.hold();
+    let report = |bed: &TestBed| {
+        let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, first));
+        tokio::spawn(async move { lookups.report(request).await.unwrap().into_inner() })
+    };
+    let initiator = report(&bed);
+    bed.authority.wait_for_calls(1).await;
+    let joiner = report(&bed);
+    bed.wait_for_metric("berth_reconcile_flights_joined_total", 1).await;
+    // This device would need a new query, so its report returns unverified immediately.
+    let exhausted = bed.report("d-2", HUB_1, second, HubObservation::NotFound).await.unwrap();
+    assert_eq!((exhausted.finding(), hub_of(&exhausted)), (ReportFinding::NotVerified, HUB_1));
+    assert!(exhausted.problem.contains("budget") && exhausted.retry_after.is_some(), "{exhausted:?}");
+    let line = "berth_azure_calls_total{operation=\"get registration\",outcome=\"over_budget\"}";
+    assert_eq!(bed.metric(line).await, 1);
+    bed.authority.release();
+    for report in [initiator, joiner] {
+        assert_eq!(report.await.unwrap().finding(), ReportFinding::Confirmed);
+    }
+    let again = bed.report("d-1", HUB_1, first, HubObservation::NotFound).await.unwrap();
+    assert_eq!(again.finding(), ReportFinding::Confirmed, "{again:?}");
+    assert_eq!(bed.authority.registration_queries(), 1);
+    bed.stop().await;
+}
+
+/// Sends a report, retrying during elections.
+async fn report(node: &Node, id: &str, epoch: u64) -> v1::ReportResponse {
+    loop {
+        let mut lookups = lookup_client(node).await;
+        match lookups.report(request(id, HUB_1, epoch, HubObservation::NotFound)).await {
+            Ok(response) => return response.into_inner(),
+            Err(status) => assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}"),
+        }
+    }
+}
+
+/// Applies the topology and assigns the devices. Returns their epochs.
+async fn set_up(cluster: &TestCluster, ids: &[&str]) -> Vec<u64> {
+    'again: loop {
+        let address = format!("http://{}", cluster.leader().await.addresses().client);
+        let mut topologies = TopologyServiceClient::connect(address.clone()).await.unwrap();
+        let mut devices = DeviceServiceClient::connect(address).await.unwrap();
+        if topologies.apply(small_budget()).await.is_err() {
+            continue;
+        }
+        let mut epochs = Vec::new();
+        for id in ids {
+            let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment(id, HUB_1) };
+            let assign = v1::AssignRequest { assignment: Some(row), ..v1::AssignRequest::default() };
+            match devices.assign(assign).await {
+                Ok(written) => epochs.push(written.into_inner().epoch),
+                Err(_) => continue 'again,
+            }
+        }
+        return epochs;
+    }
+}
+
+/// Returns `false` if an election or a stall invalidated the attempt.
+async fn check_follower_cache() -> bool {
+    const IDS: [&str; 4] = ["d-1", "d-2", "d-3", "d-4"];
+    let cluster = TestCluster::start().await;
+    let epochs = set_up(&cluster, &IDS).await;
+    for id in IDS {
+        cluster.authority.set_registration(id, Ok(Some(assigned(id, HUB_1, None))));
+        cluster.authority.set_identity(id, Ok(IdentitySeen::Missing));
+    }
+    let leader = cluster.leader().await;
+    let term = leader.raft().status().term;
+    let mut others = cluster.nodes.iter().filter(|node| node.raft().id() != leader.raft().id());
+    let (node, successor) = (others.next().unwrap(), others.next().unwrap());
+    let verified = report(node, IDS[0], epochs[0]).await;
+    let start = Instant::now();
+    let exhausted = report(node, IDS[1], epochs[1]).await;
+    let from_follower = report(node, IDS[2], epochs[2]).await;
+    let is_quick = start.elapsed() < CACHE_TTL;
+    let counted = node_metric(node, "berth_reconcile_answered_for_leader_total").await;
+    // The follower still forwards one report in 16, and the leader has a cached result for this device.
+    let mut forwarded = false;
+    for _ in 0..16 {
+        forwarded |= report(node, IDS[0], epochs[0]).await.finding() == ReportFinding::Negative;
+    }
+    let is_undisturbed = is_quick && leader.raft().leads() && leader.raft().status().term == term;
+    if is_undisturbed {
+        assert_eq!((verified.finding(), role(&verified)), (ReportFinding::Negative, NodeRole::Leader));
+        assert_eq!((exhausted.finding(), role(&exhausted)), (ReportFinding::NotVerified, NodeRole::Leader));
+        assert_eq!(
+            (from_follower.finding(), role(&from_follower)),
+            (ReportFinding::NotVerified, NodeRole::Follower)
+        );
+        assert_eq!(
+            (hub_of(&from_follower), from_follower.problem == exhausted.problem, counted),
+            (HUB_1, true, 1)
+        );
+        let wait = |response: &v1::ReportResponse| {
+            let wait = response.retry_after.unwrap();
+            (wait.seconds, wait.nanos)
+        };
+        assert!(wait(&from_follower) < wait(&exhausted), "{from_follower:?} after {exhausted:?}");
+        assert!(forwarded);
+        // A new leader has its own budget, so the follower forwards again.
+        cluster.transfer(leader, Some(successor)).await;
+        let after_transfer = report(node, IDS[3], epochs[3]).await;
+        if successor.raft().leads() {
+            assert_eq!(
+                (after_transfer.finding(), role(&after_transfer)),
+                (ReportFinding::Negative, NodeRole::Leader)
+            );
+        }
+    }
+    cluster.stop().await;
+    is_undisturbed
+}
+
+fn role(response: &v1::ReportResponse) -> NodeRole {
+    response.header.as_ref().unwrap().role()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_caches_exhausted_budget_until_leader_changes() {
+    for _ in 0..5 {
+        if check_follower_cache().await {
+            return;
+        }
+    }
+    panic!("an election or a stall disturbed all five attempts");
+}
