@@ -75,6 +75,7 @@ fn generate_commands(fuzz: &mut Fuzzer, first: u32) -> Vec<Proposal> {
             hub: (n % 3 > 0).then(|| HUBS[3].parse().unwrap()),
             status: None,
             labels: None,
+            merge_labels: false,
             scope: None,
             registration: None,
             precondition: Precondition::None,

@@ -38,6 +38,7 @@ pub fn inhabitants() -> Command {
             hub: hub.parse().ok(),
             status: None,
             labels: None,
+            merge_labels: false,
             scope: None,
             registration: None,
             precondition: Precondition::None,

@@ -174,6 +174,7 @@ fn assign_from(
             hub,
             status,
             labels,
+            merge_labels: false,
             scope,
             registration,
             precondition,

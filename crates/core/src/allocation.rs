@@ -246,6 +246,7 @@ impl<V: View> Allocator<'_, V> {
             hub: Some(hub.name.clone()),
             status: Some(Status::Enrolling),
             labels: None,
+            merge_labels: false,
             scope: Some(self.scope.name.clone()),
             registration: (!has_registration).then(|| request.registration.clone()),
             precondition: mapping.map_or(Precondition::Absent, |m| Precondition::Epoch(m.epoch)),

@@ -65,8 +65,10 @@ pub struct Assign {
     pub hub: Option<HubName>,
     /// Defaults to `ASSIGNED` when the device gets a new hub. A disabled device stays disabled.
     pub status: Option<Status>,
-    /// Replaces all labels.
+    /// Replaces all labels, unless `merge_labels` is set.
     pub labels: Option<Labels>,
+    /// Adds `labels` to the current ones. Requires feature level 2.
+    pub merge_labels: bool,
     /// Once set, the scope can change only by removing and recreating the device.
     pub scope: Option<ScopeName>,
     /// Defaults to the device ID, if that is a valid registration ID.

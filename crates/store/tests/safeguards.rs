@@ -275,6 +275,7 @@ async fn populate(replica: &mut Replica) {
         hub: Some(hub(0)),
         status: None,
         labels: None,
+        merge_labels: false,
         scope: None,
         registration: None,
         precondition: Precondition::None,

@@ -11,7 +11,6 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use super::labels::EdgeRole;
 use super::line::ImportLine;
 use super::source::ImportSource;
 use super::{ImportArgs, OnError};
@@ -23,8 +22,6 @@ use crate::failure::Failure;
 const TRACKED_DEVICES_MAX: usize = 1 << 25;
 /// Size at which a chunk is sent. The server accepts 2 MiB.
 const CHUNK_BYTES_FULL: usize = 3 << 19;
-/// Maximum encoded size of a label set. A chunk reserves it for each row that gets its labels later.
-const LABEL_SET_BYTES_MAX: usize = 1_100;
 
 /// A line that was not imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,14 +43,6 @@ pub(super) enum ReadOutcome {
     /// A bad line stopped the import.
     Stopped,
     ReceiverClosed,
-}
-
-/// A chunk before the IoT Edge labels are added.
-#[derive(Debug, PartialEq)]
-pub(super) struct Chunk {
-    pub(super) message: v1::ImportChunk,
-    /// Indexes of the rows that get IoT Edge labels.
-    pub(super) edge_rows: Vec<(usize, EdgeRole)>,
 }
 
 /// The line numbers of unacknowledged chunks, and line counters.
@@ -141,7 +130,7 @@ impl ChunkReader {
     /// Reads the whole file, or up to the first bad line if `stop_on_error` is set.
     pub(super) fn run(
         mut self,
-        chunks: &mpsc::Sender<Chunk>,
+        chunks: &mpsc::Sender<v1::ImportChunk>,
         on_bad_line: &mut dyn FnMut(BadLine),
     ) -> Result<ReadOutcome, Failure> {
         let mut chunk = ChunkBuilder { chunk_no: 1, ..Default::default() };
@@ -191,7 +180,7 @@ impl ChunkReader {
         Ok(line)
     }
 
-    fn send(&mut self, chunk: &mut ChunkBuilder, chunks: &mpsc::Sender<Chunk>) -> bool {
+    fn send(&mut self, chunk: &mut ChunkBuilder, chunks: &mpsc::Sender<v1::ImportChunk>) -> bool {
         self.duplicates.extend(std::mem::take(&mut chunk.devices));
         let (chunk_no, lines, message) = chunk.take();
         if chunk_no < self.from_chunk {
@@ -208,7 +197,6 @@ struct ChunkBuilder {
     chunk_no: u64,
     rows: Vec<v1::DeviceAssignment>,
     row_lines: Vec<u64>,
-    edge_rows: Vec<(usize, EdgeRole)>,
     packed: Vec<u8>,
     packed_lines: Vec<u64>,
     /// Hashes of the device IDs.
@@ -226,11 +214,7 @@ impl ChunkBuilder {
                 self.packed_lines.push(number);
                 self.bytes += id.len() + 1;
             }
-            ImportLine::Row(row, role) => {
-                if role.has_labels() {
-                    self.edge_rows.push((self.rows.len(), role));
-                    self.bytes += LABEL_SET_BYTES_MAX;
-                }
+            ImportLine::Row(row) => {
                 self.bytes += row.encoded_len() + 4;
                 self.rows.push(*row);
                 self.row_lines.push(number);
@@ -248,7 +232,7 @@ impl ChunkBuilder {
     }
 
     /// Returns the chunk number, the line numbers in row order and the chunk. Starts the next chunk.
-    fn take(&mut self) -> (u64, Vec<u64>, Chunk) {
+    fn take(&mut self) -> (u64, Vec<u64>, v1::ImportChunk) {
         let full = std::mem::take(self);
         self.chunk_no = full.chunk_no + 1;
         let mut lines = full.row_lines;
@@ -258,7 +242,7 @@ impl ChunkBuilder {
             rows: full.rows,
             packed_device_ids: full.packed.into(),
         };
-        (full.chunk_no, lines, Chunk { message, edge_rows: full.edge_rows })
+        (full.chunk_no, lines, message)
     }
 }
 
@@ -271,7 +255,7 @@ mod tests {
         text: &str,
         stop_on_error: bool,
         from_chunk: u64,
-    ) -> (Vec<Chunk>, Vec<BadLine>, ReadOutcome, Arc<LineTracker>) {
+    ) -> (Vec<v1::ImportChunk>, Vec<BadLine>, ReadOutcome, Arc<LineTracker>) {
         let tracker = Arc::new(LineTracker::default());
         let file = tempfile::NamedTempFile::with_suffix(".jsonl").unwrap();
         std::fs::write(&file, text).unwrap();
@@ -298,7 +282,7 @@ mod tests {
         let (chunks, bad, end, tracker) = read_all(&text, true, 1);
         assert!(bad.is_empty());
         assert_eq!(end, ReadOutcome::Done);
-        assert_eq!(chunks.iter().map(|c| c.message.chunk_no).collect::<Vec<_>>(), [1, 2]);
+        assert_eq!(chunks.iter().map(|c| c.chunk_no).collect::<Vec<_>>(), [1, 2]);
         assert_eq!(tracker.acknowledge(1)[0], 2, "the blank first line is counted");
         assert_eq!(tracker.acknowledge(2).len(), 5);
         assert_eq!(tracker.acked_lines(), CHUNK_ROWS_MAX as u64 + 5);

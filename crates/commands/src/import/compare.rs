@@ -14,8 +14,6 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::mpsc;
 
-use super::chunks::Chunk;
-use super::edge::EdgeLabeler;
 use crate::device_list::Warnings;
 
 /// Maximum size of a first chunk whose devices are looked up outside a dry run.
@@ -81,20 +79,16 @@ impl Comparison {
         self.index.get(name).or_else(|| self.index.get(&hub_key(name))).copied()
     }
 
-    /// Completes and forwards chunks until either channel closes.
+    /// Inspects and forwards chunks until either channel closes.
     pub(super) async fn run(
         &self,
         client: &Client,
         start: &v1::ImportStart,
-        mut input: mpsc::Receiver<Chunk>,
+        mut input: mpsc::Receiver<v1::ImportChunk>,
         output: mpsc::Sender<v1::ImportChunk>,
     ) -> Result<(), Error> {
         let updates = start.if_exists() == v1::IfExists::Update;
-        let devices = self.hubs.iter().map(|hub| hub.devices).sum();
-        let mut labeler = EdgeLabeler::new(client, self.consistency.clone(), devices);
-        while let Some(mut chunk) = input.recv().await {
-            labeler.label(&mut chunk, updates, &self.warnings).await?;
-            let message = chunk.message;
+        while let Some(message) = input.recv().await {
             if start.validate_only || (message.chunk_no == 1 && message.encoded_len() <= SMALL_CHUNK_BYTES) {
                 let row_ids = pack_ids(message.rows.iter().map(|row| row.device_id.as_str()));
                 let request = v1::BatchLookupRequest {

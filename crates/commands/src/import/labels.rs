@@ -1,7 +1,6 @@
 //! Labels that an import derives from twin tags and IoT Edge fields.
 
-use std::collections::BTreeMap;
-
+use berth_client::v1;
 use berth_core::{LABELS_MAX, Labels};
 use serde_json::Value;
 
@@ -65,48 +64,21 @@ fn warn_omitted(warnings: &Warnings, device: &str, label: &str, reason: &str) {
     });
 }
 
-/// A device's place in an IoT Edge hierarchy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct EdgeRole {
-    pub(super) is_edge: bool,
-    pub(super) has_parent: bool,
-}
-
-impl EdgeRole {
-    pub(super) fn has_labels(self) -> bool {
-        self.is_edge || self.has_parent
-    }
-
-    pub(super) fn first_label(self) -> &'static str {
-        if self.is_edge { EDGE_LABEL } else { CHILD_LABEL }
-    }
-
-    /// Adds this role's labels where possible. A change would remove a migrating device from its migration.
-    pub(super) fn add_labels(
-        self,
-        device: &str,
-        labels: &mut BTreeMap<String, String>,
-        is_migrating: bool,
-        warnings: &Warnings,
-    ) {
-        for (label, applies) in [(EDGE_LABEL, self.is_edge), (CHILD_LABEL, self.has_parent)] {
-            if !applies || labels.get(label).is_some_and(|value| value == "true") {
-                continue;
-            }
-            if is_migrating {
-                warn_omitted(
-                    warnings,
-                    device,
-                    label,
-                    "it is in a migration; import again when that has finished",
-                );
-            } else if labels.len() >= LABELS_MAX && !labels.contains_key(label) {
-                warn_omitted(warnings, device, label, &format!("it has the maximum of {LABELS_MAX} labels"));
-            } else {
-                labels.insert(label.to_owned(), "true".to_owned());
-            }
+/// Returns the labels of a device's row, including its IoT Edge labels.
+pub(super) fn label_set(device: &mut Device<'_>, warnings: &Warnings) -> Option<v1::LabelSet> {
+    // A row without labels of its own must keep the stored ones. The prefix makes the cluster merge them.
+    let prefix = if device.labels.is_none() { "+" } else { "" };
+    let mut set = device.labels.take().map(|labels| v1::LabelSet { labels: labels.into_iter().collect() });
+    let roles = [device.is_edge.then_some(EDGE_LABEL), device.has_parent.then_some(CHILD_LABEL)];
+    for label in roles.into_iter().flatten() {
+        let labels = &mut set.get_or_insert_default().labels;
+        if labels.len() >= LABELS_MAX && !labels.contains_key(label) {
+            warn_omitted(warnings, &device.id, label, &format!("it has the maximum of {LABELS_MAX} labels"));
+        } else {
+            labels.insert(format!("{prefix}{label}"), "true".to_owned());
         }
     }
+    set
 }
 
 #[cfg(test)]
@@ -129,19 +101,11 @@ mod tests {
     }
 
     #[test]
-    fn edge_labels_are_omitted_for_full_or_migrating_devices() {
-        for (count, is_migrating, added, reason) in [(7, false, 1, "maximum of 8"), (1, true, 0, "migration")]
-        {
-            let mut labels = (0..count).map(|n| (format!("k{n}"), String::new())).collect();
-            let warnings = Warnings::default();
-            EdgeRole { is_edge: true, has_parent: true }.add_labels(
-                "d",
-                &mut labels,
-                is_migrating,
-                &warnings,
-            );
-            assert_eq!(labels.len(), count + added);
-            assert!(warnings.messages()[0].contains(reason));
-        }
+    fn edge_labels_are_omitted_if_they_do_not_fit() {
+        let labels = Some((0..7).map(|n| (format!("k{n}"), String::new())).collect());
+        let mut device = Device { labels, is_edge: true, has_parent: true, ..Device::default() };
+        let warnings = Warnings::default();
+        assert_eq!(label_set(&mut device, &warnings).unwrap().labels.len(), 8);
+        assert!(warnings.messages()[0].contains("maximum of 8"));
     }
 }

@@ -3,7 +3,7 @@
 use berth_client::v1;
 use berth_core::{DeviceId, HubName, Labels, RegistrationId, ScopeName};
 
-use super::labels::{EdgeRole, LabelTag, tag_labels};
+use super::labels::{LabelTag, label_set, tag_labels};
 use crate::device_list::{Device, Entry, Origin, Skip, Warnings};
 
 /// A validated entry.
@@ -11,7 +11,7 @@ use crate::device_list::{Device, Entry, Origin, Skip, Warnings};
 pub(super) enum ImportLine {
     /// An enabled device on the default hub. It is sent in packed form.
     Plain(String),
-    Row(Box<v1::DeviceAssignment>, EdgeRole),
+    Row(Box<v1::DeviceAssignment>),
     Skipped(Skip),
 }
 
@@ -48,29 +48,28 @@ impl Converter {
         if !self.tags.is_empty() && (device.origin == Origin::Hub || device.tags.is_some()) {
             device.labels = Some(tag_labels(&device, &self.tags, &self.warnings)?);
         }
-        let role = EdgeRole { is_edge: device.is_edge, has_parent: device.has_parent };
+        if let Some(labels) = &device.labels {
+            Labels::parse(labels.iter().map(|(key, value)| (key, value))).map_err(|e| e.to_string())?;
+        }
+        let labels = label_set(&mut device, &self.warnings);
         let is_plain = device.hub.is_empty()
             && device.scope.is_empty()
             && device.registration_id.is_empty()
-            && device.labels.is_none()
-            && !role.has_labels()
+            && labels.is_none()
             && status == v1::MappingStatus::Assigned;
         if is_plain {
             return Ok(ImportLine::Plain(device.id.into_owned()));
-        }
-        if let Some(labels) = &device.labels {
-            Labels::parse(labels.iter().map(|(key, value)| (key, value))).map_err(|e| e.to_string())?;
         }
         let row = v1::DeviceAssignment {
             device_id: device.id.into_owned(),
             hub: device.hub.into_owned(),
             status: status.into(),
-            labels: device.labels.map(|labels| v1::LabelSet { labels: labels.into_iter().collect() }),
+            labels,
             scope: device.scope.into_owned(),
             registration_id: device.registration_id.into_owned(),
             precondition: None,
         };
-        Ok(ImportLine::Row(Box::new(row), role))
+        Ok(ImportLine::Row(Box::new(row)))
     }
 
     fn check_hub(&self, device: &Device<'_>) -> Result<(), String> {

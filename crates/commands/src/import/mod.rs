@@ -6,7 +6,6 @@
 
 mod chunks;
 mod compare;
-mod edge;
 mod labels;
 mod line;
 mod source;

@@ -156,9 +156,10 @@ impl<'v, V: View> AssignBatch<'v, V> {
             return Err(Rejection::HubRequired { device: assign.device.to_string() });
         }
         let (scope, registration) = self.resolve_identity(assign, current.as_ref())?;
-        let labels = match &assign.labels {
-            None => current.as_ref().map_or(LabelSetNo::EMPTY, |m| m.labels),
-            Some(labels) => self.label_set(labels)?,
+        let labels = match (&assign.labels, &current) {
+            (None, _) => current.as_ref().map_or(LabelSetNo::EMPTY, |m| m.labels),
+            (Some(added), Some(current)) if assign.merge_labels => self.merge_labels(current, added)?,
+            (Some(labels), _) => self.label_set(labels)?,
         };
 
         let kind = match &current {
@@ -319,6 +320,15 @@ impl<'v, V: View> AssignBatch<'v, V> {
 
     fn scope_name(&self, no: ScopeNo) -> String {
         self.view.topology().scope(no).map_or_else(|| no.to_string(), |s| s.name.to_string())
+    }
+
+    /// Adds labels to a device, unless they do not fit or the change would remove it from a migration.
+    fn merge_labels(&mut self, current: &Mapping, added: &Labels) -> Result<LabelSetNo, Rejection> {
+        let existing = self.view.label_set(current.labels).into_iter().flat_map(Labels::iter);
+        match Labels::parse(existing.chain(added.iter())) {
+            Ok(merged) if current.member.is_none() => self.label_set(&merged),
+            _ => Ok(current.labels),
+        }
     }
 
     /// Returns the number of `labels`, and interns them if they are new.

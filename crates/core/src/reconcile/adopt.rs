@@ -36,6 +36,7 @@ pub fn adopt(device: &DeviceId, mapping: &Mapping, drift: &Drift) -> Option<Assi
         hub,
         status: Some(status),
         labels: None,
+        merge_labels: false,
         scope: None,
         registration: None,
         precondition: Precondition::Epoch(mapping.epoch),

@@ -51,6 +51,7 @@ impl Cluster {
             hub: Some(source.clone()),
             status: Some(Status::Assigned),
             labels: None,
+            merge_labels: false,
             scope: SCOPE.parse().ok(),
             registration: None,
             precondition: Precondition::Absent,

@@ -189,6 +189,7 @@ pub(crate) fn import_device(
         hub: hub.map(|name| name.parse().unwrap()),
         status: None,
         labels: Some(Labels::parse([("ring", "1")]).unwrap()),
+        merge_labels: false,
         scope: scope.map(|name| name.parse().unwrap()),
         registration: registration.map(|id| id.parse().unwrap()),
         precondition: Precondition::None,

@@ -151,3 +151,16 @@ fn distinct_ids_are_not_case_variants() {
     let mut model = new_model();
     batch(&mut model, (0..60).map(|i| device(&format!("device-{i:04}"))).collect()).unwrap();
 }
+
+#[test]
+fn merged_labels_keep_existing_ones() {
+    let numbered = |count| Labels::parse((0..count).map(|n| (format!("k{n}"), ""))).unwrap();
+    for (count, ring) in [(0, Some("a")), (7, Some("a")), (8, None)] {
+        let mut model = new_model();
+        batch(&mut model, vec![Assign { labels: Some(numbered(count)), ..device("d") }]).unwrap();
+        batch(&mut model, vec![Assign { merge_labels: true, ..labelled("d", "a") }]).unwrap();
+        let labels = model.label_set(model.device(&"d".parse().unwrap()).unwrap().labels).unwrap();
+        assert!(labels.contains_all(&numbered(count)));
+        assert_eq!(labels.get("ring"), ring);
+    }
+}

@@ -68,6 +68,7 @@ fn import_drops_a_taken_guess_from_level_2() {
         hub: Some(HUBS[3].parse().unwrap()),
         status: None,
         labels: None,
+        merge_labels: false,
         scope: Some(SCOPES[0].parse().unwrap()),
         registration: None,
         precondition: Precondition::None,

@@ -41,6 +41,7 @@ fn model_after(intentions: &[Intention]) -> Model {
             status: None,
             labels: (id == "d3")
                 .then(|| Labels::parse([("iot-edge", "true"), ("iot-edge-child", "true")]).unwrap()),
+            merge_labels: false,
             scope: scope.map(|name| name.parse().unwrap()),
             registration: None,
             precondition: Precondition::None,

@@ -19,6 +19,7 @@ fn assign(device: &str, hub: &str) -> Command {
         hub: Some(hub.parse().unwrap()),
         status: None,
         labels: None,
+        merge_labels: false,
         scope: None,
         registration: None,
         precondition: Precondition::None,

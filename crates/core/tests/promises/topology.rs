@@ -47,6 +47,7 @@ fn assign(model: &mut Model, device: &str, hub: &str) -> Result<Outcome, Rejecti
         hub: Some(hub.parse().unwrap()),
         status: None,
         labels: None,
+        merge_labels: false,
         scope: None,
         registration: None,
         precondition: Precondition::None,

@@ -86,6 +86,7 @@ impl AssignReader {
             hub: hub?,
             status: status?,
             labels: labels?,
+            merge_labels: message.labels.as_ref().is_some_and(is_merge),
             scope: scope?,
             registration: registration?,
             precondition: precondition_from(message.precondition.as_ref()),
@@ -191,9 +192,20 @@ impl AssignReader {
     fn labels(&mut self, field: impl Fn() -> String, set: Option<&v1::LabelSet>) -> Option<Option<Labels>> {
         match set {
             None => Some(None),
+            Some(set) if is_merge(set) => {
+                let pairs = set.labels.iter().map(|(key, value)| (&key[MERGE_PREFIX.len()..], value));
+                self.violations.check_lazily(field, Labels::parse(pairs)).map(Some)
+            }
             Some(set) => self.violations.check_lazily(field, labels_from(&set.labels)).map(Some),
         }
     }
+}
+
+/// Marks the keys of a label set that is added to the current labels.
+const MERGE_PREFIX: &str = "+";
+
+fn is_merge(set: &v1::LabelSet) -> bool {
+    !set.labels.is_empty() && set.labels.keys().all(|key| key.starts_with(MERGE_PREFIX))
 }
 
 impl Violations {
@@ -234,11 +246,16 @@ fn precondition_message(precondition: Precondition) -> Option<v1::Precondition> 
 
 /// Converts an assignment. The message has no origin or evidence, because the server sets them.
 pub fn assignment_message(assign: &Assign) -> v1::DeviceAssignment {
+    let prefix = if assign.merge_labels { MERGE_PREFIX } else { "" };
+    let label = |(key, value): (&str, &str)| (format!("{prefix}{key}"), value.to_owned());
     v1::DeviceAssignment {
         device_id: assign.device.to_string(),
         hub: assign.hub.as_ref().map(ToString::to_string).unwrap_or_default(),
         status: assign.status.map_or(0, |status| status_message(status) as i32),
-        labels: assign.labels.as_ref().map(|labels| v1::LabelSet { labels: labels_message(labels) }),
+        labels: assign
+            .labels
+            .as_ref()
+            .map(|labels| v1::LabelSet { labels: labels.iter().map(label).collect() }),
         scope: assign.scope.as_ref().map(ToString::to_string).unwrap_or_default(),
         registration_id: assign.registration.as_ref().map(ToString::to_string).unwrap_or_default(),
         precondition: precondition_message(assign.precondition),

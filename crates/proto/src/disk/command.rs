@@ -47,6 +47,8 @@ const HAS_STATUS: u8 = 1 << 1;
 const HAS_LABELS: u8 = 1 << 2;
 const HAS_SCOPE: u8 = 1 << 3;
 const HAS_REGISTRATION: u8 = 1 << 4;
+/// Requires feature level 2.
+const MERGE_LABELS: u8 = 1 << 7;
 const CONDITION_SHIFT: u8 = 5;
 const CONDITION_NONE: u8 = 0;
 const CONDITION_ABSENT: u8 = 1;
@@ -150,6 +152,7 @@ struct Shape<'a> {
     status: Option<Status>,
     labels: Option<&'a Labels>,
     scope: Option<&'a ScopeName>,
+    merge_labels: bool,
     has_registration: bool,
     condition: u8,
     origin: Origin,
@@ -162,6 +165,7 @@ impl<'a> Shape<'a> {
             hub: assign.hub.as_ref(),
             status: assign.status,
             labels: assign.labels.as_ref(),
+            merge_labels: assign.merge_labels,
             scope: assign.scope.as_ref(),
             has_registration: assign.registration.is_some(),
             condition: match assign.precondition {
@@ -180,6 +184,7 @@ impl<'a> Shape<'a> {
             flag(self.hub.is_some(), HAS_HUB)
                 | flag(self.status.is_some(), HAS_STATUS)
                 | flag(self.labels.is_some(), HAS_LABELS)
+                | flag(self.merge_labels, MERGE_LABELS)
                 | flag(self.scope.is_some(), HAS_SCOPE)
                 | flag(self.has_registration, HAS_REGISTRATION)
                 | self.condition << CONDITION_SHIFT,
@@ -247,6 +252,7 @@ struct OwnedShape {
     status: Option<Status>,
     labels: Option<Labels>,
     scope: Option<ScopeName>,
+    merge_labels: bool,
     has_registration: bool,
     condition: u8,
     origin: Origin,
@@ -256,7 +262,7 @@ struct OwnedShape {
 fn take_shape(reader: &mut ByteReader<'_>) -> Result<OwnedShape, CodecError> {
     let unknown = |found: u8| CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(found) };
     let [flags, origin, evidence] = reader.array()?;
-    let condition = flags >> CONDITION_SHIFT;
+    let condition = (flags & !MERGE_LABELS) >> CONDITION_SHIFT;
     if condition > CONDITION_EPOCH {
         return Err(unknown(flags));
     }
@@ -284,6 +290,7 @@ fn take_shape(reader: &mut ByteReader<'_>) -> Result<OwnedShape, CodecError> {
         status,
         labels,
         scope,
+        merge_labels: flags & MERGE_LABELS != 0,
         has_registration: flags & HAS_REGISTRATION != 0,
         condition,
         origin: Origin::from_byte(origin).ok_or_else(|| unknown(origin))?,
@@ -322,6 +329,7 @@ fn take_assigns(reader: &mut ByteReader<'_>) -> Result<Vec<Assign>, CodecError> 
             hub: shape.hub.clone(),
             status: shape.status,
             labels: shape.labels.clone(),
+            merge_labels: shape.merge_labels,
             scope: shape.scope.clone(),
             registration,
             precondition,

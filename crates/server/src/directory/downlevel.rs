@@ -7,13 +7,22 @@ use berth_store::machine::Snapshot;
 
 /// Adapts `command` to the cluster's feature level, or rejects it before it reaches the log.
 ///
-/// At level 1, `decide` matches hub names exactly, and older nodes cannot decode a device ID that contains `;`.
+/// At level 1, `decide` matches hub names exactly, and older nodes cannot decode a label merge or a device ID
+/// that contains `;`.
 pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Rejection> {
     if snapshot.cluster().is_some_and(|cluster| cluster.feature_level >= 2) {
         return Ok(());
     }
     if let Cow::Owned(canonical) = snapshot.topology().canonical_command(command) {
         *command = canonical;
+    }
+    let assigns = match command {
+        Command::Assign(assign) => std::slice::from_mut(assign),
+        Command::BatchAssign(batch) => batch.as_mut_slice(),
+        _ => &mut [],
+    };
+    for assign in assigns.iter_mut().filter(|assign| assign.merge_labels) {
+        (assign.labels, assign.merge_labels) = (None, false);
     }
     match command {
         Command::Assign(assign) => check_id(&assign.device),

@@ -199,6 +199,7 @@ fn learn_command(snapshot: &Snapshot, scope: &Scope, ids: &[(DeviceId, Registrat
             hub: None,
             status: None,
             labels: None,
+            merge_labels: false,
             scope: None,
             registration: Some(id.clone()),
             precondition: Precondition::Epoch(mapping.epoch),

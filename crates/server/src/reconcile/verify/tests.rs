@@ -23,6 +23,7 @@ fn pending_repair(reconciler: &Reconciler, device: &DeviceId, epoch: Epoch) -> P
         hub: None,
         status: Some(Status::Disabled),
         labels: None,
+        merge_labels: false,
         scope: None,
         registration: None,
         precondition: Precondition::Epoch(epoch),

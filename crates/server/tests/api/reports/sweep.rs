@@ -75,6 +75,7 @@ impl SweepTest {
             hub: Some(hub.parse().unwrap()),
             status: Some(Status::Enrolling),
             labels: None,
+            merge_labels: false,
             scope: Some(SCOPE.parse().unwrap()),
             registration: None,
             precondition: Precondition::Absent,
