@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use berth_core::token_bucket::{RefillRate, TokenBucket};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Base rate of retries per second. It is enough to outlast an election.
@@ -11,29 +12,28 @@ const BASE_RATE: f64 = 10.0;
 /// flight, so a busy client needs more.
 const RETRY_RATIO: f64 = 0.2;
 /// Minimum bucket capacity. It is small because all clients may spend it at the same moment.
-const BURST_MIN: f64 = 10.0;
-/// The bucket holds this many seconds of tokens, if that exceeds `BURST_MIN`.
-const BURST_SECONDS: f64 = 1.0;
-/// Fraction of the capacity that hedged requests must leave for retries.
-const RETRY_RESERVE: f64 = 0.5;
+const BURST_MIN: u64 = 10;
+/// Bucket capacity, in milliseconds of refill.
+const BURST_MS: u32 = 1_000;
 
 /// A token bucket shared by a client and its clones. If it is empty, a retry waits for a token, or gives up
 /// if the wait would exceed its deadline.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
-    bucket: Mutex<Bucket>,
+    created: Instant,
+    state: Mutex<BudgetState>,
 }
 
 #[derive(Debug)]
-struct Bucket {
-    /// Negative while retries are waiting for tokens.
-    tokens: f64,
-    refilled_at: Instant,
+struct BudgetState {
+    bucket: TokenBucket,
+    /// Based on the previous window.
+    rate: RefillRate,
+    /// The latest time seen, since creation. Concurrent callers can pass times out of order.
+    now_ms: u64,
     /// Start of the one-second window in which `calls` is counted.
-    window_start: Instant,
+    window_start_ms: u64,
     calls: u32,
-    /// Tokens per second, based on the previous window.
-    rate: f64,
 }
 
 impl Default for RetryBudget {
@@ -44,74 +44,58 @@ impl Default for RetryBudget {
 
 impl RetryBudget {
     fn new(now: Instant) -> Self {
-        let bucket =
-            Bucket { tokens: BURST_MIN, refilled_at: now, window_start: now, calls: 0, rate: BASE_RATE };
-        Self { bucket: Mutex::new(bucket) }
+        let rate = retry_rate(0.0);
+        let state =
+            BudgetState { bucket: TokenBucket::full(rate, 0), rate, now_ms: 0, window_start_ms: 0, calls: 0 };
+        Self { created: now, state: Mutex::new(state) }
     }
 
     /// Counts a new call. It needs no token, and raises the next window's rate.
     pub(crate) fn record_call(&self, now: Instant) {
-        let mut bucket = self.bucket.lock();
-        bucket.update_rate(now);
-        bucket.calls = bucket.calls.saturating_add(1);
+        let mut state = self.advance(now);
+        state.calls = state.calls.saturating_add(1);
     }
 
-    /// Reserves a token and returns the time until it is available. Reserves nothing if that exceeds
-    /// `max_wait`.
+    /// Reserves a token and returns the time until it is available, unless that exceeds `max_wait`.
     pub(crate) fn take(&self, now: Instant, max_wait: Duration) -> Option<Duration> {
-        let mut bucket = self.bucket.lock();
-        bucket.update_rate(now);
-        bucket.refill(now);
-        let after = bucket.tokens - 1.0;
-        // A rate is never below `BASE_RATE`.
-        let wait = Duration::from_secs_f64((-after / bucket.rate).max(0.0));
+        let mut state = self.advance(now);
+        let wait = state.bucket.wait(state.rate, 1).unwrap_or_default();
         if wait > max_wait {
             return None;
         }
-        bucket.tokens = after;
+        state.bucket.take(1);
         Some(wait)
     }
 
     /// Takes a token for a hedged request, if enough remain for retries.
     pub(crate) fn try_take_for_hedge(&self, now: Instant) -> bool {
-        let mut bucket = self.bucket.lock();
-        bucket.update_rate(now);
-        bucket.refill(now);
-        let has_enough = bucket.tokens >= bucket.capacity() * RETRY_RESERVE;
-        if has_enough {
-            bucket.tokens -= 1.0;
+        let mut state = self.advance(now);
+        let has_spare = state.bucket.wait_for_spare(state.rate, 0).is_none();
+        if has_spare {
+            state.bucket.take(1);
         }
-        has_enough
+        has_spare
+    }
+
+    /// Refills the bucket, and recomputes the rate once a second.
+    fn advance(&self, now: Instant) -> MutexGuard<'_, BudgetState> {
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        state.now_ms = state.now_ms.max(now.saturating_duration_since(self.created).as_millis() as u64);
+        state.bucket.refill(state.rate, state.now_ms);
+        let window = Duration::from_millis(state.now_ms - state.window_start_ms);
+        if window >= Duration::from_secs(1) {
+            let rate = retry_rate(f64::from(state.calls) / window.as_secs_f64());
+            // Waiting retries already have their start times.
+            state.bucket.rescale_debt(state.rate, rate);
+            (state.rate, state.window_start_ms, state.calls) = (rate, state.now_ms, 0);
+        }
+        guard
     }
 }
 
-impl Bucket {
-    fn capacity(&self) -> f64 {
-        (self.rate * BURST_SECONDS).max(BURST_MIN)
-    }
-
-    fn refill(&mut self, now: Instant) {
-        let elapsed = now.saturating_duration_since(self.refilled_at).as_secs_f64();
-        self.refilled_at = self.refilled_at.max(now);
-        self.tokens = (self.tokens + elapsed * self.rate).min(self.capacity());
-    }
-
-    /// Recomputes the rate once a second.
-    fn update_rate(&mut self, now: Instant) {
-        let elapsed = now.saturating_duration_since(self.window_start);
-        if elapsed < Duration::from_secs(1) {
-            return;
-        }
-        // Credit the elapsed time at the old rate.
-        self.refill(now);
-        let rate = BASE_RATE + RETRY_RATIO * f64::from(self.calls) / elapsed.as_secs_f64();
-        // Waiting retries already have their start times. Rescale the debt so that it is still paid off then.
-        if self.tokens < 0.0 {
-            self.tokens *= rate / self.rate;
-        }
-        self.rate = rate;
-        (self.window_start, self.calls) = (now, 0);
-    }
+fn retry_rate(calls_per_second: f64) -> RefillRate {
+    RefillRate::new((60.0 * (BASE_RATE + RETRY_RATIO * calls_per_second)) as u64, BURST_MS, BURST_MIN)
 }
 
 #[cfg(test)]
@@ -141,7 +125,7 @@ mod tests {
             }
             let last = retries.iter().copied().max().unwrap_or(begin);
             let seconds = last.duration_since(begin).as_secs_f64();
-            let limit = BURST_MIN + BASE_RATE * seconds + RETRY_RATIO * f64::from(calls) * (seconds + 1.0) + 1.0;
+            let limit = BURST_MIN as f64 + BASE_RATE * seconds + RETRY_RATIO * f64::from(calls) * (seconds + 1.0) + 1.0;
             prop_assert!((retries.len() as f64) <= limit, "{} of {limit}", retries.len());
         }
     }

@@ -24,6 +24,7 @@ mod outcome;
 pub mod placement;
 pub mod plan;
 pub mod reconcile;
+pub mod token_bucket;
 mod topology;
 mod view;
 

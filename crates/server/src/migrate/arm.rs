@@ -11,6 +11,7 @@ use berth_azure::{
     AzureError, Client, Credential, CredentialLoader, EndpointError, Missing, System, Transport,
 };
 use berth_core::migration::{EndpointKind, EndpointSetting, TrafficStep};
+use berth_core::token_bucket::{RefillRate, TokenBucket};
 use parking_lot::Mutex;
 
 use crate::config::AzureConfig;
@@ -25,8 +26,6 @@ const CALLS_PER_MINUTE: u64 = 120;
 const CALLS_BURST: u64 = 10;
 /// Maximum calls per attempt: a read, a write, and another read if the write's outcome is unknown.
 const CALLS_PER_ATTEMPT: u64 = 3;
-/// Tokens per call. At this scale, a rate of N calls per minute adds N tokens per millisecond.
-const CALL: u64 = 60_000;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Back-off after throttling without `Retry-After`.
 const THROTTLED_DEFAULT: Duration = Duration::from_secs(10);
@@ -79,7 +78,7 @@ impl Arm {
 
     /// Empties the budget for a new term, because the previous leader's calls may still be in flight.
     pub(super) fn start_term(&self) {
-        *self.bucket.lock() = ArmBudget { filled_ms: self.now_ms(), ..ArmBudget::default() };
+        *self.bucket.lock() = ArmBudget { tokens: TokenBucket::empty(self.now_ms()), ..ArmBudget::default() };
     }
 
     /// Checks that the budget covers a whole attempt. Otherwise repeated first reads would starve the write.
@@ -209,9 +208,7 @@ fn endpoint_setting(properties: &EndpointProperties) -> EndpointSetting {
 /// A token bucket on the monotonic clock. It starts empty.
 #[derive(Debug, Default)]
 struct ArmBudget {
-    /// In tokens. See [`CALL`].
-    tokens: u64,
-    filled_ms: u64,
+    tokens: TokenBucket,
     throttled_until_ms: u64,
 }
 
@@ -219,18 +216,16 @@ impl ArmBudget {
     /// Charges one call, or returns the time to wait.
     fn take(&mut self, now_ms: u64) -> Result<(), Duration> {
         self.has(1, now_ms)?;
-        self.tokens = self.tokens.saturating_sub(CALL);
+        self.tokens.take(1);
         Ok(())
     }
 
     /// Checks that `calls` are available, or returns the time to wait.
     fn has(&mut self, calls: u64, now_ms: u64) -> Result<(), Duration> {
-        let passed_ms = now_ms.saturating_sub(self.filled_ms);
-        self.filled_ms = now_ms;
-        let gained = passed_ms.saturating_mul(CALLS_PER_MINUTE);
-        self.tokens = self.tokens.saturating_add(gained).min(CALLS_BURST * CALL);
+        let rate = RefillRate::new(CALLS_PER_MINUTE, 0, CALLS_BURST);
+        self.tokens.refill(rate, now_ms);
         let throttled_ms = self.throttled_until_ms.saturating_sub(now_ms);
-        let refill_ms = (calls * CALL).saturating_sub(self.tokens).div_ceil(CALLS_PER_MINUTE);
+        let refill_ms = self.tokens.wait(rate, calls).map_or(0, millis);
         match throttled_ms.max(refill_ms) {
             0 => Ok(()),
             wait_ms => Err(Duration::from_millis(wait_ms)),
@@ -248,7 +243,7 @@ mod tests {
 
     #[test]
     fn budget_starts_empty_and_limits_the_rate() {
-        let mut bucket = ArmBudget { filled_ms: 1_000_000, ..ArmBudget::default() };
+        let mut bucket = ArmBudget { tokens: TokenBucket::empty(1_000_000), ..ArmBudget::default() };
         assert_eq!(bucket.take(1_000_000), Err(Duration::from_millis(500)), "a term starts with no budget");
         assert_eq!(bucket.take(1_000_200), Err(Duration::from_millis(300)));
         assert_eq!(bucket.take(1_000_500), Ok(()));

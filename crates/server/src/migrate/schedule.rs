@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use berth_core::HubNo;
+use berth_core::token_bucket::{RefillRate, TokenBucket};
 
 use super::blocked::BlockedMembers;
 use super::members::{ActiveMigration, PendingMember};
-use crate::reconcile::BULK_WRITE_MAX;
+use crate::reconcile::{BULK_WRITE_MAX, millis};
 
 /// Minimum and maximum interval between passes. It doubles while no member makes progress.
 const PASS_INTERVALS_MS: (u64, u64) = (5_000, 120_000);
@@ -16,10 +17,8 @@ const DEFERRED_INTERVAL_MS: u64 = 1_000;
 /// 2⁶⁴ divided by the golden ratio. Its wrapping multiples are evenly spread.
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Tokens per device. At this scale, a rate of N devices per minute adds N tokens per millisecond.
-const DEVICE: i64 = 60_000;
 /// Bucket capacity, in milliseconds of refill.
-const BURST_MS: u64 = 5_000;
+const BURST_MS: u32 = 5_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PassKind {
@@ -51,13 +50,10 @@ pub(super) enum StartLimit {
 
 /// One token bucket per limit. A new leader's buckets start empty.
 #[derive(Debug, Default)]
-pub(super) struct StartLimiter(BTreeMap<StartLimit, StartBucket>);
-
-#[derive(Debug, Clone, Copy, Default)]
-struct StartBucket {
-    /// In tokens. See [`DEVICE`].
-    tokens: i64,
-    filled_ms: Option<u64>,
+pub(super) struct StartLimiter {
+    buckets: BTreeMap<StartLimit, TokenBucket>,
+    /// The latest time seen. Workers can pass times out of order.
+    now_ms: u64,
 }
 
 impl StartLimiter {
@@ -69,54 +65,37 @@ impl StartLimiter {
         now_ms: u64,
         requested: usize,
     ) -> Result<usize, u64> {
-        let permits = limits.iter().try_fold(requested, |requested, (limit, per_minute)| {
-            self.0.entry(*limit).or_default().available(*per_minute, now_ms, requested)
-        })?;
-        self.add(limits, -cost(permits));
-        Ok(permits)
+        self.now_ms = self.now_ms.max(now_ms);
+        let mut permits = requested as u64;
+        for (limit, per_minute) in limits {
+            let rate = RefillRate::new(*per_minute, BURST_MS, 1);
+            let bucket = self.buckets.entry(*limit).or_insert(TokenBucket::empty(self.now_ms));
+            bucket.refill(rate, self.now_ms);
+            // To keep writes batched, wait for a full bulk write or half the capacity.
+            let batch = (rate.capacity() / 2).clamp(1, BULK_WRITE_MAX as u64).min(permits);
+            if let Some(wait) = bucket.wait(rate, batch) {
+                return Err(millis(wait));
+            }
+            permits = permits.min(bucket.available());
+        }
+        for (limit, _) in limits {
+            self.buckets.entry(*limit).and_modify(|bucket| bucket.take(permits));
+        }
+        Ok(permits as usize)
     }
 
     /// Returns unused permits.
     pub(super) fn refund(&mut self, limits: &[(StartLimit, u64)], devices: usize) {
-        self.add(limits, cost(devices));
-    }
-
-    fn add(&mut self, limits: &[(StartLimit, u64)], tokens: i64) {
         for (limit, _) in limits {
-            if let Some(bucket) = self.0.get_mut(limit) {
-                bucket.tokens = bucket.tokens.saturating_add(tokens);
-            }
+            self.buckets.entry(*limit).and_modify(|bucket| bucket.refund(devices as u64));
         }
     }
 
     /// Drops the buckets of inactive migrations.
     pub(super) fn retain(&mut self, active: &[ActiveMigration]) {
-        self.0
+        self.buckets
             .retain(|limit, _| !matches!(limit, StartLimit::Ramp(migration) if !active.contains(migration)));
     }
-}
-
-impl StartBucket {
-    /// Returns the available permits. To keep writes batched, waits for a full bulk write or half the
-    /// capacity.
-    fn available(&mut self, per_minute: u64, now_ms: u64, requested: usize) -> Result<usize, u64> {
-        let passed_ms = now_ms.saturating_sub(*self.filled_ms.get_or_insert(now_ms));
-        // Another worker may have read the clock later than this one.
-        self.filled_ms = self.filled_ms.max(Some(now_ms));
-        let gained_in = |ms: u64| i64::try_from(per_minute.saturating_mul(ms)).unwrap_or(i64::MAX);
-        let full = gained_in(BURST_MS).max(DEVICE);
-        self.tokens = self.tokens.saturating_add(gained_in(passed_ms)).min(full);
-        let whole_devices = |tokens: i64| usize::try_from(tokens / DEVICE).unwrap_or_default();
-        let batch = whole_devices(full / 2).clamp(1, BULK_WRITE_MAX).min(requested);
-        match u64::try_from(cost(batch).saturating_sub(self.tokens)) {
-            Ok(missing @ 1..) => Err(missing.div_ceil(per_minute.max(1))),
-            _ => Ok(whole_devices(self.tokens).min(requested)),
-        }
-    }
-}
-
-fn cost(devices: usize) -> i64 {
-    i64::try_from(devices).unwrap_or(i64::MAX).saturating_mul(DEVICE)
 }
 
 /// The position and schedule of one pass.

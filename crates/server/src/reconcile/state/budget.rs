@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use berth_core::limits::{QuotaConfig, units_of_hub};
+use berth_core::token_bucket::{RefillRate, TokenBucket};
 use berth_core::{Hub, HubNo, Scope, ScopeNo, Tier};
 
 /// Berth's share of each hub quota. Devices that move need the rest.
@@ -23,8 +24,6 @@ const TWINS_PER_SECOND: u64 = 50;
 const TWINS_PER_SECOND_TIER_2: u64 = 5;
 /// Per unit.
 const TWINS_PER_SECOND_TIER_3: u64 = 250;
-/// Background work leaves one in this many tokens of a full bucket for reports.
-const RESERVE_DIVISOR: u64 = 2;
 /// The share of a scope's budget that read-through may use.
 const READ_THROUGH_PERCENT: u64 = 20;
 /// The share of a scope's budget that clients may be granted for direct DPS calls.
@@ -33,10 +32,10 @@ const GRANTS_PERCENT: u64 = 10;
 /// when they reach no node, and the cluster then uses little itself.
 // RENAME GRANT_LASTS=GRANT_TTL
 pub const GRANT_LASTS: Duration = Duration::from_secs(60 * 100 / GRANTS_PERCENT);
-/// Bucket capacity, in seconds of refill.
-const BURST_SECONDS: u64 = 5;
-/// Initial content, in seconds of refill. The previous leader may have just emptied its own buckets.
-const START_SECONDS: u64 = 1;
+/// Bucket capacity, in milliseconds of refill.
+const BURST_MS: u32 = 5_000;
+/// Initial content, in milliseconds of refill. The previous leader may have just emptied its own buckets.
+const START_MS: u32 = 1_000;
 /// Back-off after throttling without `Retry-After`.
 const THROTTLED_DEFAULT: Duration = Duration::from_secs(10);
 /// Lower bound for `Retry-After`.
@@ -45,8 +44,6 @@ const THROTTLED_MIN: Duration = Duration::from_secs(1);
 const THROTTLED_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum operations per charge, and the minimum capacity of a bucket.
 const OPERATIONS_MAX: u64 = 2;
-/// Tokens per operation. At this scale, a rate of N operations per minute adds N tokens per millisecond.
-const OPERATION: u64 = 60_000;
 
 /// Identifies a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -161,9 +158,7 @@ pub struct Budgets {
 
 #[derive(Debug)]
 struct Bucket {
-    /// In tokens. See [`OPERATION`].
-    tokens: u64,
-    filled_ms: u64,
+    tokens: TokenBucket,
     throttled_until_ms: u64,
 }
 
@@ -177,27 +172,25 @@ impl Budgets {
         if let Some(error) = self.refusal(rates, operations, now_ms) {
             return Err(error);
         }
-        let cost = token_cost(operations);
+        let cost = operations.min(OPERATIONS_MAX);
         for (key, _) in rates {
             if let Some(bucket) = self.buckets.get_mut(key) {
-                bucket.tokens = bucket.tokens.saturating_sub(cost);
+                bucket.tokens.take(cost);
             }
         }
         let first = rates.first().and_then(|(key, _)| self.buckets.get(key));
-        Ok(first.map_or(0, |bucket| bucket.tokens / OPERATION))
+        Ok(first.map_or(0, |bucket| bucket.tokens.available()))
     }
 
     /// Returns the error that [`Self::take`] would return, without charging.
     pub fn refusal(&mut self, rates: &[Rate], operations: u64, now_ms: u64) -> Option<BudgetError> {
-        let cost = token_cost(operations);
+        let cost = operations.min(OPERATIONS_MAX);
         let refusals = rates.iter().filter_map(|(key, per_minute)| {
             let bucket = self.refill(*key, *per_minute, now_ms);
             if let Some(wait) = bucket.throttled_for(now_ms) {
                 return Some(BudgetError::Throttled(*key, wait));
             }
-            let missing = cost.checked_sub(bucket.tokens).filter(|missing| *missing > 0)?;
-            let wait_ms = missing.div_ceil((*per_minute).max(1));
-            Some(BudgetError::Spent(*key, Duration::from_millis(wait_ms)))
+            Some(BudgetError::Spent(*key, bucket.tokens.wait(refill_rate(*per_minute), cost)?))
         });
         refusals.max_by_key(BudgetError::wait)
     }
@@ -225,11 +218,8 @@ impl Budgets {
 
     /// Returns one unused operation to each bucket.
     pub fn refund(&mut self, rates: &[Rate]) {
-        for (key, per_minute) in rates {
-            if let Some(bucket) = self.buckets.get_mut(key) {
-                let limit = tokens_in(*per_minute, BURST_SECONDS);
-                bucket.tokens = bucket.tokens.saturating_add(OPERATION).min(limit);
-            }
+        for (key, _) in rates {
+            self.buckets.entry(*key).and_modify(|bucket| bucket.tokens.refund(1));
         }
     }
 
@@ -242,27 +232,20 @@ impl Budgets {
     pub fn left(&self, key: BudgetKey, per_minute: u64, now_ms: u64) -> (u64, Option<u64>) {
         let new = self.new_bucket(key, per_minute);
         let bucket = self.buckets.get(&key).unwrap_or(&new);
-        let gained = now_ms.saturating_sub(bucket.filled_ms).saturating_mul(per_minute);
-        let tokens = bucket.tokens.saturating_add(gained).min(tokens_in(per_minute, BURST_SECONDS));
+        let mut tokens = bucket.tokens;
+        tokens.refill(refill_rate(per_minute), now_ms);
         match bucket.throttled_for(now_ms) {
             Some(pause) => (0, Some(now_ms.saturating_add(millis(pause)))),
-            None => (tokens / OPERATION, None),
+            None => (tokens.available(), None),
         }
     }
 
     /// Checks that the bucket has `operations` on top of the reserve for reports. Otherwise returns the time
     /// to wait.
     pub fn spare(&mut self, (key, per_minute): Rate, operations: u64, now_ms: u64) -> Result<(), Duration> {
-        let full = tokens_in(per_minute, BURST_SECONDS);
-        let needed = (full / RESERVE_DIVISOR + operations * OPERATION).min(full);
         let bucket = self.refill(key, per_minute, now_ms);
-        if let Some(wait) = bucket.throttled_for(now_ms) {
-            return Err(wait);
-        }
-        match needed.saturating_sub(bucket.tokens) {
-            0 => Ok(()),
-            missing => Err(Duration::from_millis(missing.div_ceil(per_minute.max(1)))),
-        }
+        let wait = bucket.tokens.wait_for_spare(refill_rate(per_minute), operations);
+        bucket.throttled_for(now_ms).or(wait).map_or(Ok(()), Err)
     }
 
     /// Starts or extends a back-off after throttling, and returns its length.
@@ -272,7 +255,7 @@ impl Budgets {
         let Some(bucket) = self.buckets.get_mut(&key) else { return pause };
         let pause = bucket.throttled_for(now_ms).unwrap_or_default().max(pause);
         bucket.throttled_until_ms = now_ms.saturating_add(millis(pause));
-        bucket.tokens = 0;
+        bucket.tokens.clear();
         pause
     }
 
@@ -280,21 +263,17 @@ impl Budgets {
     /// its fence opens.
     fn new_bucket(&self, key: BudgetKey, per_minute: u64) -> Bucket {
         let tokens = match key {
-            BudgetKey::Writes(_) => 0,
-            _ => tokens_in(per_minute, START_SECONDS),
+            BudgetKey::Writes(_) => TokenBucket::empty(self.began_ms),
+            _ => TokenBucket::full(RefillRate::new(per_minute, START_MS, OPERATIONS_MAX), self.began_ms),
         };
-        Bucket { tokens, filled_ms: self.began_ms, throttled_until_ms: 0 }
+        Bucket { tokens, throttled_until_ms: 0 }
     }
 
     /// Refills a bucket and returns it.
     fn refill(&mut self, key: BudgetKey, per_minute: u64, now_ms: u64) -> &mut Bucket {
         let new = self.new_bucket(key, per_minute);
         let bucket = self.buckets.entry(key).or_insert(new);
-        // A clock step backwards adds no tokens.
-        let passed_ms = now_ms.saturating_sub(bucket.filled_ms);
-        bucket.filled_ms = now_ms;
-        let gained = passed_ms.saturating_mul(per_minute);
-        bucket.tokens = bucket.tokens.saturating_add(gained).min(tokens_in(per_minute, BURST_SECONDS));
+        bucket.tokens.refill(refill_rate(per_minute), now_ms);
         bucket
     }
 }
@@ -307,13 +286,8 @@ impl Bucket {
     }
 }
 
-fn token_cost(operations: u64) -> u64 {
-    operations.min(OPERATIONS_MAX) * OPERATION
-}
-
-/// Returns the tokens gained in `seconds`, but at least enough for one charge.
-fn tokens_in(per_minute: u64, seconds: u64) -> u64 {
-    (per_minute * 1_000 * seconds).max(OPERATIONS_MAX * OPERATION)
+fn refill_rate(per_minute: u64) -> RefillRate {
+    RefillRate::new(per_minute, BURST_MS, OPERATIONS_MAX)
 }
 
 pub(crate) fn millis(duration: Duration) -> u64 {
@@ -361,7 +335,7 @@ mod tests {
                     }
                 }
             }
-            let burst = (per_minute * BURST_SECONDS).div_ceil(60).max(OPERATIONS_MAX) + 1;
+            let burst = (per_minute * u64::from(BURST_MS / 1_000)).div_ceil(60).max(OPERATIONS_MAX) + 1;
             for (at, first) in taken.iter().enumerate() {
                 let in_minute = taken[at..].iter().take_while(|t| **t < first + 60_000).count() as u64;
                 prop_assert!(in_minute <= per_minute + burst, "{in_minute} of {per_minute}");
@@ -407,9 +381,9 @@ mod tests {
             };
             let ttl_ms = millis(GRANT_LASTS);
             // Ten minutes at a tenth of the rate, plus the burst.
-            let limit = per_minute + (per_minute / 10 * BURST_SECONDS / 60).max(OPERATIONS_MAX) + 1;
+            let limit = per_minute + (per_minute / 10 * u64::from(BURST_MS / 1_000) / 60).max(OPERATIONS_MAX) + 1;
             prop_assert!(within(&granted, ttl_ms).unwrap_or(0) <= limit, "{limit}");
-            let limit = per_minute + (per_minute * BURST_SECONDS / 60).max(OPERATIONS_MAX) + 1;
+            let limit = per_minute + (per_minute * u64::from(BURST_MS / 1_000) / 60).max(OPERATIONS_MAX) + 1;
             prop_assert!(within(&used, 60_000).unwrap_or(0) <= limit, "{limit}");
         }
     }
@@ -452,7 +426,7 @@ mod tests {
                     now += millis(wait);
                 }
                 assert!(budgets.take(&[rate], 1, now).is_ok());
-                let full = per_minute * BURST_SECONDS / 60;
+                let full = per_minute * u64::from(BURST_MS / 1_000) / 60;
                 let (left, _) = budgets.left(rate.0, per_minute, now);
                 assert!(left >= full / RESERVE_DIVISOR || full <= 2, "{left} of {full}");
             }
