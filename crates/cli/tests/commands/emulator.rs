@@ -65,7 +65,7 @@ fn emulator_starts_accepts_commands_and_stops() {
     assert_eq!((unknown.code, unknown.err.contains("hub-z.azure-devices.net")), (3, true), "{}", unknown.err);
     assert!(unknown.err.contains("hub-a.azure-devices.net") && !unknown.err.contains('{'), "{}", unknown.err);
     let unknown = emulator.control(&["fail-next", "nosuch", "429"]);
-    unknown.assert_exit(3, &["`nosuch` is no operation", "dps.registration.get"]);
+    unknown.assert_exit(3, &["unknown operation `nosuch`", "dps.registration.get"]);
     let bounds = emulator.control(&["throttle", "on", "--factor", "0"]);
     assert_eq!((bounds.code, bounds.err.contains("factor")), (1, true), "{}", bounds.err);
     let id = emulator.process.id().to_string();

@@ -64,7 +64,7 @@ fn plan_reports_estimates_and_writes_nothing() {
         (&json!("migrations/1"), &json!(["50", "10%", "rest"]))
     );
     assert_eq!(bed.berth(&["device", "assign", "late", "--hub", "h1.example"]).code, 0);
-    bed.assert_fails(1, &next, &["planned by at revision", "plan it again"]);
+    bed.assert_fails(1, &next, &["plan from revision", "plan it again"]);
 }
 
 #[test]

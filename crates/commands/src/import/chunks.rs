@@ -167,7 +167,7 @@ impl ChunkReader {
     fn check_duplicate(&self, line: ImportLine, chunk: &mut ChunkBuilder) -> Result<ImportLine, String> {
         let device = match &line {
             ImportLine::Plain(id) => id.as_str(),
-            ImportLine::Row(row, _) => row.device_id.as_str(),
+            ImportLine::Row(row) => row.device_id.as_str(),
             ImportLine::Skipped(_) => return Ok(line),
         };
         let hash = self.duplicates.hasher.hash_one(device);

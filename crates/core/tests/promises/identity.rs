@@ -19,6 +19,7 @@ fn device(id: &str) -> Assign {
         hub: Some(HUBS[3].parse().unwrap()),
         status: None,
         labels: None,
+        merge_labels: false,
         scope: None,
         registration: None,
         precondition: Precondition::None,

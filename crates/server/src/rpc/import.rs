@@ -551,7 +551,7 @@ mod tests {
         assert_eq!(parsed.rows.iter().map(|row| row.number).collect::<Vec<_>>(), [0, 1, 3, 5]);
         assert_eq!(parsed.refused.iter().map(|row| row.number).collect::<Vec<_>>(), [2, 4, 6]);
         let last = parsed.refused[2].error.to_string();
-        assert!(last.contains("from there on nothing can be read"), "{last}");
+        assert!(last.contains("the rest cannot be read"), "{last}");
     }
 
     #[test]

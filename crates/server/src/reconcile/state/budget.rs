@@ -428,7 +428,7 @@ mod tests {
                 assert!(budgets.take(&[rate], 1, now).is_ok());
                 let full = per_minute * u64::from(BURST_MS / 1_000) / 60;
                 let (left, _) = budgets.left(rate.0, per_minute, now);
-                assert!(left >= full / RESERVE_DIVISOR || full <= 2, "{left} of {full}");
+                assert!(left >= full / 2 || full <= 2, "{left} of {full}");
             }
         }
     }

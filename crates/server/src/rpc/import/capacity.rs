@@ -136,6 +136,7 @@ mod tests {
             hub: Some(HubName::parse(hub).unwrap()),
             status: None,
             labels: None,
+            merge_labels: false,
             scope: None,
             registration: None,
             precondition: Precondition::None,
