@@ -151,7 +151,7 @@ async fn send(
             (head.status.as_u16(), head.headers, String::from_utf8(body.to_vec()).unwrap())
         }
         Err(failed) => {
-            let (head, body) = failed.answer.unwrap_or_else(|| panic!("{}", failed.error)).into_parts();
+            let (head, body) = failed.response.unwrap_or_else(|| panic!("{}", failed.error)).into_parts();
             (head.status.as_u16(), head.headers, String::from_utf8(body.to_vec()).unwrap())
         }
     }

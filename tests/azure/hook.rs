@@ -7,17 +7,17 @@ use berth_azure::id::{HostName, RegistrationId};
 use berth_azure::{Client, DeviceKey, Secret, SharedKey, Transport, dps};
 use berth_azure::{Credential, IfMatch};
 use berth_core::DeviceId;
-use berth_emulator::Running;
+use berth_emulator::RunningEmulator;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_server::config::{AzureSettings, Config, Settings};
-use berth_server::health::Serving;
-use berth_server::run::{Injected, Node};
+use berth_server::health::Readiness;
+use berth_server::run::{Dependencies, Node};
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::scenarios::Stage;
+use super::scenarios::ScenarioTarget;
 use super::{DPS, HUBS, KEY, start_emulator};
 
 const SCOPE: &str = "0ne00000001";
@@ -25,9 +25,9 @@ const SECRET: &str = "a/secret+of=the-hook";
 
 /// The emulator and a node that serves the hook.
 struct HookTest {
-    azure: Stage,
+    azure: ScenarioTarget,
     /// Keeps the emulator running.
-    _running: Arc<Running>,
+    _running: Arc<RunningEmulator>,
     dps: dps::Service,
     client: Client,
     node: Option<Node>,
@@ -41,7 +41,7 @@ impl HookTest {
         let (azure, running) = start_emulator(&dir).await;
         azure.controls.assign_slowly(false).await.unwrap();
         let transport = Transport::new(azure.endpoints.clone()).unwrap();
-        let client = Client::new(transport, Arc::clone(&azure.surroundings)).within(Duration::from_secs(60));
+        let client = Client::new(transport, Arc::clone(&azure.clock)).within(Duration::from_secs(60));
         let credential = Credential::connection_string(azure.dps.clone()).unwrap();
         let dps = dps::Service::new(client.clone(), HostName::new(DPS).unwrap(), credential);
         let secret = dir.path().join("hook-secret");
@@ -146,9 +146,9 @@ impl HookTest {
 
 async fn start(settings: &Settings) -> Node {
     let config = Config::from_settings([settings.clone()]).unwrap();
-    let node = Node::start(config, Injected::default()).await.unwrap();
-    node.health().watch_read().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
-    node.health().watch_write().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
+    let node = Node::start(config, Dependencies::default()).await.unwrap();
+    node.health().watch_read().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
+    node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
     node
 }
 

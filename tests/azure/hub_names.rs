@@ -3,11 +3,12 @@
 use berth_client::{Client, Options, v1};
 use berth_core::model::Model;
 use berth_core::{
-    Command, Expect, HubName, HubPatch, ObjectPatch, Proposal, StampPatch, Timestamp, TopologyEdit, View as _,
+    Command, HubName, HubPatch, ObjectPatch, ObjectPrecondition, Proposal, StampPatch, Timestamp,
+    TopologyEdit, View as _,
 };
 use berth_server::config::{Config, Settings};
-use berth_server::health::Serving;
-use berth_server::run::{Injected, Node};
+use berth_server::health::Readiness;
+use berth_server::run::{Dependencies, Node};
 use berth_store::machine::MachineOptions;
 
 const NAMES: [&str; 3] = ["a.device.azure-devices.us", "A.azure-devices.us", "a.service.azure-devices.us"];
@@ -35,10 +36,12 @@ fn level_1_log_replays_with_exact_names() {
         let mut model = Model::with_replies_max(1);
         model.feature_level = level;
         for name in NAMES {
-            let stamp = StampPatch::of("s".parse().unwrap());
-            let hub = HubPatch { stamp: Some(stamp.name.clone()), ..HubPatch::of(name.parse().unwrap()) };
-            let patches =
-                vec![(Expect::Any, ObjectPatch::Stamp(stamp)), (Expect::Any, ObjectPatch::Hub(hub))];
+            let stamp = StampPatch::new("s".parse().unwrap());
+            let hub = HubPatch { stamp: Some(stamp.name.clone()), ..HubPatch::new(name.parse().unwrap()) };
+            let patches = vec![
+                (ObjectPrecondition::Any, ObjectPatch::Stamp(stamp)),
+                (ObjectPrecondition::Any, ObjectPatch::Hub(hub)),
+            ];
             let command = Command::Topology(TopologyEdit { patches, ..TopologyEdit::default() });
             let proposal = Proposal {
                 request_id: None,
@@ -65,12 +68,12 @@ async fn aliases_work_at_both_levels_and_semicolons_need_level_2() {
             http_listen: any(),
             ..Settings::default()
         };
-        let injected = Injected {
+        let injected = Dependencies {
             machine: MachineOptions { feature_level, ..MachineOptions::default() },
-            ..Injected::default()
+            ..Dependencies::default()
         };
         let node = Node::start(Config::from_settings([settings]).unwrap(), injected).await.unwrap();
-        node.health().watch_write().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
+        node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
         let client = Client::connect(&[node.addresses().client.to_string()], Options::default()).unwrap();
         let linked_hubs = Some(v1::DesiredLinkedHubs { hubs: NAMES.map(str::to_owned).into() });
         let desired = Some(v1::DesiredTopology {

@@ -22,9 +22,11 @@ use std::sync::Arc;
 
 use berth_azure::id::{DeviceId, HostName, IdScope};
 use berth_azure::{Endpoints, KeySource, System};
-use berth_emulator::{Behaviour, Command, Config, Emulator, FailNext, Running, SystemRandomness, WallClock};
+use berth_emulator::{
+    Behaviour, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness, WallClock,
+};
 use futures_util::future::BoxFuture;
-use scenarios::{Controls, Presence, Stage};
+use scenarios::{Controls, Presence, ScenarioTarget};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -38,7 +40,7 @@ const CONFIG: &str = include_str!("../sdk/emulator.toml");
 /// Duration of a slow assignment. It exceeds the delay before a device's first poll.
 const SLOW_MS: u64 = 2_500;
 
-struct EmulatorControls(Arc<Running>);
+struct EmulatorControls(Arc<RunningEmulator>);
 
 impl EmulatorControls {
     fn run(&self, commands: Vec<Command>) -> BoxFuture<'_, Result<(), String>> {
@@ -53,7 +55,7 @@ impl EmulatorControls {
 }
 
 impl Controls for EmulatorControls {
-    fn presence<'a>(
+    fn set_presence<'a>(
         &'a self,
         hub: &'a HostName,
         device: &'a DeviceId,
@@ -93,7 +95,7 @@ impl Controls for EmulatorControls {
         self.run(vec![Command::FailNext { fault }])
     }
 
-    fn settle<'a>(&'a self, hub: &'a HostName) -> BoxFuture<'a, Result<(), String>> {
+    fn refresh_index<'a>(&'a self, hub: &'a HostName) -> BoxFuture<'a, Result<(), String>> {
         self.run(vec![Command::QueryLag { hub: hub.to_string(), ms: 0 }])
     }
 }
@@ -106,13 +108,13 @@ fn connection_string(dir: &Path, name: &str, host: &str, policy: &str, key: &str
     KeySource::File(path)
 }
 
-async fn start_emulator(dir: &TempDir) -> (Stage, Arc<Running>) {
+async fn start_emulator(dir: &TempDir) -> (ScenarioTarget, Arc<RunningEmulator>) {
     let config = Config::from_toml(CONFIG).unwrap();
     let running = Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await;
     let running = Arc::new(running.unwrap());
     let address = HostName::new(&running.https_address().to_string()).unwrap();
     let key = |name, host, policy, key| connection_string(dir.path(), name, host, policy, key);
-    let bed = Stage {
+    let bed = ScenarioTarget {
         endpoints: Endpoints::public().all_at(address).trust_pem(running.ca_pem().as_bytes()).unwrap(),
         surroundings: Arc::new(System::new()),
         dps: key("dps", DPS, "provisioningserviceowner", KEY),
@@ -129,7 +131,7 @@ async fn start_emulator(dir: &TempDir) -> (Stage, Arc<Running>) {
 async fn azure_client_passes_the_sdk_scenario() {
     let dir = tempfile::tempdir().unwrap();
     let (bed, running) = start_emulator(&dir).await;
-    let steps = scenarios::play(&bed).await.unwrap_or_else(|failed| panic!("{failed}"));
+    let steps = scenarios::run(&bed).await.unwrap_or_else(|failed| panic!("{failed}"));
     assert_eq!(steps.len(), scenarios::steps().len());
     let status = running.command(Command::Status).await.unwrap();
     assert!(matches!(status, Value::Object(_)), "{status}");
@@ -140,6 +142,6 @@ async fn hub_outage_fails_the_first_hub_step() {
     let dir = tempfile::tempdir().unwrap();
     let (bed, running) = start_emulator(&dir).await;
     running.command(Command::Outage { service: HUBS[0].to_owned(), out: true }).await.unwrap();
-    let failed = scenarios::play(&bed).await.expect_err("the scenario should fail during a hub outage");
+    let failed = scenarios::run(&bed).await.expect_err("the scenario should fail during a hub outage");
     assert_eq!(failed.step, "hub_keeps_identities", "{failed}");
 }

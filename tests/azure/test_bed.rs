@@ -9,15 +9,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_azure::id::{DeviceId, HostName};
-use berth_azure::{Credential, Endpoints, KeySource, Surroundings, Transport, dps, hub};
+use berth_azure::{ClientClock, Credential, Endpoints, KeySource, Transport, dps, hub};
 use berth_client::v1::SweepState;
 use berth_client::{Client, Options, v1};
-use berth_emulator::{Clock as _, Command, Config, Emulator, FailNext, Running, SystemRandomness, WallClock};
+use berth_emulator::{
+    Clock as _, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness, WallClock,
+};
 use berth_server::config::{AzureConfig, AzureSettings, Config as NodeConfig, Settings};
-use berth_server::health::Serving;
+use berth_server::health::Readiness;
 use berth_server::raft::{Clock, SystemClock};
 use berth_server::reconcile::AzureAuthority;
-use berth_server::run::{Injected, Node};
+use berth_server::run::{Dependencies, Node};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 
@@ -77,7 +79,7 @@ struct EmulatorEnvironment {
     start: Instant,
 }
 
-impl Surroundings for EmulatorEnvironment {
+impl ClientClock for EmulatorEnvironment {
     fn elapsed(&self) -> Duration {
         self.start.elapsed()
     }
@@ -101,7 +103,7 @@ impl Surroundings for EmulatorEnvironment {
 
 pub(super) struct TestBed {
     pub(super) clock: Arc<WallClock>,
-    pub(super) azure: Running,
+    pub(super) azure: RunningEmulator,
     pub(super) dps: dps::Service,
     pub(super) hubs: BTreeMap<&'static str, hub::Service>,
     pub(super) node: Node,
@@ -110,7 +112,7 @@ pub(super) struct TestBed {
     /// The listener of [`SILENT_DPS`].
     _silent: TcpListener,
     settings: Settings,
-    injected: Box<dyn Fn() -> Injected + Send + Sync>,
+    injected: Box<dyn Fn() -> Dependencies + Send + Sync>,
 }
 
 fn emulator_config(fleet: &str) -> Config {
@@ -201,7 +203,7 @@ impl TestBed {
                 .collect(),
             ..AzureConfig::default()
         };
-        let authority = AzureAuthority::on(&config, environment()).unwrap();
+        let authority = AzureAuthority::with_runtime(&config, environment()).unwrap();
 
         let endpoints: Endpoints = config.endpoints().unwrap();
         let azure_client = berth_azure::Client::new(Transport::new(endpoints).unwrap(), environment());
@@ -237,13 +239,13 @@ impl TestBed {
             ..Settings::default()
         };
         let (authority, time) = (Arc::new(authority), clock.clone());
-        let injected = Box::new(move || Injected {
+        let injected = Box::new(move || Dependencies {
             clock: match factor {
                 None => Arc::new(FastForwardClock(time.clone())),
                 Some(_) => Arc::new(SystemClock),
             },
             authority: Some(authority.clone()),
-            ..Injected::default()
+            ..Dependencies::default()
         });
         let (node, client) = start_node(&settings, injected()).await;
         let mut desired = topology();
@@ -344,9 +346,9 @@ impl TestBed {
     }
 }
 
-async fn start_node(settings: &Settings, injected: Injected) -> (Node, Client) {
+async fn start_node(settings: &Settings, injected: Dependencies) -> (Node, Client) {
     let node = Node::start(NodeConfig::from_settings([settings.clone()]).unwrap(), injected).await.unwrap();
-    node.health().watch_write().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
+    node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
     let client = Client::connect(&[node.addresses().client.to_string()], Options::default()).unwrap();
     (node, client)
 }

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use berth_server::config::{Config, Settings};
-use berth_server::health::Serving;
-use berth_server::run::{Injected, Node};
-use berth_tests::process::PATIENCE;
+use berth_server::health::Readiness;
+use berth_server::run::{Dependencies, Node};
+use berth_tests::process::WAIT_TIMEOUT;
 use serde_json::Value;
 
 fn copy_dir(from: &Path, to: &Path) {
@@ -31,9 +31,13 @@ async fn start(data_dir: &Path) -> Node {
         http_listen: any_port(),
         ..Settings::default()
     };
-    let node = Node::start(Config::from_settings([settings]).unwrap(), Injected::default()).await.unwrap();
+    let node =
+        Node::start(Config::from_settings([settings]).unwrap(), Dependencies::default()).await.unwrap();
     let mut health = node.health().watch_read();
-    tokio::time::timeout(PATIENCE, health.wait_for(|state| *state == Serving::Yes)).await.unwrap().unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, health.wait_for(|state| *state == Readiness::Ready))
+        .await
+        .unwrap()
+        .unwrap();
     node
 }
 

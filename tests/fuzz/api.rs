@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use berth_proto::v1;
 use berth_server::config::{Config, Settings};
-use berth_server::health::Serving;
-use berth_server::run::{Injected, Node};
+use berth_server::health::Readiness;
+use berth_server::run::{Dependencies, Node};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::stream;
 use prost::Message;
@@ -48,9 +48,9 @@ impl SingleNode {
         };
         let config = Config::from_settings([settings]).unwrap();
         let node = runtime.block_on(async {
-            let node = Node::start(config, Injected::default()).await.unwrap();
+            let node = Node::start(config, Dependencies::default()).await.unwrap();
             for mut health in [node.health().watch_read(), node.health().watch_write()] {
-                let ready = health.wait_for(|serving| *serving == Serving::Yes);
+                let ready = health.wait_for(|serving| *serving == Readiness::Ready);
                 tokio::time::timeout(CALL_TIMEOUT, ready)
                     .await
                     .expect("the node becomes ready in time")

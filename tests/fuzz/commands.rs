@@ -10,7 +10,7 @@ use berth_proto::disk::{
 };
 use berth_proto::{ReadToken, SnapshotToken};
 use berth_store::pages::VALUE_BYTES_MAX;
-use berth_tests::strategies::{NOW_FIRST, anonymous, command, hostile_proposal};
+use berth_tests::strategies::{START_TIME, anonymous, command, hostile_proposal};
 use proptest::prelude::any;
 use rand::RngExt;
 
@@ -44,7 +44,7 @@ pub fn proposal_corpus(fuzz: &mut Fuzzer) -> Vec<Vec<u8>> {
             _ => anonymous(fuzz.draw(&command())),
         };
         if corpus.len() % 4 == 1 {
-            proposal.request_id = Some(berth_tests::strategies::request_id(NOW_FIRST, 3));
+            proposal.request_id = Some(berth_tests::strategies::request_id(START_TIME, 3));
         }
         corpus.extend(
             encode_proposal(&proposal)
@@ -61,7 +61,7 @@ pub fn random_timestamp(fuzz: &mut Fuzzer) -> Timestamp {
     match fuzz.random.random_range(0..20) {
         0 => Timestamp(u64::MAX),
         1 => Timestamp(0),
-        _ => Timestamp(NOW_FIRST.0 + fuzz.random.random_range(0..100_000)),
+        _ => Timestamp(START_TIME.0 + fuzz.random.random_range(0..100_000)),
     }
 }
 
@@ -81,7 +81,7 @@ fn mutated_commands_round_trip_and_can_be_decided() {
         assert_eq!(without_hash(&round_trip), without_hash(&proposal), "the round trip changed the command");
         accepted += u32::from(decide_and_check(&model, &proposal, random_timestamp(&mut fuzz)));
         // Mutated commands fill the model with garbage, so replace it periodically.
-        let _ = model.propose(&proposal, NOW_FIRST);
+        let _ = model.propose(&proposal, START_TIME);
         if round % 400 == 399 {
             model = populated_model(&mut fuzz);
         }
@@ -102,7 +102,7 @@ pub fn decide_and_check(model: &Model, proposal: &Proposal, now: Timestamp) -> b
             check_writable(&delta);
             true
         }
-        Decision::Repeated(_) | Decision::Refused(_) => false,
+        Decision::Repeated(_) | Decision::Rejected(_) => false,
     }
 }
 
@@ -283,7 +283,7 @@ fn largest_batch_survives_mutation() {
     for _ in 0..fuzz.rounds {
         let bytes = fuzz.mutate(&original, &[]);
         if let Ok(proposal) = decode_proposal(&bytes) {
-            decide_and_check(&model, &proposal, NOW_FIRST);
+            decide_and_check(&model, &proposal, START_TIME);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use berth_server::config::{Config, Settings};
-use berth_server::raft::identity::Keeper;
+use berth_server::raft::identity::IdentityStore;
 use berth_store::disk::{self, DataDir, DiskError, OpenOptions};
 use berth_store::pages::{HashKey, TableId, page_hash};
 use rand::RngExt;
@@ -20,9 +20,9 @@ fn mutated_identity_is_rejected_or_round_trips() {
     let mut fuzz = Fuzzer::new("identities", 3);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("IDENTITY");
-    let store = Keeper::open(dir.path(), "n1", Uuid::from_u128(7)).unwrap();
+    let store = IdentityStore::open(dir.path(), "n1", Uuid::from_u128(7)).unwrap();
     store
-        .change(|identity| {
+        .update(|identity| {
             (identity.node_id, identity.cluster) = (Some(3), Some(Uuid::from_u128(9)));
             identity.peers.extend([(1, "10.0.0.1:7401".to_owned()), (2, "10.0.0.2:7401".to_owned())]);
         })
@@ -38,12 +38,12 @@ fn mutated_identity_is_rejected_or_round_trips() {
         }
         let _dump = fuzz.dump_on_panic("an identity", &bytes);
         fs::write(&file, &bytes).unwrap();
-        match Keeper::open(dir.path(), "n1", Uuid::from_u128(8)) {
+        match IdentityStore::open(dir.path(), "n1", Uuid::from_u128(8)) {
             Ok(store) => {
                 decoded += 1;
-                store.change(|identity| identity.settled = !identity.settled).unwrap();
-                let reopened =
-                    Keeper::open(dir.path(), "n1", Uuid::from_u128(8)).expect("an encoded value decodes");
+                store.update(|identity| identity.has_participated = !identity.has_participated).unwrap();
+                let reopened = IdentityStore::open(dir.path(), "n1", Uuid::from_u128(8))
+                    .expect("an encoded value decodes");
                 assert_eq!(reopened.identity(), store.identity());
             }
             Err(error) => assert!(!error.to_string().is_empty()),

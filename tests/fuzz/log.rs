@@ -12,7 +12,7 @@ use berth_proto::disk::{decode_proposal, encode_proposal};
 use berth_store::disk::{DataDir, DiskError};
 use berth_store::log::{LogStore, PurgeGate};
 use berth_store::machine::{Machine, MachineOptions};
-use berth_store::payload::{Admit, Frame, Genesis, Payload, Rise};
+use berth_store::payload::{Admit, Frame, Genesis, Payload, RaiseLevel};
 use berth_store::raft::codec::{
     decode_entry, decode_membership, decode_stored_membership, encode_entry, encode_membership,
     encode_stored_membership,
@@ -122,7 +122,7 @@ fn mutated_frames_round_trip() {
             }
             Frame::Genesis(genesis) => Ok(Payload::genesis(genesis)),
             Frame::Admit(admit) => Payload::admit(admit),
-            Frame::Rise(rise) => Ok(Payload::rise(rise)),
+            Frame::RaiseLevel(rise) => Ok(Payload::raise_level(rise)),
         };
         assert_eq!(round_trip.expect("a decoded frame encodes").frame().as_ref(), Ok(&frame));
     }
@@ -142,7 +142,7 @@ fn frame_corpus(fuzz: &mut Fuzzer) -> Vec<Vec<u8>> {
     let genesis = Genesis { stamp_ms: 1, cluster_id: Uuid::from_u128(3), hash_key: [1; 16] };
     let mut frames = vec![
         Payload::genesis(&genesis),
-        Payload::rise(&Rise { stamp_ms: 6, feature_level: 2 }),
+        Payload::raise_level(&RaiseLevel { stamp_ms: 6, feature_level: 2 }),
         Payload::admit(&admit(None)).unwrap(),
         Payload::admit(&admit(Some(0))).unwrap(),
     ];

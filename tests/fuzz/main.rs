@@ -24,7 +24,7 @@ mod wire;
 
 use std::sync::Once;
 
-use berth_tests::strategies::{Stamped, histories};
+use berth_tests::strategies::{TimedProposal, histories};
 use mutate::InputDump;
 use nix::sys::resource::{Resource, setrlimit};
 use proptest::strategy::{Strategy, ValueTree};
@@ -70,7 +70,7 @@ impl Fuzzer {
     }
 
     /// Generates timestamped proposals for a small topology. `steps` bounds their number.
-    fn history(&mut self, steps: usize) -> Vec<Stamped> {
+    fn history(&mut self, steps: usize) -> Vec<TimedProposal> {
         self.draw(&histories(steps))
     }
 

@@ -2,23 +2,24 @@
 
 use berth_core::migration::{
     EndpointSetting, MemberOutcome, MigrationChange, MigrationSpec, Mode, Population, Selector, Target,
-    TrafficBefore, TrafficEvent, TrafficNote, WaveSize,
+    TrafficBaseline, TrafficEvent, TrafficUpdate, WaveSize,
 };
 use berth_core::model::Model;
 use berth_core::{
     BATCH_DEVICES_MAX, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, Labels, MemberEvent,
-    MemberNotes, MigrationNo, MigrationStep, Proposal, Revision, StageChunk, Status, Timestamp, Verb, WaveNo,
+    MemberUpdate, MigrationAction, MigrationNo, MigrationStep, Proposal, Revision, StageChunk, Status,
+    Timestamp, WaveNo,
 };
 use berth_proto::disk::{
     CHUNK_PIECE_BYTES_MAX, CHUNK_PIECES_MAX, chunk_pieces, decode_chunk, decode_member_outcome,
-    decode_migration_head, decode_migration_spec, decode_phase_change, decode_proposal, decode_triple,
+    decode_migration_head, decode_migration_spec, decode_pair_counts, decode_phase_change, decode_proposal,
     decode_wave_state, encode_chunk, encode_member_outcome, encode_migration_head, encode_migration_spec,
-    encode_phase_change, encode_proposal, encode_triple, encode_wave_state,
+    encode_pair_counts, encode_phase_change, encode_proposal, encode_wave_state,
 };
 use berth_store::pages::VALUE_BYTES_MAX;
-use berth_tests::moves::{inhabitants, intend, intention, ramp, traffic};
+use berth_tests::moves::{initial_devices, intention, ramp, resolve_intention, traffic};
 use berth_tests::strategies::{
-    DEVICES, HUBS, NOW_FIRST, ROUTES, SCOPES, STAMPS, anonymous, named, small_world,
+    DEVICES, HUBS, ROUTES, SCOPES, STAMPS, START_TIME, anonymous, named, small_world,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -39,12 +40,12 @@ const HOSTILE_ENTRIES: usize = 60;
 /// Returns a model with running migrations, and the encoded commands and timestamps that produced it.
 pub fn model_with_migrations(fuzz: &mut Fuzzer, steps: u32) -> (Model, Vec<(Vec<u8>, Timestamp)>) {
     let mut model = Model::with_replies_max(REPLIES_MAX);
-    let mut setup = vec![inhabitants(), Command::Topology(small_world())];
+    let mut setup = vec![initial_devices(), Command::Topology(small_world())];
     let mut history = Vec::new();
     for step in 0..steps {
-        let command = setup.pop().unwrap_or_else(|| intend(&model, &fuzz.draw(&intention())));
+        let command = setup.pop().unwrap_or_else(|| resolve_intention(&model, &fuzz.draw(&intention())));
         let proposal = anonymous(command);
-        let now = Timestamp(NOW_FIRST.0 + u64::from(step) * 1_000);
+        let now = Timestamp(START_TIME.0 + u64::from(step) * 1_000);
         // Rejections are expected.
         let _ = model.propose(&proposal, now);
         let bytes = encode_proposal(&proposal).expect("a valid command encodes");
@@ -72,9 +73,9 @@ pub fn check_change(change: &MigrationChange) {
             assert_eq!(decode_wave_state(&value).as_ref(), Ok(state));
             value.len()
         }
-        MigrationChange::Triple(_, _, _, _, counts) => {
-            let value = encode_triple(counts);
-            assert_eq!(decode_triple(&value).as_ref(), Ok(counts));
+        MigrationChange::Pair(_, _, _, _, counts) => {
+            let value = encode_pair_counts(counts);
+            assert_eq!(decode_pair_counts(&value).as_ref(), Ok(counts));
             value.len()
         }
         MigrationChange::History(_, _, Some(change)) => {
@@ -171,40 +172,46 @@ fn hostile_spec() -> impl Strategy<Value = MigrationSpec> {
     )
 }
 
-fn hostile_action() -> impl Strategy<Value = Verb> {
+fn hostile_action() -> impl Strategy<Value = MigrationAction> {
     let stage = (number(), hub(), hub(), vec((device(), wave()), 0..20)).prop_map(
         |(chunk, source, target, members)| {
-            Verb::Stage(StageChunk { chunk: ChunkNo(saturating_u32(chunk)), source, target, members })
+            MigrationAction::Stage(StageChunk {
+                chunk: ChunkNo(saturating_u32(chunk)),
+                source,
+                target,
+                members,
+            })
         },
     );
     let event = (0u8..6).prop_map(|byte| MemberEvent::from_byte(byte).unwrap());
     let members = vec((device(), number().prop_map(Epoch)), 0..20);
-    let update = (event, select(EvidenceSource::ALL), members)
-        .prop_map(|(event, evidence, members)| Verb::Note(MemberNotes { event, evidence, members }));
+    let update = (event, select(EvidenceSource::ALL), members).prop_map(|(event, evidence, members)| {
+        MigrationAction::UpdateMembers(MemberUpdate { event, evidence, members })
+    });
     let setting = any::<(Option<u16>, Option<bool>)>()
         .prop_map(|(weight, is_enabled)| EndpointSetting { weight, is_enabled });
     let before =
-        (setting, any::<u32>()).prop_map(|(setting, ttl_seconds)| TrafficBefore { setting, ttl_seconds });
+        (setting, any::<u32>()).prop_map(|(setting, ttl_seconds)| TrafficBaseline { setting, ttl_seconds });
     let event = prop_oneof![
         before.prop_map(TrafficEvent::Intended),
         select(vec![TrafficEvent::Done, TrafficEvent::Returning, TrafficEvent::Returned]),
         ".{0,300}".prop_map(TrafficEvent::LeftAlone),
         ".{0,300}".prop_map(TrafficEvent::Failed),
     ];
-    let traffic_update =
-        (any::<u8>(), event).prop_map(|(step, event)| Verb::Traffic(TrafficNote { step, event }));
+    let traffic_update = (any::<u8>(), event)
+        .prop_map(|(step, event)| MigrationAction::Traffic(TrafficUpdate { step, event }));
     prop_oneof![
         4 => stage,
         4 => update,
         3 => traffic_update,
         6 => select(vec![
-            Verb::Open, Verb::Seal, Verb::Start { accepts_no_lever: true }, Verb::Pause, Verb::Resume, Verb::Cancel, Verb::Settle,
-            Verb::Finish, Verb::Forget, Verb::Remark,
+            MigrationAction::BeginStaging, MigrationAction::Seal, MigrationAction::Start { accepts_no_lever: true }, MigrationAction::Pause, MigrationAction::Resume, MigrationAction::Cancel, MigrationAction::Settle,
+            MigrationAction::Finish, MigrationAction::Forget, MigrationAction::Remark,
         ]),
-        1 => wave().prop_map(Verb::Release),
-        1 => any::<bool>().prop_map(|at_once| Verb::RollBack { at_once }),
-        1 => number().prop_map(|stragglers_max| Verb::Complete { stragglers_max }),
-        2 => (number(), any::<bool>()).prop_map(|(chunk, leaves_stragglers)| Verb::Fold {
+        1 => wave().prop_map(MigrationAction::Release),
+        1 => any::<bool>().prop_map(|at_once| MigrationAction::RollBack { at_once }),
+        1 => number().prop_map(|stragglers_max| MigrationAction::Complete { stragglers_max }),
+        2 => (number(), any::<bool>()).prop_map(|(chunk, leaves_stragglers)| MigrationAction::Finalize {
             chunk: ChunkNo(saturating_u32(chunk)),
             leaves_stragglers
         }),
@@ -214,7 +221,7 @@ fn hostile_action() -> impl Strategy<Value = Verb> {
 fn hostile_command() -> impl Strategy<Value = Command> {
     let step = (number(), option::of(number()), hostile_action()).prop_map(|(migration, expected, verb)| {
         let (migration, expected) = (MigrationNo(saturating_u32(migration)), expected.map(Revision));
-        Command::Migration(MigrationStep { migration, expected, verb })
+        Command::Migration(MigrationStep { migration, expected, action: verb })
     });
     prop_oneof![
         1 => hostile_spec().prop_map(|spec| Command::CreateMigration(Box::new(spec))),
@@ -244,8 +251,8 @@ fn mutated_migration_commands_round_trip() {
             without_hash(proposal.clone()),
             "the round trip changed the command"
         );
-        accepted += u32::from(decide_and_check(&model, &proposal, NOW_FIRST));
-        let _ = model.propose(&proposal, NOW_FIRST);
+        accepted += u32::from(decide_and_check(&model, &proposal, START_TIME));
+        let _ = model.propose(&proposal, START_TIME);
         if round % ROUNDS_PER_MODEL == 0 {
             (model, _) = model_with_migrations(&mut fuzz, STEPS);
         }
@@ -264,9 +271,9 @@ fn hostile_commands_produce_only_storable_changes() {
     let (mut model, _) = model_with_migrations(&mut fuzz, STEPS);
     let mut accepted = 0;
     for round in 1..=fuzz.rounds {
-        let now = Timestamp(NOW_FIRST.0 + u64::from(round));
+        let now = Timestamp(START_TIME.0 + u64::from(round));
         let command = match round % 3 {
-            0 => intend(&model, &fuzz.draw(&intention())),
+            0 => resolve_intention(&model, &fuzz.draw(&intention())),
             _ => fuzz.draw(&hostile_command()),
         };
         let proposal = anonymous(command);
@@ -290,7 +297,8 @@ fn mutated_migration_rows_round_trip() {
             corpus.push(encode_migration_spec(&migration.spec));
             corpus.push(encode_migration_head(&migration.head));
             corpus.extend(migration.waves.iter().map(|wave| encode_wave_state(&wave.state)));
-            corpus.extend(migration.waves.iter().flat_map(|wave| wave.triples.values().map(encode_triple)));
+            corpus
+                .extend(migration.waves.iter().flat_map(|wave| wave.pairs.values().map(encode_pair_counts)));
             corpus.extend(migration.history.values().map(encode_phase_change));
         }
     }
@@ -304,7 +312,7 @@ fn mutated_migration_rows_round_trip() {
             check_round_trip(&bytes, decode_migration_spec, encode_migration_spec),
             check_round_trip(&bytes, decode_migration_head, encode_migration_head),
             check_round_trip(&bytes, decode_wave_state, encode_wave_state),
-            check_round_trip(&bytes, decode_triple, encode_triple),
+            check_round_trip(&bytes, decode_pair_counts, encode_pair_counts),
             check_round_trip(&bytes, decode_phase_change, encode_phase_change),
             check_round_trip(&bytes, decode_member_outcome, |outcome| encode_member_outcome(*outcome)),
         ];
@@ -348,16 +356,24 @@ fn largest_member_lists_survive_mutation() {
     let (model, _) = model_with_migrations(&mut fuzz, STEPS);
     let id = |n: usize| DeviceId::parse(DEVICES.get(n).copied().unwrap_or(&format!("d{n}"))).unwrap();
     let step = |verb| {
-        anonymous(Command::Migration(MigrationStep { migration: MigrationNo(1), expected: None, verb }))
+        anonymous(Command::Migration(MigrationStep {
+            migration: MigrationNo(1),
+            expected: None,
+            action: verb,
+        }))
     };
     let stage = |count: usize| {
         let members = (0..count).map(|n| (id(n), WaveNo(u16::try_from(n % 3).unwrap_or_default()))).collect();
         let (source, target) = (HUBS[0].parse().unwrap(), HUBS[1].parse().unwrap());
-        step(Verb::Stage(StageChunk { chunk: ChunkNo(0), source, target, members }))
+        step(MigrationAction::Stage(StageChunk { chunk: ChunkNo(0), source, target, members }))
     };
     let update = |count: usize| {
         let members = (0..count).map(|n| (id(n), Epoch(n as u64))).collect();
-        step(Verb::Note(MemberNotes { event: MemberEvent::Agreed, evidence: EvidenceSource::Dps, members }))
+        step(MigrationAction::UpdateMembers(MemberUpdate {
+            event: MemberEvent::Settled,
+            evidence: EvidenceSource::Dps,
+            members,
+        }))
     };
     assert!(encode_proposal(&stage(BATCH_DEVICES_MAX + 1)).is_err());
     assert!(encode_proposal(&update(BATCH_DEVICES_MAX + 1)).is_err());
@@ -366,7 +382,7 @@ fn largest_member_lists_survive_mutation() {
     for _ in 0..fuzz.rounds {
         let bytes = fuzz.mutate_any(&corpus);
         if let Ok(proposal) = decode_proposal(&bytes) {
-            decide_and_check(&model, &proposal, NOW_FIRST);
+            decide_and_check(&model, &proposal, START_TIME);
         }
     }
 }

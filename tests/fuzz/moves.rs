@@ -13,9 +13,9 @@ use berth_store::disk::{DataDir, DiskError};
 use berth_store::log::{LogStore, PurgeGate};
 use berth_store::machine::{Machine, MachineOptions, Snapshot};
 use berth_store::payload::Payload;
-use berth_tests::moves::{inhabitants, intend, intention};
-use berth_tests::process::PATIENCE;
-use berth_tests::strategies::{NOW_FIRST, anonymous, small_world};
+use berth_tests::moves::{initial_devices, intention, resolve_intention};
+use berth_tests::process::WAIT_TIMEOUT;
+use berth_tests::strategies::{START_TIME, anonymous, small_world};
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 
 use crate::Fuzzer;
@@ -32,18 +32,18 @@ fn migrations_in_store_match_model() {
     for _ in 0..fuzz.rounds {
         let mut node = TestMachine::new();
         let mut model = Model::with_replies_max(REPLIES_MAX);
-        let mut commands = vec![Command::Topology(small_world()), inhabitants()].into_iter();
+        let mut commands = vec![Command::Topology(small_world()), initial_devices()].into_iter();
         for step in 0..STEPS {
             let command = match commands.next() {
                 Some(command) => command,
                 None => {
                     let intention = fuzz.draw(&intention());
-                    intend(&model, &intention)
+                    resolve_intention(&model, &intention)
                 }
             };
             let bytes = encode_proposal(&anonymous(command)).expect("a valid command encodes");
             let proposal = decode_proposal(&bytes).expect("an encoded value decodes");
-            let now = Timestamp(NOW_FIRST.0 + u64::from(step) * 1_000);
+            let now = Timestamp(START_TIME.0 + u64::from(step) * 1_000);
             node.apply(vec![Payload::commands(now.0, &[bytes]).unwrap()]).expect("the entry applies");
             let result = model.propose(&proposal, now);
             let snapshot = node.snapshot();
@@ -120,7 +120,7 @@ fn wait_for_lock(dir: &Path) -> DataDir {
     loop {
         match DataDir::lock(dir) {
             Ok(data) => return data,
-            Err(DiskError::InUse { .. }) if start.elapsed() < PATIENCE => std::thread::yield_now(),
+            Err(DiskError::InUse { .. }) if start.elapsed() < WAIT_TIMEOUT => std::thread::yield_now(),
             Err(error) => panic!("the directory cannot be opened again: {error}"),
         }
     }

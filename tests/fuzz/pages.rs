@@ -2,7 +2,7 @@
 
 use berth_store::disk::Manifest;
 use berth_store::pages::{
-    Contents, HashKey, PageDamage, Pages, RowHash, TableId, VALUE_BYTES_MAX, page_hash,
+    HashKey, LoadedTables, PageDamage, Pages, RowHash, TableId, VALUE_BYTES_MAX, page_hash,
 };
 use rand::RngExt;
 
@@ -53,7 +53,7 @@ fn mutated_page_is_rejected_or_usable() {
             let other = &bytes[fuzz.random.random_range(0..bytes.len())];
             let page = fuzz.mutate(page, other);
             let _dump = fuzz.dump_on_panic("a page", &page);
-            let mut contents = Contents::expecting(
+            let mut contents = LoadedTables::with_page_counts(
                 KEY,
                 hash,
                 TableId::ALL.map(|table| if table == TableId::Devices { count } else { 1 }),
@@ -72,7 +72,7 @@ fn mutated_page_is_rejected_or_usable() {
 }
 
 /// Reads, updates and removes every row.
-fn exercise_rows(contents: Contents) {
+fn exercise_rows(contents: LoadedTables) {
     let mut pages = Pages::from_contents(contents, ());
     let root = pages.root().clone();
     assert_eq!(root.recompute_digest(), root.digest());

@@ -6,7 +6,7 @@ use berth_core::{Assign, Command, EvidenceSource, Origin, Precondition, Proposal
 use berth_proto::disk::{decode_proposal, encode_proposal};
 use berth_store::payload::Payload;
 use berth_store::raft::SnapshotMeta;
-use berth_tests::strategies::{HUBS, NOW_FIRST, anonymous, request_id};
+use berth_tests::strategies::{HUBS, START_TIME, anonymous, request_id};
 use bytes::Bytes;
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use rand::RngExt;
@@ -92,7 +92,7 @@ fn generate_commands(fuzz: &mut Fuzzer, first: u32) -> Vec<Proposal> {
 fn state_is_identical_after_restart_or_snapshot() {
     let mut fuzz = Fuzzer::new("restarts and snapshots", 4);
     let (mut node, mut reference) = (TestMachine::new(), TestMachine::new());
-    let (mut model, mut log_time) = (Model::with_replies_max(REPLIES_MAX), NOW_FIRST);
+    let (mut model, mut log_time) = (Model::with_replies_max(REPLIES_MAX), START_TIME);
     let (mut log, mut pending) = (vec![genesis()], Vec::new().into_iter());
     let (mut checkpoints, mut restarts, mut installs) = (0, 0, 0);
     for round in 0..fuzz.rounds {

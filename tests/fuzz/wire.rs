@@ -11,7 +11,7 @@ use berth_proto::{internal, v1};
 use berth_store::payload::Frame;
 use berth_store::raft::EntryPayload;
 use berth_store::raft::codec::{decode_entry, decode_stored_membership, encode_stored_membership};
-use berth_tests::strategies::{NOW_FIRST, anonymous, assign};
+use berth_tests::strategies::{START_TIME, anonymous, assign};
 use bytes::Bytes;
 use prost::Message;
 use rand::RngExt;
@@ -129,7 +129,7 @@ fn validated_assignments_can_be_logged_and_decided() {
             (proposal.request_id, proposal.reason) = (envelope.request_id, envelope.reason);
             let logged = encode_proposal(&proposal).expect("a validated request encodes");
             let logged = decode_proposal(&logged).expect("a logged proposal decodes");
-            decide_and_check(&model, &logged, NOW_FIRST);
+            decide_and_check(&model, &logged, START_TIME);
         }
     }
     assert!(decoded > fuzz.rounds / 50, "too few mutated requests decoded: {decoded}");
@@ -207,7 +207,7 @@ fn validated_topologies_can_be_logged_and_decided() {
             let proposal = anonymous(Command::Topology(edit));
             let logged = encode_proposal(&proposal).expect("a validated request encodes");
             let logged = decode_proposal(&logged).expect("a logged proposal decodes");
-            decide_and_check(&model, &logged, NOW_FIRST);
+            decide_and_check(&model, &logged, START_TIME);
         }
     }
     assert!(decoded > fuzz.rounds / 50, "too few mutated topologies decoded: {decoded}");
@@ -315,7 +315,7 @@ fn mutated_peer_messages_never_panic() {
             let Ok(Frame::Commands { commands, .. }) = payload.frame() else { continue };
             for proposal in commands.into_iter().filter_map(|command| decode_proposal(command).ok()) {
                 decoded += 1;
-                decide_and_check(&model, &proposal, NOW_FIRST);
+                decide_and_check(&model, &proposal, START_TIME);
             }
         }
     }

@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use berth_tests::process::PATIENCE;
+use berth_tests::process::WAIT_TIMEOUT;
 
 use crate::common::binary;
 
@@ -40,7 +40,7 @@ pub fn berth<S: AsRef<std::ffi::OsStr>>(args: &[S]) -> CommandOutput {
         .stderr(file(&err))
         .spawn()
         .expect("berth starts");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let status = loop {
         match child.try_wait().expect("cannot poll the process") {
             Some(status) => break Some(status),

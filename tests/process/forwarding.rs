@@ -7,7 +7,7 @@ use berth_proto::convert::{LEADER_KEY, pack_ids};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
-use berth_tests::process::{Cluster, ClusterOptions, PATIENCE, eventually};
+use berth_tests::process::{Cluster, ClusterOptions, WAIT_TIMEOUT, eventually};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request};
@@ -44,7 +44,7 @@ async fn start(environment: &[(&str, &str)]) -> (Cluster, usize, usize) {
 }
 
 fn client(cluster: &Cluster, node: usize) -> Client {
-    let options = Options { deadline: PATIENCE, ..Options::default() };
+    let options = Options { deadline: WAIT_TIMEOUT, ..Options::default() };
     Client::connect(&[cluster.nodes()[node].client.to_string()], options).unwrap()
 }
 

@@ -11,7 +11,7 @@ use berth_proto::v1;
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
 use berth_tests::azure::{Azure, SCOPE, device};
 use berth_tests::load::{self, Load};
-use berth_tests::process::{Cluster, ClusterOptions, Health, PATIENCE, eventually};
+use berth_tests::process::{Cluster, ClusterOptions, Health, WAIT_TIMEOUT, eventually};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -72,7 +72,7 @@ async fn migrate_with_leader_kills(mode: v1::MigrationMode) {
         is_cut_over,
     );
     let interval_ms = if devices > DEVICES { LARGE_KILL_INTERVAL_MS } else { KILL_INTERVAL_MS };
-    let timeout = PATIENCE * 2 + Duration::from_millis(devices * 20);
+    let timeout = WAIT_TIMEOUT * 2 + Duration::from_millis(devices * 20);
     create(&cluster, mode, devices).await;
     let first_wave = if is_cut_over { 0 } else { devices / FIRST_WAVE_DIVISOR };
     // Updates that a kill interrupted are retried only after most other members have arrived.

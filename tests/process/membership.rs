@@ -2,7 +2,7 @@
 
 use berth_proto::v1;
 use berth_tests::load::Load;
-use berth_tests::process::{Cluster, ClusterOptions, Health, PATIENCE, eventually};
+use berth_tests::process::{Cluster, ClusterOptions, Health, WAIT_TIMEOUT, eventually};
 
 use crate::common::{binary, seed};
 use crate::crash::{ACCEPTED_MIN, LOOKUPS_MIN, finish_and_verify};
@@ -91,7 +91,7 @@ pub async fn cluster_command(cluster: &Cluster, args: &[&str]) {
     let endpoints = endpoints.join(",");
     let line = [&["cluster"], args, &["--endpoints", &endpoints]].concat();
     let mut last_error = String::new();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while std::time::Instant::now() < deadline {
         let output = tokio::task::block_in_place(|| berth(&line));
         if output.code == Some(0) {

@@ -13,7 +13,7 @@ use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_tests::load::Load;
-use berth_tests::process::{Cluster, ClusterOptions, Health, PATIENCE, eventually};
+use berth_tests::process::{Cluster, ClusterOptions, Health, WAIT_TIMEOUT, eventually};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tonic::Status;
@@ -305,7 +305,7 @@ async fn run_with_leader_kills(
     let (mut migration_kills, started) = (0, std::time::Instant::now());
     loop {
         assert!(
-            started.elapsed() < PATIENCE * 4,
+            started.elapsed() < WAIT_TIMEOUT * 4,
             "{:?}\n{}",
             get_migration(cluster, name).await,
             cluster.logs()

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use berth_tests::load::{Caller, HUBS, Load};
-use berth_tests::process::{Cluster, ClusterOptions, Health, PATIENCE, eventually, pages_dirs};
+use berth_tests::process::{Cluster, ClusterOptions, Health, WAIT_TIMEOUT, eventually, pages_dirs};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -116,7 +116,7 @@ async fn wait_for_recovery(cluster: &Cluster, load: &Load, (accepted, lookups): 
 
 /// Waits for a short-lived condition. Returns false on timeout.
 async fn poll_fast(mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
         if Instant::now() > deadline {
             return false;

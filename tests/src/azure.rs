@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_emulator::{Command, Config, Emulator, Running, SystemRandomness, WallClock};
+use berth_emulator::{Command, Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
 use berth_proto::v1;
 use tempfile::TempDir;
 
@@ -19,7 +19,7 @@ const QUOTA_FACTOR: u32 = 1_000;
 
 /// The emulator and the credential files that nodes need to call it.
 pub struct Azure {
-    running: Running,
+    running: RunningEmulator,
     secrets_dir: TempDir,
     hubs: Vec<String>,
 }
@@ -53,7 +53,7 @@ impl Azure {
         azure
     }
 
-    pub fn running(&self) -> &Running {
+    pub fn running(&self) -> &RunningEmulator {
         &self.running
     }
 

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use crate::azure::Azure;
 use crate::history::{Device, Hub, ObservedMapping, Op, OpKind, OpOutcome};
-use crate::process::{Cluster, PATIENCE, eventually};
+use crate::process::{Cluster, WAIT_TIMEOUT, eventually};
 pub use caller::{Caller, WriteAttempt, read_at};
 pub use handover::{HandoverStats, hubs};
 
@@ -187,7 +187,7 @@ impl Load {
         }
         for node in 0..self.shared.endpoints.len() {
             let mut reader = LoadWorker::new(&self.shared, 0, 0);
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + WAIT_TIMEOUT;
             while reader.ops.is_empty() {
                 assert!(Instant::now() < deadline, "node {} did not serve the final lookup", node + 1);
                 reader.look_up(node, (0..self.shared.devices()).collect(), true).await;

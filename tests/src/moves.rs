@@ -8,13 +8,13 @@
 
 use berth_core::migration::{
     AbortRule, EndpointKind, EndpointSetting, Migration, MigrationSpec, Mode, Nudge, Phase, Population, Ramp,
-    SHARE_PARTS, Selector, Target, TrafficBefore, TrafficDue, TrafficEvent, TrafficNote, TrafficProfile,
-    TrafficStep, WaveSize,
+    SHARE_PARTS, Selector, Target, TrafficBaseline, TrafficDue, TrafficEvent, TrafficProfile, TrafficStep,
+    TrafficUpdate, WaveSize,
 };
 use berth_core::{
-    ArmName, Assign, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, MemberEvent, MemberNotes,
-    MigrationNo, MigrationStep, Origin, Precondition, Revision, RouteKey, StageChunk, Timestamp, Verb, View,
-    WaveNo,
+    ArmName, Assign, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate,
+    MigrationAction, MigrationNo, MigrationStep, Origin, Precondition, Revision, RouteKey, StageChunk,
+    Timestamp, View, WaveNo,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -29,8 +29,7 @@ const INITIAL_ROUTES: [&str; 1] = [ROUTES[0]];
 const INITIAL_STAMPS: [&str; 2] = [STAMPS[0], STAMPS[1]];
 
 /// Returns a command that spreads all test devices over the initial hubs.
-// RENAME inhabitants=initial_devices
-pub fn inhabitants() -> Command {
+pub fn initial_devices() -> Command {
     let placements = DEVICES.iter().zip(INITIAL_HUBS.iter().cycle());
     let assigns = placements.filter_map(|(device, hub)| {
         Some(Assign {
@@ -271,18 +270,17 @@ fn mistake() -> impl Strategy<Value = Mistake> {
 
 fn event() -> impl Strategy<Value = MemberEvent> {
     prop_oneof![
-        3 => Just(MemberEvent::Told),
-        1 => Just(MemberEvent::Untold),
+        3 => Just(MemberEvent::Instructed),
+        1 => Just(MemberEvent::Uninstructed),
         4 => Just(MemberEvent::Arrived),
         2 => Just(MemberEvent::Returned),
-        4 => Just(MemberEvent::Agreed),
+        4 => Just(MemberEvent::Settled),
         1 => Just(MemberEvent::Online),
     ]
 }
 
 /// Builds the command for an intention from the current state.
-// RENAME intend=resolve_intention
-pub fn intend(view: &impl View, intention: &Intention) -> Command {
+pub fn resolve_intention(view: &impl View, intention: &Intention) -> Command {
     match intention {
         Intention::Plain(command) => command.clone(),
         Intention::Create(spec) => Command::CreateMigration(spec.clone()),
@@ -297,20 +295,20 @@ pub fn intend(view: &impl View, intention: &Intention) -> Command {
                 target,
                 chunk + u32::from(*mistake == Mistake::Number),
             );
-            step(migration, *mistake, Verb::Stage(staged))
+            step(migration, *mistake, MigrationAction::Stage(staged))
         }
         Intention::Advance { migration_index, device_indexes, target } => {
             let migration = pick_migration(view, migration_index, |m| !m.head.phase.is_terminal());
             let verb = match migration {
                 Some(m) if m.head.phase == Phase::Planned => {
-                    Verb::Stage(stage(view, migration, device_indexes, target, m.head.chunks))
+                    MigrationAction::Stage(stage(view, migration, device_indexes, target, m.head.chunks))
                 }
-                Some(m) => match (next_event(m), note_of(m)) {
-                    (Some(event), _) => Verb::Note(event_for_all_devices(view, event)),
-                    (None, Some(note)) => Verb::Traffic(note),
+                Some(m) => match (next_event(m), next_traffic_event(m)) {
+                    (Some(event), _) => MigrationAction::UpdateMembers(event_for_all_devices(view, event)),
+                    (None, Some(note)) => MigrationAction::Traffic(note),
                     (None, None) => build_verb(m, next_verb(m)),
                 },
-                None => Verb::Seal,
+                None => MigrationAction::Seal,
             };
             step(migration, Mistake::None, verb)
         }
@@ -318,7 +316,7 @@ pub fn intend(view: &impl View, intention: &Intention) -> Command {
             let migration = pick_migration(view, migration_index, |_| true);
             let verb = match migration {
                 Some(migration) => build_verb(migration, *verb),
-                None => Verb::Start { accepts_no_lever: false },
+                None => MigrationAction::Start { accepts_no_lever: false },
             };
             step(migration, *mistake, verb)
         }
@@ -329,8 +327,8 @@ pub fn intend(view: &impl View, intention: &Intention) -> Command {
                 let epoch = view.device(&device).map_or(Epoch(7), |mapping| mapping.epoch);
                 (device, Epoch(epoch.0 + epoch_offset))
             });
-            let notes = MemberNotes { event: *event, evidence: *evidence, members: members.collect() };
-            step(migration, *mistake, Verb::Note(notes))
+            let notes = MemberUpdate { event: *event, evidence: *evidence, members: members.collect() };
+            step(migration, *mistake, MigrationAction::UpdateMembers(notes))
         }
     }
 }
@@ -348,7 +346,7 @@ fn pick_migration<'v>(
     }
 }
 
-fn step(migration: Option<&Migration>, mistake: Mistake, verb: Verb) -> Command {
+fn step(migration: Option<&Migration>, mistake: Mistake, verb: MigrationAction) -> Command {
     let no = migration.map_or(MigrationNo(1), |m| m.head.no);
     let revision = migration.map_or(Revision(1), |m| m.head.revision);
     let expected = match mistake {
@@ -356,7 +354,7 @@ fn step(migration: Option<&Migration>, mistake: Mistake, verb: Verb) -> Command 
         _ => Some(revision).filter(|revision| revision.0 % 2 == 0),
     };
     let migration = if mistake == Mistake::Unknown { MigrationNo(no.0 + 90) } else { no };
-    Command::Migration(MigrationStep { migration, expected, verb })
+    Command::Migration(MigrationStep { migration, expected, action: verb })
 }
 
 fn devices(device_indexes: &[Index]) -> Vec<DeviceId> {
@@ -399,9 +397,9 @@ fn stage(
 /// Picks a member event that the leader could record next. The revision serves as the random number.
 fn next_event(migration: &Migration) -> Option<MemberEvent> {
     let event = match migration.head.revision.0 % 6 {
-        0 => MemberEvent::Told,
+        0 => MemberEvent::Instructed,
         1 => MemberEvent::Arrived,
-        2 => MemberEvent::Agreed,
+        2 => MemberEvent::Settled,
         3 => MemberEvent::Online,
         _ => return None,
     };
@@ -409,14 +407,13 @@ fn next_event(migration: &Migration) -> Option<MemberEvent> {
 }
 
 /// Picks an event for the next Traffic Manager step. It is sometimes missing or out of order.
-// RENAME note_of=next_traffic_event
-pub fn note_of(migration: &Migration) -> Option<TrafficNote> {
+pub fn next_traffic_event(migration: &Migration) -> Option<TrafficUpdate> {
     let chance = migration.head.revision.0;
     let now = if chance.is_multiple_of(11) { Timestamp(0) } else { Timestamp(u64::MAX) };
     let (step, is_rollback) = match migration.traffic_due(now)? {
-        TrafficDue::Turn(step) => (step, false),
-        TrafficDue::Return(step) => (step, true),
-        TrafficDue::Until(_) => return None,
+        TrafficDue::Apply(step) => (step, false),
+        TrafficDue::Restore(step) => (step, true),
+        TrafficDue::WaitUntil(_) => return None,
     };
     let setting = EndpointSetting { weight: Some(5), is_enabled: Some(true) };
     let ttl_seconds = u32::try_from(chance % 6).unwrap_or(0);
@@ -424,18 +421,18 @@ pub fn note_of(migration: &Migration) -> Option<TrafficNote> {
         (_, 0) => return None,
         (_, 1) => TrafficEvent::Failed("ARM is unavailable".to_owned()),
         (false, 2..=4) => TrafficEvent::Done,
-        (false, _) => TrafficEvent::Intended(TrafficBefore { setting, ttl_seconds }),
+        (false, _) => TrafficEvent::Intended(TrafficBaseline { setting, ttl_seconds }),
         (true, 2) => TrafficEvent::LeftAlone("changed externally".to_owned()),
         (true, 3..=4) => TrafficEvent::Returning,
         (true, _) => TrafficEvent::Returned,
     };
-    Some(TrafficNote { step, event })
+    Some(TrafficUpdate { step, event })
 }
 
-fn event_for_all_devices(view: &impl View, event: MemberEvent) -> MemberNotes {
+fn event_for_all_devices(view: &impl View, event: MemberEvent) -> MemberUpdate {
     let devices = DEVICES.iter().filter_map(|device| DeviceId::parse(device).ok());
     let members = devices.filter_map(|device| Some((device.clone(), view.device(&device)?.epoch)));
-    MemberNotes { event, evidence: EvidenceSource::Dps, members: members.collect() }
+    MemberUpdate { event, evidence: EvidenceSource::Dps, members: members.collect() }
 }
 
 /// Picks a verb that suits the migration's phase.
@@ -443,12 +440,13 @@ fn next_verb(migration: &Migration) -> VerbKind {
     let head = &migration.head;
     let one_in = |n: u64| head.revision.0.is_multiple_of(n);
     let abandons_rollback = head.phase == Phase::RollingBack && !head.leaves_stragglers && one_in(7);
-    let finalize_or = |last| if head.folded < head.chunks { VerbKind::Fold(one_in(2)) } else { last };
+    let finalize_or =
+        |last| if head.finalized_chunks < head.chunks { VerbKind::Fold(one_in(2)) } else { last };
     match head.phase {
         Phase::Moving | Phase::Settling if one_in(4) => VerbKind::RollBack(one_in(8)),
         Phase::Planned | Phase::Staging => VerbKind::Seal,
         // Covers a cancellation that must revert the enrollment updates of earlier migrations.
-        Phase::Staged if migration.tally().told() > 0 && one_in(2) => VerbKind::Cancel,
+        Phase::Staged if migration.tally().instructed() > 0 && one_in(2) => VerbKind::Cancel,
         Phase::Staged => VerbKind::Start,
         Phase::Moving if usize::from(head.released) < migration.waves.len() => VerbKind::Release,
         Phase::Moving => VerbKind::Settle,
@@ -460,23 +458,27 @@ fn next_verb(migration: &Migration) -> VerbKind {
     }
 }
 
-fn build_verb(migration: &Migration, kind: VerbKind) -> Verb {
+fn build_verb(migration: &Migration, kind: VerbKind) -> MigrationAction {
     match kind {
-        VerbKind::Open => Verb::Open,
-        VerbKind::Seal => Verb::Seal,
-        VerbKind::Start => Verb::Start { accepts_no_lever: !migration.head.revision.0.is_multiple_of(3) },
-        VerbKind::Release => Verb::Release(WaveNo(migration.head.released)),
-        VerbKind::Pause => Verb::Pause,
-        VerbKind::Resume => Verb::Resume,
-        VerbKind::Cancel => Verb::Cancel,
-        VerbKind::RollBack(at_once) => Verb::RollBack { at_once },
-        VerbKind::Settle => Verb::Settle,
-        VerbKind::Complete(all) => Verb::Complete { stragglers_max: if all { u64::MAX } else { 0 } },
-        VerbKind::Fold(leaves_stragglers) => {
-            Verb::Fold { chunk: ChunkNo(migration.head.folded), leaves_stragglers }
+        VerbKind::Open => MigrationAction::BeginStaging,
+        VerbKind::Seal => MigrationAction::Seal,
+        VerbKind::Start => {
+            MigrationAction::Start { accepts_no_lever: !migration.head.revision.0.is_multiple_of(3) }
         }
-        VerbKind::Finish => Verb::Finish,
-        VerbKind::Forget => Verb::Forget,
-        VerbKind::Remark => Verb::Remark,
+        VerbKind::Release => MigrationAction::Release(WaveNo(migration.head.released)),
+        VerbKind::Pause => MigrationAction::Pause,
+        VerbKind::Resume => MigrationAction::Resume,
+        VerbKind::Cancel => MigrationAction::Cancel,
+        VerbKind::RollBack(at_once) => MigrationAction::RollBack { at_once },
+        VerbKind::Settle => MigrationAction::Settle,
+        VerbKind::Complete(all) => {
+            MigrationAction::Complete { stragglers_max: if all { u64::MAX } else { 0 } }
+        }
+        VerbKind::Fold(leaves_stragglers) => {
+            MigrationAction::Finalize { chunk: ChunkNo(migration.head.finalized_chunks), leaves_stragglers }
+        }
+        VerbKind::Finish => MigrationAction::Finish,
+        VerbKind::Forget => MigrationAction::Forget,
+        VerbKind::Remark => MigrationAction::Remark,
     }
 }

@@ -28,8 +28,7 @@ pub fn binary_under_test(built: &str) -> String {
 }
 
 /// Timeout for test waits. It is long because an fsync can take 30 s on a machine that is also compiling.
-// RENAME PATIENCE=WAIT_TIMEOUT
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Lines of each node's log to show on failure.
 const LOG_TAIL_LINES: usize = 25;
 
@@ -272,7 +271,7 @@ impl Cluster {
 
     /// Waits for the process to exit. Returns `None` on timeout.
     pub fn wait_for_exit(&mut self, index: usize) -> Option<ExitStatus> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
             if let Some(status) = self.exit_status(index) {
                 self.nodes[index].child = None;

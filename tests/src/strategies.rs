@@ -7,10 +7,10 @@
 //! The tests of `berth-core` include this file by path. It may import only `berth_core` and `proptest`.
 
 use berth_core::{
-    Assign, Command, Cost, DeviceId, Epoch, EvidenceSource, Expect, HubName, HubPatch, Labels, ObjectPatch,
-    ObjectRef, Origin, PlaceState, Precondition, Proposal, RegistrationId, Remove, RepairRule, RequestId,
-    Revision, RouteKey, RoutePatch, ScopeName, ScopePatch, StampName, StampPatch, Status, Tier, Timestamp,
-    TopologyEdit,
+    Assign, Command, Cost, DeviceId, Epoch, EvidenceSource, HubName, HubPatch, Labels, ObjectPatch,
+    ObjectPrecondition, ObjectRef, Origin, PlaceState, Precondition, Proposal, RegistrationId, Remove,
+    RepairRule, RequestId, Revision, RouteKey, RoutePatch, ScopeName, ScopePatch, StampName, StampPatch,
+    Status, Tier, Timestamp, TopologyEdit,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -26,23 +26,21 @@ pub const DEVICES: [&str; 10] = ["d0", "D0", "d1", "d2", "d3", "d4", "d5", "d6."
 /// Some of these equal a device ID or are a case variant of one.
 pub const REGISTRATIONS: [&str; 7] = ["r0", "R0", "d0", "D1", "r1", "R-2", "d8"];
 /// Timestamp of the first command, in January 2027.
-// RENAME NOW_FIRST=START_TIME
-pub const NOW_FIRST: Timestamp = Timestamp(1_800_000_000_000);
+pub const START_TIME: Timestamp = Timestamp(1_800_000_000_000);
 /// Milliseconds between two commands of a history.
 const STEP_MS: u64 = 7;
 
 /// A proposal and the timestamp that the leader gave it.
-// RENAME Stamped=TimedProposal
-pub type Stamped = (Proposal, Timestamp);
+pub type TimedProposal = (Proposal, Timestamp);
 
 /// Generates up to `steps_max` commands after [`small_world`]. Includes retries, and reused, old and future
 /// request IDs.
-pub fn histories(steps_max: usize) -> impl Strategy<Value = Vec<Stamped>> {
+pub fn histories(steps_max: usize) -> impl Strategy<Value = Vec<TimedProposal>> {
     let step = (command(), option::weighted(0.6, request()), option::weighted(0.12, any::<Index>()));
     vec(step, 0..=steps_max).prop_map(|steps| {
-        let mut history = vec![(anonymous(Command::Topology(small_world())), NOW_FIRST)];
+        let mut history = vec![(anonymous(Command::Topology(small_world())), START_TIME)];
         for (step_no, (command, request, repeat)) in (1u64..).zip(steps) {
-            let now = Timestamp(NOW_FIRST.0 + step_no * STEP_MS);
+            let now = Timestamp(START_TIME.0 + step_no * STEP_MS);
             let proposal = match repeat {
                 Some(index) => index.get(&history).0.clone(),
                 None => Proposal { request_id: request.map(|r| r.id(now)), ..anonymous(command) },
@@ -63,24 +61,24 @@ pub fn anonymous(command: Command) -> Proposal {
 pub fn small_world() -> TopologyEdit {
     let mut patches = Vec::new();
     for (index, name) in STAMPS.iter().take(2).enumerate() {
-        let mut stamp = StampPatch::of(parsed(name));
+        let mut stamp = StampPatch::new(parsed(name));
         stamp.capacity_hard = Some((index == 0).then_some(9));
-        patches.push((Expect::Any, ObjectPatch::Stamp(stamp)));
+        patches.push((ObjectPrecondition::Any, ObjectPatch::Stamp(stamp)));
     }
     for (index, name) in HUBS.iter().take(4).enumerate() {
-        let mut hub = HubPatch::of(parsed(name));
+        let mut hub = HubPatch::new(parsed(name));
         hub.stamp = Some(parsed(STAMPS[index % 2]));
         hub.capacity_soft = Some((index < 2).then_some(2));
         hub.capacity_hard = Some((index < 2).then_some(5));
-        patches.push((Expect::Any, ObjectPatch::Hub(hub)));
+        patches.push((ObjectPrecondition::Any, ObjectPatch::Hub(hub)));
     }
     for name in SCOPES.iter().take(2) {
-        let mut scope = ScopePatch::of(parsed(name));
+        let mut scope = ScopePatch::new(parsed(name));
         scope.linked_hubs = Some(vec![parsed(HUBS[0])]);
-        patches.push((Expect::Any, ObjectPatch::Scope(scope)));
+        patches.push((ObjectPrecondition::Any, ObjectPatch::Scope(scope)));
     }
     let route = RoutePatch { key: parsed(ROUTES[0]), stamp: Some(parsed(STAMPS[0])) };
-    patches.push((Expect::Any, ObjectPatch::Route(route)));
+    patches.push((ObjectPrecondition::Any, ObjectPatch::Route(route)));
     TopologyEdit { patches, deletes: Vec::new(), prune: false }
 }
 
@@ -195,7 +193,7 @@ fn hostile_edit() -> impl Strategy<Value = TopologyEdit> {
         (hostile_route(), option::of(hostile_stamp())),
     );
     let object = object_from(hostile_stamp(), hostile_hub(), hostile_scope(), hostile_route());
-    let expect = || prop_oneof![expect(), any::<u64>().prop_map(|r| Expect::At(Revision(r)))];
+    let expect = || prop_oneof![expect(), any::<u64>().prop_map(|r| ObjectPrecondition::At(Revision(r)))];
     (vec((expect(), patch), 0..20), vec((expect(), object), 0..10), any::<bool>())
         .prop_map(|(patches, deletes, prune)| TopologyEdit { patches, deletes, prune })
 }
@@ -331,7 +329,7 @@ fn stamp_fields(
             capacity_hard,
             app_endpoint,
             cost,
-            ..StampPatch::of(parsed(STAMPS[0]))
+            ..StampPatch::new(parsed(STAMPS[0]))
         })
 }
 
@@ -350,7 +348,7 @@ fn hub_fields(
             capacity_hard,
             tier,
             units,
-            ..HubPatch::of(parsed(HUBS[0]))
+            ..HubPatch::new(parsed(HUBS[0]))
         },
     )
 }
@@ -370,7 +368,7 @@ fn scope_fields(
             budget_percent,
             repair,
             read_through,
-            ..ScopePatch::of(parsed(SCOPES[0]))
+            ..ScopePatch::new(parsed(SCOPES[0]))
         },
     )
 }
@@ -393,12 +391,12 @@ fn object_from(
     ]
 }
 
-fn expect() -> impl Strategy<Value = Expect> {
+fn expect() -> impl Strategy<Value = ObjectPrecondition> {
     prop_oneof![
-        10 => Just(Expect::Any),
-        1 => Just(Expect::Absent),
-        1 => Just(Expect::Present),
-        1 => (0u64..40).prop_map(|r| Expect::At(Revision(r))),
+        10 => Just(ObjectPrecondition::Any),
+        1 => Just(ObjectPrecondition::Absent),
+        1 => Just(ObjectPrecondition::Present),
+        1 => (0u64..40).prop_map(|r| ObjectPrecondition::At(Revision(r))),
     ]
 }
 

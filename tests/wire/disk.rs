@@ -3,11 +3,11 @@
 use berth_core::migration::{Member, Phase};
 use berth_core::{
     Assign, Capacity, Command, Cost, DeviceId, DiffAction, DiffEntry, Epoch, Evidence, EvidenceSource,
-    Expect, FieldChange, Hub, HubName, HubNo, HubPatch, LabelSetNo, Labels, Mapping, MigrationNo, ObjectKind,
-    ObjectPatch, ObjectRef, Origin, Outcome, PlaceState, Precondition, Proposal, Registration,
-    RegistrationId, Remove, RepairRule, Reply, RequestId, Revision, Route, RouteKey, RoutePatch, Scope,
-    ScopeName, ScopeNo, ScopePatch, SoftLimit, Stamp, StampName, StampNo, StampPatch, Status, Tier,
-    Timestamp, TopologyEdit, WaveNo,
+    FieldChange, Hub, HubName, HubNo, HubPatch, LabelSetNo, Labels, Mapping, MigrationNo, ObjectKind,
+    ObjectPatch, ObjectPrecondition, ObjectRef, Origin, Outcome, PlaceState, Precondition, Proposal,
+    Registration, RegistrationId, Remove, RepairRule, Reply, RequestId, Revision, Route, RouteKey,
+    RoutePatch, Scope, ScopeName, ScopeNo, ScopePatch, SoftLimit, Stamp, StampName, StampNo, StampPatch,
+    Status, Tier, Timestamp, TopologyEdit, WaveNo,
 };
 use berth_proto::disk::{
     decode_hub, decode_label_set, decode_mapping, decode_proposal, decode_reply, decode_route, decode_scope,
@@ -70,10 +70,10 @@ fn in_migration(mapping: Mapping) -> Mapping {
         source: HubNo(7),
         target: HubNo(0x08_090a),
         flips_seen: 0x0b0c,
-        is_told: true,
-        is_agreed: false,
+        is_instructed: true,
+        is_settled: false,
         came_online: false,
-        home: Origin::Adopted,
+        source_origin: Origin::Adopted,
     };
     Mapping { member: Some(member), ..mapping }
 }
@@ -221,7 +221,11 @@ fn replies() -> [(&'static str, Reply, &'static str); 5] {
         ),
         (
             "topology edited",
-            reply(Outcome::TopologyEdited { revision, diff: vec![entry], over: vec![limit.clone()] }),
+            reply(Outcome::TopologyEdited {
+                revision,
+                diff: vec![entry],
+                over_capacity: vec![limit.clone()],
+            }),
             "100f0e0d0c0b0a0908070605040302010108ac021221080212176875622d312e617a7572652d646576696365732e\
              6e657418850720840732280a26080112057765752d31180222190a05737461746512064143544956451a08445241\
              494e494e47",
@@ -233,7 +237,7 @@ fn replies() -> [(&'static str, Reply, &'static str); 5] {
                 migration: MigrationNo(17),
                 phase: Phase::Moving,
                 members: 301,
-                passed_over: 2,
+                skipped: 2,
                 over_soft: vec![limit],
             }),
             "100f0e0d0c0b0a0908070605040302010108ac021221080212176875622d312e617a7572652d646576696365732e\
@@ -258,6 +262,7 @@ fn assign(device: &str) -> Assign {
         hub: Some(hub_name()),
         status: None,
         labels: None,
+        merge_labels: false,
         scope: None,
         registration: None,
         precondition: Precondition::None,
@@ -287,7 +292,7 @@ fn proposals() -> [(&'static str, Proposal, &'static str); 4] {
     let edit = TopologyEdit {
         patches: vec![
             (
-                Expect::Absent,
+                ObjectPrecondition::Absent,
                 ObjectPatch::Stamp(StampPatch {
                     state: Some(PlaceState::Active),
                     labels: Some(labels()),
@@ -295,37 +300,37 @@ fn proposals() -> [(&'static str, Proposal, &'static str); 4] {
                     capacity_hard: Some(Some(1_000)),
                     app_endpoint: Some(String::new()),
                     cost: Some(Cost::default()),
-                    ..StampPatch::of(stamp_name())
+                    ..StampPatch::new(stamp_name())
                 }),
             ),
             (
-                Expect::Any,
+                ObjectPrecondition::Any,
                 ObjectPatch::Hub(HubPatch {
                     stamp: Some(stamp_name()),
                     tier: Some(Tier::S1),
                     units: Some(2),
-                    ..HubPatch::of(hub_name())
+                    ..HubPatch::new(hub_name())
                 }),
             ),
             (
-                Expect::Present,
+                ObjectPrecondition::Present,
                 ObjectPatch::Scope(ScopePatch {
                     linked_hubs: Some(vec![hub_name()]),
                     budget_percent: Some(60),
                     repair: Some(RepairRule::Adopt),
                     read_through: Some(false),
-                    ..ScopePatch::of(scope_name())
+                    ..ScopePatch::new(scope_name())
                 }),
             ),
             (
-                Expect::At(Revision(9)),
+                ObjectPrecondition::At(Revision(9)),
                 ObjectPatch::Route(RoutePatch {
                     key: RouteKey::parse("app.example").unwrap(),
                     stamp: Some(stamp_name()),
                 }),
             ),
         ],
-        deletes: vec![(Expect::Present, ObjectRef::Hub(hub_name()))],
+        deletes: vec![(ObjectPrecondition::Present, ObjectRef::Hub(hub_name()))],
         prune: true,
     };
     let remove =

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use berth_store::disk::Manifest;
 use berth_store::pages::{HashKey, Pages, TableId, page_hash};
-use berth_store::payload::{Admit, Genesis, Payload, Rise};
+use berth_store::payload::{Admit, Genesis, Payload, RaiseLevel};
 use berth_store::raft::codec::{
     decode_membership, decode_stored_membership, encode_membership, encode_stored_membership,
 };
@@ -53,7 +53,7 @@ fn entry_frames() {
         ),
         (
             "raise_level",
-            Payload::rise(&Rise { stamp_ms: 4, feature_level: 2 }),
+            Payload::raise_level(&RaiseLevel { stamp_ms: 4, feature_level: 2 }),
             "0104040000000000000002000000",
         ),
     ];

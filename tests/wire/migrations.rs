@@ -1,19 +1,20 @@
 //! Golden bytes of migrations in the log, on disk and in the public API.
 
 use berth_core::migration::{
-    Chunk, EndpointKind, EndpointSetting, MemberOutcome, MigrationHead, MigrationSpec, Mode, Nudge, Outcomes,
-    Phase, PhaseChange, Population, Ramp, Selector, Tally, Target, TrafficBefore, TrafficEvent, TrafficNote,
-    TrafficProfile, TrafficStage, TrafficState, TrafficStep, Triple, WaveSize, WaveState,
+    Chunk, EndpointKind, EndpointSetting, MemberOutcome, MemberTally, MigrationHead, MigrationSpec, Mode,
+    Nudge, OutcomeCounts, PairCounts, Phase, PhaseChange, Population, Ramp, Selector, Target,
+    TrafficBaseline, TrafficEvent, TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate,
+    WaveSize, WaveState,
 };
 use berth_core::{
     ArmName, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo, Labels, MemberEvent,
-    MemberNotes, MigrationNo, MigrationStep, Proposal, Revision, RouteKey, ScopeName, StageChunk, StampName,
-    StampNo, Status, Timestamp, Verb, WaveNo,
+    MemberUpdate, MigrationAction, MigrationNo, MigrationStep, Proposal, Revision, RouteKey, ScopeName,
+    StageChunk, StampName, StampNo, Status, Timestamp, WaveNo,
 };
 use berth_proto::disk::{
-    decode_chunk, decode_member_outcome, decode_migration_head, decode_migration_spec, decode_phase_change,
-    decode_proposal, decode_triple, decode_wave_state, encode_chunk, encode_member_outcome,
-    encode_migration_head, encode_migration_spec, encode_phase_change, encode_proposal, encode_triple,
+    decode_chunk, decode_member_outcome, decode_migration_head, decode_migration_spec, decode_pair_counts,
+    decode_phase_change, decode_proposal, decode_wave_state, encode_chunk, encode_member_outcome,
+    encode_migration_head, encode_migration_spec, encode_pair_counts, encode_phase_change, encode_proposal,
     encode_wave_state,
 };
 
@@ -130,7 +131,7 @@ const TRAFFIC_HEAD: &str = "01081120ac024a090000000000000000007214080212090a0408
 
 #[test]
 fn traffic_manager_steps() {
-    let before = TrafficBefore {
+    let before = TrafficBaseline {
         setting: EndpointSetting { weight: Some(5), is_enabled: Some(false) },
         ttl_seconds: 300,
     };
@@ -138,13 +139,13 @@ fn traffic_manager_steps() {
         stage: TrafficStage::Done,
         before: Some(before),
         at: Timestamp(1_700_000_000_000),
-        trouble: String::new(),
+        error: String::new(),
     };
     let failed = TrafficState {
         stage: TrafficStage::Intended,
         before: Some(before),
         at: Timestamp(0),
-        trouble: "away".to_owned(),
+        error: "away".to_owned(),
     };
     let mut head = MigrationHead::planned(MigrationNo(17), Revision(300));
     head.traffic = vec![done, failed, TrafficState::default()];
@@ -172,24 +173,24 @@ fn migration_progress() {
         revision: Revision(300),
         released: 2,
         chunks: 400,
-        folded: 3,
+        finalized_chunks: 3,
         population: 4_000_000,
         without_lever: 0,
-        excused: 0,
+        failed_at_resume: 0,
         digest: 0,
-        told: Vec::new(),
-        outcomes: Outcomes::from_counts([1, 0, 300, 4, 5, 6, 7, 8, 9]),
-        turned: vec![(RouteKey::parse("app.example").unwrap(), StampNo(300))],
+        recently_instructed: Vec::new(),
+        outcomes: OutcomeCounts::from_counts([1, 0, 300, 4, 5, 6, 7, 8, 9]),
+        switched_routes: vec![(RouteKey::parse("app.example").unwrap(), StampNo(300))],
         traffic: Vec::new(),
         returns_at_once: true,
         leaves_stragglers: false,
-        next_change: 9,
+        next_history_key: 9,
     };
     let wave =
         WaveState { flips: 3, flipped_revision: Revision(300), flipped_at: Timestamp(1_700_000_000_000) };
-    let pointing = Tally::from_counts([1, 0, 3, 4, 5, 6, 7, 300]);
-    let counts = Triple { pointing, folded_at_source: 8, folded_at_target: 9, failed: 0 };
-    let failing = Triple { failed: 300, ..counts };
+    let pointing = MemberTally::from_counts([1, 0, 3, 4, 5, 6, 7, 300]);
+    let counts = PairCounts { active: pointing, finalized_at_source: 8, finalized_at_target: 9, failed: 0 };
+    let failing = PairCounts { failed: 300, ..counts };
     let change = PhaseChange {
         phase: Phase::RollingBack,
         revision: Revision(301),
@@ -200,15 +201,15 @@ fn migration_progress() {
     check(&[
         Golden::new("head", encode_migration_head(&head), HEAD),
         Golden::new("wave", encode_wave_state(&wave), WAVE),
-        Golden::new("pair counts", encode_triple(&counts), PAIR_COUNTS),
-        Golden::new("pair counts with failures", encode_triple(&failing), PAIR_COUNTS_WITH_FAILURES),
+        Golden::new("pair counts", encode_pair_counts(&counts), PAIR_COUNTS),
+        Golden::new("pair counts with failures", encode_pair_counts(&failing), PAIR_COUNTS_WITH_FAILURES),
         Golden::new("phase change", encode_phase_change(&change), CHANGE),
         Golden::new("outcome", encode_member_outcome(MemberOutcome::Removed), "01 04"),
     ]);
     assert_eq!(decode_migration_head(&from_hex(HEAD)).unwrap(), head);
     assert_eq!(decode_wave_state(&from_hex(WAVE)).unwrap(), wave);
-    assert_eq!(decode_triple(&from_hex(PAIR_COUNTS)).unwrap(), counts);
-    assert_eq!(decode_triple(&from_hex(PAIR_COUNTS_WITH_FAILURES)).unwrap(), failing);
+    assert_eq!(decode_pair_counts(&from_hex(PAIR_COUNTS)).unwrap(), counts);
+    assert_eq!(decode_pair_counts(&from_hex(PAIR_COUNTS_WITH_FAILURES)).unwrap(), failing);
     assert_eq!(decode_phase_change(&from_hex(CHANGE)).unwrap(), change);
     assert_eq!(decode_member_outcome(&[1, 4]).unwrap(), MemberOutcome::Removed);
 }
@@ -238,22 +239,22 @@ fn chunks() {
 
 fn commands() -> Vec<(&'static str, Command, &'static str)> {
     let step = |expected, verb| {
-        Command::Migration(MigrationStep { migration: MigrationNo(0x0102_0304), expected, verb })
+        Command::Migration(MigrationStep { migration: MigrationNo(0x0102_0304), expected, action: verb })
     };
     let verb = |verb| step(None, verb);
-    let stage = Verb::Stage(StageChunk {
+    let stage = MigrationAction::Stage(StageChunk {
         chunk: ChunkNo(0x0506_0708),
         source: hub("a.example"),
         target: hub("b.example"),
         members: members(),
     });
-    let update = Verb::Note(MemberNotes {
+    let update = MigrationAction::UpdateMembers(MemberUpdate {
         event: MemberEvent::Arrived,
         evidence: EvidenceSource::Gateway,
         members: vec![(device("a"), Epoch(1)), (device("bb"), Epoch(300))],
     });
-    let traffic_update = |event| verb(Verb::Traffic(TrafficNote { step: 1, event }));
-    let before = TrafficBefore {
+    let traffic_update = |event| verb(MigrationAction::Traffic(TrafficUpdate { step: 1, event }));
+    let before = TrafficBaseline {
         setting: EndpointSetting { weight: Some(5), is_enabled: Some(false) },
         ttl_seconds: 300,
     };
@@ -266,24 +267,28 @@ fn commands() -> Vec<(&'static str, Command, &'static str)> {
              64",
         ),
         ("update members", verb(update), "020004030201020202016101026262ac02"),
-        ("begin staging", verb(Verb::Open), "0300040302016801"),
-        ("seal", verb(Verb::Seal), "0300040302010801"),
-        ("start", step(Some(Revision(300)), Verb::Start { accepts_no_lever: false }), "030104030201ac021000"),
-        ("release", verb(Verb::Release(WaveNo(2))), "0300040302011802"),
-        ("pause", verb(Verb::Pause), "0300040302012001"),
-        ("resume", verb(Verb::Resume), "0300040302012801"),
-        ("cancel", verb(Verb::Cancel), "0300040302013001"),
-        ("roll back", verb(Verb::RollBack { at_once: false }), "0300040302013800"),
-        ("roll back at once", verb(Verb::RollBack { at_once: true }), "0300040302013801"),
-        ("settle", verb(Verb::Settle), "0300040302014001"),
-        ("complete", verb(Verb::Complete { stragglers_max: 300 }), "03000403020148ac02"),
+        ("begin staging", verb(MigrationAction::BeginStaging), "0300040302016801"),
+        ("seal", verb(MigrationAction::Seal), "0300040302010801"),
+        (
+            "start",
+            step(Some(Revision(300)), MigrationAction::Start { accepts_no_lever: false }),
+            "030104030201ac021000",
+        ),
+        ("release", verb(MigrationAction::Release(WaveNo(2))), "0300040302011802"),
+        ("pause", verb(MigrationAction::Pause), "0300040302012001"),
+        ("resume", verb(MigrationAction::Resume), "0300040302012801"),
+        ("cancel", verb(MigrationAction::Cancel), "0300040302013001"),
+        ("roll back", verb(MigrationAction::RollBack { at_once: false }), "0300040302013800"),
+        ("roll back at once", verb(MigrationAction::RollBack { at_once: true }), "0300040302013801"),
+        ("settle", verb(MigrationAction::Settle), "0300040302014001"),
+        ("complete", verb(MigrationAction::Complete { stragglers_max: 300 }), "03000403020148ac02"),
         (
             "finalize",
-            verb(Verb::Fold { chunk: ChunkNo(300), leaves_stragglers: true }),
+            verb(MigrationAction::Finalize { chunk: ChunkNo(300), leaves_stragglers: true }),
             "030004030201520508ac021001",
         ),
-        ("finish", verb(Verb::Finish), "0300040302015801"),
-        ("forget", verb(Verb::Forget), "0300040302016001"),
+        ("finish", verb(MigrationAction::Finish), "0300040302015801"),
+        ("forget", verb(MigrationAction::Forget), "0300040302016001"),
         (
             "intended",
             traffic_update(TrafficEvent::Intended(before)),
@@ -298,7 +303,7 @@ fn commands() -> Vec<(&'static str, Command, &'static str)> {
             "030004030201720c080132087765696768742037",
         ),
         ("failed", traffic_update(TrafficEvent::Failed(text("away"))), "030004030201720808013a0461776179"),
-        ("remark", verb(Verb::Remark), "0300040302017801"),
+        ("remark", verb(MigrationAction::Remark), "0300040302017801"),
     ]
 }
 

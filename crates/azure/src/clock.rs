@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures_util::future::BoxFuture;
 
 /// The client's clock, timers and random numbers.
-pub trait Surroundings: Send + Sync + 'static {
+pub trait ClientClock: Send + Sync + 'static {
     /// Returns monotonic time since an arbitrary origin.
     fn elapsed(&self) -> Duration;
 
@@ -43,7 +43,7 @@ impl Default for System {
     }
 }
 
-impl Surroundings for System {
+impl ClientClock for System {
     fn elapsed(&self) -> Duration {
         self.start.elapsed()
     }

@@ -50,20 +50,21 @@ pub mod traffic_manager;
 mod transport;
 
 pub use client::{
-    ATTEMPT_MAX, ATTEMPTS, ATTEMPTS_MAX, Budget, CONTINUATION_BYTES_MAX, Client, Continuation, Ended,
-    IfMatch, NotRelayed, OddRow, Outgoing, PAGE_ITEMS_MAX, PAGES_MAX, Page, Permit, Query, RELAYED_BYTES_MAX,
-    REQUEST_BYTES_MAX, RETRY_AFTER_MAX, Relay, RelayedBody, RelayedBodyError, Spent, WAIT_FIRST, WAIT_MAX,
-    WITHIN, WITHIN_MAX,
+    ATTEMPT_MAX, ATTEMPTS, ATTEMPTS_MAX, Budget, BudgetExhausted, CONTINUATION_BYTES_MAX, Client,
+    Continuation, IfMatch, MalformedRow, Outgoing, PAGE_ITEMS_MAX, PAGES_MAX, Page, Permit, Query,
+    RELAYED_BYTES_MAX, REQUEST_BYTES_MAX, RETRY_AFTER_MAX, Relay, RelayError, RelayedBody, RelayedBodyError,
+    RequestOutcome, WAIT_FIRST, WAIT_MAX, WITHIN, WITHIN_MAX,
 };
-pub use clock::{Surroundings, System};
+pub use clock::{ClientClock, System};
 pub use cloud::Cloud;
 pub use credential::{
     ARM_SCOPE, Credential, CredentialLoader, CredentialRef, DPS_SCOPE, DeviceKey, EntraIdentity, HUB_SCOPE,
-    Presented, RENEW_BEFORE, SAS_TOKEN_BYTES_MAX, SIGNATURE_LIFE, SasTokenError, StoredToken, TOKEN_REREAD,
+    RENEW_BEFORE, SAS_TOKEN_BYTES_MAX, SIGNATURE_LIFE, SasToken, SasTokenError, StoredToken, TOKEN_REREAD,
     Token, TokenSource,
 };
 pub use error::{
-    AzureError, Conflicting, MESSAGE_CHARS_MAX, Missing, NAME_CHARS_MAX, Place, RETRY_AFTER_TOLD_MAX, Told,
+    AzureError, CallTarget, Conflicting, ErrorDetails, MESSAGE_CHARS_MAX, Missing, NAME_CHARS_MAX,
+    RETRY_AFTER_TOLD_MAX,
 };
 pub use json::Unknown;
 pub use secret::{
@@ -73,4 +74,11 @@ pub use timestamp::{Timestamp, TimestampError};
 pub use transport::{
     BODY_BYTES_MAX, CONNECTIONS_PER_HOST, ERROR_BYTES_MAX, EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints,
     HOSTS_MAX, OBJECT_BYTES_MAX, OVERRIDES_MAX, PEM_BYTES_MAX, Transport,
+};
+
+/// Deprecated names. They remain because `berth-client` exposes these types.
+#[doc(hidden)]
+pub use {
+    BudgetExhausted as Spent, CallTarget as Place, ClientClock as Surroundings, ErrorDetails as Told,
+    MalformedRow as OddRow, RequestOutcome as Ended,
 };

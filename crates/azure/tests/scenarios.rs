@@ -20,8 +20,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use berth_azure::id::{DeviceId, EnrollmentGroupId, Etag, HostName, IdScope, RegistrationId};
 use berth_azure::{
-    AzureError, Budget, Client, Credential, DeviceKey, Endpoints, IfMatch, KeySource, Missing, Outgoing,
-    Page, Permit, SharedKey, Spent, Surroundings, Transport, dps, hub,
+    AzureError, Budget, BudgetExhausted, Client, ClientClock, Credential, DeviceKey, Endpoints, IfMatch,
+    KeySource, Missing, Outgoing, Page, Permit, SharedKey, Transport, dps, hub,
 };
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
@@ -37,8 +37,7 @@ pub enum Presence {
 
 /// Test controls that Azure's API does not offer.
 pub trait Controls: Send + Sync {
-    // RENAME presence=set_presence
-    fn presence<'a>(
+    fn set_presence<'a>(
         &'a self,
         hub: &'a HostName,
         device: &'a DeviceId,
@@ -52,16 +51,13 @@ pub trait Controls: Send + Sync {
     fn throttle_once<'a>(&'a self, host: &'a HostName) -> BoxFuture<'a, Result<(), String>>;
 
     /// Makes all earlier writes visible to queries on `hub`.
-    // RENAME settle=refresh_index
-    fn settle<'a>(&'a self, hub: &'a HostName) -> BoxFuture<'a, Result<(), String>>;
+    fn refresh_index<'a>(&'a self, hub: &'a HostName) -> BoxFuture<'a, Result<(), String>>;
 }
 
 /// The Azure implementation under test.
-// RENAME Stage=ScenarioTarget
-pub struct Stage {
+pub struct ScenarioTarget {
     pub endpoints: Endpoints,
-    // RENAME surroundings=clock
-    pub surroundings: Arc<dyn Surroundings>,
+    pub clock: Arc<dyn ClientClock>,
     /// Connection string of the DPS instance.
     pub dps: KeySource,
     pub dps_wrong_key: KeySource,
@@ -134,8 +130,7 @@ pub fn steps() -> Vec<Step> {
 }
 
 /// Runs all steps in order. Returns their names, or the first failure.
-// RENAME play=run
-pub async fn play(target: &Stage) -> Result<Vec<&'static str>, StepError> {
+pub async fn run(target: &ScenarioTarget) -> Result<Vec<&'static str>, StepError> {
     let clients = connect(target).map_err(|problem| StepError { step: "set up", problem })?;
     let mut completed = Vec::new();
     for (step, run_step) in steps() {
@@ -145,9 +140,9 @@ pub async fn play(target: &Stage) -> Result<Vec<&'static str>, StepError> {
     Ok(completed)
 }
 
-pub fn connect(target: &Stage) -> Result<ScenarioClients, String> {
+pub fn connect(target: &ScenarioTarget) -> Result<ScenarioClients, String> {
     let transport = Transport::new(target.endpoints.clone()).map_err(|error| error.to_string())?;
-    let client = Client::new(transport, Arc::clone(&target.surroundings));
+    let client = Client::new(transport, Arc::clone(&target.clock));
     let service = |source: &KeySource| {
         let credential = Credential::connection_string(source.clone()).map_err(|error| error.to_string())?;
         let host = credential.host().cloned().ok_or("a connection string without a host")?;
@@ -242,7 +237,7 @@ async fn collect_pages<T>(
 struct RequestCounter(AtomicU32);
 
 impl Budget for RequestCounter {
-    fn ask<'a>(&'a self, _request: Outgoing<'a>) -> BoxFuture<'a, Result<Permit, Spent>> {
+    fn ask<'a>(&'a self, _request: Outgoing<'a>) -> BoxFuture<'a, Result<Permit, BudgetExhausted>> {
         self.0.fetch_add(1, Ordering::Relaxed);
         Box::pin(async { Ok(Permit::free()) })
     }

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use berth_client::v1;
-use berth_commands::options::Common;
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Format;
 use berth_commands::topology::ObjectArgs;
 use berth_commands::{apply, cluster, device, export, import, lookup, migrate, placement, reconcile, report};
@@ -29,7 +29,7 @@ Global options and the flags of `berth server` omit the command, as in BERTH_DAT
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub(crate) common: Common,
+    pub(crate) common: GlobalArgs,
     /// Short for --output json
     #[arg(long, global = true, hide = true)]
     json: bool,

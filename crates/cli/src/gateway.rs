@@ -5,7 +5,7 @@ mod token;
 use std::path::PathBuf;
 
 use berth_commands::failure::{EXIT_DONE, Failure};
-use berth_commands::options::Common;
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
 use berth_gateway::config::TlsSettings;
@@ -58,7 +58,7 @@ impl GatewayArgs {
     }
 
     /// Returns the settings in order of precedence.
-    fn settings(&self, common: &Common) -> Result<Vec<Settings>, Failure> {
+    fn settings(&self, common: &GlobalArgs) -> Result<Vec<Settings>, Failure> {
         let flags = Settings {
             listen: self.listen.clone(),
             http_listen: self.http_listen.clone(),
@@ -79,7 +79,11 @@ impl GatewayArgs {
     }
 }
 
-pub(crate) async fn run(common: &Common, args: Box<GatewayArgs>, screen: &mut Screen) -> Result<u8, Failure> {
+pub(crate) async fn run(
+    common: &GlobalArgs,
+    args: Box<GatewayArgs>,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     let settings = args.settings(common)?;
     if let Some(GatewayCommand::Token(token)) = &args.command {
         if args.config.is_none() {

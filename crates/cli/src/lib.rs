@@ -17,7 +17,7 @@ use std::time::Duration;
 pub use args::full_command;
 use args::{Cli, Command};
 use berth_commands::failure::{self, EXIT_DONE, EXIT_USAGE, Failure};
-use berth_commands::screen::{self, Remarks, Screen};
+use berth_commands::screen::{self, Screen, StderrHandle};
 use berth_commands::{
     apply, cluster, device, export, import, logging, lookup, migrate, placement, reconcile, report, topology,
 };
@@ -82,8 +82,8 @@ fn execute(
         Command::Gateway(args) => args.is_service(),
         _ => false,
     };
-    cli.common.remarks = Remarks::new(err);
-    let mut screen = Screen::new(cli.common.output, out, cli.common.remarks.clone());
+    cli.common.stderr = StderrHandle::new(err);
+    let mut screen = Screen::new(cli.common.output, out, cli.common.stderr.clone());
     let result = runtime.block_on(dispatch(cli, &mut screen)).and_then(|code| {
         screen.flush()?;
         Ok(code)
@@ -94,9 +94,9 @@ fn execute(
         Err(failure) => {
             // Usage errors occur before logging starts.
             if is_service && failure.code != EXIT_USAGE && !screen::stderr_is_terminal() {
-                screen.remark(&logging::fatal_record(&failure.message));
+                screen.print_note(&logging::fatal_record(&failure.message));
             } else if !failure.is_silent() {
-                screen.complain(&failure.message);
+                screen.print_diagnostic(&failure.message);
             }
             failure.code
         }

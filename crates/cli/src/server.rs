@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::signals::Signals;
 use berth_server::config::{Config, Settings};
-use berth_server::health::Serving;
+use berth_server::health::Readiness;
 use berth_server::notify::Notifier;
-use berth_server::run::{Injected, Node};
+use berth_server::run::{Dependencies, Node};
 use clap::Args;
 
 /// Flags of `berth server`. Precedence: flag, environment, file, default.
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
         );
     }
     let node = tokio::select! {
-        node = Node::start(config, Injected::default()) => node.map_err(|error| failure(&error))?,
+        node = Node::start(config, Dependencies::default()) => node.map_err(|error| failure(&error))?,
         name = signals.next() => {
             tracing::info!(signal = name, "stopping before the node had started");
             return Ok(EXIT_DONE);
@@ -120,7 +120,7 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
     let mut read_health = node.health().watch_read();
     let ready = async {
         // The sender lives as long as the node.
-        let _ = read_health.wait_for(|serving| *serving == Serving::Yes).await;
+        let _ = read_health.wait_for(|serving| *serving == Readiness::Ready).await;
         // Scripts wait for this exact message.
         tracing::info!("the node serves");
         notifier.ready();

@@ -29,7 +29,7 @@ pub(crate) fn completions(args: &CompletionsArgs, screen: &mut Screen) -> Result
     // The generator panics if a write fails, so it writes to a buffer first.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut full_command(), "berth", &mut script);
-    screen.raw().write_all(&script)?;
+    screen.stdout().write_all(&script)?;
     Ok(EXIT_DONE)
 }
 
@@ -37,15 +37,15 @@ pub(crate) fn man(args: &ManArgs, screen: &mut Screen) -> Result<u8, Failure> {
     std::fs::create_dir_all(&args.out).map_err(|e| Failure::file("create the directory", &args.out, &e))?;
     clap_mangen::generate_to(full_command(), &args.out)
         .map_err(|e| Failure::file("write manual pages into", &args.out, &e))?;
-    screen.say(&format!("Wrote the manual pages to {}.", args.out.display()))?;
+    screen.print_text(&format!("Wrote the manual pages to {}.", args.out.display()))?;
     Ok(EXIT_DONE)
 }
 
 pub(crate) fn version(screen: &mut Screen) -> Result<u8, Failure> {
     let version = env!("CARGO_PKG_VERSION");
     match screen.format {
-        Format::Table => screen.say(&format!("berth {version}"))?,
-        Format::Json | Format::Jsonl => screen.one(&serde_json::json!({ "version": version }))?,
+        Format::Table => screen.print_text(&format!("berth {version}"))?,
+        Format::Json | Format::Jsonl => screen.print_object(&serde_json::json!({ "version": version }))?,
     }
     Ok(EXIT_DONE)
 }

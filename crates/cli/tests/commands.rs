@@ -30,8 +30,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use berth_server::config::{Config, Settings};
-use berth_server::health::Serving;
-use berth_server::run::{Injected, Node};
+use berth_server::health::Readiness;
+use berth_server::run::{Dependencies, Node};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
@@ -41,8 +41,7 @@ const CANARY: &str = "Q0FOQVJZLWtleS10aGF0LW11c3QtbmV2ZXItYXBwZWFy";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A single-node cluster and a temporary directory.
-// RENAME Stage=TestBed
-struct Stage {
+struct TestBed {
     runtime: Runtime,
     node: Option<Node>,
     endpoint: String,
@@ -85,7 +84,7 @@ impl Write for OutputBuffer {
     }
 }
 
-impl Stage {
+impl TestBed {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime =
@@ -99,9 +98,9 @@ impl Stage {
         };
         let config = Config::from_settings([settings]).unwrap();
         let node = runtime.block_on(async {
-            let node = Node::start(config, Injected::default()).await.unwrap();
+            let node = Node::start(config, Dependencies::default()).await.unwrap();
             for mut health in [node.health().watch_read(), node.health().watch_write()] {
-                let ready = health.wait_for(|serving| *serving == Serving::Yes);
+                let ready = health.wait_for(|serving| *serving == Readiness::Ready);
                 tokio::time::timeout(TIMEOUT, ready).await.expect("the node should become ready").unwrap();
             }
             node
@@ -157,7 +156,7 @@ impl Stage {
     }
 }
 
-impl Drop for Stage {
+impl Drop for TestBed {
     fn drop(&mut self) {
         if let Some(node) = self.node.take() {
             let _ = self.runtime.block_on(async { tokio::time::timeout(TIMEOUT, node.shutdown()).await });
@@ -176,7 +175,7 @@ fn berth_at(endpoint: &str, args: &[&str]) -> CommandOutput {
 
 #[test]
 fn apply_is_idempotent_and_supports_dry_run() {
-    let bed = Stage::new();
+    let bed = TestBed::new();
     let file = bed.file(
         "t.yaml",
         "stamps:\n  - name: a\n    capacity: { soft: 5 }\nhubs:\n  - { name: h.x, stamp: a }\n",
@@ -199,7 +198,7 @@ fn apply_is_idempotent_and_supports_dry_run() {
 
 #[test]
 fn report_returns_the_current_mapping() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let created = bed.json(&["device", "assign", "pump-1", "--hub", "h1.example"]);
     let old = created["epoch"].as_u64().unwrap().to_string();
     let epoch = bed.json(&["device", "assign", "pump-1", "--hub", "h2.example"])["epoch"]
@@ -230,7 +229,7 @@ fn report_returns_the_current_mapping() {
 
 #[test]
 fn reconcile_commands_work_without_credentials() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     bed.json(&["device", "assign", "pump-1", "--hub", "h1.example"]);
     // A device without a scope cannot be verified with DPS.
     let output = bed.berth(&["reconcile", "device", "pump-1", "--output", "json"]);
@@ -267,7 +266,7 @@ fn reconcile_commands_work_without_credentials() {
 
 #[test]
 fn devices_are_assigned_looked_up_moved_listed_and_removed() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let created =
         bed.json(&["device", "assign", "pump-1", "--hub", "h1.example", "--label", "ring=1", "--if-absent"]);
     assert_eq!(created["created"], true);
@@ -312,7 +311,7 @@ fn devices_are_assigned_looked_up_moved_listed_and_removed() {
 
 #[test]
 fn hub_export_imports_and_round_trips_without_keys() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let mut text = String::new();
     for no in 0..5_000 {
         let status = if no % 100 == 7 { "disabled" } else { "enabled" };
@@ -327,7 +326,7 @@ fn hub_export_imports_and_round_trips_without_keys() {
     let stopped = bed.berth(&["import", &file, "--format", "iothub", "--hub", "h1.example"]);
     assert_eq!(stopped.code, 1);
     assert!(stopped.err.contains("line 5001") && stopped.err.contains("--from-chunk 3"), "{}", stopped.err);
-    let devices = |bed: &Stage| bed.json(&["cluster", "status"])["devices"].as_u64();
+    let devices = |bed: &TestBed| bed.json(&["cluster", "status"])["devices"].as_u64();
     assert_eq!(devices(&bed), Some(4_000), "the chunks before the one with the bad line are written");
     let args = [
         "import",
@@ -380,7 +379,7 @@ fn has_bytes(path: &Path, bytes: &[u8]) -> bool {
 
 #[test]
 fn import_dry_run_reports_bad_lines_and_writes_nothing() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let file = bed.file(
         "d.csv",
         "device_id,hub\na,h2.example\nb,nowhere.example\nc c,h1.example\nd,h2.example\ne,h1.example,x\n",
@@ -398,7 +397,7 @@ fn import_dry_run_reports_bad_lines_and_writes_nothing() {
 
 #[test]
 fn registration_lookup_returns_one_row_per_id() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     assert_eq!(bed.berth(&["scope", "create", "0ne1"]).code, 0);
     for (device, status) in [("a", "assigned"), ("b", "disabled"), ("c", "assigned"), ("e", "enrolling")] {
         let args = ["device", "assign", device, "--hub", "h1.example", "--scope", "0ne1", "--status", status];
@@ -425,7 +424,7 @@ fn registration_lookup_returns_one_row_per_id() {
 #[test]
 fn import_reports_every_bad_line_number() {
     const LINES: usize = 4_300;
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let row = |n: usize| match n % 2 {
         0 => format!("device-{n},nowhere.example\n"),
         _ => format!("device {n},h1.example\n"),
@@ -447,7 +446,7 @@ fn import_reports_every_bad_line_number() {
 
 #[test]
 fn full_or_cordoned_hub_rejects_new_devices() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     for no in 0..3 {
         bed.json(&["device", "assign", &format!("d{no}"), "--hub", "h2.example"]);
     }
@@ -486,14 +485,14 @@ struct ObjectCase {
 }
 
 impl ObjectCase {
-    fn count(&self, bed: &Stage) -> usize {
+    fn count(&self, bed: &TestBed) -> usize {
         let list = bed.json(&[self.kind, "list"]);
         let names = list.as_array().unwrap().iter().filter_map(|row| row.get("name").or(row.get("key")));
         names.filter(|name| *name == self.name).count()
     }
 
     /// Creates, reads, updates and deletes the object.
-    fn check_lifecycle(&self, bed: &Stage) {
+    fn check_lifecycle(&self, bed: &TestBed) {
         let Self { kind, name, .. } = *self;
         let create = [[kind, "create", name].as_slice(), self.new].concat();
         let dry_run = bed.berth(&[create.as_slice(), &["--dry-run"]].concat());
@@ -523,7 +522,7 @@ impl ObjectCase {
 
 #[test]
 fn topology_objects_support_create_read_update_delete() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     bed.json(&["stamp", "create", "prod-2"]);
     for (kind, name, new, change, field, changed) in [
         ("stamp", "s-1", [].as_slice(), ["--label", "ring=2"].as_slice(), "/labels/ring", "2".into()),
@@ -540,7 +539,7 @@ fn topology_objects_support_create_read_update_delete() {
 
 #[test]
 fn cluster_status_and_digest_describe_the_node() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let status = bed.json(&["cluster", "status"]);
     assert_eq!(status["nodes"].as_array().unwrap().len(), 1);
     assert_eq!(status["nodes"][0]["client_address"], bed.endpoint.as_str());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use berth_proto::error::{ApiError, token_of};
+use berth_proto::error::{ApiError, token_from_details};
 use berth_proto::v1;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -499,7 +499,7 @@ impl CallError {
 
 /// Builds a header from the read token in error details, if there is one.
 pub(crate) fn header_from_details(details: &[u8]) -> Option<v1::ResponseHeader> {
-    let token = token_of(details)?.encode();
+    let token = token_from_details(details)?.encode();
     Some(v1::ResponseHeader { token, ..Default::default() })
 }
 

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::failure::{EXIT_DONE, Failure};
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::present;
 use crate::screen::{Format, Screen};
 use crate::topology_file;
@@ -35,7 +35,7 @@ pub struct ApplyArgs {
     request_id: String,
 }
 
-pub async fn run(common: &Common, args: ApplyArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let text = crate::text::read_file(&args.file)?;
     let desired = topology_file::read(&args.file.display().to_string(), &text).map_err(Failure::refused)?;
     if args.prune && !args.allow_empty && desired == v1::DesiredTopology::default() {
@@ -53,10 +53,10 @@ pub async fn run(common: &Common, args: ApplyArgs, screen: &mut Screen) -> Resul
     };
     let response = common.client()?.apply(request).await?;
     for warning in &response.warnings {
-        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
+        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
     }
     if screen.format != Format::Table {
-        screen.one(&json!({
+        screen.print_object(&json!({
             "dry_run": args.dry_run,
             "changes": response.changes.iter().map(change_json).collect::<Value>(),
             "warnings": present::warnings(&response.warnings),
@@ -69,7 +69,7 @@ pub async fn run(common: &Common, args: ApplyArgs, screen: &mut Screen) -> Resul
     }
     let revision = present::revision(response.header.as_ref());
     let count = response.changes.len();
-    screen.say(&match (count, args.dry_run) {
+    screen.print_text(&match (count, args.dry_run) {
         (0, _) => format!("Nothing to change; the topology matches the file at revision {revision}."),
         (_, true) => format!("{count} objects would change. Nothing was written."),
         (_, false) => format!("{count} objects changed at revision {revision}."),
@@ -84,11 +84,11 @@ fn print_change(change: &v1::TopologyChange, screen: &mut Screen) -> Result<(), 
         v1::ChangeKind::Update | v1::ChangeKind::Unspecified => '~',
     };
     let kind = present::object(change.object).to_ascii_lowercase();
-    screen.say(&format!("{sign} {kind} {}", change.name))?;
+    screen.print_text(&format!("{sign} {kind} {}", change.name))?;
     if change.kind() != v1::ChangeKind::Delete {
         for field in &change.fields {
             let (before, after) = (or_unset(&field.before), or_unset(&field.after));
-            screen.say(&match change.kind() {
+            screen.print_text(&match change.kind() {
                 v1::ChangeKind::Create => format!("    {} = {after}", field.field),
                 _ => format!("    {}: {before} -> {after}", field.field),
             })?;

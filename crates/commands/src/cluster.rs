@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::parse;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
@@ -85,7 +85,7 @@ struct DigestArgs {
     consistency: v1::Consistency,
 }
 
-pub async fn run(common: &Common, args: ClusterArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: ClusterArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     match args.command {
         ClusterCommand::Status => status(&client, screen).await,
@@ -145,9 +145,9 @@ fn add_failure(error: Error) -> Failure {
 }
 
 fn print_result(line: &str, value: Value, screen: &mut Screen) -> Result<u8, Failure> {
-    screen.say(line)?;
+    screen.print_text(line)?;
     if screen.format != Format::Table {
-        screen.one(&value)?;
+        screen.print_object(&value)?;
     }
     Ok(EXIT_DONE)
 }
@@ -170,7 +170,7 @@ async fn status(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
     let nodes: Vec<Value> = status.nodes.iter().map(node).collect();
     let disk = status.disk.unwrap_or_default();
     if screen.format != Format::Table {
-        screen.one(&json!({
+        screen.print_object(&json!({
             "cluster_id": status.cluster_id,
             "node_id": status.node_id,
             "leader_id": status.leader_id,
@@ -202,14 +202,14 @@ async fn status(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
         0 => "no leader".to_owned(),
         leader => format!("node {leader} is the leader"),
     };
-    screen.say(&format!(
+    screen.print_text(&format!(
         "Cluster {}: {} devices at revision {}, {leader} in term {}.",
         status.cluster_id,
         status.devices,
         present::revision(status.header.as_ref()),
         status.term
     ))?;
-    screen.say(&format!(
+    screen.print_text(&format!(
         "Reported by node {}, version {}: last log index {}, committed {}, applied {}, checkpoint {}; \
          reads {}, writes {}.",
         status.node_id,
@@ -222,21 +222,21 @@ async fn status(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
         availability(status.serving_writes),
     ))?;
     if (1..status.known_feature_level).contains(&status.feature_level) {
-        screen.say(&format!(
+        screen.print_text(&format!(
             "The cluster stays at feature level {} until all nodes support a newer one; this node \
              supports {}.",
             status.feature_level, status.known_feature_level
         ))?;
     }
     let mib = |bytes: u64| bytes >> 20;
-    screen.say(&format!(
+    screen.print_text(&format!(
         "Disk: pages {} MiB ({} MiB live), log {} MiB, {} MiB free.",
         mib(disk.pages_bytes),
         mib(disk.live_bytes),
         mib(disk.log_bytes),
         mib(disk.free_bytes)
     ))?;
-    screen.say("")?;
+    screen.print_text("")?;
     let columns = [
         Column("NODE", "/id"),
         Column("NAME", "/name"),
@@ -248,7 +248,7 @@ async fn status(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
         Column("LAG", "/lag"),
         Column("LAST CONTACT (MS)", "/last_contact_ms"),
     ];
-    screen.list(&columns, &nodes)?;
+    screen.print_list(&columns, &nodes)?;
     Ok(EXIT_DONE)
 }
 
@@ -320,18 +320,18 @@ async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Resul
             Column("RECOUNT MATCHES", "/recount/agrees"),
             Column("", "/error"),
         ];
-        screen.list(&columns, &rows)?;
+        screen.print_list(&columns, &rows)?;
     } else {
-        screen.one(&json!({ "nodes": rows, "differ": differ, "comparable": is_comparable }))?;
+        screen.print_object(&json!({ "nodes": rows, "differ": differ, "comparable": is_comparable }))?;
     }
     if differ {
-        screen.complain("replicas at the same index hold different content; keep their data directories and stop using the ones in the minority");
+        screen.print_diagnostic("replicas at the same index hold different content; keep their data directories and stop using the ones in the minority");
         code = EXIT_REFUSED;
     } else if miscounted {
-        screen.complain("a node's counters or digest differ from a recount of its rows; keep its data directory and replace the node");
+        screen.print_diagnostic("a node's counters or digest differ from a recount of its rows; keep its data directory and replace the node");
         code = EXIT_REFUSED;
     } else if !is_comparable {
-        screen.remark(
+        screen.print_note(
             "The replicas are at different indexes because of ongoing writes. Only digests at the same \
              index were compared.",
         );

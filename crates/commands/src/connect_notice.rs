@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::net::TcpStream;
 
-use crate::screen::Remarks;
+use crate::screen::StderrHandle;
 
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Spawns a task that prints one notice if no endpoint accepts a connection after [`NOTICE_DELAY`].
-pub(crate) fn spawn(endpoints: Vec<String>, timeout: Duration, stderr: Remarks) {
+pub(crate) fn spawn(endpoints: Vec<String>, timeout: Duration, stderr: StderrHandle) {
     tokio::spawn(async move {
         tokio::time::sleep(NOTICE_DELAY).await;
         for endpoint in &endpoints {

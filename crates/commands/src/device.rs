@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::failure::{EXIT_DONE, Failure};
 use crate::listing::Listing;
-use crate::options::{Common, ReadArgs};
+use crate::options::{GlobalArgs, ReadArgs};
 use crate::parse;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
@@ -187,7 +187,7 @@ const COLUMNS: [Column; 12] = [
     Column("MOVE PHASE", "/move/phase"),
 ];
 
-pub async fn run(common: &Common, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     match args.command {
         DeviceCommand::Assign(args) => assign(common, args, screen).await,
         DeviceCommand::Move(MoveArgs { id, to, if_epoch, write }) => {
@@ -201,7 +201,7 @@ pub async fn run(common: &Common, args: DeviceArgs, screen: &mut Screen) -> Resu
     }
 }
 
-async fn assign(common: &Common, args: AssignArgs, screen: &mut Screen) -> Result<u8, Failure> {
+async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let labels = (!args.labels.is_empty() || args.no_labels)
         .then(|| v1::LabelSet { labels: args.labels.into_iter().collect() });
     let condition = match (args.if_absent, args.if_epoch) {
@@ -229,13 +229,13 @@ async fn assign(common: &Common, args: AssignArgs, screen: &mut Screen) -> Resul
         false => client.assign(request).await?,
     };
     if response.created && !args.if_absent && screen.format == Format::Table {
-        screen.complain(&format!(
+        screen.print_diagnostic(&format!(
             "warning: `{}` is a new device; use --if-exists to reject unknown IDs, or --create to skip this warning",
             args.id
         ));
     }
     for warning in &response.warnings {
-        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
+        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
     }
     let outcome = match (response.created, response.moved) {
         (true, _) => "created",
@@ -244,9 +244,12 @@ async fn assign(common: &Common, args: AssignArgs, screen: &mut Screen) -> Resul
     };
     let suffix = if args.write.dry_run { " (dry run)" } else { "" };
     let revision = present::revision(response.header.as_ref());
-    screen.say(&format!("{}: {outcome}, epoch {}, revision {revision}{suffix}", args.id, response.epoch))?;
+    screen.print_text(&format!(
+        "{}: {outcome}, epoch {}, revision {revision}{suffix}",
+        args.id, response.epoch
+    ))?;
     if screen.format != Format::Table {
-        screen.one(&json!({
+        screen.print_object(&json!({
             "device_id": args.id,
             "epoch": response.epoch,
             "created": response.created,
@@ -293,7 +296,7 @@ pub async fn read(client: &Client, id: &str) -> Result<v1::Mapping, Error> {
     response.mapping.ok_or_else(|| Error::Protocol { problem: "the mapping is missing".to_owned() })
 }
 
-async fn get(common: &Common, args: GetArgs, screen: &mut Screen) -> Result<u8, Failure> {
+async fn get(common: &GlobalArgs, args: GetArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let device = if args.registration_id {
         v1::get_request::Device::Registration(v1::RegistrationRef {
             registration_id: args.id,
@@ -314,12 +317,12 @@ async fn get(common: &Common, args: GetArgs, screen: &mut Screen) -> Result<u8, 
     if screen.format != Format::Table {
         row["header"] = present::header(response.header.as_ref());
     }
-    screen.one(&row)?;
+    screen.print_object(&row)?;
     Ok(EXIT_DONE)
 }
 
-async fn list(common: &Common, args: ListArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let stderr = screen.remarks();
+async fn list(common: &GlobalArgs, args: ListArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let stderr = screen.stderr();
     let mut needs_hint = args.limit.is_none() && !args.ids_only && screen.format == Format::Table;
     let mut listing =
         Listing::new(&COLUMNS, args.limit.unwrap_or(0), screen).first_column_only(args.ids_only);

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use crate::device::FilterArgs;
 use crate::device_list::labels_text;
 use crate::failure::{EXIT_DONE, Failure};
-use crate::options::{Common, ReadArgs};
+use crate::options::{GlobalArgs, ReadArgs};
 use crate::present;
 use crate::progress::Progress;
 use crate::screen::{Format, Screen};
@@ -72,7 +72,7 @@ impl ExportFormat {
     }
 }
 
-pub async fn run(common: &Common, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let mut signals = Signals::new()?;
     tokio::select! {
         result = export(common, args, screen) => result,
@@ -81,7 +81,7 @@ pub async fn run(common: &Common, args: ExportArgs, screen: &mut Screen) -> Resu
     }
 }
 
-async fn export(common: &Common, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
+async fn export(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     let filter = args.filter.into_filter();
     let request = v1::ExportRequest {
@@ -120,7 +120,7 @@ async fn export(common: &Common, args: ExportArgs, screen: &mut Screen) -> Resul
         if encoder.bytes.len() >= WRITE_BYTES {
             encoder.flush_to(file.as_mut(), screen)?;
         }
-        progress.at(devices, screen);
+        progress.update(devices, screen);
     }
     encoder.finish();
     encoder.flush_to(file.as_mut(), screen)?;
@@ -128,12 +128,12 @@ async fn export(common: &Common, args: ExportArgs, screen: &mut Screen) -> Resul
     if let (Some(file), Some(path)) = (file, &out_path) {
         file.finish()?;
         let seconds = progress.seconds();
-        screen.say(&format!(
+        screen.print_text(&format!(
             "Exported {devices} devices at revision {revision} in {seconds:.1} s to {}.",
             path.display()
         ))?;
         if screen.format != Format::Table {
-            screen.one(&json!({
+            screen.print_object(&json!({
                 "devices": devices,
                 "revision": revision,
                 "file": path.display().to_string(),
@@ -270,7 +270,7 @@ impl ExportEncoder {
             Some(file) => {
                 file.file.write_all(&self.bytes).map_err(|e| Failure::file("write", &file.path, &e))?;
             }
-            None => screen.raw().write_all(&self.bytes)?,
+            None => screen.stdout().write_all(&self.bytes)?,
         }
         self.bytes.clear();
         Ok(())

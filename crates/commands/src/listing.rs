@@ -49,7 +49,7 @@ impl<'a> Listing<'a> {
         let rows = page.iter().take(limit).map(row);
         self.remaining -= page.len().min(limit) as u64;
         match self.screen.format {
-            Format::Jsonl => self.screen.list(self.columns, &rows.collect::<Vec<_>>()),
+            Format::Jsonl => self.screen.print_list(self.columns, &rows.collect::<Vec<_>>()),
             Format::Json => {
                 for row in rows {
                     let had_output = std::mem::replace(&mut self.has_output, true);
@@ -68,9 +68,9 @@ impl<'a> Listing<'a> {
         let rows = std::mem::take(&mut self.rows);
         self.has_output = true;
         if let Some(column) = self.columns.first().filter(|_| self.first_column_only) {
-            return rows.iter().try_for_each(|row| self.screen.say(&cell(row.pointer(column.1))));
+            return rows.iter().try_for_each(|row| self.screen.print_text(&cell(row.pointer(column.1))));
         }
-        self.screen.list(present::with_moves(self.columns, &rows), &rows)
+        self.screen.print_list(present::with_moves(self.columns, &rows), &rows)
     }
 
     /// Prints the buffered rows or closes the JSON array.
@@ -78,7 +78,7 @@ impl<'a> Listing<'a> {
         match self.screen.format {
             Format::Json if self.has_output => self.screen.close_array(),
             // An empty list still prints its brackets or headings.
-            Format::Json => self.screen.list(self.columns, &[]),
+            Format::Json => self.screen.print_list(self.columns, &[]),
             Format::Table if !self.has_output || !self.rows.is_empty() => self.print(),
             Format::Jsonl | Format::Table => Ok(()),
         }
@@ -93,7 +93,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::screen::Remarks;
+    use crate::screen::StderrHandle;
 
     const COLUMNS: [Column; 1] = [Column("N", "/n")];
 
@@ -111,7 +111,7 @@ mod tests {
             }
         }
         let buffer = OutputBuffer::default();
-        let mut screen = Screen::new(format, Box::new(buffer.clone()), Remarks::default());
+        let mut screen = Screen::new(format, Box::new(buffer.clone()), StderrHandle::default());
         let mut listing = Listing::new(&COLUMNS, 0, &mut screen);
         for rows in (0..count).collect::<Vec<_>>().chunks(3) {
             listing.add_page(rows, |n| json!({ "n": n, "labels": { "a": [] } })).unwrap();

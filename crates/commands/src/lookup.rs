@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use crate::device_list::{DeviceList, IdListArgs, Options, Purpose, Warnings};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::listing::Listing;
-use crate::options::{Common, ReadArgs};
+use crate::options::{GlobalArgs, ReadArgs};
 use crate::present;
 use crate::screen::{Column, Format, Screen};
 
@@ -54,18 +54,18 @@ const COLUMNS: [Column; 10] = [
     Column("MOVE PHASE", "/move/phase"),
 ];
 
-pub async fn run(common: &Common, args: LookupArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: LookupArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     if let ([id], false) = (args.ids.as_slice(), args.stdin) {
         let row = lookup_one(&client, &args, id, screen.format).await?;
         if screen.format == Format::Table {
             let rows = std::slice::from_ref(&row);
-            screen.list(present::with_moves(&COLUMNS, rows), rows)?;
+            screen.print_list(present::with_moves(&COLUMNS, rows), rows)?;
         } else {
-            screen.one(&row)?;
+            screen.print_object(&row)?;
             // A pipeline hides the exit code, and `jq -r .hub` would silently print `null`.
             if let (Value::Null, Some(status)) = (&row["hub"], row["status"].as_str()) {
-                screen.complain(&format!("no hub for device `{id}`: its status is {status}"));
+                screen.print_diagnostic(&format!("no hub for device `{id}`: its status is {status}"));
             }
         }
         return Ok(exit_code(std::slice::from_ref(&row)));
@@ -83,7 +83,7 @@ async fn lookup_all(
     look_up: impl AsyncFn(Vec<String>) -> Result<Vec<Value>, Failure>,
 ) -> Result<u8, Failure> {
     let mut code = EXIT_DONE;
-    let stderr = screen.remarks();
+    let stderr = screen.stderr();
     let mut listing = Listing::new(&COLUMNS, 0, screen);
     for ids in args.ids.chunks(BATCH_MAX) {
         let rows = look_up(ids.to_vec()).await?;

@@ -7,7 +7,7 @@ use berth_proto::token::ReadToken;
 use clap::Args;
 
 use crate::failure::{EXIT_UNAVAILABLE, Failure};
-use crate::screen::{Format, Remarks};
+use crate::screen::{Format, StderrHandle};
 use crate::{connect_notice, parse, present};
 
 /// Help heading of the global options.
@@ -15,8 +15,7 @@ const HEADING: &str = "Connection and output";
 
 /// Global options.
 #[derive(Debug, Clone, Args)]
-// RENAME Common=GlobalArgs
-pub struct Common {
+pub struct GlobalArgs {
     /// Comma-separated client addresses of one or more nodes
     #[arg(
         long,
@@ -69,16 +68,15 @@ pub struct Common {
     pub actor: Option<String>,
     /// Destination of progress messages.
     #[arg(skip)]
-    // RENAME remarks=stderr
-    pub remarks: Remarks,
+    pub stderr: StderrHandle,
 }
 
-impl Common {
+impl GlobalArgs {
     pub fn client(&self) -> Result<Client, Error> {
         let actor = self.actor.clone().unwrap_or_else(user);
         let options = berth_client::Options { deadline: self.timeout, actor, ..Default::default() };
         let client = Client::connect(&self.endpoints, options)?;
-        connect_notice::spawn(self.endpoints.clone(), self.timeout, self.remarks.clone());
+        connect_notice::spawn(self.endpoints.clone(), self.timeout, self.stderr.clone());
         Ok(client)
     }
 }

@@ -5,7 +5,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::failure::{EXIT_DONE, Failure};
-use crate::options::{Common, ReadArgs};
+use crate::options::{GlobalArgs, ReadArgs};
 use crate::parse;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
@@ -37,7 +37,7 @@ pub struct SuggestArgs {
     read: ReadArgs,
 }
 
-pub async fn capacity(common: &Common, args: CapacityArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn capacity(common: &GlobalArgs, args: CapacityArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let mut request = v1::GetCapacityRequest {
         stamp: args.stamp.unwrap_or_default(),
         consistency: Some(args.read.consistency),
@@ -55,14 +55,14 @@ pub async fn capacity(common: &Common, args: CapacityArgs, screen: &mut Screen) 
         request.page_token = page.next_page_token;
     };
     if screen.format != Format::Table {
-        screen.one(&json!({
+        screen.print_object(&json!({
             "stamps": stamps,
             "hubs": hubs,
             "header": present::header(response.header.as_ref()),
         }))?;
         return Ok(EXIT_DONE);
     }
-    screen.list(
+    screen.print_list(
         &[
             Column("STAMP", "/name"),
             Column("STATE", "/state"),
@@ -77,8 +77,8 @@ pub async fn capacity(common: &Common, args: CapacityArgs, screen: &mut Screen) 
         ],
         &stamps,
     )?;
-    screen.say("")?;
-    screen.list(
+    screen.print_text("")?;
+    screen.print_list(
         &[
             Column("HUB", "/name"),
             Column("STAMP", "/stamp"),
@@ -114,7 +114,7 @@ fn usage(usage: &v1::Usage) -> Value {
     row
 }
 
-pub async fn suggest(common: &Common, args: SuggestArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn suggest(common: &GlobalArgs, args: SuggestArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     let labels = args.labels;
     let request = v1::SuggestPlacementRequest {
@@ -134,11 +134,11 @@ pub async fn suggest(common: &Common, args: SuggestArgs, screen: &mut Screen) ->
             Column("OVER SOFT LIMIT", "/over_soft"),
         ];
         if !placements.is_empty() {
-            screen.list(&columns, &placements)?;
+            screen.print_list(&columns, &placements)?;
         }
     } else {
         let header = present::header(response.header.as_ref());
-        screen.one(&json!({ "placements": placements, "header": header }))?;
+        screen.print_object(&json!({ "placements": placements, "header": header }))?;
     }
     if placements.is_empty() {
         if let Some(missing) = missing_labels(&client, &labels).await? {

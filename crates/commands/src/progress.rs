@@ -45,8 +45,7 @@ impl Progress {
     }
 
     /// Reports the count so far. This is cheap enough to call for every item.
-    // RENAME at=update
-    pub fn at(&mut self, done: u64, screen: &mut Screen) {
+    pub fn update(&mut self, done: u64, screen: &mut Screen) {
         self.update_with_suffix(done, "", screen);
     }
 
@@ -66,7 +65,7 @@ impl Progress {
             });
             bar.set_message(line);
         } else if self.throttle.allow(now, screen.format) {
-            screen.remark(&line);
+            screen.print_note(&line);
         }
     }
 
@@ -136,8 +135,8 @@ impl ProgressMeter {
         };
         match self.per_second() {
             // Azure's quotas can allow less than one item per second.
-            Some(rate) if rate > 0.0 && rate < 1.0 => line += &format!(", {}/min", whole(rate * 60.0)),
-            Some(rate) => line += &format!(", {}/s", whole(rate)),
+            Some(rate) if rate > 0.0 && rate < 1.0 => line += &format!(", {}/min", round_rate(rate * 60.0)),
+            Some(rate) => line += &format!(", {}/s", round_rate(rate)),
             None => {}
         }
         if let Some(left) = self.reported_time_left.or(self.time_left()).filter(|left| !left.is_zero()) {
@@ -180,8 +179,7 @@ pub(crate) fn format_seconds(seconds: u64) -> String {
 }
 
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-// RENAME whole=round_rate
-pub fn whole(rate: f64) -> u64 {
+pub fn round_rate(rate: f64) -> u64 {
     // A rate is never negative, and `as` saturates.
     rate.round() as u64
 }

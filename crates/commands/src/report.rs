@@ -5,7 +5,7 @@ use clap::{Args, ValueEnum};
 use serde_json::Value;
 
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
 
@@ -48,7 +48,7 @@ const COLUMNS: [Column; 7] = [
     Column("PROBLEM", "/problem"),
 ];
 
-pub async fn run(common: &Common, args: ReportArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: ReportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let observation = match args.observed {
         Observation::Ok => v1::HubObservation::Ok,
         Observation::NotFound => v1::HubObservation::NotFound,
@@ -64,9 +64,9 @@ pub async fn run(common: &Common, args: ReportArgs, screen: &mut Screen) -> Resu
     let response = common.client()?.report(request).await?;
     let row = response_row(&args.id, &response)?;
     if screen.format == Format::Table {
-        screen.list(&COLUMNS, std::slice::from_ref(&row))?;
+        screen.print_list(&COLUMNS, std::slice::from_ref(&row))?;
     } else {
-        screen.one(&row)?;
+        screen.print_object(&row)?;
     }
     Ok(match (&row["hub"], row["status"].as_str()) {
         (Value::Null, Some("UNKNOWN")) => EXIT_NOT_FOUND,

@@ -25,10 +25,9 @@ pub struct Column(pub &'static str, pub &'static str);
 
 /// A shared handle to the command's stderr, which background tasks can also use.
 #[derive(Clone)]
-// RENAME Remarks=StderrHandle
-pub struct Remarks(Arc<Mutex<Box<dyn Write + Send>>>);
+pub struct StderrHandle(Arc<Mutex<Box<dyn Write + Send>>>);
 
-impl Remarks {
+impl StderrHandle {
     pub fn new(stream: Box<dyn Write + Send>) -> Self {
         Self(Arc::new(Mutex::new(stream)))
     }
@@ -39,13 +38,13 @@ impl Remarks {
     }
 }
 
-impl Default for Remarks {
+impl Default for StderrHandle {
     fn default() -> Self {
         Self::new(Box::new(io::stderr()))
     }
 }
 
-impl fmt::Debug for Remarks {
+impl fmt::Debug for StderrHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("StderrHandle")
     }
@@ -55,12 +54,12 @@ impl fmt::Debug for Remarks {
 pub struct Screen {
     pub format: Format,
     out: BufWriter<Box<dyn Write + Send>>,
-    err: Remarks,
+    err: StderrHandle,
     attached: serde_json::Map<String, Value>,
 }
 
 impl Screen {
-    pub fn new(format: Format, out: Box<dyn Write + Send>, err: Remarks) -> Self {
+    pub fn new(format: Format, out: Box<dyn Write + Send>, err: StderrHandle) -> Self {
         Self { format, out: BufWriter::new(out), err, attached: serde_json::Map::new() }
     }
 
@@ -70,8 +69,7 @@ impl Screen {
     }
 
     /// Prints rows as a table, a JSON array or JSON lines.
-    // RENAME list=print_list
-    pub fn list(&mut self, columns: &[Column], rows: &[Value]) -> io::Result<()> {
+    pub fn print_list(&mut self, columns: &[Column], rows: &[Value]) -> io::Result<()> {
         match self.format {
             Format::Json => {
                 serde_json::to_writer_pretty(&mut self.out, rows)?;
@@ -104,8 +102,7 @@ impl Screen {
     }
 
     /// Prints an object as JSON, or as one field per line in table mode.
-    // RENAME one=print_object
-    pub fn one(&mut self, object: &Value) -> io::Result<()> {
+    pub fn print_object(&mut self, object: &Value) -> io::Result<()> {
         match (self.format, object.as_object()) {
             (Format::Table, Some(fields)) => {
                 let width = fields.keys().map(String::len).max().unwrap_or(0);
@@ -121,7 +118,7 @@ impl Screen {
             (_, Some(fields)) if !self.attached.is_empty() => {
                 let mut fields = fields.clone();
                 fields.append(&mut self.attached);
-                self.one(&fields.into())
+                self.print_object(&fields.into())
             }
             (Format::Jsonl, _) => self.print_json_lines(std::slice::from_ref(object)),
             _ => {
@@ -132,8 +129,7 @@ impl Screen {
     }
 
     /// Prints a line on stdout, in table mode only.
-    // RENAME say=print_text
-    pub fn say(&mut self, line: &str) -> io::Result<()> {
+    pub fn print_text(&mut self, line: &str) -> io::Result<()> {
         match self.format {
             Format::Table => writeln!(self.out, "{line}"),
             _ => Ok(()),
@@ -149,26 +145,22 @@ impl Screen {
     }
 
     /// Returns stdout, for output that has its own format.
-    // RENAME raw=stdout
-    pub fn raw(&mut self) -> &mut impl Write {
+    pub fn stdout(&mut self) -> &mut impl Write {
         &mut self.out
     }
 
-    // RENAME remarks=stderr
-    pub fn remarks(&self) -> Remarks {
+    pub fn stderr(&self) -> StderrHandle {
         self.err.clone()
     }
 
     /// Prints a line on stderr.
-    // RENAME remark=print_note
-    pub fn remark(&mut self, line: &str) {
+    pub fn print_note(&mut self, line: &str) {
         self.err.line(line);
     }
 
     /// Prints an error or warning on stderr, after the program name.
-    // RENAME complain=print_diagnostic
-    pub fn complain(&mut self, message: &str) {
-        self.remark(&format!("berth: {message}"));
+    pub fn print_diagnostic(&mut self, message: &str) {
+        self.print_note(&format!("berth: {message}"));
     }
 
     pub fn flush(&mut self) -> io::Result<()> {
@@ -229,7 +221,8 @@ mod tests {
 
     fn printed(format: Format, print: impl FnOnce(&mut Screen)) -> String {
         let buffer = OutputBuffer::default();
-        let mut screen = Screen::new(format, Box::new(buffer.clone()), Remarks::new(Box::new(io::sink())));
+        let mut screen =
+            Screen::new(format, Box::new(buffer.clone()), StderrHandle::new(Box::new(io::sink())));
         print(&mut screen);
         screen.flush().unwrap();
         drop(screen);
@@ -241,27 +234,30 @@ mod tests {
         let columns = [Column("NAME", "/name"), Column("DEVICES", "/use/devices")];
         let rows = [json!({"name": "a", "use": {"devices": 7}}), json!({"name": "bb"})];
         assert_eq!(
-            printed(Format::Table, |s| s.list(&columns, &rows).unwrap()),
+            printed(Format::Table, |s| s.print_list(&columns, &rows).unwrap()),
             " NAME  DEVICES\n a     7\n bb\n"
         );
         assert_eq!(
-            printed(Format::Jsonl, |s| s.list(&columns, &rows).unwrap()),
+            printed(Format::Jsonl, |s| s.print_list(&columns, &rows).unwrap()),
             "{\"name\":\"a\",\"use\":{\"devices\":7}}\n{\"name\":\"bb\"}\n"
         );
         let array: Value =
-            serde_json::from_str(&printed(Format::Json, |s| s.list(&columns, &rows).unwrap())).unwrap();
+            serde_json::from_str(&printed(Format::Json, |s| s.print_list(&columns, &rows).unwrap())).unwrap();
         assert_eq!(array, json!(rows));
     }
 
     #[test]
     fn text_is_omitted_from_json_output() {
-        assert_eq!(printed(Format::Json, |s| s.say("hello").unwrap()), "");
-        assert_eq!(printed(Format::Table, |s| s.say("hello").unwrap()), "hello\n");
+        assert_eq!(printed(Format::Json, |s| s.print_text("hello").unwrap()), "");
+        assert_eq!(printed(Format::Table, |s| s.print_text("hello").unwrap()), "hello\n");
     }
 
     #[test]
     fn object_renders_one_field_per_line() {
         let object = json!({"hub": "h", "labels": {"ring": "1"}});
-        assert_eq!(printed(Format::Table, |s| s.one(&object).unwrap()), "hub     h\nlabels  ring=1\n");
+        assert_eq!(
+            printed(Format::Table, |s| s.print_object(&object).unwrap()),
+            "hub     h\nlabels  ring=1\n"
+        );
     }
 }

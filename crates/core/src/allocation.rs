@@ -4,10 +4,11 @@
 //! caller must commit before it responds to DPS.
 
 use crate::placement::{PlacementRequest, suggest};
-use crate::reconcile::{Drift, DriftClass, Side};
+use crate::reconcile::{Drift, DriftClass, DriftSide};
 use crate::{
-    Assign, DeviceId, EvidenceSource, HubName, HubNo, Labels, Mapping, MemberEvent, MemberNotes,
-    MigrationStep, Origin, Precondition, Registration, RegistrationId, Scope, ScopeName, Status, Verb, View,
+    Assign, DeviceId, EvidenceSource, HubName, HubNo, Labels, Mapping, MemberEvent, MemberUpdate,
+    MigrationAction, MigrationStep, Origin, Precondition, Registration, RegistrationId, Scope, ScopeName,
+    Status, View,
 };
 
 /// Maximum linked hubs in a request. This is twice the documented DPS limit of 50, in case Azure raises it.
@@ -31,11 +32,9 @@ pub struct AllocationRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Allocation {
     /// The device is on this hub, or is migrating to it.
-    // RENAME Held=Existing
-    Held { device: DeviceId, hub: HubName },
+    Existing { device: DeviceId, hub: HubName },
     /// The enrollment allows no hub that the directory wants for the device, so the device keeps its current hub.
-    // RENAME Stays=KeepCurrent
-    Stays {
+    KeepCurrent {
         device: DeviceId,
         /// The directory's hub if the enrollment allows it, otherwise the hub that DPS assigned previously.
         hub: HubName,
@@ -43,13 +42,11 @@ pub enum Allocation {
     },
     /// Commit `step`, then call [`allocate`] again. A member must be marked as instructed before DPS receives
     /// its target, so that a rollback knows the device may be there.
-    // RENAME Tell=Instruct
-    Tell {
+    Instruct {
         step: Box<MigrationStep>,
         /// The device's current hub, if its enrollment allows it. Used when the node is too busy to commit
         /// `step`.
-        // RENAME meanwhile=fallback
-        meanwhile: Option<HubName>,
+        fallback: Option<HubName>,
     },
     /// Commit `assign`, then respond with `hub`. If its precondition fails, a concurrent request won: call
     /// [`allocate`] again.
@@ -57,8 +54,7 @@ pub enum Allocation {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-// RENAME NoAllocation=AllocationError
-pub enum NoAllocation {
+pub enum AllocationError {
     #[error("scope `{0}` is not known; add it to the topology, or correct it in the webhook's URL")]
     ScopeUnknown(ScopeName),
     #[error(
@@ -78,18 +74,17 @@ pub enum NoAllocation {
         "none of the linked hubs accepts device `{device}`: each is full, cordoned, or in a stamp without \
          the requested labels; raise a capacity, or uncordon one"
     )]
-    // RENAME NoRoom=NoCapacity
-    NoRoom { device: DeviceId },
+    NoCapacity { device: DeviceId },
 }
 
-impl NoAllocation {
+impl AllocationError {
     /// Returns the device and its drift, if the error shows a mismatch with Azure.
     pub fn drift(&self) -> Option<(&DeviceId, &Drift)> {
         match self {
             Self::HubsUnknown { device, drift, .. }
             | Self::HubNotLinked { device, drift, .. }
             | Self::Duplicate { device, drift } => Some((device, drift)),
-            Self::ScopeUnknown(_) | Self::NoRoom { .. } => None,
+            Self::ScopeUnknown(_) | Self::NoCapacity { .. } => None,
         }
     }
 }
@@ -98,10 +93,10 @@ impl NoAllocation {
 const ERROR_HUBS_MAX: usize = 4;
 
 /// Chooses a hub for the registering device.
-pub fn allocate(view: &impl View, request: &AllocationRequest) -> Result<Allocation, NoAllocation> {
+pub fn allocate(view: &impl View, request: &AllocationRequest) -> Result<Allocation, AllocationError> {
     let request = &view.topology().canonical_request(request);
     let Some(scope) = view.topology().scope_named(&request.scope) else {
-        return Err(NoAllocation::ScopeUnknown(request.scope.clone()));
+        return Err(AllocationError::ScopeUnknown(request.scope.clone()));
     };
     let allocator = Allocator { view, request, scope };
     if let Some(device) = view.registration(scope.no, &request.registration) {
@@ -131,7 +126,10 @@ pub fn allocate(view: &impl View, request: &AllocationRequest) -> Result<Allocat
 
 /// Like [`allocate`], but finds a known device by its device ID alone. The caller has verified the
 /// registration ID, which the directory may not store yet.
-pub fn allocate_verified(view: &impl View, request: &AllocationRequest) -> Result<Allocation, NoAllocation> {
+pub fn allocate_verified(
+    view: &impl View,
+    request: &AllocationRequest,
+) -> Result<Allocation, AllocationError> {
     if let Some(scope) = view.topology().scope_named(&request.scope)
         && let Some(device) = &request.device
         && let Some(mapping) = view.device(device).filter(|mapping| mapping.scope == Some(scope.no))
@@ -149,7 +147,7 @@ struct Allocator<'a, V> {
 }
 
 impl<V: View> Allocator<'_, V> {
-    fn allocate_existing(&self, device: DeviceId, mapping: &Mapping) -> Result<Allocation, NoAllocation> {
+    fn allocate_existing(&self, device: DeviceId, mapping: &Mapping) -> Result<Allocation, AllocationError> {
         let name = |no| self.view.topology().hub(no).map(|hub| hub.name.clone());
         let is_linked = |hub: &HubName| self.request.linked_hubs.contains(hub);
         let destination = self.view.migrations().hub_to_register_at(mapping);
@@ -158,16 +156,16 @@ impl<V: View> Allocator<'_, V> {
             return Ok(match self.instruct_step(&device, mapping, destination) {
                 Some(step) => {
                     let fallback = mapping.hub.and_then(name).filter(is_linked);
-                    Allocation::Tell { step: Box::new(step), meanwhile: fallback }
+                    Allocation::Instruct { step: Box::new(step), fallback }
                 }
-                None => Allocation::Held { device, hub },
+                None => Allocation::Existing { device, hub },
             });
         }
         let mut drift = self.build_drift(DriftClass::HubNotLinked, Some(mapping));
         drift.ours.hub = Some(hub.clone());
         match mapping.hub.and_then(name).filter(is_linked).or_else(|| self.current_hub()) {
-            Some(hub) => Ok(Allocation::Stays { device, hub, drift }),
-            None => Err(NoAllocation::HubNotLinked { device, hub, drift }),
+            Some(hub) => Ok(Allocation::KeepCurrent { device, hub, drift }),
+            None => Err(AllocationError::HubNotLinked { device, hub, drift }),
         }
     }
 
@@ -178,7 +176,7 @@ impl<V: View> Allocator<'_, V> {
     }
 
     /// Places a device that has no hub in the directory. If no hub accepts it, it stays on its current one.
-    fn place(&self, device: DeviceId, mapping: Option<&Mapping>) -> Result<Allocation, NoAllocation> {
+    fn place(&self, device: DeviceId, mapping: Option<&Mapping>) -> Result<Allocation, AllocationError> {
         self.choose_hub(device.clone(), mapping).or_else(|error| {
             let hub = self.current_hub().ok_or(error)?;
             let class = match self.view.topology().hub_named(&hub) {
@@ -186,7 +184,7 @@ impl<V: View> Allocator<'_, V> {
                 Some(known) if self.scope.linked_hubs.contains(&known.no) => DriftClass::WrongHub,
                 Some(_) => DriftClass::HubNotLinked,
             };
-            Ok(Allocation::Stays { device, hub, drift: self.build_drift(class, mapping) })
+            Ok(Allocation::KeepCurrent { device, hub, drift: self.build_drift(class, mapping) })
         })
     }
 
@@ -198,16 +196,21 @@ impl<V: View> Allocator<'_, V> {
         mapping: &Mapping,
         destination: Option<HubNo>,
     ) -> Option<MigrationStep> {
-        let member = mapping.member.filter(|member| !member.is_told && destination == Some(member.target))?;
+        let member =
+            mapping.member.filter(|member| !member.is_instructed && destination == Some(member.target))?;
         if mapping.hub == destination {
             return None;
         }
         let members = vec![(device.clone(), mapping.epoch)];
-        let notes = MemberNotes { event: MemberEvent::Told, evidence: EvidenceSource::Hook, members };
-        Some(MigrationStep { migration: member.migration, expected: None, verb: Verb::Note(notes) })
+        let notes = MemberUpdate { event: MemberEvent::Instructed, evidence: EvidenceSource::Hook, members };
+        Some(MigrationStep {
+            migration: member.migration,
+            expected: None,
+            action: MigrationAction::UpdateMembers(notes),
+        })
     }
 
-    fn choose_hub(&self, device: DeviceId, mapping: Option<&Mapping>) -> Result<Allocation, NoAllocation> {
+    fn choose_hub(&self, device: DeviceId, mapping: Option<&Mapping>) -> Result<Allocation, AllocationError> {
         let request = self.request;
         let topology = self.view.topology();
         let linked: Vec<HubNo> = request
@@ -221,7 +224,7 @@ impl<V: View> Allocator<'_, V> {
             let hubs: Vec<&str> =
                 request.linked_hubs.iter().take(ERROR_HUBS_MAX).map(HubName::as_str).collect();
             let drift = self.build_drift(DriftClass::HubUnknown, mapping);
-            return Err(NoAllocation::HubsUnknown { device, hubs: hubs.join(", "), drift });
+            return Err(AllocationError::HubsUnknown { device, hubs: hubs.join(", "), drift });
         }
         let placement = PlacementRequest {
             seats: 1,
@@ -238,7 +241,7 @@ impl<V: View> Allocator<'_, V> {
         let current_if_eligible =
             current.filter(|no| best == current || candidates.any(|candidate| candidate == *no));
         let Some(hub) = current_if_eligible.or(best).and_then(|no| topology.hub(no)) else {
-            return Err(NoAllocation::NoRoom { device });
+            return Err(AllocationError::NoCapacity { device });
         };
         let has_registration = mapping.is_some_and(|m| m.registration != Registration::None);
         let assign = Assign {
@@ -256,16 +259,16 @@ impl<V: View> Allocator<'_, V> {
         Ok(Allocation::Place { hub: hub.name.clone(), assign: Box::new(assign) })
     }
 
-    fn duplicate_error(&self, device: DeviceId, mapping: &Mapping) -> NoAllocation {
-        NoAllocation::Duplicate { device, drift: self.build_drift(DriftClass::Duplicate, Some(mapping)) }
+    fn duplicate_error(&self, device: DeviceId, mapping: &Mapping) -> AllocationError {
+        AllocationError::Duplicate { device, drift: self.build_drift(DriftClass::Duplicate, Some(mapping)) }
     }
 
     fn build_drift(&self, class: DriftClass, mapping: Option<&Mapping>) -> Box<Drift> {
         let hub = mapping.and_then(|m| m.hub).and_then(|no| self.view.topology().hub(no));
-        let ours = Side { hub: hub.map(|hub| hub.name.clone()), status: mapping.map(|m| m.status) };
+        let ours = DriftSide { hub: hub.map(|hub| hub.name.clone()), status: mapping.map(|m| m.status) };
         // Azure's side is the current hub, or else the first linked hub.
         let hub = self.request.current_hub.as_ref().or(self.request.linked_hubs.first());
-        let theirs = Side { hub: hub.cloned(), status: Some(Status::Enrolling) };
+        let theirs = DriftSide { hub: hub.cloned(), status: Some(Status::Enrolling) };
         Box::new(Drift { class, ours, theirs })
     }
 }

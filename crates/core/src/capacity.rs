@@ -3,8 +3,7 @@
 use crate::{Capacity, Cost, Hub, Seats, Stamp, View};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME PlaceReport=CapacityReport
-pub struct PlaceReport {
+pub struct CapacityReport {
     pub seats: Seats,
     pub capacity: Capacity,
     /// Free capacity below the hard limit. `None` means unlimited.
@@ -17,20 +16,20 @@ pub struct PlaceReport {
     pub cost_per_device_micros: Option<u64>,
 }
 
-pub fn stamp_report(view: &impl View, stamp: &Stamp) -> PlaceReport {
+pub fn stamp_report(view: &impl View, stamp: &Stamp) -> CapacityReport {
     let seats = view.stamp_seats(stamp.no);
     report(seats, stamp.capacity, stamp.cost.fixed_micros, &stamp.cost)
 }
 
 /// A hub's cost covers only its devices. The fixed cost belongs to the stamp.
-pub fn hub_report(view: &impl View, hub: &Hub) -> PlaceReport {
+pub fn hub_report(view: &impl View, hub: &Hub) -> CapacityReport {
     let cost = view.topology().stamp(hub.stamp).map(|s| s.cost.clone()).unwrap_or_default();
     report(view.hub_seats(hub.no), hub.capacity, 0, &cost)
 }
 
-fn report(seats: Seats, capacity: Capacity, fixed_micros: u64, cost: &Cost) -> PlaceReport {
+fn report(seats: Seats, capacity: Capacity, fixed_micros: u64, cost: &Cost) -> CapacityReport {
     let cost_micros = fixed_micros.saturating_add(cost.per_device_micros.saturating_mul(seats.devices));
-    PlaceReport {
+    CapacityReport {
         seats,
         capacity,
         headroom: capacity.headroom(seats.taken()),

@@ -1,6 +1,6 @@
 //! The commands in the replicated log.
 
-use crate::migration::{MigrationSpec, TrafficNote};
+use crate::migration::{MigrationSpec, TrafficUpdate};
 use crate::topology::edit::TopologyEdit;
 use crate::{
     ChunkNo, DeviceId, Epoch, EvidenceSource, HubName, Labels, MigrationNo, Origin, RegistrationId,
@@ -91,16 +91,13 @@ pub struct MigrationStep {
     pub migration: MigrationNo,
     /// If set, the migration must be at this revision.
     pub expected: Option<Revision>,
-    // RENAME verb=action
-    pub verb: Verb,
+    pub action: MigrationAction,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Verb=MigrationAction
-pub enum Verb {
+pub enum MigrationAction {
     /// Enters `STAGING`. If the migration has a selector, the leader then selects the members.
-    // RENAME Open=BeginStaging
-    Open,
+    BeginStaging,
     /// Adds members and reserves capacity for them.
     Stage(StageChunk),
     /// Ends staging and fixes the member list.
@@ -128,8 +125,7 @@ pub enum Verb {
         stragglers_max: u64,
     },
     /// Records the outcomes of a chunk's members and clears their membership.
-    // RENAME Fold=Finalize
-    Fold {
+    Finalize {
         /// Must be the first chunk that is not finalized.
         chunk: ChunkNo,
         /// During a rollback, also finalize members that have not returned.
@@ -139,10 +135,9 @@ pub enum Verb {
     Finish,
     /// Deletes the last chunk of an ended migration, or the migration itself if no chunk remains.
     Forget,
-    // RENAME Note=UpdateMembers
-    Note(MemberNotes),
+    UpdateMembers(MemberUpdate),
     /// Records the progress of a Traffic Manager step.
-    Traffic(TrafficNote),
+    Traffic(TrafficUpdate),
     /// Adds the proposal's reason to the history.
     Remark,
 }
@@ -160,8 +155,7 @@ pub struct StageChunk {
 
 /// Records one event for many members. Devices that left the migration or changed epoch are skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME MemberNotes=MemberUpdate
-pub struct MemberNotes {
+pub struct MemberUpdate {
     pub event: MemberEvent,
     pub evidence: EvidenceSource,
     /// Up to [`BATCH_DEVICES_MAX`] members, each with its expected epoch.
@@ -172,25 +166,22 @@ pub struct MemberNotes {
 #[repr(u8)]
 pub enum MemberEvent {
     /// Berth is about to point the enrollment at the target.
-    // RENAME Told=Instructed
-    Told = 0,
+    Instructed = 0,
     /// The enrollment points at the source again, or was never updated.
-    // RENAME Untold=Uninstructed
-    Untold = 1,
+    Uninstructed = 1,
     /// The device registered at the target.
     Arrived = 2,
     /// The device registered at the source again.
     Returned = 3,
     /// Azure confirms the mapped hub.
-    // RENAME Agreed=Settled
-    Agreed = 4,
+    Settled = 4,
     /// The device is registered at its mapped hub, but its status was not `ASSIGNED`.
     Online = 5,
 }
 
 impl MemberEvent {
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Told, Self::Untold, Self::Arrived, Self::Returned, Self::Agreed, Self::Online]
+        [Self::Instructed, Self::Uninstructed, Self::Arrived, Self::Returned, Self::Settled, Self::Online]
             .into_iter()
             .find(|event| *event as u8 == byte)
     }

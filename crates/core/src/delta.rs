@@ -13,8 +13,7 @@ pub enum Decision {
     /// A retry, with its first outcome. The state and the revision do not change.
     Repeated(Outcome),
     /// The state and the revision do not change.
-    // RENAME Refused=Rejected
-    Refused(Rejection),
+    Rejected(Rejection),
 }
 
 /// The writes of one revision, in a deterministic order.
@@ -38,6 +37,5 @@ pub struct Delta {
     pub migrations: Vec<MigrationChange>,
     pub reply: Option<(RequestId, Reply)>,
     /// The reply to evict.
-    // RENAME forget=evicted_reply
-    pub forget: Option<RequestId>,
+    pub evicted_reply: Option<RequestId>,
 }

@@ -223,8 +223,7 @@ impl ArmName {
 }
 
 impl RegistrationId {
-    // RENAME folded=to_lowercase
-    pub fn folded(&self) -> String {
+    pub fn to_lowercase(&self) -> String {
         self.0.to_ascii_lowercase()
     }
 

@@ -29,8 +29,8 @@ mod topology;
 mod view;
 
 pub use command::{
-    Assign, BATCH_DEVICES_MAX, Command, Learn, MemberEvent, MemberNotes, MigrationStep, Precondition,
-    Proposal, Remove, StageChunk, Verb,
+    Assign, BATCH_DEVICES_MAX, Command, Learn, MemberEvent, MemberUpdate, MigrationAction, MigrationStep,
+    Precondition, Proposal, Remove, StageChunk,
 };
 pub use decide::{decide, misplaced_secret};
 pub use delta::{Decision, Delta};
@@ -45,11 +45,11 @@ pub use outcome::{
     DiffAction, DiffEntry, FieldChange, ItemRejection, ObjectKind, Outcome, Rejection, Reply, SoftLimit,
 };
 pub use topology::edit::{
-    Expect, HubPatch, ObjectPatch, ObjectRef, RoutePatch, ScopePatch, StampPatch, TopologyEdit,
+    HubPatch, ObjectPatch, ObjectPrecondition, ObjectRef, RoutePatch, ScopePatch, StampPatch, TopologyEdit,
 };
 pub use topology::hosts::HubEndpoint;
 pub use topology::{
     Capacity, CapacityError, Cost, Hub, PlaceState, RepairRule, Route, Scope, Stamp, Tier, Topology,
     TopologyChange,
 };
-pub use view::{DEVICE_TWINS_MAX, FEATURE_LEVEL, REPLIES_MAX, REQUEST_ID_AHEAD_MS_MAX, Seats, View};
+pub use view::{CASE_VARIANTS_MAX, FEATURE_LEVEL, REPLIES_MAX, REQUEST_ID_AHEAD_MS_MAX, Seats, View};

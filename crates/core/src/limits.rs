@@ -69,7 +69,7 @@ impl QuotaConfig {
 
     /// Returns the registry operation limit of a hub, per minute.
     pub fn hub_registry(&self, hub: &Hub) -> u64 {
-        registry_of_hub(hub).saturating_mul(self.hub_factor(hub))
+        hub_registry_limit(hub).saturating_mul(self.hub_factor(hub))
     }
 
     fn dps_limit(&self, limits: &BTreeMap<ScopeName, u32>, scope: &Scope, documented: u64) -> u64 {
@@ -79,8 +79,7 @@ impl QuotaConfig {
 }
 
 /// Returns the registry operations per minute of one hub unit. An unknown tier counts as the lowest.
-// RENAME registry_of_unit=unit_registry_limit
-pub fn registry_of_unit(hub: &Hub) -> u64 {
+pub fn unit_registry_limit(hub: &Hub) -> u64 {
     match hub.tier {
         Tier::B3 | Tier::S3 => REGISTRY_OPERATIONS_PER_MINUTE_TIER_3,
         _ => REGISTRY_OPERATIONS_PER_MINUTE,
@@ -88,15 +87,13 @@ pub fn registry_of_unit(hub: &Hub) -> u64 {
 }
 
 /// Returns a hub's registry operations per minute.
-// RENAME registry_of_hub=hub_registry_limit
-pub fn registry_of_hub(hub: &Hub) -> u64 {
-    registry_of_unit(hub) * units_of_hub(hub)
+pub fn hub_registry_limit(hub: &Hub) -> u64 {
+    unit_registry_limit(hub) * hub_units(hub)
 }
 
 /// Returns a hub's new connections per second. An unknown tier counts as the lowest.
-// RENAME connections_of_hub=hub_connection_limit
-pub fn connections_of_hub(hub: &Hub) -> u64 {
-    let units = units_of_hub(hub);
+pub fn hub_connection_limit(hub: &Hub) -> u64 {
+    let units = hub_units(hub);
     match hub.tier {
         Tier::B3 | Tier::S3 => CONNECTIONS_PER_SECOND_TIER_3 * units,
         Tier::B2 | Tier::S2 => CONNECTIONS_PER_SECOND_TIER_2 * units,
@@ -107,8 +104,7 @@ pub fn connections_of_hub(hub: &Hub) -> u64 {
 }
 
 /// Returns a hub's units, or 1 if they are not configured.
-// RENAME units_of_hub=hub_units
-pub fn units_of_hub(hub: &Hub) -> u64 {
+pub fn hub_units(hub: &Hub) -> u64 {
     u64::from(hub.units.max(1))
 }
 
@@ -139,7 +135,11 @@ mod tests {
             (Tier::B3, 1, 5_000, 6_000),
         ] {
             let hub = hub(tier, units);
-            assert_eq!((registry_of_hub(&hub), connections_of_hub(&hub)), (registry, connections), "{tier}");
+            assert_eq!(
+                (hub_registry_limit(&hub), hub_connection_limit(&hub)),
+                (registry, connections),
+                "{tier}"
+            );
         }
     }
 }

@@ -70,8 +70,7 @@ from_byte!(EvidenceSource: Import = 0, Dps = 1, Gateway = 2, Hook = 3, Operator 
 
 impl EvidenceSource {
     /// Returns true if the source observes where a device is, and does not decide where it belongs.
-    // RENAME observes=is_observer
-    pub fn observes(self) -> bool {
+    pub fn is_observer(self) -> bool {
         matches!(self, Self::Dps | Self::Gateway)
     }
 }
@@ -102,8 +101,7 @@ impl Registration {
     }
 
     /// Returns the registration ID of `device`, which must own this value.
-    // RENAME of=resolve
-    pub fn of(&self, device: &DeviceId) -> Option<RegistrationId> {
+    pub fn resolve(&self, device: &DeviceId) -> Option<RegistrationId> {
         match self {
             Self::None => None,
             Self::SameAsDevice => device.as_registration(),

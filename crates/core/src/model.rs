@@ -31,8 +31,7 @@ pub struct Model {
     pub label_set_devices: BTreeMap<LabelSetNo, u64>,
     pub replies: BTreeMap<RequestId, Reply>,
     /// The newest timestamp among evicted request IDs.
-    // RENAME forgotten_until=evicted_until
-    pub forgotten_until: Option<Timestamp>,
+    pub evicted_until: Option<Timestamp>,
     pub replies_max: u64,
     pub feature_level: u32,
     empty: Labels,
@@ -62,7 +61,7 @@ impl Model {
             label_sets: BTreeMap::new(),
             label_set_devices: BTreeMap::new(),
             replies: BTreeMap::new(),
-            forgotten_until: None,
+            evicted_until: None,
             replies_max,
             empty: Labels::default(),
         }
@@ -78,7 +77,7 @@ impl Model {
                 Ok(outcome)
             }
             Decision::Repeated(outcome) => Ok(outcome),
-            Decision::Refused(rejection) => Err(rejection),
+            Decision::Rejected(rejection) => Err(rejection),
         }
     }
 
@@ -87,7 +86,7 @@ impl Model {
             put(&mut self.devices, id.clone(), mapping.clone());
         }
         for (scope, id, device) in &delta.registrations {
-            put(&mut self.registrations, (*scope, id.folded()), device.clone());
+            put(&mut self.registrations, (*scope, id.to_lowercase()), device.clone());
         }
         delta.hub_devices.iter().for_each(|&(no, change)| add(&mut self.hub_devices, no, change));
         delta.hub_reserved.iter().for_each(|&(no, change)| add(&mut self.hub_reserved, no, change));
@@ -109,9 +108,9 @@ impl Model {
                 _ => self.migrations.apply(change),
             }
         }
-        if let Some(id) = delta.forget {
+        if let Some(id) = delta.evicted_reply {
             self.replies.remove(&id);
-            self.forgotten_until = self.forgotten_until.max(Some(id.time()));
+            self.evicted_until = self.evicted_until.max(Some(id.time()));
         }
         if let Some((id, reply)) = &delta.reply {
             self.replies.insert(*id, reply.clone());
@@ -143,17 +142,17 @@ impl View for Model {
         let row = self.devices.get(id)?.clone();
         let wave = row.member.and_then(|m| self.migrations.get(m.migration)?.wave(m.wave));
         Some(match wave {
-            Some(wave) => row.in_force(&wave.state),
+            Some(wave) => row.effective(&wave.state),
             None => row,
         })
     }
 
-    fn device_twins(&self, id: &DeviceId) -> usize {
+    fn case_variant_count(&self, id: &DeviceId) -> usize {
         self.devices.keys().filter(|device| device.as_str().eq_ignore_ascii_case(id.as_str())).count()
     }
 
     fn registration(&self, scope: ScopeNo, id: &RegistrationId) -> Option<DeviceId> {
-        if let Some(device) = self.registrations.get(&(scope, id.folded())) {
+        if let Some(device) = self.registrations.get(&(scope, id.to_lowercase())) {
             return Some(device.clone());
         }
         let implied = |m: &Mapping| m.scope == Some(scope) && m.registration == Registration::SameAsDevice;
@@ -215,7 +214,7 @@ impl View for Model {
         self.replies.get(id).cloned()
     }
 
-    fn replies(&self) -> u64 {
+    fn reply_count(&self) -> u64 {
         self.replies.len() as u64
     }
 
@@ -223,8 +222,8 @@ impl View for Model {
         self.replies.iter().min_by_key(|(_, reply)| reply.outcome.revision()).map(|(id, _)| *id)
     }
 
-    fn replies_forgotten_until(&self) -> Option<Timestamp> {
-        self.forgotten_until
+    fn replies_evicted_until(&self) -> Option<Timestamp> {
+        self.evicted_until
     }
 
     fn replies_max(&self) -> u64 {

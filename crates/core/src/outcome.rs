@@ -37,8 +37,7 @@ pub enum Outcome {
         /// Omits unchanged objects.
         diff: Vec<DiffEntry>,
         /// Edited hubs and stamps whose usage exceeds their hard limit.
-        // RENAME over=over_capacity
-        over: Vec<SoftLimit>,
+        over_capacity: Vec<SoftLimit>,
     },
     /// A migration was created or advanced.
     MigrationStepped {
@@ -48,8 +47,7 @@ pub enum Outcome {
         /// Number of members that the step changed.
         members: u32,
         /// Number of members skipped because the event was stale or did not apply.
-        // RENAME passed_over=skipped
-        passed_over: u32,
+        skipped: u32,
         over_soft: Vec<SoftLimit>,
     },
 }

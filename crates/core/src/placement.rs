@@ -36,7 +36,9 @@ pub fn suggest(view: &impl View, request: &PlacementRequest) -> Result<Vec<Sugge
     };
     let mut suggestions: Vec<Suggestion> = topology
         .hubs()
-        .filter(|hub| topology.takes_newcomers(hub) && scope.is_none_or(|s| s.linked_hubs.contains(&hub.no)))
+        .filter(|hub| {
+            topology.accepts_new_devices(hub) && scope.is_none_or(|s| s.linked_hubs.contains(&hub.no))
+        })
         .filter_map(|hub| {
             let stamp = topology.stamp(hub.stamp)?;
             if !stamp.labels.contains_all(&request.stamp_labels) {

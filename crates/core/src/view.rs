@@ -26,8 +26,7 @@ pub const REQUEST_ID_AHEAD_MS_MAX: u64 = 10_000;
 
 /// Maximum devices whose IDs differ only in ASCII case. They always hash to the same storage page, so their
 /// number needs a bound.
-// RENAME DEVICE_TWINS_MAX=CASE_VARIANTS_MAX
-pub const DEVICE_TWINS_MAX: usize = 32;
+pub const CASE_VARIANTS_MAX: usize = 32;
 
 /// The capacity in use at a hub or stamp.
 ///
@@ -60,8 +59,7 @@ pub trait View {
     fn device(&self, id: &DeviceId) -> Option<Mapping>;
 
     /// Counts the devices whose ID equals `id`, ignoring ASCII case.
-    // RENAME device_twins=case_variant_count
-    fn device_twins(&self, id: &DeviceId) -> usize;
+    fn case_variant_count(&self, id: &DeviceId) -> usize;
 
     /// Returns the device registered as `id` in `scope`.
     fn registration(&self, scope: ScopeNo, id: &RegistrationId) -> Option<DeviceId>;
@@ -94,15 +92,13 @@ pub trait View {
 
     fn reply(&self, id: &RequestId) -> Option<Reply>;
 
-    // RENAME replies=reply_count
-    fn replies(&self) -> u64;
+    fn reply_count(&self) -> u64;
 
     /// Returns the reply with the lowest revision, which is evicted next.
     fn oldest_reply(&self) -> Option<RequestId>;
 
     /// Returns the newest timestamp among evicted request IDs.
-    // RENAME replies_forgotten_until=replies_evicted_until
-    fn replies_forgotten_until(&self) -> Option<Timestamp>;
+    fn replies_evicted_until(&self) -> Option<Timestamp>;
 
     /// Must be the same on every replica.
     fn replies_max(&self) -> u64 {

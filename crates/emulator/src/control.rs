@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use crate::config::{Moving, host_name};
+use crate::config::{MoveMode, host_name};
 use crate::devices::Behaviour;
 use crate::faults::{FAULTS_MAX, FailNext, OPERATIONS, is_operation};
 use crate::http::EmulatorService;
@@ -54,7 +54,7 @@ pub enum Command {
     /// Sets which hub holds a device's identity during reprovisioning.
     Moving {
         dps: String,
-        moving: Moving,
+        moving: MoveMode,
         /// Time for which the old hub keeps a moved device, if `moving` is `both`.
         overlap_ms: u64,
     },

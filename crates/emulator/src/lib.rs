@@ -83,7 +83,7 @@ pub use clock::{
 pub use config::{
     AccessRight, Allocation, BackOffConfig, BearerConfig, BulkOverLimit, Config, ConfigError, ControlConfig,
     DpsConfig, EndpointConfig, ErrorBody, FailedRegistration, FleetConfig, HubConfig, IdCase,
-    InvalidReprovisionPolicy, LinkedHub, MethodMissing, Moving, PolicyConfig, ProfileConfig,
+    InvalidReprovisionPolicy, LinkedHub, MethodMissing, MoveMode, PolicyConfig, ProfileConfig,
     RegisterWhileAssigning, Secret, Switches, ThrottleConfig, Tier, WebhookConfig, WriteToMissing,
     WriteWithoutKeys,
 };
@@ -91,5 +91,5 @@ pub use control::{Command, CommandError};
 pub use devices::Behaviour;
 pub use faults::FailNext;
 pub use http::TlsError;
-pub use running::{Assignment, Emulator, Running, StartError};
+pub use running::{Assignment, Emulator, RunningEmulator, StartError};
 pub use world::LoadError;

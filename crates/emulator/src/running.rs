@@ -42,8 +42,7 @@ pub enum StartError {
 pub struct Emulator;
 
 /// Handle of a running emulator. Dropping it stops the emulator without saving its state.
-// RENAME Running=RunningEmulator
-pub struct Running {
+pub struct RunningEmulator {
     service: Arc<EmulatorService>,
     tasks: JoinSet<()>,
     https: SocketAddr,
@@ -73,7 +72,7 @@ impl Emulator {
         config: Config,
         clock: Arc<dyn Clock>,
         random: Arc<dyn Randomness>,
-    ) -> Result<Running, StartError> {
+    ) -> Result<RunningEmulator, StartError> {
         config.check()?;
         let file_error = |path: &PathBuf, source| StartError::File { path: path.clone(), source };
         let trusted = match &config.webhook.ca_file {
@@ -123,7 +122,7 @@ impl Emulator {
         if let Some(receiver) = receiver {
             tasks.spawn(Fleets::new(Arc::clone(&service), &config.fleets).run(receiver));
         }
-        Ok(Running { service, tasks, https: https_address, http, ca_pem: tls.ca_pem })
+        Ok(RunningEmulator { service, tasks, https: https_address, http, ca_pem: tls.ca_pem })
     }
 }
 
@@ -153,7 +152,7 @@ fn server_names(config: &Config) -> Vec<String> {
     names
 }
 
-impl Running {
+impl RunningEmulator {
     pub fn https_address(&self) -> SocketAddr {
         self.https
     }
@@ -221,7 +220,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningEmulator {
     fn drop(&mut self) {
         self.service.stopping.cancel();
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_azure::id::HostName;
 use berth_azure::{
-    AzureError, Client, CredentialLoader, CredentialRef, Endpoints, NotRelayed, Relay, RelayedBody, System,
+    AzureError, Client, CredentialLoader, CredentialRef, Endpoints, Relay, RelayError, RelayedBody, System,
     Transport, hub,
 };
 use berth_client::{HubFailure, HubFailureKind};
@@ -61,10 +61,10 @@ pub(crate) struct HubPermit {
 pub(crate) enum HubError {
     /// The hub returned an error, or the request could not be completed.
     #[error("{}", .0.error)]
-    Hub(Box<NotRelayed>),
+    Hub(Box<RelayError>),
     /// A 401 for a module, which means that the hub does not have the module's device.
     #[error("{}", .0.error)]
-    ModuleDeviceNotFound(Box<NotRelayed>),
+    ModuleDeviceNotFound(Box<RelayError>),
     /// The identity to create already exists.
     #[error("a device with ID `{device}` is already registered at {hub}")]
     AlreadyExists { device: String, hub: String },
@@ -211,7 +211,7 @@ impl HubError {
                 return Err(GatewayError::new(HubErrorCode::ServerError, other.to_string()));
             }
         };
-        let NotRelayed { error, answer: response, .. } = *failure;
+        let RelayError { error, response, .. } = *failure;
         match response {
             // The hub rejected the gateway's credential. A 401 would make the caller suspect its own.
             Some(response) if response.status() == StatusCode::UNAUTHORIZED && !is_module_identity => {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use berth_azure::id::HostName;
-use berth_azure::{CredentialError, KeySource, Presented, SharedKey};
+use berth_azure::{CredentialError, KeySource, SasToken, SharedKey};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use parking_lot::Mutex;
@@ -88,14 +88,14 @@ impl Authorizer {
         if let (Some(entra), Some(token)) = (&self.entra, entra::bearer(presented)) {
             return self.check_token(entra, token, permission);
         }
-        let presented = Presented::read(presented).map_err(|error| unauthorized(error.to_string()))?;
+        let presented = SasToken::parse(presented).map_err(|error| unauthorized(error.to_string()))?;
         let policy = self.policies.iter().find(|policy| policy.config.name == presented.policy());
         // Do not reveal whether the policy exists.
         let policy = policy
             .filter(|policy| policy.verify_signature(&presented))
             .ok_or_else(|| unauthorized("invalid signature or unknown policy".into()))?;
         // The caller chooses the expiry, so adding the skew to it could overflow.
-        if presented.ends() < since_epoch.saturating_sub(SKEW) {
+        if presented.expiry() < since_epoch.saturating_sub(SKEW) {
             return Err(unauthorized("the signature has expired; create a new one".into()));
         }
         if !self.covers(presented.resource(), segments) {
@@ -143,7 +143,7 @@ impl Authorizer {
 }
 
 impl Policy {
-    fn verify_signature(&self, presented: &Presented) -> bool {
+    fn verify_signature(&self, presented: &SasToken) -> bool {
         self.config.keys.iter().zip(&self.keys).any(|(source, cached)| {
             let mut cached = cached.lock();
             if cached.loaded_at.elapsed() >= KEY_RELOAD_INTERVAL {
@@ -156,7 +156,7 @@ impl Policy {
                     }
                 }
             }
-            presented.is_of(&cached.key)
+            presented.is_signed_by(&cached.key)
         })
     }
 }

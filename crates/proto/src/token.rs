@@ -123,24 +123,22 @@ pub struct PlanToken {
     /// The revision at which the plan was computed.
     pub revision: u64,
     /// Hash of the spec and of the topology objects that the plan depends on.
-    // RENAME basis=inputs_hash
-    pub basis: u64,
+    pub inputs_hash: u64,
     /// Number of planned members.
     pub members: u64,
     /// Digest of the planned members.
     pub digest: u64,
     /// Estimated duration of the migration.
-    // RENAME takes_ms=duration_ms
-    pub takes_ms: u64,
+    pub duration_ms: u64,
     /// Number of requested devices, including those that cannot become members.
-    // RENAME asked=candidates
-    pub asked: u64,
+    pub candidates: u64,
 }
 
 impl PlanToken {
     /// Encodes the token in hexadecimal.
     pub fn encode(&self) -> String {
-        let Self { revision, basis, members, digest, takes_ms, asked } = *self;
+        let Self { revision, inputs_hash: basis, members, digest, duration_ms: takes_ms, candidates: asked } =
+            *self;
         let numbers = [revision, basis, members, digest, takes_ms, asked].map(u64::to_be_bytes);
         to_hex(&[[FORMAT].as_slice(), numbers.as_flattened()].concat())
     }
@@ -159,7 +157,7 @@ impl PlanToken {
         }
         let [revision, basis, members, digest, takes_ms, asked] =
             [revision, basis, members, digest, takes_ms, asked].map(u64::from_be_bytes);
-        Ok(Self { revision, basis, members, digest, takes_ms, asked })
+        Ok(Self { revision, inputs_hash: basis, members, digest, duration_ms: takes_ms, candidates: asked })
     }
 }
 
@@ -215,8 +213,8 @@ mod tests {
 
         #[test]
         fn plan_token_round_trips(n in any::<[u64; 6]>()) {
-            let [revision, basis, members, digest, takes_ms, asked] = n;
-            let token = PlanToken { revision, basis, members, digest, takes_ms, asked };
+            let [revision, inputs_hash, members, digest, duration_ms, candidates] = n;
+            let token = PlanToken { revision, inputs_hash, members, digest, duration_ms, candidates };
             prop_assert_eq!(PlanToken::decode(&token.encode()), Ok(token));
         }
 

@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_core::{
-    Command, Decision, Outcome, Proposal, Rejection, RequestId, Revision, Verb, View, decide,
+    Command, Decision, MigrationAction, Outcome, Proposal, Rejection, RequestId, Revision, View, decide,
     misplaced_secret,
 };
 use berth_proto::ReadToken;
 use berth_proto::convert::Consistency;
 use berth_proto::disk;
-use berth_proto::error::{ApiError, LeaderHint, reason_of_rejection};
-use berth_store::machine::{Machine, Position, Question, Reader, Snapshot};
+use berth_proto::error::{ApiError, LeaderHint, rejection_reason};
+use berth_store::machine::{DirectoryReader, Machine, MachinePosition, Snapshot, ViewQuery};
 use tonic::Code;
 
 pub use pins::{PINS_MAX, PinnedSnapshot, Pins};
@@ -44,7 +44,7 @@ pub struct Directory {
 
 struct DirectoryInner {
     node: NodeName,
-    reader: Reader,
+    reader: DirectoryReader,
     raft: Arc<RaftNode<Machine>>,
     serving: ReadGate,
     pins: Pins,
@@ -63,7 +63,7 @@ pub struct NodeName {
 /// Arguments of [`Directory::new`].
 pub struct DirectoryParts {
     pub node: NodeName,
-    pub reader: Reader,
+    pub reader: DirectoryReader,
     pub raft: Arc<RaftNode<Machine>>,
     pub clock: Arc<dyn Clock>,
     pub space: SpaceGate,
@@ -130,12 +130,12 @@ impl Directory {
     }
 
     /// The state machine's applied position.
-    pub fn position(&self) -> Position {
+    pub fn position(&self) -> MachinePosition {
         *self.inner.reader.position().borrow()
     }
 
     /// Subscribes to changes of the applied position.
-    pub fn positions(&self) -> tokio::sync::watch::Receiver<Position> {
+    pub fn positions(&self) -> tokio::sync::watch::Receiver<MachinePosition> {
         self.inner.reader.position()
     }
 
@@ -261,9 +261,9 @@ impl Directory {
         let devices = device_count(&proposal.command);
         let result = self.commit(proposal).await;
         match &result {
-            Ok(Ok(_)) => self.inner.work.write_accepted(devices),
-            Ok(Err(rejection)) => self.inner.work.write_refused(reason_of_rejection(rejection)),
-            Err(error) => self.inner.work.write_refused(error.reason()),
+            Ok(Ok(_)) => self.inner.work.record_accepted_write(devices),
+            Ok(Err(rejection)) => self.inner.work.record_failed_write(rejection_reason(rejection)),
+            Err(error) => self.inner.work.record_failed_write(error.reason()),
         }
         result
     }
@@ -285,7 +285,7 @@ impl Directory {
         }
         // Only the leader checks disk space. A follower with a full disk must still redirect callers to the
         // leader.
-        if self.inner.raft.leads()
+        if self.inner.raft.is_leader()
             && let Err(full) = self.inner.space.check(&proposal.command)
         {
             if !self.has_reply(proposal.request_id)? {
@@ -325,7 +325,7 @@ impl Directory {
         match self.inner.raft.leader() {
             Some(_) if self.inner.raft.lacks_quorum() => Err(quorum_lost()),
             // A follower keeps reporting a dead leader until a new one is elected.
-            Some(_) if !self.inner.raft.leads() && self.read_local().age_bound > UNCONFIRMED_MAX => {
+            Some(_) if !self.inner.raft.is_leader() && self.read_local().age_bound > UNCONFIRMED_MAX => {
                 Err(ApiError::NoQuorum {
                     cause: "no quorum has confirmed this node's state recently".to_owned(),
                 })
@@ -363,7 +363,7 @@ impl Directory {
         // Decoding computes the payload hash, which is needed to recognize a retry.
         let proposal = disk::decode_proposal(&bytes).map_err(|e| ApiError::invalid("request", e))?;
         let meta = fresh.snapshot.meta();
-        let now = meta.stamped.max(berth_core::Timestamp(self.inner.clock.now_ms()));
+        let now = meta.log_time.max(berth_core::Timestamp(self.inner.clock.now_ms()));
         let query = DryRun { proposal: &proposal, revision: meta.revision.next(), now };
         let decision = fresh.snapshot.view(query).map_err(|damage| data_loss(&damage))?;
         Ok((fresh, decision))
@@ -378,10 +378,10 @@ impl Directory {
         match error {
             ReadError::NoLeader => ApiError::NoQuorum { cause: "no leader is known".to_owned() },
             ReadError::NoQuorum(cause) => ApiError::NoQuorum { cause },
-            ReadError::LeaderUnreachable { leader, why } => {
+            ReadError::LeaderUnreachable { leader, cause: why } => {
                 ApiError::NoQuorum { cause: format!("the leader `{}` is unreachable: {why}", leader.name) }
             }
-            ReadError::Behind { wanted } => ApiError::ReplicaBehind {
+            ReadError::Behind { index: wanted } => ApiError::ReplicaBehind {
                 asked: format!("log index {wanted}"),
                 actual: format!("log index {}", self.position().applied.map_or(0, |id| id.index())),
             },
@@ -421,9 +421,9 @@ fn device_count(command: &Command) -> u64 {
         Command::Assign(_) | Command::Remove(_) => 1,
         Command::BatchAssign(assigns) => assigns.len() as u64,
         Command::Learn(learn) => learn.devices.len() as u64,
-        Command::Migration(step) => match &step.verb {
-            Verb::Stage(chunk) => chunk.members.len() as u64,
-            Verb::Note(notes) => notes.members.len() as u64,
+        Command::Migration(step) => match &step.action {
+            MigrationAction::Stage(chunk) => chunk.members.len() as u64,
+            MigrationAction::UpdateMembers(notes) => notes.members.len() as u64,
             _ => 0,
         },
         Command::Topology(_) | Command::CreateMigration(_) => 0,
@@ -437,10 +437,10 @@ pub(crate) fn recorded_outcome(snapshot: &Snapshot, id: RequestId) -> Result<Opt
 
 struct ReplyQuery(RequestId);
 
-impl Question for ReplyQuery {
-    type Answer = Option<Outcome>;
+impl ViewQuery for ReplyQuery {
+    type Output = Option<Outcome>;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         view.reply(&self.0).map(|reply| reply.outcome)
     }
 }
@@ -452,13 +452,13 @@ struct DryRun<'a> {
     now: berth_core::Timestamp,
 }
 
-impl Question for DryRun<'_> {
-    type Answer = Result<Outcome, Rejection>;
+impl ViewQuery for DryRun<'_> {
+    type Output = Result<Outcome, Rejection>;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         match decide(view, self.proposal, self.revision, self.now) {
             Decision::Accepted { outcome, .. } | Decision::Repeated(outcome) => Ok(outcome),
-            Decision::Refused(rejection) => Err(rejection),
+            Decision::Rejected(rejection) => Err(rejection),
         }
     }
 }

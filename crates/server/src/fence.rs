@@ -24,47 +24,41 @@ pub const QUORUM_AGE_MAX: Duration = Duration::from_millis(500);
 /// Time limit of one write, including all work in the Azure client.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a new leader's first write.
-// RENAME NEW_LEADER_WAITS=NEW_LEADER_DELAY
-pub const NEW_LEADER_WAITS: Duration = Duration::from_millis(2_700);
+pub const NEW_LEADER_DELAY: Duration = Duration::from_millis(2_700);
 /// Interval between leadership checks. The new leader's delay starts at the first check that sees it leading.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Retry delay if the required wait is unknown.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const _: () =
-    assert!(NEW_LEADER_WAITS.as_millis() > (QUORUM_AGE_MAX.as_millis() + WRITE_TIMEOUT.as_millis()));
+    assert!(NEW_LEADER_DELAY.as_millis() > (QUORUM_AGE_MAX.as_millis() + WRITE_TIMEOUT.as_millis()));
 
 /// Permission for one write, which must start immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME WriteLeave=WritePermit
-pub struct WriteLeave {
+pub struct WritePermit {
     /// The write must complete or be aborted within this time.
-    // RENAME within=timeout
-    pub within: Duration,
+    pub timeout: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-// RENAME NoWrite=FenceError
-pub enum NoWrite {
+pub enum FenceError {
     #[error("the leadership changed")]
     TermOver,
     /// This node may no longer be the leader.
     #[error("no quorum has answered the leader within the last {} ms", QUORUM_AGE_MAX.as_millis())]
-    // RENAME Silent=QuorumStale
-    Silent,
+    QuorumStale,
     /// The write is obsolete.
     #[error("the device was changed concurrently")]
-    // RENAME Overtaken=Superseded
-    Overtaken,
+    Superseded,
     /// A write by the previous leader may still be in flight.
     #[error("the leader is new and must wait another {} ms before it writes to Azure", .0.as_millis())]
     TooEarly(Duration),
 }
 
-impl NoWrite {
+impl FenceError {
     pub fn retry_after(self) -> Duration {
         match self {
-            Self::TermOver | Self::Silent | Self::Overtaken => RETRY_DELAY,
+            Self::TermOver | Self::QuorumStale | Self::Superseded => RETRY_DELAY,
             Self::TooEarly(wait) => wait,
         }
     }
@@ -93,15 +87,13 @@ impl Fence {
     }
 
     /// Returns a permit for a write in `term`.
-    // RENAME leave=permit
-    pub fn leave(&self, term: u64) -> Result<WriteLeave, NoWrite> {
+    pub fn permit(&self, term: u64) -> Result<WritePermit, FenceError> {
         let status = self.status();
         self.tracker.lock().permit(term, status, self.clock.monotonic())
     }
 
     /// Returns the rest of the new leader's delay in `term`, if any.
-    // RENAME waits=remaining_delay
-    pub fn waits(&self, term: u64) -> Option<Duration> {
+    pub fn remaining_delay(&self, term: u64) -> Option<Duration> {
         let status = self.status();
         self.tracker.lock().remaining_delay(term, status, self.clock.monotonic())
     }
@@ -112,7 +104,7 @@ impl Fence {
     }
 
     fn status(&self) -> LeaderStatus {
-        let led_term = self.raft.led_term();
+        let led_term = self.raft.term_and_quorum_age();
         LeaderStatus {
             term: led_term.map(|(term, _)| term),
             quorum_age: led_term.and_then(|(_, quorum_age)| quorum_age),
@@ -149,21 +141,21 @@ impl TermTracker {
     fn remaining_delay(&mut self, term: u64, status: LeaderStatus, now: Duration) -> Option<Duration> {
         self.observe(status, now);
         let (_, since) = self.since.filter(|(led_term, _)| *led_term == term)?;
-        let wait = NEW_LEADER_WAITS.saturating_sub(now.saturating_sub(since));
+        let wait = NEW_LEADER_DELAY.saturating_sub(now.saturating_sub(since));
         Some(wait).filter(|wait| !wait.is_zero())
     }
 
-    fn permit(&mut self, term: u64, status: LeaderStatus, now: Duration) -> Result<WriteLeave, NoWrite> {
+    fn permit(&mut self, term: u64, status: LeaderStatus, now: Duration) -> Result<WritePermit, FenceError> {
         let wait = self.remaining_delay(term, status, now);
         if self.since.is_none_or(|(led_term, _)| led_term != term) {
-            return Err(NoWrite::TermOver);
+            return Err(FenceError::TermOver);
         }
         if status.quorum_age.is_none_or(|age| age >= QUORUM_AGE_MAX) {
-            return Err(NoWrite::Silent);
+            return Err(FenceError::QuorumStale);
         }
         match wait {
-            None => Ok(WriteLeave { within: WRITE_TIMEOUT }),
-            Some(wait) => Err(NoWrite::TooEarly(wait)),
+            None => Ok(WritePermit { timeout: WRITE_TIMEOUT }),
+            Some(wait) => Err(FenceError::TooEarly(wait)),
         }
     }
 }
@@ -185,10 +177,10 @@ mod tests {
         let (mut tracker, fresh, start) = (TermTracker::default(), MS * 40, Duration::from_secs(1_000));
         assert_eq!(tracker.observe(leader(3, fresh), start), Some(3));
         assert_eq!(tracker.observe(leader(3, fresh), start + MS), None, "a term is reported only once");
-        let permit = Ok(WriteLeave { within: WRITE_TIMEOUT });
-        assert_eq!(tracker.permit(3, leader(3, fresh), start), Err(NoWrite::TooEarly(NEW_LEADER_WAITS)));
-        let last = start + NEW_LEADER_WAITS - MS;
-        assert_eq!(tracker.permit(3, leader(3, fresh), last), Err(NoWrite::TooEarly(MS)));
+        let permit = Ok(WritePermit { timeout: WRITE_TIMEOUT });
+        assert_eq!(tracker.permit(3, leader(3, fresh), start), Err(FenceError::TooEarly(NEW_LEADER_DELAY)));
+        let last = start + NEW_LEADER_DELAY - MS;
+        assert_eq!(tracker.permit(3, leader(3, fresh), last), Err(FenceError::TooEarly(MS)));
         assert_eq!(
             tracker.remaining_delay(3, leader(3, QUORUM_AGE_MAX), last),
             Some(MS),
@@ -199,10 +191,10 @@ mod tests {
         assert_eq!(tracker.permit(3, leader(3, fresh), last + MS), permit);
         // A new term restarts the delay and invalidates earlier terms.
         let now = start + Duration::from_secs(60);
-        assert_eq!(tracker.permit(4, leader(5, fresh), now), Err(NoWrite::TermOver));
-        assert_eq!(tracker.permit(5, leader(5, fresh), now), Err(NoWrite::TooEarly(NEW_LEADER_WAITS)));
-        assert_eq!(tracker.permit(3, leader(5, fresh), now + NEW_LEADER_WAITS), Err(NoWrite::TermOver));
-        assert_eq!(tracker.permit(5, leader(5, fresh), now + NEW_LEADER_WAITS), permit);
+        assert_eq!(tracker.permit(4, leader(5, fresh), now), Err(FenceError::TermOver));
+        assert_eq!(tracker.permit(5, leader(5, fresh), now), Err(FenceError::TooEarly(NEW_LEADER_DELAY)));
+        assert_eq!(tracker.permit(3, leader(5, fresh), now + NEW_LEADER_DELAY), Err(FenceError::TermOver));
+        assert_eq!(tracker.permit(5, leader(5, fresh), now + NEW_LEADER_DELAY), permit);
         // A clock that goes backwards does not shorten the delay.
         assert!(tracker.permit(5, leader(5, fresh), now - MS).is_err());
     }
@@ -211,14 +203,14 @@ mod tests {
     fn follower_or_isolated_leader_gets_no_permit() {
         let (mut tracker, follower) = (TermTracker::default(), LeaderStatus { term: None, quorum_age: None });
         let late = Duration::from_secs(1_000);
-        assert_eq!(tracker.permit(3, follower, late), Err(NoWrite::TermOver));
+        assert_eq!(tracker.permit(3, follower, late), Err(FenceError::TermOver));
         assert_eq!(tracker.observe(leader(3, MS), Duration::ZERO), Some(3));
         assert!(tracker.permit(3, leader(3, QUORUM_AGE_MAX - MS), late).is_ok());
-        assert_eq!(tracker.permit(3, leader(3, QUORUM_AGE_MAX), late), Err(NoWrite::Silent));
+        assert_eq!(tracker.permit(3, leader(3, QUORUM_AGE_MAX), late), Err(FenceError::QuorumStale));
         let unacknowledged = LeaderStatus { term: Some(3), quorum_age: None };
-        assert_eq!(tracker.permit(3, unacknowledged, late), Err(NoWrite::Silent));
+        assert_eq!(tracker.permit(3, unacknowledged, late), Err(FenceError::QuorumStale));
         assert_eq!(tracker.observe(follower, late), None);
-        assert_eq!(tracker.permit(3, follower, late), Err(NoWrite::TermOver));
+        assert_eq!(tracker.permit(3, follower, late), Err(FenceError::TermOver));
     }
 
     /// A leader change between two nodes that share a clock. All times are in milliseconds.
@@ -265,12 +257,12 @@ mod tests {
                 LeaderStatus { term: None, quorum_age: None }
             };
             if let Ok(permit) = first.permit(1, status, ms(at)) {
-                written[0].push((at, at + duration.min(u64::try_from(permit.within.as_millis()).unwrap())));
+                written[0].push((at, at + duration.min(u64::try_from(permit.timeout.as_millis()).unwrap())));
             }
             if at >= elected_at + scenario.election_delays.1
                 && let Ok(permit) = second.permit(2, leader(2, MS), ms(at))
             {
-                written[1].push((at, at + duration.min(u64::try_from(permit.within.as_millis()).unwrap())));
+                written[1].push((at, at + duration.min(u64::try_from(permit.timeout.as_millis()).unwrap())));
             }
         }
         written

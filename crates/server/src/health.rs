@@ -31,13 +31,10 @@ const PUBLIC_SERVICES: [&str; 6] = [
 const NAME_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Serving=Readiness
-pub enum Serving {
-    // RENAME Yes=Ready
-    Yes,
+pub enum Readiness {
+    Ready,
     /// Contains a one-line reason.
-    // RENAME No=NotReady
-    No(String),
+    NotReady(String),
 }
 
 /// The node's health; clones share it.
@@ -46,8 +43,8 @@ pub struct Health(Arc<HealthState>);
 
 #[derive(Debug)]
 struct HealthState {
-    read: watch::Sender<Serving>,
-    write: watch::Sender<Serving>,
+    read: watch::Sender<Readiness>,
+    write: watch::Sender<Readiness>,
     stopped: watch::Sender<bool>,
 }
 
@@ -64,7 +61,7 @@ impl Default for Health {
 impl Health {
     /// Starts as live but not ready.
     pub fn new() -> Self {
-        let starting = || watch::Sender::new(Serving::No("the node is starting".to_owned()));
+        let starting = || watch::Sender::new(Readiness::NotReady("the node is starting".to_owned()));
         Self(Arc::new(HealthState {
             read: starting(),
             write: starting(),
@@ -72,34 +69,34 @@ impl Health {
         }))
     }
 
-    pub fn set_read(&self, readiness: Serving) {
+    pub fn set_read(&self, readiness: Readiness) {
         set(&self.0.read, readiness);
     }
 
-    pub fn set_write(&self, readiness: Serving) {
+    pub fn set_write(&self, readiness: Readiness) {
         set(&self.0.write, readiness);
     }
 
     /// Marks the node as not ready and ends all health watches, so that they do not delay shutdown.
     pub fn stop(&self) {
-        self.set_read(Serving::No("the node is stopping".to_owned()));
-        self.set_write(Serving::No("the node is stopping".to_owned()));
+        self.set_read(Readiness::NotReady("the node is stopping".to_owned()));
+        self.set_write(Readiness::NotReady("the node is stopping".to_owned()));
         self.0.stopped.send_replace(true);
     }
 
-    pub fn read(&self) -> Serving {
+    pub fn read(&self) -> Readiness {
         self.0.read.borrow().clone()
     }
 
-    pub fn write(&self) -> Serving {
+    pub fn write(&self) -> Readiness {
         self.0.write.borrow().clone()
     }
 
-    pub fn watch_read(&self) -> watch::Receiver<Serving> {
+    pub fn watch_read(&self) -> watch::Receiver<Readiness> {
         self.0.read.subscribe()
     }
 
-    pub fn watch_write(&self) -> watch::Receiver<Serving> {
+    pub fn watch_write(&self) -> watch::Receiver<Readiness> {
         self.0.write.subscribe()
     }
 
@@ -119,10 +116,10 @@ impl Health {
 
 enum HealthProbe {
     Liveness,
-    Readiness(watch::Receiver<Serving>),
+    Readiness(watch::Receiver<Readiness>),
 }
 
-fn set(state: &watch::Sender<Serving>, readiness: Serving) {
+fn set(state: &watch::Sender<Readiness>, readiness: Readiness) {
     state.send_if_modified(|current| {
         let changed = *current != readiness;
         *current = readiness;
@@ -134,10 +131,10 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-fn serving_status(readiness: &Serving) -> ServingStatus {
+fn serving_status(readiness: &Readiness) -> ServingStatus {
     match readiness {
-        Serving::Yes => ServingStatus::Serving,
-        Serving::No(_) => ServingStatus::NotServing,
+        Readiness::Ready => ServingStatus::Serving,
+        Readiness::NotReady(_) => ServingStatus::NotServing,
     }
 }
 
@@ -238,7 +235,7 @@ mod tests {
         };
         assert_eq!(check("").await.unwrap(), ServingStatus::Serving);
         assert_eq!(check(READ).await.unwrap(), ServingStatus::NotServing);
-        health.set_read(Serving::Yes);
+        health.set_read(Readiness::Ready);
         assert_eq!(check(READ).await.unwrap(), ServingStatus::Serving);
         assert_eq!(check(WRITE).await.unwrap(), ServingStatus::NotServing);
         assert_eq!(check("berth.reed").await.unwrap_err().code(), tonic::Code::NotFound);
@@ -258,13 +255,13 @@ mod tests {
         assert_eq!(next(&mut read).await, Some(ServingStatus::NotServing.into()));
         assert_eq!(next(&mut live).await, Some(ServingStatus::Serving.into()));
         assert_eq!(next(&mut unknown).await, Some(ServingStatus::ServiceUnknown.into()));
-        health.set_read(Serving::Yes);
+        health.set_read(Readiness::Ready);
         assert_eq!(next(&mut read).await, Some(ServingStatus::Serving.into()));
         health.stop();
         while next(&mut read).await.is_some() {}
         assert_eq!(next(&mut live).await, None);
         assert_eq!(next(&mut unknown).await, None);
-        assert_eq!(health.read(), Serving::No("the node is stopping".to_owned()));
+        assert_eq!(health.read(), Readiness::NotReady("the node is stopping".to_owned()));
     }
 
     #[test]

@@ -11,11 +11,14 @@
 
 pub mod bootstrap;
 pub mod dial;
+pub mod disk_space;
 mod election;
+pub(crate) mod feature_upgrade;
 pub mod grouper;
 mod heartbeats;
 pub mod identity;
 pub mod machine;
+mod maintenance;
 pub mod membership;
 pub mod network;
 pub mod node;
@@ -24,10 +27,6 @@ mod probe;
 mod quorum;
 pub mod read_index;
 mod removal;
-// RENAME rise=feature_upgrade
-pub mod disk_space;
-mod maintenance;
-pub(crate) mod rise;
 mod snapshot;
 pub mod status;
 pub mod timing;
@@ -36,15 +35,15 @@ mod wire;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use bootstrap::Start;
+pub use bootstrap::StartMode;
 pub use dial::{Dial, PeerIo, TcpDial};
-pub use disk_space::Rooms;
+pub use disk_space::VoterDiskSpace;
 pub use grouper::{CommittedCommand, WriteError};
 pub use identity::Identity;
 pub use machine::{Clock, MachineView, SnapshotSink, SnapshotSource, SystemClock};
 pub use membership::MembershipError;
-pub use node::{ClusterSeed, Ended, RaftNode, RaftNodeOptions, RaftStartError};
-pub use peer_service::Forwarded;
+pub use node::{ClusterSeed, NodeStopReason, RaftNode, RaftNodeOptions, RaftStartError};
+pub use peer_service::ForwardHandlers;
 pub use read_index::{ReadError, ReadPoint, Role};
 pub use status::{Leadership, MemberStatus, NodeStatus, leader_hint};
 pub use timing::Timing;

@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use berth_store::machine::{Handle, Machine};
+use berth_store::machine::{Machine, MachineHandle};
 use berth_store::raft::BerthNode;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
@@ -25,17 +25,17 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub use machine::MachineAdaptor;
-pub use open::{Entropy, Injected, StartError};
+pub use open::{Dependencies, Entropy, StartError};
 
 use crate::config::Config;
 use crate::directory::{Directory, DirectoryParts, NodeName, SpaceGate};
 use crate::fence::Fence;
-use crate::health::{self, Health, Serving};
+use crate::health::{self, Health, Readiness};
 use crate::hook::Hook;
 use crate::metrics::Metrics;
-use crate::migrate::{Arm, Driver, Follower, Turner};
-use crate::raft::node::Ended;
-use crate::raft::{Forwarded, MachineView, RaftNode, RaftNodeOptions, Timing};
+use crate::migrate::{ArmClient, Driver, MemberMover, TrafficSwitcher};
+use crate::raft::node::NodeStopReason;
+use crate::raft::{ForwardHandlers, MachineView, RaftNode, RaftNodeOptions, Timing};
 use crate::reconcile::{Authority, AzureAuthority, Quotas, Reconciler};
 use crate::rpc::{Api, ClusterApi};
 use crate::{edge, http};
@@ -46,7 +46,7 @@ const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running node.
 pub struct Node {
     raft: Arc<RaftNode<Machine>>,
-    machine: Handle,
+    machine: MachineHandle,
     directory: Directory,
     health: Health,
     addresses: Addresses,
@@ -73,13 +73,13 @@ impl Node {
     /// Opens the data directory, joins or forms the cluster, and starts serving.
     ///
     /// Returns once Raft is running. [`Node::health`] reports when the node is ready for reads.
-    pub fn start(config: Config, deps: Injected) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn start(config: Config, deps: Dependencies) -> BoxFuture<'static, Result<Self, StartError>> {
         // The lifecycle futures are boxed. Otherwise every crate that awaits them would compile them again,
         // including all of Raft.
         Box::pin(Self::open(config, deps))
     }
 
-    async fn open(mut config: Config, deps: Injected) -> Result<Self, StartError> {
+    async fn open(mut config: Config, deps: Dependencies) -> Result<Self, StartError> {
         config.limits.connections = descriptors::raise_and_fit(config.limits.connections);
         let metrics = Metrics::new(SystemTime::now());
         let health = Health::new();
@@ -90,9 +90,9 @@ impl Node {
             Some(authority) => Arc::clone(authority),
             None => Arc::new(AzureAuthority::new(&config.azure)?),
         };
-        let arm = Arm::new(&config.azure, Arc::clone(&deps.clock), Arc::clone(&metrics.reconcile))?;
+        let arm = ArmClient::new(&config.azure, Arc::clone(&deps.clock), Arc::clone(&metrics.reconcile))?;
         // Bind first, so that a port conflict is detected before anything is written.
-        let client_port = edge::Port::take(config.listen)?;
+        let client_port = edge::BoundPort::bind(config.listen)?;
         let peer_listener = edge::listen(config.peer_listen)?;
         let http_listener = edge::listen(config.http_listen)?;
         let addresses = Addresses {
@@ -191,9 +191,9 @@ impl Node {
         let clock = Arc::clone(&deps.clock);
         let margin = config.azure.traffic_margin;
         tasks.spawn(Driver::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock), margin).run());
-        tasks.spawn(Follower::new(directory.clone(), reconciler.clone(), Arc::clone(&clock)).run());
+        tasks.spawn(MemberMover::new(directory.clone(), reconciler.clone(), Arc::clone(&clock)).run());
         let has_arm_credential = arm.is_some();
-        tasks.spawn(Turner::new(directory.clone(), Arc::clone(&raft), fence, arm, clock).run());
+        tasks.spawn(TrafficSwitcher::new(directory.clone(), Arc::clone(&raft), fence, arm, clock).run());
 
         let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), has_arm_credential));
         hook.serve(api.allocator());
@@ -214,7 +214,10 @@ impl Node {
         });
         let upstream = config.forward_to_leader.then_some(link);
         let clients = edge::ClientEdge::new(&config.limits, &metrics, api.lookup_service(), routes, upstream);
-        raft.answer_forwarded(Forwarded { internal: api.forward_handler(), public: clients.proxy_target() });
+        raft.set_forward_handlers(ForwardHandlers {
+            internal: api.forward_handler(),
+            public: clients.proxy_target(),
+        });
         listeners.spawn(clients.serve(client_port.listen()?, wait_for_stop(stopping)));
         Ok(Self {
             raft,
@@ -248,17 +251,17 @@ impl Node {
     }
 
     /// Waits until the node is removed from its cluster or hits a fatal error.
-    pub fn ended(&self) -> BoxFuture<'_, Ended> {
+    pub fn ended(&self) -> BoxFuture<'_, NodeStopReason> {
         Box::pin(async {
             let mut corruption = self.corruption.subscribe();
             let corrupted = async {
                 match corruption.wait_for(Option::is_some).await.ok().and_then(|problem| problem.clone()) {
-                    Some(problem) => Ended::Broken(problem),
+                    Some(problem) => NodeStopReason::Corrupt(problem),
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                ended = self.raft.ended() => ended,
+                ended = self.raft.wait_for_stop() => ended,
                 corruption = corrupted => corruption,
             }
         })
@@ -269,7 +272,7 @@ impl Node {
         Box::pin(async move {
             self.directory.serving().stop();
             self.health.stop();
-            self.raft.hand_over().await;
+            self.raft.resign().await;
             self.stop.send_replace(true);
             while self.listeners.join_next().await.is_some() {}
             self.reconciler.stop().await;
@@ -323,9 +326,9 @@ async fn wait_for_stop(mut stopping: watch::Receiver<bool>) {
     let _ = stopping.wait_for(|stop| *stop).await;
 }
 
-fn readiness(check: Result<(), berth_proto::error::ApiError>) -> Serving {
+fn readiness(check: Result<(), berth_proto::error::ApiError>) -> Readiness {
     match check {
-        Ok(()) => Serving::Yes,
-        Err(error) => Serving::No(error.to_string()),
+        Ok(()) => Readiness::Ready,
+        Err(error) => Readiness::NotReady(error.to_string()),
     }
 }

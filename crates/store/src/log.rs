@@ -182,8 +182,7 @@ impl LogStore {
     ///
     /// If a different entry was committed at that index, no local entry from there on was ever committed.
     /// This can happen after pages are fetched from a peer. Raft would treat the conflict as corruption.
-    // RENAME cut_diverged=truncate_diverged
-    pub async fn cut_diverged(&self, applied: LogId) -> io::Result<()> {
+    pub async fn truncate_diverged(&self, applied: LogId) -> io::Result<()> {
         if self.last().is_none_or(|last| last >= applied || last.index() < applied.index()) {
             return Ok(());
         }

@@ -46,8 +46,7 @@ pub enum Frame<'a> {
     },
     Genesis(Genesis),
     Admit(Admit),
-    // RENAME Rise=RaiseLevel
-    Rise(Rise),
+    RaiseLevel(RaiseLevel),
 }
 
 /// Initializes a cluster. This is the first normal entry in the log.
@@ -76,8 +75,7 @@ pub struct Admit {
 
 /// Raises the cluster's feature level to one that all nodes support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Rise=RaiseLevel
-pub struct Rise {
+pub struct RaiseLevel {
     /// The leader's clock, in Unix milliseconds.
     pub stamp_ms: u64,
     /// A level below the current one has no effect.
@@ -152,8 +150,7 @@ impl Payload {
     }
 
     #[must_use]
-    // RENAME rise=raise_level
-    pub fn rise(raise: &Rise) -> Self {
+    pub fn raise_level(raise: &RaiseLevel) -> Self {
         let mut out = Vec::with_capacity(14);
         out.extend_from_slice(&[FRAME_FORMAT, KIND_RAISE_LEVEL]);
         out.extend_from_slice(&raise.stamp_ms.to_le_bytes());
@@ -255,9 +252,10 @@ fn decode(bytes: &[u8]) -> Result<Frame<'_>, PayloadError> {
                 client_addr: cursor.text("client address")?,
             })
         }
-        KIND_RAISE_LEVEL => {
-            Frame::Rise(Rise { stamp_ms, feature_level: u32::from_le_bytes(cursor.array("feature level")?) })
-        }
+        KIND_RAISE_LEVEL => Frame::RaiseLevel(RaiseLevel {
+            stamp_ms,
+            feature_level: u32::from_le_bytes(cursor.array("feature level")?),
+        }),
         kind => return Err(PayloadError::UnknownKind { kind }),
     };
     match bytes.len() - cursor.offset {
@@ -330,8 +328,8 @@ mod tests {
 
     #[test]
     fn control_frames_round_trip() {
-        let raise = Rise { stamp_ms: 5, feature_level: 2 };
-        assert_eq!(Payload::rise(&raise).frame(), Ok(Frame::Rise(raise)));
+        let raise = RaiseLevel { stamp_ms: 5, feature_level: 2 };
+        assert_eq!(Payload::raise_level(&raise).frame(), Ok(Frame::RaiseLevel(raise)));
         let genesis = Genesis { stamp_ms: 3, cluster_id: Uuid::from_u128(9), hash_key: [5; 16] };
         assert_eq!(Payload::genesis(&genesis).frame(), Ok(Frame::Genesis(genesis)));
         for node_id in [None, Some(0), Some(u64::MAX)] {

@@ -20,7 +20,7 @@ openraft::declare_raft_types!(
     /// The type parameters for openraft.
     pub BerthConfig:
         D = Payload,
-        R = Applied,
+        R = EntryResults,
         NodeId = u64,
         Node = BerthNode,
         Term = u64,
@@ -72,8 +72,7 @@ pub type CommandResult = Result<Outcome, Rejection>;
 
 /// The results of an entry's commands, in order. Empty for entries without commands.
 #[derive(Clone, Debug, Default)]
-// RENAME Applied=EntryResults
-pub struct Applied {
+pub struct EntryResults {
     pub results: Vec<CommandResult>,
 }
 

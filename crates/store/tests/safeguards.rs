@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Target, WaveSize};
 use berth_core::{
-    Assign, ChunkNo, Command, DeviceId, DeviceIdRef, EvidenceSource, Expect, HubName, HubPatch, MigrationNo,
-    MigrationStep, ObjectPatch, Origin, Precondition, Proposal, RouteKey, RoutePatch, StageChunk, StampPatch,
-    TopologyEdit, Verb, WaveNo,
+    Assign, ChunkNo, Command, DeviceId, DeviceIdRef, EvidenceSource, HubName, HubPatch, MigrationAction,
+    MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition, Origin, Precondition, Proposal, RouteKey,
+    RoutePatch, StageChunk, StampPatch, TopologyEdit, WaveNo,
 };
 use berth_proto::disk::encode_proposal;
 use berth_store::disk::{self, DataDir, OpenOptions};
@@ -263,12 +263,12 @@ async fn populate(replica: &mut Replica) {
     replica.apply(Payload::genesis(&genesis)).await;
     let mut patches = Vec::new();
     for (side, (stamp, _)) in SIDES.iter().enumerate() {
-        patches.push((Expect::Any, ObjectPatch::Stamp(StampPatch::of(stamp.parse().unwrap()))));
-        let patch = HubPatch { stamp: Some(stamp.parse().unwrap()), ..HubPatch::of(hub(side)) };
-        patches.push((Expect::Any, ObjectPatch::Hub(patch)));
+        patches.push((ObjectPrecondition::Any, ObjectPatch::Stamp(StampPatch::new(stamp.parse().unwrap()))));
+        let patch = HubPatch { stamp: Some(stamp.parse().unwrap()), ..HubPatch::new(hub(side)) };
+        patches.push((ObjectPrecondition::Any, ObjectPatch::Hub(patch)));
     }
     let route = RoutePatch { key: ROUTE.parse().unwrap(), stamp: Some(SIDES[0].0.parse().unwrap()) };
-    patches.push((Expect::Any, ObjectPatch::Route(route)));
+    patches.push((ObjectPrecondition::Any, ObjectPatch::Route(route)));
     replica.command(Command::Topology(TopologyEdit { patches, ..Default::default() })).await;
     let assign = |no| Assign {
         device: device(no),
@@ -308,14 +308,14 @@ async fn cut_over_and_roll_back(replica: &mut Replica, migration: MigrationNo) {
     let members = (0..DEVICES).map(|no| (device(no), WaveNo(0))).collect();
     let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(1), members };
     for (verb, expected_side) in [
-        (Verb::Stage(chunk), 0),
-        (Verb::Seal, 0),
-        (Verb::Start { accepts_no_lever: true }, 1),
-        (Verb::RollBack { at_once: false }, 0),
-        (Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false }, 0),
-        (Verb::Finish, 0),
+        (MigrationAction::Stage(chunk), 0),
+        (MigrationAction::Seal, 0),
+        (MigrationAction::Start { accepts_no_lever: true }, 1),
+        (MigrationAction::RollBack { at_once: false }, 0),
+        (MigrationAction::Finalize { chunk: ChunkNo(0), leaves_stragglers: false }, 0),
+        (MigrationAction::Finish, 0),
     ] {
-        replica.command(Command::Migration(MigrationStep { migration, expected: None, verb })).await;
+        replica.command(Command::Migration(MigrationStep { migration, expected: None, action: verb })).await;
         assert_eq!(current_side(&replica.machine.handle().reader().snapshot()), expected_side);
     }
 }

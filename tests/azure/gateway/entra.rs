@@ -22,7 +22,7 @@ const UNAUTHORIZED: &str = "aaaaaaaa-0000-0000-0000-000000000002";
 #[tokio::test(flavor = "multi_thread")]
 async fn access_token_grants_only_the_callers_policy() {
     let issuer = Issuer::new("k1");
-    let publisher = Publisher::of(&[&issuer]).await;
+    let publisher = Publisher::start(&[&issuer]).await;
     let certified = rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap();
     let files = tempfile::tempdir().unwrap();
     let (certificate_file, key_file) = (files.path().join("cert.pem"), files.path().join("key.pem"));

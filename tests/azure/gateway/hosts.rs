@@ -1,7 +1,7 @@
 //! The host that the gateway and the server call, for each way to name a hub.
 
 use berth_client::v1;
-use berth_core::reconcile::IdentitySeen;
+use berth_core::reconcile::ObservedIdentity;
 use berth_server::config::AzureConfig;
 use berth_server::reconcile::{Authority as _, AzureAuthority};
 
@@ -73,7 +73,7 @@ async fn every_mix_of_host_names_reaches_the_hub() {
         direct.put_identity(&hub::Identity::new(device(&id)), &berth_azure::IfMatch::Absent).await.unwrap();
         app.identity(&device(&id)).await.unwrap_or_else(|error| panic!("{case:?}: {error}"));
         let seen = authority.identity(&name.parse().unwrap(), &id.parse().unwrap()).await;
-        assert_eq!(seen, Ok(IdentitySeen::Enabled), "{case:?}");
+        assert_eq!(seen, Ok(ObservedIdentity::Enabled), "{case:?}");
     }
     gateway.shutdown().await;
     bed.stop().await;

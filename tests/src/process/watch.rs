@@ -12,7 +12,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::{Cluster, PATIENCE};
+use super::{Cluster, WAIT_TIMEOUT};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// Short, because the node may be paused.
@@ -38,7 +38,7 @@ impl Health {
 
 /// Polls `probe` until it returns a value. Returns `None` on timeout.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(mut probe: impl FnMut() -> F) -> Option<T> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = probe().await {
             return Some(value);
@@ -58,7 +58,7 @@ impl Cluster {
 
     /// Returns a lazy channel for calls that must succeed even on a busy node.
     pub fn long_timeout_channel(&self, index: usize) -> Channel {
-        self.channel_with_timeout(index, PATIENCE)
+        self.channel_with_timeout(index, WAIT_TIMEOUT)
     }
 
     fn channel_with_timeout(&self, index: usize, timeout: Duration) -> Channel {
@@ -129,7 +129,7 @@ impl Cluster {
 
     /// Waits until all nodes have the same applied index, then compares their digests. Returns the digest.
     pub async fn assert_equal_digests(&self) -> String {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let responses = loop {
             let mut results = Vec::new();
             for index in 0..self.nodes().len() {
@@ -177,4 +177,4 @@ impl Cluster {
     }
 }
 
-const _: () = assert!(POLL_INTERVAL.as_millis() < PATIENCE.as_millis());
+const _: () = assert!(POLL_INTERVAL.as_millis() < WAIT_TIMEOUT.as_millis());

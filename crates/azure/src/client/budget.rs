@@ -19,7 +19,7 @@ pub struct Outgoing<'a> {
 
 /// The outcome of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum RequestOutcome {
     /// A response arrived.
     Answered {
         status: u16,
@@ -57,7 +57,7 @@ impl Permit {
 
 /// The error of an exhausted [`Budget`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Spent {
+pub struct BudgetExhausted {
     pub problem: String,
     /// Time until the budget allows another request.
     pub retry_after: Option<Duration>,
@@ -67,10 +67,10 @@ pub struct Spent {
 pub trait Budget: Send + Sync + 'static {
     /// Called once before each request. It may wait until the call's deadline. An error ends the call without
     /// sending the request.
-    fn ask<'a>(&'a self, request: Outgoing<'a>) -> BoxFuture<'a, Result<Permit, Spent>>;
+    fn ask<'a>(&'a self, request: Outgoing<'a>) -> BoxFuture<'a, Result<Permit, BudgetExhausted>>;
 
     /// Called once for each permitted request, unless the call is dropped first.
-    fn ended(&self, request: Outgoing<'_>, outcome: Ended) {
+    fn ended(&self, request: Outgoing<'_>, outcome: RequestOutcome) {
         let _ = (request, outcome);
     }
 }

@@ -20,9 +20,9 @@ use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::Full;
 
-pub use budget::{Budget, Ended, Outgoing, Permit, Spent};
-pub use pages::{Continuation, OddRow, PAGE_ITEMS_MAX, PAGES_MAX, Page, Query};
-pub use relay::{NotRelayed, RELAYED_BYTES_MAX, Relay, RelayedBody, RelayedBodyError};
+pub use budget::{Budget, BudgetExhausted, Outgoing, Permit, RequestOutcome};
+pub use pages::{Continuation, MalformedRow, PAGE_ITEMS_MAX, PAGES_MAX, Page, Query};
+pub use relay::{RELAYED_BYTES_MAX, Relay, RelayError, RelayedBody, RelayedBodyError};
 pub use request::{CONTINUATION_BYTES_MAX, IfMatch, REQUEST_BYTES_MAX};
 pub use retry::{ATTEMPTS, ATTEMPTS_MAX, RETRY_AFTER_MAX, WAIT_FIRST, WAIT_MAX};
 
@@ -31,9 +31,9 @@ pub(crate) use pages::pages;
 pub(crate) use request::{EtagFormat, Request, ServiceReply, path};
 pub(crate) use retry::RetryPolicy;
 
-use crate::clock::Surroundings;
+use crate::clock::ClientClock;
 use crate::credential::{Authorization, Credential};
-use crate::error::{AzureError, ErrorResponse, Place, ResourceKind};
+use crate::error::{AzureError, CallTarget, ErrorResponse, ResourceKind};
 use crate::id::HostName;
 use crate::secret::CredentialError;
 use crate::transport::{BodyLimit, BufferedResponse, ERROR_BYTES_MAX, Transport, TransportError};
@@ -51,7 +51,7 @@ const USER_AGENT_VALUE: &str = concat!("berth/", env!("CARGO_PKG_VERSION"));
 #[derive(Clone)]
 pub struct Client {
     transport: Arc<Transport>,
-    clock: Arc<dyn Surroundings>,
+    clock: Arc<dyn ClientClock>,
     budget: Option<Arc<dyn Budget>>,
     within: Duration,
     attempts_max: u32,
@@ -70,7 +70,7 @@ impl fmt::Debug for Client {
 
 impl Client {
     /// Creates a client with a timeout of 60 s, four attempts per call and no budget.
-    pub fn new(transport: Arc<Transport>, clock: Arc<dyn Surroundings>) -> Self {
+    pub fn new(transport: Arc<Transport>, clock: Arc<dyn ClientClock>) -> Self {
         Self { transport, clock, budget: None, within: WITHIN, attempts_max: ATTEMPTS, fallback: None }
     }
 
@@ -98,7 +98,7 @@ impl Client {
         self
     }
 
-    pub(crate) fn clock(&self) -> &Arc<dyn Surroundings> {
+    pub(crate) fn clock(&self) -> &Arc<dyn ClientClock> {
         &self.clock
     }
 
@@ -164,7 +164,7 @@ impl HostClient {
         request: &Request,
         deadline: CallDeadline,
     ) -> Result<ServiceReply, AzureError> {
-        let place = Place { operation: request.operation, host: self.host.clone() };
+        let place = CallTarget { operation: request.operation, host: self.host.clone() };
         let clock = &self.client.clock;
         let mut sent = 0;
         let mut last_error = "no earlier attempt".to_owned();
@@ -224,7 +224,7 @@ impl HostClient {
         attempts: u32,
         last: String,
     ) -> AzureError {
-        let place = Place { operation, host: self.host.clone() };
+        let place = CallTarget { operation, host: self.host.clone() };
         AzureError::Deadline {
             place,
             within: deadline.within,
@@ -238,7 +238,7 @@ impl HostClient {
     async fn attempt(
         &self,
         request: &Request,
-        place: &Place,
+        place: &CallTarget,
         deadline: CallDeadline,
         sent: &mut u32,
         last: &str,
@@ -262,7 +262,7 @@ impl HostClient {
         let outgoing = Outgoing { operation: request.operation, host: &self.host, attempt: *sent + 1 };
         let attempt_deadline = deadline.at.min(clock.elapsed() + request.attempt_timeout);
         let not_sent = |error: AzureError| {
-            self.report_outcome(outgoing, Ended::NotSent);
+            self.report_outcome(outgoing, RequestOutcome::NotSent);
             AttemptError::from(error)
         };
         let transport = &self.client.transport;
@@ -294,7 +294,7 @@ impl HostClient {
                 request.attempt_timeout.as_secs()
             ))),
             Either::Left(_) => {
-                self.report_outcome(outgoing, Ended::Unanswered);
+                self.report_outcome(outgoing, RequestOutcome::Unanswered);
                 return Err(AttemptError::from(timed_out(*sent, true)));
             }
         };
@@ -305,9 +305,9 @@ impl HostClient {
                 self.report_outcome(
                     outgoing,
                     if matches!(failure, TransportError::Connect(_)) {
-                        Ended::NotSent
+                        RequestOutcome::NotSent
                     } else {
-                        Ended::Unanswered
+                        RequestOutcome::Unanswered
                     },
                 );
                 return Err(AttemptError::from(transport_error(place.clone(), failure)));
@@ -317,7 +317,7 @@ impl HostClient {
         tracing::debug!(operation = place.operation, host = %place.host, status, attempt = *sent, "received response");
         if request.success_statuses.contains(&status) {
             let retry_after = crate::error::retry_after(&response.headers, clock.since_epoch());
-            self.report_outcome(outgoing, Ended::Answered { status, retry_after });
+            self.report_outcome(outgoing, RequestOutcome::Answered { status, retry_after });
             return Ok(response);
         }
         let error =
@@ -325,12 +325,12 @@ impl HostClient {
         let header_delay = crate::error::retry_after(&response.headers, clock.since_epoch());
         // IoT Hub may state the delay only in the error message.
         let retry_after = header_delay.or_else(|| error.retry_after());
-        self.report_outcome(outgoing, Ended::Answered { status, retry_after });
+        self.report_outcome(outgoing, RequestOutcome::Answered { status, retry_after });
         Err(AttemptError { error, rejected_header: cached_header.filter(|_| status == 401) })
     }
 
     /// Returns the `Authorization` header. Bearer tokens require TLS.
-    async fn authorization(&self, place: &Place) -> Result<Authorization, AzureError> {
+    async fn authorization(&self, place: &CallTarget) -> Result<Authorization, AzureError> {
         let credential_error =
             |source| AzureError::Credential { place: place.clone(), source, perhaps_served: false };
         if self.credential.is_bearer() && self.client.transport.is_plain(&self.host) {
@@ -344,7 +344,7 @@ impl HostClient {
     async fn prepare(
         &self,
         request: &Request,
-        place: &Place,
+        place: &CallTarget,
         attempt: u32,
     ) -> Result<PreparedRequest, AzureError> {
         // Sign first, so that a request that cannot be sent uses no budget.
@@ -405,7 +405,7 @@ impl HostClient {
         Ok(request)
     }
 
-    fn report_outcome(&self, request: Outgoing<'_>, outcome: Ended) {
+    fn report_outcome(&self, request: Outgoing<'_>, outcome: RequestOutcome) {
         if let Some(budget) = &self.client.budget {
             budget.ended(request, outcome);
         }
@@ -415,7 +415,7 @@ impl HostClient {
         &self,
         resource_kind: ResourceKind,
         success_statuses: &[u16],
-        place: &Place,
+        place: &CallTarget,
         response: &BufferedResponse,
         attempts: u32,
     ) -> AzureError {
@@ -447,7 +447,7 @@ impl From<AzureError> for AttemptError {
     }
 }
 
-fn transport_error(place: Place, failure: TransportError) -> AzureError {
+fn transport_error(place: CallTarget, failure: TransportError) -> AzureError {
     match failure {
         TransportError::Connect(problem) => AzureError::Connect { place, problem, perhaps_served: false },
         TransportError::Broken(problem) => AzureError::Broken { place, problem },

@@ -49,14 +49,14 @@ pub struct Page<T> {
     pub items: Vec<T>,
     /// Malformed rows. They do not stop the query, so a caller that counts or compares items must account for
     /// them.
-    pub odd: Vec<OddRow>,
+    pub odd: Vec<MalformedRow>,
     /// `None` on the last page.
     pub next: Option<Continuation>,
 }
 
 /// A row that could not be deserialized.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OddRow {
+pub struct MalformedRow {
     /// Index of the row in its page.
     pub at: usize,
     /// The redacted parse error, truncated to 160 characters.
@@ -166,8 +166,10 @@ where
             return Err(AzureError::invalid(request.operation, problem));
         }
         if state.pages_read >= pages_max {
-            let place =
-                crate::error::Place { operation: request.operation, host: state.host_client.host.clone() };
+            let place = crate::error::CallTarget {
+                operation: request.operation,
+                host: state.host_client.host.clone(),
+            };
             return Err(AzureError::TooManyPages { place, pages_max });
         }
         let mut request =
@@ -205,7 +207,7 @@ async fn fetch_page<T: DeserializeOwned>(
             Err(error) => {
                 let problem = crate::error::redact(&error.to_string(), 160);
                 tracing::warn!(operation = reply.place.operation, host = %reply.place.host, at, %problem, "malformed row");
-                odd.push(OddRow { at, problem });
+                odd.push(MalformedRow { at, problem });
             }
         }
     }

@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, Method, Response};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use super::{CallDeadline, HostClient, transport_error};
-use crate::error::{AzureError, Place, ResourceKind};
+use crate::error::{AzureError, CallTarget, ResourceKind};
 use crate::id::encoded;
 use crate::transport::{
     BODY_BYTES_MAX, BodyLimit, BufferedResponse, ERROR_BYTES_MAX, RequestPermit, TransportError, read_body,
@@ -32,12 +32,10 @@ pub struct Relay {
 }
 
 #[derive(Debug)]
-// RENAME NotRelayed=RelayError
-pub struct NotRelayed {
+pub struct RelayError {
     pub error: AzureError,
     /// The hub's error response, if any, with the body truncated to 64 KiB.
-    // RENAME answer=response
-    pub answer: Option<Response<Bytes>>,
+    pub response: Option<Response<Bytes>>,
     /// The cached `Authorization` header, if the hub rejected it.
     cached_header: Option<HeaderValue>,
 }
@@ -106,7 +104,7 @@ impl HostClient {
         &self,
         call: &Relay,
         within: Duration,
-    ) -> Result<Response<RelayedBody>, Box<NotRelayed>> {
+    ) -> Result<Response<RelayedBody>, Box<RelayError>> {
         let deadline = CallDeadline { at: self.client.clock.elapsed() + within, within };
         let failed = match self.relay_once(call, deadline, 1).await {
             Ok(response) => return Ok(response),
@@ -122,9 +120,9 @@ impl HostClient {
         call: &Relay,
         deadline: CallDeadline,
         attempt: u32,
-    ) -> Result<Response<RelayedBody>, Box<NotRelayed>> {
-        let place = Place { operation: call.operation, host: self.host.clone() };
-        let failed = |error: AzureError| Box::new(NotRelayed { error, answer: None, cached_header: None });
+    ) -> Result<Response<RelayedBody>, Box<RelayError>> {
+        let place = CallTarget { operation: call.operation, host: self.host.clone() };
+        let failed = |error: AzureError| Box::new(RelayError { error, response: None, cached_header: None });
         let timed_out = |in_flight: bool| AzureError::Deadline {
             place: place.clone(),
             within: deadline.within,
@@ -185,7 +183,7 @@ impl HostClient {
         let error = self.classify_response(ResourceKind::Device, &[], &place, &response, attempt);
         let cached_header = cached_header.filter(|_| head.status == 401);
         let response = Response::from_parts(head, Bytes::copy_from_slice(&response.body));
-        Err(Box::new(NotRelayed { error, answer: Some(response), cached_header }))
+        Err(Box::new(RelayError { error, response: Some(response), cached_header }))
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::retry::RetryPolicy;
 use super::{ATTEMPT_MAX, HostClient};
-use crate::error::{AzureError, Place, ResourceKind, masked_prefix};
+use crate::error::{AzureError, CallTarget, ResourceKind, masked_prefix};
 use crate::id::{Etag, encoded};
 use crate::secret::ZeroizingBuffer;
 use crate::transport::{BufferedResponse, OBJECT_BYTES_MAX};
@@ -180,7 +180,7 @@ pub(crate) fn path(segments: &[&str], api_version: &str) -> String {
 
 /// A response whose status is one of the request's success statuses.
 pub(crate) struct ServiceReply {
-    pub(crate) place: Place,
+    pub(crate) place: CallTarget,
     pub(crate) response: BufferedResponse,
     pub(crate) attempts: u32,
 }

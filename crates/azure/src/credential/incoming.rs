@@ -13,8 +13,7 @@ pub const SAS_TOKEN_BYTES_MAX: usize = 4 * 1_024;
 
 /// A parsed signature that has not been verified yet.
 #[derive(Clone)]
-// RENAME Presented=SasToken
-pub struct Presented {
+pub struct SasToken {
     /// The signed text as received. SDKs percent-encode it differently, so it must not be normalized.
     signed_text: String,
     signature: Vec<u8>,
@@ -34,16 +33,15 @@ pub enum SasTokenError {
     Field(&'static str),
 }
 
-impl std::fmt::Debug for Presented {
+impl std::fmt::Debug for SasToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Presented({} under {})", self.resource, self.policy)
     }
 }
 
-impl Presented {
+impl SasToken {
     /// Parses an `Authorization` header.
-    // RENAME read=parse
-    pub fn read(header: &str) -> Result<Self, SasTokenError> {
+    pub fn parse(header: &str) -> Result<Self, SasTokenError> {
         if header.len() > SAS_TOKEN_BYTES_MAX {
             return Err(SasTokenError::TooLong);
         }
@@ -86,13 +84,11 @@ impl Presented {
     }
 
     /// Returns the expiry as time since the Unix epoch.
-    // RENAME ends=expiry
-    pub fn ends(&self) -> Duration {
+    pub fn expiry(&self) -> Duration {
         Duration::from_secs(self.expiry_s)
     }
 
-    // RENAME is_of=is_signed_by
-    pub fn is_of(&self, key: &SharedKey) -> bool {
+    pub fn is_signed_by(&self, key: &SharedKey) -> bool {
         key.has_signed(&self.signed_text, &self.signature)
     }
 }
@@ -119,20 +115,20 @@ mod tests {
         let python = "SharedAccessSignature sr=localhost%3A8443&sig=JqfmwBFpmu9CtjS%2B5lvD2415M6ZipSJL6Xab8Ed3NgM%3D\
                       &se=1767225600&skn=service";
         for header in [node, python] {
-            let token = Presented::read(header).unwrap();
-            assert!(token.is_of(&key(&key_bytes)) && !token.is_of(&key(&[7; 32])), "{header}");
+            let token = SasToken::parse(header).unwrap();
+            assert!(token.is_signed_by(&key(&key_bytes)) && !token.is_signed_by(&key(&[7; 32])), "{header}");
             assert_eq!((token.resource(), token.policy()), ("localhost:8443", "service"));
-            assert_eq!(token.ends(), Duration::from_secs(1_767_225_600));
+            assert_eq!(token.expiry(), Duration::from_secs(1_767_225_600));
         }
     }
 
     #[test]
     fn malformed_header_error_names_field() {
-        let parse_error = |header: &str| Presented::read(header).unwrap_err();
+        let parse_error = |header: &str| SasToken::parse(header).unwrap_err();
         assert_eq!(parse_error("Bearer abc"), SasTokenError::Scheme);
         assert_eq!(parse_error("SharedAccessSignature"), SasTokenError::Scheme);
         let valid = "SharedAccessSignature sr=h&sig=AAAA&se=5&skn=p";
-        assert!(Presented::read(valid).is_ok());
+        assert!(SasToken::parse(valid).is_ok());
         for (field, value) in [("sr", "sr=h"), ("sig", "sig=AAAA"), ("se", "se=5"), ("skn", "skn=p")] {
             assert_eq!(parse_error(&valid.replace(value, "x=y")), SasTokenError::Field(field));
             assert_eq!(parse_error(&format!("{valid}&{value}")), SasTokenError::Field(field));
@@ -157,26 +153,26 @@ mod tests {
         ) {
             let key = key(&bytes);
             let header = sas::signature(&key, &crate::id::encoded(&resource), &policy, expiry);
-            let token = Presented::read(&header).unwrap();
-            prop_assert!(token.is_of(&key));
+            let token = SasToken::parse(&header).unwrap();
+            prop_assert!(token.is_signed_by(&key));
             prop_assert_eq!((token.resource(), token.policy()), (resource.as_str(), policy.as_str()));
-            prop_assert_eq!(token.ends(), Duration::from_secs(expiry));
+            prop_assert_eq!(token.expiry(), Duration::from_secs(expiry));
             // After a one-byte change, verification fails or the signed fields are unchanged.
             let mut tampered = header.clone().into_bytes();
             let index = changed.0.index(tampered.len());
             tampered[index] = changed.1;
             if let Ok(tampered) = String::from_utf8(tampered)
-                && let Ok(tampered) = Presented::read(&tampered)
-                && tampered.is_of(&key)
+                && let Ok(tampered) = SasToken::parse(&tampered)
+                && tampered.is_signed_by(&key)
             {
-                prop_assert_eq!((tampered.resource(), tampered.ends()), (token.resource(), token.ends()));
+                prop_assert_eq!((tampered.resource(), tampered.expiry()), (token.resource(), token.expiry()));
             }
         }
 
         #[test]
         fn arbitrary_header_does_not_panic(text in "\\PC{0,120}", fields in "(s[rek][ign]{0,2}=[A-Za-z0-9%=+/]{0,12}&?){0,6}") {
-            let _ = Presented::read(&text);
-            let _ = Presented::read(&format!("SharedAccessSignature {fields}"));
+            let _ = SasToken::parse(&text);
+            let _ = SasToken::parse(&format!("SharedAccessSignature {fields}"));
         }
     }
 }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::identity::IdentitySource;
 use super::renewal::Renewal;
 use super::{Credential, CredentialRef, DPS_SCOPE, EntraIdentity, HUB_SCOPE, StoredToken, TokenSource};
-use crate::clock::Surroundings;
+use crate::clock::ClientClock;
 use crate::cloud::Cloud;
 use crate::id::HostName;
 use crate::secret::CredentialError;
@@ -17,14 +17,14 @@ use crate::transport::Endpoints;
 pub struct CredentialLoader {
     cloud: Cloud,
     endpoints: Endpoints,
-    clock: Arc<dyn Surroundings>,
+    clock: Arc<dyn ClientClock>,
     /// Token credentials in use, by reference and scope. Hubs with the same identity share one token.
     shared: Mutex<Vec<(CredentialRef, &'static str, Weak<Credential>)>>,
 }
 
 impl CredentialLoader {
     /// Creates a loader that reaches token endpoints through `endpoints`.
-    pub fn new(cloud: Cloud, endpoints: Endpoints, clock: Arc<dyn Surroundings>) -> Self {
+    pub fn new(cloud: Cloud, endpoints: Endpoints, clock: Arc<dyn ClientClock>) -> Self {
         Self { cloud, endpoints, clock, shared: Mutex::default() }
     }
 

@@ -16,14 +16,14 @@ use futures_util::future::{BoxFuture, Either, FutureExt as _, Shared, select};
 use http::HeaderValue;
 use parking_lot::Mutex;
 
-pub use incoming::{Presented, SAS_TOKEN_BYTES_MAX, SasTokenError};
+pub use incoming::{SAS_TOKEN_BYTES_MAX, SasToken, SasTokenError};
 pub use loader::CredentialLoader;
 pub use reference::{CredentialRef, EntraIdentity};
 pub use token::{StoredToken, TOKEN_REREAD, Token, TokenSource};
 
 pub(crate) use connection_string::ConnectionString;
 
-use crate::clock::Surroundings;
+use crate::clock::ClientClock;
 use crate::id::{HostName, IdScope, RegistrationId, encoded};
 use crate::secret::{CredentialError, KeySource, SharedKey};
 
@@ -156,7 +156,7 @@ impl Credential {
     /// Returns the cached header, or a new one if it is about to expire.
     pub(crate) async fn authorization(
         self: &Arc<Self>,
-        clock: &Arc<dyn Surroundings>,
+        clock: &Arc<dyn ClientClock>,
     ) -> Result<Authorization, CredentialError> {
         let now = clock.since_epoch();
         let pending_fetch = {
@@ -195,7 +195,7 @@ impl Credential {
         self: &Arc<Self>,
         source: &Arc<dyn TokenSource>,
         scope: &str,
-        clock: &Arc<dyn Surroundings>,
+        clock: &Arc<dyn ClientClock>,
     ) -> TokenFetch {
         let (source, scope) = (Arc::clone(source), scope.to_owned());
         let timeout = clock.until(clock.elapsed() + FETCH_TIMEOUT);

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::{Token, TokenSource};
-use crate::clock::Surroundings;
+use crate::clock::ClientClock;
 use crate::secret::CredentialError;
 
 /// Minimum time between requests. Without it, every HTTP 401 from a hub would cause a token request.
@@ -20,13 +20,13 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Wraps the source of one [`super::Credential`], which uses one scope and makes one request at a time.
 pub(super) struct Renewal<S> {
     source: S,
-    clock: Arc<dyn Surroundings>,
+    clock: Arc<dyn ClientClock>,
     /// The latest result and the monotonic time until which it is reused.
     latest: Mutex<Option<(Result<Token, CredentialError>, Duration)>>,
 }
 
 impl<S> Renewal<S> {
-    pub(super) fn new(source: S, clock: Arc<dyn Surroundings>) -> Self {
+    pub(super) fn new(source: S, clock: Arc<dyn ClientClock>) -> Self {
         Self { source, clock, latest: Mutex::default() }
     }
 
@@ -78,7 +78,7 @@ mod tests {
         requests: AtomicU64,
     }
 
-    impl Surroundings for FakeEndpoint {
+    impl ClientClock for FakeEndpoint {
         fn since_epoch(&self) -> Duration {
             self.elapsed()
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use super::RENEW_BEFORE;
-use crate::clock::Surroundings;
+use crate::clock::ClientClock;
 use crate::secret::{CredentialError, KeySource, Secret};
 
 /// Interval at which a stored token is read again. Its real expiry is unknown.
@@ -32,11 +32,11 @@ pub trait TokenSource: Send + Sync + 'static {
 /// Reads a token from a file or an environment variable. It ignores the scope, so each service needs its own.
 pub struct StoredToken {
     source: KeySource,
-    clock: Arc<dyn Surroundings>,
+    clock: Arc<dyn ClientClock>,
 }
 
 impl StoredToken {
-    pub fn new(source: KeySource, clock: Arc<dyn Surroundings>) -> Self {
+    pub fn new(source: KeySource, clock: Arc<dyn ClientClock>) -> Self {
         Self { source, clock }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{AzureError, Told};
+use super::{AzureError, ErrorDetails};
 
 /// The kind of resource that a request addresses. It classifies a 404 or 409 that has no numeric code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,7 +129,7 @@ pub(super) fn code_for_name(name: &str) -> Option<u32> {
 
 /// Classifies an error by its code, or by its HTTP status alone if the two disagree.
 /// `told` holds the parsed error response.
-pub(super) fn classify(resource_kind: ResourceKind, told: Box<Told>) -> AzureError {
+pub(super) fn classify(resource_kind: ResourceKind, told: Box<ErrorDetails>) -> AzureError {
     // A code that contradicts the status may come from a proxy or an upstream call.
     let code = told.code.filter(|code| code / 1_000 == u32::from(told.status));
     match (told.status, code) {
@@ -148,7 +148,7 @@ pub(super) fn classify(resource_kind: ResourceKind, told: Box<Told>) -> AzureErr
     }
 }
 
-fn missing_resource(resource_kind: ResourceKind, code: Option<u32>, told: &Told) -> Missing {
+fn missing_resource(resource_kind: ResourceKind, code: Option<u32>, told: &ErrorDetails) -> Missing {
     let Some(code) = code else {
         return match (told.name.as_deref(), resource_kind) {
             (Some("ResourceGroupNotFound" | "SubscriptionNotFound"), _) => Missing::ResourceGroup,

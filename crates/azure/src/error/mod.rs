@@ -28,13 +28,13 @@ pub const RETRY_AFTER_TOLD_MAX: Duration = Duration::from_secs(3_600);
 
 /// The operation and host of a failed call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct CallTarget {
     /// Operation name, such as `get enrollment`.
     pub operation: &'static str,
     pub host: HostName,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for CallTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.operation, self.host)
     }
@@ -42,8 +42,8 @@ impl fmt::Display for Place {
 
 /// The details of an error response from Azure.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Told {
-    pub place: Place,
+pub struct ErrorDetails {
+    pub place: CallTarget,
     /// HTTP status.
     pub status: u16,
     /// Azure's error code, such as 404001.
@@ -65,7 +65,7 @@ pub struct Told {
     pub perhaps_served: bool,
 }
 
-impl fmt::Display for Told {
+impl fmt::Display for ErrorDetails {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} (HTTP {}", self.place, self.status)?;
         if let Some(code) = self.code {
@@ -96,37 +96,37 @@ impl fmt::Display for Told {
 pub enum AzureError {
     /// The resource does not exist. IoT Hub also returns this for a disabled device (404001).
     #[error("{missing} not found: {told}")]
-    NotFound { missing: Missing, told: Box<Told> },
+    NotFound { missing: Missing, told: Box<ErrorDetails> },
     /// The device is disconnected or does not accept direct methods (404103). The request was not executed.
     #[error("device not online: {told}")]
-    NotOnline { told: Box<Told> },
+    NotOnline { told: Box<ErrorDetails> },
     /// The resource already exists or is being changed concurrently.
     #[error("{conflicting} in conflict: {told}")]
-    Conflict { conflicting: Conflicting, told: Box<Told> },
+    Conflict { conflicting: Conflicting, told: Box<ErrorDetails> },
     /// The etag is stale.
     #[error("the resource has changed; read it again: {told}")]
-    PreconditionFailed { told: Box<Told> },
+    PreconditionFailed { told: Box<ErrorDetails> },
     /// The key is wrong or the token has expired.
     #[error("not authenticated; check the key, its policy and this machine's clock: {told}")]
-    Unauthorized { told: Box<Told> },
+    Unauthorized { told: Box<ErrorDetails> },
     #[error("not allowed: {told}")]
-    Forbidden { told: Box<Told> },
+    Forbidden { told: Box<ErrorDetails> },
     /// The request was not executed.
     #[error("throttled: {told}")]
-    Throttled { told: Box<Told> },
+    Throttled { told: Box<ErrorDetails> },
     /// The service or a proxy failed. The request may have been executed.
     #[error("service unavailable: {told}")]
-    Unavailable { told: Box<Told> },
+    Unavailable { told: Box<ErrorDetails> },
     /// Azure rejected the request as invalid and did not execute it.
     #[error("refused: {told}")]
-    Refused { told: Box<Told> },
+    Refused { told: Box<ErrorDetails> },
     /// The response is invalid. This includes a 404 that did not come from Azure.
     #[error(
         "{place} returned an invalid response (HTTP {status}): expected {expected}, but {problem}; body: \
          {begins}"
     )]
     Nonsense {
-        place: Place,
+        place: CallTarget,
         status: u16,
         expected: &'static str,
         problem: String,
@@ -134,10 +134,10 @@ pub enum AzureError {
         begins: String,
     },
     #[error("{place} returned more than {bytes_max} bytes; for a query, use smaller pages")]
-    TooLong { place: Place, bytes_max: usize },
+    TooLong { place: CallTarget, bytes_max: usize },
     #[error("{place} timed out after {within:?} ({attempts} requests sent): {last}")]
     Deadline {
-        place: Place,
+        place: CallTarget,
         /// The call's timeout.
         within: Duration,
         attempts: u32,
@@ -149,22 +149,22 @@ pub enum AzureError {
     },
     /// Connecting failed, so the request was not sent.
     #[error("{place} cannot be reached: {problem}")]
-    Connect { place: Place, problem: String, perhaps_served: bool },
+    Connect { place: CallTarget, problem: String, perhaps_served: bool },
     /// No complete response arrived. The request may have been executed.
     #[error("{place} was interrupted: {problem}")]
-    Broken { place: Place, problem: String },
+    Broken { place: CallTarget, problem: String },
     /// The caller's [`crate::Budget`] rejected the request.
     #[error("{place} was not sent because the budget is spent: {problem}")]
-    OverBudget { place: Place, problem: String, retry_after: Option<Duration>, perhaps_served: bool },
+    OverBudget { place: CallTarget, problem: String, retry_after: Option<Duration>, perhaps_served: bool },
     /// The request failed local validation.
     #[error("{operation} was not sent: {problem}")]
     Invalid { operation: &'static str, problem: String },
     #[error("{place} was not sent because no credential is available: {source}")]
-    Credential { place: Place, source: CredentialError, perhaps_served: bool },
+    Credential { place: CallTarget, source: CredentialError, perhaps_served: bool },
     #[error(
         "{place} has more than {pages_max} pages; raise the limit or resume from the last continuation token"
     )]
-    TooManyPages { place: Place, pages_max: u32 },
+    TooManyPages { place: CallTarget, pages_max: u32 },
 }
 
 impl AzureError {
@@ -173,7 +173,7 @@ impl AzureError {
     }
 
     pub(crate) fn from_response(
-        place: Place,
+        place: CallTarget,
         resource_kind: ResourceKind,
         response: ErrorResponse<'_>,
     ) -> Self {
@@ -197,7 +197,7 @@ impl AzureError {
             // IoT Hub states the delay only in the message.
             (status == 429).then(|| envelope::delay_in_message(&parsed.message)).flatten()
         });
-        let told = Box::new(Told {
+        let told = Box::new(ErrorDetails {
             place,
             status,
             code: parsed.code,
@@ -213,7 +213,7 @@ impl AzureError {
     }
 
     /// Returns Azure's error response, if there was one.
-    pub fn told_by_azure(&self) -> Option<&Told> {
+    pub fn told_by_azure(&self) -> Option<&ErrorDetails> {
         match self {
             Self::NotFound { told, .. }
             | Self::NotOnline { told }

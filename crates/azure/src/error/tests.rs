@@ -13,7 +13,7 @@ fn parse_error(
     for (name, value) in headers {
         map.insert(*name, value.parse().unwrap());
     }
-    let place = Place { operation: "try", host: HostName::new("hub-a.azure-devices.net").unwrap() };
+    let place = CallTarget { operation: "try", host: HostName::new("hub-a.azure-devices.net").unwrap() };
     let status = StatusCode::from_u16(status).unwrap();
     let now = Duration::from_secs(1_767_225_600);
     AzureError::from_response(

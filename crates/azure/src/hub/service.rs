@@ -14,7 +14,7 @@ use super::identity::Identity;
 use super::method::{MethodCall, MethodResponse};
 use super::twin::{Twin, TwinChange};
 use crate::client::{
-    Client, EtagFormat, HostClient, IfMatch, NotRelayed, Page, Query, Relay, RelayedBody, Request,
+    Client, EtagFormat, HostClient, IfMatch, Page, Query, Relay, RelayError, RelayedBody, Request,
     RetryPolicy, check_id, impl_call_options, pages, path,
 };
 use crate::credential::Credential;
@@ -182,7 +182,7 @@ impl Service {
         &self,
         call: &Relay,
         within: Duration,
-    ) -> Result<Response<RelayedBody>, Box<NotRelayed>> {
+    ) -> Result<Response<RelayedBody>, Box<RelayError>> {
         self.host_client.relay(call, within).await
     }
 

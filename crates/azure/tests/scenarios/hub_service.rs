@@ -26,7 +26,7 @@ async fn send_json(hub: &hub::Service, method: Method, path: &[&str], body: Valu
     let call = Relay::new("scenario request", method, path, Some(&query), headers, body.to_string().into());
     let bytes = match hub.relay(&call, Duration::from_secs(60)).await {
         Ok(response) => response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes(),
-        Err(failure) => match failure.answer {
+        Err(failure) => match failure.response {
             // A bulk operation returns its result with status 400 if an item failed.
             Some(response) if response.status() == 400 => response.into_body(),
             _ => return Err(failure.error.to_string()),
@@ -88,7 +88,7 @@ pub async fn hub_changes_identities_in_bulk_and_lists_them(clients: &ScenarioCli
     let result = bulk(json!([item(0, "create"), item(ITEM_COUNT, "create")])).await?;
     ensure(result["isSuccessful"] == false && failures(&result) == 1, "one failure among two", &result)?;
     ensure(result["errors"][0]["deviceId"] == "scn-bulk-0", "the existing device to fail", &result)?;
-    clients.controls.settle(hub.host()).await?;
+    clients.controls.refresh_index(hub.host()).await?;
     let pages = collect_pages(hub.twins(Query::new("SELECT * FROM devices").page_items(10))).await?;
     ensure(
         pages.iter().all(|page| page.items.len() <= 10) && pages.len() >= 3,
@@ -147,10 +147,10 @@ pub async fn hub_calls_methods(clients: &ScenarioClients) -> StepResult {
         response_timeout_s: Some(5),
         ..hub::MethodCall::new("echo")
     };
-    clients.controls.presence(hub.host(), &id, Presence::Echoes).await?;
+    clients.controls.set_presence(hub.host(), &id, Presence::Echoes).await?;
     let response = expect_ok("call a device that is online", hub.invoke(&id, &call).await)?;
     ensure(response.status == 200 && response.payload == json!({"n": 7}), "the echo", &response)?;
-    clients.controls.presence(hub.host(), &id, Presence::Offline).await?;
+    clients.controls.set_presence(hub.host(), &id, Presence::Offline).await?;
     let count = Arc::new(RequestCounter::default());
     let offline = hub.budget(count.clone()).invoke(&id, &call).await;
     expect_error(

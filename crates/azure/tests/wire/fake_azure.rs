@@ -104,7 +104,7 @@ fn handle(state: &mut FakeState, request: &RecordedRequest) -> Action {
 struct FakeControls(Arc<Mutex<FakeState>>);
 
 impl Controls for FakeControls {
-    fn presence<'a>(
+    fn set_presence<'a>(
         &'a self,
         _hub: &'a HostName,
         device: &'a DeviceId,
@@ -128,7 +128,7 @@ impl Controls for FakeControls {
         Box::pin(async { Ok(()) })
     }
 
-    fn settle<'a>(&'a self, _hub: &'a HostName) -> BoxFuture<'a, Result<(), String>> {
+    fn refresh_index<'a>(&'a self, _hub: &'a HostName) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 }
@@ -153,9 +153,9 @@ async fn run_scenario(bug: Option<InjectedBug>) -> Result<Vec<&'static str>, sce
             bed.file(file, &format!("HostName={name};SharedAccessKeyName=all;SharedAccessKey={key}")),
         )
     };
-    let scenario = scenarios::Stage {
+    let scenario = scenarios::ScenarioTarget {
         endpoints,
-        surroundings: Arc::new(bed.clock.clone()),
+        clock: Arc::new(bed.clock.clone()),
         dps: connection_string("dps", DPS, KEY),
         dps_wrong_key: connection_string("stranger", DPS, OTHER_KEY),
         device_host: host(berth_azure::dps::GLOBAL_HOST),
@@ -163,7 +163,7 @@ async fn run_scenario(bug: Option<InjectedBug>) -> Result<Vec<&'static str>, sce
         hubs: [connection_string("a", HUB, KEY), connection_string("b", HUB_B, KEY)],
         controls: Arc::new(FakeControls(state)),
     };
-    scenarios::play(&scenario).await
+    scenarios::run(&scenario).await
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use berth_azure::id::{DeviceId, Etag, RegistrationId};
-use berth_azure::{AzureError, Ended, IfMatch, RETRY_AFTER_MAX, dps, hub};
+use berth_azure::{AzureError, IfMatch, RETRY_AFTER_MAX, RequestOutcome, dps, hub};
 
 use crate::bodies::body;
 use crate::test_bed::{Action, DPS, RecordingBudget, TestBed, json};
@@ -41,15 +41,15 @@ async fn read_is_retried_and_budget_sees_every_attempt() {
     assert_eq!(*budget.granted.lock(), expected);
     assert_eq!(
         *budget.outcomes.lock(),
-        [answered(503, None), Ended::Unanswered, answered(429, None), answered(200, None)]
+        [answered(503, None), RequestOutcome::Unanswered, answered(429, None), answered(200, None)]
     );
     assert_eq!(*budget.permits.lock(), (0, 1), "each permit is released before the next is acquired");
     // The test clock's jitter is 0.5, and the ceilings are 500, 1,000 and 2,000 ms.
     assert_eq!(bed.clock.pauses(), [250, 500, 1_000].map(Duration::from_millis));
 }
 
-fn answered(status: u16, retry_after_s: Option<u64>) -> Ended {
-    Ended::Answered { status, retry_after: retry_after_s.map(Duration::from_secs) }
+fn answered(status: u16, retry_after_s: Option<u64>) -> RequestOutcome {
+    RequestOutcome::Answered { status, retry_after: retry_after_s.map(Duration::from_secs) }
 }
 
 #[tokio::test]
@@ -201,7 +201,8 @@ async fn deadline_ends_wait_for_budget() {
         fn ask<'a>(
             &'a self,
             _request: berth_azure::Outgoing<'a>,
-        ) -> futures_util::future::BoxFuture<'a, Result<berth_azure::Permit, berth_azure::Spent>> {
+        ) -> futures_util::future::BoxFuture<'a, Result<berth_azure::Permit, berth_azure::BudgetExhausted>>
+        {
             Box::pin(std::future::pending())
         }
     }
@@ -235,7 +236,7 @@ async fn connect_failure_is_reported_as_not_sent() {
     let error = dps.put_enrollment(&new_enrollment(), &IfMatch::Absent).await.unwrap_err();
     assert!(matches!(error, AzureError::Connect { .. }) && !error.outcome_unknown(), "{error:?}");
     assert!(error.to_string().contains(&closed_address.to_string()), "{error}");
-    assert_eq!(*budget.outcomes.lock(), vec![Ended::NotSent; 4], "an unsent create is retried");
+    assert_eq!(*budget.outcomes.lock(), vec![RequestOutcome::NotSent; 4], "an unsent create is retried");
 }
 
 fn stale_etag() -> Action {
@@ -324,21 +325,21 @@ async fn traffic_manager_write_stops_on_unknown_outcome() {
 /// Advances the clock to the call's deadline, then grants the permit.
 struct SlowBudget {
     clock: crate::test_bed::TestClock,
-    outcomes: parking_lot::Mutex<Vec<Ended>>,
+    outcomes: parking_lot::Mutex<Vec<RequestOutcome>>,
 }
 
 impl berth_azure::Budget for SlowBudget {
     fn ask<'a>(
         &'a self,
         _request: berth_azure::Outgoing<'a>,
-    ) -> futures_util::future::BoxFuture<'a, Result<berth_azure::Permit, berth_azure::Spent>> {
+    ) -> futures_util::future::BoxFuture<'a, Result<berth_azure::Permit, berth_azure::BudgetExhausted>> {
         Box::pin(async {
             self.clock.advance(Duration::from_secs(5));
             Ok(berth_azure::Permit::free())
         })
     }
 
-    fn ended(&self, _request: berth_azure::Outgoing<'_>, ended: Ended) {
+    fn ended(&self, _request: berth_azure::Outgoing<'_>, ended: RequestOutcome) {
         self.outcomes.lock().push(ended);
     }
 }
@@ -351,7 +352,7 @@ async fn no_request_is_sent_after_deadline() {
     let dps = bed.dps().budget(budget.clone()).within(Duration::from_secs(5));
     let error = dps.registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Deadline { in_flight: false, attempts: 0, .. }), "{error:?}");
-    assert_eq!(*budget.outcomes.lock(), [Ended::NotSent], "the unused permit is reported");
+    assert_eq!(*budget.outcomes.lock(), [RequestOutcome::NotSent], "the unused permit is reported");
     let error = bed.dps().within(Duration::ZERO).registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Deadline { in_flight: false, attempts: 0, .. }), "{error:?}");
     assert_eq!((bed.server.requests().len(), bed.server.connections().opened), (0, 0));

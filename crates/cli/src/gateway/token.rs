@@ -62,9 +62,9 @@ pub(super) fn run(args: &TokenArgs, sources: Vec<Settings>, screen: &mut Screen)
     let expiry = (SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + args.ttl).as_secs();
     let token = key.sas_token(host.as_str(), policy, expiry);
     if screen.format == Format::Table {
-        screen.say(token.expose())?;
+        screen.print_text(token.expose())?;
     } else {
-        screen.one(
+        screen.print_object(
             &json!({ "token": token.expose(), "policy": policy, "host": host.as_str(), "expiry": expiry }),
         )?;
     }

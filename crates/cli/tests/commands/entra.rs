@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use berth_azure::id::{DeviceId, HostName};
 use berth_azure::{Client, Credential, Endpoints, KeySource, System, Transport, hub};
-use berth_emulator::{Config, Emulator, Running, SystemRandomness, WallClock};
+use berth_emulator::{Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
@@ -75,7 +75,7 @@ primary_key = "file:key"
 "#;
 
 struct Deployment {
-    emulator: Running,
+    emulator: RunningEmulator,
     runtime: Runtime,
     dir: tempfile::TempDir,
     processes: Vec<(Child, PathBuf)>,

@@ -4,16 +4,16 @@ use std::fs::File;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use berth_azure::{Presented, Secret, SharedKey};
+use berth_azure::{SasToken, Secret, SharedKey};
 use serde_json::Value;
 
 use super::migrate::bed_with_devices;
-use super::{CANARY, Stage, TIMEOUT};
+use super::{CANARY, TIMEOUT, TestBed};
 
 const LISTEN: &str = "--listen 127.0.0.1:0 --http-listen 127.0.0.1:0";
 const POLICY: &str = "permissions = [\"ServiceConnect\"]\nprimary_key = \"env:KEY\"\n";
 
-fn berth(bed: &Stage, line: &str) -> Command {
+fn berth(bed: &TestBed, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_berth"));
     command.args(line.split(' ')).current_dir(bed.dir.path());
     command.env_clear().env("BERTH_ENDPOINTS", &bed.endpoint).env("KEY", CANARY);
@@ -46,7 +46,7 @@ fn log_until(command: &mut Command, text: &str) -> String {
 
 #[test]
 fn server_warns_about_log_level_and_shared_directory() {
-    let bed = Stage::new();
+    let bed = TestBed::new();
     let mut server = berth(&bed, &format!("server --data-dir . --peer-listen 127.0.0.1:0 {LISTEN}"));
     let log = log_until(server.env("BERTH_LOG", "verbose"), "the node serves");
     assert!(log.contains("`verbose`") && log.contains("is not empty"), "{log}");
@@ -56,7 +56,7 @@ fn server_warns_about_log_level_and_shared_directory() {
 
 #[test]
 fn fatal_error_is_json_even_with_logging_off() {
-    let bed = Stage::new();
+    let bed = TestBed::new();
     let line = format!("server --peer-listen {} {LISTEN}", bed.endpoint);
     let output = berth(&bed, &line).env("BERTH_LOG", "off").output().unwrap();
     let record: Value = serde_json::from_slice(&output.stderr).unwrap();
@@ -66,7 +66,7 @@ fn fatal_error_is_json_even_with_logging_off() {
 
 #[test]
 fn usage_omits_flags_from_environment() {
-    let bed = Stage::new();
+    let bed = TestBed::new();
     let error = String::from_utf8(berth(&bed, "lookup").output().unwrap().stderr).unwrap();
     assert!(error.contains("Usage: berth lookup") && !error.contains("--endpoints"), "{error}");
 }
@@ -84,7 +84,7 @@ fn actor_defaults_to_system_user() {
 
 #[test]
 fn gateway_warns_about_hub_without_credential() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let azure = "[azure.hub_credentials]\n\"h1.example\" = \"env:HUB\"\n";
     bed.file("gateway.toml", &format!("[policies.app]\n{POLICY}{azure}"));
     let mut gateway = berth(&bed, &format!("gateway --config gateway.toml {LISTEN}"));
@@ -95,7 +95,7 @@ fn gateway_warns_about_hub_without_credential() {
 
 #[test]
 fn token_uses_selected_policy_host_and_lifetime() {
-    let bed = Stage::new();
+    let bed = TestBed::new();
     bed.file(
         "gateway.toml",
         &format!("hosts = [\"gw.example\"]\n[policies.a]\n{POLICY}[policies.b]\n{POLICY}"),
@@ -113,8 +113,8 @@ fn token_uses_selected_policy_host_and_lifetime() {
     let expiry = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 300;
     let earliest = expiry();
     let text = String::from_utf8(token("--policy b --ttl 5m").stdout).unwrap();
-    let signature = Presented::read(text.trim()).unwrap();
-    assert!(signature.is_of(&SharedKey::decode(&Secret::new(CANARY.to_owned())).unwrap()));
+    let signature = SasToken::parse(text.trim()).unwrap();
+    assert!(signature.is_signed_by(&SharedKey::decode(&Secret::new(CANARY.to_owned())).unwrap()));
     assert_eq!((signature.policy(), signature.resource()), ("b", "gw.example"));
-    assert!((earliest..=expiry()).contains(&signature.ends().as_secs()));
+    assert!((earliest..=expiry()).contains(&signature.expiry().as_secs()));
 }

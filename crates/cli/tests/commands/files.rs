@@ -2,31 +2,31 @@
 
 use serde_json::{Value, json};
 
-use super::{CANARY, CommandOutput, Settings, Stage};
+use super::{CANARY, CommandOutput, Settings, TestBed};
 
 /// Writes a file as `>` does in Windows PowerShell.
-fn utf16_file(bed: &Stage, name: &str, text: &str) -> String {
+fn utf16_file(bed: &TestBed, name: &str, text: &str) -> String {
     let path = bed.file(name, "");
     let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     std::fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
     path
 }
 
-fn import(bed: &Stage, records: &Value, flags: &[&str]) -> CommandOutput {
+fn import(bed: &TestBed, records: &Value, flags: &[&str]) -> CommandOutput {
     let file = utf16_file(bed, "az.txt", &format!("{records:#}"));
     let output = bed.berth(&[&["import", &file], flags].concat());
     assert!(!format!("{}{}", output.out, output.err).contains(&CANARY[..8]));
     output
 }
 
-fn fields(bed: &Stage, id: &str, names: &[&str]) -> Value {
+fn fields(bed: &TestBed, id: &str, names: &[&str]) -> Value {
     let device = bed.json(&["device", "get", id]);
     names.iter().map(|name| device[name].clone()).collect()
 }
 
 #[test]
 fn dps_records_give_registration_ids_and_hubs() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     bed.json(&["scope", "create", "0ne1"]);
     bed.json(&["device", "assign", "fan-3", "--hub", "h2.example", "--status", "disabled"]);
     let keys = json!({"symmetricKey": {"primaryKey": CANARY}});
@@ -49,7 +49,7 @@ fn dps_records_give_registration_ids_and_hubs() {
 
 #[test]
 fn edge_labels_keep_other_labels_and_survive_a_resume() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     bed.json(&["device", "assign", "gate", "--hub", "h2.example", "--label", "ring=1"]);
     let scope = "ms-azure-iot-edge://gate-1";
     let twins = json!([
@@ -74,7 +74,7 @@ fn edge_labels_keep_other_labels_and_survive_a_resume() {
 
 #[test]
 fn hub_state_export_gives_status_parent_and_tags() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let state = json!({"arm": {"resources": vec![CANARY; 200]}, "configurations": {}, "devices": {"leaf": {
         "identity": {"authentication": {"symmetricKey": {"primaryKey": CANARY}}, "status": "disabled"},
         "modules": {"m": {"identity": {}}},
@@ -89,7 +89,7 @@ fn hub_state_export_gives_status_parent_and_tags() {
 
 #[test]
 fn records_that_are_not_devices_change_nothing() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let records = json!([
         {"id": "old", "status": "enabled", "importMode": "DeleteIfMatchETag"},
         {"id": "rollout", "content": {}, "targetCondition": "*", "importMode": "createOrUpdateIfMatchETag"},
@@ -109,7 +109,7 @@ fn records_that_are_not_devices_change_nothing() {
 
 #[test]
 fn exports_round_trip_and_serve_as_id_files() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let sheet = "Inventory;;\nDevice ID;Status;Owner\na,1;Enabled;me\n#2;Enabled;\ndevice_id;Enabled;\n";
     let sheet = utf16_file(&bed, "sheet.csv", sheet);
     bed.berth(&["import", &sheet, "--hub", "h1.example"]).assert_exit(0, &["`Owner`", "title rows"]);
@@ -126,7 +126,7 @@ fn exports_round_trip_and_serve_as_id_files() {
 
 #[test]
 fn topology_and_configuration_may_be_utf16() {
-    let bed = Stage::new();
+    let bed = TestBed::new();
     bed.json(&["apply", "-f", &utf16_file(&bed, "T.JSON", r#"{"stamps": [{"name": "a"}]}"#)]);
     assert_eq!(bed.json(&["stamp", "list"])[0]["name"], "a");
     let file = utf16_file(&bed, "berth.toml", "listen = '127.0.0.1:1'\n");
@@ -136,7 +136,7 @@ fn topology_and_configuration_may_be_utf16() {
 
 #[test]
 fn pruning_with_an_empty_file_needs_confirmation() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let file = bed.file("empty.toml", "# no objects\n");
     bed.assert_fails(1, &["apply", "--prune", "-f", &file], &["--allow-empty"]);
     let applied = bed.json(&["apply", "--prune", "--allow-empty", "-f", &file]);
@@ -145,7 +145,7 @@ fn pruning_with_an_empty_file_needs_confirmation() {
 
 #[test]
 fn csv_export_escapes_formulas_only_on_request() {
-    let bed = Stage::with_topology();
+    let bed = TestBed::with_topology();
     let ids = ["=1+1", "+1", "-1", "@a"];
     let rows = ids.map(|id| format!("{id},-k=v\n")).concat();
     let file = bed.file("devices.csv", &format!("device_id,labels\n{rows}a=b,k=-1\n"));

@@ -3,17 +3,17 @@
 use serde_json::{Value, json};
 
 use super::migrate::bed_with_devices;
-use super::{CommandOutput, Stage};
+use super::{CommandOutput, TestBed};
 
 fn split_args(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-fn run(bed: &Stage, line: &str) -> CommandOutput {
+fn run(bed: &TestBed, line: &str) -> CommandOutput {
     bed.berth(&split_args(line))
 }
 
-fn value(bed: &Stage, line: &str) -> Value {
+fn value(bed: &TestBed, line: &str) -> Value {
     bed.json(&split_args(line))
 }
 
@@ -40,7 +40,7 @@ fn aliases_match_their_commands() {
 
 #[test]
 fn unknown_commands_get_safe_hints() {
-    let bed = Stage::new();
+    let bed = TestBed::new();
     for (line, hint) in
         [("start", "berth server"), ("backup", "berth export"), ("device remvoe a", "'remove'")]
     {

@@ -111,15 +111,15 @@ pub enum DeviceError<E> {
 #[cfg(test)]
 mod tests {
     use berth_azure::id::HostName;
-    use berth_azure::{Place, Told};
+    use berth_azure::{CallTarget, ErrorDetails};
 
     use super::*;
 
     #[test]
     fn only_code_404001_means_device_not_found() {
         let classify = |code, name: &str| {
-            let place = Place { operation: "invoke method", host: HostName::new("hub-a").unwrap() };
-            let response = Told {
+            let place = CallTarget { operation: "invoke method", host: HostName::new("hub-a").unwrap() };
+            let response = ErrorDetails {
                 place,
                 status: 404,
                 code,

@@ -14,7 +14,7 @@ use super::{FilterArgs, PAGE_SIZE, WriteArgs, at_epoch};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::migrate::ids::{IdArgs, IdList};
 use crate::migrate::mappings;
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::present;
 use crate::progress::Progress;
 use crate::screen::{Format, Screen};
@@ -56,7 +56,7 @@ pub(super) struct RemoveArgs {
     write: WriteArgs,
 }
 
-pub(super) async fn run(common: &Common, args: RemoveArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     if let Some(id) = args.listed.single() {
         return remove_one(&client, id, args.if_epoch, args.write, screen).await;
@@ -83,27 +83,30 @@ pub(super) async fn run(common: &Common, args: RemoveArgs, screen: &mut Screen) 
     }
     let (selected, missing, dry_run) = (selection.count(), selection.missing, args.write.dry_run);
     if selection.migrating > 0 {
-        screen.complain(&format!("warning: {} of these devices are in a migration", selection.migrating));
+        screen.print_diagnostic(&format!(
+            "warning: {} of these devices are in a migration",
+            selection.migrating
+        ));
     }
     let sample: Vec<&str> = selection.epochs.keys().take(SAMPLE_SIZE).map(String::as_str).collect();
     let more = if selection.epochs.len() > SAMPLE_SIZE { ", ..." } else { "" };
     let preview = format!("{selected} devices would be removed ({}{more})", sample.join(", "));
     let mut kept = 0;
     if selected == 0 {
-        screen.say("No devices match.")?;
+        screen.print_text("No devices match.")?;
     } else if dry_run {
-        screen.say(&preview)?;
+        screen.print_text(&preview)?;
     } else if args.yes {
         kept = selection.remove(&client, &args.write.reason, screen).await?;
-        screen.say(&format!("Removed {} of {selected} devices.", selected - kept))?;
+        screen.print_text(&format!("Removed {} of {selected} devices.", selected - kept))?;
     } else {
         return Err(Failure::usage(format!("{preview}; add --yes to confirm")));
     }
     if missing > 0 {
-        screen.say(&format!("Skipped {missing} unknown IDs."))?;
+        screen.print_text(&format!("Skipped {missing} unknown IDs."))?;
     }
     if screen.format != Format::Table {
-        screen.one(&json!({
+        screen.print_object(&json!({
             "selected": selected,
             "removed": if dry_run { 0 } else { selected - kept },
             "kept": kept,
@@ -131,9 +134,9 @@ async fn remove_one(
     };
     let response = client.remove(request).await?;
     let outcome = if write.dry_run { "would be removed" } else { "removed" };
-    screen.say(&format!("{id}: {outcome}, its last epoch was {}", response.epoch))?;
+    screen.print_text(&format!("{id}: {outcome}, its last epoch was {}", response.epoch))?;
     if screen.format != Format::Table {
-        screen.one(&json!({
+        screen.print_object(&json!({
             "device_id": id,
             "epoch": response.epoch,
             "dry_run": write.dry_run,
@@ -192,7 +195,7 @@ impl Selection {
         let mut invalid = 0_u64;
         let valid = ids.scan(|bad| {
             invalid += 1;
-            screen.remark(&format!("{}: {}", ids.location(bad.line), bad.problem));
+            screen.print_note(&format!("{}: {}", ids.location(bad.line), bad.problem));
         })?;
         if invalid > 0 {
             return Err(Failure::refused(format!(
@@ -208,7 +211,10 @@ impl Selection {
             None => {
                 selection.missing += 1;
                 if !ignore_missing {
-                    screen.remark(&format!("{}: device `{id}` is not in the directory", ids.location(line)));
+                    screen.print_note(&format!(
+                        "{}: device `{id}` is not in the directory",
+                        ids.location(line)
+                    ));
                 }
             }
         })
@@ -257,7 +263,9 @@ impl Selection {
                     Some(ApiError::Rejected(Rejection::DeviceUnknown { .. })) => removed += 1,
                     Some(ApiError::Rejected(Rejection::EpochMismatch { .. })) => {
                         kept += 1;
-                        screen.complain(&format!("device `{id}` changed after it was selected and was kept"));
+                        screen.print_diagnostic(&format!(
+                            "device `{id}` changed after it was selected and was kept"
+                        ));
                     }
                     _ => {
                         let cause = Failure::from(error);
@@ -271,7 +279,7 @@ impl Selection {
                     }
                 },
             }
-            progress.at(removed, screen);
+            progress.update(removed, screen);
         }
         progress.finish();
         Ok(kept)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::screen::Remarks;
+use crate::screen::StderrHandle;
 
 /// Maximum number of distinct warnings.
 const WARNINGS_MAX: usize = 100;
@@ -55,7 +55,7 @@ impl Warnings {
         self.0.lock().iter().map(message).collect()
     }
 
-    pub(crate) fn print(&self, stderr: &Remarks) {
+    pub(crate) fn print(&self, stderr: &StderrHandle) {
         for message in self.messages() {
             stderr.line(&format!("berth: warning: {message}"));
         }

@@ -259,7 +259,7 @@ mod tests {
         let tracker = Arc::new(LineTracker::default());
         let file = tempfile::NamedTempFile::with_suffix(".jsonl").unwrap();
         std::fs::write(&file, text).unwrap();
-        let args = ImportArgs { format: None, ..ImportArgs::of_csv(file.path().to_owned()) };
+        let args = ImportArgs { format: None, ..ImportArgs::from_csv(file.path().to_owned()) };
         let source = ImportSource::open(&args, &Warnings::default()).unwrap();
         let duplicates = DuplicateFilter::default();
         let reader =

@@ -23,9 +23,9 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::device_list::{FileFormat, ListArgs, Skip, Warnings};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::present;
-use crate::progress::{Progress, rate, whole};
+use crate::progress::{Progress, rate, round_rate};
 use crate::screen::{Format, Screen};
 use crate::signals::Signals;
 
@@ -169,8 +169,7 @@ impl ImportState {
 
 impl ImportArgs {
     /// Default arguments for an IoT Hub device export.
-    // RENAME of_hub_export=from_hub_export
-    pub fn of_hub_export(file: PathBuf, hub: String) -> Self {
+    pub fn from_hub_export(file: PathBuf, hub: String) -> Self {
         Self {
             file,
             format: Some(FileFormat::Iothub),
@@ -188,9 +187,8 @@ impl ImportArgs {
     }
 
     /// Default arguments for a CSV file.
-    // RENAME of_csv=from_csv
-    pub fn of_csv(file: PathBuf) -> Self {
-        Self { format: Some(FileFormat::Csv), hub: None, ..Self::of_hub_export(file, String::new()) }
+    pub fn from_csv(file: PathBuf) -> Self {
+        Self { format: Some(FileFormat::Csv), hub: None, ..Self::from_hub_export(file, String::new()) }
     }
 
     pub fn with_label_tags(self, tags: &[&str]) -> Self {
@@ -205,10 +203,9 @@ impl ImportArgs {
 
 /// Intervals between chunk acknowledgements, for benchmarks.
 #[derive(Debug, Default, Clone)]
-// RENAME Acks=AckIntervals
-pub struct Acks(Arc<Mutex<(Option<Instant>, Vec<u64>)>>);
+pub struct AckIntervals(Arc<Mutex<(Option<Instant>, Vec<u64>)>>);
 
-impl Acks {
+impl AckIntervals {
     fn record(&self) {
         let now = Instant::now();
         let mut acks = self.0.lock();
@@ -223,9 +220,10 @@ impl Acks {
     }
 }
 
-pub async fn run(common: &Common, args: ImportArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let signals = Signals::new()?;
-    let summary = import_interruptibly(Some(signals), common, &args, &Acks::default(), screen).await?;
+    let summary =
+        import_interruptibly(Some(signals), common, &args, &AckIntervals::default(), screen).await?;
     print_summary(&summary, &args, screen)?;
     if summary["stopped"] == true {
         let (line, problem) = (&summary["stopped_at"]["line"], &summary["stopped_at"]["problem"]);
@@ -238,17 +236,18 @@ pub async fn run(common: &Common, args: ImportArgs, screen: &mut Screen) -> Resu
     }
     let bad = summary["bad"].as_u64().unwrap_or(0);
     if bad > BAD_LINES_LISTED_MAX as u64 && screen.format != Format::Table {
-        screen.remark(&format!("the result lists the first {BAD_LINES_LISTED_MAX} of {bad} rejected lines"));
+        screen.print_note(&format!(
+            "the result lists the first {BAD_LINES_LISTED_MAX} of {bad} rejected lines"
+        ));
     }
     Ok(if bad > 0 { EXIT_REFUSED } else { EXIT_DONE })
 }
 
 /// Runs an import and returns its JSON summary.
-// RENAME perform=import_file
-pub async fn perform(
-    common: &Common,
+pub async fn import_file(
+    common: &GlobalArgs,
     args: &ImportArgs,
-    acks: &Acks,
+    acks: &AckIntervals,
     screen: &mut Screen,
 ) -> Result<Value, Failure> {
     import_interruptibly(None, common, args, acks, screen).await
@@ -257,9 +256,9 @@ pub async fn perform(
 /// Runs an import. If a signal interrupts it, the error names the flags that resume it.
 async fn import_interruptibly(
     signals: Option<Signals>,
-    common: &Common,
+    common: &GlobalArgs,
     args: &ImportArgs,
-    acks: &Acks,
+    acks: &AckIntervals,
     screen: &mut Screen,
 ) -> Result<Value, Failure> {
     let client = common.client()?;
@@ -305,14 +304,14 @@ async fn import_interruptibly(
     let show_progress = |screen: &mut Screen| {
         let (done, unread) = (tracker.acked_lines(), position.lines_left(tracker.lines_read()));
         progress.estimate_total(unread.map(|unread| done + tracker.unacked_lines() + unread));
-        progress.at(done, screen);
+        progress.update(done, screen);
     };
     let result = drive(both, &mut bad_lines, &ack_received, &state, signals, show_progress, screen).await;
     progress.finish();
     if matches!(result, Ok((Ok(_), _))) {
         Box::pin(comparison.finish(&client, &start)).await;
     }
-    warnings.print(&screen.remarks());
+    warnings.print(&screen.stderr());
     let next_chunk = state.lock().last_chunk.max(args.from_chunk.map_or(0, |next_chunk| next_chunk - 1)) + 1;
     let resume_flags = format!("--import-id {import_id} --from-chunk {next_chunk}");
     let (outcome, end) = match result {
@@ -326,10 +325,13 @@ async fn import_interruptibly(
     let end = end.map_err(|e| Failure::refused(format!("the reader thread failed: {e}")))?;
     let state = std::mem::take(&mut *state.lock());
     if state.unlisted > 0 {
-        screen.complain(&format!("the cluster rejected {} more lines without listing them", state.unlisted));
+        screen.print_diagnostic(&format!(
+            "the cluster rejected {} more lines without listing them",
+            state.unlisted
+        ));
     }
     for warning in &state.warnings {
-        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
+        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
     }
 
     let with_resume_hint = |failure: Failure, resume_flags: &str| match failure.is_silent() || args.dry_run {
@@ -377,7 +379,7 @@ async fn import_interruptibly(
         "go_on": resume_flags,
         "revision": state.revision,
         "seconds": (seconds * 1_000.0).round() / 1_000.0,
-        "lines_per_second": whole(rate(lines - resume_skipped, seconds)),
+        "lines_per_second": round_rate(rate(lines - resume_skipped, seconds)),
         "bad_lines": state.bad.iter().map(BadLine::to_json).collect::<Value>(),
     });
     for kind in Skip::ALL {
@@ -472,7 +474,7 @@ async fn drive<T>(
             }
         }
         let messages = std::mem::take(&mut state.lock().messages);
-        messages.iter().for_each(|message| screen.remark(message));
+        messages.iter().for_each(|message| screen.print_note(message));
         if let Some(outcome) = outcome {
             return Ok(outcome);
         }
@@ -487,11 +489,11 @@ fn is_id_expired(error: &Error) -> bool {
 
 fn print_summary(summary: &Value, args: &ImportArgs, screen: &mut Screen) -> Result<(), Failure> {
     if screen.format != Format::Table {
-        screen.one(summary)?;
+        screen.print_object(summary)?;
         return Ok(());
     }
     let verb = if args.dry_run { "Checked" } else { "Read" };
-    screen.say(&format!(
+    screen.print_text(&format!(
         "{verb} {} lines in {} s ({}/s): {} created, {} moved, {} updated, {} unchanged, {} skipped, {} \
          rejected.",
         summary["lines"],
@@ -505,10 +507,10 @@ fn print_summary(summary: &Value, args: &ImportArgs, screen: &mut Screen) -> Res
         summary["bad"],
     ))?;
     if summary["passed_over"] != 0 {
-        screen.say(&format!("Skipped {} lines before --from-chunk.", summary["passed_over"]))?;
+        screen.print_text(&format!("Skipped {} lines before --from-chunk.", summary["passed_over"]))?;
     }
     if summary["left_out"] != 0 {
-        screen.say(&format!(
+        screen.print_text(&format!(
             "{} more lines were not imported because the import stopped.",
             summary["left_out"]
         ))?;
@@ -516,7 +518,7 @@ fn print_summary(summary: &Value, args: &ImportArgs, screen: &mut Screen) -> Res
     for kind in Skip::ALL {
         let count = &summary[kind.key()];
         if *count != 0 {
-            screen.say(&format!("Not imported: {count} lines are {}.", kind.description()))?;
+            screen.print_text(&format!("Not imported: {count} lines are {}.", kind.description()))?;
         }
     }
     Ok(())

@@ -135,7 +135,8 @@ pub(super) async fn release(client: &Client, args: ReleaseArgs, screen: &mut Scr
         let migration = read(client, &step.migration.name).await?;
         let entry = migration.waves.get(usize::try_from(wave).unwrap_or(usize::MAX));
         let devices = entry.map_or(0, |entry| render::wave_members(entry).0);
-        screen.say(&format!("{}: wave {wave} ({devices} devices) would be released", migration.name))?;
+        screen
+            .print_text(&format!("{}: wave {wave} ({devices} devices) would be released", migration.name))?;
         return Ok(EXIT_DONE);
     }
     let done = format!("wave {wave} released");
@@ -241,13 +242,16 @@ pub(super) fn print_result(
     if screen.format == Format::Table {
         let done = describe_done(done);
         match migration {
-            _ if dry_run => screen.say(&format!("{name}: would be {done}"))?,
+            _ if dry_run => screen.print_text(&format!("{name}: would be {done}"))?,
             Some(migration) => {
                 let phase = present::migration_phase(migration.phase);
-                screen.say(&format!("{name}: {done}; phase {phase} at revision {}", migration.revision))?;
+                screen.print_text(&format!(
+                    "{name}: {done}; phase {phase} at revision {}",
+                    migration.revision
+                ))?;
                 next::print(migration, screen)?;
             }
-            None => screen.say(&format!("{name}: {done}"))?,
+            None => screen.print_text(&format!("{name}: {done}"))?,
         }
         return Ok(EXIT_DONE);
     }
@@ -255,6 +259,6 @@ pub(super) fn print_result(
     row["done"] = done.into();
     row["dry_run"] = dry_run.into();
     row["header"] = present::header(header);
-    screen.one(&row)?;
+    screen.print_object(&row)?;
     Ok(EXIT_DONE)
 }

@@ -179,7 +179,7 @@ fn validate_ids(ids: &IdList, dry_run: bool, screen: &mut Screen) -> Result<(), 
     let mut invalid = 0_u64;
     let valid = ids.scan(|line| {
         invalid += 1;
-        screen.remark(&format!("{}: {}", ids.location(line.line), line.problem));
+        screen.print_note(&format!("{}: {}", ids.location(line.line), line.problem));
     })?;
     let source = ids.source_name();
     if invalid > 0 {
@@ -193,7 +193,7 @@ fn validate_ids(ids: &IdList, dry_run: bool, screen: &mut Screen) -> Result<(), 
         return Err(Failure::refused(format!("{source} lists no devices; write one ID per line")));
     }
     if dry_run {
-        screen.remark(&format!(
+        screen.print_note(&format!(
             "{valid} device IDs in {source} are well-formed; use `berth migrate plan` to check that the \
              devices can be moved"
         ));

@@ -8,7 +8,7 @@ use v1::migration_spec::Population;
 
 use super::{actions, hub_limit, plan, traffic, watch};
 use crate::failure::{EXIT_NOT_FOUND, Failure};
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::screen::{Format, Screen};
 
 /// Advice for operators who evacuate because of a regional outage.
@@ -57,7 +57,7 @@ pub struct EvacuateArgs {
     watch: bool,
 }
 
-pub async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     let source = resolve_place(&client, &args.source).await?;
     let target = resolve_place(&client, &args.to).await?;
@@ -82,7 +82,7 @@ pub async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen) -> Re
     screen.attach("notes", vec![FAILOVER_NOTE].into());
     let note = format!("Note: {FAILOVER_NOTE}");
     if let Some(spec) = planned {
-        screen.say(&format!(
+        screen.print_text(&format!(
             "{} would be cordoned, and all its devices would be cut over in one revision:",
             args.source
         ))?;
@@ -93,7 +93,7 @@ pub async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen) -> Re
             ..Default::default()
         };
         let code = plan::report(&client, start, None, |_, _| None, screen).await?;
-        screen.say(&note)?;
+        screen.print_text(&note)?;
         return Ok(code);
     }
     hub_limit::report(warnings, screen);
@@ -104,8 +104,8 @@ pub async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen) -> Re
     };
     if args.watch {
         if screen.format == Format::Table {
-            screen.remark(&format!("Evacuating {} with {name}", args.source));
-            screen.remark(&note);
+            screen.print_note(&format!("Evacuating {} with {name}", args.source));
+            screen.print_note(&note);
         }
         return watch::run(&client, name, screen).await;
     }
@@ -113,9 +113,9 @@ pub async fn run(common: &Common, args: EvacuateArgs, screen: &mut Screen) -> Re
     // The evacuation of an empty source completes immediately.
     let ended = migration.filter(|migration| migration.phase() == v1::MigrationPhase::Completed);
     if let Some(last) = ended.and_then(|migration| migration.history.last()) {
-        screen.say(&last.reason)?;
+        screen.print_text(&last.reason)?;
     }
-    screen.say(&note)?;
+    screen.print_text(&note)?;
     Ok(code)
 }
 

@@ -32,7 +32,7 @@ pub(super) async fn check(
 /// Prints the warnings and adds them to the JSON result.
 pub(super) fn report(warnings: Vec<String>, screen: &mut Screen) {
     for warning in &warnings {
-        screen.complain(&format!("warning: {warning}"));
+        screen.print_diagnostic(&format!("warning: {warning}"));
     }
     screen.attach("warnings", warnings.into());
 }

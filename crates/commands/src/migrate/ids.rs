@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::device_list::{DeviceList, IdListArgs, NumberedLine, Purpose, Warnings};
 use crate::failure::Failure;
-use crate::screen::Remarks;
+use crate::screen::StderrHandle;
 use crate::text::open;
 
 /// Maximum number of runs of consecutive lines in a [`LineIndex`]. Each takes 16 bytes.
@@ -157,7 +157,7 @@ impl IdList {
                 break;
             }
         }
-        file.warn.call_once(|| warnings.print(&Remarks::default()));
+        file.warn.call_once(|| warnings.print(&StderrHandle::default()));
         Ok(())
     }
 

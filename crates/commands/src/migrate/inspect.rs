@@ -96,7 +96,7 @@ pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Scree
     let mut row = render::migration_json(&migration);
     row["waiting"] = waiting.into();
     row["header"] = present::header(response.header.as_ref());
-    screen.one(&row)?;
+    screen.print_object(&row)?;
     Ok(EXIT_DONE)
 }
 
@@ -122,7 +122,7 @@ pub(super) async fn list(client: &Client, args: ListArgs, screen: &mut Screen) -
         }));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() || rows.len() as u64 >= limit {
-            screen.list(&COLUMNS, &rows)?;
+            screen.print_list(&COLUMNS, &rows)?;
             return Ok(EXIT_DONE);
         }
     }

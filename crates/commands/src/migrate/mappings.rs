@@ -41,7 +41,7 @@ pub(crate) async fn for_each(
             };
             visit(line_index.line(ordinal), id, mapping, screen);
             ordinal += 1;
-            progress.at(ordinal, screen);
+            progress.update(ordinal, screen);
         }
     }
     progress.finish();

@@ -19,7 +19,7 @@ mod watch;
 use clap::{Args, Subcommand};
 
 use crate::failure::Failure;
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::parse;
 use crate::screen::Screen;
 
@@ -79,7 +79,7 @@ struct NameArgs {
     name: String,
 }
 
-pub async fn run(common: &Common, args: MigrateArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: MigrateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     match args.command {
         MigrateCommand::Plan(args) => plan::run(&client, *args, screen).await,

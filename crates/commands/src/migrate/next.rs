@@ -103,7 +103,7 @@ fn uncordon_command(migration: &v1::Migration) -> Option<String> {
 /// Warns that a rollback or cancellation does not uncordon the source.
 pub(super) fn warn_of_cordon(migration: Option<&v1::Migration>, screen: &mut Screen) {
     if let Some(command) = migration.and_then(uncordon_command) {
-        screen.complain(&format!(
+        screen.print_diagnostic(&format!(
             "warning: the source stays cordoned and accepts no new devices until you run `{command}`"
         ));
     }
@@ -149,7 +149,7 @@ pub(super) fn straggler_hint(migration: &v1::Migration) -> Option<String> {
 pub(super) fn print(migration: &v1::Migration, screen: &mut Screen) -> Result<(), Failure> {
     let steps = steps(migration);
     if !steps.is_empty() {
-        screen.say(&format!("Next: {}", steps.join(" | ")))?;
+        screen.print_text(&format!("Next: {}", steps.join(" | ")))?;
     }
     Ok(())
 }

@@ -141,7 +141,7 @@ pub(super) async fn report(
     if screen.format == Format::Table {
         print_plan(mode, &row, screen)?;
     } else {
-        screen.one(&row)?;
+        screen.print_object(&row)?;
     }
     Ok(if plan.obstacles.is_empty() { EXIT_DONE } else { EXIT_REFUSED })
 }
@@ -188,7 +188,7 @@ fn validate_ids(ids: &IdList, screen: &mut Screen) -> Result<(), Failure> {
     let mut invalid = 0_u64;
     let valid = ids.scan(|line| {
         invalid += 1;
-        screen.remark(&format!("{}: {}", ids.location(line.line), line.problem));
+        screen.print_note(&format!("{}: {}", ids.location(line.line), line.problem));
     })?;
     if invalid > 0 {
         let (total, source) = (invalid + valid, ids.source_name());
@@ -348,7 +348,7 @@ fn print_plan(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Resu
     ] {
         let value = cell(Some(&value));
         if !value.is_empty() {
-            screen.say(&format!("{label:11}  {value}"))?;
+            screen.print_text(&format!("{label:11}  {value}"))?;
         }
     }
     let with_time = |mut row: Value| {
@@ -360,7 +360,7 @@ fn print_plan(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Resu
             true => "DNS TTL unknown".to_owned(),
             false => format!("DNS TTL {}", format_millis(&step["ttl_ms"])),
         };
-        screen.say(&format!("{:11}  {}; {ttl}", "traffic", cell(step.get("written"))))?;
+        screen.print_text(&format!("{:11}  {}; {ttl}", "traffic", cell(step.get("written"))))?;
     }
     print_table(&WAVE_COLUMNS, rows("waves").into_iter().map(with_time).collect(), screen)?;
     print_table(&PAIR_COLUMNS, rows("pairs"), screen)?;
@@ -397,24 +397,24 @@ fn print_plan(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Resu
     let limits: Vec<Value> = limits.collect();
     print_table(&LIMIT_COLUMNS, limits.clone(), screen)?;
     if let Some(bottleneck) = limits.first() {
-        screen.say("")?;
-        screen.say(&format!(
+        screen.print_text("")?;
+        screen.print_text(&format!(
             "Bottleneck: {} at {}",
             cell(bottleneck.get("kind")),
             cell(bottleneck.get("at"))
         ))?;
         for line in bottleneck["arithmetic"].as_array().into_iter().flatten() {
-            screen.say(&format!("  {}", cell(Some(line))))?;
+            screen.print_text(&format!("  {}", cell(Some(line))))?;
         }
     }
-    screen.say("")?;
+    screen.print_text("")?;
     for (key, label) in [("warnings", "Warning"), ("obstacles", "Obstacle")] {
         for line in rows(key) {
-            screen.say(&format!("{label}: {}", cell(Some(&line))))?;
+            screen.print_text(&format!("{label}: {}", cell(Some(&line))))?;
         }
     }
     for line in rows("next_steps") {
-        screen.say(&format!("Next: {}", cell(Some(&line))))?;
+        screen.print_text(&format!("Next: {}", cell(Some(&line))))?;
     }
     Ok(())
 }
@@ -424,8 +424,8 @@ fn print_table(columns: &[Column], rows: Vec<Value>, screen: &mut Screen) -> Res
     if rows.is_empty() {
         return Ok(());
     }
-    screen.say("")?;
-    screen.list(columns, &rows)?;
+    screen.print_text("")?;
+    screen.print_list(columns, &rows)?;
     Ok(())
 }
 

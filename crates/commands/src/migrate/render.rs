@@ -246,11 +246,11 @@ pub(super) fn print_status(
     ] {
         let value = cell(Some(&value));
         if !value.is_empty() {
-            screen.say(&format!("{label:13}  {value}"))?;
+            screen.print_text(&format!("{label:13}  {value}"))?;
         }
     }
     for endpoint in &migration.traffic {
-        screen.say(&format!("{:13}  {}", "traffic", traffic::line(endpoint)))?;
+        screen.print_text(&format!("{:13}  {}", "traffic", traffic::line(endpoint)))?;
     }
     let waves: Vec<Value> = migration
         .waves
@@ -262,17 +262,17 @@ pub(super) fn print_status(
             row
         })
         .collect();
-    screen.say("")?;
-    screen.list(&WAVE_COLUMNS, &waves)?;
-    screen.say("")?;
+    screen.print_text("")?;
+    screen.print_list(&WAVE_COLUMNS, &waves)?;
+    screen.print_text("")?;
     let history: Vec<Value> = migration.history.iter().map(change).collect();
-    screen.list(&HISTORY_COLUMNS, &history)?;
+    screen.print_list(&HISTORY_COLUMNS, &history)?;
     if !waiting.is_empty() {
-        screen.say("")?;
-        screen.list(&super::waiting::COLUMNS, waiting)?;
+        screen.print_text("")?;
+        screen.print_list(&super::waiting::COLUMNS, waiting)?;
     }
     if let Some(hint) = next::straggler_hint(migration) {
-        screen.say(&hint)?;
+        screen.print_text(&hint)?;
     }
     next::print(migration, screen)
 }

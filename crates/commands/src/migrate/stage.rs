@@ -19,7 +19,7 @@ use super::{NameArgs, actions, next, render};
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::present;
-use crate::progress::{Progress, rate, whole};
+use crate::progress::{Progress, rate, round_rate};
 use crate::screen::{Format, Screen};
 
 /// Maximum number of chunks waiting to be sent.
@@ -115,7 +115,7 @@ async fn stage_selected(
         tokio::time::sleep(POLL_INTERVAL).await;
         // The request was accepted, so a failed read is not an error.
         let Ok(read) = actions::read(client, name).await else { break };
-        progress.at(read.population, screen);
+        progress.update(read.population, screen);
         migration = Some(read);
     }
     progress.finish();
@@ -313,12 +313,12 @@ impl Staging<'_> {
                 Ok(_) => {
                     let unlisted = summary.refused.saturating_sub(summary.reported);
                     if unlisted > 0 {
-                        screen.complain(&format!(
+                        screen.print_diagnostic(&format!(
                             "the cluster rejected {unlisted} more devices without listing them"
                         ));
                     }
                     for warning in &summary.warnings {
-                        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
+                        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
                     }
                     return Ok(summary);
                 }
@@ -328,7 +328,7 @@ impl Staging<'_> {
             if !(had_started && error.is_unavailable() && attempts < ATTEMPTS_MAX) {
                 return Err(self.with_recovery_hint(error, summary.taken, dry_run).await);
             }
-            screen.complain(&format!("staging was interrupted ({error}); sending the list again"));
+            screen.print_diagnostic(&format!("staging was interrupted ({error}); sending the list again"));
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -410,12 +410,12 @@ impl Staging<'_> {
                 }
                 let messages = std::mem::take(&mut summary.lock().messages);
                 for message in messages {
-                    screen.remark(&message);
+                    screen.print_note(&message);
                 }
                 if let Some(outcome) = outcome {
                     break outcome;
                 }
-                progress.at(summary.lock().received, screen);
+                progress.update(summary.lock().received, screen);
             }
         };
         progress.finish();
@@ -461,7 +461,7 @@ impl Staging<'_> {
         }
         if screen.format == Format::Table {
             let verb = if migration.is_none() { "would stage" } else { "staged" };
-            screen.say(&format!(
+            screen.print_text(&format!(
                 "{}: {verb} {taken} devices from {}; {members_before} duplicate or already staged, \
                  {rejected} rejected",
                 self.name,
@@ -469,7 +469,10 @@ impl Staging<'_> {
             ))?;
             if let Some(migration) = migration {
                 let phase = present::migration_phase(migration.phase);
-                screen.say(&format!("{}: phase {phase} at revision {}", self.name, migration.revision))?;
+                screen.print_text(&format!(
+                    "{}: phase {phase} at revision {}",
+                    self.name, migration.revision
+                ))?;
                 next::print(migration, screen)?;
             }
             return Ok(());
@@ -484,11 +487,11 @@ impl Staging<'_> {
             "refused": rejected,
             "refused_lines": summary.bad_lines.iter().map(line).collect::<Value>(),
             "seconds": (summary.seconds * 1_000.0).round() / 1_000.0,
-            "devices_per_second": whole(rate(summary.received, summary.seconds)),
+            "devices_per_second": round_rate(rate(summary.received, summary.seconds)),
         });
         row["dry_run"] = migration.is_none().into();
         row["header"] = present::header(summary.header.as_ref());
-        screen.one(&row)?;
+        screen.print_object(&row)?;
         Ok(())
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn run(client: &Client, name: String, screen: &mut Screen) -> R
     if screen.format == Format::Table {
         render::print_status(&migration, &[], screen)?;
     } else {
-        screen.one(&render::migration_json(&migration))?;
+        screen.print_object(&render::migration_json(&migration))?;
     }
     let is_done = migration.phase() == v1::MigrationPhase::Completed || awaits_auto_completion(&migration);
     Ok(if is_done { EXIT_DONE } else { EXIT_REFUSED })
@@ -138,7 +138,7 @@ impl WatchView {
         }
         match &mut self.bars {
             Some(bars) => bars.show(migration, &line),
-            None if self.throttle.allow(now, screen.format) => screen.remark(&line),
+            None if self.throttle.allow(now, screen.format) => screen.print_note(&line),
             None => {}
         }
         self.phase = migration.phase;
@@ -147,7 +147,7 @@ impl WatchView {
             let message = format!("{} is waiting for `{command}`", migration.name);
             match &self.bars {
                 Some(bars) => bars.println(&message),
-                None => screen.remark(&message),
+                None => screen.print_note(&message),
             }
         }
         self.last_awaited = awaited_command;

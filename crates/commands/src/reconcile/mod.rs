@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::parse;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
@@ -124,7 +124,7 @@ const BUDGET_COLUMNS: [Column; 7] = [
     Column("READ-THROUGH", "/read_through_per_minute"),
 ];
 
-pub async fn run(common: &Common, args: ReconcileArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: ReconcileArgs, screen: &mut Screen) -> Result<u8, Failure> {
     match args.command {
         ReconcileCommand::Device(args) => device(common, args, screen).await,
         ReconcileCommand::Sweep(args) => sweep::run(common, args, screen).await,
@@ -134,7 +134,7 @@ pub async fn run(common: &Common, args: ReconcileArgs, screen: &mut Screen) -> R
     }
 }
 
-async fn device(common: &Common, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
+async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let request = v1::ReconcileDeviceRequest { device_id: args.id.clone() };
     let response = common.client()?.reconcile_device(request).await?;
     let negative = response.negative;
@@ -150,9 +150,9 @@ async fn device(common: &Common, args: DeviceArgs, screen: &mut Screen) -> Resul
         "header": present::header(response.header.as_ref()),
     });
     if screen.format == Format::Table {
-        screen.list(&DEVICE_COLUMNS, std::slice::from_ref(&row))?;
+        screen.print_list(&DEVICE_COLUMNS, std::slice::from_ref(&row))?;
     } else {
-        screen.one(&row)?;
+        screen.print_object(&row)?;
     }
     let has_hub = response.mapping.is_some_and(|mapping| mapping.status() == v1::MappingStatus::Assigned);
     Ok(match v1::ReportFinding::try_from(response.finding).unwrap_or_default() {
@@ -164,7 +164,7 @@ async fn device(common: &Common, args: DeviceArgs, screen: &mut Screen) -> Resul
     })
 }
 
-async fn drift(common: &Common, args: DriftArgs, screen: &mut Screen) -> Result<u8, Failure> {
+async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let (client, limit) = (common.client()?, if args.limit == 0 { u64::MAX } else { args.limit });
     let mut request = v1::ListDriftRequest {
         class: args.class.unwrap_or_default().into(),
@@ -181,14 +181,16 @@ async fn drift(common: &Common, args: DriftArgs, screen: &mut Screen) -> Result<
         if request.page_token.is_empty() || rows.len() as u64 >= limit {
             if page.dropped > 0 {
                 let dropped = page.dropped;
-                screen.complain(&format!("warning: the drift list overflowed and dropped {dropped} records"));
+                screen.print_diagnostic(&format!(
+                    "warning: the drift list overflowed and dropped {dropped} records"
+                ));
             }
-            screen.list(&DRIFT_COLUMNS, &rows)?;
+            screen.print_list(&DRIFT_COLUMNS, &rows)?;
             if rows.is_empty() && screen.format == Format::Table {
                 let filter =
                     if request.class != 0 || !request.scope.is_empty() { " for this filter" } else { "" };
                 screen.flush()?;
-                screen.remark(&format!(
+                screen.print_note(&format!(
                     "No drift is recorded{filter}. `berth reconcile sweep` compares all devices with Azure."
                 ));
             }
@@ -197,7 +199,7 @@ async fn drift(common: &Common, args: DriftArgs, screen: &mut Screen) -> Result<
     }
 }
 
-async fn resolve(common: &Common, args: ResolveArgs, screen: &mut Screen) -> Result<u8, Failure> {
+async fn resolve(common: &GlobalArgs, args: ResolveArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let resolution = match (args.resolution.adopt, args.resolution.enforce) {
         (true, _) => v1::DriftResolution::Adopt,
         (false, true) => v1::DriftResolution::Enforce,
@@ -212,7 +214,7 @@ async fn resolve(common: &Common, args: ResolveArgs, screen: &mut Screen) -> Res
     };
     let response = common.client()?.resolve_drift(request).await?;
     for warning in &response.warnings {
-        screen.complain(&format!("warning: {}", present::describe_warning(warning)));
+        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
     }
     let outcome = match response.end() {
         v1::DriftEnd::Adopted => "directory updated to match Azure",
@@ -221,9 +223,9 @@ async fn resolve(common: &Common, args: ResolveArgs, screen: &mut Screen) -> Res
         v1::DriftEnd::Dismissed | v1::DriftEnd::Unspecified => "drift record dismissed",
     };
     let suffix = if args.write.dry_run { " (dry run)" } else { "" };
-    screen.say(&format!("{}: {outcome}, epoch {}{suffix}", args.id, response.epoch))?;
+    screen.print_text(&format!("{}: {outcome}, epoch {}{suffix}", args.id, response.epoch))?;
     if screen.format != Format::Table {
-        screen.one(&json!({
+        screen.print_object(&json!({
             "device_id": args.id,
             "end": present::drift_end(response.end),
             "epoch": if response.epoch == 0 { Value::Null } else { response.epoch.into() },
@@ -235,7 +237,7 @@ async fn resolve(common: &Common, args: ResolveArgs, screen: &mut Screen) -> Res
     Ok(EXIT_DONE)
 }
 
-async fn budget(common: &Common, args: BudgetArgs, screen: &mut Screen) -> Result<u8, Failure> {
+async fn budget(common: &GlobalArgs, args: BudgetArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     let mut request = v1::GetBudgetRequest {
         scope: args.scope.unwrap_or_default(),
@@ -249,7 +251,7 @@ async fn budget(common: &Common, args: BudgetArgs, screen: &mut Screen) -> Resul
         rows.extend(page.budgets.iter().map(present::azure_budget));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
-            screen.list(&BUDGET_COLUMNS, &rows)?;
+            screen.print_list(&BUDGET_COLUMNS, &rows)?;
             return Ok(EXIT_DONE);
         }
     }

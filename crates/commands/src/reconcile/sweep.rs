@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::present;
 use crate::progress::Progress;
 use crate::screen::{Column, Format, Screen};
@@ -51,7 +51,7 @@ const PLAN_COLUMNS: [Column; 5] = [
     Column("SECONDS", "/seconds"),
 ];
 
-pub(super) async fn run(common: &Common, args: SweepArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     let require = |sweep: Option<v1::Sweep>| {
         let message =
@@ -83,8 +83,8 @@ pub(super) async fn run(common: &Common, args: SweepArgs, screen: &mut Screen) -
         sweep = watch(&client, sweep, screen).await?;
     }
     match screen.format {
-        Format::Table => summary_lines(&sweep).iter().try_for_each(|line| screen.say(line))?,
-        Format::Json | Format::Jsonl => screen.one(&sweep_json(&sweep))?,
+        Format::Table => summary_lines(&sweep).iter().try_for_each(|line| screen.print_text(line))?,
+        Format::Json | Format::Jsonl => screen.print_object(&sweep_json(&sweep))?,
     }
     Ok(match sweep.state() {
         v1::SweepState::Incomplete | v1::SweepState::Interrupted if args.watch => EXIT_REFUSED,
@@ -97,13 +97,13 @@ fn print_plan(response: &v1::StartSweepResponse, screen: &mut Screen) -> Result<
     let rows: Vec<Value> = response.plan.iter().map(plan_row).collect();
     let seconds = response.takes.as_ref().map(present::millis).unwrap_or_default() / 1_000;
     if screen.format == Format::Table {
-        screen.list(&PLAN_COLUMNS, &rows)?;
-        screen.say(&format!(
+        screen.print_list(&PLAN_COLUMNS, &rows)?;
+        screen.print_text(&format!(
             "Estimate: {} calls and at least {seconds} s. Each mismatch needs extra calls.",
             response.calls
         ))?;
     } else {
-        screen.one(&json!({ "calls": response.calls, "seconds": seconds, "plan": rows }))?;
+        screen.print_object(&json!({ "calls": response.calls, "seconds": seconds, "plan": rows }))?;
     }
     Ok(EXIT_DONE)
 }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, Failure};
-use crate::options::Common;
+use crate::options::GlobalArgs;
 use crate::present;
 use crate::screen::{Column, Format, Screen};
 use calls::{ObjectApi, WriteResponse};
@@ -74,7 +74,7 @@ enum ObjectCommand<K: TopologyObject> {
 }
 
 pub async fn run<K: TopologyObject>(
-    common: &Common,
+    common: &GlobalArgs,
     args: ObjectArgs<K>,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
@@ -82,11 +82,11 @@ pub async fn run<K: TopologyObject>(
     match args.command {
         ObjectCommand::List(list) => {
             let rows = all_pages::<K>(&client, list.into()).await?;
-            screen.list(K::COLUMNS, &rows)?;
+            screen.print_list(K::COLUMNS, &rows)?;
         }
         ObjectCommand::Get(get) => {
             let object = K::get(&client, get.name, get.read.consistency).await?;
-            screen.one(&object.as_ref().map(K::to_json).unwrap_or_default())?;
+            screen.print_object(&object.as_ref().map(K::to_json).unwrap_or_default())?;
         }
         ObjectCommand::Create(new) => {
             let ObjectInput { object, write, .. } = new.into();
@@ -145,10 +145,10 @@ fn print_result<K: TopologyObject>(
     let kind = K::NOUN;
     let revision = present::revision(header.as_ref());
     let would = if write.dry_run { "would be " } else { "" };
-    screen.say(&format!("{kind} {name}: {would}{outcome} (revision {revision})"))?;
+    screen.print_text(&format!("{kind} {name}: {would}{outcome} (revision {revision})"))?;
     if screen.format != Format::Table {
         let object = object.as_ref().map_or_else(|| json!({ "name": name, "done": outcome }), K::to_json);
-        screen.one(
+        screen.print_object(
             &json!({ kind: object, "dry_run": write.dry_run, "header": present::header(header.as_ref()) }),
         )?;
     }

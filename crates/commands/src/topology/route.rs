@@ -57,7 +57,7 @@ impl TopologyObject for v1::Route {
     async fn run_extra(client: &Client, command: RouteCommand, screen: &mut Screen) -> Result<(), Failure> {
         let RouteCommand::Lookup(get) = command;
         let response = client.lookup_route(&get.name, Some(get.read.consistency)).await?;
-        screen.one(&json!({
+        screen.print_object(&json!({
             "key": response.key,
             "stamp": response.stamp,
             "app_endpoint": response.app_endpoint,

@@ -53,9 +53,9 @@ pub(super) async fn set<K: TopologyObject>(
     let response = client.set_state(request).await?;
     let state = present::accept_state(response.state);
     let adverb = if response.changed { "now" } else { "already" };
-    screen.say(&format!("{} {}: {adverb} {state}", K::NOUN, args.name))?;
+    screen.print_text(&format!("{} {}: {adverb} {state}", K::NOUN, args.name))?;
     if screen.format != Format::Table {
-        screen.one(&json!({
+        screen.print_object(&json!({
             "name": args.name,
             "state": state,
             "changed": response.changed,

@@ -7,7 +7,7 @@ use super::ledger::{Ledger, bump, nonzero};
 use crate::broken::{is_broken, replica_diverges};
 use crate::migration::MemberOutcome;
 use crate::{
-    Assign, BATCH_DEVICES_MAX, DEVICE_TWINS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
+    Assign, BATCH_DEVICES_MAX, CASE_VARIANTS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
     HubNo, ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Origin, Outcome, PlaceState, Precondition,
     Registration, RegistrationId, Rejection, Remove, Revision, ScopeNo, SoftLimit, Status, Timestamp, View,
 };
@@ -58,12 +58,12 @@ pub(super) fn remove(view: &impl View, remove: &Remove, revision: Revision) -> D
     let mut delta = Delta { devices: vec![(remove.device.clone(), None)], ..Delta::default() };
     let mut ledger = Ledger::new(view, revision);
     if let Some(hub) = current.hub {
-        ledger.seat(hub, -1);
+        ledger.add_devices(hub, -1);
         if let Some(member) = &current.member {
             ledger.leave(&remove.device, member, hub, MemberOutcome::Removed);
         }
     }
-    ledger.close(&mut delta);
+    ledger.write_to(&mut delta);
     if let Some(scope) = current.scope {
         delta.scope_devices.push((scope, -1));
         if let Registration::Explicit(id) = current.registration {
@@ -140,7 +140,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
     fn add(&mut self, assign: &Assign) -> Result<DeviceChange, Rejection> {
         let current = self.view.device(&assign.device);
         check_precondition(&assign.device, assign.precondition, current.as_ref())?;
-        if current.is_none() && self.view.device_twins(&assign.device) >= DEVICE_TWINS_MAX {
+        if current.is_none() && self.view.case_variant_count(&assign.device) >= CASE_VARIANTS_MAX {
             return Err(too_many_case_variants(&assign.device));
         }
         let hub = match &assign.hub {
@@ -175,7 +175,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
         let (epoch, origin, evidence) = match (&current, kind) {
             // An observed status says nothing about the hub. Keep the evidence, or a stale DPS response could
             // later override an operator's assignment.
-            (Some(m), ChangeKind::Moved) if m.hub == hub && assign.evidence.observes() => {
+            (Some(m), ChangeKind::Moved) if m.hub == hub && assign.evidence.is_observer() => {
                 (m.epoch.next(), m.origin, m.evidence)
             }
             (Some(m), ChangeKind::Moved) => (m.epoch.next(), assign.origin, new_evidence),
@@ -208,7 +208,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
     fn leave_migration(&mut self, assign: &Assign, current: &Mapping, old_hub: HubNo, hub: Option<HubNo>) {
         let Some(member) = &current.member else { return };
         let is_third_hub = hub.is_some_and(|hub| hub != member.source && hub != member.target);
-        let outcome = if is_third_hub && assign.evidence.observes() {
+        let outcome = if is_third_hub && assign.evidence.is_observer() {
             MemberOutcome::Diverted
         } else {
             MemberOutcome::ChangedElsewhere
@@ -220,8 +220,8 @@ impl<'v, V: View> AssignBatch<'v, V> {
     fn write(&mut self, device: &DeviceId, current: Option<&Mapping>, mapping: Mapping) {
         let before = current.and_then(|m| m.hub);
         if before != mapping.hub {
-            before.into_iter().for_each(|hub| self.ledger.seat(hub, -1));
-            mapping.hub.into_iter().for_each(|hub| self.ledger.seat(hub, 1));
+            before.into_iter().for_each(|hub| self.ledger.add_devices(hub, -1));
+            mapping.hub.into_iter().for_each(|hub| self.ledger.add_devices(hub, 1));
         }
         let labels_before = current.map_or(LabelSetNo::EMPTY, |m| m.labels);
         if labels_before != mapping.labels {
@@ -240,8 +240,8 @@ impl<'v, V: View> AssignBatch<'v, V> {
                 if let Registration::Explicit(new) = &mapping.registration {
                     self.registrations.push((scope, new.clone(), Some(device.clone())));
                 }
-                if let Some(id) = mapping.registration.of(device) {
-                    self.claims.insert((scope, id.folded()), device.clone());
+                if let Some(id) = mapping.registration.resolve(device) {
+                    self.claims.insert((scope, id.to_lowercase()), device.clone());
                 }
             }
         }
@@ -298,10 +298,10 @@ impl<'v, V: View> AssignBatch<'v, V> {
             },
         };
         let unchanged = current.is_some_and(|m| m.scope == Some(scope) && m.registration == registration);
-        if !unchanged && let Some(id) = registration.of(device) {
+        if !unchanged && let Some(id) = registration.resolve(device) {
             let holder = self.view.registration(scope, &id).filter(|holder| holder != device);
-            let holder =
-                holder.or_else(|| self.claims.get(&(scope, id.folded())).filter(|h| *h != device).cloned());
+            let holder = holder
+                .or_else(|| self.claims.get(&(scope, id.to_lowercase())).filter(|h| *h != device).cloned());
             if let Some(holder) = holder {
                 // The import named no ID, and the guess belongs to another device. The real ID is learned later.
                 let is_guess = assign.registration.is_none() && assign.evidence == EvidenceSource::Import;
@@ -377,7 +377,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
             label_set_devices: nonzero(self.label_devices),
             ..Delta::default()
         };
-        self.ledger.close(&mut delta);
+        self.ledger.write_to(&mut delta);
         delta.label_set_devices.retain(|(no, _)| *no != LabelSetNo::EMPTY);
         for (labels, no) in self.new_sets {
             // Intern only the sets that a device uses.
@@ -452,7 +452,7 @@ fn deletes_first(
 }
 
 fn too_many_case_variants(device: &DeviceId) -> Rejection {
-    Rejection::TooManyTwins { device: device.to_string(), max: DEVICE_TWINS_MAX as u64 }
+    Rejection::TooManyTwins { device: device.to_string(), max: CASE_VARIANTS_MAX as u64 }
 }
 
 /// Rejects items that repeat a device or exceed the limit on case variants.
@@ -476,9 +476,9 @@ fn find_duplicates(view: &impl View, batch: &[Assign]) -> Vec<ItemRejection> {
             first.insert(id, index);
             if view.device(id).is_none() {
                 let folded = id.as_str().to_ascii_lowercase();
-                let count = case_variants.entry(folded).or_insert_with(|| view.device_twins(id));
+                let count = case_variants.entry(folded).or_insert_with(|| view.case_variant_count(id));
                 *count += 1;
-                if *count > DEVICE_TWINS_MAX {
+                if *count > CASE_VARIANTS_MAX {
                     rejections.push(ItemRejection { index, rejection: too_many_case_variants(id) });
                 }
             }

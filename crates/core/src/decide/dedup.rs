@@ -13,16 +13,16 @@ pub(super) fn check(view: &impl View, proposal: &Proposal, now: Timestamp) -> Op
         return Some(if reply.payload_hash == proposal.payload_hash {
             Decision::Repeated(reply.outcome)
         } else {
-            Decision::Refused(Rejection::RequestIdReused { request_id: id.to_string() })
+            Decision::Rejected(Rejection::RequestIdReused { request_id: id.to_string() })
         });
     }
     let made = id.time();
-    if let Some(kept_since) = view.replies_forgotten_until().filter(|&until| made <= until) {
+    if let Some(kept_since) = view.replies_evicted_until().filter(|&until| made <= until) {
         let request_id = id.to_string();
-        return Some(Decision::Refused(Rejection::RequestIdExpired { request_id, made, kept_since }));
+        return Some(Decision::Rejected(Rejection::RequestIdExpired { request_id, made, kept_since }));
     }
     if made.0 > now.0.saturating_add(REQUEST_ID_AHEAD_MS_MAX) {
-        return Some(Decision::Refused(Rejection::RequestIdAhead { request_id: id.to_string(), made, now }));
+        return Some(Decision::Rejected(Rejection::RequestIdAhead { request_id: id.to_string(), made, now }));
     }
     None
 }
@@ -32,8 +32,8 @@ pub(super) fn store_reply(view: &impl View, proposal: &Proposal, outcome: &Outco
     let Some(id) = proposal.request_id else { return };
     let reply = Reply { payload_hash: proposal.payload_hash, outcome: compact(outcome) };
     delta.reply = Some((id, reply));
-    if view.replies() >= view.replies_max() {
-        delta.forget = view.oldest_reply();
+    if view.reply_count() >= view.replies_max() {
+        delta.evicted_reply = view.oldest_reply();
     }
 }
 
@@ -46,7 +46,7 @@ fn compact(outcome: &Outcome) -> Outcome {
         | Outcome::MigrationStepped { over_soft, .. } => {
             over_soft.truncate(REPLY_LINES_MAX);
         }
-        Outcome::TopologyEdited { diff, over, .. } => {
+        Outcome::TopologyEdited { diff, over_capacity: over, .. } => {
             diff.truncate(REPLY_LINES_MAX);
             diff.iter_mut().for_each(|entry| entry.fields.clear());
             over.truncate(REPLY_LINES_MAX);

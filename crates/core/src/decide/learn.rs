@@ -20,7 +20,7 @@ pub(super) fn registrations(view: &impl View, learn: &Learn, revision: Revision)
     };
     let (mut changes, mut claimed) = (BTreeMap::new(), BTreeSet::new());
     for (device, id) in &learn.devices {
-        if !claimed.insert(id.folded()) {
+        if !claimed.insert(id.to_lowercase()) {
             continue;
         }
         if let Some(holder) = view.registration(scope, id) {
@@ -48,7 +48,7 @@ pub(super) fn registrations(view: &impl View, learn: &Learn, revision: Revision)
         update_member(view, &mut ledger, &device, &before, &mut after);
         delta.devices.push((device, Some(after)));
     }
-    ledger.close(&mut delta);
+    ledger.write_to(&mut delta);
     let touched = u32::try_from(delta.devices.len()).unwrap_or(u32::MAX);
     let over_soft = Vec::new();
     Ok((Outcome::BatchAssigned { revision, created: 0, moved: 0, touched, unchanged: 0, over_soft }, delta))
@@ -73,9 +73,9 @@ fn update_member<V: View>(
         head.without_lever = head.without_lever.saturating_add_signed(change);
     }
     // A member without a registration ID settles without DPS. Its enrollment still needs the update.
-    if change < 0 && member.is_agreed {
-        member.is_agreed = false;
+    if change < 0 && member.is_settled {
+        member.is_settled = false;
         after.member = Some(member);
-        ledger.change(before, after);
+        ledger.update_member(before, after);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::broken::is_broken;
-use crate::migration::{Member, MemberOutcome, MigrationChange, MigrationHead, Triple, Wave, WaveState};
+use crate::migration::{Member, MemberOutcome, MigrationChange, MigrationHead, PairCounts, Wave, WaveState};
 use crate::{
     Capacity, Delta, DeviceId, HubNo, Mapping, MigrationNo, ObjectKind, Rejection, Revision, Seats,
     SoftLimit, StampNo, Timestamp, View, WaveNo,
@@ -16,8 +16,7 @@ pub(super) struct Ledger<'v, V> {
     hub_devices: BTreeMap<HubNo, i64>,
     hub_reserved: BTreeMap<HubNo, i64>,
     stamp_reserved: BTreeMap<StampNo, i64>,
-    // RENAME triples=pairs
-    triples: BTreeMap<(MigrationNo, WaveNo, HubNo, HubNo), Triple>,
+    pairs: BTreeMap<(MigrationNo, WaveNo, HubNo, HubNo), PairCounts>,
     waves: BTreeMap<(MigrationNo, WaveNo), WaveState>,
     heads: BTreeMap<MigrationNo, MigrationHead>,
     outcomes: Vec<(MigrationNo, DeviceId, MemberOutcome)>,
@@ -31,22 +30,21 @@ impl<'v, V: View> Ledger<'v, V> {
             hub_devices: BTreeMap::new(),
             hub_reserved: BTreeMap::new(),
             stamp_reserved: BTreeMap::new(),
-            triples: BTreeMap::new(),
+            pairs: BTreeMap::new(),
             waves: BTreeMap::new(),
             heads: BTreeMap::new(),
             outcomes: Vec::new(),
         }
     }
 
-    // RENAME seat=add_devices
-    pub(super) fn seat(&mut self, hub: HubNo, change: i64) {
+    pub(super) fn add_devices(&mut self, hub: HubNo, change: i64) {
         bump(&mut self.hub_devices, hub, change);
     }
 
     /// Adjusts the capacity reserved at `hub` for devices that are on `other`.
     pub(super) fn reserve(&mut self, hub: HubNo, other: HubNo, change: i64) {
         bump(&mut self.hub_reserved, hub, change);
-        if let Some(stamp) = self.view.topology().keeps_seat_too(hub, other) {
+        if let Some(stamp) = self.view.topology().reservation_stamp(hub, other) {
             bump(&mut self.stamp_reserved, stamp, change);
         }
     }
@@ -61,35 +59,35 @@ impl<'v, V: View> Ledger<'v, V> {
     }
 
     /// Returns the pending counts of a wave's members that move from `source` to `target`.
-    // RENAME triple=pair_counts
-    pub(super) fn triple(
+    pub(super) fn pair_counts(
         &mut self,
         no: MigrationNo,
         wave: WaveNo,
         source: HubNo,
         target: HubNo,
-    ) -> &mut Triple {
+    ) -> &mut PairCounts {
         let view = self.view;
-        self.triples.entry((no, wave, source, target)).or_insert_with(|| {
+        self.pairs.entry((no, wave, source, target)).or_insert_with(|| {
             let wave = view.migrations().get(no).and_then(|migration| migration.wave(wave));
-            wave.and_then(|wave| wave.triples.get(&(source, target))).copied().unwrap_or_default()
+            wave.and_then(|wave| wave.pairs.get(&(source, target))).copied().unwrap_or_default()
         })
     }
 
     /// Counts a migration's source-target pairs over all waves, including pending ones.
-    // RENAME triple_count=pair_count
-    pub(super) fn triple_count(&self, no: MigrationNo) -> usize {
+    pub(super) fn pair_count(&self, no: MigrationNo) -> usize {
         let Some(migration) = self.view.migrations().get(no) else { return 0 };
-        let new = self.triples.keys().filter(|(migration_no, wave, source, target)| {
-            let has_pair = |wave: &Wave| wave.triples.contains_key(&(*source, *target));
+        let new = self.pairs.keys().filter(|(migration_no, wave, source, target)| {
+            let has_pair = |wave: &Wave| wave.pairs.contains_key(&(*source, *target));
             *migration_no == no && !migration.wave(*wave).is_some_and(has_pair)
         });
-        migration.triple_count() + new.count()
+        migration.pair_count() + new.count()
     }
 
     /// Adds a member that is on `hub` and reserves capacity at its other hub.
     pub(super) fn join(&mut self, member: &Member, hub: HubNo) {
-        self.triple(member.migration, member.wave, member.source, member.target).pointing.add(member, hub, 1);
+        self.pair_counts(member.migration, member.wave, member.source, member.target)
+            .active
+            .add(member, hub, 1);
         self.reserve(member.reserved_at(hub), hub, 1);
     }
 
@@ -98,33 +96,40 @@ impl<'v, V: View> Ledger<'v, V> {
         let migration = self.view.migrations().get(member.migration);
         let is_released = migration.is_some_and(|migration| member.wave.0 < migration.head.released);
         let has_failed = is_released && outcome.is_failure();
-        let counts = self.triple(member.migration, member.wave, member.source, member.target);
+        let counts = self.pair_counts(member.migration, member.wave, member.source, member.target);
         counts.failed = counts.failed.saturating_add(has_failed.into());
         self.remove_member(device, member, hub, outcome);
     }
 
     /// Removes a member that an evacuation takes over. This does not count as a failure, because the abort
     /// rule could then send other members back to the evacuated hub.
-    // RENAME pass_on=yield_to_evacuation
-    pub(super) fn pass_on(&mut self, device: &DeviceId, member: &Member, hub: HubNo) {
+    pub(super) fn yield_to_evacuation(&mut self, device: &DeviceId, member: &Member, hub: HubNo) {
         self.remove_member(device, member, hub, MemberOutcome::ChangedElsewhere);
     }
 
     fn remove_member(&mut self, device: &DeviceId, member: &Member, hub: HubNo, outcome: MemberOutcome) {
-        self.triple(member.migration, member.wave, member.source, member.target)
-            .pointing
+        self.pair_counts(member.migration, member.wave, member.source, member.target)
+            .active
             .add(member, hub, -1);
         self.reserve(member.reserved_at(hub), hub, -1);
         self.record_outcome(member.migration, device, outcome);
     }
 
     /// Finalizes a member that is on `hub`. Its reservation remains until the migration ends.
-    // RENAME fold=finalize
-    pub(super) fn fold(&mut self, device: &DeviceId, member: &Member, hub: HubNo, outcome: MemberOutcome) {
-        let counts = self.triple(member.migration, member.wave, member.source, member.target);
-        counts.pointing.add(member, hub, -1);
-        let finalized =
-            if hub == member.target { &mut counts.folded_at_target } else { &mut counts.folded_at_source };
+    pub(super) fn finalize(
+        &mut self,
+        device: &DeviceId,
+        member: &Member,
+        hub: HubNo,
+        outcome: MemberOutcome,
+    ) {
+        let counts = self.pair_counts(member.migration, member.wave, member.source, member.target);
+        counts.active.add(member, hub, -1);
+        let finalized = if hub == member.target {
+            &mut counts.finalized_at_target
+        } else {
+            &mut counts.finalized_at_source
+        };
         *finalized = finalized.saturating_add(1);
         self.record_outcome(member.migration, device, outcome);
     }
@@ -141,19 +146,18 @@ impl<'v, V: View> Ledger<'v, V> {
     }
 
     /// Accounts for a change of a member's mapping. Both mappings must belong to the same migration.
-    // RENAME change=update_member
-    pub(super) fn change(&mut self, before: &Mapping, after: &Mapping) {
+    pub(super) fn update_member(&mut self, before: &Mapping, after: &Mapping) {
         let (Some(old), Some(new), Some(from), Some(to)) =
             (before.member, after.member, before.hub, after.hub)
         else {
             return;
         };
-        let counts = self.triple(old.migration, old.wave, old.source, old.target);
-        counts.pointing.add(&old, from, -1);
-        counts.pointing.add(&new, to, 1);
+        let counts = self.pair_counts(old.migration, old.wave, old.source, old.target);
+        counts.active.add(&old, from, -1);
+        counts.active.add(&new, to, 1);
         if from != to {
-            self.seat(from, -1);
-            self.seat(to, 1);
+            self.add_devices(from, -1);
+            self.add_devices(to, 1);
             self.reserve(old.reserved_at(from), from, -1);
             self.reserve(new.reserved_at(to), to, 1);
         }
@@ -165,17 +169,17 @@ impl<'v, V: View> Ledger<'v, V> {
         let Some(wave) = view.migrations().get(no).and_then(|migration| migration.wave(wave_no)) else {
             return;
         };
-        for (&(source, target), counts) in &wave.triples {
-            let at_source = signed(counts.pointing.at(false));
-            let at_target = signed(counts.pointing.at(true));
-            self.seat(source, at_target - at_source);
-            self.seat(target, at_source - at_target);
+        for (&(source, target), counts) in &wave.pairs {
+            let at_source = signed(counts.active.at(false));
+            let at_target = signed(counts.active.at(true));
+            self.add_devices(source, at_target - at_source);
+            self.add_devices(target, at_source - at_target);
             if !is_broken("flip_seats") {
                 self.reserve(target, source, at_target - at_source);
                 self.reserve(source, target, at_source - at_target);
             }
-            let active = counts.pointing.flipped();
-            self.triples.insert((no, wave_no, source, target), Triple { pointing: active, ..*counts });
+            let active = counts.active.flipped();
+            self.pairs.insert((no, wave_no, source, target), PairCounts { active, ..*counts });
         }
         let state = WaveState {
             flips: wave.state.flips.saturating_add(1),
@@ -186,19 +190,17 @@ impl<'v, V: View> Ledger<'v, V> {
     }
 
     /// Records when a handover wave was released.
-    // RENAME begin=release_wave
-    pub(super) fn begin(&mut self, no: MigrationNo, wave_no: WaveNo, now: Timestamp) {
+    pub(super) fn release_wave(&mut self, no: MigrationNo, wave_no: WaveNo, now: Timestamp) {
         let wave = self.view.migrations().get(no).and_then(|migration| migration.wave(wave_no));
         let flips = wave.map_or(0, |wave| wave.state.flips);
         let flipped_at = Timestamp::from_seconds(now.seconds());
         self.waves.insert((no, wave_no), WaveState { flips, flipped_revision: self.revision, flipped_at });
     }
 
-    // RENAME release=release_reservations
-    pub(super) fn release(&mut self, no: MigrationNo) {
+    pub(super) fn release_reservations(&mut self, no: MigrationNo) {
         let view = self.view;
         let Some(migration) = view.migrations().get(no) else { return };
-        for (&(source, target), counts) in migration.waves.iter().flat_map(|wave| &wave.triples) {
+        for (&(source, target), counts) in migration.waves.iter().flat_map(|wave| &wave.pairs) {
             let (at_target, at_source) = counts.reserved();
             self.reserve(target, source, -signed(at_target));
             self.reserve(source, target, -signed(at_source));
@@ -232,8 +234,7 @@ impl<'v, V: View> Ledger<'v, V> {
         Ok(over_soft)
     }
 
-    // RENAME close=write_to
-    pub(super) fn close(self, delta: &mut Delta) {
+    pub(super) fn write_to(self, delta: &mut Delta) {
         delta.hub_devices = nonzero(self.hub_devices);
         delta.hub_reserved = nonzero(self.hub_reserved);
         delta.stamp_reserved = nonzero(self.stamp_reserved);
@@ -241,8 +242,8 @@ impl<'v, V: View> Ledger<'v, V> {
         let heads =
             self.heads.into_values().map(|head| MigrationChange::Head(MigrationHead { revision, ..head }));
         let waves = self.waves.into_iter().map(|((no, wave), state)| MigrationChange::Wave(no, wave, state));
-        let pairs = self.triples.into_iter().map(|((no, wave, source, target), counts)| {
-            MigrationChange::Triple(no, wave, source, target, counts)
+        let pairs = self.pairs.into_iter().map(|((no, wave, source, target), counts)| {
+            MigrationChange::Pair(no, wave, source, target, counts)
         });
         let outcomes = self
             .outcomes

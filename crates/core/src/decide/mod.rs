@@ -34,7 +34,7 @@ pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Ti
             dedup::store_reply(view, proposal, &outcome, &mut delta);
             Decision::Accepted { outcome, delta: Box::new(delta) }
         }
-        Err(rejection) => Decision::Refused(rejection),
+        Err(rejection) => Decision::Rejected(rejection),
     }
 }
 

@@ -12,7 +12,7 @@ use self::fields::{
 use super::DecideResult;
 use crate::migration::Migration;
 use crate::topology::edit::{
-    Expect, HubPatch, ObjectPatch, ObjectRef, RoutePatch, ScopePatch, StampPatch, TopologyEdit,
+    HubPatch, ObjectPatch, ObjectPrecondition, ObjectRef, RoutePatch, ScopePatch, StampPatch, TopologyEdit,
 };
 use crate::{
     Capacity, Cost, Delta, DiffAction, DiffEntry, FieldChange, Hub, HubNo, Labels, ObjectKind, Outcome,
@@ -61,9 +61,10 @@ pub(super) fn edit(view: &impl View, edit: &TopologyEdit, revision: Revision) ->
             draft.patch(*expect, patch)?;
         }
     }
-    let mut deletes: Vec<(Expect, ObjectRef)> = edit.deletes.clone();
+    let mut deletes: Vec<(ObjectPrecondition, ObjectRef)> = edit.deletes.clone();
     if edit.prune {
-        deletes.extend(draft.objects_to_prune(edit).into_iter().map(|object| (Expect::Any, object)));
+        deletes
+            .extend(draft.objects_to_prune(edit).into_iter().map(|object| (ObjectPrecondition::Any, object)));
     }
     // Delete in the opposite order, so that no remaining object refers to a deleted one.
     deletes.sort_by(|a, b| b.1.cmp(&a.1));
@@ -77,7 +78,10 @@ pub(super) fn edit(view: &impl View, edit: &TopologyEdit, revision: Revision) ->
     draft.check_counts()?;
     let over = draft.over_capacity();
     let TopologyDraft { changes, diff, .. } = draft;
-    Ok((Outcome::TopologyEdited { revision, diff, over }, Delta { topology: changes, ..Delta::default() }))
+    Ok((
+        Outcome::TopologyEdited { revision, diff, over_capacity: over },
+        Delta { topology: changes, ..Delta::default() },
+    ))
 }
 
 /// Rejects an edit that names an object twice, because the result would depend on the order.
@@ -130,7 +134,7 @@ struct TopologyDraft<'v, V> {
 }
 
 impl<V: View> TopologyDraft<'_, V> {
-    fn patch(&mut self, expect: Expect, patch: &ObjectPatch) -> Result<(), Rejection> {
+    fn patch(&mut self, expect: ObjectPrecondition, patch: &ObjectPatch) -> Result<(), Rejection> {
         match patch {
             ObjectPatch::Stamp(patch) => self.patch_stamp(expect, patch),
             ObjectPatch::Hub(patch) => self.patch_hub(expect, patch),
@@ -139,7 +143,7 @@ impl<V: View> TopologyDraft<'_, V> {
         }
     }
 
-    fn patch_stamp(&mut self, expect: Expect, patch: &StampPatch) -> Result<(), Rejection> {
+    fn patch_stamp(&mut self, expect: ObjectPrecondition, patch: &StampPatch) -> Result<(), Rejection> {
         let (kind, name) = (ObjectKind::Stamp, patch.name.as_str());
         let before = self.topology.stamp_named(&patch.name).cloned();
         check_expected(expect, kind, name, before.as_ref().map(|s| s.revision))?;
@@ -179,7 +183,7 @@ impl<V: View> TopologyDraft<'_, V> {
         Ok(())
     }
 
-    fn patch_hub(&mut self, expect: Expect, patch: &HubPatch) -> Result<(), Rejection> {
+    fn patch_hub(&mut self, expect: ObjectPrecondition, patch: &HubPatch) -> Result<(), Rejection> {
         let (kind, name) = (ObjectKind::Hub, patch.name.as_str());
         let before = self.topology.hub_named(&patch.name).cloned();
         check_expected(expect, kind, name, before.as_ref().map(|h| h.revision))?;
@@ -240,7 +244,7 @@ impl<V: View> TopologyDraft<'_, V> {
         Ok(())
     }
 
-    fn patch_scope(&mut self, expect: Expect, patch: &ScopePatch) -> Result<(), Rejection> {
+    fn patch_scope(&mut self, expect: ObjectPrecondition, patch: &ScopePatch) -> Result<(), Rejection> {
         let (kind, name) = (ObjectKind::Scope, patch.name.as_str());
         let before = self.topology.scope_named(&patch.name).cloned();
         check_expected(expect, kind, name, before.as_ref().map(|s| s.revision))?;
@@ -299,7 +303,7 @@ impl<V: View> TopologyDraft<'_, V> {
         Ok(())
     }
 
-    fn patch_route(&mut self, expect: Expect, patch: &RoutePatch) -> Result<(), Rejection> {
+    fn patch_route(&mut self, expect: ObjectPrecondition, patch: &RoutePatch) -> Result<(), Rejection> {
         let (kind, name) = (ObjectKind::Route, patch.key.as_str());
         let before = self.topology.route(&patch.key).cloned();
         check_expected(expect, kind, name, before.as_ref().map(|r| r.revision))?;
@@ -356,7 +360,7 @@ impl<V: View> TopologyDraft<'_, V> {
 
     fn delete(
         &mut self,
-        expect: Expect,
+        expect: ObjectPrecondition,
         object: &ObjectRef,
         uses: &ReferenceCounts,
     ) -> Result<(), Rejection> {
@@ -418,14 +422,14 @@ impl<V: View> TopologyDraft<'_, V> {
 
     /// Counts the open migrations whose spec names the object.
     fn migration_references(&self, object: &ObjectRef) -> u64 {
-        self.open.iter().filter(|migration| migration.spec.names(object)).count() as u64
+        self.open.iter().filter(|migration| migration.spec.refers_to(object)).count() as u64
     }
 
     /// Returns true if an open migration has reservations for moves from or to this hub.
     fn is_in_migration(&self, hub: HubNo) -> bool {
         let migrating_hubs = || {
             let waves = self.open.iter().flat_map(|migration| &migration.waves);
-            let pairs = waves.flat_map(|wave| &wave.triples);
+            let pairs = waves.flat_map(|wave| &wave.pairs);
             let reserving = pairs.filter(|(_, counts)| counts.reserved() != (0, 0));
             reserving.flat_map(|((source, target), _)| [*source, *target]).collect()
         };
@@ -489,20 +493,24 @@ fn name_of(object: &ObjectRef) -> &str {
 }
 
 fn check_expected(
-    expect: Expect,
+    expect: ObjectPrecondition,
     kind: ObjectKind,
     name: &str,
     actual: Option<Revision>,
 ) -> Result<(), Rejection> {
     let name = || name.to_owned();
     match (expect, actual) {
-        (Expect::Any, _) | (Expect::Absent, None) | (Expect::Present, Some(_)) => Ok(()),
-        (Expect::Absent, Some(_)) => Err(Rejection::Exists { kind, name: name() }),
-        (Expect::Present | Expect::At(_), None) => Err(Rejection::Unknown { kind, name: name() }),
-        (Expect::At(expected), Some(actual)) if expected != actual => {
+        (ObjectPrecondition::Any, _)
+        | (ObjectPrecondition::Absent, None)
+        | (ObjectPrecondition::Present, Some(_)) => Ok(()),
+        (ObjectPrecondition::Absent, Some(_)) => Err(Rejection::Exists { kind, name: name() }),
+        (ObjectPrecondition::Present | ObjectPrecondition::At(_), None) => {
+            Err(Rejection::Unknown { kind, name: name() })
+        }
+        (ObjectPrecondition::At(expected), Some(actual)) if expected != actual => {
             Err(Rejection::EtagMismatch { kind, name: name(), expected, actual })
         }
-        (Expect::At(_), Some(_)) => Ok(()),
+        (ObjectPrecondition::At(_), Some(_)) => Ok(()),
     }
 }
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 pub use state::{CachedEnrollment, EnrollmentPolicy, MoveDirection, MoveState, RequiredChange};
 
 use crate::broken::is_broken;
-use crate::reconcile::{Absence, Drift, DriftClass, REMEMBER_ASSIGNING_MS, RegistrationSeen, Verdict};
+use crate::reconcile::{ASSIGNING_TTL_MS, Drift, DriftClass, NoHubReason, ObservedRegistration, Verdict};
 use crate::{HubNo, MemberEvent, Status, Topology};
 
 /// Time that a device gets to register before the first poll.
@@ -64,7 +64,7 @@ pub enum CheckObservation {
     /// An individual enrollment, with the registration that it contains and the verdict on that registration.
     Enrollment {
         policy: EnrollmentPolicy,
-        registration: RegistrationSeen,
+        registration: ObservedRegistration,
         verdict: Verdict,
     },
     NoEnrollment,
@@ -89,7 +89,7 @@ pub enum PollResult {
     /// DPS names the hub that lookups return.
     Confirmed,
     Drift(Drift),
-    NoHub(Absence),
+    NoHub(NoHubReason),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,7 +179,7 @@ impl MemberCheck {
 
         let Some(request) = self.request.take() else { return Vec::new() };
         match (request, observation) {
-            (Record(MemberEvent::Untold), _) | (WriteEnrollment, Changed) => {}
+            (Record(MemberEvent::Uninstructed), _) | (WriteEnrollment, Changed) => {}
             (_, Failed { failure, retry_after }) => self.on_failure(request, failure, retry_after),
             (ReadEnrollment, Enrollment { policy, registration, verdict }) => {
                 self.on_enrollment(topology, &policy, &registration, &verdict);
@@ -190,7 +190,7 @@ impl MemberCheck {
                 self.block(NOT_LINKED);
             }
             (PrepareWrite { .. }, Done) => self.on_prepared(),
-            (Record(MemberEvent::Told), Done) => self.send(WriteEnrollment),
+            (Record(MemberEvent::Instructed), Done) => self.send(WriteEnrollment),
             (WriteEnrollment, Done) => self.on_written(),
             (Poll, Polled { result, may_be_stale }) if self.confirms_return() => {
                 self.on_return_poll(&result, may_be_stale)
@@ -206,12 +206,12 @@ impl MemberCheck {
         &mut self,
         topology: &Topology,
         policy: &EnrollmentPolicy,
-        registration: &RegistrationSeen,
+        registration: &ObservedRegistration,
         verdict: &Verdict,
     ) {
         let member = self.member;
         let is_normal_rollback = member.direction == MoveDirection::Rollback;
-        if is_normal_rollback && *registration == RegistrationSeen::Assigning {
+        if is_normal_rollback && *registration == ObservedRegistration::Assigning {
             // The registration in progress may end at the target.
             return self.defer(RETRY_DELAY);
         }
@@ -226,7 +226,7 @@ impl MemberCheck {
         self.cache(obstacle.map_or(CachedEnrollment::UpToDate, CachedEnrollment::NoLever));
         // The enrollment includes the registration, which saves a poll. The member must be instructed before it
         // settles, so that a rollback restores its enrollment.
-        let can_settle = matches!(registration, RegistrationSeen::Assigned { .. })
+        let can_settle = matches!(registration, ObservedRegistration::Assigned { .. })
             && member.is_at_target()
             && !member.direction.is_rollback()
             && (member.is_instructed || obstacle.is_some());
@@ -236,7 +236,7 @@ impl MemberCheck {
             (_, Some(reason)) => self.block(reason),
             // A disabled enrollment does not show the device's hub.
             _ if member.is_back_at_source()
-                && *registration == RegistrationSeen::Disabled
+                && *registration == ObservedRegistration::Disabled
                 && !is_broken("check_disabled") =>
             {
                 self.confirm_return()
@@ -249,7 +249,7 @@ impl MemberCheck {
         &self,
         topology: &Topology,
         policy: &EnrollmentPolicy,
-        registration: &RegistrationSeen,
+        registration: &ObservedRegistration,
     ) -> RequiredChange {
         let member = &self.member;
         let names = [member.source, member.target, member.destination]
@@ -259,7 +259,7 @@ impl MemberCheck {
         };
         // An immediate rollback resets mappings without evidence, so only the registration shows the device's hub.
         let is_on_source = member.direction == MoveDirection::Rollback
-            || matches!(registration, RegistrationSeen::Assigned { hub, .. } if hub.same_hub(source));
+            || matches!(registration, ObservedRegistration::Assigned { hub, .. } if hub.same_hub(source));
         if policy.keeps_hub && member.is_back_at_source() && is_on_source {
             return RequiredChange::Nothing;
         }
@@ -288,7 +288,7 @@ impl MemberCheck {
         if self.member.needs_instruction() && !is_broken("check_write_first") {
             // The record precedes the write, because a rollback restores only the enrollments of instructed members.
             self.emit(CheckAction::CountStart);
-            self.send(CheckRequest::Record(MemberEvent::Told));
+            self.send(CheckRequest::Record(MemberEvent::Instructed));
         } else {
             self.send(CheckRequest::WriteEnrollment);
         }
@@ -300,7 +300,7 @@ impl MemberCheck {
         match self.member.direction {
             MoveDirection::Forward | MoveDirection::Paused => self.emit(CheckAction::SchedulePoll),
             MoveDirection::ImmediateRollback if self.member.is_back_at_source() => {
-                self.emit(CheckAction::Record(MemberEvent::Untold));
+                self.emit(CheckAction::Record(MemberEvent::Uninstructed));
             }
             // The device may have moved between the read and the write, so a normal rollback needs another check.
             MoveDirection::Rollback | MoveDirection::ImmediateRollback => {}
@@ -311,12 +311,12 @@ impl MemberCheck {
         let is_forward_at_target = self.member.is_at_target() && !self.member.direction.is_rollback();
         let reason = match result {
             PollResult::Confirmed if is_forward_at_target => return self.settle(),
-            PollResult::NoHub(Absence::Unknown) => {
+            PollResult::NoHub(NoHubReason::Unknown) => {
                 self.block(NOT_ENROLLED);
                 return self.nudge(false);
             }
-            PollResult::NoHub(Absence::Failed) => Some(REGISTRATION_FAILED),
-            PollResult::NoHub(Absence::Enrolling) => Some(REGISTERING),
+            PollResult::NoHub(NoHubReason::Failed) => Some(REGISTRATION_FAILED),
+            PollResult::NoHub(NoHubReason::Enrolling) => Some(REGISTERING),
             PollResult::Drift(drift) if drift.theirs.status == Some(Status::Failed) => {
                 Some(REGISTRATION_FAILED)
             }
@@ -339,9 +339,9 @@ impl MemberCheck {
     fn on_return_poll(&mut self, result: &PollResult, may_be_stale: bool) {
         if may_be_stale && !is_broken("check_stale_poll") {
             self.defer(RETRY_DELAY);
-        } else if *result == PollResult::NoHub(Absence::Enrolling) {
+        } else if *result == PollResult::NoHub(NoHubReason::Enrolling) {
             // The registration in progress may end at the target.
-            self.defer(Duration::from_millis(REMEMBER_ASSIGNING_MS));
+            self.defer(Duration::from_millis(ASSIGNING_TTL_MS));
         } else {
             self.accept_enrollment();
         }
@@ -363,7 +363,7 @@ impl MemberCheck {
                 self.actions.extend([CheckAction::RetryAfter(retry_after), CheckAction::SuspendScope]);
                 if is_write && self.member.needs_instruction() {
                     // Nothing was written. The member starts again, under the rate limit, when the credential works.
-                    self.send(CheckRequest::Record(MemberEvent::Untold));
+                    self.send(CheckRequest::Record(MemberEvent::Uninstructed));
                 }
             }
         }
@@ -373,10 +373,10 @@ impl MemberCheck {
     fn accept_enrollment(&mut self) {
         self.show(None);
         if self.member.is_back_at_source() {
-            self.emit(CheckAction::Record(MemberEvent::Untold));
+            self.emit(CheckAction::Record(MemberEvent::Uninstructed));
         } else if self.member.needs_instruction() {
             self.actions.extend([
-                CheckAction::Record(MemberEvent::Told),
+                CheckAction::Record(MemberEvent::Instructed),
                 CheckAction::SchedulePoll,
                 CheckAction::CountStart,
             ]);
@@ -411,7 +411,7 @@ impl MemberCheck {
 
     fn settle(&mut self) {
         self.show(None);
-        self.emit(CheckAction::Record(MemberEvent::Agreed));
+        self.emit(CheckAction::Record(MemberEvent::Settled));
     }
 
     fn block(&mut self, reason: &str) {

@@ -60,17 +60,17 @@ impl MoveState {
             destination: migrations.hub_to_register_at(mapping)?,
             source: member.source,
             target: member.target,
-            is_instructed: member.is_told,
+            is_instructed: member.is_instructed,
             is_evacuation: migration.spec.is_evacuation(),
         };
-        let is_released = migrations.way_of(mapping).is_some();
+        let is_released = migrations.move_kind(mapping).is_some();
         let is_pending = match state.direction {
             MoveDirection::Rollback | MoveDirection::ImmediateRollback => {
                 state.is_instructed || state.is_at_target()
             }
             MoveDirection::Paused if !state.is_instructed => false,
             MoveDirection::Forward | MoveDirection::Paused => {
-                is_released && !(state.is_at_target() && member.is_agreed)
+                is_released && !(state.is_at_target() && member.is_settled)
             }
         };
         is_pending.then_some(state)

@@ -13,7 +13,7 @@ pub(crate) fn controlling_scope(
     if scope.service_host.is_empty() {
         return Err(Conflict::ScopeNotServed);
     }
-    mapping.registration.of(device).map(|_| scope.no).ok_or(Conflict::NoRegistration)
+    mapping.registration.resolve(device).map(|_| scope.no).ok_or(Conflict::NoRegistration)
 }
 
 /// Returns the reason why Berth cannot make DPS assign the device to `target`, if any.

@@ -16,16 +16,13 @@ pub struct Member {
     /// True if the enrollment may point at the target. Set before the enrollment is written.
     ///
     /// Also true if a previous migration may have left the enrollment pointing away from the source.
-    // RENAME is_told=is_instructed
-    pub is_told: bool,
+    pub is_instructed: bool,
     /// True if Azure has confirmed the mapped hub.
-    // RENAME is_agreed=is_settled
-    pub is_agreed: bool,
+    pub is_settled: bool,
     /// True if the status became `ASSIGNED` during the migration. A rollback does not undo that.
     pub came_online: bool,
     /// The origin to restore on rollback.
-    // RENAME home=source_origin
-    pub home: Origin,
+    pub source_origin: Origin,
 }
 
 impl Member {
@@ -37,9 +34,9 @@ impl Member {
     /// Returns the member's phase while it is mapped to `hub`.
     pub fn phase(&self, mode: Mode, hub: HubNo) -> MemberPhase {
         match (mode, hub == self.target) {
-            (_, true) if self.is_agreed => MemberPhase::Settled,
+            (_, true) if self.is_settled => MemberPhase::Settled,
             (_, true) => MemberPhase::Arrived,
-            (Mode::Handover, false) if self.is_told => MemberPhase::Instructed,
+            (Mode::Handover, false) if self.is_instructed => MemberPhase::Instructed,
             (_, false) => MemberPhase::Staged,
         }
     }
@@ -50,8 +47,7 @@ impl Mapping {
     ///
     /// Each flip swaps the hub and increments the epoch. The result can replace the stored mapping.
     #[must_use]
-    // RENAME in_force=effective
-    pub fn in_force(mut self, wave: &WaveState) -> Self {
+    pub fn effective(mut self, wave: &WaveState) -> Self {
         let Some(member) = &mut self.member else { return self };
         let pending_flips = wave.flips.saturating_sub(member.flips_seen);
         if pending_flips == 0 {
@@ -61,10 +57,10 @@ impl Mapping {
         let skip_flip = is_broken("flip_hub") || is_broken("flip_half") && self.epoch.0.is_multiple_of(2);
         let is_at_target = was_at_target ^ (pending_flips % 2 == 1 && !skip_flip);
         member.flips_seen = wave.flips;
-        member.is_agreed = false;
+        member.is_settled = false;
         self.hub = Some(if is_at_target { member.target } else { member.source });
         let is_at_source = !is_at_target && !is_broken("return_home");
-        self.origin = if is_at_source { member.home } else { Origin::Migrated };
+        self.origin = if is_at_source { member.source_origin } else { Origin::Migrated };
         if !is_broken("flip_epoch") {
             self.epoch = Epoch(self.epoch.0.saturating_add(pending_flips.into()));
         }
@@ -76,8 +72,7 @@ impl Mapping {
 
 /// Determines how a DPS registration affects a member's mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-// RENAME Way=MoveKind
-pub enum Way {
+pub enum MoveKind {
     /// The migration sets the mapping, and DPS is updated afterwards.
     CutOver,
     /// A registration at the target moves the mapping there.
@@ -163,10 +158,9 @@ impl MemberOutcome {
 
 /// Member counts for each combination of mapped hub, `is_instructed` and `is_settled`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-// RENAME Tally=MemberTally
-pub struct Tally([u64; 8]);
+pub struct MemberTally([u64; 8]);
 
-impl Tally {
+impl MemberTally {
     pub fn from_counts(counts: [u64; 8]) -> Self {
         Self(counts)
     }
@@ -182,7 +176,7 @@ impl Tally {
 
     /// Adds `change` to the counter for a member in this state on `hub`.
     pub fn add(&mut self, member: &Member, hub: HubNo, change: i64) {
-        let index = Self::index(hub == member.target, member.is_told, member.is_agreed);
+        let index = Self::index(hub == member.target, member.is_instructed, member.is_settled);
         if let Some(count) = self.0.get_mut(index) {
             *count = count.saturating_add_signed(change);
         }
@@ -194,19 +188,16 @@ impl Tally {
         half.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    // RENAME all=total
-    pub fn all(&self) -> u64 {
+    pub fn total(&self) -> u64 {
         self.at(false).saturating_add(self.at(true))
     }
 
-    // RENAME told=instructed
-    pub fn told(&self) -> u64 {
+    pub fn instructed(&self) -> u64 {
         [2, 3, 6, 7].iter().filter_map(|index| self.0.get(*index)).sum()
     }
 
     /// Counts the instructed members that have not arrived.
-    // RENAME awaited=awaiting_arrival
-    pub fn awaited(&self) -> u64 {
+    pub fn awaiting_arrival(&self) -> u64 {
         self.0[2].saturating_add(self.0[3])
     }
 
@@ -216,14 +207,12 @@ impl Tally {
     }
 
     /// Counts the members that are at the target or still instructed.
-    // RENAME astray=not_returned
-    pub fn astray(&self) -> u64 {
+    pub fn not_returned(&self) -> u64 {
         self.0.iter().skip(2).fold(0, |sum, count| sum.saturating_add(*count))
     }
 
     /// Counts the settled members at the target.
-    // RENAME agreed=settled
-    pub fn agreed(&self) -> u64 {
+    pub fn settled(&self) -> u64 {
         self.0[5].saturating_add(self.0[7])
     }
 
@@ -237,8 +226,8 @@ impl Tally {
 
     /// Returns the counts in the order of [`MemberPhase::ALL`].
     pub fn by_phase(&self, mode: Mode) -> [u64; 4] {
-        let instructed = if mode == Mode::Handover { self.awaited() } else { 0 };
-        [self.at(false) - instructed, instructed, self.at(true) - self.agreed(), self.agreed()]
+        let instructed = if mode == Mode::Handover { self.awaiting_arrival() } else { 0 };
+        [self.at(false) - instructed, instructed, self.at(true) - self.settled(), self.settled()]
     }
 
     #[must_use]

@@ -18,25 +18,29 @@ mod waves;
 pub use conflict::Conflict;
 pub(crate) use enrollment::controlling_scope;
 pub use enrollment::is_without_lever;
-pub use member::{Member, MemberOutcome, MemberPhase, Tally, Way};
+pub use member::{Member, MemberOutcome, MemberPhase, MemberTally, MoveKind};
 pub use next::{
-    Next, Source, THINKING_SECONDS, check_seats, next, next_unless_aborted, no_other_hub, target_for,
+    MemberSource, NextStep, ROLLBACK_WINDOW_SECONDS, check_target_capacity, choose_target, next_step,
+    next_step_ignoring_abort, no_other_hub,
 };
-pub(crate) use next::{capacity_error, target_among};
-pub use ramp::{AbortRule, Breach, LATE_SECONDS_MAX, NUDGE_BYTES_MAX, Nudge, READY_PARTS, Ramp, TOLD_MAX};
-pub(crate) use spec::mixed;
+pub(crate) use next::{capacity_error, choose_target_with};
+pub use ramp::{
+    AbortBreach, AbortRule, INSTRUCTED_BUCKETS_MAX, LATE_SECONDS_MAX, NUDGE_BYTES_MAX, Nudge, READY_PARTS,
+    Ramp,
+};
+pub(crate) use spec::stable_hash;
 pub use spec::{
     MIGRATION_NAME_BYTES_MAX, Members, MigrationSpec, Mode, Population, ROUTES_BYTES_MAX, ROUTES_MAX,
-    SHARE_PARTS, Selector, Target, WAVES_MAX, WaveSize, digest_of, share,
+    SHARE_PARTS, Selector, Target, WAVES_MAX, WaveSize, device_digest, share_bucket,
 };
 pub use state::{
-    Chunk, HISTORY_MAX, MIGRATIONS_MAX, Migration, MigrationChange, MigrationHead, Migrations, OPEN_MAX,
-    Outcomes, Phase, PhaseChange, TRIPLES_MAX, Triple, Wave, WaveState,
+    Chunk, HISTORY_MAX, HUB_PAIRS_MAX, MIGRATIONS_MAX, Migration, MigrationChange, MigrationHead, Migrations,
+    OPEN_MIGRATIONS_MAX, OutcomeCounts, PairCounts, Phase, PhaseChange, Wave, WaveState,
 };
 pub(crate) use traffic::validate_steps;
 pub use traffic::{
-    EndpointKind, EndpointSetting, TRAFFIC_BYTES_MAX, TRAFFIC_STEPS_MAX, TROUBLE_BYTES_MAX, TTL_SECONDS_MAX,
-    TrafficBefore, TrafficDue, TrafficEvent, TrafficMove, TrafficNote, TrafficProfile, TrafficStage,
-    TrafficState, TrafficStep, WEIGHT_MAX,
+    EndpointKind, EndpointSetting, TRAFFIC_BYTES_MAX, TRAFFIC_ERROR_BYTES_MAX, TRAFFIC_STEPS_MAX,
+    TTL_SECONDS_MAX, TrafficAction, TrafficBaseline, TrafficDue, TrafficEvent, TrafficProfile, TrafficStage,
+    TrafficState, TrafficStep, TrafficUpdate, WEIGHT_MAX,
 };
 pub use waves::WaveCursor;

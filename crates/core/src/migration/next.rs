@@ -3,25 +3,22 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::{Breach, Migration, MigrationSpec, Mode, Phase, Population, Target, TrafficDue};
+use super::{AbortBreach, Migration, MigrationSpec, Mode, Phase, Population, Target, TrafficDue};
 use crate::{
-    Capacity, ChunkNo, Hub, HubNo, Mapping, ObjectKind, Rejection, ScopeNo, Seats, StampNo, Timestamp,
-    Topology, Verb, View, WaveNo,
+    Capacity, ChunkNo, Hub, HubNo, Mapping, MigrationAction, ObjectKind, Rejection, ScopeNo, Seats, StampNo,
+    Timestamp, Topology, View, WaveNo,
 };
 
 /// Minimum time between the last flip of a cut-over and its automatic completion. Members can settle
 /// immediately, which would otherwise leave no time for a rollback.
-// RENAME THINKING_SECONDS=ROLLBACK_WINDOW_SECONDS
-pub const THINKING_SECONDS: u64 = 15 * 60;
+pub const ROLLBACK_WINDOW_SECONDS: u64 = 15 * 60;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Next=NextStep
-pub enum Next {
+pub enum NextStep {
     /// Wait for an operator, for devices or for a timer.
     Wait,
     /// Stage the devices that match the selector, then seal the migration.
-    // RENAME Choose=SelectMembers
-    Choose,
+    SelectMembers,
     /// Check whether Azure confirms each member.
     Settle,
     /// Map arrived members back to the source, wherever they are registered.
@@ -30,58 +27,57 @@ pub enum Next {
     Return,
     /// Apply or restore a Traffic Manager step, or wait for its DNS TTL.
     Traffic(TrafficDue),
-    // RENAME Do=Propose
-    Do(Verb),
+    Propose(MigrationAction),
     /// Propose this action because the abort rule is breached.
-    Abort(Verb, Breach),
+    Abort(MigrationAction, AbortBreach),
 }
 
-// RENAME next=next_step
-pub fn next(migration: &Migration, now: Timestamp) -> Next {
+pub fn next_step(migration: &Migration, now: Timestamp) -> NextStep {
     let head = &migration.head;
     if let (Some(breach), Some(rule)) = (migration.breach(now), migration.spec.ramp.abort) {
         match head.phase {
-            _ if rule.rolls_back => return Next::Abort(Verb::RollBack { at_once: false }, breach),
-            _ if migration.begins_more() => return Next::Abort(Verb::Pause, breach),
+            _ if rule.rolls_back => {
+                return NextStep::Abort(MigrationAction::RollBack { at_once: false }, breach);
+            }
+            _ if migration.has_pausable_work() => return NextStep::Abort(MigrationAction::Pause, breach),
             _ => {}
         }
     }
-    next_unless_aborted(migration, now)
+    next_step_ignoring_abort(migration, now)
 }
 
-// RENAME next_unless_aborted=next_step_ignoring_abort
-pub fn next_unless_aborted(migration: &Migration, now: Timestamp) -> Next {
+pub fn next_step_ignoring_abort(migration: &Migration, now: Timestamp) -> NextStep {
     let head = &migration.head;
     let is_selected = matches!(migration.spec.population, Population::Selected(_));
     let is_automatic = migration.spec.is_automatic;
     match head.phase {
-        Phase::Planned if is_automatic && is_selected => Next::Do(Verb::Open),
-        Phase::Staging if is_selected => Next::Choose,
+        Phase::Planned if is_automatic && is_selected => NextStep::Propose(MigrationAction::BeginStaging),
+        Phase::Staging if is_selected => NextStep::SelectMembers,
         // An automatic migration needs no further confirmation.
-        Phase::Staged if is_automatic => Next::Do(Verb::Start { accepts_no_lever: true }),
+        Phase::Staged if is_automatic => NextStep::Propose(MigrationAction::Start { accepts_no_lever: true }),
         // A handover stays in `MOVING` until enough members arrive, a cut-over until Traffic Manager is
         // updated.
         Phase::Moving if migration.is_all_released() => match migration.traffic_due(now) {
-            Some(due) => Next::Traffic(due),
-            None if migration.is_ready_for_next_wave() => Next::Do(Verb::Settle),
-            None => Next::Wait,
+            Some(due) => NextStep::Traffic(due),
+            None if migration.is_ready_for_next_wave() => NextStep::Propose(MigrationAction::Settle),
+            None => NextStep::Wait,
         },
         Phase::Moving if is_automatic && migration.is_ready_for_next_wave() => {
-            Next::Do(Verb::Release(WaveNo(head.released)))
+            NextStep::Propose(MigrationAction::Release(WaveNo(head.released)))
         }
         // The next wave is released when enough members have settled.
-        Phase::Moving if is_automatic && migration.spec.mode == Mode::CutOver => Next::Settle,
+        Phase::Moving if is_automatic && migration.spec.mode == Mode::CutOver => NextStep::Settle,
         Phase::Settling => {
             let tally = migration.tally();
-            match tally.all() == tally.agreed() {
+            match tally.total() == tally.settled() {
                 // Handover members settle when DPS reports their arrival.
-                false if migration.spec.mode == Mode::Handover => Next::Wait,
-                false => Next::Settle,
+                false if migration.spec.mode == Mode::Handover => NextStep::Wait,
+                false => NextStep::Settle,
                 true if is_automatic && !in_rollback_window(migration, now) => {
-                    Next::Do(Verb::Complete { stragglers_max: 0 })
+                    NextStep::Propose(MigrationAction::Complete { stragglers_max: 0 })
                 }
                 // A rollback remains possible until the migration is completed.
-                true => Next::Wait,
+                true => NextStep::Wait,
             }
         }
         Phase::RollingBack
@@ -89,30 +85,35 @@ pub fn next_unless_aborted(migration: &Migration, now: Timestamp) -> Next {
                 && migration.spec.mode == Mode::Handover
                 && migration.tally().at(true) > 0 =>
         {
-            Next::ReturnAtOnce
+            NextStep::ReturnAtOnce
         }
-        Phase::RollingBack if !head.leaves_stragglers && migration.tally().astray() > 0 => Next::Return,
-        Phase::Completing | Phase::RollingBack | Phase::Cancelling => match head.folded < head.chunks {
-            true => Next::Do(Verb::Fold {
-                chunk: ChunkNo(head.folded),
-                leaves_stragglers: head.leaves_stragglers,
-            }),
-            false => migration.traffic_due(now).map_or(Next::Do(Verb::Finish), Next::Traffic),
-        },
-        _ => Next::Wait,
+        Phase::RollingBack if !head.leaves_stragglers && migration.tally().not_returned() > 0 => {
+            NextStep::Return
+        }
+        Phase::Completing | Phase::RollingBack | Phase::Cancelling => {
+            match head.finalized_chunks < head.chunks {
+                true => NextStep::Propose(MigrationAction::Finalize {
+                    chunk: ChunkNo(head.finalized_chunks),
+                    leaves_stragglers: head.leaves_stragglers,
+                }),
+                false => migration
+                    .traffic_due(now)
+                    .map_or(NextStep::Propose(MigrationAction::Finish), NextStep::Traffic),
+            }
+        }
+        _ => NextStep::Wait,
     }
 }
 
 fn in_rollback_window(migration: &Migration, now: Timestamp) -> bool {
     let flipped = migration.waves.iter().map(|wave| wave.state.flipped_at.0).max().unwrap_or(0);
-    migration.spec.mode == Mode::CutOver && now.0 < flipped.saturating_add(THINKING_SECONDS * 1_000)
+    migration.spec.mode == Mode::CutOver && now.0 < flipped.saturating_add(ROLLBACK_WINDOW_SECONDS * 1_000)
 }
 
 /// Checks that the target has capacity for all devices of the selected hub or stamp.
 ///
 /// Other populations pass, because their size is unknown before staging.
-// RENAME check_seats=check_target_capacity
-pub fn check_seats(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection> {
+pub fn check_target_capacity(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection> {
     let Population::Selected(selector) = &spec.population else { return Ok(()) };
     let topology = view.topology();
     let sources: Vec<&Hub> = topology
@@ -127,12 +128,13 @@ pub fn check_seats(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejecti
     let needed = sources.iter().fold(0u64, |sum, hub| sum.saturating_add(view.hub_seats(hub.no).devices));
     let targets: Vec<&Hub> = topology.hubs().filter(|hub| spec.target.includes(topology, hub.no)).collect();
     let is_source = |hub: &Hub| sources.iter().any(|source| source.no == hub.no);
-    let mut open = targets.iter().filter(|hub| topology.takes_newcomers(hub) && !is_source(hub)).peekable();
+    let mut open =
+        targets.iter().filter(|hub| topology.accepts_new_devices(hub) && !is_source(hub)).peekable();
     // A move within a stamp needs another open hub. `check_target` rejects a stamp that has no open hub at
     // all.
     let stays_in_stamp = selector.hub.is_some()
         && matches!(spec.target, Target::Stamp(_))
-        && targets.iter().any(|hub| is_source(hub) && topology.takes_newcomers(hub));
+        && targets.iter().any(|hub| is_source(hub) && topology.accepts_new_devices(hub));
     if needed > 0 && stays_in_stamp && open.peek().is_none() {
         return Err(no_other_hub(spec));
     }
@@ -197,9 +199,9 @@ fn inherited_reservations(view: &impl View, spec: &MigrationSpec, sources: &[&Hu
         }
     };
     let others = view.migrations().open().filter(|_| spec.is_evacuation());
-    for ((source, target), counts) in others.flat_map(|other| &other.waves).flat_map(|wave| &wave.triples) {
-        add(*target, *source, counts.pointing.at(false));
-        add(*source, *target, counts.pointing.at(true));
+    for ((source, target), counts) in others.flat_map(|other| &other.waves).flat_map(|wave| &wave.pairs) {
+        add(*target, *source, counts.active.at(false));
+        add(*source, *target, counts.active.at(true));
     }
     inherited
 }
@@ -217,22 +219,19 @@ pub(crate) fn capacity_error(
 
 /// Groups devices during staging. A group goes to one target hub while that hub has capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME Source=MemberSource
-pub struct Source {
+pub struct MemberSource {
     pub hub: HubNo,
     pub scope: Option<ScopeNo>,
     /// The hub at which the devices' previous migration has reserved capacity for them.
-    // RENAME kept=reserved_at
-    pub kept: Option<HubNo>,
+    pub reserved_at: Option<HubNo>,
 }
 
-impl Source {
+impl MemberSource {
     /// Returns `None` if the device has no hub.
-    // RENAME of=from_mapping
-    pub fn of(mapping: &Mapping) -> Option<Self> {
+    pub fn from_mapping(mapping: &Mapping) -> Option<Self> {
         let hub = mapping.hub?;
         let reserved_at = mapping.member.map(|member| member.reserved_at(hub));
-        Some(Self { hub, scope: mapping.scope, kept: reserved_at })
+        Some(Self { hub, scope: mapping.scope, reserved_at })
     }
 }
 
@@ -240,27 +239,26 @@ impl Source {
 ///
 /// Hubs linked to the scope come first. Ties go to the most free capacity, then the lowest usage, then the
 /// name.
-// RENAME target_for=choose_target
-pub fn target_for(view: &impl View, spec: &MigrationSpec, source: Source) -> Option<(HubNo, u64)> {
+pub fn choose_target(view: &impl View, spec: &MigrationSpec, source: MemberSource) -> Option<(HubNo, u64)> {
     let hub_usage = |hub| view.hub_seats(hub);
-    target_among(view.topology(), spec, source, hub_usage, |stamp| view.stamp_seats(stamp))
+    choose_target_with(view.topology(), spec, source, hub_usage, |stamp| view.stamp_seats(stamp))
 }
 
 /// Like [`choose_target`], but the caller supplies the usage.
-// RENAME target_among=choose_target_with
-pub(crate) fn target_among(
+pub(crate) fn choose_target_with(
     topology: &Topology,
     spec: &MigrationSpec,
-    source: Source,
+    source: MemberSource,
     hub_usage: impl Fn(HubNo) -> Seats,
     stamp_usage: impl Fn(StampNo) -> Seats,
 ) -> Option<(HubNo, u64)> {
     let source_stamp = topology.hub(source.hub).map(|hub| hub.stamp);
     let scope = source.scope.and_then(|no| topology.scope(no));
-    let reserved_stamp = source.kept.and_then(|reserved_at| topology.keeps_seat_too(reserved_at, source.hub));
+    let reserved_stamp =
+        source.reserved_at.and_then(|reserved_at| topology.reservation_stamp(reserved_at, source.hub));
     let available = |hub: &Hub| {
         let stamp = topology.stamp(hub.stamp)?;
-        if !topology.takes_newcomers(hub) || hub.no == source.hub {
+        if !topology.accepts_new_devices(hub) || hub.no == source.hub {
             return None;
         }
         let free = |capacity: Capacity, seats: Seats| match spec.overcommits {
@@ -268,7 +266,7 @@ pub(crate) fn target_among(
             false => capacity.headroom(seats.taken()).unwrap_or(u64::MAX),
         };
         // A device needs no new capacity where it is already counted or has a reservation.
-        let at_hub = match source.kept == Some(hub.no) {
+        let at_hub = match source.reserved_at == Some(hub.no) {
             true => u64::MAX,
             false => free(hub.capacity, hub_usage(hub.no)),
         };

@@ -1,6 +1,6 @@
 //! Rate limits, wave thresholds and abort rules of a migration.
 
-use super::{Migration, MigrationHead, Mode, Phase, SHARE_PARTS, Tally};
+use super::{MemberTally, Migration, MigrationHead, Mode, Phase, SHARE_PARTS};
 use crate::Timestamp;
 
 /// Maximum length of a nudge's method or property name.
@@ -10,8 +10,7 @@ pub const LATE_SECONDS_MAX: u32 = 30 * 86_400;
 /// Number of buckets per time limit in which recently instructed members are counted.
 const TIME_BUCKETS: u64 = 8;
 /// Maximum stored buckets. The time window can overlap one more than `TIME_BUCKETS`.
-// RENAME TOLD_MAX=INSTRUCTED_BUCKETS_MAX
-pub const TOLD_MAX: usize = 9;
+pub const INSTRUCTED_BUCKETS_MAX: usize = 9;
 /// Default for [`Ramp::ready_parts`]: 95%.
 pub const READY_PARTS: u16 = 9_500;
 
@@ -59,28 +58,18 @@ pub struct AbortRule {
 
 /// A violation of the abort rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Breach=AbortBreach
-pub enum Breach {
-    Failed {
-        members: u64,
-        // RENAME of=total
-        of: u64,
-    },
-    Late {
-        members: u64,
-        // RENAME of=total
-        of: u64,
-        seconds: u64,
-    },
+pub enum AbortBreach {
+    Failed { members: u64, total: u64 },
+    Late { members: u64, total: u64, seconds: u64 },
 }
 
-impl std::fmt::Display for Breach {
+impl std::fmt::Display for AbortBreach {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Failed { members, of: total } => {
+            Self::Failed { members, total } => {
                 write!(f, "abort rule: {members} of {total} devices have failed to move")
             }
-            Self::Late { members, of: total, seconds } => {
+            Self::Late { members, total, seconds } => {
                 write!(f, "abort rule: {members} of {total} devices have not arrived after {seconds} s")
             }
         }
@@ -89,20 +78,19 @@ impl std::fmt::Display for Breach {
 
 impl Migration {
     /// Counts the active members of released waves.
-    // RENAME on_its_way=released_tally
-    pub fn on_its_way(&self) -> Tally {
+    pub fn released_tally(&self) -> MemberTally {
         let released = self.waves.iter().take(usize::from(self.head.released));
-        released.fold(Tally::default(), |sum, wave| sum.plus(&wave.tally()))
+        released.fold(MemberTally::default(), |sum, wave| sum.plus(&wave.tally()))
     }
 
     /// Counts the members that were diverted or changed elsewhere after their wave was released.
     pub fn failed(&self) -> u64 {
-        let pairs = self.waves.iter().flat_map(|wave| wave.triples.values());
+        let pairs = self.waves.iter().flat_map(|wave| wave.pairs.values());
         pairs.fold(0, |sum, counts| sum.saturating_add(counts.failed))
     }
 
     fn failed_since_resume(&self) -> u64 {
-        self.failed().saturating_sub(self.head.excused)
+        self.failed().saturating_sub(self.head.failed_at_resume)
     }
 
     /// Returns true if the next wave can be released automatically or, after the last wave, settling can
@@ -111,37 +99,36 @@ impl Migration {
     /// A handover counts arrived members. A cut-over counts settled members, because all arrive with the
     /// flip.
     pub fn is_ready_for_next_wave(&self) -> bool {
-        let (tally, parts) = (self.on_its_way(), self.spec.ramp.ready_parts);
+        let (tally, parts) = (self.released_tally(), self.spec.ramp.ready_parts);
         // Failed members never arrive. They hold back the next wave, but do not delay settling.
         let failed = if self.is_all_released() { 0 } else { self.failed_since_resume() };
-        let total = tally.all().saturating_add(failed);
+        let total = tally.total().saturating_add(failed);
         match self.spec.mode {
-            Mode::CutOver => self.is_all_released() || reaches_share(tally.agreed(), total, parts),
+            Mode::CutOver => self.is_all_released() || reaches_share(tally.settled(), total, parts),
             Mode::Handover => reaches_share(tally.at(true), total, parts),
         }
     }
 
     /// Returns true if a pause could hold back work: the migration is moving, or a settling handover has
     /// uninstructed members.
-    // RENAME begins_more=has_pausable_work
-    pub fn begins_more(&self) -> bool {
+    pub fn has_pausable_work(&self) -> bool {
         let tally = self.tally();
         match self.head.phase {
             Phase::Moving => true,
-            Phase::Settling => self.spec.mode == Mode::Handover && tally.at(false) > tally.awaited(),
+            Phase::Settling => self.spec.mode == Mode::Handover && tally.at(false) > tally.awaiting_arrival(),
             _ => false,
         }
     }
 
-    pub fn breach(&self, now: Timestamp) -> Option<Breach> {
+    pub fn breach(&self, now: Timestamp) -> Option<AbortBreach> {
         let rule = self.spec.ramp.abort?;
         if !matches!(self.head.phase, Phase::Moving | Phase::Settling) {
             return None;
         }
-        let (tally, failed) = (self.on_its_way(), self.failed_since_resume());
-        let total = tally.all().saturating_add(failed);
+        let (tally, failed) = (self.released_tally(), self.failed_since_resume());
+        let total = tally.total().saturating_add(failed);
         if rule.failed_parts.is_some_and(|threshold| exceeds_share(failed, total, threshold)) {
-            return Some(Breach::Failed { members: failed, of: total });
+            return Some(AbortBreach::Failed { members: failed, total });
         }
         let (threshold, seconds) = rule.late?;
         let after_ms = u64::from(seconds) * 1_000;
@@ -150,37 +137,36 @@ impl Migration {
         let resumed = since.take_while(|change| change.phase == Phase::Moving).last()?;
         // The counters do not show which recently instructed members have arrived, so assume that none has.
         // This never overcounts late members, and is exact once the time limit has passed for all.
-        let recent = self.head.told.iter().filter(|(at, _)| now.0.saturating_sub(at.0) < after_ms);
+        let recent =
+            self.head.recently_instructed.iter().filter(|(at, _)| now.0.saturating_sub(at.0) < after_ms);
         let recent = recent.fold(0u64, |sum, (_, members)| sum.saturating_add(*members));
         let missing = match self.spec.mode {
-            Mode::Handover => tally.awaited(),
+            Mode::Handover => tally.awaiting_arrival(),
             // Lookups already return the target. Only Azure can confirm that the device registered there.
             Mode::CutOver => tally.unconfirmed(),
         };
-        let (late, total) = (missing.saturating_sub(recent), tally.told());
+        let (late, total) = (missing.saturating_sub(recent), tally.instructed());
         let is_late = now.0.saturating_sub(resumed.at.0) >= after_ms && exceeds_share(late, total, threshold);
-        is_late.then_some(Breach::Late { members: late, of: total, seconds: seconds.into() })
+        is_late.then_some(AbortBreach::Late { members: late, total, seconds: seconds.into() })
     }
 }
 
 impl MigrationHead {
     /// Records newly instructed members, and drops the buckets that are older than the time limit.
-    // RENAME note_told=record_instructed
-    pub(crate) fn note_told(&mut self, ramp: &Ramp, members: u64, now: Timestamp) {
+    pub(crate) fn record_instructed(&mut self, ramp: &Ramp, members: u64, now: Timestamp) {
         let Some((_, seconds)) = ramp.abort.and_then(|rule| rule.late) else { return };
         let after_ms = u64::from(seconds) * 1_000;
         let bucket = |at: Timestamp| at.0 / (after_ms / TIME_BUCKETS).max(1);
-        self.told.retain(|(at, _)| now.0.saturating_sub(at.0) < after_ms);
-        match self.told.last_mut().filter(|(at, _)| bucket(*at) == bucket(now)) {
+        self.recently_instructed.retain(|(at, _)| now.0.saturating_sub(at.0) < after_ms);
+        match self.recently_instructed.last_mut().filter(|(at, _)| bucket(*at) == bucket(now)) {
             Some((at, count)) => (*at, *count) = (now, count.saturating_add(members)),
-            None => self.told.push((now, members)),
+            None => self.recently_instructed.push((now, members)),
         }
     }
 
     /// Subtracts members that are no longer instructed, newest bucket first.
-    // RENAME take_back_told=record_uninstructed
-    pub(crate) fn take_back_told(&mut self, mut members: u64) {
-        for (_, count) in self.told.iter_mut().rev() {
+    pub(crate) fn record_uninstructed(&mut self, mut members: u64) {
+        for (_, count) in self.recently_instructed.iter_mut().rev() {
             let taken = members.min(*count);
             (*count, members) = (*count - taken, members - taken);
         }

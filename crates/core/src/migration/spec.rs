@@ -53,9 +53,8 @@ pub struct Members {
     pub digest: u64,
 }
 
-// RENAME digest_of=device_digest
-pub fn digest_of(device: &DeviceId) -> u64 {
-    mixed(device, DIGEST_SALT)
+pub fn device_digest(device: &DeviceId) -> u64 {
+    stable_hash(device, DIGEST_SALT)
 }
 
 impl MigrationSpec {
@@ -86,8 +85,7 @@ impl MigrationSpec {
     }
 
     /// Returns true if this is an evacuation of `hub` or its stamp.
-    // RENAME empties=evacuates
-    pub fn empties(&self, topology: &Topology, hub: &Hub) -> bool {
+    pub fn evacuates(&self, topology: &Topology, hub: &Hub) -> bool {
         let Population::Selected(selector) = &self.population else { return false };
         let stamp = topology.stamp(hub.stamp).map(|stamp| &stamp.name);
         let is_selected = match &selector.hub {
@@ -97,8 +95,7 @@ impl MigrationSpec {
         is_selected && self.is_evacuation()
     }
 
-    // RENAME names=refers_to
-    pub fn names(&self, object: &ObjectRef) -> bool {
+    pub fn refers_to(&self, object: &ObjectRef) -> bool {
         let selector = match &self.population {
             Population::Selected(selector) => Some(selector),
             Population::Listed => None,
@@ -164,8 +161,13 @@ impl Selector {
     }
 
     /// `labels` must be the device's labels.
-    // RENAME fits=matches
-    pub fn fits(&self, topology: &Topology, device: &DeviceId, mapping: &Mapping, labels: &Labels) -> bool {
+    pub fn matches(
+        &self,
+        topology: &Topology,
+        device: &DeviceId,
+        mapping: &Mapping,
+        labels: &Labels,
+    ) -> bool {
         let hub = mapping.hub.and_then(|no| topology.hub(no));
         let stamp = hub.and_then(|hub| topology.stamp(hub.stamp));
         let scope = mapping.scope.and_then(|no| topology.scope(no));
@@ -174,7 +176,7 @@ impl Selector {
             && self.scope.as_ref().is_none_or(|name| scope.is_some_and(|scope| scope.name == *name))
             && labels.contains_all(&self.labels)
             && self.status.is_none_or(|status| mapping.status == status)
-            && self.parts.is_none_or(|parts| share(device, 0) < parts)
+            && self.parts.is_none_or(|parts| share_bucket(device, 0) < parts)
     }
 }
 
@@ -210,13 +212,11 @@ pub enum WaveSize {
 /// versions.
 ///
 /// Different salts give independent buckets, so a sample can be sampled again.
-// RENAME share=share_bucket
-pub fn share(device: &DeviceId, salt: u64) -> u16 {
-    u16::try_from(mixed(device, salt) % u64::from(SHARE_PARTS)).unwrap_or_default()
+pub fn share_bucket(device: &DeviceId, salt: u64) -> u16 {
+    u16::try_from(stable_hash(device, salt) % u64::from(SHARE_PARTS)).unwrap_or_default()
 }
 
-// RENAME mixed=stable_hash
-pub(crate) fn mixed(device: &DeviceId, salt: u64) -> u64 {
+pub(crate) fn stable_hash(device: &DeviceId, salt: u64) -> u64 {
     // FNV-1a mixes the high bits of short strings poorly, so the MurmurHash3 finalizer follows it.
     let mut hash = 0xcbf2_9ce4_8422_2325 ^ salt.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     for byte in device.as_str().bytes() {

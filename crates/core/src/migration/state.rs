@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Member, MemberOutcome, Members, MigrationSpec, Mode, Tally, TrafficState, Way};
+use super::{Member, MemberOutcome, MemberTally, Members, MigrationSpec, Mode, MoveKind, TrafficState};
 use crate::{
     ChunkNo, DeviceId, Hub, HubNo, Mapping, MigrationNo, PlaceState, Revision, RouteKey, StampNo, Timestamp,
     Topology, WaveNo,
@@ -12,11 +12,9 @@ use crate::{
 /// Maximum stored migrations, including ended ones. All are held in memory.
 pub const MIGRATIONS_MAX: usize = 4_096;
 /// Maximum migrations that have not ended.
-// RENAME OPEN_MAX=OPEN_MIGRATIONS_MAX
-pub const OPEN_MAX: usize = 256;
+pub const OPEN_MIGRATIONS_MAX: usize = 256;
 /// Maximum source-target pairs over all waves of a migration. This bounds the writes of a flip.
-// RENAME TRIPLES_MAX=HUB_PAIRS_MAX
-pub const TRIPLES_MAX: usize = 4_096;
+pub const HUB_PAIRS_MAX: usize = 4_096;
 /// Maximum history entries per migration. The first and the latest entries are always kept.
 pub const HISTORY_MAX: usize = 64;
 
@@ -110,10 +108,9 @@ impl std::fmt::Display for Phase {
 
 /// Counts of former members, in the order of [`MemberOutcome::ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-// RENAME Outcomes=OutcomeCounts
-pub struct Outcomes([u64; 9]);
+pub struct OutcomeCounts([u64; 9]);
 
-impl Outcomes {
+impl OutcomeCounts {
     pub fn from_counts(counts: [u64; 9]) -> Self {
         Self(counts)
     }
@@ -122,13 +119,12 @@ impl Outcomes {
         self.0
     }
 
-    // RENAME of=count
-    pub fn of(&self, outcome: MemberOutcome) -> u64 {
+    pub fn count(&self, outcome: MemberOutcome) -> u64 {
         self.0.get(outcome as usize).copied().unwrap_or(0)
     }
 
     pub fn stragglers(&self) -> u64 {
-        MemberOutcome::STRAGGLERS.iter().fold(0, |sum, outcome| sum.saturating_add(self.of(*outcome)))
+        MemberOutcome::STRAGGLERS.iter().fold(0, |sum, outcome| sum.saturating_add(self.count(*outcome)))
     }
 
     pub fn add(&mut self, outcome: MemberOutcome) {
@@ -137,8 +133,7 @@ impl Outcomes {
         }
     }
 
-    // RENAME all=total
-    pub fn all(&self) -> u64 {
+    pub fn total(&self) -> u64 {
         self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 }
@@ -157,8 +152,7 @@ pub struct MigrationHead {
     /// Number of staged chunks.
     pub chunks: u32,
     /// Number of finalized chunks. Chunks are finalized in order.
-    // RENAME folded=finalized_chunks
-    pub folded: u32,
+    pub finalized_chunks: u32,
     /// Number of devices ever staged.
     pub population: u64,
     /// Number of members that Berth cannot make DPS assign to their target, counted during staging.
@@ -166,15 +160,12 @@ pub struct MigrationHead {
     /// Digest of the staged devices if the spec has a plan, otherwise 0.
     pub digest: u64,
     /// Counts of recently instructed members by time bucket, for the abort rule.
-    // RENAME told=recently_instructed
-    pub told: Vec<(Timestamp, u64)>,
-    pub outcomes: Outcomes,
+    pub recently_instructed: Vec<(Timestamp, u64)>,
+    pub outcomes: OutcomeCounts,
     /// The failure count at the last resume. The abort rule ignores those failures.
-    // RENAME excused=failed_at_resume
-    pub excused: u64,
+    pub failed_at_resume: u64,
     /// Each switched route with its previous stamp.
-    // RENAME turned=switched_routes
-    pub turned: Vec<(RouteKey, StampNo)>,
+    pub switched_routes: Vec<(RouteKey, StampNo)>,
     /// One entry per Traffic Manager step in the spec.
     pub traffic: Vec<TrafficState>,
     /// The rollback maps members to the source without waiting for them to register there.
@@ -182,8 +173,7 @@ pub struct MigrationHead {
     /// The rollback also finalizes members that have not returned.
     pub leaves_stragglers: bool,
     /// Key of the next history entry.
-    // RENAME next_change=next_history_key
-    pub next_change: u32,
+    pub next_history_key: u32,
 }
 
 impl MigrationHead {
@@ -196,18 +186,18 @@ impl MigrationHead {
             revision,
             released: 0,
             chunks: 0,
-            folded: 0,
+            finalized_chunks: 0,
             population: 0,
             without_lever: 0,
             digest: 0,
-            told: Vec::new(),
-            outcomes: Outcomes::default(),
-            excused: 0,
-            turned: Vec::new(),
+            recently_instructed: Vec::new(),
+            outcomes: OutcomeCounts::default(),
+            failed_at_resume: 0,
+            switched_routes: Vec::new(),
             traffic: Vec::new(),
             returns_at_once: false,
             leaves_stragglers: false,
-            next_change: 0,
+            next_history_key: 0,
         }
     }
 
@@ -229,27 +219,23 @@ pub struct WaveState {
 
 /// Member counts for one source-target pair in one wave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-// RENAME Triple=PairCounts
-pub struct Triple {
+pub struct PairCounts {
     /// Members whose mappings still refer to the migration.
-    // RENAME pointing=active
-    pub pointing: Tally,
+    pub active: MemberTally,
     /// These keep their reservation at the target until the migration ends.
-    // RENAME folded_at_source=finalized_at_source
-    pub folded_at_source: u64,
+    pub finalized_at_source: u64,
     /// These keep their reservation at the source until the migration ends.
-    // RENAME folded_at_target=finalized_at_target
-    pub folded_at_target: u64,
+    pub finalized_at_target: u64,
     /// Members that were diverted or changed elsewhere after the wave was released.
     pub failed: u64,
 }
 
-impl Triple {
+impl PairCounts {
     /// Returns the reservations as `(at target, at source)`.
     pub fn reserved(&self) -> (u64, u64) {
         (
-            self.pointing.at(false).saturating_add(self.folded_at_source),
-            self.pointing.at(true).saturating_add(self.folded_at_target),
+            self.active.at(false).saturating_add(self.finalized_at_source),
+            self.active.at(true).saturating_add(self.finalized_at_target),
         )
     }
 }
@@ -258,14 +244,13 @@ impl Triple {
 pub struct Wave {
     pub state: WaveState,
     /// Keyed by source and target.
-    // RENAME triples=pairs
-    pub triples: BTreeMap<(HubNo, HubNo), Triple>,
+    pub pairs: BTreeMap<(HubNo, HubNo), PairCounts>,
 }
 
 impl Wave {
     /// Counts the active members.
-    pub fn tally(&self) -> Tally {
-        self.triples.values().fold(Tally::default(), |sum, counts| sum.plus(&counts.pointing))
+    pub fn tally(&self) -> MemberTally {
+        self.pairs.values().fold(MemberTally::default(), |sum, counts| sum.plus(&counts.active))
     }
 }
 
@@ -292,8 +277,8 @@ pub struct Migration {
 
 impl Migration {
     /// Counts the active members.
-    pub fn tally(&self) -> Tally {
-        self.waves.iter().fold(Tally::default(), |sum, wave| sum.plus(&wave.tally()))
+    pub fn tally(&self) -> MemberTally {
+        self.waves.iter().fold(MemberTally::default(), |sum, wave| sum.plus(&wave.tally()))
     }
 
     pub fn wave(&self, no: WaveNo) -> Option<&Wave> {
@@ -314,9 +299,8 @@ impl Migration {
     }
 
     /// Counts the source-target pairs over all waves.
-    // RENAME triple_count=pair_count
-    pub fn triple_count(&self) -> usize {
-        self.waves.iter().map(|wave| wave.triples.len()).sum()
+    pub fn pair_count(&self) -> usize {
+        self.waves.iter().map(|wave| wave.pairs.len()).sum()
     }
 }
 
@@ -336,8 +320,7 @@ pub enum MigrationChange {
     Head(MigrationHead),
     Wave(MigrationNo, WaveNo, WaveState),
     /// The hubs are the source and the target.
-    // RENAME Triple=Pair
-    Triple(MigrationNo, WaveNo, HubNo, HubNo, Triple),
+    Pair(MigrationNo, WaveNo, HubNo, HubNo, PairCounts),
     History(MigrationNo, u32, Option<PhaseChange>),
     Chunk(MigrationNo, ChunkNo, Option<Chunk>),
     /// A member's outcome, if it is an exception to [`Phase::usual_outcome`].
@@ -385,17 +368,16 @@ impl Migrations {
     }
 
     /// Returns how the device moves, or `None` unless it is a member of a released wave.
-    // RENAME way_of=move_kind
-    pub fn way_of(&self, mapping: &Mapping) -> Option<Way> {
+    pub fn move_kind(&self, mapping: &Mapping) -> Option<MoveKind> {
         let member = mapping.member.as_ref()?;
         let migration =
             self.get(member.migration).filter(|migration| member.wave.0 < migration.head.released)?;
         Some(match (migration.spec.mode, migration.head.phase) {
-            (Mode::CutOver, _) => Way::CutOver,
+            (Mode::CutOver, _) => MoveKind::CutOver,
             // An immediate rollback sets the mapping without waiting for DPS.
-            (Mode::Handover, Phase::RollingBack) if migration.head.returns_at_once => Way::CutOver,
-            (Mode::Handover, Phase::RollingBack) => Way::Return,
-            (Mode::Handover, _) => Way::Handover,
+            (Mode::Handover, Phase::RollingBack) if migration.head.returns_at_once => MoveKind::CutOver,
+            (Mode::Handover, Phase::RollingBack) => MoveKind::Return,
+            (Mode::Handover, _) => MoveKind::Handover,
         })
     }
 
@@ -403,8 +385,7 @@ impl Migrations {
     ///
     /// Only an evacuation may. The newer of two evacuations wins, so they cannot take a device back and
     /// forth.
-    // RENAME gives_up=can_take_over
-    pub fn gives_up(&self, member: &Member, to: MigrationNo) -> bool {
+    pub fn can_take_over(&self, member: &Member, to: MigrationNo) -> bool {
         let is_evacuation = |no| self.get(no).is_some_and(|migration| migration.spec.is_evacuation());
         let is_later = member.migration > to;
         member.migration != to && is_evacuation(to) && !(is_later && is_evacuation(member.migration))
@@ -415,8 +396,7 @@ impl Migrations {
     /// That holds if the hub or its stamp is draining, offline, or still closed after an evacuation.
     /// Evacuations that ended before `migration` was created do not count: either the hub was reopened since,
     /// or `migration` moves their stragglers.
-    // RENAME is_left=is_vacated
-    pub fn is_left(&self, topology: &Topology, hub: &Hub, migration: &Migration) -> bool {
+    pub fn is_vacated(&self, topology: &Topology, hub: &Hub, migration: &Migration) -> bool {
         let had_ended = |other: &Migration| {
             other.head.phase.is_terminal() && other.last_revision() < migration.first_revision()
         };
@@ -426,12 +406,11 @@ impl Migrations {
     }
 
     /// Returns the first target hub if all target hubs are vacated.
-    // RENAME is_target_left=fully_vacated_target
-    pub fn is_target_left(&self, topology: &Topology, migration: &Migration) -> Option<HubNo> {
+    pub fn fully_vacated_target(&self, topology: &Topology, migration: &Migration) -> Option<HubNo> {
         let mut targets =
             topology.hubs().filter(|hub| migration.spec.target.includes(topology, hub.no)).peekable();
         let first = targets.peek()?.no;
-        targets.all(|hub| self.is_left(topology, hub, migration)).then_some(first)
+        targets.all(|hub| self.is_vacated(topology, hub, migration)).then_some(first)
     }
 
     fn is_vacated_by(
@@ -448,32 +427,30 @@ impl Migrations {
             matches!(phase, Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled)
         };
         let evacuates = |other: &Migration| {
-            is_relevant(other) && !is_undone(other.head.phase) && other.spec.empties(topology, hub)
+            is_relevant(other) && !is_undone(other.head.phase) && other.spec.evacuates(topology, hub)
         };
-        !topology.takes_newcomers(hub) && self.iter().any(evacuates)
+        !topology.accepts_new_devices(hub) && self.iter().any(evacuates)
     }
 
     /// Returns a vacated hub to which this handover is still sending devices.
-    // RENAME dead_end=vacated_destination
-    pub fn dead_end<'a>(&self, topology: &'a Topology, migration: &Migration) -> Option<&'a Hub> {
+    pub fn vacated_destination<'a>(&self, topology: &'a Topology, migration: &Migration) -> Option<&'a Hub> {
         let is_active = matches!(migration.head.phase, Phase::Moving | Phase::Settling);
         if migration.spec.mode != Mode::Handover || !is_active {
             return None;
         }
         let released = migration.waves.iter().take(usize::from(migration.head.released));
         let unfinished =
-            released.flat_map(|wave| &wave.triples).filter(|(_, counts)| counts.pointing.at(false) > 0);
+            released.flat_map(|wave| &wave.pairs).filter(|(_, counts)| counts.active.at(false) > 0);
         let mut targets = unfinished.filter_map(|((_, target), _)| topology.hub(*target));
-        targets.find(|hub| self.is_left(topology, hub, migration))
+        targets.find(|hub| self.is_vacated(topology, hub, migration))
     }
 
     /// Returns true if a rollback would send members to a vacated hub.
-    // RENAME returns_to_left=has_vacated_source
-    pub fn returns_to_left(&self, topology: &Topology, migration: &Migration) -> bool {
-        let sources = migration.waves.iter().flat_map(|wave| wave.triples.keys());
+    pub fn has_vacated_source(&self, topology: &Topology, migration: &Migration) -> bool {
+        let sources = migration.waves.iter().flat_map(|wave| wave.pairs.keys());
         sources
             .filter_map(|(source, _)| topology.hub(*source))
-            .any(|hub| self.is_left(topology, hub, migration))
+            .any(|hub| self.is_vacated(topology, hub, migration))
     }
 
     /// Returns the migrations that have not ended.
@@ -505,9 +482,9 @@ impl Migrations {
             MigrationChange::Wave(no, wave, state) => {
                 self.change_wave(*no, *wave, |wave| wave.state = *state);
             }
-            MigrationChange::Triple(no, wave, source, target, counts) => {
+            MigrationChange::Pair(no, wave, source, target, counts) => {
                 self.change_wave(*no, *wave, |wave| {
-                    wave.triples.insert((*source, *target), *counts);
+                    wave.pairs.insert((*source, *target), *counts);
                 });
             }
             MigrationChange::History(no, at, entry) => self.change(*no, |m| {

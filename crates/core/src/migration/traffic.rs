@@ -16,8 +16,7 @@ pub const WEIGHT_MAX: u16 = 1_000;
 /// Maximum DNS TTL that a migration waits for.
 pub const TTL_SECONDS_MAX: u32 = 86_400;
 /// Maximum length of a step's error, so that the state of all steps fits in one row.
-// RENAME TROUBLE_BYTES_MAX=TRAFFIC_ERROR_BYTES_MAX
-pub const TROUBLE_BYTES_MAX: usize = 192;
+pub const TRAFFIC_ERROR_BYTES_MAX: usize = 192;
 
 /// The kind of an endpoint (Traffic Manager REST API, endpoints).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -61,8 +60,7 @@ impl TrafficProfile {
     }
 
     /// Compares case-insensitively, as Azure does.
-    // RENAME is=same_as
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn same_as(&self, other: &Self) -> bool {
         self.names().into_iter().zip(other.names()).all(|(one, other)| one.same_as(other.as_str()))
     }
 }
@@ -77,15 +75,13 @@ pub struct EndpointSetting {
 
 impl EndpointSetting {
     /// Returns true if every field that is set has the same value in `current`.
-    // RENAME holds_in=is_satisfied_by
-    pub fn holds_in(&self, current: &Self) -> bool {
+    pub fn is_satisfied_by(&self, current: &Self) -> bool {
         self.weight.is_none_or(|weight| current.weight == Some(weight))
             && self.is_enabled.is_none_or(|is_enabled| current.is_enabled == Some(is_enabled))
     }
 
     /// Keeps only the fields that `change` sets.
-    // RENAME where_named_by=masked_by
-    pub fn where_named_by(&self, change: &Self) -> Self {
+    pub fn masked_by(&self, change: &Self) -> Self {
         Self {
             weight: self.weight.filter(|_| change.weight.is_some()),
             is_enabled: self.is_enabled.filter(|_| change.is_enabled.is_some()),
@@ -117,7 +113,7 @@ pub struct TrafficStep {
 
 impl TrafficStep {
     pub fn is_same_endpoint(&self, other: &Self) -> bool {
-        self.profile.is(&other.profile)
+        self.profile.same_as(&other.profile)
             && self.kind == other.kind
             && self.endpoint.same_as(other.endpoint.as_str())
     }
@@ -209,21 +205,18 @@ impl TrafficStage {
     }
 
     /// Returns true if the change still has to be applied.
-    // RENAME is_awaited=is_pending
-    pub(crate) fn is_awaited(self) -> bool {
+    pub(crate) fn is_pending(self) -> bool {
         matches!(self, Self::Waiting | Self::Intended)
     }
 
-    // RENAME is_turned=needs_restore
-    pub(crate) fn is_turned(self) -> bool {
+    pub(crate) fn needs_restore(self) -> bool {
         matches!(self, Self::Intended | Self::Done | Self::Returning)
     }
 }
 
 /// An endpoint's state before the migration changed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-// RENAME TrafficBefore=TrafficBaseline
-pub struct TrafficBefore {
+pub struct TrafficBaseline {
     pub setting: EndpointSetting,
     /// The profile's DNS TTL. At most [`TTL_SECONDS_MAX`].
     pub ttl_seconds: u32,
@@ -233,18 +226,16 @@ pub struct TrafficBefore {
 pub struct TrafficState {
     pub stage: TrafficStage,
     /// Set from [`TrafficStage::Intended`] on.
-    pub before: Option<TrafficBefore>,
+    pub before: Option<TrafficBaseline>,
     /// Time at which the step was applied, restored or abandoned, or 0.
     pub at: Timestamp,
     /// The last error, or empty. At most [`TRAFFIC_ERROR_BYTES_MAX`] bytes.
-    // RENAME trouble=error
-    pub trouble: String,
+    pub error: String,
 }
 
 impl TrafficState {
     /// Returns when cached DNS answers expire, if the step was applied or restored.
-    // RENAME waits_until=dns_expiry
-    pub fn waits_until(&self) -> Option<Timestamp> {
+    pub fn dns_expiry(&self) -> Option<Timestamp> {
         let is_written = matches!(self.stage, TrafficStage::Done | TrafficStage::Returned);
         let ttl_ms = u64::from(self.before.filter(|_| is_written)?.ttl_seconds) * 1_000;
         Some(Timestamp(self.at.0.saturating_add(ttl_ms)))
@@ -254,7 +245,7 @@ impl TrafficState {
 /// Moves a step to the [`TrafficStage`] of the same name, or records a failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TrafficEvent {
-    Intended(TrafficBefore),
+    Intended(TrafficBaseline),
     Done,
     Returning,
     Returned,
@@ -265,8 +256,7 @@ pub enum TrafficEvent {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME TrafficNote=TrafficUpdate
-pub struct TrafficNote {
+pub struct TrafficUpdate {
     /// Index into the spec's steps.
     pub step: u8,
     pub event: TrafficEvent,
@@ -275,42 +265,35 @@ pub struct TrafficNote {
 /// The next Traffic Manager task of a migration. A `u8` is a step index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrafficDue {
-    // RENAME Turn=Apply
-    Turn(u8),
-    // RENAME Return=Restore
-    Return(u8),
+    Apply(u8),
+    Restore(u8),
     /// Wait for cached DNS answers to expire.
-    // RENAME Until=WaitUntil
-    Until(Timestamp),
+    WaitUntil(Timestamp),
 }
 
 /// The leader's next action after reading an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME TrafficMove=TrafficAction
-pub enum TrafficMove {
+pub enum TrafficAction {
     /// Record the current setting and the profile's TTL.
-    // RENAME Keep=RecordBaseline
-    Keep,
-    // RENAME Note=Record
-    Note(TrafficEvent),
+    RecordBaseline,
+    Record(TrafficEvent),
     /// Write this setting to Azure.
     Write(EndpointSetting),
 }
 
 impl TrafficStep {
     /// Returns the next action to apply the step.
-    // RENAME turning=apply_action
-    pub fn turning(&self, state: &TrafficState, current: &EndpointSetting) -> TrafficMove {
-        let Some(before) = state.before else { return TrafficMove::Keep };
-        if self.change.holds_in(current) {
-            return TrafficMove::Note(TrafficEvent::Done);
+    pub fn apply_action(&self, state: &TrafficState, current: &EndpointSetting) -> TrafficAction {
+        let Some(before) = state.before else { return TrafficAction::RecordBaseline };
+        if self.change.is_satisfied_by(current) {
+            return TrafficAction::Record(TrafficEvent::Done);
         }
-        let before = before.setting.where_named_by(&self.change);
-        if before.holds_in(current) {
-            return TrafficMove::Write(self.change);
+        let before = before.setting.masked_by(&self.change);
+        if before.is_satisfied_by(current) {
+            return TrafficAction::Write(self.change);
         }
-        let current = current.where_named_by(&self.change);
-        TrafficMove::Note(TrafficEvent::Failed(format!(
+        let current = current.masked_by(&self.change);
+        TrafficAction::Record(TrafficEvent::Failed(format!(
             "changed outside Berth to {current}; set it to {before} or {}, then resume the migration if \
              it is paused",
             self.change
@@ -318,20 +301,19 @@ impl TrafficStep {
     }
 
     /// Returns the next action to restore the endpoint. A change made outside Berth is never overwritten.
-    // RENAME returning=restore_action
-    pub fn returning(&self, state: &TrafficState, current: &EndpointSetting) -> TrafficMove {
-        let before = state.before.unwrap_or_default().setting.where_named_by(&self.change);
-        if before.holds_in(current) {
-            return TrafficMove::Note(TrafficEvent::Returned);
+    pub fn restore_action(&self, state: &TrafficState, current: &EndpointSetting) -> TrafficAction {
+        let before = state.before.unwrap_or_default().setting.masked_by(&self.change);
+        if before.is_satisfied_by(current) {
+            return TrafficAction::Record(TrafficEvent::Returned);
         }
-        if !self.change.holds_in(current) {
-            let current = current.where_named_by(&self.change);
+        if !self.change.is_satisfied_by(current) {
+            let current = current.masked_by(&self.change);
             let text = format!("changed outside Berth to {current}; the original setting was {before}");
-            return TrafficMove::Note(TrafficEvent::LeftAlone(text));
+            return TrafficAction::Record(TrafficEvent::LeftAlone(text));
         }
         match state.stage {
-            TrafficStage::Returning => TrafficMove::Write(before),
-            _ => TrafficMove::Note(TrafficEvent::Returning),
+            TrafficStage::Returning => TrafficAction::Write(before),
+            _ => TrafficAction::Record(TrafficEvent::Returning),
         }
     }
 }
@@ -339,9 +321,8 @@ impl TrafficStep {
 impl Migration {
     /// Returns true if a failed step blocks a completing handover. A second `complete` abandons the pending
     /// steps.
-    // RENAME is_held_by_traffic=is_blocked_by_traffic
-    pub fn is_held_by_traffic(&self) -> bool {
-        let is_stuck = |state: TrafficState| state.stage.is_awaited() && !state.trouble.is_empty();
+    pub fn is_blocked_by_traffic(&self) -> bool {
+        let is_stuck = |state: TrafficState| state.stage.is_pending() && !state.error.is_empty();
         self.head.phase == Phase::Completing && self.traffic().any(|(.., state)| is_stuck(state))
     }
 
@@ -369,26 +350,25 @@ impl Migration {
         let next = match is_rollback {
             false => {
                 let mut steps = self.traffic();
-                steps.find(|(.., state)| state.stage.is_awaited()).map(|(index, ..)| TrafficDue::Turn(index))
+                steps.find(|(.., state)| state.stage.is_pending()).map(|(index, ..)| TrafficDue::Apply(index))
             }
-            true => self.traffic_returning().first().copied().map(TrafficDue::Return),
+            true => self.traffic_to_restore().first().copied().map(TrafficDue::Restore),
         };
-        let until = self.traffic().filter_map(|(.., state)| state.waits_until()).max();
-        next.or_else(|| until.filter(|until| now < *until).map(TrafficDue::Until))
+        let until = self.traffic().filter_map(|(.., state)| state.dns_expiry()).max();
+        next.or_else(|| until.filter(|until| now < *until).map(TrafficDue::WaitUntil))
     }
 
     /// Returns the steps that a rollback should restore now.
     ///
     /// Steps are restored one at a time, last first. If all remaining steps have failed, all are retried, so
     /// that none blocks another.
-    // RENAME traffic_returning=traffic_to_restore
-    pub fn traffic_returning(&self) -> Vec<u8> {
+    pub fn traffic_to_restore(&self) -> Vec<u8> {
         if self.head.phase != Phase::RollingBack {
             return Vec::new();
         }
-        let applied = self.traffic().filter(|(.., state)| state.stage.is_turned());
+        let applied = self.traffic().filter(|(.., state)| state.stage.needs_restore());
         let mut applied: Vec<_> =
-            applied.map(|(index, _, state)| (!state.trouble.is_empty(), Reverse(index))).collect();
+            applied.map(|(index, _, state)| (!state.error.is_empty(), Reverse(index))).collect();
         applied.sort_unstable();
         let count = if applied.first().is_some_and(|(has_error, _)| *has_error) { applied.len() } else { 1 };
         applied.into_iter().take(count).map(|(_, Reverse(index))| index).collect()
@@ -401,9 +381,9 @@ impl Migration {
             None => format!("step {index} is not {action} yet"),
         };
         Some(match self.traffic_due(now)? {
-            TrafficDue::Turn(index) => describe(index, "switched"),
-            TrafficDue::Return(index) => describe(index, "restored"),
-            TrafficDue::Until(until) => format!(
+            TrafficDue::Apply(index) => describe(index, "switched"),
+            TrafficDue::Restore(index) => describe(index, "restored"),
+            TrafficDue::WaitUntil(until) => format!(
                 "old DNS answers may be cached for {} s more",
                 until.0.saturating_sub(now.0).div_ceil(1_000)
             ),
@@ -413,18 +393,16 @@ impl Migration {
 
 impl Migrations {
     /// Returns the profile's most recently recorded DNS TTL, in seconds.
-    // RENAME ttl_known_of=recorded_ttl
-    pub fn ttl_known_of(&self, profile: &TrafficProfile) -> Option<u32> {
+    pub fn recorded_ttl(&self, profile: &TrafficProfile) -> Option<u32> {
         let recorded = self.iter().flat_map(|migration| {
-            let steps = migration.traffic().filter(|(_, step, _)| step.profile.is(profile));
+            let steps = migration.traffic().filter(|(_, step, _)| step.profile.same_as(profile));
             steps.filter_map(|(.., state)| Some((migration.head.revision, state.before?.ttl_seconds)))
         });
         recorded.max_by_key(|(revision, _)| *revision).map(|(_, ttl)| ttl)
     }
 
     /// Returns the open migration that changes the same endpoint as `step`.
-    // RENAME turning=endpoint_owner
-    pub(crate) fn turning(&self, step: &TrafficStep) -> Option<&Migration> {
+    pub(crate) fn endpoint_owner(&self, step: &TrafficStep) -> Option<&Migration> {
         self.open().find(|migration| migration.spec.traffic.iter().any(|other| other.is_same_endpoint(step)))
     }
 }

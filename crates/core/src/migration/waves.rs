@@ -1,6 +1,6 @@
 //! Assigns members to waves.
 
-use super::{Migration, MigrationSpec, WaveSize, share};
+use super::{Migration, MigrationSpec, WaveSize, share_bucket};
 use crate::{DeviceId, WaveNo};
 
 /// Makes wave shares independent of the selector's share.
@@ -22,12 +22,11 @@ enum WaveQuota {
 
 impl WaveCursor {
     /// Continues after the members that are already staged.
-    // RENAME of=resume
-    pub fn of(migration: &Migration) -> Self {
+    pub fn resume(migration: &Migration) -> Self {
         let mut cursor = Self::new(&migration.spec);
         for (quota, wave) in cursor.waves.iter_mut().zip(&migration.waves) {
             if let WaveQuota::Devices(remaining) = quota {
-                *remaining = remaining.saturating_sub(wave.tally().all());
+                *remaining = remaining.saturating_sub(wave.tally().total());
             }
         }
         cursor
@@ -49,9 +48,8 @@ impl WaveCursor {
     }
 
     /// Assigns the device to the first wave that accepts it.
-    // RENAME place=assign
-    pub fn place(&mut self, device: &DeviceId) -> WaveNo {
-        let share = share(device, WAVE_SALT);
+    pub fn assign(&mut self, device: &DeviceId) -> WaveNo {
+        let share = share_bucket(device, WAVE_SALT);
         let last = self.waves.len().saturating_sub(1);
         let index = self.waves.iter_mut().position(|quota| match quota {
             WaveQuota::Devices(0) => false,

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::messages::{format_count, format_duration, pluralize};
-use super::{CostChange, Limit, LimitKind, LimitPlace, PLAN_LIMITS_MAX, PlannedWave};
+use super::{CostChange, LimitKind, LimitOwner, PLAN_LIMITS_MAX, PlannedLimit, PlannedWave};
 use crate::limits::{
-    DPS_BULK_ENROLLMENTS_MAX, QuotaConfig, connections_of_hub, registry_of_unit, units_of_hub,
+    DPS_BULK_ENROLLMENTS_MAX, QuotaConfig, hub_connection_limit, hub_units, unit_registry_limit,
 };
 use crate::{Hub, HubNo, Scope, ScopeNo, Tier, Topology, WaveNo};
 
@@ -25,7 +25,7 @@ pub(super) type MovesByPair = BTreeMap<(WaveNo, HubNo, HubNo), MoveCounts>;
 pub(super) type UpdatesByScope = BTreeMap<(WaveNo, ScopeNo), u64>;
 
 pub(super) struct Estimate {
-    pub(super) limits: Vec<Limit>,
+    pub(super) limits: Vec<PlannedLimit>,
     pub(super) waves: Vec<PlannedWave>,
 }
 
@@ -76,17 +76,17 @@ pub(super) fn estimate(
         add(LimitKey::Connections(target), wave, counts.devices);
     }
     let mut waves: Vec<PlannedWave> =
-        by_wave.iter().map(|devices| PlannedWave { devices: *devices, takes_ms: 0 }).collect();
-    let mut limits: Vec<Limit> = Vec::new();
+        by_wave.iter().map(|devices| PlannedWave { devices: *devices, duration_ms: 0 }).collect();
+    let mut limits: Vec<PlannedLimit> = Vec::new();
     for (key, devices_by_wave) in &work {
         let Some(mut limit) = key.limit(topology, rates) else { continue };
         for (wave, devices) in devices_by_wave {
             let units = key.units(*devices);
             let duration_ms = time_ms(units, limit.per_minute);
             limit.units = limit.units.saturating_add(units);
-            limit.takes_ms = limit.takes_ms.saturating_add(duration_ms);
+            limit.duration_ms = limit.duration_ms.saturating_add(duration_ms);
             if let Some(wave) = waves.get_mut(usize::from(wave.0)) {
-                wave.takes_ms = wave.takes_ms.max(duration_ms);
+                wave.duration_ms = wave.duration_ms.max(duration_ms);
             }
         }
         let devices = devices_by_wave.values().fold(0, |sum: u64, devices| sum.saturating_add(*devices));
@@ -94,7 +94,7 @@ pub(super) fn estimate(
         limits.push(limit);
     }
     // The sort is stable, so ties keep the order of `LimitKey`.
-    limits.sort_by_key(|limit| Reverse(limit.takes_ms));
+    limits.sort_by_key(|limit| Reverse(limit.duration_ms));
     limits.truncate(PLAN_LIMITS_MAX);
     Estimate { limits, waves }
 }
@@ -110,25 +110,25 @@ fn dps_operations_for(devices: u64) -> u64 {
 }
 
 impl LimitKey {
-    fn limit(self, topology: &Topology, rates: Rates<'_>) -> Option<Limit> {
+    fn limit(self, topology: &Topology, rates: Rates<'_>) -> Option<PlannedLimit> {
         let at_scope = |no, kind, per_minute: fn(&QuotaConfig, &Scope) -> u64| {
             let scope = topology.scope(no)?;
-            Some((kind, LimitPlace::Scope(scope.name.clone()), per_minute(rates.quotas, scope)))
+            Some((kind, LimitOwner::Scope(scope.name.clone()), per_minute(rates.quotas, scope)))
         };
         let at_hub = |no, kind, per_minute: fn(&QuotaConfig, &Hub) -> u64| {
             let hub = topology.hub(no)?;
-            Some((kind, LimitPlace::Hub(hub.name.clone()), per_minute(rates.quotas, hub)))
+            Some((kind, LimitOwner::Hub(hub.name.clone()), per_minute(rates.quotas, hub)))
         };
         let (kind, place, per_minute) = match self {
             Self::Rate => {
                 let kind = LimitKind::Rate;
-                let (place, per_minute) = (LimitPlace::Migration, rates.per_minute?.into());
-                return Some(Limit {
+                let (place, per_minute) = (LimitOwner::Migration, rates.per_minute?.into());
+                return Some(PlannedLimit {
                     kind,
-                    place,
+                    owner: place,
                     per_minute,
                     units: 0,
-                    takes_ms: 0,
+                    duration_ms: 0,
                     arithmetic: Vec::new(),
                 });
             }
@@ -141,10 +141,17 @@ impl LimitKey {
                 at_hub(no, LimitKind::HubRegistry, QuotaConfig::hub_registry)
             }
             Self::Connections(no) => at_hub(no, LimitKind::HubConnections, |quotas, hub| {
-                connections_of_hub(hub).saturating_mul(60 * quotas.hub_factor(hub))
+                hub_connection_limit(hub).saturating_mul(60 * quotas.hub_factor(hub))
             }),
         }?;
-        Some(Limit { kind, place, per_minute, units: 0, takes_ms: 0, arithmetic: Vec::new() })
+        Some(PlannedLimit {
+            kind,
+            owner: place,
+            per_minute,
+            units: 0,
+            duration_ms: 0,
+            arithmetic: Vec::new(),
+        })
     }
 
     fn units(self, devices: u64) -> u64 {
@@ -159,10 +166,16 @@ impl LimitKey {
     }
 
     /// Formats the calculation for display.
-    fn arithmetic(self, topology: &Topology, rates: Rates<'_>, devices: u64, limit: &Limit) -> Vec<String> {
+    fn arithmetic(
+        self,
+        topology: &Topology,
+        rates: Rates<'_>,
+        devices: u64,
+        limit: &PlannedLimit,
+    ) -> Vec<String> {
         let (count, units, per_minute) =
             (format_count(devices), format_count(limit.units), format_count(limit.per_minute));
-        let duration = format_duration(limit.takes_ms);
+        let duration = format_duration(limit.duration_ms);
         let formula = format!(
             "{count} devices × {READS_PER_DEVICE} (enrollment read, keys read, arrival read) + 1 write for every \
              {DPS_BULK_ENROLLMENTS_MAX} of them"
@@ -201,8 +214,8 @@ impl LimitKey {
                     _ => "deletes",
                 };
                 let rate = hub(no).map(|hub| {
-                    let (units, raised) = (units_of_hub(hub), raised(hub));
-                    let per_unit = format_count(registry_of_unit(hub));
+                    let (units, raised) = (hub_units(hub), raised(hub));
+                    let per_unit = format_count(unit_registry_limit(hub));
                     format!(
                         "{}{units} {} × {per_unit}{raised} = ",
                         describe_tier(hub),
@@ -216,12 +229,12 @@ impl LimitKey {
             }
             Self::Connections(no) => {
                 let rate = hub(no).map(|hub| {
-                    let (units, raised) = (units_of_hub(hub), raised(hub));
+                    let (units, raised) = (hub_units(hub), raised(hub));
                     let unit = pluralize("unit", units);
                     format!(
                         "{}{units} {unit}: {}{raised} a second = ",
                         describe_tier(hub),
-                        format_count(connections_of_hub(hub))
+                        format_count(hub_connection_limit(hub))
                     )
                 });
                 vec![

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{PlannedSeats, PlannedTraffic, Planner};
 use crate::limits::{HUB_DEVICES_MAX, QUEUED_MESSAGES_MAX};
-use crate::migration::{Conflict, Mode, Population, TRIPLES_MAX, capacity_error};
+use crate::migration::{Conflict, HUB_PAIRS_MAX, Mode, Population, capacity_error};
 use crate::{HubNo, ObjectKind, Rejection, Topology};
 
 /// Maximum uncordoned sources listed in a warning.
@@ -16,7 +16,7 @@ impl Planner {
         let invalid = |problem: String| Rejection::BadMigration { name: self.spec.name.clone(), problem };
         let mut obstacles = Vec::new();
         if self.members == 0 {
-            obstacles.push(invalid(match self.asked {
+            obstacles.push(invalid(match self.candidates {
                 0 => "no devices are listed or selected".to_owned(),
                 candidates => format!("none of its {} devices can be a member", format_count(candidates)),
             }));
@@ -26,7 +26,7 @@ impl Planner {
         }
         if self.has_too_many_pairs {
             obstacles.push(invalid(format!(
-                "would have more than {TRIPLES_MAX} source-target pairs across its waves; split the \
+                "would have more than {HUB_PAIRS_MAX} source-target pairs across its waves; split the \
                  migration"
             )));
         }
@@ -155,7 +155,7 @@ impl Planner {
         }
         let sources: BTreeSet<HubNo> = self.moves.keys().map(|(_, source, _)| *source).collect();
         let open =
-            sources.iter().filter_map(|no| topology.hub(*no)).filter(|hub| topology.takes_newcomers(hub));
+            sources.iter().filter_map(|no| topology.hub(*no)).filter(|hub| topology.accepts_new_devices(hub));
         let mut names: Vec<String> = open.map(|hub| format!("`{}`", hub.name)).collect();
         let more = names.len().saturating_sub(SOURCES_NAMED_MAX);
         names.truncate(SOURCES_NAMED_MAX);

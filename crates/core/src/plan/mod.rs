@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::estimate::{MovesByPair, Rates, UpdatesByScope};
 pub use self::messages::hub_limit_warning;
-pub use self::sample::{ConflictFound, Drawn, PLAN_ENROLLMENTS_MAX, Sample};
+pub use self::sample::{DeviceGroup, EnrollmentSample, PLAN_ENROLLMENTS_MAX, SampleDevice};
 use crate::limits::QuotaConfig;
 use crate::migration::{
-    Conflict, MigrationSpec, Population, Source, TRIPLES_MAX, Target, TrafficStep, WaveCursor,
-    controlling_scope, digest_of, mixed, target_among,
+    Conflict, HUB_PAIRS_MAX, MemberSource, MigrationSpec, Population, Target, TrafficStep, WaveCursor,
+    choose_target_with, controlling_scope, device_digest, stable_hash,
 };
 use crate::{
     BATCH_DEVICES_MAX, Capacity, Command, Decision, DeviceId, HubName, HubNo, Labels, Mapping, ObjectKind,
@@ -39,8 +39,7 @@ const LISTED_SALT: u64 = 2;
 /// The number of devices that would move between two hubs. If the target is a stamp, staging may choose other
 /// hubs, depending on their free capacity at that time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Pair=PlannedMove
-pub struct Pair {
+pub struct PlannedMove {
     pub source: HubName,
     pub target: HubName,
     pub devices: u64,
@@ -88,8 +87,7 @@ pub enum LimitKind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME LimitPlace=LimitOwner
-pub enum LimitPlace {
+pub enum LimitOwner {
     Scope(ScopeName),
     Hub(HubName),
     Migration,
@@ -97,17 +95,14 @@ pub enum LimitPlace {
 
 /// A rate limit and its effect on the migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Limit=PlannedLimit
-pub struct Limit {
+pub struct PlannedLimit {
     pub kind: LimitKind,
-    // RENAME place=owner
-    pub place: LimitPlace,
+    pub owner: LimitOwner,
     pub per_minute: u64,
     /// Number of operations, registrations or connections that the migration needs.
     pub units: u64,
     /// Total over all waves.
-    // RENAME takes_ms=duration_ms
-    pub takes_ms: u64,
+    pub duration_ms: u64,
     /// The calculation, as lines for display.
     pub arithmetic: Vec<String>,
 }
@@ -116,8 +111,7 @@ pub struct Limit {
 pub struct PlannedWave {
     pub devices: u64,
     /// Time until the last device reaches its target, under the slowest limit.
-    // RENAME takes_ms=duration_ms
-    pub takes_ms: u64,
+    pub duration_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,27 +133,24 @@ pub struct CostChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     /// Number of listed or selected devices.
-    // RENAME asked=candidates
-    pub asked: u64,
+    pub candidates: u64,
     /// Number of candidates that would become members.
     pub members: u64,
     /// Order-independent digest of the members.
     pub digest: u64,
-    pub conflicts: BTreeMap<Conflict, ConflictFound>,
-    // RENAME drawn=enrollment_sample
-    pub drawn: Drawn,
+    pub conflicts: BTreeMap<Conflict, DeviceGroup>,
+    pub enrollment_sample: EnrollmentSample,
     /// Members that fit at the target, by hub pair. At most [`PLAN_PAIRS_MAX`] entries.
-    pub pairs: Vec<Pair>,
+    pub pairs: Vec<PlannedMove>,
     /// The target stamp, then its hubs. At most [`PLAN_PLACES_MAX`] entries.
     pub seats: Vec<PlannedSeats>,
     /// Slowest first. At most [`PLAN_LIMITS_MAX`] entries.
-    pub limits: Vec<Limit>,
+    pub limits: Vec<PlannedLimit>,
     pub waves: Vec<PlannedWave>,
     pub traffic: Vec<PlannedTraffic>,
     /// The sum over all waves, plus the longest known DNS TTL. For a cut-over, lookups change at once, and
     /// this is the time that Azure needs to catch up.
-    // RENAME takes_ms=duration_ms
-    pub takes_ms: u64,
+    pub duration_ms: u64,
     pub costs: Vec<CostChange>,
     pub warnings: Vec<String>,
     /// Reasons why staging would fail now.
@@ -167,8 +158,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    // RENAME with_conflict=conflict_count
-    pub fn with_conflict(&self, conflict: Conflict) -> u64 {
+    pub fn conflict_count(&self, conflict: Conflict) -> u64 {
         self.conflicts.get(&conflict).map_or(0, |group| group.devices)
     }
 }
@@ -179,15 +169,13 @@ pub struct Planner {
     spec: MigrationSpec,
     quotas: QuotaConfig,
     waves: WaveCursor,
-    // RENAME asked=candidates
-    asked: u64,
+    candidates: u64,
     members: u64,
     digest: u64,
-    // RENAME drawn=enrollment_sample
-    drawn: Drawn,
+    enrollment_sample: EnrollmentSample,
     /// Member count of each wave.
     by_wave: Vec<u64>,
-    conflicts: BTreeMap<Conflict, ConflictFound>,
+    conflicts: BTreeMap<Conflict, DeviceGroup>,
     /// Hashes of the listed devices. With [`PLAN_LISTED_MAX`] devices, the chance of any collision is about
     /// one in a million. A collision is reported as a duplicate.
     listed: BTreeSet<u64>,
@@ -195,7 +183,7 @@ pub struct Planner {
     hub_seats: BTreeMap<HubNo, Seats>,
     stamp_seats: BTreeMap<StampNo, Seats>,
     /// Members that have no target hub yet.
-    pending: BTreeMap<Source, PendingMembers>,
+    pending: BTreeMap<MemberSource, PendingMembers>,
     pending_count: u64,
     /// Members that do not fit at the target, by source hub.
     unplaced: BTreeMap<HubNo, u64>,
@@ -209,7 +197,7 @@ pub struct Planner {
 struct PendingMembers {
     devices: u64,
     /// Keyed by wave and by the scope in which Berth can update the enrollment.
-    groups: BTreeMap<(WaveNo, Option<ScopeNo>), ConflictFound>,
+    groups: BTreeMap<(WaveNo, Option<ScopeNo>), DeviceGroup>,
 }
 
 impl Planner {
@@ -223,23 +211,21 @@ impl Planner {
             command: Command::CreateMigration(Box::new(spec.clone())),
         };
         match decide(view, &proposal, Revision(1), Timestamp(0)) {
-            Decision::Refused(rejection) => Err(rejection),
+            Decision::Rejected(rejection) => Err(rejection),
             Decision::Accepted { .. } | Decision::Repeated(_) => Ok(Self::empty(view, spec)),
         }
     }
 
     /// Starts a plan for a migration that exists but is not staged. Fails if the target accepts no new
     /// devices.
-    // RENAME of_written=for_existing
-    pub fn of_written(view: &impl View, spec: MigrationSpec) -> Result<Self, Rejection> {
+    pub fn for_existing(view: &impl View, spec: MigrationSpec) -> Result<Self, Rejection> {
         decide::check_target(view, &spec.target)?;
         Ok(Self::empty(view, spec))
     }
 
     /// Starts a plan for the remaining work of a staged migration. Add its members with their membership
     /// cleared.
-    // RENAME of_rest=for_remaining
-    pub fn of_rest(view: &impl View, spec: &MigrationSpec) -> Self {
+    pub fn for_remaining(view: &impl View, spec: &MigrationSpec) -> Self {
         let rest = MigrationSpec { population: Population::Listed, overcommits: true, ..spec.clone() };
         Self::empty(view, rest)
     }
@@ -257,10 +243,10 @@ impl Planner {
             by_wave: vec![0; spec.waves.len()],
             spec,
             quotas: QuotaConfig::default(),
-            asked: 0,
+            candidates: 0,
             members: 0,
             digest: 0,
-            drawn: Drawn::default(),
+            enrollment_sample: EnrollmentSample::default(),
             conflicts: BTreeMap::new(),
             listed: BTreeSet::new(),
             hub_seats,
@@ -281,9 +267,8 @@ impl Planner {
     }
 
     /// Returns the number of listed or selected devices so far.
-    // RENAME asked=candidates
-    pub fn asked(&self) -> u64 {
-        self.asked
+    pub fn candidates(&self) -> u64 {
+        self.candidates
     }
 
     /// Adds a device with its effective mapping and its labels, or with `None` if it is unknown. Ignores a
@@ -296,13 +281,13 @@ impl Planner {
         labels: Option<&Labels>,
     ) {
         if let Population::Selected(selector) = &self.spec.population {
-            let fits = |mapping, labels| selector.fits(topology, device, mapping, labels);
+            let fits = |mapping, labels| selector.matches(topology, device, mapping, labels);
             if !mapping.zip(labels).is_some_and(|(mapping, labels)| fits(mapping, labels)) {
                 return;
             }
         }
-        let sample = Sample { ordinal: self.asked, device: device.clone() };
-        self.asked += 1;
+        let sample = SampleDevice { ordinal: self.candidates, device: device.clone() };
+        self.candidates += 1;
         match self.check_eligible(topology, device, mapping) {
             Ok((source, mapping)) => self.add_member(topology, source, mapping, labels, sample),
             Err(conflict) => self.conflicts.entry(conflict).or_default().record(sample),
@@ -315,9 +300,9 @@ impl Planner {
         topology: &Topology,
         device: &DeviceId,
         mapping: Option<&'m Mapping>,
-    ) -> Result<(Source, &'m Mapping), Conflict> {
+    ) -> Result<(MemberSource, &'m Mapping), Conflict> {
         let is_listed = self.spec.population == Population::Listed;
-        if is_listed && !self.listed.insert(mixed(device, LISTED_SALT)) {
+        if is_listed && !self.listed.insert(stable_hash(device, LISTED_SALT)) {
             return Err(Conflict::Repeated);
         }
         let mapping = mapping.ok_or(Conflict::Unknown)?;
@@ -325,7 +310,7 @@ impl Planner {
         if mapping.member.is_some() && !self.spec.is_evacuation() {
             return Err(Conflict::InMigration);
         }
-        let source = Source::of(mapping).ok_or(Conflict::NoHub)?;
+        let source = MemberSource::from_mapping(mapping).ok_or(Conflict::NoHub)?;
         match self.spec.is_at_target(topology, source.hub) {
             true => Err(Conflict::AtTarget),
             false => Ok((source, mapping)),
@@ -335,15 +320,15 @@ impl Planner {
     fn add_member(
         &mut self,
         topology: &Topology,
-        source: Source,
+        source: MemberSource,
         mapping: &Mapping,
         labels: Option<&Labels>,
-        sample: Sample,
+        sample: SampleDevice,
     ) {
         self.members += 1;
-        let digest = digest_of(&sample.device);
+        let digest = device_digest(&sample.device);
         self.digest = self.digest.wrapping_add(digest);
-        let wave = self.waves.place(&sample.device);
+        let wave = self.waves.assign(&sample.device);
         if let Some(count) = self.by_wave.get_mut(usize::from(wave.0)) {
             *count += 1;
         }
@@ -360,7 +345,7 @@ impl Planner {
         }
         let scope = controlling_scope(topology, &sample.device, mapping);
         match scope {
-            Ok(_) => self.drawn.offer(digest, &sample),
+            Ok(_) => self.enrollment_sample.offer(digest, &sample),
             Err(conflict) => record_conflict(conflict),
         }
         let pending = self.pending.entry(source).or_default();
@@ -377,11 +362,12 @@ impl Planner {
     }
 
     /// Chooses a target for the pending members of `source` and places as many as fit, as staging does.
-    fn place_pending(&mut self, topology: &Topology, source: Source) {
+    fn place_pending(&mut self, topology: &Topology, source: MemberSource) {
         let Some(mut pending) = self.pending.remove(&source) else { return };
         let hub_usage = |hub| self.hub_seats.get(&hub).copied().unwrap_or_default();
         let stamp_usage = |stamp| self.stamp_seats.get(&stamp).copied().unwrap_or_default();
-        let Some((target, free)) = target_among(topology, &self.spec, source, hub_usage, stamp_usage) else {
+        let Some((target, free)) = choose_target_with(topology, &self.spec, source, hub_usage, stamp_usage)
+        else {
             self.pending_count -= pending.devices;
             *self.unplaced.entry(source.hub).or_default() += pending.devices;
             let unplaced = self.conflicts.entry(Conflict::NoSeat).or_default();
@@ -409,9 +395,9 @@ impl Planner {
     fn reserve(
         &mut self,
         topology: &Topology,
-        (wave, Source { hub: source, kept: reserved_at, .. }, target): (WaveNo, Source, HubNo),
+        (wave, MemberSource { hub: source, reserved_at, .. }, target): (WaveNo, MemberSource, HubNo),
         scope: Option<ScopeNo>,
-        batch: ConflictFound,
+        batch: DeviceGroup,
     ) {
         let devices = batch.devices;
         let release = |seats: Option<&mut Seats>| {
@@ -422,7 +408,7 @@ impl Planner {
         if let Some(reserved_at) = reserved_at {
             release(self.hub_seats.get_mut(&reserved_at));
             release(
-                topology.keeps_seat_too(reserved_at, source).and_then(|no| self.stamp_seats.get_mut(&no)),
+                topology.reservation_stamp(reserved_at, source).and_then(|no| self.stamp_seats.get_mut(&no)),
             );
         }
         let reserve = |seats: Option<&mut Seats>| {
@@ -431,14 +417,14 @@ impl Planner {
             }
         };
         reserve(self.hub_seats.get_mut(&target));
-        reserve(topology.keeps_seat_too(target, source).and_then(|no| self.stamp_seats.get_mut(&no)));
+        reserve(topology.reservation_stamp(target, source).and_then(|no| self.stamp_seats.get_mut(&no)));
         let linked = scope.filter(|no| topology.scope(*no).is_some_and(|s| s.linked_hubs.contains(&target)));
         match (scope, linked) {
             (_, Some(no)) => *self.scopes.entry((wave, no)).or_default() += devices,
             (Some(_), None) => self.conflicts.entry(Conflict::TargetNotLinked).or_default().add(batch),
             (None, None) => {}
         }
-        if self.moves.len() >= TRIPLES_MAX && !self.moves.contains_key(&(wave, source, target)) {
+        if self.moves.len() >= HUB_PAIRS_MAX && !self.moves.contains_key(&(wave, source, target)) {
             self.has_too_many_pairs = true;
             return;
         }
@@ -461,7 +447,7 @@ impl Planner {
         let costs = estimate::costs(topology, &pairs);
         let planned = |step: &TrafficStep| PlannedTraffic {
             step: step.clone(),
-            ttl_seconds: view.migrations().ttl_known_of(&step.profile),
+            ttl_seconds: view.migrations().recorded_ttl(&step.profile),
         };
         let traffic: Vec<PlannedTraffic> = self.spec.traffic.iter().map(planned).collect();
         let ttl_ms =
@@ -469,21 +455,21 @@ impl Planner {
         let warnings = self.warnings(topology, &seats, &traffic);
         let name = |no: HubNo| topology.hub(no).map(|hub| hub.name.clone());
         let pairs = pairs.into_iter().filter_map(|((source, target), devices)| {
-            Some(Pair { source: name(source)?, target: name(target)?, devices })
+            Some(PlannedMove { source: name(source)?, target: name(target)?, devices })
         });
         let pairs = pairs.take(PLAN_PAIRS_MAX).collect();
         let rates = Rates { quotas: &self.quotas, per_minute: self.spec.ramp.per_minute };
         let estimate = estimate::estimate(topology, rates, &self.by_wave, &self.moves, &self.scopes);
         Plan {
-            asked: self.asked,
+            candidates: self.candidates,
             members: self.members,
             digest: self.digest,
             conflicts: self.conflicts,
-            drawn: self.drawn,
+            enrollment_sample: self.enrollment_sample,
             pairs,
             seats: seats.into_iter().take(PLAN_PLACES_MAX).collect(),
             limits: estimate.limits,
-            takes_ms: estimate.waves.iter().fold(ttl_ms, |sum, wave| sum.saturating_add(wave.takes_ms)),
+            duration_ms: estimate.waves.iter().fold(ttl_ms, |sum, wave| sum.saturating_add(wave.duration_ms)),
             waves: estimate.waves,
             traffic,
             costs,
@@ -516,7 +502,7 @@ impl Planner {
                 let seats = view.hub_seats(hub.no);
                 let unplaced = if is_hub { count_unplaced(&|_| true) } else { 0 };
                 let needed = planned.reserved.saturating_sub(seats.reserved).saturating_add(unplaced);
-                if needed == 0 && !topology.takes_newcomers(hub) {
+                if needed == 0 && !topology.accepts_new_devices(hub) {
                     continue;
                 }
                 let (kind, name) = (ObjectKind::Hub, hub.name.to_string());

@@ -6,8 +6,7 @@ use super::PLAN_SAMPLES_MAX;
 use crate::DeviceId;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Sample=SampleDevice
-pub struct Sample {
+pub struct SampleDevice {
     /// Zero-based position among the listed or selected devices.
     pub ordinal: u64,
     pub device: DeviceId,
@@ -15,15 +14,14 @@ pub struct Sample {
 
 /// A device count with a few examples.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-// RENAME ConflictFound=DeviceGroup
-pub struct ConflictFound {
+pub struct DeviceGroup {
     pub devices: u64,
     /// The first [`PLAN_SAMPLES_MAX`] devices.
-    pub samples: Vec<Sample>,
+    pub samples: Vec<SampleDevice>,
 }
 
-impl ConflictFound {
-    pub(super) fn record(&mut self, sample: Sample) {
+impl DeviceGroup {
+    pub(super) fn record(&mut self, sample: SampleDevice) {
         self.devices += 1;
         if self.samples.len() < PLAN_SAMPLES_MAX {
             self.samples.push(sample);
@@ -52,24 +50,22 @@ pub const PLAN_ENROLLMENTS_MAX: usize = 50;
 
 /// A uniform, deterministic sample of the members whose enrollments Berth can read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-// RENAME Drawn=EnrollmentSample
-pub struct Drawn {
+pub struct EnrollmentSample {
     /// Number of members from which the sample is taken.
-    // RENAME of=population
-    pub of: u64,
+    pub population: u64,
     /// The members with the lowest digests, which is a pseudorandom choice.
-    lowest: BTreeMap<u64, Sample>,
+    lowest: BTreeMap<u64, SampleDevice>,
 }
 
-impl Drawn {
+impl EnrollmentSample {
     /// Returns the sampled members. Any prefix is also a uniform sample.
-    pub fn samples(&self) -> impl Iterator<Item = &Sample> {
+    pub fn samples(&self) -> impl Iterator<Item = &SampleDevice> {
         self.lowest.values()
     }
 
     /// Counts a member, and keeps it if its digest is among the lowest.
-    pub(super) fn offer(&mut self, digest: u64, sample: &Sample) {
-        self.of += 1;
+    pub(super) fn offer(&mut self, digest: u64, sample: &SampleDevice) {
+        self.population += 1;
         let is_full = self.lowest.len() >= PLAN_ENROLLMENTS_MAX;
         if is_full && self.lowest.last_key_value().is_some_and(|(highest, _)| digest >= *highest) {
             return;
@@ -84,13 +80,13 @@ impl Drawn {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::migration::digest_of;
+    use crate::migration::device_digest;
 
-    fn sample_from(ordinals: impl Iterator<Item = u64>) -> Drawn {
-        let mut sample = Drawn::default();
+    fn sample_from(ordinals: impl Iterator<Item = u64>) -> EnrollmentSample {
+        let mut sample = EnrollmentSample::default();
         for ordinal in ordinals {
             let device = DeviceId::parse(&format!("unit-{ordinal:06}")).unwrap();
-            sample.offer(digest_of(&device), &Sample { ordinal, device });
+            sample.offer(device_digest(&device), &SampleDevice { ordinal, device });
         }
         sample
     }
@@ -98,7 +94,7 @@ mod tests {
     #[test]
     fn sample_is_uniform_and_order_independent() {
         let all = sample_from(0..10_000);
-        assert_eq!((all.of, all.samples().count()), (10_000, PLAN_ENROLLMENTS_MAX));
+        assert_eq!((all.population, all.samples().count()), (10_000, PLAN_ENROLLMENTS_MAX));
         assert_eq!(all, sample_from((0..10_000).rev()));
         let in_first_half = all.samples().filter(|sample| sample.ordinal < 5_000).count();
         assert!((12..=38).contains(&in_first_half), "{in_first_half} of 50 are from the first half");

@@ -1,21 +1,21 @@
 //! The rules that turn Azure's responses into a [`Verdict`].
 
 use super::{
-    Absence, Case, Drift, DriftClass, IdentitySeen, NEWER_BY_MS, REMEMBER_ASSIGNING_MS, REMEMBER_NEGATIVE_MS,
-    RegistrationSeen, Side, Verdict, Why,
+    ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, JudgeInput, NEGATIVE_TTL_MS,
+    NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger,
 };
-use crate::migration::{Member, Way};
+use crate::migration::{Member, MoveKind};
 use crate::{
     Assign, DeviceId, EvidenceSource, HubName, HubNo, Mapping, MemberEvent, Origin, Precondition, RepairRule,
     Status, Timestamp, Topology,
 };
 
 /// Compares Azure's view of one device with the directory.
-pub fn judge(topology: &Topology, input: &Case<'_>) -> Verdict {
+pub fn judge(topology: &Topology, input: &JudgeInput<'_>) -> Verdict {
     match input.mapping {
         Some(mapping) => {
             let known = KnownDevice { topology, input, mapping };
-            match (&mapping.member, input.way) {
+            match (&mapping.member, input.move_kind) {
                 (Some(member), Some(move_kind)) => match known.arrival_event(member, move_kind) {
                     Some(event) => Verdict::Moved(event),
                     None => known.adjust_for_member(member, known.judge()),
@@ -29,51 +29,53 @@ pub fn judge(topology: &Topology, input: &Case<'_>) -> Verdict {
 
 struct KnownDevice<'a> {
     topology: &'a Topology,
-    input: &'a Case<'a>,
+    input: &'a JudgeInput<'a>,
     mapping: &'a Mapping,
 }
 
 impl KnownDevice<'_> {
     fn judge(&self) -> Verdict {
         match self.input.registration {
-            RegistrationSeen::Assigned { hub, device, updated } => {
+            ObservedRegistration::Assigned { hub, device, updated } => {
                 self.judge_assigned(&self.topology.canonical_hub(hub), device, *updated)
             }
-            RegistrationSeen::Assigning => {
-                self.judge_without_hub(Status::Enrolling, Absence::Enrolling, None)
+            ObservedRegistration::Assigning => {
+                self.judge_without_hub(Status::Enrolling, NoHubReason::Enrolling, None)
             }
-            RegistrationSeen::Unassigned => {
-                self.judge_without_hub(Status::Unassigned, Absence::Unassigned, None)
+            ObservedRegistration::Unassigned => {
+                self.judge_without_hub(Status::Unassigned, NoHubReason::Unassigned, None)
             }
-            RegistrationSeen::Failed { updated }
+            ObservedRegistration::Failed { updated }
                 if self.mapping.status == Status::Failed || self.is_newer(*updated) =>
             {
-                self.judge_without_hub(Status::Failed, Absence::Failed, *updated)
+                self.judge_without_hub(Status::Failed, NoHubReason::Failed, *updated)
             }
-            RegistrationSeen::Failed { .. } => self.drift(DriftClass::Pending, None, Some(Status::Failed)),
-            RegistrationSeen::Disabled => match self.mapping.hub {
+            ObservedRegistration::Failed { .. } => {
+                self.drift(DriftClass::Pending, None, Some(Status::Failed))
+            }
+            ObservedRegistration::Disabled => match self.mapping.hub {
                 Some(hub) => self.judge_identity(hub, true),
-                None => self.judge_without_hub(Status::Disabled, Absence::Disabled, None),
+                None => self.judge_without_hub(Status::Disabled, NoHubReason::Disabled, None),
             },
-            RegistrationSeen::NotEnrolled => Verdict::Negative {
-                kind: Absence::Unknown,
-                remember_ms: REMEMBER_NEGATIVE_MS,
+            ObservedRegistration::NotEnrolled => Verdict::Negative {
+                kind: NoHubReason::Unknown,
+                ttl_ms: NEGATIVE_TTL_MS,
                 drift: Some(self.build_drift(DriftClass::Orphan, None, None)),
             },
         }
     }
 
     /// Returns the event to record if a handover member has registered at its other hub.
-    fn arrival_event(&self, member: &Member, move_kind: Way) -> Option<MemberEvent> {
-        let RegistrationSeen::Assigned { hub, device, .. } = self.input.registration else { return None };
+    fn arrival_event(&self, member: &Member, move_kind: MoveKind) -> Option<MemberEvent> {
+        let ObservedRegistration::Assigned { hub, device, .. } = self.input.registration else { return None };
         let dps_hub =
             self.topology.resolve_hub(hub).map(|hub| hub.no).filter(|_| device == self.input.device)?;
         match move_kind {
-            Way::CutOver => None,
+            MoveKind::CutOver => None,
             _ if self.mapping.hub == Some(dps_hub) => None,
             _ if dps_hub == member.target => Some(MemberEvent::Arrived),
-            Way::Return if dps_hub == member.source => Some(MemberEvent::Returned),
-            Way::Handover | Way::Return => None,
+            MoveKind::Return if dps_hub == member.source => Some(MemberEvent::Returned),
+            MoveKind::Handover | MoveKind::Return => None,
         }
     }
 
@@ -95,7 +97,9 @@ impl KnownDevice<'_> {
                 return self.drift(DriftClass::Pending, theirs.hub.as_ref(), theirs.status);
             }
             // An arrival check does not query the hub.
-            Verdict::AskIdentity(_) if self.input.why == Why::Move => return self.confirm_without_identity(),
+            Verdict::QueryIdentity(_) if self.input.trigger == VerifyTrigger::Move => {
+                return self.confirm_without_identity();
+            }
             verdict => return verdict,
         };
         let hub = assign.hub.as_ref().and_then(|name| self.topology.hub_named(name)).map(|hub| hub.no);
@@ -105,19 +109,19 @@ impl KnownDevice<'_> {
         if hub.is_some() {
             return self.drift(DriftClass::Pending, assign.hub.as_ref(), assign.status);
         }
-        let negative = |kind| self.negative(kind, REMEMBER_NEGATIVE_MS);
+        let negative = |kind| self.negative(kind, NEGATIVE_TTL_MS);
         match assign.status {
-            Some(Status::Disabled) => negative(Absence::Disabled),
-            Some(Status::Failed) => negative(Absence::Failed),
-            Some(Status::Unassigned) => negative(Absence::Unassigned),
-            Some(Status::Enrolling) => self.negative(Absence::Enrolling, REMEMBER_ASSIGNING_MS),
+            Some(Status::Disabled) => negative(NoHubReason::Disabled),
+            Some(Status::Failed) => negative(NoHubReason::Failed),
+            Some(Status::Unassigned) => negative(NoHubReason::Unassigned),
+            Some(Status::Enrolling) => self.negative(NoHubReason::Enrolling, ASSIGNING_TTL_MS),
             Some(Status::Assigned) | None => Verdict::Moved(MemberEvent::Online),
         }
     }
 
     /// Handles a member that DPS has on its mapped hub, or whose enrollment is disabled.
     fn confirm_without_identity(&self) -> Verdict {
-        let is_registered = matches!(self.input.registration, RegistrationSeen::Assigned { .. });
+        let is_registered = matches!(self.input.registration, ObservedRegistration::Assigned { .. });
         match is_registered && self.mapping.status.awaits_registration() {
             true => Verdict::Moved(MemberEvent::Online),
             false => Verdict::Confirmed,
@@ -149,42 +153,44 @@ impl KnownDevice<'_> {
 
     /// Decides by the hub's registry. Used if DPS confirms the mapped hub or the enrollment is disabled.
     fn judge_identity(&self, hub: HubNo, enrollment_disabled: bool) -> Verdict {
-        let evidence = self.input.why.evidence();
+        let evidence = self.input.trigger.evidence();
         match self.input.identity {
-            None => Verdict::AskIdentity(hub),
-            Some(IdentitySeen::Missing) => Verdict::Negative {
-                kind: Absence::Missing,
-                remember_ms: REMEMBER_NEGATIVE_MS,
+            None => Verdict::QueryIdentity(hub),
+            Some(ObservedIdentity::Missing) => Verdict::Negative {
+                kind: NoHubReason::Missing,
+                ttl_ms: NEGATIVE_TTL_MS,
                 drift: Some(self.build_drift(DriftClass::Missing, None, None)),
             },
-            Some(IdentitySeen::Disabled) if self.mapping.status == Status::Disabled => {
-                self.negative(Absence::Disabled, REMEMBER_NEGATIVE_MS)
+            Some(ObservedIdentity::Disabled) if self.mapping.status == Status::Disabled => {
+                self.negative(NoHubReason::Disabled, NEGATIVE_TTL_MS)
             }
-            Some(IdentitySeen::Disabled) => self.write(None, Status::Disabled, evidence),
+            Some(ObservedIdentity::Disabled) => self.write(None, Status::Disabled, evidence),
             // The mapping already reflects the disabled enrollment.
-            Some(IdentitySeen::Enabled) if enrollment_disabled && self.mapping.status == Status::Disabled => {
-                self.negative(Absence::Disabled, REMEMBER_NEGATIVE_MS)
+            Some(ObservedIdentity::Enabled)
+                if enrollment_disabled && self.mapping.status == Status::Disabled =>
+            {
+                self.negative(NoHubReason::Disabled, NEGATIVE_TTL_MS)
             }
-            Some(IdentitySeen::Enabled) if enrollment_disabled => {
+            Some(ObservedIdentity::Enabled) if enrollment_disabled => {
                 self.drift(DriftClass::Disabled, None, Some(Status::Disabled))
             }
-            Some(IdentitySeen::Enabled) if self.mapping.status == Status::Assigned => Verdict::Confirmed,
-            Some(IdentitySeen::Enabled) => self.write(None, Status::Assigned, evidence),
+            Some(ObservedIdentity::Enabled) if self.mapping.status == Status::Assigned => Verdict::Confirmed,
+            Some(ObservedIdentity::Enabled) => self.write(None, Status::Assigned, evidence),
         }
     }
 
     /// Handles a registration that has no hub. The mapping keeps its hub and still counts against its
     /// capacity.
-    fn judge_without_hub(&self, status: Status, kind: Absence, updated: Option<Timestamp>) -> Verdict {
+    fn judge_without_hub(&self, status: Status, kind: NoHubReason, updated: Option<Timestamp>) -> Verdict {
         let is_assigning = status == Status::Enrolling;
-        let ttl_ms = if is_assigning { REMEMBER_ASSIGNING_MS } else { REMEMBER_NEGATIVE_MS };
+        let ttl_ms = if is_assigning { ASSIGNING_TTL_MS } else { NEGATIVE_TTL_MS };
         if self.mapping.status == status {
             return self.negative(kind, ttl_ms);
         }
         // The DPS record may be older than the assignment, so report the status without storing it.
         if self.mapping.hub.is_some() && !self.dps_takes_precedence(updated) {
             let drift = (!is_assigning).then(|| self.build_drift(DriftClass::Pending, None, Some(status)));
-            return Verdict::Negative { kind, remember_ms: ttl_ms, drift };
+            return Verdict::Negative { kind, ttl_ms, drift };
         }
         self.write(None, status, EvidenceSource::Dps)
     }
@@ -199,8 +205,9 @@ impl KnownDevice<'_> {
     /// beyond that margin in the future shows excessive skew and is not trusted.
     fn is_newer(&self, updated: Option<Timestamp>) -> bool {
         let changed = self.mapping.evidence.at.0;
-        let latest_plausible = self.input.now.0.saturating_add(NEWER_BY_MS);
-        updated.is_some_and(|at| at.0 > changed.saturating_add(NEWER_BY_MS) && at.0 <= latest_plausible)
+        let latest_plausible = self.input.now.0.saturating_add(CLOCK_SKEW_MARGIN_MS);
+        updated
+            .is_some_and(|at| at.0 > changed.saturating_add(CLOCK_SKEW_MARGIN_MS) && at.0 <= latest_plausible)
     }
 
     fn write(&self, hub: Option<&HubName>, status: Status, evidence: EvidenceSource) -> Verdict {
@@ -218,8 +225,8 @@ impl KnownDevice<'_> {
         }))
     }
 
-    fn negative(&self, kind: Absence, ttl_ms: u64) -> Verdict {
-        Verdict::Negative { kind, remember_ms: ttl_ms, drift: None }
+    fn negative(&self, kind: NoHubReason, ttl_ms: u64) -> Verdict {
+        Verdict::Negative { kind, ttl_ms, drift: None }
     }
 
     fn drift(&self, class: DriftClass, hub: Option<&HubName>, status: Option<Status>) -> Verdict {
@@ -228,24 +235,25 @@ impl KnownDevice<'_> {
 
     fn build_drift(&self, class: DriftClass, hub: Option<&HubName>, status: Option<Status>) -> Drift {
         let mapped_hub = self.mapping.hub.and_then(|no| self.topology.hub(no));
-        let ours = Side { hub: mapped_hub.map(|hub| hub.name.clone()), status: Some(self.mapping.status) };
-        Drift { class, ours, theirs: Side { hub: hub.cloned(), status } }
+        let ours =
+            DriftSide { hub: mapped_hub.map(|hub| hub.name.clone()), status: Some(self.mapping.status) };
+        Drift { class, ours, theirs: DriftSide { hub: hub.cloned(), status } }
     }
 }
 
 /// Adopts a device that is not in the directory, if DPS has assigned it to a linked hub.
-fn judge_unknown_device(topology: &Topology, input: &Case<'_>) -> Verdict {
-    let negative = |kind, ttl_ms| Verdict::Negative { kind, remember_ms: ttl_ms, drift: None };
+fn judge_unknown_device(topology: &Topology, input: &JudgeInput<'_>) -> Verdict {
+    let negative = |kind, ttl_ms| Verdict::Negative { kind, ttl_ms, drift: None };
     match input.registration {
-        RegistrationSeen::Assigned { hub, device, .. } => {
+        ObservedRegistration::Assigned { hub, device, .. } => {
             let hub = &topology.canonical_hub(hub);
             let drift = |class| {
-                let theirs = Side { hub: Some(hub.clone()), status: Some(Status::Assigned) };
-                Verdict::Drift(Drift { class, ours: Side::default(), theirs })
+                let theirs = DriftSide { hub: Some(hub.clone()), status: Some(Status::Assigned) };
+                Verdict::Drift(Drift { class, ours: DriftSide::default(), theirs })
             };
             if device != input.device {
                 // The registration belongs to another device.
-                return negative(Absence::Unknown, REMEMBER_NEGATIVE_MS);
+                return negative(NoHubReason::Unknown, NEGATIVE_TTL_MS);
             }
             let Some(dps_hub) = topology.hub_named(hub) else { return drift(DriftClass::HubUnknown) };
             if !input.scope.linked_hubs.contains(&dps_hub.no) {
@@ -264,10 +272,10 @@ fn judge_unknown_device(topology: &Topology, input: &Case<'_>) -> Verdict {
                 evidence: EvidenceSource::Dps,
             }))
         }
-        RegistrationSeen::Assigning => negative(Absence::Enrolling, REMEMBER_ASSIGNING_MS),
-        RegistrationSeen::Unassigned => negative(Absence::Unassigned, REMEMBER_NEGATIVE_MS),
-        RegistrationSeen::Disabled => negative(Absence::Disabled, REMEMBER_NEGATIVE_MS),
-        RegistrationSeen::Failed { .. } => negative(Absence::Failed, REMEMBER_NEGATIVE_MS),
-        RegistrationSeen::NotEnrolled => negative(Absence::Unknown, REMEMBER_NEGATIVE_MS),
+        ObservedRegistration::Assigning => negative(NoHubReason::Enrolling, ASSIGNING_TTL_MS),
+        ObservedRegistration::Unassigned => negative(NoHubReason::Unassigned, NEGATIVE_TTL_MS),
+        ObservedRegistration::Disabled => negative(NoHubReason::Disabled, NEGATIVE_TTL_MS),
+        ObservedRegistration::Failed { .. } => negative(NoHubReason::Failed, NEGATIVE_TTL_MS),
+        ObservedRegistration::NotEnrolled => negative(NoHubReason::Unknown, NEGATIVE_TTL_MS),
     }
 }

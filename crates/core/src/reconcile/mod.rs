@@ -11,34 +11,28 @@ mod judge;
 pub use adopt::adopt;
 pub use judge::judge;
 
-use crate::migration::Way;
+use crate::migration::MoveKind;
 use crate::{
     Assign, DeviceId, EvidenceSource, HubName, HubNo, Mapping, MemberEvent, Scope, Status, Timestamp,
 };
 
 /// A registration must be this much newer than a mapping to override it. Clocks differ, and mappings store
 /// whole seconds.
-// RENAME NEWER_BY_MS=CLOCK_SKEW_MARGIN_MS
-pub const NEWER_BY_MS: u64 = 60_000;
+pub const CLOCK_SKEW_MARGIN_MS: u64 = 60_000;
 /// Cache time of a confirmation, so that repeated reports do not each query Azure.
-// RENAME REMEMBER_CONFIRMED_MS=CONFIRMED_TTL_MS
-pub const REMEMBER_CONFIRMED_MS: u64 = 5_000;
+pub const CONFIRMED_TTL_MS: u64 = 5_000;
 /// Cache time of drift, which lasts until the device registers again or an operator acts.
-// RENAME REMEMBER_DRIFT_MS=DRIFT_TTL_MS
-pub const REMEMBER_DRIFT_MS: u64 = 30_000;
+pub const DRIFT_TTL_MS: u64 = 30_000;
 /// Cache time of a missing, disabled, failed or unregistered device.
-// RENAME REMEMBER_NEGATIVE_MS=NEGATIVE_TTL_MS
-pub const REMEMBER_NEGATIVE_MS: u64 = 60_000;
+pub const NEGATIVE_TTL_MS: u64 = 60_000;
 /// Cache time of an assignment in progress, which takes a few seconds.
-// RENAME REMEMBER_ASSIGNING_MS=ASSIGNING_TTL_MS
-pub const REMEMBER_ASSIGNING_MS: u64 = 2_000;
+pub const ASSIGNING_TTL_MS: u64 = 2_000;
 
 /// A device's state in DPS (REST API: DeviceRegistrationState and IndividualEnrollment).
 ///
 /// `updated` is the time of the registration's last change, if DPS reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME RegistrationSeen=ObservedRegistration
-pub enum RegistrationSeen {
+pub enum ObservedRegistration {
     Assigned {
         hub: HubName,
         device: DeviceId,
@@ -58,8 +52,7 @@ pub enum RegistrationSeen {
 
 /// A device's state in a hub's identity registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME IdentitySeen=ObservedIdentity
-pub enum IdentitySeen {
+pub enum ObservedIdentity {
     Enabled,
     Disabled,
     Missing,
@@ -67,8 +60,7 @@ pub enum IdentitySeen {
 
 /// The reason for querying Azure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Why=VerifyTrigger
-pub enum Why {
+pub enum VerifyTrigger {
     /// A client reported that a hub did not find the device.
     Report,
     /// A lookup found no mapping.
@@ -79,7 +71,7 @@ pub enum Why {
     Move,
 }
 
-impl Why {
+impl VerifyTrigger {
     /// Returns the evidence source to store with the result.
     pub fn evidence(self) -> EvidenceSource {
         match self {
@@ -90,19 +82,16 @@ impl Why {
 }
 
 #[derive(Debug, Clone, Copy)]
-// RENAME Case=JudgeInput
-pub struct Case<'a> {
+pub struct JudgeInput<'a> {
     pub scope: &'a Scope,
     pub device: &'a DeviceId,
     pub mapping: Option<&'a Mapping>,
     /// Set if the device is a member of a released wave.
-    // RENAME way=move_kind
-    pub way: Option<Way>,
-    pub registration: &'a RegistrationSeen,
+    pub move_kind: Option<MoveKind>,
+    pub registration: &'a ObservedRegistration,
     /// `None` if the hub has not been queried.
-    pub identity: Option<IdentitySeen>,
-    // RENAME why=trigger
-    pub why: Why,
+    pub identity: Option<ObservedIdentity>,
+    pub trigger: VerifyTrigger,
     /// The leader's clock.
     pub now: Timestamp,
 }
@@ -112,8 +101,7 @@ pub enum Verdict {
     /// Azure agrees with the directory.
     Confirmed,
     /// Query this hub's registry, then call [`judge`] again.
-    // RENAME AskIdentity=QueryIdentity
-    AskIdentity(HubNo),
+    QueryIdentity(HubNo),
     /// Commit this assignment. Its precondition protects concurrent changes.
     Write(Box<Assign>),
     /// Record this event for the migration member.
@@ -122,18 +110,16 @@ pub enum Verdict {
     Drift(Drift),
     /// The device has no usable hub. The directory stays unchanged.
     Negative {
-        kind: Absence,
+        kind: NoHubReason,
         /// Maximum time to cache this result.
-        // RENAME remember_ms=ttl_ms
-        remember_ms: u64,
+        ttl_ms: u64,
         /// Set if the directory disagrees.
         drift: Option<Drift>,
     },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Absence=NoHubReason
-pub enum Absence {
+pub enum NoHubReason {
     /// DPS does not know the device.
     Unknown,
     /// Enrolled, never registered.
@@ -196,13 +182,12 @@ impl DriftClass {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drift {
     pub class: DriftClass,
-    pub ours: Side,
-    pub theirs: Side,
+    pub ours: DriftSide,
+    pub theirs: DriftSide,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-// RENAME Side=DriftSide
-pub struct Side {
+pub struct DriftSide {
     pub hub: Option<HubName>,
     /// `None` if this side does not know the device.
     pub status: Option<Status>,

@@ -4,8 +4,7 @@ use crate::{Cost, HubName, Labels, PlaceState, RepairRule, Revision, RouteKey, S
 
 /// The precondition of a patch or deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-// RENAME Expect=ObjectPrecondition
-pub enum Expect {
+pub enum ObjectPrecondition {
     #[default]
     Any,
     Absent,
@@ -17,8 +16,8 @@ pub enum Expect {
 /// Stamps, hubs, scopes and routes to create, update and delete in one revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TopologyEdit {
-    pub patches: Vec<(Expect, ObjectPatch)>,
-    pub deletes: Vec<(Expect, ObjectRef)>,
+    pub patches: Vec<(ObjectPrecondition, ObjectPatch)>,
+    pub deletes: Vec<(ObjectPrecondition, ObjectRef)>,
     /// Delete every object that no patch names.
     pub prune: bool,
 }
@@ -88,8 +87,7 @@ pub struct RoutePatch {
 
 impl StampPatch {
     /// Returns a patch with no fields set.
-    // RENAME of=new
-    pub fn of(name: StampName) -> Self {
+    pub fn new(name: StampName) -> Self {
         Self {
             name,
             state: None,
@@ -104,8 +102,7 @@ impl StampPatch {
 
 impl HubPatch {
     /// Returns a patch with no fields set.
-    // RENAME of=new
-    pub fn of(name: HubName) -> Self {
+    pub fn new(name: HubName) -> Self {
         Self {
             name,
             stamp: None,
@@ -120,8 +117,7 @@ impl HubPatch {
 
 impl ScopePatch {
     /// Returns a patch with no fields set.
-    // RENAME of=new
-    pub fn of(name: ScopeName) -> Self {
+    pub fn new(name: ScopeName) -> Self {
         Self {
             name,
             service_host: None,

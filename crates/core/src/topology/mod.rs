@@ -221,8 +221,7 @@ impl Topology {
     pub const HUB_NO_MAX: u32 = (1 << 24) - 2;
 
     /// Returns true if the hub and its stamp are both active.
-    // RENAME takes_newcomers=accepts_new_devices
-    pub fn takes_newcomers(&self, hub: &Hub) -> bool {
+    pub fn accepts_new_devices(&self, hub: &Hub) -> bool {
         let stamp = self.stamps.get(&hub.stamp).map(|stamp| stamp.state);
         hub.state == PlaceState::Active && stamp == Some(PlaceState::Active)
     }
@@ -230,8 +229,7 @@ impl Topology {
     /// Returns the stamp against which a reservation at `hub` counts, for a device that is on `other`.
     ///
     /// Returns `None` if both hubs are in one stamp, which already counts the device.
-    // RENAME keeps_seat_too=reservation_stamp
-    pub fn keeps_seat_too(&self, hub: HubNo, other: HubNo) -> Option<StampNo> {
+    pub fn reservation_stamp(&self, hub: HubNo, other: HubNo) -> Option<StampNo> {
         let stamp = |no| self.hub(no).map(|hub| hub.stamp);
         stamp(hub).filter(|at| stamp(other) != Some(*at))
     }

@@ -3,12 +3,12 @@
 use berth_core::member_check::{MoveDirection, MoveState};
 use berth_core::migration::{Migration, MigrationSpec, Mode, Population, Ramp, Target, WaveSize};
 use berth_core::model::Model;
-use berth_core::reconcile::{Case, RegistrationSeen, Verdict, Why, judge};
+use berth_core::reconcile::{JudgeInput, ObservedRegistration, Verdict, VerifyTrigger, judge};
 use berth_core::{
-    Assign, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, Expect, HubName, HubNo, HubPatch, Mapping,
-    MemberEvent, MemberNotes, MigrationNo, MigrationStep, ObjectPatch, Origin, Outcome, Precondition,
-    Proposal, Rejection, ScopePatch, StageChunk, StampPatch, Status, Timestamp, TopologyEdit, Verb, View,
-    WaveNo,
+    Assign, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo, HubPatch, Mapping,
+    MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition,
+    Origin, Outcome, Precondition, Proposal, Rejection, ScopePatch, StageChunk, StampPatch, Status,
+    Timestamp, TopologyEdit, View, WaveNo,
 };
 
 pub const DEVICES: usize = 2;
@@ -31,16 +31,16 @@ impl Cluster {
         let mut cluster = Self { model: Model::default(), now: Timestamp(1_700_000_000_000) };
         cluster.model.feature_level = feature_level;
         let hubs: [HubName; 2] = [SOURCE, TARGET].map(|name| name.parse().unwrap());
-        let mut patches = vec![ObjectPatch::Stamp(StampPatch::of("s".parse().unwrap()))];
+        let mut patches = vec![ObjectPatch::Stamp(StampPatch::new("s".parse().unwrap()))];
         patches.extend(
             hubs.clone()
-                .map(|hub| ObjectPatch::Hub(HubPatch { stamp: "s".parse().ok(), ..HubPatch::of(hub) })),
+                .map(|hub| ObjectPatch::Hub(HubPatch { stamp: "s".parse().ok(), ..HubPatch::new(hub) })),
         );
         patches.push(ObjectPatch::Scope(ScopePatch {
             linked_hubs: Some(hubs.to_vec()),
-            ..ScopePatch::of(SCOPE.parse().unwrap())
+            ..ScopePatch::new(SCOPE.parse().unwrap())
         }));
-        let patches = patches.into_iter().map(|patch| (Expect::Any, patch)).collect();
+        let patches = patches.into_iter().map(|patch| (ObjectPrecondition::Any, patch)).collect();
         cluster
             .propose(Command::Topology(TopologyEdit { patches, deletes: Vec::new(), prune: false }))
             .unwrap();
@@ -76,7 +76,11 @@ impl Cluster {
         cluster.propose(Command::CreateMigration(Box::new(spec))).unwrap();
         let members = (0..DEVICES).map(|index| (device_id(index), WaveNo(0))).collect();
         let chunk = StageChunk { chunk: ChunkNo(0), source, target, members };
-        for verb in [Verb::Stage(chunk), Verb::Seal, Verb::Start { accepts_no_lever: true }] {
+        for verb in [
+            MigrationAction::Stage(chunk),
+            MigrationAction::Seal,
+            MigrationAction::Start { accepts_no_lever: true },
+        ] {
             cluster.step(verb).unwrap();
         }
         cluster
@@ -93,15 +97,18 @@ impl Cluster {
         self.model.propose(&proposal, self.now)
     }
 
-    pub fn step(&mut self, verb: Verb) -> Result<Outcome, Rejection> {
-        self.propose(Command::Migration(MigrationStep { migration: MIGRATION, expected: None, verb }))
+    pub fn step(&mut self, verb: MigrationAction) -> Result<Outcome, Rejection> {
+        self.propose(Command::Migration(MigrationStep { migration: MIGRATION, expected: None, action: verb }))
     }
 
     /// Returns true if the event changed the member.
     pub fn record(&mut self, index: usize, epoch: Epoch, event: MemberEvent) -> bool {
         let notes =
-            MemberNotes { event, evidence: EvidenceSource::Dps, members: vec![(device_id(index), epoch)] };
-        matches!(self.step(Verb::Note(notes)), Ok(Outcome::MigrationStepped { members: 1.., .. }))
+            MemberUpdate { event, evidence: EvidenceSource::Dps, members: vec![(device_id(index), epoch)] };
+        matches!(
+            self.step(MigrationAction::UpdateMembers(notes)),
+            Ok(Outcome::MigrationStepped { members: 1.., .. })
+        )
     }
 
     pub fn migration(&self) -> &Migration {
@@ -128,16 +135,16 @@ impl Cluster {
         if self.model.topology.hub(hub).unwrap().name.as_str() == SOURCE { SOURCE } else { TARGET }
     }
 
-    pub fn judge(&self, index: usize, registration: &RegistrationSeen) -> Verdict {
+    pub fn judge(&self, index: usize, registration: &ObservedRegistration) -> Verdict {
         let mapping = self.mapping(index);
-        let case = Case {
+        let case = JudgeInput {
             scope: self.model.topology.scopes().next().unwrap(),
             device: &device_id(index),
             mapping: Some(&mapping),
-            way: self.model.migrations.way_of(&mapping),
+            move_kind: self.model.migrations.move_kind(&mapping),
             registration,
             identity: None,
-            why: Why::Move,
+            trigger: VerifyTrigger::Move,
             now: self.now,
         };
         judge(&self.model.topology, &case)

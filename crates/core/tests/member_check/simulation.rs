@@ -8,9 +8,9 @@ use berth_core::member_check::{
     CachedEnrollment, CheckAction, CheckFailure, CheckObservation, CheckRequest, EnrollmentPolicy,
     MemberCheck, MoveDirection, MoveState, PollResult,
 };
-use berth_core::migration::{Mode, Next, next};
-use berth_core::reconcile::{RegistrationSeen, Verdict};
-use berth_core::{ChunkNo, Epoch, HubNo, MemberEvent, Timestamp, Verb};
+use berth_core::migration::{Mode, NextStep, next_step};
+use berth_core::reconcile::{ObservedRegistration, Verdict};
+use berth_core::{ChunkNo, Epoch, HubNo, MemberEvent, MigrationAction, Timestamp};
 
 use crate::cluster::{Cluster, DEVICES, SOURCE, TARGET, device_id};
 
@@ -125,14 +125,14 @@ impl Simulation {
         for step in 0..30 + self.random.below(220) {
             if step == rollback_step {
                 let at_once = self.random.below(4) == 0;
-                self.command(Verb::RollBack { at_once });
+                self.command(MigrationAction::RollBack { at_once });
             }
             self.random_step(step > rollback_step);
             self.assert_safety();
         }
         self.trace.push("faults stop".to_owned());
         self.has_faults = false;
-        self.command(Verb::Resume);
+        self.command(MigrationAction::Resume);
         for index in (0..DEVICES).cycle().take(40 * DEVICES) {
             self.cluster.now.0 += 1_000;
             self.devices[index].is_disabled = false;
@@ -155,9 +155,9 @@ impl Simulation {
         let index = self.random.below(DEVICES);
         self.cluster.now.0 += 500;
         match self.random.below(200) {
-            0..2 => self.command(Verb::Pause),
-            2..10 => self.command(Verb::Resume),
-            10 if is_rolling_back => self.command(Verb::RollBack { at_once: true }),
+            0..2 => self.command(MigrationAction::Pause),
+            2..10 => self.command(MigrationAction::Resume),
+            10 if is_rolling_back => self.command(MigrationAction::RollBack { at_once: true }),
             11..15 => {
                 self.trace.push("leader changes".to_owned());
                 self.leader = Default::default();
@@ -176,7 +176,7 @@ impl Simulation {
         self.has_faults && self.random.below(16) == 0
     }
 
-    fn command(&mut self, verb: Verb) {
+    fn command(&mut self, verb: MigrationAction) {
         if self.cluster.step(verb.clone()).is_ok() {
             self.trace.push(format!("operator: {verb:?}"));
         }
@@ -184,7 +184,7 @@ impl Simulation {
 
     /// Resets a mapping during an immediate rollback, as the migration driver does.
     fn run_driver(&mut self, index: usize) {
-        if next(self.cluster.migration(), self.cluster.now) == Next::ReturnAtOnce {
+        if next_step(self.cluster.migration(), self.cluster.now) == NextStep::ReturnAtOnce {
             self.cluster.record(index, self.cluster.mapping(index).epoch, MemberEvent::Returned);
         }
     }
@@ -201,7 +201,11 @@ impl Simulation {
                 EnrollmentKind::GroupWithHook => {
                     let hub = self.cluster.hub_name(self.cluster.destination(index));
                     if hub == TARGET {
-                        self.cluster.record(index, self.cluster.mapping(index).epoch, MemberEvent::Told);
+                        self.cluster.record(
+                            index,
+                            self.cluster.mapping(index).epoch,
+                            MemberEvent::Instructed,
+                        );
                     }
                     self.leader[index].has_hook = true;
                     hub
@@ -212,10 +216,10 @@ impl Simulation {
         self.trace.push(format!("d{index}: on {}, assigning {:?}", device.hub, device.assigning));
     }
 
-    fn registration(&self, index: usize) -> RegistrationSeen {
+    fn registration(&self, index: usize) -> ObservedRegistration {
         match self.devices[index] {
-            Device { assigning: Some(_), .. } => RegistrationSeen::Assigning,
-            Device { hub, .. } => RegistrationSeen::Assigned {
+            Device { assigning: Some(_), .. } => ObservedRegistration::Assigning,
+            Device { hub, .. } => ObservedRegistration::Assigned {
                 hub: hub.parse().unwrap(),
                 device: device_id(index),
                 updated: None,
@@ -315,7 +319,7 @@ impl Simulation {
             ..EnrollmentPolicy::default()
         };
         let registration =
-            if device.is_disabled { RegistrationSeen::Disabled } else { self.registration(index) };
+            if device.is_disabled { ObservedRegistration::Disabled } else { self.registration(index) };
         CheckObservation::Enrollment {
             policy,
             verdict: self.cluster.judge(index, &registration),
@@ -400,10 +404,10 @@ impl Simulation {
             let member = mapping.member.unwrap();
             // This also covers the end of a rollback, which finalizes only uninstructed members.
             assert!(
-                member.is_told || device.enrolled_hub != TARGET,
+                member.is_instructed || device.enrolled_hub != TARGET,
                 "d{index}: uninstructed, but enrolled at the target"
             );
-            if mapping.hub == Some(member.target) && (is_handover || member.is_agreed) {
+            if mapping.hub == Some(member.target) && (is_handover || member.is_settled) {
                 assert!(device.has_reached_target, "d{index}: arrived or settled before it registered");
             }
             if direction == MoveDirection::Rollback && self.cluster.pending(index).is_none() {
@@ -425,7 +429,9 @@ impl Simulation {
             }
         }
         if is_rollback {
-            self.cluster.step(Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false }).unwrap();
+            self.cluster
+                .step(MigrationAction::Finalize { chunk: ChunkNo(0), leaves_stragglers: false })
+                .unwrap();
             assert!(self.devices.iter().all(|device| device.enrolled_hub != TARGET));
         }
     }

@@ -1,17 +1,17 @@
 //! Hub allocation for registering devices.
 
-use berth_core::allocation::{Allocation, AllocationRequest, NoAllocation, allocate};
+use berth_core::allocation::{Allocation, AllocationError, AllocationRequest, allocate};
 use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Target, WaveSize};
 use berth_core::model::Model;
 use berth_core::reconcile::DriftClass;
 use berth_core::{
-    Assign, ChunkNo, Command, DeviceId, EvidenceSource, Expect, HubName, HubPatch, Labels, MemberEvent,
-    MemberNotes, MigrationNo, MigrationStep, ObjectPatch, Origin, PlaceState, Precondition, Registration,
-    Revision, StageChunk, Status, Timestamp, TopologyEdit, Verb, View, WaveNo,
+    Assign, ChunkNo, Command, DeviceId, EvidenceSource, HubName, HubPatch, Labels, MemberEvent, MemberUpdate,
+    MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition, Origin, PlaceState,
+    Precondition, Registration, Revision, StageChunk, Status, Timestamp, TopologyEdit, View, WaveNo,
 };
 use proptest::prelude::*;
 
-use crate::strategies::{DEVICES, HUBS, NOW_FIRST, REGISTRATIONS, SCOPES, anonymous, histories};
+use crate::strategies::{DEVICES, HUBS, REGISTRATIONS, SCOPES, START_TIME, anonymous, histories};
 
 fn request() -> impl Strategy<Value = AllocationRequest> {
     let hub = || prop::sample::select(&HUBS[..]).prop_map(|name| name.parse::<HubName>().unwrap());
@@ -42,9 +42,9 @@ fn model_after(history: &[(berth_core::Proposal, Timestamp)]) -> Model {
     }
     let known: Vec<HubName> = model.topology.hubs().map(|hub| hub.name.clone()).take(3).collect();
     let patches = model.topology.scopes().map(|scope| {
-        let mut patch = berth_core::ScopePatch::of(scope.name.clone());
+        let mut patch = berth_core::ScopePatch::new(scope.name.clone());
         patch.linked_hubs = Some(known.clone());
-        (Expect::Any, ObjectPatch::Scope(patch))
+        (ObjectPrecondition::Any, ObjectPatch::Scope(patch))
     });
     let edit = berth_core::TopologyEdit { patches: patches.collect(), ..Default::default() };
     if !edit.patches.is_empty() {
@@ -55,7 +55,7 @@ fn model_after(history: &[(berth_core::Proposal, Timestamp)]) -> Model {
 
 /// A time after every generated history.
 pub(crate) fn after_history() -> Timestamp {
-    Timestamp(NOW_FIRST.0 + 1_000_000)
+    Timestamp(START_TIME.0 + 1_000_000)
 }
 
 /// Computes the hubs that can accept a new device, independently of `allocate`.
@@ -83,7 +83,7 @@ proptest! {
         let mut model = model_after(&history);
         let revision = model.revision;
         match allocate(&model, &request) {
-            Ok(Allocation::Held { device, hub }) => {
+            Ok(Allocation::Existing { device, hub }) => {
                 let mapping = model.device(&device).unwrap();
                 let no = model.topology.hub_named(&hub).unwrap().no;
                 prop_assert_eq!(mapping.hub, Some(no));
@@ -114,9 +114,9 @@ proptest! {
                 } else {
                     prop_assert_eq!(model.registration(scope, &request.registration), Some(device.clone()));
                 }
-                prop_assert_eq!(allocate(&model, &request), Ok(Allocation::Held { device, hub }));
+                prop_assert_eq!(allocate(&model, &request), Ok(Allocation::Existing { device, hub }));
             }
-            Ok(Allocation::Stays { device, hub, .. }) => {
+            Ok(Allocation::KeepCurrent { device, hub, .. }) => {
                 match model.device(&device).and_then(|mapping| model.topology.hub(mapping.hub?)) {
                     Some(own) => prop_assert!(!request.linked_hubs.contains(&own.name)),
                     None => prop_assert!(eligible_hubs(&model, &request).is_empty()),
@@ -125,20 +125,20 @@ proptest! {
                 prop_assert_eq!(request.current_hub, Some(hub), "must keep the hub that DPS assigned");
                 prop_assert_eq!(model.revision, revision);
             }
-            Ok(Allocation::Tell { step, .. }) => prop_assert!(false, "unexpected migration step: {step:?}"),
+            Ok(Allocation::Instruct { step, .. }) => prop_assert!(false, "unexpected migration step: {step:?}"),
             Err(error) => {
                 prop_assert_eq!(model.revision, revision);
                 let can_stay = request.current_hub.as_ref().is_some_and(|hub| request.linked_hubs.contains(hub));
-                let is_about_identity = matches!(error, NoAllocation::ScopeUnknown(_) | NoAllocation::Duplicate { .. });
+                let is_about_identity = matches!(error, AllocationError::ScopeUnknown(_) | AllocationError::Duplicate { .. });
                 prop_assert!(!can_stay || is_about_identity, "locked out of its current hub: {error}");
                 let known = model.topology.scope_named(&request.scope);
                 match &error {
-                    NoAllocation::ScopeUnknown(_) => prop_assert!(known.is_none()),
-                    NoAllocation::NoRoom { .. } | NoAllocation::HubsUnknown { .. } => {
+                    AllocationError::ScopeUnknown(_) => prop_assert!(known.is_none()),
+                    AllocationError::NoCapacity { .. } | AllocationError::HubsUnknown { .. } => {
                         prop_assert_eq!(eligible_hubs(&model, &request), Vec::<HubName>::new());
                     }
-                    NoAllocation::HubNotLinked { hub, .. } => prop_assert!(!request.linked_hubs.contains(hub)),
-                    NoAllocation::Duplicate { device, .. } => {
+                    AllocationError::HubNotLinked { hub, .. } => prop_assert!(!request.linked_hubs.contains(hub)),
+                    AllocationError::Duplicate { device, .. } => {
                         let mapping = model.device(device).unwrap();
                         prop_assert!(mapping.scope.is_some());
                         prop_assert!(
@@ -150,9 +150,9 @@ proptest! {
                 prop_assert_eq!(
                     error.drift().map(|(_, drift)| drift.class),
                     match &error {
-                        NoAllocation::HubsUnknown { .. } => Some(DriftClass::HubUnknown),
-                        NoAllocation::HubNotLinked { .. } => Some(DriftClass::HubNotLinked),
-                        NoAllocation::Duplicate { .. } => Some(DriftClass::Duplicate),
+                        AllocationError::HubsUnknown { .. } => Some(DriftClass::HubUnknown),
+                        AllocationError::HubNotLinked { .. } => Some(DriftClass::HubNotLinked),
+                        AllocationError::Duplicate { .. } => Some(DriftClass::Duplicate),
                         _ => None,
                     }
                 );
@@ -174,7 +174,7 @@ fn request_for(id: &str, device: Option<&str>) -> AllocationRequest {
 
 pub(crate) fn small_model() -> Model {
     let edit = crate::strategies::small_world();
-    model_after(&[(anonymous(Command::Topology(edit)), NOW_FIRST)])
+    model_after(&[(anonymous(Command::Topology(edit)), START_TIME)])
 }
 
 pub(crate) fn import_device(
@@ -199,8 +199,8 @@ pub(crate) fn import_device(
     model.propose(&anonymous(Command::Assign(assign)), after_history()).unwrap();
 }
 
-fn existing(device: &str, hub: &str) -> Result<Allocation, NoAllocation> {
-    Ok(Allocation::Held { device: device.parse().unwrap(), hub: hub.parse().unwrap() })
+fn existing(device: &str, hub: &str) -> Result<Allocation, AllocationError> {
+    Ok(Allocation::Existing { device: device.parse().unwrap(), hub: hub.parse().unwrap() })
 }
 
 #[test]
@@ -221,10 +221,10 @@ fn only_device_ids_are_case_sensitive() {
         ("other", "Valve#2"),
     ] {
         let error = allocate(&model, &request_for(id, Some(device))).unwrap_err();
-        assert!(matches!(error, NoAllocation::Duplicate { .. }), "{id} {device}: {error}");
+        assert!(matches!(error, AllocationError::Duplicate { .. }), "{id} {device}: {error}");
     }
     let other_scope = AllocationRequest { scope: SCOPES[1].parse().unwrap(), ..request_for("Pump-1", None) };
-    assert!(matches!(allocate(&model, &other_scope), Err(NoAllocation::Duplicate { .. })));
+    assert!(matches!(allocate(&model, &other_scope), Err(AllocationError::Duplicate { .. })));
     // A case variant with its own registration ID is a new device.
     let Ok(Allocation::Place { assign, .. }) = allocate(&model, &request_for("new", Some("PUMP-1"))) else {
         panic!()
@@ -294,14 +294,14 @@ pub(crate) fn start_migration(model: &mut Model, mode: Mode, device: &str, from:
     model.propose(&anonymous(Command::CreateMigration(Box::new(spec))), after_history()).unwrap();
     let members = vec![(device.parse().unwrap(), WaveNo(0))];
     let (source, target) = (from.parse().unwrap(), to.parse().unwrap());
-    let staged = Verb::Stage(StageChunk { chunk: ChunkNo(0), source, target, members });
-    for verb in [staged, Verb::Seal, Verb::Start { accepts_no_lever: true }] {
+    let staged = MigrationAction::Stage(StageChunk { chunk: ChunkNo(0), source, target, members });
+    for verb in [staged, MigrationAction::Seal, MigrationAction::Start { accepts_no_lever: true }] {
         apply_action(model, verb);
     }
 }
 
-pub(crate) fn apply_action(model: &mut Model, verb: Verb) {
-    let step = MigrationStep { migration: MigrationNo(1), expected: None, verb };
+pub(crate) fn apply_action(model: &mut Model, verb: MigrationAction) {
+    let step = MigrationStep { migration: MigrationNo(1), expected: None, action: verb };
     model.propose(&anonymous(Command::Migration(step)), after_history()).unwrap();
 }
 
@@ -310,19 +310,24 @@ fn paused_member_gets_mapped_hub() {
     let mut model = small_model();
     import_device(&mut model, "pump", Some(HUBS[0]), Some(SCOPES[0]), None);
     start_handover(&mut model, "pump", HUBS[0], HUBS[1]);
-    apply_action(&mut model, Verb::Pause);
+    apply_action(&mut model, MigrationAction::Pause);
     assert_eq!(allocate(&model, &request_for("pump", None)), existing("pump", HUBS[0]));
-    apply_action(&mut model, Verb::Resume);
-    let Ok(Allocation::Tell { step, .. }) = allocate(&model, &request_for("pump", None)) else { panic!() };
+    apply_action(&mut model, MigrationAction::Resume);
+    let Ok(Allocation::Instruct { step, .. }) = allocate(&model, &request_for("pump", None)) else {
+        panic!()
+    };
     model.propose(&anonymous(Command::Migration(*step)), after_history()).unwrap();
     assert_eq!(allocate(&model, &request_for("pump", None)), existing("pump", HUBS[1]));
     // An instructed member can still arrive during a pause.
-    apply_action(&mut model, Verb::Pause);
+    apply_action(&mut model, MigrationAction::Pause);
     assert_eq!(allocate(&model, &request_for("pump", None)), existing("pump", HUBS[0]));
     let device: DeviceId = "pump".parse().unwrap();
     let epoch = model.device(&device).unwrap().epoch;
     let (event, evidence) = (MemberEvent::Arrived, EvidenceSource::Dps);
-    apply_action(&mut model, Verb::Note(MemberNotes { event, evidence, members: vec![(device, epoch)] }));
+    apply_action(
+        &mut model,
+        MigrationAction::UpdateMembers(MemberUpdate { event, evidence, members: vec![(device, epoch)] }),
+    );
     assert_eq!(allocate(&model, &request_for("pump", None)), existing("pump", HUBS[1]));
 }
 
@@ -332,11 +337,13 @@ fn member_is_instructed_before_it_gets_target() {
     let mut model = small_model();
     import_device(&mut model, "pump", Some(HUBS[0]), Some(SCOPES[0]), None);
     start_handover(&mut model, "pump", HUBS[0], HUBS[1]);
-    let Ok(Allocation::Tell { step, .. }) = allocate(&model, &request_for("pump", None)) else { panic!() };
+    let Ok(Allocation::Instruct { step, .. }) = allocate(&model, &request_for("pump", None)) else {
+        panic!()
+    };
     model.propose(&anonymous(Command::Migration(*step)), after_history()).unwrap();
     assert_eq!(allocate(&model, &request_for("pump", None)), existing("pump", HUBS[1]));
     let tally = model.migrations.get(MigrationNo(1)).unwrap().tally();
-    assert_eq!((tally.told(), tally.astray()), (1, 1));
+    assert_eq!((tally.instructed(), tally.not_returned()), (1, 1));
 }
 
 #[test]
@@ -346,11 +353,11 @@ fn member_keeps_hub_if_enrollment_lacks_target() {
     start_handover(&mut model, "pump", HUBS[0], HUBS[1]);
     let request =
         AllocationRequest { linked_hubs: vec![HUBS[0].parse().unwrap()], ..request_for("pump", None) };
-    let Ok(Allocation::Stays { hub, drift, .. }) = allocate(&model, &request) else { panic!() };
+    let Ok(Allocation::KeepCurrent { hub, drift, .. }) = allocate(&model, &request) else { panic!() };
     assert_eq!((hub, drift.class), (HUBS[0].parse().unwrap(), DriftClass::HubNotLinked));
     assert_eq!(drift.ours.hub, Some(HUBS[1].parse().unwrap()), "the drift must name the target");
     let neither = AllocationRequest { linked_hubs: vec![HUBS[2].parse().unwrap()], ..request };
-    assert!(matches!(allocate(&model, &neither), Err(NoAllocation::HubNotLinked { .. })));
+    assert!(matches!(allocate(&model, &neither), Err(AllocationError::HubNotLinked { .. })));
 }
 
 /// An error would fail the registration, although the device's current hub works.
@@ -363,16 +370,20 @@ fn device_keeps_dps_hub_if_mapped_hub_is_not_linked() {
         current_hub: current.map(|hub| hub.parse().unwrap()),
         ..request_for("pump", None)
     };
-    let Ok(Allocation::Stays { hub, drift, .. }) = allocate(&model, &pinned_request(Some(HUBS[0]))) else {
+    let Ok(Allocation::KeepCurrent { hub, drift, .. }) = allocate(&model, &pinned_request(Some(HUBS[0])))
+    else {
         panic!()
     };
     assert_eq!((hub, drift.class), (HUBS[0].parse().unwrap(), DriftClass::HubNotLinked));
-    assert!(matches!(allocate(&model, &pinned_request(None)), Err(NoAllocation::HubNotLinked { .. })));
+    assert!(matches!(allocate(&model, &pinned_request(None)), Err(AllocationError::HubNotLinked { .. })));
     // A draining hub is better than none.
-    let drain = HubPatch { state: Some(PlaceState::Draining), ..HubPatch::of(HUBS[0].parse().unwrap()) };
-    let edit = TopologyEdit { patches: vec![(Expect::Any, ObjectPatch::Hub(drain))], ..Default::default() };
+    let drain = HubPatch { state: Some(PlaceState::Draining), ..HubPatch::new(HUBS[0].parse().unwrap()) };
+    let edit = TopologyEdit {
+        patches: vec![(ObjectPrecondition::Any, ObjectPatch::Hub(drain))],
+        ..Default::default()
+    };
     model.propose(&anonymous(Command::Topology(edit)), after_history()).unwrap();
-    let Ok(Allocation::Stays { hub, .. }) = allocate(&model, &pinned_request(Some(HUBS[0]))) else {
+    let Ok(Allocation::KeepCurrent { hub, .. }) = allocate(&model, &pinned_request(Some(HUBS[0]))) else {
         panic!()
     };
     assert_eq!(hub.as_str(), HUBS[0]);

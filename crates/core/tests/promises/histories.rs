@@ -1,6 +1,6 @@
 //! Property tests over random command sequences.
 
-use crate::strategies::{Stamped, histories, hostile_proposal};
+use crate::strategies::{TimedProposal, histories, hostile_proposal};
 use crate::support::{CheckedModel, StepResult};
 use berth_core::{Command, Rejection, Timestamp, View, decide};
 use proptest::prelude::*;
@@ -19,7 +19,7 @@ proptest! {
     /// The same history gives the same state and results.
     #[test]
     fn replicas_agree(history in histories(60)) {
-        let run = |history: &[Stamped]| {
+        let run = |history: &[TimedProposal]| {
             let mut checked = CheckedModel::new(4);
             let steps: Vec<StepResult> = history.iter().map(|(proposal, now)| checked.step(proposal, *now)).collect();
             (checked.model, steps)
@@ -33,7 +33,7 @@ proptest! {
         for (proposal, now) in &history {
             checked.step(proposal, *now);
         }
-        let now = Timestamp(crate::strategies::NOW_FIRST.0 + 10_000);
+        let now = Timestamp(crate::strategies::START_TIME.0 + 10_000);
         let mut other = checked.model.clone();
         let single = checked.step(&crate::strategies::anonymous(Command::Assign(assign.clone())), now);
         let batch = other.propose(&crate::strategies::anonymous(Command::BatchAssign(vec![assign])), now);

@@ -1,15 +1,15 @@
 //! Edge cases of label sets, registration IDs and case variants of device IDs.
 
-use crate::strategies::{HUBS, NOW_FIRST, SCOPES, anonymous, small_world};
+use crate::strategies::{HUBS, SCOPES, START_TIME, anonymous, small_world};
 use berth_core::model::Model;
 use berth_core::{
-    Assign, Command, DEVICE_TWINS_MAX, EvidenceSource, LabelSetNo, Labels, Origin, Outcome, Precondition,
+    Assign, CASE_VARIANTS_MAX, Command, EvidenceSource, LabelSetNo, Labels, Origin, Outcome, Precondition,
     Rejection, Remove, View,
 };
 
 fn new_model() -> Model {
     let mut model = Model::default();
-    model.propose(&anonymous(Command::Topology(small_world())), NOW_FIRST).unwrap();
+    model.propose(&anonymous(Command::Topology(small_world())), START_TIME).unwrap();
     model
 }
 
@@ -38,7 +38,7 @@ fn registered(id: &str, registration: &str) -> Assign {
 }
 
 fn batch(model: &mut Model, batch: Vec<Assign>) -> Result<Outcome, Rejection> {
-    model.propose(&anonymous(Command::BatchAssign(batch)), NOW_FIRST)
+    model.propose(&anonymous(Command::BatchAssign(batch)), START_TIME)
 }
 
 fn find_device(model: &Model, registration: &str) -> Option<String> {
@@ -53,7 +53,7 @@ fn label_numbers_are_reused_lowest_first() {
     assert_eq!(model.label_sets.len(), 3);
     let remove = Remove { device: "d2".parse().unwrap(), precondition: Precondition::None };
     let freed = model.device(&remove.device).unwrap().labels;
-    model.propose(&anonymous(Command::Remove(remove)), NOW_FIRST).unwrap();
+    model.propose(&anonymous(Command::Remove(remove)), START_TIME).unwrap();
     assert_eq!(model.label_set(freed), None, "a set without devices is dropped");
     batch(&mut model, vec![labelled("d4", "d")]).unwrap();
     assert_eq!(model.device(&"d4".parse().unwrap()).unwrap().labels, freed);
@@ -120,7 +120,7 @@ fn removing_device_frees_registration_id() {
     let mut model = new_model();
     batch(&mut model, vec![registered("d1", "abc")]).unwrap();
     let remove = Remove { device: "d1".parse().unwrap(), precondition: Precondition::None };
-    model.propose(&anonymous(Command::Remove(remove)), NOW_FIRST).unwrap();
+    model.propose(&anonymous(Command::Remove(remove)), START_TIME).unwrap();
     assert_eq!(find_device(&model, "abc"), None);
     batch(&mut model, vec![registered("d2", "ABC")]).unwrap();
 }
@@ -133,7 +133,7 @@ fn case_variant(index: u32) -> String {
 fn case_variants_are_limited_across_commands() {
     let mut model = new_model();
     let variants = |from: u32, to: u32| (from..to).map(|i| device(&case_variant(i))).collect::<Vec<_>>();
-    let max = u32::try_from(DEVICE_TWINS_MAX).unwrap();
+    let max = u32::try_from(CASE_VARIANTS_MAX).unwrap();
     let result = batch(&mut model, variants(0, max + 1));
     let Err(Rejection::Batch { items }) = result else { panic!("{result:?}") };
     assert_eq!((items.len(), items[0].index), (1, max));
@@ -144,7 +144,7 @@ fn case_variants_are_limited_across_commands() {
     );
     batch(&mut model, variants(10, max)).expect("existing variants are not counted twice");
     let one = Command::Assign(device(&case_variant(max)));
-    assert!(matches!(model.propose(&anonymous(one), NOW_FIRST), Err(Rejection::TooManyTwins { .. })));
+    assert!(matches!(model.propose(&anonymous(one), START_TIME), Err(Rejection::TooManyTwins { .. })));
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use berth_core::migration::Mode;
 use berth_core::model::Model;
 use berth_core::{
-    Assign, Command, DeviceId, EvidenceSource, Learn, MemberEvent, MemberNotes, MigrationNo, Origin,
-    Precondition, Proposal, Rejection, Verb, View,
+    Assign, Command, DeviceId, EvidenceSource, Learn, MemberEvent, MemberUpdate, MigrationAction,
+    MigrationNo, Origin, Precondition, Proposal, Rejection, View,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -25,7 +25,7 @@ fn learn(model: &mut Model, pairs: &[(&str, &str)]) {
 
 fn id_of(model: &Model, device: &str) -> String {
     let device: DeviceId = device.parse().unwrap();
-    model.device(&device).unwrap().registration.of(&device).map(|id| id.to_string()).unwrap_or_default()
+    model.device(&device).unwrap().registration.resolve(&device).map(|id| id.to_string()).unwrap_or_default()
 }
 
 proptest! {
@@ -86,9 +86,9 @@ fn import_drops_a_taken_guess_from_level_2() {
 fn member_gaining_id_keeps_epoch_and_settles_again() {
     let mut model = small_model();
     let device: DeviceId = "pump@1".parse().unwrap();
-    let mut scope = berth_core::ScopePatch::of(SCOPES[0].parse().unwrap());
+    let mut scope = berth_core::ScopePatch::new(SCOPES[0].parse().unwrap());
     scope.service_host = Some("dps.example".to_owned());
-    let patches = vec![(berth_core::Expect::Any, berth_core::ObjectPatch::Scope(scope))];
+    let patches = vec![(berth_core::ObjectPrecondition::Any, berth_core::ObjectPatch::Scope(scope))];
     let edit = berth_core::TopologyEdit { patches, ..Default::default() };
     model.propose(&anonymous(Command::Topology(edit)), after_history()).unwrap();
     import_device(&mut model, "pump@1", Some(HUBS[0]), Some(SCOPES[0]), None);
@@ -97,11 +97,15 @@ fn member_gaining_id_keeps_epoch_and_settles_again() {
     let members = vec![(device.clone(), before.epoch)];
     apply_action(
         &mut model,
-        Verb::Note(MemberNotes { event: MemberEvent::Agreed, evidence: EvidenceSource::Operator, members }),
+        MigrationAction::UpdateMembers(MemberUpdate {
+            event: MemberEvent::Settled,
+            evidence: EvidenceSource::Operator,
+            members,
+        }),
     );
     let counts = |model: &Model| {
         let migration = model.migrations.get(MigrationNo(1)).unwrap();
-        (migration.head.without_lever, migration.tally().agreed())
+        (migration.head.without_lever, migration.tally().settled())
     };
     assert_eq!(counts(&model), (1, 1));
     learn(&mut model, &[("pump@1", "sn-1")]);

@@ -3,22 +3,22 @@
 mod abort_rules;
 
 use berth_core::migration::{
-    AbortRule, MemberOutcome, Members, Migration, MigrationSpec, Mode, Next, Phase, Population, Ramp,
-    Selector, THINKING_SECONDS, Target, WaveSize, digest_of, next,
+    AbortRule, MemberOutcome, Members, Migration, MigrationSpec, Mode, NextStep, Phase, Population,
+    ROLLBACK_WINDOW_SECONDS, Ramp, Selector, Target, WaveSize, device_digest, next_step,
 };
-use berth_core::reconcile::{Case, DriftClass, RegistrationSeen, Verdict, Why, judge};
+use berth_core::reconcile::{DriftClass, JudgeInput, ObservedRegistration, Verdict, VerifyTrigger, judge};
 use berth_core::{
-    Assign, ChunkNo, Command, DeviceId, EvidenceSource, Expect, HubName, HubPatch, MemberEvent, MemberNotes,
-    MigrationNo, MigrationStep, ObjectPatch, Origin, PlaceState, Precondition, Rejection, ScopePatch,
-    StageChunk, StampPatch, Timestamp, TopologyEdit, Verb, View, WaveNo,
+    Assign, ChunkNo, Command, DeviceId, EvidenceSource, HubName, HubPatch, MemberEvent, MemberUpdate,
+    MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition, Origin, PlaceState,
+    Precondition, Rejection, ScopePatch, StageChunk, StampPatch, Timestamp, TopologyEdit, View, WaveNo,
 };
 
-use crate::intentions::inhabitants;
-use crate::strategies::{HUBS, NOW_FIRST, SCOPES, STAMPS, anonymous, small_world};
+use crate::intentions::initial_devices;
+use crate::strategies::{HUBS, SCOPES, STAMPS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult};
 
-const START: Verb = Verb::Start { accepts_no_lever: false };
-const START_ANYWAY: Verb = Verb::Start { accepts_no_lever: true };
+const START: MigrationAction = MigrationAction::Start { accepts_no_lever: false };
+const START_ANYWAY: MigrationAction = MigrationAction::Start { accepts_no_lever: true };
 
 /// A small directory. Migration 1 normally moves devices from hub 0 to hub 2, which no scope links.
 struct TestBed {
@@ -36,8 +36,8 @@ fn device(name: &str) -> DeviceId {
 
 impl TestBed {
     fn new() -> Self {
-        let mut bed = Self { checked: CheckedModel::new(1_000), now: NOW_FIRST };
-        for command in [Command::Topology(small_world()), inhabitants()] {
+        let mut bed = Self { checked: CheckedModel::new(1_000), now: START_TIME };
+        for command in [Command::Topology(small_world()), initial_devices()] {
             bed.propose(command).unwrap();
         }
         bed
@@ -73,8 +73,8 @@ impl TestBed {
     }
 
     /// Applies an action to migration 1.
-    fn act(&mut self, verb: Verb) -> Result<(), Rejection> {
-        let step = MigrationStep { migration: MigrationNo(1), expected: None, verb };
+    fn act(&mut self, verb: MigrationAction) -> Result<(), Rejection> {
+        let step = MigrationStep { migration: MigrationNo(1), expected: None, action: verb };
         self.propose(Command::Migration(step))
     }
 
@@ -92,19 +92,19 @@ impl TestBed {
         }
         let members = members.iter().map(|(name, wave)| (device(name), WaveNo(*wave))).collect();
         let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(2), members };
-        self.act(Verb::Stage(chunk)).unwrap();
-        self.act(Verb::Seal).unwrap();
+        self.act(MigrationAction::Stage(chunk)).unwrap();
+        self.act(MigrationAction::Seal).unwrap();
     }
 
     /// Applies an action to migration 2.
-    fn act_on_second(&mut self, verb: Verb) -> Result<(), Rejection> {
-        let step = MigrationStep { migration: MigrationNo(2), expected: None, verb };
+    fn act_on_second(&mut self, verb: MigrationAction) -> Result<(), Rejection> {
+        let step = MigrationStep { migration: MigrationNo(2), expected: None, action: verb };
         self.propose(Command::Migration(step))
     }
 
     fn set_state(&mut self, index: usize, state: PlaceState) {
-        let patch = HubPatch { state: Some(state), ..HubPatch::of(hub(index)) };
-        let patches = vec![(Expect::Any, ObjectPatch::Hub(patch))];
+        let patch = HubPatch { state: Some(state), ..HubPatch::new(hub(index)) };
+        let patches = vec![(ObjectPrecondition::Any, ObjectPatch::Hub(patch))];
         self.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
     }
 
@@ -112,16 +112,16 @@ impl TestBed {
     fn record(&mut self, event: MemberEvent, devices: &[&str]) {
         let epoch = |name: &&str| self.checked.model.device(&device(name)).unwrap().epoch;
         let members = devices.iter().map(|name| (device(name), epoch(name))).collect();
-        let update = MemberNotes { event, evidence: EvidenceSource::Dps, members };
-        self.act(Verb::Note(update)).unwrap();
+        let update = MemberUpdate { event, evidence: EvidenceSource::Dps, members };
+        self.act(MigrationAction::UpdateMembers(update)).unwrap();
     }
 
     fn migration(&self) -> &Migration {
         self.checked.model.migrations.get(MigrationNo(1)).unwrap()
     }
 
-    fn next(&self) -> Next {
-        next(self.migration(), self.now)
+    fn next(&self) -> NextStep {
+        next_step(self.migration(), self.now)
     }
 }
 
@@ -149,7 +149,7 @@ fn start_with_no_lever_requires_acceptance() {
     bed.stage(Mode::CutOver, Ramp::default(), &["d1", "d2"], Some(SCOPES[0]));
     let rejection = bed.act(START);
     assert_eq!(rejection, Err(Rejection::NoLever { migration: MigrationNo(1), members: 2 }));
-    bed.act(Verb::Start { accepts_no_lever: true }).unwrap();
+    bed.act(MigrationAction::Start { accepts_no_lever: true }).unwrap();
 
     // A device without a scope needs no enrollment update in a cut-over, but does in a handover.
     let mut bed = TestBed::new();
@@ -176,9 +176,9 @@ fn wave_to_vacated_target_is_rejected() {
             "{rejection:?}"
         );
         // A blocked migration can be paused until an operator acts.
-        bed.act(Verb::Pause).unwrap();
+        bed.act(MigrationAction::Pause).unwrap();
         bed.set_state(2, PlaceState::Cordoned);
-        bed.act(Verb::Resume).unwrap();
+        bed.act(MigrationAction::Resume).unwrap();
         bed.act(START).expect("a cordon does not block reserved capacity");
     }
 }
@@ -193,15 +193,15 @@ fn cut_over_waits_for_settling_and_rollback_window() {
     };
     bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1)], None);
     bed.act(START).unwrap();
-    assert_eq!(bed.next(), Next::Settle, "wave 0 has not settled");
-    bed.record(MemberEvent::Agreed, &["d1"]);
-    assert_eq!(bed.next(), Next::Do(Verb::Release(WaveNo(1))));
-    bed.act(Verb::Release(WaveNo(1))).unwrap();
-    bed.act(Verb::Settle).unwrap();
-    bed.record(MemberEvent::Agreed, &["d2"]);
-    assert_eq!(bed.next(), Next::Wait, "the rollback window is open");
-    bed.now.0 += THINKING_SECONDS * 1_000;
-    assert_eq!(bed.next(), Next::Do(Verb::Complete { stragglers_max: 0 }));
+    assert_eq!(bed.next(), NextStep::Settle, "wave 0 has not settled");
+    bed.record(MemberEvent::Settled, &["d1"]);
+    assert_eq!(bed.next(), NextStep::Propose(MigrationAction::Release(WaveNo(1))));
+    bed.act(MigrationAction::Release(WaveNo(1))).unwrap();
+    bed.act(MigrationAction::Settle).unwrap();
+    bed.record(MemberEvent::Settled, &["d2"]);
+    assert_eq!(bed.next(), NextStep::Wait, "the rollback window is open");
+    bed.now.0 += ROLLBACK_WINDOW_SECONDS * 1_000;
+    assert_eq!(bed.next(), NextStep::Propose(MigrationAction::Complete { stragglers_max: 0 }));
 }
 
 #[test]
@@ -210,13 +210,13 @@ fn immediate_rollback_ignores_late_arrivals() {
     bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], None);
     bed.act(START_ANYWAY).unwrap();
     bed.record(MemberEvent::Arrived, &["d1"]);
-    bed.act(Verb::RollBack { at_once: true }).unwrap();
-    assert_eq!(bed.next(), Next::ReturnAtOnce);
+    bed.act(MigrationAction::RollBack { at_once: true }).unwrap();
+    assert_eq!(bed.next(), NextStep::ReturnAtOnce);
     bed.record(MemberEvent::Returned, &["d1"]);
     // A DPS query that was in flight completes after the rollback.
     bed.record(MemberEvent::Arrived, &["d1", "d2"]);
-    let finalize = Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false };
-    assert_eq!(bed.next(), Next::Do(finalize.clone()), "all members have returned");
+    let finalize = MigrationAction::Finalize { chunk: ChunkNo(0), leaves_stragglers: false };
+    assert_eq!(bed.next(), NextStep::Propose(finalize.clone()), "all members have returned");
     bed.act(finalize).unwrap();
 }
 
@@ -253,9 +253,14 @@ fn evacuation(source: usize, target: usize) -> MigrationSpec {
 }
 
 /// Builds the action that stages chunk 0.
-fn stage((source, target): (usize, usize), names: &[&str]) -> Verb {
+fn stage((source, target): (usize, usize), names: &[&str]) -> MigrationAction {
     let members = names.iter().map(|name| (device(name), WaveNo(0))).collect();
-    Verb::Stage(StageChunk { chunk: ChunkNo(0), source: hub(source), target: hub(target), members })
+    MigrationAction::Stage(StageChunk {
+        chunk: ChunkNo(0),
+        source: hub(source),
+        target: hub(target),
+        members,
+    })
 }
 
 #[test]
@@ -268,27 +273,30 @@ fn evacuation_takes_over_members() {
     };
     bed.stage_with_spec(handover, &[("d1", 0), ("d2", 0), ("d3", 0)], None);
     bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1", "d2"]);
+    bed.record(MemberEvent::Instructed, &["d1", "d2"]);
     bed.record(MemberEvent::Arrived, &["d1"]);
     let target = bed.checked.model.topology.hub_named(&hub(2)).unwrap().no;
     let seats = bed.checked.model.hub_seats(target);
 
     bed.propose(Command::CreateMigration(Box::new(evacuation(0, 2)))).unwrap();
     // Leave no capacity except the existing reservations.
-    let patch = HubPatch { capacity_hard: Some(Some(seats.taken())), ..HubPatch::of(hub(2)) };
-    let patches = vec![(Expect::Any, ObjectPatch::Hub(patch))];
+    let patch = HubPatch { capacity_hard: Some(Some(seats.taken())), ..HubPatch::new(hub(2)) };
+    let patches = vec![(ObjectPrecondition::Any, ObjectPatch::Hub(patch))];
     bed.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
     bed.act_on_second(stage((0, 2), &["d2", "d3"])).unwrap();
     assert_eq!(bed.checked.model.hub_seats(target), seats, "the reservations must be reused");
     let first = bed.migration();
-    assert_eq!((first.tally().all(), first.head.outcomes.of(MemberOutcome::ChangedElsewhere)), (1, 2));
-    assert!(!matches!(bed.next(), Next::Abort(..)), "a takeover must not trigger the abort rule");
+    assert_eq!((first.tally().total(), first.head.outcomes.count(MemberOutcome::ChangedElsewhere)), (1, 2));
+    assert!(!matches!(bed.next(), NextStep::Abort(..)), "a takeover must not trigger the abort rule");
     let member = bed.checked.model.device(&device("d2")).and_then(|row| row.member).unwrap();
-    assert!(member.migration == MigrationNo(2) && member.is_told, "the member must stay instructed");
+    assert!(member.migration == MigrationNo(2) && member.is_instructed, "the member must stay instructed");
 
     // Only a newer evacuation can take the member.
     let migrations = &bed.checked.model.migrations;
-    assert!(!migrations.gives_up(&member, MigrationNo(1)) && !migrations.gives_up(&member, MigrationNo(2)));
+    assert!(
+        !migrations.can_take_over(&member, MigrationNo(1))
+            && !migrations.can_take_over(&member, MigrationNo(2))
+    );
 }
 
 /// The evacuation must restore the enrollments that the first migration updated, even if it never starts.
@@ -297,25 +305,25 @@ fn cancel_with_instructed_members_rolls_back() {
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], None);
     bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1"]);
+    bed.record(MemberEvent::Instructed, &["d1"]);
     bed.propose(Command::CreateMigration(Box::new(evacuation(0, 2)))).unwrap();
     bed.act_on_second(stage((0, 2), &["d1", "d2"])).unwrap();
-    bed.act_on_second(Verb::Cancel).unwrap();
+    bed.act_on_second(MigrationAction::Cancel).unwrap();
     let phase =
         |bed: &TestBed| bed.checked.model.migrations.get(MigrationNo(2)).map(|actual| actual.head.phase);
     assert_eq!(phase(&bed), Some(Phase::RollingBack));
-    let finalize = || Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false };
+    let finalize = || MigrationAction::Finalize { chunk: ChunkNo(0), leaves_stragglers: false };
     let rejection = bed.act_on_second(finalize()).expect_err("one member is still instructed");
     assert!(matches!(rejection, Rejection::NotReturned { members: 1, .. }), "{rejection:?}");
     let epoch = bed.checked.model.device(&device("d1")).unwrap().epoch;
     let members = vec![(device("d1"), epoch)];
-    let update = MemberNotes { event: MemberEvent::Untold, evidence: EvidenceSource::Dps, members };
-    for verb in [Verb::Note(update), finalize(), Verb::Finish] {
+    let update = MemberUpdate { event: MemberEvent::Uninstructed, evidence: EvidenceSource::Dps, members };
+    for verb in [MigrationAction::UpdateMembers(update), finalize(), MigrationAction::Finish] {
         bed.act_on_second(verb).unwrap();
     }
     assert_eq!(phase(&bed), Some(Phase::RolledBack));
     let outcomes = bed.checked.model.migrations.get(MigrationNo(2)).unwrap().head.outcomes;
-    assert_eq!(outcomes.of(MemberOutcome::RolledBack), 2);
+    assert_eq!(outcomes.count(MemberOutcome::RolledBack), 2);
 }
 
 #[test]
@@ -330,12 +338,12 @@ fn ended_evacuation_does_not_block_later_migration() {
     bed.propose(Command::CreateMigration(Box::new(back))).unwrap();
     bed.assign("d1", 0, None);
     bed.act_on_second(stage((0, 3), &["d1"])).unwrap();
-    bed.act_on_second(Verb::Seal).unwrap();
+    bed.act_on_second(MigrationAction::Seal).unwrap();
     bed.set_state(3, PlaceState::Cordoned);
     bed.act_on_second(START_ANYWAY).expect("a cordon does not block reserved capacity");
     let model = &bed.checked.model;
     let second = model.migrations.get(MigrationNo(2)).unwrap();
-    assert!(model.migrations.dead_end(&model.topology, second).is_none());
+    assert!(model.migrations.vacated_destination(&model.topology, second).is_none());
 }
 
 /// The enrollment of an unsettled cut-over member may still point at its original hub.
@@ -345,18 +353,18 @@ fn takeover_marks_unsettled_member_as_instructed() {
     let scope_patch = ScopePatch {
         service_host: Some("dps.example".to_owned()),
         linked_hubs: Some(vec![hub(0), hub(2)]),
-        ..ScopePatch::of(SCOPES[0].parse().unwrap())
+        ..ScopePatch::new(SCOPES[0].parse().unwrap())
     };
-    let patches = vec![(Expect::Any, ObjectPatch::Scope(scope_patch))];
+    let patches = vec![(ObjectPrecondition::Any, ObjectPatch::Scope(scope_patch))];
     bed.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
     bed.stage(Mode::CutOver, Ramp::default(), &["d1", "d2"], Some(SCOPES[0]));
     bed.act(START).unwrap();
-    bed.record(MemberEvent::Agreed, &["d1"]);
+    bed.record(MemberEvent::Settled, &["d1"]);
     bed.assign("d3", 2, None);
     bed.propose(Command::CreateMigration(Box::new(evacuation(2, 3)))).unwrap();
     bed.act_on_second(stage((2, 3), &["d1", "d2", "d3"])).unwrap();
     let is_instructed =
-        |name| bed.checked.model.device(&device(name)).and_then(|row| row.member).unwrap().is_told;
+        |name| bed.checked.model.device(&device(name)).and_then(|row| row.member).unwrap().is_instructed;
     assert_eq!(["d1", "d2", "d3"].map(is_instructed), [false, true, false]);
 }
 
@@ -367,7 +375,11 @@ fn wave_release_records_actor_and_reason() {
     let canary = MigrationSpec { waves, ..spec(Mode::Handover, Ramp::default()) };
     bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1)], None);
     bed.act(START_ANYWAY).unwrap();
-    let step = MigrationStep { migration: MigrationNo(1), expected: None, verb: Verb::Release(WaveNo(1)) };
+    let step = MigrationStep {
+        migration: MigrationNo(1),
+        expected: None,
+        action: MigrationAction::Release(WaveNo(1)),
+    };
     let mut proposal = anonymous(Command::Migration(step));
     (proposal.actor, proposal.reason) = ("operator".to_owned(), "canary is healthy".to_owned());
     assert!(matches!(bed.checked.step(&proposal, bed.now), StepResult::Accepted(_)));
@@ -380,7 +392,7 @@ fn wave_release_records_actor_and_reason() {
 fn seal_requires_planned_members() {
     let members = |names: &[&str]| Members {
         members: names.len() as u64,
-        digest: names.iter().fold(0, |sum, name| digest_of(&device(name)).wrapping_add(sum)),
+        digest: names.iter().fold(0, |sum, name| device_digest(&device(name)).wrapping_add(sum)),
     };
     for (planned, is_sealed) in [
         (members(&["d2", "d1"]), true),
@@ -395,9 +407,10 @@ fn seal_requires_planned_members() {
             bed.assign(name, 0, None);
             let chunk = ChunkNo(u32::try_from(chunk).unwrap());
             let members = vec![(device(name), WaveNo(0))];
-            bed.act(Verb::Stage(StageChunk { chunk, source: hub(0), target: hub(2), members })).unwrap();
+            bed.act(MigrationAction::Stage(StageChunk { chunk, source: hub(0), target: hub(2), members }))
+                .unwrap();
         }
-        let sealed = bed.act(Verb::Seal);
+        let sealed = bed.act(MigrationAction::Seal);
         assert_eq!(sealed.is_ok(), is_sealed, "{planned:?}: {sealed:?}");
         assert!(is_sealed || sealed.unwrap_err().to_string().contains("was planned for"));
     }
@@ -411,7 +424,7 @@ fn handover_does_not_switch_route_to_vacated_target() {
     bed.stage_with_spec(with_route, &[("d1", 0)], None);
     bed.act(START_ANYWAY).unwrap();
     bed.set_state(2, PlaceState::Draining);
-    let complete = || Verb::Complete { stragglers_max: 1 };
+    let complete = || MigrationAction::Complete { stragglers_max: 1 };
     assert!(matches!(bed.act(complete()), Err(Rejection::Closed { .. })));
     bed.set_state(2, PlaceState::Active);
     bed.act(complete()).unwrap();
@@ -431,18 +444,20 @@ fn source_capacity_stays_reserved_for_rollback() {
     let patch = |hard| HubPatch {
         capacity_hard: Some(Some(hard)),
         capacity_soft: Some(None),
-        ..HubPatch::of(hub(0))
+        ..HubPatch::new(hub(0))
     };
-    let stamp = StampPatch { capacity_hard: Some(None), ..StampPatch::of(STAMPS[0].parse().unwrap()) };
-    let patches =
-        vec![(Expect::Any, ObjectPatch::Hub(patch(hard))), (Expect::Any, ObjectPatch::Stamp(stamp))];
+    let stamp = StampPatch { capacity_hard: Some(None), ..StampPatch::new(STAMPS[0].parse().unwrap()) };
+    let patches = vec![
+        (ObjectPrecondition::Any, ObjectPatch::Hub(patch(hard))),
+        (ObjectPrecondition::Any, ObjectPatch::Stamp(stamp)),
+    ];
     bed.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
     bed.stage_with_spec(spec, &members.map(|name| (name, 0)), None);
     bed.act(START_ANYWAY).unwrap();
     bed.try_assign("n-1", 0, None).unwrap();
     bed.try_assign("n-2", 0, None).unwrap();
     assert!(matches!(bed.try_assign("n-3", 0, None), Err(Rejection::Full { reserved: 3, .. })));
-    bed.act(Verb::RollBack { at_once: false }).unwrap();
+    bed.act(MigrationAction::RollBack { at_once: false }).unwrap();
     let now = seats(&bed);
     assert_eq!((now.devices, now.reserved), (hard, 0));
     let source = bed.checked.model.topology.hub_named(&hub(0)).map(|hub| hub.no);
@@ -459,12 +474,12 @@ fn member_event_with_stale_epoch_is_ignored() {
     let before = row(&bed).epoch;
     bed.act(START_ANYWAY).unwrap();
     bed.record(MemberEvent::Arrived, &["d0"]);
-    bed.act(Verb::RollBack { at_once: false }).unwrap();
+    bed.act(MigrationAction::RollBack { at_once: false }).unwrap();
     let arrived = row(&bed);
     let members = vec![(device("d0"), before)];
-    let update = MemberNotes { event: MemberEvent::Returned, evidence: EvidenceSource::Dps, members };
+    let update = MemberUpdate { event: MemberEvent::Returned, evidence: EvidenceSource::Dps, members };
     // Rejecting the command and skipping the member are both correct.
-    let _ = bed.act(Verb::Note(update));
+    let _ = bed.act(MigrationAction::UpdateMembers(update));
     assert_eq!(row(&bed).hub, arrived.hub, "a stale event moved the device");
 }
 
@@ -476,9 +491,9 @@ fn report_does_not_undo_immediate_rollback() {
     bed.propose(Command::CreateMigration(Box::new(spec))).unwrap();
     let patch = ScopePatch {
         linked_hubs: Some([hub(0), hub(1)].into()),
-        ..ScopePatch::of(SCOPES[0].parse().unwrap())
+        ..ScopePatch::new(SCOPES[0].parse().unwrap())
     };
-    let patches = vec![(Expect::Any, ObjectPatch::Scope(patch))];
+    let patches = vec![(ObjectPrecondition::Any, ObjectPatch::Scope(patch))];
     bed.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
     let device = device("imported");
     let import = Assign {
@@ -496,26 +511,26 @@ fn report_does_not_undo_immediate_rollback() {
     bed.propose(Command::Assign(import)).unwrap();
     let members = vec![(device.clone(), WaveNo(0))];
     let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(1), members };
-    for verb in [Verb::Stage(chunk), Verb::Seal, START_ANYWAY] {
+    for verb in [MigrationAction::Stage(chunk), MigrationAction::Seal, START_ANYWAY] {
         bed.act(verb).unwrap();
     }
-    bed.record(MemberEvent::Told, &["imported"]);
+    bed.record(MemberEvent::Instructed, &["imported"]);
     let registration =
-        RegistrationSeen::Assigned { hub: hub(1), device: device.clone(), updated: Some(bed.now) };
-    bed.act(Verb::RollBack { at_once: true }).unwrap();
-    bed.record(MemberEvent::Untold, &["imported"]);
-    bed.act(Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false }).unwrap();
-    bed.act(Verb::Finish).unwrap();
+        ObservedRegistration::Assigned { hub: hub(1), device: device.clone(), updated: Some(bed.now) };
+    bed.act(MigrationAction::RollBack { at_once: true }).unwrap();
+    bed.record(MemberEvent::Uninstructed, &["imported"]);
+    bed.act(MigrationAction::Finalize { chunk: ChunkNo(0), leaves_stragglers: false }).unwrap();
+    bed.act(MigrationAction::Finish).unwrap();
 
     let (topology, mapping) = (&bed.checked.model.topology, bed.checked.model.device(&device).unwrap());
-    let case = Case {
+    let case = JudgeInput {
         scope: topology.scope(mapping.scope.unwrap()).unwrap(),
         device: &device,
         mapping: Some(&mapping),
-        way: None,
+        move_kind: None,
         registration: &registration,
         identity: None,
-        why: Why::Report,
+        trigger: VerifyTrigger::Report,
         now: bed.now,
     };
     let verdict = judge(topology, &case);

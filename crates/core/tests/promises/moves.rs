@@ -6,17 +6,18 @@ mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_core::migration::{Member, MemberOutcome, Migration, Mode, Phase, Tally, Target};
+use berth_core::migration::{Member, MemberOutcome, MemberTally, Migration, Mode, Phase, Target};
 use berth_core::model::Model;
 use berth_core::{
-    ChunkNo, Command, DeviceId, Epoch, EvidenceSource, Expect, HubName, HubNo, HubPatch, LabelSetNo, Mapping,
-    MemberEvent, MemberNotes, MigrationNo, MigrationStep, ObjectPatch, ObjectRef, Origin, Outcome,
-    Precondition, Remove, StageChunk, Status, Timestamp, TopologyEdit, Verb, View, WaveNo,
+    ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo, HubPatch, LabelSetNo, Mapping,
+    MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition,
+    ObjectRef, Origin, Outcome, Precondition, Remove, StageChunk, Status, Timestamp, TopologyEdit, View,
+    WaveNo,
 };
 use proptest::prelude::*;
 
-use crate::intentions::{Intention, inhabitants, intention};
-use crate::strategies::{HUBS, NOW_FIRST, anonymous, small_world};
+use crate::intentions::{Intention, initial_devices, intention};
+use crate::strategies::{HUBS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult, effective_mappings};
 use run::{MigrationRun, cut_over};
 
@@ -54,7 +55,7 @@ fn is_restored_by_immediate_rollback(model: &Model, before: &Mapping, after: &Ma
     let (Some(old), Some(new)) = (before.member, after.member) else { return false };
     let head = &model.migrations.get(old.migration).unwrap().head;
     let is_immediate = head.phase == Phase::RollingBack && head.returns_at_once;
-    let is_restored = old.migration == new.migration && old.is_told && !new.is_told;
+    let is_restored = old.migration == new.migration && old.is_instructed && !new.is_instructed;
     model.feature_level() >= 2 && is_immediate && is_restored && before.hub != Some(old.target)
 }
 
@@ -66,7 +67,7 @@ impl ShadowModel {
             Command::CreateMigration(_) => BTreeMap::new(),
             Command::Migration(step) => {
                 let migration = before.migrations.get(step.migration).unwrap();
-                self.expected_moves(before, migration, &step.verb)
+                self.expected_moves(before, migration, &step.action)
             }
             _ => {
                 self.apply_outside_changes(before, after, &old, &new);
@@ -99,7 +100,7 @@ impl ShadowModel {
         }
         match (command, outcome) {
             (Command::Migration(step), _) => {
-                self.apply_action(before, after, step.migration, &step.verb, outcome);
+                self.apply_action(before, after, step.migration, &step.action, outcome);
             }
             // An evacuation of an empty source completes on creation.
             (_, Outcome::MigrationStepped { migration, phase, .. }) if phase.is_terminal() => {
@@ -114,7 +115,7 @@ impl ShadowModel {
         &self,
         before: &Model,
         migration: &Migration,
-        verb: &Verb,
+        verb: &MigrationAction,
     ) -> BTreeMap<DeviceId, Mapping> {
         let no = migration.head.no;
         let is_cut_over = migration.spec.mode == Mode::CutOver;
@@ -130,16 +131,18 @@ impl ShadowModel {
             (device.clone(), Mapping { hub: Some(hub), origin, epoch: Epoch(row.epoch.0 + 1), ..row })
         };
         match verb {
-            Verb::Start { .. } | Verb::Release(_) if is_cut_over => {
+            MigrationAction::Start { .. } | MigrationAction::Release(_) if is_cut_over => {
                 let wave = WaveNo(migration.head.released);
                 let in_wave = active().filter(|(_, tracked, _)| tracked.wave == wave);
                 in_wave.map(|(device, tracked, row)| moved(device, tracked, row, true)).collect()
             }
-            Verb::RollBack { .. } if is_cut_over => {
+            MigrationAction::RollBack { .. } if is_cut_over => {
                 let released = active().filter(|(_, tracked, _)| tracked.wave.0 < migration.head.released);
                 released.map(|(device, tracked, row)| moved(device, tracked, row, false)).collect()
             }
-            Verb::Note(update) => self.expected_from_event(before, migration, update, moved),
+            MigrationAction::UpdateMembers(update) => {
+                self.expected_from_event(before, migration, update, moved)
+            }
             _ => BTreeMap::new(),
         }
     }
@@ -148,7 +151,7 @@ impl ShadowModel {
         &self,
         before: &Model,
         migration: &Migration,
-        update: &MemberNotes,
+        update: &MemberUpdate,
         moved: impl Fn(&DeviceId, &ShadowMember, Mapping, bool) -> (DeviceId, Mapping),
     ) -> BTreeMap<DeviceId, Mapping> {
         let mut changes = BTreeMap::new();
@@ -196,11 +199,11 @@ impl ShadowModel {
         before: &Model,
         after: &Model,
         no: MigrationNo,
-        verb: &Verb,
+        verb: &MigrationAction,
         outcome: &Outcome,
     ) {
         match verb {
-            Verb::Stage(chunk) => {
+            MigrationAction::Stage(chunk) => {
                 for (device, wave) in &chunk.members {
                     let row = before.device(device).unwrap();
                     let (source, target) = (row.hub.unwrap(), after.topology.hub_named(&chunk.target));
@@ -224,7 +227,8 @@ impl ShadowModel {
                         other.outcome = Some(MemberOutcome::ChangedElsewhere);
                         (other.is_active, other.has_reservation) = (false, false);
                         self.taken_over += 1;
-                        let is_instructed = |row: &Mapping| row.member.is_some_and(|member| member.is_told);
+                        let is_instructed =
+                            |row: &Mapping| row.member.is_some_and(|member| member.is_instructed);
                         let joined = after.device(device).unwrap();
                         let is_at_source = source == other.source;
                         assert!(
@@ -240,7 +244,7 @@ impl ShadowModel {
                 }
             }
             // A rollback keeps a status change, so update the expected status.
-            Verb::Note(update) => {
+            MigrationAction::UpdateMembers(update) => {
                 for device in &update.members {
                     let status = after.device(&device.0).map(|row| row.status);
                     if let (Some(tracked), Some(status)) =
@@ -254,7 +258,7 @@ impl ShadowModel {
                     }
                 }
             }
-            Verb::Fold { chunk, .. } => {
+            MigrationAction::Finalize { chunk, .. } => {
                 let phase = before.migrations.get(no).unwrap().head.phase;
                 for (device, _) in &before.chunks[&(no, *chunk)].members {
                     let tracked = self.members.get_mut(&(no, device.clone())).unwrap();
@@ -264,7 +268,7 @@ impl ShadowModel {
                         let outcome = expected_outcome(phase, &member, row.hub == Some(tracked.target));
                         tracked.outcome = Some(outcome);
                         assert!(
-                            !member.is_told || outcome != MemberOutcome::Cancelled,
+                            !member.is_instructed || outcome != MemberOutcome::Cancelled,
                             "{device} was cancelled while instructed"
                         );
                         if matches!(outcome, MemberOutcome::RolledBack | MemberOutcome::Cancelled) {
@@ -280,7 +284,7 @@ impl ShadowModel {
                     }
                 }
             }
-            Verb::Finish => {
+            MigrationAction::Finish => {
                 let phase = after.migrations.get(no).unwrap().head.phase;
                 assert!(phase.is_terminal(), "finished into {phase}");
                 assert!(self.ended.insert(no, phase).is_none(), "the migration ended twice");
@@ -289,14 +293,14 @@ impl ShadowModel {
                     tracked.has_reservation = false;
                 }
             }
-            Verb::Cancel => match after.migrations.get(no).unwrap().head.phase {
+            MigrationAction::Cancel => match after.migrations.get(no).unwrap().head.phase {
                 Phase::Cancelled => {
                     assert!(self.ended.insert(no, Phase::Cancelled).is_none(), "the migration ended twice");
                 }
                 Phase::RollingBack => self.cancel_rollbacks += 1,
                 phase => assert_eq!(phase, Phase::Cancelling),
             },
-            Verb::Forget if after.migrations.get(no).is_none() => {
+            MigrationAction::Forget if after.migrations.get(no).is_none() => {
                 assert!(after.chunks.keys().all(|(key, _)| *key != no), "chunks must be deleted first");
                 assert!(
                     after.member_outcomes.keys().all(|(key, _)| *key != no),
@@ -311,7 +315,10 @@ impl ShadowModel {
             let hub = after.device(device).and_then(|row| row.hub).unwrap();
             tracked.reserved_at = if hub == tracked.target { tracked.source } else { tracked.target };
         }
-        if let (Verb::Note(update), Outcome::MigrationStepped { members, passed_over, .. }) = (verb, outcome)
+        if let (
+            MigrationAction::UpdateMembers(update),
+            Outcome::MigrationStepped { members, skipped: passed_over, .. },
+        ) = (verb, outcome)
         {
             assert_eq!(update.members.len(), (*members + *passed_over) as usize, "each is counted once");
         }
@@ -336,7 +343,7 @@ impl ShadowModel {
             let outcome = after.member_outcome(*no, device).unwrap();
             tracked.outcome = Some(outcome);
             assert!(
-                new_counts.of(outcome) > old_counts.of(outcome),
+                new_counts.count(outcome) > old_counts.count(outcome),
                 "{device} left as {outcome:?}, which is not counted"
             );
             let third = new
@@ -386,21 +393,21 @@ impl ShadowModel {
             let former = own.clone().filter(|(_, tracked)| tracked.outcome.is_some()).count() as u64;
             let open = own.clone().filter(|(_, tracked)| tracked.is_active).count() as u64;
             assert_eq!(migration.head.population, own.count() as u64, "the population equals a recount");
-            assert_eq!(migration.head.outcomes.all(), former, "outcomes equal a recount");
-            assert_eq!(migration.tally().all(), open, "active members equal a recount");
+            assert_eq!(migration.head.outcomes.total(), former, "outcomes equal a recount");
+            assert_eq!(migration.tally().total(), open, "active members equal a recount");
             assert_eq!(former + open, migration.head.population, "outcomes add up to the population");
             let is_terminal = migration.head.phase.is_terminal();
             assert_eq!(self.ended.get(&no).copied(), is_terminal.then_some(migration.head.phase));
             for (at, wave) in (0u16..).zip(&migration.waves) {
-                for ((source, target), counts) in &wave.triples {
-                    let mut tally = Tally::default();
+                for ((source, target), counts) in &wave.pairs {
+                    let mut tally = MemberTally::default();
                     let in_pair = active.iter().filter(|(_, m)| {
                         (m.migration, m.wave.0, m.source, m.target) == (no, at, *source, *target)
                     });
                     for (device, member) in in_pair {
                         tally.add(member, rows[*device].hub.unwrap(), 1);
                     }
-                    assert_eq!(counts.pointing, tally, "members equal a recount");
+                    assert_eq!(counts.active, tally, "members equal a recount");
                 }
             }
             for outcome in MemberOutcome::ALL {
@@ -408,7 +415,11 @@ impl ShadowModel {
                     .members
                     .iter()
                     .filter(|((key, _), tracked)| *key == no && tracked.outcome == Some(*outcome));
-                assert_eq!(migration.head.outcomes.of(*outcome), count.count() as u64, "{outcome:?} of {no}");
+                assert_eq!(
+                    migration.head.outcomes.count(*outcome),
+                    count.count() as u64,
+                    "{outcome:?} of {no}"
+                );
             }
         }
     }
@@ -421,10 +432,10 @@ fn visible(row: &Mapping) -> (Option<HubNo>, Status, Epoch, Origin, LabelSetNo) 
 
 fn expected_outcome(phase: Phase, member: &Member, is_at_target: bool) -> MemberOutcome {
     match phase {
-        Phase::Completing if is_at_target && member.is_agreed => MemberOutcome::Settled,
-        Phase::RollingBack if !is_at_target && !member.is_told => MemberOutcome::RolledBack,
+        Phase::Completing if is_at_target && member.is_settled => MemberOutcome::Settled,
+        Phase::RollingBack if !is_at_target && !member.is_instructed => MemberOutcome::RolledBack,
         Phase::Cancelling => MemberOutcome::Cancelled,
-        _ => match (is_at_target, member.is_told) {
+        _ => match (is_at_target, member.is_instructed) {
             (true, _) => MemberOutcome::Straggler,
             (false, true) => MemberOutcome::StragglerAway,
             (false, false) => MemberOutcome::StragglerUntold,
@@ -505,7 +516,7 @@ fn moves_cover_phases_outcomes_and_rejections() {
 #[test]
 fn hub_in_open_migration_cannot_be_moved_or_deleted() {
     let mut checked = CheckedModel::new(10);
-    let mut at = NOW_FIRST.0;
+    let mut at = START_TIME.0;
     let mut accept = |checked: &mut CheckedModel, command: Command| {
         at += 1_000;
         match checked.step(&anonymous(command), Timestamp(at)) {
@@ -514,24 +525,25 @@ fn hub_in_open_migration_cannot_be_moved_or_deleted() {
             StepResult::Repeated(_) => unreachable!("the proposal has no request ID"),
         }
     };
-    for command in [Command::Topology(small_world()), inhabitants()] {
+    for command in [Command::Topology(small_world()), initial_devices()] {
         accept(&mut checked, command).unwrap();
     }
     // Hubs 0 and 2 are in the same stamp.
     let hub = |at: usize| HUBS[at].parse::<HubName>().unwrap();
     let spec = cut_over(Target::Stamp("alpha".parse().unwrap()));
     accept(&mut checked, Command::CreateMigration(Box::new(spec))).unwrap();
-    let verb = |verb| Command::Migration(MigrationStep { migration: MigrationNo(1), expected: None, verb });
+    let verb =
+        |verb| Command::Migration(MigrationStep { migration: MigrationNo(1), expected: None, action: verb });
     let device: DeviceId = "d0".parse().unwrap();
     let members = vec![(device, WaveNo(0))];
     let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(2), members };
-    let finalize = Verb::Fold { chunk: ChunkNo(0), leaves_stragglers: false };
-    let complete = Verb::Complete { stragglers_max: 1 };
+    let finalize = MigrationAction::Finalize { chunk: ChunkNo(0), leaves_stragglers: false };
+    let complete = MigrationAction::Complete { stragglers_max: 1 };
     for step in [
-        Verb::Stage(chunk),
-        Verb::Seal,
-        Verb::Start { accepts_no_lever: false },
-        Verb::Settle,
+        MigrationAction::Stage(chunk),
+        MigrationAction::Seal,
+        MigrationAction::Start { accepts_no_lever: false },
+        MigrationAction::Settle,
         complete,
         finalize,
     ] {
@@ -544,14 +556,20 @@ fn hub_in_open_migration_cannot_be_moved_or_deleted() {
         let remove = Remove { device, precondition: Precondition::None };
         accept(&mut checked, Command::Remove(remove)).unwrap();
     }
-    let patch = HubPatch { stamp: Some("beta".parse().unwrap()), ..HubPatch::of(hub(2)) };
-    let moved = TopologyEdit { patches: vec![(Expect::Any, ObjectPatch::Hub(patch))], ..Default::default() };
-    let deleted = TopologyEdit { deletes: vec![(Expect::Any, ObjectRef::Hub(hub(2)))], ..Default::default() };
+    let patch = HubPatch { stamp: Some("beta".parse().unwrap()), ..HubPatch::new(hub(2)) };
+    let moved = TopologyEdit {
+        patches: vec![(ObjectPrecondition::Any, ObjectPatch::Hub(patch))],
+        ..Default::default()
+    };
+    let deleted = TopologyEdit {
+        deletes: vec![(ObjectPrecondition::Any, ObjectRef::Hub(hub(2)))],
+        ..Default::default()
+    };
     for edit in [&moved, &deleted] {
         let rejection = accept(&mut checked, Command::Topology(edit.clone()));
         assert!(rejection.is_err(), "a hub with reservations was moved or deleted");
     }
-    accept(&mut checked, verb(Verb::Finish)).unwrap();
+    accept(&mut checked, verb(MigrationAction::Finish)).unwrap();
     assert!(checked.model.hub_reserved.is_empty() && checked.model.stamp_reserved.is_empty());
     accept(&mut checked, Command::Topology(moved)).unwrap();
 }

@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::limits::{DPS_OPERATIONS_PER_MINUTE, QuotaConfig};
 use berth_core::migration::{
-    Conflict, MigrationSpec, Mode, Population, Ramp, Selector, Source, Target, WaveCursor, WaveSize,
-    target_for,
+    Conflict, MemberSource, MigrationSpec, Mode, Population, Ramp, Selector, Target, WaveCursor, WaveSize,
+    choose_target,
 };
 use berth_core::model::Model;
 use berth_core::plan::{CostChange, LimitKind, Plan, Planner};
 use berth_core::{
-    Assign, ChunkNo, Command, Cost, DeviceId, Epoch, Evidence, EvidenceSource, Expect, HubNo, HubPatch,
-    LabelSetNo, Labels, Mapping, MigrationNo, MigrationStep, ObjectKind, ObjectPatch, Origin, Precondition,
-    Registration, Rejection, Remove, Revision, ScopePatch, StageChunk, StampPatch, Status, Tier, Timestamp,
-    TopologyEdit, Verb, View, WaveNo,
+    Assign, ChunkNo, Command, Cost, DeviceId, Epoch, Evidence, EvidenceSource, HubNo, HubPatch, LabelSetNo,
+    Labels, Mapping, MigrationAction, MigrationNo, MigrationStep, ObjectKind, ObjectPatch,
+    ObjectPrecondition, Origin, Precondition, Registration, Rejection, Remove, Revision, ScopePatch,
+    StageChunk, StampPatch, Status, Tier, Timestamp, TopologyEdit, View, WaveNo,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::intentions::{Intention, inhabitants, intend, intention, spec};
-use crate::strategies::{DEVICES, HUBS, NOW_FIRST, SCOPES, anonymous, small_world};
+use crate::intentions::{Intention, initial_devices, intention, resolve_intention, spec};
+use crate::strategies::{DEVICES, HUBS, SCOPES, START_TIME, anonymous, small_world};
 
 const UNKNOWN_DEVICES: [&str; 2] = ["unknown-1", "unknown-2"];
 
@@ -29,9 +29,9 @@ fn model_after(intentions: &[Intention]) -> Model {
     let mut model = Model::default();
     let scope = ScopePatch {
         service_host: Some("dps.example".to_owned()),
-        ..ScopePatch::of(SCOPES[0].parse().unwrap())
+        ..ScopePatch::new(SCOPES[0].parse().unwrap())
     };
-    let edit = vec![(Expect::Any, ObjectPatch::Scope(scope))];
+    let edit = vec![(ObjectPrecondition::Any, ObjectPatch::Scope(scope))];
     let edit = TopologyEdit { patches: edit, deletes: Vec::new(), prune: false };
     let remove = Remove { device: device("d8"), precondition: Precondition::None };
     let scoped = |id: &str, scope: Option<&str>| {
@@ -52,7 +52,7 @@ fn model_after(intentions: &[Intention]) -> Model {
     for command in [
         Command::Topology(small_world()),
         Command::Topology(edit),
-        inhabitants(),
+        initial_devices(),
         Command::Remove(remove),
         scoped("d8", None),
         scoped("d2", Some(SCOPES[0])),
@@ -60,12 +60,12 @@ fn model_after(intentions: &[Intention]) -> Model {
         // This device ID is not a valid registration ID.
         scoped("d#7", Some(SCOPES[0])),
     ] {
-        model.propose(&anonymous(command), NOW_FIRST).unwrap();
+        model.propose(&anonymous(command), START_TIME).unwrap();
     }
     for intention in intentions {
-        let command = intend(&model, intention);
+        let command = resolve_intention(&model, intention);
         // Rejected commands change nothing.
-        let _ = model.propose(&anonymous(command), NOW_FIRST);
+        let _ = model.propose(&anonymous(command), START_TIME);
     }
     model
 }
@@ -99,7 +99,7 @@ impl Staging {
     fn new(model: &Model, spec: &MigrationSpec) -> Result<Self, Rejection> {
         let mut model = model.clone();
         let no = model.migrations.next_no();
-        model.propose(&anonymous(Command::CreateMigration(Box::new(spec.clone()))), NOW_FIRST)?;
+        model.propose(&anonymous(Command::CreateMigration(Box::new(spec.clone()))), START_TIME)?;
         Ok(Self { model, no, chunk: 0 })
     }
 
@@ -112,8 +112,9 @@ impl Staging {
         let name = |no| self.model.topology.hub(no).unwrap().name.clone();
         let chunk =
             StageChunk { chunk: ChunkNo(self.chunk), source: name(source), target: name(target), members };
-        let step = MigrationStep { migration: self.no, expected: None, verb: Verb::Stage(chunk) };
-        self.model.propose(&anonymous(Command::Migration(step)), NOW_FIRST)?;
+        let step =
+            MigrationStep { migration: self.no, expected: None, action: MigrationAction::Stage(chunk) };
+        self.model.propose(&anonymous(Command::Migration(step)), START_TIME)?;
         self.chunk += 1;
         Ok(())
     }
@@ -124,15 +125,16 @@ impl Staging {
         model: &Model,
         spec: &MigrationSpec,
         devices: &[DeviceId],
-    ) -> Option<Vec<(DeviceId, Source)>> {
+    ) -> Option<Vec<(DeviceId, MemberSource)>> {
         let mut staging = Self::new(model, &MigrationSpec { overcommits: true, ..spec.clone() }).unwrap();
         let mut accepted = Vec::new();
         for device in devices {
             // Devices that are already at the target are not proposed.
             let Some(mapping) = staging.model.device(device) else { continue };
-            let source = Source::of(&mapping).filter(|from| !spec.is_at_target(&model.topology, from.hub));
+            let source = MemberSource::from_mapping(&mapping)
+                .filter(|from| !spec.is_at_target(&model.topology, from.hub));
             let Some(source) = source else { continue };
-            let (target, _) = target_for(&staging.model, &staging.spec(), source)?;
+            let (target, _) = choose_target(&staging.model, &staging.spec(), source)?;
             if staging.stage_chunk(source.hub, target, vec![(device.clone(), WaveNo(0))]).is_ok() {
                 accepted.push((device.clone(), source));
             }
@@ -149,19 +151,19 @@ impl Staging {
 fn stage_all(
     model: &Model,
     spec: &MigrationSpec,
-    members: &[(DeviceId, Source)],
+    members: &[(DeviceId, MemberSource)],
 ) -> (BTreeMap<(WaveNo, HubNo, HubNo), u64>, u64) {
     let mut staging = Staging::new(model, spec).unwrap();
-    let (mut waves, mut pending) = (WaveCursor::new(spec), BTreeMap::<Source, Vec<_>>::new());
+    let (mut waves, mut pending) = (WaveCursor::new(spec), BTreeMap::<MemberSource, Vec<_>>::new());
     for (device, source) in members {
-        pending.entry(*source).or_default().push((device.clone(), waves.place(device)));
+        pending.entry(*source).or_default().push((device.clone(), waves.assign(device)));
     }
     let (mut placed, mut unplaced) = (BTreeMap::new(), 0);
     for (source, mut remaining) in pending {
         // Earlier waves get capacity first.
         remaining.sort_by_key(|(_, wave)| *wave);
         while !remaining.is_empty() {
-            let Some((target, free)) = target_for(&staging.model, spec, source) else { break };
+            let Some((target, free)) = choose_target(&staging.model, spec, source) else { break };
             let rest = remaining.split_off(remaining.len().min(usize::try_from(free).unwrap_or(usize::MAX)));
             for (_, wave) in &remaining {
                 *placed.entry((*wave, source.hub, target)).or_default() += 1;
@@ -194,7 +196,7 @@ fn check_against_staging(model: &Model, spec: &MigrationSpec, listed: &[DeviceId
     assert_eq!(plan.members, eligible.len() as u64, "the member count differs from staging: {plan:?}");
     let (placed, unplaced) = stage_all(model, spec, &eligible);
     assert_eq!(
-        plan.with_conflict(Conflict::NoSeat),
+        plan.conflict_count(Conflict::NoSeat),
         unplaced,
         "the unplaced count differs from staging: {plan:?}"
     );
@@ -215,25 +217,25 @@ fn check_against_staging(model: &Model, spec: &MigrationSpec, listed: &[DeviceId
 fn check_sums(model: &Model, spec: &MigrationSpec, listed: &[DeviceId], plan: &Plan) {
     let excluded: u64 =
         plan.conflicts.iter().filter(|(c, _)| c.excludes()).map(|(_, group)| group.devices).sum();
-    assert_eq!(plan.asked, plan.members + excluded, "each candidate is a member or is excluded once");
+    assert_eq!(plan.candidates, plan.members + excluded, "each candidate is a member or is excluded once");
     if spec.population == Population::Listed {
-        assert_eq!(plan.asked, listed.len() as u64);
+        assert_eq!(plan.candidates, listed.len() as u64);
         let distinct: BTreeSet<_> = listed.iter().collect();
         let repeated = listed.len() - distinct.len();
-        assert_eq!(plan.with_conflict(Conflict::Repeated), repeated as u64);
+        assert_eq!(plan.conflict_count(Conflict::Repeated), repeated as u64);
         let unknown = distinct.iter().filter(|device| model.device(device).is_none()).count();
-        assert_eq!(plan.with_conflict(Conflict::Unknown), unknown as u64);
+        assert_eq!(plan.conflict_count(Conflict::Unknown), unknown as u64);
     }
     for group in plan.conflicts.values() {
         assert!(group.devices > 0 && group.samples.len() as u64 == group.devices.min(10));
     }
     assert_eq!(plan.waves.iter().map(|wave| wave.devices).sum::<u64>(), plan.members);
     assert_eq!(plan.waves.len(), spec.waves.len());
-    assert_eq!(plan.takes_ms, plan.waves.iter().map(|wave| wave.takes_ms).sum::<u64>());
-    assert!(plan.limits.is_sorted_by_key(|limit| std::cmp::Reverse(limit.takes_ms)));
+    assert_eq!(plan.duration_ms, plan.waves.iter().map(|wave| wave.duration_ms).sum::<u64>());
+    assert!(plan.limits.is_sorted_by_key(|limit| std::cmp::Reverse(limit.duration_ms)));
     assert!(plan.limits.iter().all(|limit| limit.units > 0 && !limit.arithmetic.is_empty()));
-    let longest = plan.limits.first().map_or(0, |limit| limit.takes_ms);
-    assert!(longest <= plan.takes_ms, "the plan takes at least as long as its slowest limit");
+    let longest = plan.limits.first().map_or(0, |limit| limit.duration_ms);
+    assert!(longest <= plan.duration_ms, "the plan takes at least as long as its slowest limit");
     let needed = |kind| plan.seats.iter().filter(|p| p.kind == kind).map(|p| p.needed).sum::<u64>();
     match &spec.target {
         // An evacuation can inherit reservations from other migrations.
@@ -294,35 +296,38 @@ fn two_stamps(target: HubPatch) -> Model {
     let mut model = Model::default();
     let stamp = |name: &str, micros| {
         let cost = Cost { currency: "EUR".to_owned(), fixed_micros: 5, per_device_micros: micros };
-        let patch = StampPatch { cost: Some(cost), ..StampPatch::of(name.parse().unwrap()) };
-        (Expect::Any, ObjectPatch::Stamp(patch))
+        let patch = StampPatch { cost: Some(cost), ..StampPatch::new(name.parse().unwrap()) };
+        (ObjectPrecondition::Any, ObjectPatch::Stamp(patch))
     };
     let source = HubPatch {
         stamp: Some("old".parse().unwrap()),
         tier: Some(Tier::S2),
         units: Some(50),
-        ..HubPatch::of("a.example".parse().unwrap())
+        ..HubPatch::new("a.example".parse().unwrap())
     };
     let scope = ScopePatch {
         service_host: Some("dps.example".to_owned()),
         linked_hubs: Some(vec!["a.example".parse().unwrap(), "b.example".parse().unwrap()]),
         budget_percent: Some(60),
-        ..ScopePatch::of("0ne1".parse().unwrap())
+        ..ScopePatch::new("0ne1".parse().unwrap())
     };
     let patches = vec![
         stamp("old", 3_000_000),
         stamp("new", 1_000_000),
-        (Expect::Any, ObjectPatch::Hub(source)),
-        (Expect::Any, ObjectPatch::Hub(HubPatch { stamp: Some("new".parse().unwrap()), ..target })),
-        (Expect::Any, ObjectPatch::Scope(scope)),
+        (ObjectPrecondition::Any, ObjectPatch::Hub(source)),
+        (
+            ObjectPrecondition::Any,
+            ObjectPatch::Hub(HubPatch { stamp: Some("new".parse().unwrap()), ..target }),
+        ),
+        (ObjectPrecondition::Any, ObjectPatch::Scope(scope)),
     ];
     let edit = TopologyEdit { patches, deletes: Vec::new(), prune: false };
-    model.propose(&anonymous(Command::Topology(edit)), NOW_FIRST).unwrap();
+    model.propose(&anonymous(Command::Topology(edit)), START_TIME).unwrap();
     model
 }
 
 fn target(tier: Tier, units: u32) -> HubPatch {
-    HubPatch { tier: Some(tier), units: Some(units), ..HubPatch::of("b.example".parse().unwrap()) }
+    HubPatch { tier: Some(tier), units: Some(units), ..HubPatch::new("b.example".parse().unwrap()) }
 }
 
 fn default_plan(model: &Model, waves: Vec<WaveSize>, devices: u64) -> Plan {
@@ -367,7 +372,7 @@ fn plan_with(model: &Model, waves: Vec<WaveSize>, devices: u64, ramp: Ramp, quot
 
 fn limit(plan: &Plan, kind: LimitKind) -> (u64, u64, u64) {
     let limit = plan.limits.iter().find(|limit| limit.kind == kind).unwrap();
-    (limit.units, limit.per_minute, limit.takes_ms)
+    (limit.units, limit.per_minute, limit.duration_ms)
 }
 
 #[test]
@@ -379,7 +384,7 @@ fn estimate_counts_azure_operations() {
     assert_eq!(limit(&plan, LimitKind::ScopeShare), (77_500, 600, 7_750_000));
     assert_eq!(limit(&plan, LimitKind::ScopeQuota), (77_500, DPS_OPERATIONS_PER_MINUTE, 4_650_000));
     assert_eq!(limit(&plan, LimitKind::HubConnections), (25_000, 360_000, 4_167));
-    assert_eq!((plan.limits[0].kind, plan.takes_ms), (LimitKind::ScopeShare, 7_750_000));
+    assert_eq!((plan.limits[0].kind, plan.duration_ms), (LimitKind::ScopeShare, 7_750_000));
     assert_eq!(
         plan.limits[0].arithmetic,
         [
@@ -394,7 +399,7 @@ fn estimate_counts_azure_operations() {
     let waves = vec![WaveSize::Devices(15), WaveSize::Rest];
     let plan = default_plan(&model, waves, 30);
     assert_eq!(limit(&plan, LimitKind::ScopeShare), (2 * (45 + 2), 600, 2 * 4_700));
-    assert_eq!(plan.waves.iter().map(|wave| wave.takes_ms).collect::<Vec<_>>(), [4_700, 4_700]);
+    assert_eq!(plan.waves.iter().map(|wave| wave.duration_ms).collect::<Vec<_>>(), [4_700, 4_700]);
 
     // Raised quotas shorten the estimate, until the migration's own rate is the limit.
     let ramp = Ramp { per_minute: Some(20_000), ..Ramp::default() };
@@ -415,7 +420,7 @@ fn estimate_counts_azure_operations() {
         ramp,
         QuotaConfig { factor: 100, ..Default::default() },
     );
-    assert_eq!((plan.limits[0].kind, plan.takes_ms), (LimitKind::Rate, 300_000));
+    assert_eq!((plan.limits[0].kind, plan.duration_ms), (LimitKind::Rate, 300_000));
 }
 
 #[test]
@@ -446,7 +451,7 @@ fn slowest_limit_sets_duration() {
     ] {
         let model = two_stamps(target(tier, units.max(1)));
         let plan = default_plan(&model, vec![WaveSize::Rest], 1_500);
-        assert_eq!((plan.limits[0].kind, plan.takes_ms), (slowest, takes_ms), "{tier} {units}");
+        assert_eq!((plan.limits[0].kind, plan.duration_ms), (slowest, takes_ms), "{tier} {units}");
         let mentions_tier = plan.limits[0].arithmetic.join(" ").contains("tier not set");
         assert_eq!(mentions_tier, tier == Tier::Unknown, "{:?}", plan.limits[0].arithmetic);
     }
@@ -457,7 +462,7 @@ fn capacity_shortfall_is_reported_with_counts() {
     let tight =
         HubPatch { capacity_soft: Some(Some(5)), capacity_hard: Some(Some(7)), ..target(Tier::S1, 1) };
     let plan = default_plan(&two_stamps(tight), vec![WaveSize::Rest], 12);
-    assert_eq!((plan.members, plan.with_conflict(Conflict::NoSeat)), (12, 5));
+    assert_eq!((plan.members, plan.conflict_count(Conflict::NoSeat)), (12, 5));
     assert_eq!(
         plan.conflicts[&Conflict::NoSeat].samples[0].device,
         device("d7"),
@@ -505,17 +510,18 @@ fn target_choice_prefers_linked_hub() {
     let mut model = model_after(&[]);
     let linked = ScopePatch {
         linked_hubs: Some(vec![HUBS[0].parse().unwrap(), HUBS[1].parse().unwrap()]),
-        ..ScopePatch::of(SCOPES[0].parse().unwrap())
+        ..ScopePatch::new(SCOPES[0].parse().unwrap())
     };
-    let patches = vec![(Expect::Any, ObjectPatch::Scope(linked))];
+    let patches = vec![(ObjectPrecondition::Any, ObjectPatch::Scope(linked))];
     let edit = TopologyEdit { patches, deletes: Vec::new(), prune: false };
-    model.propose(&anonymous(Command::Topology(edit)), NOW_FIRST).unwrap();
+    model.propose(&anonymous(Command::Topology(edit)), START_TIME).unwrap();
     let no = |name: &str| model.topology.hub_named(&name.parse().unwrap()).unwrap().no;
     let scope = model.topology.scope_named(&SCOPES[0].parse().unwrap()).map(|scope| scope.no);
     let spec = evacuation(HUBS[0], Target::Stamp("beta".parse().unwrap()));
     // Hub 3 has more free capacity, but is not linked.
     for (scope, expected) in [(None, HUBS[3]), (scope, HUBS[1])] {
-        let chosen = target_for(&model, &spec, Source { hub: no(HUBS[0]), scope, kept: None });
+        let chosen =
+            choose_target(&model, &spec, MemberSource { hub: no(HUBS[0]), scope, reserved_at: None });
         assert_eq!(chosen.map(|(hub, _)| hub), Some(no(expected)), "{scope:?}");
     }
 }

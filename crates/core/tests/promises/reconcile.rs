@@ -1,9 +1,10 @@
 //! Tests the rules for adopting Azure's state, and that stale responses never undo an assignment.
 
-use berth_core::migration::{Member, Way};
+use berth_core::migration::{Member, MoveKind};
 use berth_core::model::Model;
 use berth_core::reconcile::{
-    Absence, Case, DriftClass, IdentitySeen, NEWER_BY_MS, RegistrationSeen, Verdict, Why, adopt, judge,
+    CLOCK_SKEW_MARGIN_MS, DriftClass, JudgeInput, NoHubReason, ObservedIdentity, ObservedRegistration,
+    Verdict, VerifyTrigger, adopt, judge,
 };
 use berth_core::{
     Assign, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, HubNo, HubPatch, LabelSetNo,
@@ -24,25 +25,25 @@ fn hub(text: &str) -> HubName {
 
 fn setup(repair: RepairRule) -> (Model, Scope) {
     let mut model = Model::default();
-    let mut patches = vec![ObjectPatch::Stamp(StampPatch::of("s".parse().unwrap()))];
+    let mut patches = vec![ObjectPatch::Stamp(StampPatch::new("s".parse().unwrap()))];
     for name in &HUBS[..4] {
-        let mut patch = HubPatch::of(hub(name));
+        let mut patch = HubPatch::new(hub(name));
         patch.stamp = Some("s".parse().unwrap());
         patches.push(ObjectPatch::Hub(patch));
     }
     let name: ScopeName = "0ne1".parse().unwrap();
-    let mut patch = ScopePatch::of(name.clone());
+    let mut patch = ScopePatch::new(name.clone());
     patch.linked_hubs = Some(HUBS[..3].iter().map(|name| hub(name)).collect());
     patch.repair = Some(repair);
     patches.push(ObjectPatch::Scope(patch));
-    let patches = patches.into_iter().map(|patch| (berth_core::Expect::Any, patch)).collect();
+    let patches = patches.into_iter().map(|patch| (berth_core::ObjectPrecondition::Any, patch)).collect();
     let edit = TopologyEdit { patches, deletes: Vec::new(), prune: false };
     model.propose(&anonymous(Command::Topology(edit)), Timestamp(NOW)).unwrap();
     let scope = model.topology.scope_named(&name).unwrap().clone();
     (model, scope)
 }
 
-fn any_registration() -> impl Strategy<Value = RegistrationSeen> {
+fn any_registration() -> impl Strategy<Value = ObservedRegistration> {
     let at = prop_oneof![
         Just(None),
         (0..240u64).prop_map(|s| Some(Timestamp(NOW - 120_000 + s * 1_000))),
@@ -50,27 +51,32 @@ fn any_registration() -> impl Strategy<Value = RegistrationSeen> {
     ];
     let device = prop_oneof![4 => Just("d"), 1 => Just("D"), 1 => Just("other")];
     prop_oneof![
-        6 => (0..HUBS.len(), device, at.clone()).prop_map(|(n, device, updated)| RegistrationSeen::Assigned {
+        6 => (0..HUBS.len(), device, at.clone()).prop_map(|(n, device, updated)| ObservedRegistration::Assigned {
             hub: hub(HUBS[n]),
             device: device.parse().unwrap(),
             updated,
         }),
-        1 => Just(RegistrationSeen::Assigning),
-        1 => Just(RegistrationSeen::Unassigned),
-        1 => Just(RegistrationSeen::Disabled),
-        1 => at.prop_map(|updated| RegistrationSeen::Failed { updated }),
-        1 => Just(RegistrationSeen::NotEnrolled),
+        1 => Just(ObservedRegistration::Assigning),
+        1 => Just(ObservedRegistration::Unassigned),
+        1 => Just(ObservedRegistration::Disabled),
+        1 => at.prop_map(|updated| ObservedRegistration::Failed { updated }),
+        1 => Just(ObservedRegistration::NotEnrolled),
     ]
 }
 
-fn any_identity() -> impl Strategy<Value = Option<IdentitySeen>> {
-    let identity =
-        prop_oneof![Just(IdentitySeen::Enabled), Just(IdentitySeen::Disabled), Just(IdentitySeen::Missing)];
+fn any_identity() -> impl Strategy<Value = Option<ObservedIdentity>> {
+    let identity = prop_oneof![
+        Just(ObservedIdentity::Enabled),
+        Just(ObservedIdentity::Disabled),
+        Just(ObservedIdentity::Missing)
+    ];
     prop::option::of(identity)
 }
 
-fn any_trigger() -> impl Strategy<Value = Why> {
-    prop::sample::select(&[Why::Report, Why::ReadThrough, Why::Sweep, Why::Move][..])
+fn any_trigger() -> impl Strategy<Value = VerifyTrigger> {
+    prop::sample::select(
+        &[VerifyTrigger::Report, VerifyTrigger::ReadThrough, VerifyTrigger::Sweep, VerifyTrigger::Move][..],
+    )
 }
 
 fn named_hub(model: &Model, name: &HubName) -> Option<HubNo> {
@@ -126,7 +132,7 @@ fn expected_verdict(
 fn verdict_name(verdict: &Verdict) -> &'static str {
     match verdict {
         Verdict::Confirmed => "confirmed",
-        Verdict::AskIdentity(_) => "ask",
+        Verdict::QueryIdentity(_) => "ask",
         Verdict::Write(_) => "adopt",
         Verdict::Moved(_) => "moved",
         Verdict::Drift(drift) => drift.class.name(),
@@ -159,19 +165,19 @@ proptest! {
             labels: LabelSetNo::EMPTY,
 member: None,
         };
-        let registration = RegistrationSeen::Assigned {
+        let registration = ObservedRegistration::Assigned {
             hub: hub(HUBS[at]),
             device: if same_device { device.clone() } else { "e".parse().unwrap() },
             updated: updated_s_ago.map(seconds_ago),
         };
-        let input = Case {
+        let input = JudgeInput {
             scope: &scope,
             device: &device,
             mapping: Some(&mapping),
-            way: None,
+            move_kind: None,
             registration: &registration,
             identity: None,
-            why: Why::Report,
+            trigger: VerifyTrigger::Report,
             now: Timestamp(NOW),
         };
         let copied_from_azure = matches!(source, EvidenceSource::Import | EvidenceSource::Dps);
@@ -211,14 +217,14 @@ member: None,
 member: None,
         };
         let older = match &registration {
-            RegistrationSeen::Assigned { updated, .. } | RegistrationSeen::Failed { updated } => {
-                updated.is_none_or(|at| at.0 <= changed.0 + NEWER_BY_MS)
+            ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated } => {
+                updated.is_none_or(|at| at.0 <= changed.0 + CLOCK_SKEW_MARGIN_MS)
             }
             _ => true,
         };
         prop_assume!(older);
-        let input = Case {
-            scope: &scope, device: &device, mapping: Some(&mapping), way: None, registration: &registration, identity, why: trigger,
+        let input = JudgeInput {
+            scope: &scope, device: &device, mapping: Some(&mapping), move_kind: None, registration: &registration, identity, trigger,
             now: Timestamp(NOW),
         };
         if let Verdict::Write(assign) = judge(&model.topology, &input) {
@@ -256,12 +262,12 @@ member: None,
         let assigned = model.devices[&device].clone();
         for (mut registration, identity, trigger, elapsed_ms) in responses {
             now += elapsed_ms;
-            if let RegistrationSeen::Assigned { updated, .. } | RegistrationSeen::Failed { updated } = &mut registration {
-                *updated = updated.map(|at| Timestamp(at.0.min(NOW + NEWER_BY_MS)));
+            if let ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated } = &mut registration {
+                *updated = updated.map(|at| Timestamp(at.0.min(NOW + CLOCK_SKEW_MARGIN_MS)));
             }
             let before = model.devices[&device].clone();
-            let input = Case {
-                scope: &scope, device: &device, mapping: Some(&before), way: None, registration: &registration, identity, why: trigger,
+            let input = JudgeInput {
+                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identity, trigger,
                 now: Timestamp(now),
             };
             if let Verdict::Write(assign) = judge(&model.topology, &input) {
@@ -300,7 +306,7 @@ member: None,
         let second = assign(status, Origin::Adopted, evidence);
         let result = model.propose(&anonymous(Command::Assign(second)), Timestamp(later));
         let after = &model.devices[&device];
-        let is_unchanged = result.is_err() || status == start.status || evidence.observes();
+        let is_unchanged = result.is_err() || status == start.status || evidence.is_observer();
         let (origin, source, at) = match is_unchanged {
             true => (start.origin, start.evidence.source, NOW),
             false => (Origin::Adopted, evidence, later),
@@ -332,8 +338,8 @@ member: None,
         for (registration, identity, trigger, elapsed_ms) in responses {
             now += elapsed_ms;
             let before = model.devices[&device].clone();
-            let input = Case {
-                scope: &scope, device: &device, mapping: Some(&before), way: None, registration: &registration, identity, why: trigger,
+            let input = JudgeInput {
+                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identity, trigger,
                 now: Timestamp(now),
             };
             let verdict = judge(&model.topology, &input);
@@ -346,7 +352,7 @@ member: None,
             prop_assert_eq!(after.epoch.0, before.epoch.0 + u64::from(wrote), "{:?}", verdict);
             if after.hub != before.hub {
                 let named = after.hub.and_then(|no| model.topology.hub(no)).map(|hub| hub.name.clone());
-                let RegistrationSeen::Assigned { hub, device: named_device, .. } = &registration else {
+                let ObservedRegistration::Assigned { hub, device: named_device, .. } = &registration else {
                     panic!("{registration:?} moved the device")
                 };
                 prop_assert_eq!(named.as_ref(), Some(hub));
@@ -363,7 +369,7 @@ member: None,
         identity in any_identity(),
         trigger in any_trigger(),
         is_at_target: bool,
-        move_kind in prop::sample::select(&[Way::CutOver, Way::Handover, Way::Return][..]),
+        move_kind in prop::sample::select(&[MoveKind::CutOver, MoveKind::Handover, MoveKind::Return][..]),
         enforce: bool,
     ) {
         let (model, scope) = setup(if enforce { RepairRule::Enforce } else { RepairRule::Adopt });
@@ -375,22 +381,22 @@ member: None,
             source,
             target,
             flips_seen: 0,
-            is_told: false,
-            is_agreed: false,
+            is_instructed: false,
+            is_settled: false,
             came_online: false,
-            home: Origin::Imported,
+            source_origin: Origin::Imported,
         };
         let device: DeviceId = "d".parse().unwrap();
         let moving = Mapping { hub: Some(no(0)), member: Some(member), ..base.clone() };
         let non_member = Mapping { member: None, ..moving.clone() };
-        let input = |mapping| Case {
+        let input = |mapping| JudgeInput {
             scope: &scope,
             device: &device,
             mapping: Some(mapping),
-            way: Some(move_kind),
+            move_kind: Some(move_kind),
             registration: &registration,
             identity,
-            why: trigger,
+            trigger,
             now: Timestamp(NOW),
         };
         let verdict = judge(&model.topology, &input(&moving));
@@ -410,18 +416,18 @@ member: None,
         }
         // A handover member moves when DPS reports it on its other hub.
         let dps_hub = match &registration {
-            RegistrationSeen::Assigned { hub, device: named, .. } if *named == device => named_hub(&model, hub),
+            ObservedRegistration::Assigned { hub, device: named, .. } if *named == device => named_hub(&model, hub),
             _ => None,
         };
         let expected = match move_kind {
-            Way::Handover | Way::Return if !is_at_target && dps_hub == Some(target) => Some(MemberEvent::Arrived),
-            Way::Return if is_at_target && dps_hub == Some(source) => Some(MemberEvent::Returned),
+            MoveKind::Handover | MoveKind::Return if !is_at_target && dps_hub == Some(target) => Some(MemberEvent::Arrived),
+            MoveKind::Return if is_at_target && dps_hub == Some(source) => Some(MemberEvent::Returned),
             // Every trigger except an arrival check also needs the hub's response.
-            _ if dps_hub == moving.hub && matches!(registration, RegistrationSeen::Assigned { .. }) => {
+            _ if dps_hub == moving.hub && matches!(registration, ObservedRegistration::Assigned { .. }) => {
                 let is_online = match (moving.status, identity) {
                     (Status::Assigned, _) => false,
-                    (status, None) => trigger == Why::Move && status.awaits_registration(),
-                    (_, Some(identity)) => identity == IdentitySeen::Enabled,
+                    (status, None) => trigger == VerifyTrigger::Move && status.awaits_registration(),
+                    (_, Some(identity)) => identity == ObservedIdentity::Enabled,
                 };
                 is_online.then_some(MemberEvent::Online)
             }
@@ -438,12 +444,12 @@ member: None,
     fn unknown_device_is_adopted_only_with_exact_id(registration in any_registration(), identity in any_identity(), trigger in any_trigger()) {
         let (mut model, scope) = setup(RepairRule::Adopt);
         let device: DeviceId = "d".parse().unwrap();
-        let input = Case {
-            scope: &scope, device: &device, mapping: None, way: None, registration: &registration, identity, why: trigger,
+        let input = JudgeInput {
+            scope: &scope, device: &device, mapping: None, move_kind: None, registration: &registration, identity, trigger,
             now: Timestamp(NOW),
         };
         let verdict = judge(&model.topology, &input);
-        let fits = matches!(&registration, RegistrationSeen::Assigned { hub, device: named, .. }
+        let fits = matches!(&registration, ObservedRegistration::Assigned { hub, device: named, .. }
             if *named == device && HUBS[..3].contains(&hub.as_str()));
         prop_assert_eq!(matches!(verdict, Verdict::Write(_)), fits, "{:?}", verdict);
         if let Verdict::Write(assign) = verdict {
@@ -471,46 +477,47 @@ fn hub_identity_decides_when_dps_agrees() {
         labels: LabelSetNo::EMPTY,
         member: None,
     };
-    let same = RegistrationSeen::Assigned { hub: hub(HUBS[0]), device: device.clone(), updated: None };
-    let verdict = |status, registration: &RegistrationSeen, identity| {
+    let same = ObservedRegistration::Assigned { hub: hub(HUBS[0]), device: device.clone(), updated: None };
+    let verdict = |status, registration: &ObservedRegistration, identity| {
         let mapping = mapping(status);
-        let input = Case {
+        let input = JudgeInput {
             scope: &scope,
             device: &device,
             mapping: Some(&mapping),
-            way: None,
+            move_kind: None,
             registration,
             identity,
-            why: Why::Report,
+            trigger: VerifyTrigger::Report,
             now: Timestamp(NOW),
         };
         judge(&model.topology, &input)
     };
-    assert_eq!(verdict(Status::Assigned, &same, None), Verdict::AskIdentity(own));
-    assert_eq!(verdict(Status::Assigned, &same, Some(IdentitySeen::Enabled)), Verdict::Confirmed);
-    let missing = verdict(Status::Assigned, &same, Some(IdentitySeen::Missing));
+    assert_eq!(verdict(Status::Assigned, &same, None), Verdict::QueryIdentity(own));
+    assert_eq!(verdict(Status::Assigned, &same, Some(ObservedIdentity::Enabled)), Verdict::Confirmed);
+    let missing = verdict(Status::Assigned, &same, Some(ObservedIdentity::Missing));
     assert!(
-        matches!(&missing, Verdict::Negative { kind: Absence::Missing, drift: Some(drift), .. } if drift.class == DriftClass::Missing),
+        matches!(&missing, Verdict::Negative { kind: NoHubReason::Missing, drift: Some(drift), .. } if drift.class == DriftClass::Missing),
         "{missing:?}"
     );
     for (status, identity, expected) in [
-        (Status::Assigned, IdentitySeen::Disabled, Some(Status::Disabled)),
-        (Status::Disabled, IdentitySeen::Enabled, Some(Status::Assigned)),
-        (Status::Enrolling, IdentitySeen::Enabled, Some(Status::Assigned)),
-        (Status::Disabled, IdentitySeen::Disabled, None),
+        (Status::Assigned, ObservedIdentity::Disabled, Some(Status::Disabled)),
+        (Status::Disabled, ObservedIdentity::Enabled, Some(Status::Assigned)),
+        (Status::Enrolling, ObservedIdentity::Enabled, Some(Status::Assigned)),
+        (Status::Disabled, ObservedIdentity::Disabled, None),
     ] {
         let written = match verdict(status, &same, Some(identity)) {
             Verdict::Write(assign) => {
                 assert_eq!((assign.hub.clone(), assign.evidence), (None, EvidenceSource::Gateway));
                 assign.status
             }
-            Verdict::Negative { kind: Absence::Disabled, .. } => None,
+            Verdict::Negative { kind: NoHubReason::Disabled, .. } => None,
             other => panic!("{other:?}"),
         };
         assert_eq!(written, expected, "{status:?} and {identity:?}");
     }
     // A disabled enrollment blocks registration, but the device can still connect to its hub.
-    let disabled = verdict(Status::Assigned, &RegistrationSeen::Disabled, Some(IdentitySeen::Enabled));
+    let disabled =
+        verdict(Status::Assigned, &ObservedRegistration::Disabled, Some(ObservedIdentity::Enabled));
     assert!(
         matches!(&disabled, Verdict::Drift(drift) if drift.class == DriftClass::Disabled),
         "{disabled:?}"
@@ -528,14 +535,14 @@ proptest! {
         let rule = if enforced { RepairRule::Enforce } else { RepairRule::Adopt };
         let (mut model, scope) = setup(rule);
         let device: DeviceId = "d".parse().unwrap();
-        let input = Case {
+        let input = JudgeInput {
             scope: &scope,
             device: &device,
             mapping: Some(&row),
-            way: None,
+            move_kind: None,
             registration: &registration,
             identity,
-            why: Why::Sweep,
+            trigger: VerifyTrigger::Sweep,
             now: Timestamp(NOW),
         };
         let drift = match judge(&model.topology, &input) {
@@ -551,7 +558,7 @@ proptest! {
         model.devices.insert(device.clone(), row.clone());
         prop_assert!(model.propose(&anonymous(Command::Assign(assign)), Timestamp(NOW)).is_ok());
         let row = model.devices[&device].clone();
-        let input = Case { mapping: Some(&row), ..input };
+        let input = JudgeInput { mapping: Some(&row), ..input };
         let again = judge(&model.topology, &input);
         prop_assert!(!matches!(again, Verdict::Drift(ref drift) if drift.is_adoptable()), "{:?}", again);
     }

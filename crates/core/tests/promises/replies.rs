@@ -1,6 +1,6 @@
 //! Request deduplication: a retry returns the first outcome, and an expired request is never executed.
 
-use crate::strategies::{HUBS, NOW_FIRST, anonymous, request_id, small_world};
+use crate::strategies::{HUBS, START_TIME, anonymous, request_id, small_world};
 use berth_core::model::Model;
 use berth_core::{
     Assign, Command, Decision, EvidenceSource, Origin, Outcome, Precondition, Proposal, REPLIES_MAX,
@@ -9,7 +9,7 @@ use berth_core::{
 
 fn new_model(replies_max: u64) -> Model {
     let mut model = Model::with_replies_max(replies_max);
-    model.propose(&anonymous(Command::Topology(small_world())), NOW_FIRST).unwrap();
+    model.propose(&anonymous(Command::Topology(small_world())), START_TIME).unwrap();
     model
 }
 
@@ -38,7 +38,7 @@ fn request(after_ms: u64, command: Command) -> Proposal {
 }
 
 fn at(after_ms: u64) -> Timestamp {
-    Timestamp(NOW_FIRST.0 + after_ms)
+    Timestamp(START_TIME.0 + after_ms)
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn eviction_expires_ids_up_to_evicted_time() {
     let mut model = new_model(1);
     model.propose(&request(50, assign("d1", HUBS[0])), at(1)).unwrap();
     model.propose(&request(60, assign("d2", HUBS[0])), at(2)).unwrap();
-    assert_eq!(model.replies_forgotten_until(), Some(at(50)));
+    assert_eq!(model.replies_evicted_until(), Some(at(50)));
     assert!(matches!(
         model.propose(&request(49, assign("d3", HUBS[0])), at(3)),
         Err(Rejection::RequestIdExpired { .. })

@@ -143,7 +143,7 @@ pub fn check_state(model: &Model) {
             (Registration::SameAsDevice, Some(_)) => Some(device.as_registration().unwrap()),
             (Registration::Explicit(id), Some(scope)) => {
                 assert!(!id.same_as(device.as_str()), "{device} has a redundant registration row");
-                explicit.insert((scope, id.folded()), device.clone());
+                explicit.insert((scope, id.to_lowercase()), device.clone());
                 Some(id.clone())
             }
         };
@@ -151,9 +151,9 @@ pub fn check_state(model: &Model) {
             assert!(topology.scope(scope).is_some(), "{device} is in an unknown scope");
             *scopes.entry(scope).or_default() += 1;
             if let Some(id) = id {
-                let holder = registered.insert((scope, id.folded()), device);
+                let holder = registered.insert((scope, id.to_lowercase()), device);
                 assert_eq!(holder, None, "`{id}` names two devices of one scope, {device} is the second");
-                for text in [id.to_string(), id.folded(), id.to_string().to_ascii_uppercase()] {
+                for text in [id.to_string(), id.to_lowercase(), id.to_string().to_ascii_uppercase()] {
                     let id = RegistrationId::parse(&text).unwrap();
                     assert_eq!(
                         model.registration(scope, &id).as_ref(),
@@ -188,7 +188,7 @@ pub fn check_state(model: &Model) {
         *case_variants.entry(device.as_str().to_ascii_lowercase()).or_default() += 1;
     }
     assert!(
-        case_variants.values().all(|&count| count <= berth_core::DEVICE_TWINS_MAX),
+        case_variants.values().all(|&count| count <= berth_core::CASE_VARIANTS_MAX),
         "too many case variants of one ID"
     );
     let linked = |no: &HubNo| topology.hub(*no).is_some();
@@ -233,7 +233,7 @@ fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp
                 let mut rows = effective_mappings(model);
                 for row in rows.values_mut() {
                     (row.registration, row.revision) = (Registration::None, before.revision);
-                    row.member.iter_mut().for_each(|member| member.is_agreed = false);
+                    row.member.iter_mut().for_each(|member| member.is_settled = false);
                 }
                 rows
             };
@@ -401,12 +401,12 @@ fn within(hard: Option<u64>, seats: u64) -> bool {
 }
 
 fn check_replies(before: &Model, after: &Model, proposal: &Proposal) {
-    assert!(after.forgotten_until >= before.forgotten_until, "the eviction time never decreases");
+    assert!(after.evicted_until >= before.evicted_until, "the eviction time never decreases");
     match proposal.request_id {
         None => assert_eq!(before.replies, after.replies),
         Some(id) => {
             assert!(!before.replies.contains_key(&id), "an accepted command had not run before");
-            assert!(before.forgotten_until.is_none_or(|until| id.time() > until), "{id} may have run before");
+            assert!(before.evicted_until.is_none_or(|until| id.time() > until), "{id} may have run before");
             assert_eq!(after.replies[&id].outcome.revision(), after.revision);
             let evicted: Vec<_> =
                 before.replies.iter().filter(|(id, _)| !after.replies.contains_key(id)).collect();
@@ -417,7 +417,7 @@ fn check_replies(before: &Model, after: &Model, proposal: &Proposal) {
                 "one reply is evicted exactly when the table is full"
             );
             for (id, reply) in evicted {
-                assert!(after.forgotten_until.is_some_and(|until| until >= id.time()));
+                assert!(after.evicted_until.is_some_and(|until| until >= id.time()));
                 let oldest = before.replies.values().map(|r| r.outcome.revision()).min();
                 assert_eq!(Some(reply.outcome.revision()), oldest, "the oldest reply is evicted first");
             }
@@ -530,7 +530,7 @@ fn check_rejection(before: &Model, proposal: &Proposal, rejection: &Rejection, n
             assert_ne!(before.replies[&id].payload_hash, proposal.payload_hash);
         }
         Rejection::RequestIdExpired { made, kept_since, .. } => {
-            assert!(made <= kept_since && before.forgotten_until == Some(*kept_since));
+            assert!(made <= kept_since && before.evicted_until == Some(*kept_since));
             assert!(!before.replies.contains_key(&proposal.request_id.unwrap()));
         }
         Rejection::RequestIdAhead { made, now: reported, .. } => {

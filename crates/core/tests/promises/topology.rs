@@ -1,11 +1,11 @@
 //! Topology edits: atomicity, diffs, partial patches and protection of objects in use.
 
-use crate::strategies::{HUBS, NOW_FIRST, ROUTES, SCOPES, STAMPS, anonymous, histories, small_world};
+use crate::strategies::{HUBS, ROUTES, SCOPES, STAMPS, START_TIME, anonymous, histories, small_world};
 use berth_core::model::Model;
 use berth_core::{
-    Assign, Command, DiffAction, EvidenceSource, Expect, HubPatch, Labels, ObjectKind, ObjectPatch,
-    ObjectRef, Origin, Outcome, PlaceState, Precondition, Rejection, Remove, RoutePatch, StampPatch,
-    TopologyEdit,
+    Assign, Command, DiffAction, EvidenceSource, HubPatch, Labels, ObjectKind, ObjectPatch,
+    ObjectPrecondition, ObjectRef, Origin, Outcome, PlaceState, Precondition, Rejection, Remove, RoutePatch,
+    StampPatch, TopologyEdit,
 };
 use proptest::prelude::*;
 
@@ -16,27 +16,27 @@ fn new_model() -> Model {
 }
 
 fn edit(model: &mut Model, edit: TopologyEdit) -> Result<Outcome, Rejection> {
-    model.propose(&anonymous(Command::Topology(edit)), NOW_FIRST)
+    model.propose(&anonymous(Command::Topology(edit)), START_TIME)
 }
 
 fn patches(patches: impl IntoIterator<Item = ObjectPatch>) -> TopologyEdit {
-    let patches = patches.into_iter().map(|patch| (Expect::Any, patch)).collect();
+    let patches = patches.into_iter().map(|patch| (ObjectPrecondition::Any, patch)).collect();
     TopologyEdit { patches, deletes: Vec::new(), prune: false }
 }
 
 fn deletes(objects: impl IntoIterator<Item = ObjectRef>) -> TopologyEdit {
-    let deletes = objects.into_iter().map(|object| (Expect::Any, object)).collect();
+    let deletes = objects.into_iter().map(|object| (ObjectPrecondition::Any, object)).collect();
     TopologyEdit { patches: Vec::new(), deletes, prune: false }
 }
 
 fn hub(name: &str, change: impl FnOnce(&mut HubPatch)) -> ObjectPatch {
-    let mut patch = HubPatch::of(name.parse().unwrap());
+    let mut patch = HubPatch::new(name.parse().unwrap());
     change(&mut patch);
     ObjectPatch::Hub(patch)
 }
 
 fn stamp(name: &str, change: impl FnOnce(&mut StampPatch)) -> ObjectPatch {
-    let mut patch = StampPatch::of(name.parse().unwrap());
+    let mut patch = StampPatch::new(name.parse().unwrap());
     change(&mut patch);
     ObjectPatch::Stamp(patch)
 }
@@ -54,7 +54,7 @@ fn assign(model: &mut Model, device: &str, hub: &str) -> Result<Outcome, Rejecti
         origin: Origin::Placed,
         evidence: EvidenceSource::Operator,
     };
-    model.propose(&anonymous(Command::Assign(assign)), NOW_FIRST)
+    model.propose(&anonymous(Command::Assign(assign)), START_TIME)
 }
 
 fn diff(outcome: Result<Outcome, Rejection>) -> Vec<(ObjectKind, String, DiffAction)> {
@@ -181,7 +181,7 @@ fn edit_is_atomic() {
 fn wrong_etag_is_rejected() {
     let mut model = new_model();
     let stale = TopologyEdit {
-        patches: vec![(Expect::At(berth_core::Revision(7)), hub(HUBS[0], |h| h.units = Some(2)))],
+        patches: vec![(ObjectPrecondition::At(berth_core::Revision(7)), hub(HUBS[0], |h| h.units = Some(2)))],
         ..TopologyEdit::default()
     };
     assert!(matches!(edit(&mut model, stale), Err(Rejection::EtagMismatch { .. })));
@@ -194,7 +194,9 @@ fn lowering_capacity_below_use_is_accepted_and_reported() {
         assign(&mut model, device, HUBS[3]).unwrap();
     }
     let lower = patches([hub(HUBS[3], |h| h.capacity_hard = Some(Some(2)))]);
-    let Ok(Outcome::TopologyEdited { over, .. }) = edit(&mut model, lower) else { panic!("refused") };
+    let Ok(Outcome::TopologyEdited { over_capacity: over, .. }) = edit(&mut model, lower) else {
+        panic!("refused")
+    };
     assert_eq!((over[0].used, over[0].limit), (3, 2));
     let Err(Rejection::Full { asked: 1, used: 3, hard: 2, .. }) = assign(&mut model, "d4", HUBS[3]) else {
         panic!("expected the hub to be full")
@@ -202,7 +204,7 @@ fn lowering_capacity_below_use_is_accepted_and_reported() {
     // Existing devices can still be updated and removed.
     assign(&mut model, "d1", HUBS[3]).unwrap();
     let remove = Command::Remove(Remove { device: "d1".parse().unwrap(), precondition: Precondition::None });
-    model.propose(&anonymous(remove), NOW_FIRST).unwrap();
+    model.propose(&anonymous(remove), START_TIME).unwrap();
 }
 
 #[test]
@@ -223,7 +225,7 @@ fn edit_naming_object_twice_is_rejected() {
     let twice = patches([hub(HUBS[0], |h| h.units = Some(1)), hub(HUBS[0], |h| h.units = Some(2))]);
     assert!(matches!(edit(&mut model, twice), Err(Rejection::Invalid { .. })));
     let mut both = patches([hub(HUBS[3], |h| h.units = Some(1))]);
-    both.deletes.push((Expect::Any, ObjectRef::Hub(HUBS[3].parse().unwrap())));
+    both.deletes.push((ObjectPrecondition::Any, ObjectRef::Hub(HUBS[3].parse().unwrap())));
     assert!(matches!(edit(&mut model, both), Err(Rejection::Invalid { .. })));
     assert_eq!(model, before);
 }
@@ -236,7 +238,7 @@ proptest! {
             checked.step(proposal, *now);
         }
         let request = TopologyEdit { deletes: Vec::new(), prune: false, ..request };
-        let any = |(_, patch): &(Expect, ObjectPatch)| (Expect::Any, patch.clone());
+        let any = |(_, patch): &(ObjectPrecondition, ObjectPatch)| (ObjectPrecondition::Any, patch.clone());
         let again = TopologyEdit { patches: request.patches.iter().map(any).collect(), ..request.clone() };
         if edit(&mut checked.model, request).is_ok() {
             let before = checked.model.topology.clone();

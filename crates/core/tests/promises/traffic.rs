@@ -5,19 +5,19 @@
 use std::collections::BTreeMap;
 
 use berth_core::migration::{
-    EndpointKind, EndpointSetting, Migration, MigrationSpec, Mode, Next, Phase, Population, Ramp,
-    TRAFFIC_STEPS_MAX, TTL_SECONDS_MAX, Target, TrafficBefore, TrafficDue, TrafficEvent, TrafficMove,
-    TrafficNote, TrafficProfile, TrafficStage, TrafficStep, WaveSize, next,
+    EndpointKind, EndpointSetting, Migration, MigrationSpec, Mode, NextStep, Phase, Population, Ramp,
+    TRAFFIC_STEPS_MAX, TTL_SECONDS_MAX, Target, TrafficAction, TrafficBaseline, TrafficDue, TrafficEvent,
+    TrafficProfile, TrafficStage, TrafficStep, TrafficUpdate, WaveSize, next_step,
 };
 use berth_core::plan::Planner;
 use berth_core::{
-    ArmName, ChunkNo, Command, DeviceId, HubName, MigrationNo, MigrationStep, Rejection, StageChunk,
-    Timestamp, Verb, WaveNo,
+    ArmName, ChunkNo, Command, DeviceId, HubName, MigrationAction, MigrationNo, MigrationStep, Rejection,
+    StageChunk, Timestamp, WaveNo,
 };
 use proptest::prelude::*;
 
-use crate::intentions::inhabitants;
-use crate::strategies::{HUBS, NOW_FIRST, anonymous, small_world};
+use crate::intentions::initial_devices;
+use crate::strategies::{HUBS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult};
 
 const TTL_SECONDS: u32 = 60;
@@ -114,7 +114,7 @@ impl Simulation {
         let endpoints: Vec<_> = (0..3).map(setting).collect();
         let mut sim = Self {
             checked: CheckedModel::new(1_000),
-            now: NOW_FIRST,
+            now: START_TIME,
             initial: endpoints.clone(),
             endpoints,
             writes: BTreeMap::new(),
@@ -122,7 +122,7 @@ impl Simulation {
             crashes: 0,
             has_external_change: false,
         };
-        for command in [Command::Topology(small_world()), inhabitants()] {
+        for command in [Command::Topology(small_world()), initial_devices()] {
             sim.propose(command).unwrap();
         }
         let spec = MigrationSpec { mode, ..spec(traffic) };
@@ -130,8 +130,11 @@ impl Simulation {
         let member = |id: &str, wave| (id.parse::<DeviceId>().unwrap(), WaveNo(wave));
         let members = vec![member("d0", 0), member("d3", 1)];
         let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(2), members };
-        for verb in [Verb::Stage(chunk), Verb::Seal, Verb::Start { accepts_no_lever: mode == Mode::Handover }]
-        {
+        for verb in [
+            MigrationAction::Stage(chunk),
+            MigrationAction::Seal,
+            MigrationAction::Start { accepts_no_lever: mode == Mode::Handover },
+        ] {
             sim.act(verb).unwrap();
         }
         sim
@@ -151,12 +154,12 @@ impl Simulation {
     }
 
     /// Proposes an action. If it is accepted, checks that it was not premature.
-    fn act(&mut self, verb: Verb) -> Result<(), Rejection> {
+    fn act(&mut self, verb: MigrationAction) -> Result<(), Rejection> {
         let before = self.migration().clone();
         let result = self.propose(Command::Migration(MigrationStep {
             migration: MIGRATION,
             expected: None,
-            verb: verb.clone(),
+            action: verb.clone(),
         }));
         result?;
         let ttl_elapsed = |stage: TrafficStage| {
@@ -166,23 +169,23 @@ impl Simulation {
             })
         };
         match &verb {
-            Verb::Settle | Verb::Complete { .. }
+            MigrationAction::Settle | MigrationAction::Complete { .. }
                 if before.head.phase == Phase::Moving && before.spec.mode == Mode::CutOver =>
             {
                 assert!(before.traffic().all(|(.., state)| state.stage == TrafficStage::Done));
                 assert!(ttl_elapsed(TrafficStage::Done), "the DNS TTL has not elapsed");
             }
-            Verb::Finish if before.head.phase == Phase::RollingBack => {
+            MigrationAction::Finish if before.head.phase == Phase::RollingBack => {
                 use TrafficStage::{LeftAlone, Returned, Waiting};
                 let is_over = |stage| matches!(stage, Waiting | Returned | LeftAlone);
                 assert!(before.traffic().all(|(.., state)| is_over(state.stage)));
                 assert!(ttl_elapsed(Returned), "the DNS TTL has not elapsed since the restore");
             }
-            Verb::Traffic(TrafficNote { step, event: TrafficEvent::Intended(_) }) => {
+            MigrationAction::Traffic(TrafficUpdate { step, event: TrafficEvent::Intended(_) }) => {
                 self.check_order(&before, false);
                 *self.intents.entry((*step, false)).or_default() += 1;
             }
-            Verb::Traffic(TrafficNote { step, event: TrafficEvent::Returning }) => {
+            MigrationAction::Traffic(TrafficUpdate { step, event: TrafficEvent::Returning }) => {
                 self.check_order(&before, true);
                 *self.intents.entry((*step, true)).or_default() += 1;
             }
@@ -225,19 +228,23 @@ impl Simulation {
     fn run_step(&mut self, crashes: bool) {
         let migration = self.migration().clone();
         let (at, is_rollback) = match migration.traffic_due(self.now) {
-            Some(TrafficDue::Turn(at)) => (at, false),
-            Some(TrafficDue::Return(at)) => (at, true),
+            Some(TrafficDue::Apply(at)) => (at, false),
+            Some(TrafficDue::Restore(at)) => (at, true),
             _ => return,
         };
         let (_, step, state) = migration.traffic().nth(at.into()).unwrap();
         let current = &mut self.endpoints[usize::from(at)];
-        let next = if is_rollback { step.returning(&state, current) } else { step.turning(&state, current) };
+        let next = if is_rollback {
+            step.restore_action(&state, current)
+        } else {
+            step.apply_action(&state, current)
+        };
         let event = match next {
-            TrafficMove::Keep => {
-                TrafficEvent::Intended(TrafficBefore { setting: *current, ttl_seconds: TTL_SECONDS })
+            TrafficAction::RecordBaseline => {
+                TrafficEvent::Intended(TrafficBaseline { setting: *current, ttl_seconds: TTL_SECONDS })
             }
-            TrafficMove::Note(event) => event,
-            TrafficMove::Write(setting) => {
+            TrafficAction::Record(event) => event,
+            TrafficAction::Write(setting) => {
                 let old = *current;
                 current.weight = setting.weight.or(old.weight);
                 current.is_enabled = setting.is_enabled.or(old.is_enabled);
@@ -252,7 +259,7 @@ impl Simulation {
                 if is_rollback { TrafficEvent::Returned } else { TrafficEvent::Done }
             }
         };
-        self.act(Verb::Traffic(TrafficNote { step: at, event })).unwrap();
+        self.act(MigrationAction::Traffic(TrafficUpdate { step: at, event })).unwrap();
     }
 
     fn handle(&mut self, event: Event) {
@@ -262,10 +269,10 @@ impl Simulation {
             Event::RunStepAndCrash => self.run_step(true),
             Event::Fail => {
                 let due = self.migration().traffic_due(self.now);
-                if let Some(TrafficDue::Turn(step) | TrafficDue::Return(step)) = due {
+                if let Some(TrafficDue::Apply(step) | TrafficDue::Restore(step)) = due {
                     let old = self.migration().head.clone();
                     let event = TrafficEvent::Failed("ARM unavailable".to_owned());
-                    self.act(Verb::Traffic(TrafficNote { step, event })).unwrap();
+                    self.act(MigrationAction::Traffic(TrafficUpdate { step, event })).unwrap();
                     let new = &self.migration().head;
                     let paused = if old.phase == Phase::Moving { Phase::Paused } else { old.phase };
                     assert_eq!(new.phase, paused, "a failure pauses only a moving migration");
@@ -278,16 +285,16 @@ impl Simulation {
                 }
             }
             Event::Drive => {
-                if let Next::Do(verb) = next(self.migration(), self.now) {
+                if let NextStep::Propose(verb) = next_step(self.migration(), self.now) {
                     self.act(verb).unwrap();
                 } else if self.migration().head.released < 2 {
-                    let _ = self.act(Verb::Release(WaveNo(1)));
+                    let _ = self.act(MigrationAction::Release(WaveNo(1)));
                 }
             }
-            Event::Resume => drop(self.act(Verb::Resume)),
-            Event::Pause => drop(self.act(Verb::Pause)),
-            Event::Complete => drop(self.act(Verb::Complete { stragglers_max: u64::MAX })),
-            Event::RollBack => drop(self.act(Verb::RollBack { at_once: false })),
+            Event::Resume => drop(self.act(MigrationAction::Resume)),
+            Event::Pause => drop(self.act(MigrationAction::Pause)),
+            Event::Complete => drop(self.act(MigrationAction::Complete { stragglers_max: u64::MAX })),
+            Event::RollBack => drop(self.act(MigrationAction::RollBack { at_once: false })),
             Event::ExternalChange(at, weight) => {
                 self.endpoints[at].weight = Some(weight);
                 self.has_external_change = true;
@@ -347,7 +354,7 @@ proptest! {
         match migration.head.phase {
             Phase::Completed => {
                 for ((at, step, _), current) in migration.traffic().zip(&sim.endpoints) {
-                    prop_assert!(step.change.holds_in(current), "step {at} is {current}");
+                    prop_assert!(step.change.is_satisfied_by(current), "step {at} is {current}");
                 }
             }
             _ => {
@@ -367,11 +374,11 @@ proptest! {
         if migration.head.phase == Phase::RolledBack {
             for ((_, step, state), current) in migration.traffic().zip(&sim.endpoints) {
                 let Some(before) = state.before else { continue };
-                let before = before.setting.where_named_by(&step.change);
+                let before = before.setting.masked_by(&step.change);
                 if state.stage == TrafficStage::LeftAlone {
-                    prop_assert!(!state.trouble.is_empty(), "an abandoned step has a reason");
+                    prop_assert!(!state.error.is_empty(), "an abandoned step has a reason");
                 } else if !sim.has_external_change {
-                    prop_assert!(before.holds_in(current));
+                    prop_assert!(before.is_satisfied_by(current));
                 }
             }
         }
@@ -412,14 +419,14 @@ fn pending_step_blocks_completion_with_reason() {
     let mut sim = Simulation::start(vec![traffic_step("blue", Some(500), None)]);
     sim.run_step(false);
     assert_eq!(sim.intents.len(), 0, "the second wave is not released");
-    sim.act(Verb::Release(WaveNo(1))).unwrap();
-    let complete = || Verb::Complete { stragglers_max: u64::MAX };
+    sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
+    let complete = || MigrationAction::Complete { stragglers_max: u64::MAX };
     let message = sim.act(complete()).unwrap_err().to_string();
     assert!(message.contains("endpoint `blue` of profile `fleet` is not switched yet"), "{message}");
     sim.run_step(false);
     sim.run_step(false);
     assert_eq!(sim.endpoints[0].weight, Some(500));
-    for verb in [complete(), Verb::Settle] {
+    for verb in [complete(), MigrationAction::Settle] {
         let message = sim.act(verb).unwrap_err().to_string();
         assert!(message.contains("for 60 s more"), "{message}");
     }
@@ -430,41 +437,45 @@ fn pending_step_blocks_completion_with_reason() {
 #[test]
 fn handover_switches_endpoints_on_completion() {
     let mut sim = Simulation::start_with_mode(Mode::Handover, steps());
-    sim.act(Verb::Release(WaveNo(1))).unwrap();
+    sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
     sim.run_step(false);
     assert!(sim.intents.is_empty(), "a rollback is still possible");
-    let complete = || Verb::Complete { stragglers_max: u64::MAX };
+    let complete = || MigrationAction::Complete { stragglers_max: u64::MAX };
     sim.act(complete()).unwrap();
     (0..4).for_each(|_| sim.run_step(false));
     assert_eq!((sim.endpoints[0].weight, sim.endpoints[1].weight), (Some(500), Some(7)));
     assert!(sim.act(complete()).is_err(), "no step has failed");
     let event = TrafficEvent::Failed("ARM unavailable".to_owned());
-    sim.act(Verb::Traffic(TrafficNote { step: 2, event })).unwrap();
+    sim.act(MigrationAction::Traffic(TrafficUpdate { step: 2, event })).unwrap();
     assert_eq!(sim.migration().head.phase, Phase::Completing, "a completing migration does not pause");
-    while let Next::Do(verb) = next(sim.migration(), sim.now) {
+    while let NextStep::Propose(verb) = next_step(sim.migration(), sim.now) {
         sim.act(verb).unwrap();
     }
-    assert_eq!(next(sim.migration(), sim.now), Next::Traffic(TrafficDue::Turn(2)), "the step is retried");
+    assert_eq!(
+        next_step(sim.migration(), sim.now),
+        NextStep::Traffic(TrafficDue::Apply(2)),
+        "the step is retried"
+    );
     sim.act(complete()).expect("a second `complete` abandons the failed step");
-    assert!(matches!(next(sim.migration(), sim.now), Next::Traffic(TrafficDue::Until(_))));
-    assert!(sim.act(Verb::Finish).is_err(), "the DNS TTL has not elapsed");
+    assert!(matches!(next_step(sim.migration(), sim.now), NextStep::Traffic(TrafficDue::WaitUntil(_))));
+    assert!(sim.act(MigrationAction::Finish).is_err(), "the DNS TTL has not elapsed");
     sim.handle(Event::Elapse(u64::from(TTL_SECONDS)));
-    sim.act(Verb::Finish).unwrap();
+    sim.act(MigrationAction::Finish).unwrap();
     assert_eq!(sim.endpoints[2], sim.initial[2]);
 }
 
 #[test]
 fn failed_restore_does_not_block_other_steps() {
     let mut sim = Simulation::start(steps());
-    sim.act(Verb::Release(WaveNo(1))).unwrap();
+    sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
     while sim.migration().traffic().any(|(.., state)| state.stage != TrafficStage::Done) {
         sim.run_step(false);
     }
-    sim.act(Verb::RollBack { at_once: false }).unwrap();
+    sim.act(MigrationAction::RollBack { at_once: false }).unwrap();
     let mut fail = |step| {
         let event = TrafficEvent::Failed("ARM unavailable".to_owned());
-        sim.act(Verb::Traffic(TrafficNote { step, event })).unwrap();
-        sim.migration().traffic_returning()
+        sim.act(MigrationAction::Traffic(TrafficUpdate { step, event })).unwrap();
+        sim.migration().traffic_to_restore()
     };
     assert_eq!(fail(2), [1]);
     assert_eq!(fail(1), [0]);
@@ -481,7 +492,7 @@ fn open_migrations_cannot_share_route() {
     sim.propose(Command::CreateMigration(Box::new(with_route()))).unwrap();
     let message = sim.propose(Command::CreateMigration(Box::new(with_route()))).unwrap_err().to_string();
     assert!(message.contains("is used by migration 2"), "{message}");
-    let cancel = MigrationStep { migration: MigrationNo(2), expected: None, verb: Verb::Cancel };
+    let cancel = MigrationStep { migration: MigrationNo(2), expected: None, action: MigrationAction::Cancel };
     sim.propose(Command::Migration(cancel)).unwrap();
     sim.propose(Command::CreateMigration(Box::new(with_route()))).unwrap();
 }
@@ -495,12 +506,12 @@ fn plan_includes_recorded_ttl() {
     };
     let is_unknown = |warning: &String| warning.contains("is not known before");
     let before = plan(&sim);
-    assert_eq!((before.traffic[0].ttl_seconds, before.takes_ms), (None, 0));
+    assert_eq!((before.traffic[0].ttl_seconds, before.duration_ms), (None, 0));
     assert!(before.warnings.iter().any(is_unknown), "{:?}", before.warnings);
-    sim.act(Verb::Release(WaveNo(1))).unwrap();
+    sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
     sim.run_step(false);
     let after = plan(&sim);
-    assert_eq!((after.traffic[0].ttl_seconds, after.takes_ms), (Some(TTL_SECONDS), 60_000));
+    assert_eq!((after.traffic[0].ttl_seconds, after.duration_ms), (Some(TTL_SECONDS), 60_000));
     assert!(!after.warnings.iter().any(is_unknown), "{:?}", after.warnings);
 }
 
@@ -508,8 +519,9 @@ fn plan_includes_recorded_ttl() {
 fn invalid_steps_are_rejected_on_creation() {
     let rejection_message = |spec: MigrationSpec| {
         let mut checked = CheckedModel::new(10);
-        checked.step(&anonymous(Command::Topology(small_world())), NOW_FIRST);
-        match checked.step(&anonymous(Command::CreateMigration(Box::new(spec))), Timestamp(NOW_FIRST.0 + 1)) {
+        checked.step(&anonymous(Command::Topology(small_world())), START_TIME);
+        match checked.step(&anonymous(Command::CreateMigration(Box::new(spec))), Timestamp(START_TIME.0 + 1))
+        {
             StepResult::Rejected(rejection) => rejection.to_string(),
             other => panic!("{other:?}"),
         }
@@ -532,10 +544,10 @@ fn invalid_steps_are_rejected_on_creation() {
     }
     let seven: Vec<_> = (0..7).map(|n| named(&format!("{}{n}", "g".repeat(60)))).collect();
     let mut checked = CheckedModel::new(10);
-    checked.step(&anonymous(Command::Topology(small_world())), NOW_FIRST);
+    checked.step(&anonymous(Command::Topology(small_world())), START_TIME);
     for (at, is_accepted) in [(1, true), (2, false)] {
         let create = Command::CreateMigration(Box::new(spec(seven.clone())));
-        let step = checked.step(&anonymous(create), Timestamp(NOW_FIRST.0 + at));
+        let step = checked.step(&anonymous(create), Timestamp(START_TIME.0 + at));
         assert_eq!(
             matches!(step, StepResult::Accepted(_)),
             is_accepted,
@@ -547,19 +559,25 @@ fn invalid_steps_are_rejected_on_creation() {
 #[test]
 fn invalid_traffic_events_are_rejected() {
     let mut sim = Simulation::start(vec![traffic_step("blue", Some(500), None)]);
-    sim.act(Verb::Release(WaveNo(1))).unwrap();
+    sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
     let intend = |setting, ttl_seconds| {
-        let event = TrafficEvent::Intended(TrafficBefore { setting, ttl_seconds });
-        Verb::Traffic(TrafficNote { step: 0, event })
+        let event = TrafficEvent::Intended(TrafficBaseline { setting, ttl_seconds });
+        MigrationAction::Traffic(TrafficUpdate { step: 0, event })
     };
     let (empty, complete) =
         (EndpointSetting::default(), EndpointSetting { weight: Some(5), is_enabled: None });
     for (verb, problem) in [
         (intend(empty, 60), "weight or status is unknown"),
         (intend(complete, TTL_SECONDS_MAX + 1), "time to live"),
-        (Verb::Traffic(TrafficNote { step: 9, event: TrafficEvent::Done }), "there is no step 9"),
-        (Verb::Traffic(TrafficNote { step: 0, event: TrafficEvent::Done }), "is not valid in"),
-        (Verb::Traffic(TrafficNote { step: 0, event: TrafficEvent::Failed("x".repeat(193)) }), "192 bytes"),
+        (
+            MigrationAction::Traffic(TrafficUpdate { step: 9, event: TrafficEvent::Done }),
+            "there is no step 9",
+        ),
+        (MigrationAction::Traffic(TrafficUpdate { step: 0, event: TrafficEvent::Done }), "is not valid in"),
+        (
+            MigrationAction::Traffic(TrafficUpdate { step: 0, event: TrafficEvent::Failed("x".repeat(193)) }),
+            "192 bytes",
+        ),
     ] {
         let message = sim.act(verb).unwrap_err().to_string();
         assert!(message.contains(problem), "{message}");

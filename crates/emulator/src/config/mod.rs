@@ -201,7 +201,7 @@ pub struct DpsConfig {
     pub retry_after_s: u64,
     /// Default `neither`.
     #[serde(default)]
-    pub moving: Moving,
+    pub moving: MoveMode,
     /// Time for which the old hub keeps a moved device, if `moving` is `both`. Default 0.
     #[serde(default)]
     pub overlap_ms: u64,
@@ -237,8 +237,7 @@ pub enum Allocation {
 /// Determines which hub holds a device's identity during reprovisioning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "snake_case")]
-// RENAME Moving=MoveMode
-pub enum Moving {
+pub enum MoveMode {
     /// DPS deletes the old identity when the move starts and creates the new one when it ends.
     #[default]
     Neither,

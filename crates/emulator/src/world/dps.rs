@@ -20,7 +20,7 @@ use super::registration::Registration;
 use super::stale::StaleValues;
 use crate::auth::Policies;
 use crate::clock::{Randomness, Time};
-use crate::config::{Allocation, BulkOverLimit, IdCase, Moving, Switches, WriteToMissing};
+use crate::config::{Allocation, BulkOverLimit, IdCase, MoveMode, Switches, WriteToMissing};
 use crate::hosts::same_hub;
 use crate::throttle::Bucket;
 
@@ -46,7 +46,7 @@ pub(crate) struct Dps {
     pub(crate) linked_hosts: Vec<Arc<str>>,
     pub(crate) assigning: Duration,
     pub(crate) retry_after_s: u64,
-    pub(crate) moving: Moving,
+    pub(crate) moving: MoveMode,
     pub(crate) overlap: Duration,
     pub(crate) individual: BTreeMap<DpsKey, Enrollment>,
     pub(crate) groups: BTreeMap<DpsKey, Enrollment>,
@@ -87,7 +87,7 @@ pub(super) struct DpsSettings {
     pub(super) linked: Vec<HubLink>,
     pub(super) assigning: Duration,
     pub(super) retry_after_s: u64,
-    pub(super) moving: Moving,
+    pub(super) moving: MoveMode,
     pub(super) overlap: Duration,
 }
 

@@ -20,7 +20,7 @@ use super::registration::{PendingAssignment, Registration, RegistrationFailure, 
 use super::{ScheduledEvent, World};
 use crate::auth::{DeviceKey, decode_key, derive_key};
 use crate::clock::Time;
-use crate::config::{Allocation, Moving, RegisterWhileAssigning};
+use crate::config::{Allocation, MoveMode, RegisterWhileAssigning};
 use crate::hosts::same_hub;
 use crate::version::is_version_since;
 
@@ -287,7 +287,7 @@ impl World {
         let operation = registration.operation;
         let Some(pending) = registration.pending.as_mut() else { return };
         let source = match (&registration.hub, &pending.target) {
-            (Some(from), Some(target)) if !same_hub(from, target) && moving == Moving::Neither => {
+            (Some(from), Some(target)) if !same_hub(from, target) && moving == MoveMode::Neither => {
                 Some(Arc::clone(from))
             }
             _ => None,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_emulator::{Command, FailedRegistration, Moving, RegisterWhileAssigning};
+use berth_emulator::{Command, FailedRegistration, MoveMode, RegisterWhileAssigning};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -146,9 +146,9 @@ async fn reset_policy_clears_twin_and_never_policy_keeps_hub() {
 #[tokio::test]
 async fn move_mode_determines_which_hub_has_identity() {
     for (moving, during, after) in [
-        (Moving::Neither, [404, 404], [404, 200]),
-        (Moving::Atomic, [200, 404], [404, 200]),
-        (Moving::Both, [200, 404], [200, 200]),
+        (MoveMode::Neither, [404, 404], [404, 200]),
+        (MoveMode::Atomic, [200, 404], [404, 200]),
+        (MoveMode::Both, [200, 404], [200, 200]),
     ] {
         let bed = TestBed::new().await;
         bed.command(Command::Moving { dps: DPS.into(), moving, overlap_ms: 5_000 }).await;

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use berth_emulator::{Clock, Command, Config, Emulator, Running, SeededRandomness, SteppedClock, Time};
+use berth_emulator::{
+    Clock, Command, Config, Emulator, RunningEmulator, SeededRandomness, SteppedClock, Time,
+};
 use bytes::Bytes;
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt, Full};
@@ -92,7 +94,7 @@ impl TestResponse {
 
 /// A running emulator and its clock.
 pub struct TestBed {
-    pub running: Running,
+    pub running: RunningEmulator,
     pub clock: Arc<SteppedClock>,
 }
 

@@ -78,8 +78,7 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    // RENAME of=start
-    pub(crate) async fn of(issuers: &[&Issuer]) -> Self {
+    pub(crate) async fn start(issuers: &[&Issuer]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/keys", listener.local_addr().unwrap());
         let publisher = Self { url, request_count: Arc::default(), response: Arc::default() };

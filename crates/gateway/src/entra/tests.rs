@@ -37,7 +37,7 @@ fn claims_with(name: &str, value: Value) -> Value {
 #[tokio::test]
 async fn valid_token_passes_and_invalid_tokens_get_reasons() {
     let (issuer, impostor) = (Issuer::new("k1"), Issuer::new("k1"));
-    let publisher = Publisher::of(&[&issuer]).await;
+    let publisher = Publisher::start(&[&issuer]).await;
     let entra = new_validator(&publisher).await;
     let token = issuer.token(&claims(APP));
     assert!(validate(&entra, &token).await.unwrap().matches(&Caller::Application(APP.to_owned())));
@@ -90,7 +90,7 @@ async fn valid_token_passes_and_invalid_tokens_get_reasons() {
 #[tokio::test]
 async fn key_rotation_is_picked_up_with_rate_limit() {
     let (first, next) = (Issuer::new("k1"), Issuer::new("k2"));
-    let publisher = Publisher::of(&[&first]).await;
+    let publisher = Publisher::start(&[&first]).await;
     let entra = new_validator(&publisher).await;
     // Concurrent callers share the first fetch.
     let token = first.token(&claims(APP));
@@ -119,7 +119,7 @@ async fn key_rotation_is_picked_up_with_rate_limit() {
 #[tokio::test]
 async fn failed_refresh_keeps_cached_keys() {
     let (issuer, next) = (Issuer::new("k1"), Issuer::new("k2"));
-    let publisher = Publisher::of(&[&issuer]).await;
+    let publisher = Publisher::start(&[&issuer]).await;
     publisher.respond_with(503, String::new());
     let entra = new_validator(&publisher).await;
     let token = issuer.token(&claims(APP));
@@ -163,7 +163,7 @@ async fn keys_load_from_file() {
 #[tokio::test]
 async fn token_caller_gets_permissions_of_matching_policies() {
     let issuer = Issuer::new("k1");
-    let publisher = Publisher::of(&[&issuer]).await;
+    let publisher = Publisher::start(&[&issuer]).await;
     let policy = |name: &str, permissions: &[Permission], callers: &[Caller]| PolicyConfig {
         name: name.to_owned(),
         permissions: permissions.to_vec(),

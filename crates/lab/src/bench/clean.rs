@@ -3,7 +3,7 @@
 use berth_client::{Error, v1};
 use berth_commands::device::Selection;
 use berth_commands::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
-use berth_commands::options::Common;
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::{Format, Screen};
 use clap::Args;
 use serde_json::json;
@@ -23,10 +23,10 @@ pub(super) struct CleanArgs {
     dry_run: bool,
 }
 
-pub(super) async fn run(common: &Common, args: &CleanArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) async fn run(common: &GlobalArgs, args: &CleanArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     let (mut devices, mut hubs, mut code) = (0, 0, EXIT_DONE);
-    let remarks = screen.remarks();
+    let remarks = screen.stderr();
     let mut check = |result: Result<(), Error>| match result {
         Err(error) if !error.is_not_found() => {
             remarks.line(&format!("berth: {error}"));
@@ -56,8 +56,9 @@ pub(super) async fn run(common: &Common, args: &CleanArgs, screen: &mut Screen) 
         }
     }
     if args.dry_run {
-        screen
-            .say(&format!("{devices} benchmark devices would be removed, then the empty benchmark hubs."))?;
+        screen.print_text(&format!(
+            "{devices} benchmark devices would be removed, then the empty benchmark hubs."
+        ))?;
     } else {
         let request = v1::DeleteStampRequest {
             name: STAMP.to_owned(),
@@ -65,10 +66,10 @@ pub(super) async fn run(common: &Common, args: &CleanArgs, screen: &mut Screen) 
             ..Default::default()
         };
         check(client.delete_stamp(request).await.map(drop));
-        screen.say(&format!("Removed {devices} benchmark devices and {hubs} hubs."))?;
+        screen.print_text(&format!("Removed {devices} benchmark devices and {hubs} hubs."))?;
     }
     if screen.format != Format::Table {
-        screen.one(&json!({ "devices": devices, "hubs": hubs, "dry_run": args.dry_run }))?;
+        screen.print_object(&json!({ "devices": devices, "hubs": hubs, "dry_run": args.dry_run }))?;
     }
     Ok(code)
 }

@@ -82,7 +82,7 @@ pub async fn serve(args: EchoArgs, screen: &mut Screen) -> Result<u8, Failure> {
         .map_err(|error| Failure::refused(format!("cannot decode the recorded response: {error}")))?;
     let listener = TcpListener::bind("127.0.0.1:0").await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
-    writeln!(screen.raw(), "{address}")?;
+    writeln!(screen.stdout(), "{address}")?;
     screen.flush()?;
     let (exit_sender, parent_exited) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || {

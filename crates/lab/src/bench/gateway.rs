@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use berth_azure::id::{DeviceId, HostName};
 use berth_azure::{CONNECTIONS_PER_HOST, Endpoints, hub};
 use berth_commands::failure::{EXIT_DONE, EXIT_MISSED, Failure};
-use berth_commands::options::Common;
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_emulator::Command as EmulatorCommand;
 use berth_server::metrics::cpu_seconds;
@@ -62,7 +62,11 @@ impl Drop for GatewayProcess {
     }
 }
 
-pub(super) async fn run(common: &Common, args: &GatewayBench, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) async fn run(
+    common: &GlobalArgs,
+    args: &GatewayBench,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     let work = async |dir: &Path, azure: &EmulatedAzure, nodes: &LocalCluster| {
         measure(common, args, dir, azure, nodes, screen).await
     };
@@ -70,7 +74,7 @@ pub(super) async fn run(common: &Common, args: &GatewayBench, screen: &mut Scree
 }
 
 async fn measure(
-    common: &Common,
+    common: &GlobalArgs,
     args: &GatewayBench,
     dir: &Path,
     azure: &EmulatedAzure,
@@ -129,7 +133,7 @@ async fn measure(
     let rounds: Vec<Round> = rounds.chain(overload.rounds).collect();
     let code = super::print_report(&report, &rounds, screen)?;
     for missed in &overload.missed {
-        screen.complain(missed);
+        screen.print_diagnostic(missed);
     }
     let is_missed = args.check && !overload.missed.is_empty();
     Ok(if code == EXIT_DONE && is_missed { EXIT_MISSED } else { code })

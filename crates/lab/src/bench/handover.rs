@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
 use berth_commands::failure::{EXIT_DONE, EXIT_MISSED, EXIT_REFUSED, Failure};
-use berth_commands::import::{Acks, ImportArgs, perform};
-use berth_commands::options::Common;
+use berth_commands::import::{AckIntervals, ImportArgs, import_file};
+use berth_commands::options::GlobalArgs;
 use berth_commands::parse;
-use berth_commands::progress::{rate, whole};
+use berth_commands::progress::{rate, round_rate};
 use berth_commands::screen::Screen;
 use clap::Args;
 use serde_json::json;
@@ -65,7 +65,11 @@ pub(super) struct HandoverBench {
     check: bool,
 }
 
-pub(super) async fn run(common: &Common, args: &HandoverBench, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) async fn run(
+    common: &GlobalArgs,
+    args: &HandoverBench,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     // Spread the first registrations over 1.5 times the minimum that the quota allows.
     let spread_seconds = f64::from(args.devices) * 90.0 / (REGISTRATIONS_PER_MINUTE * f64::from(args.factor));
     let fleet = FleetConfig {
@@ -81,7 +85,7 @@ pub(super) async fn run(common: &Common, args: &HandoverBench, screen: &mut Scre
 }
 
 async fn measure(
-    common: &Common,
+    common: &GlobalArgs,
     args: &HandoverBench,
     dir: &Path,
     azure: &EmulatedAzure,
@@ -132,16 +136,16 @@ async fn measure(
     let allowed = OPERATIONS_PER_MINUTE * f64::from(args.factor) / 60.0;
     let share = usage.per_second() / allowed;
     let plan_ratio = elapsed.as_secs_f64() / planned.as_secs_f64();
-    screen.one(&json!({
+    screen.print_object(&json!({
         "bench": "handover",
         "devices": devices,
         "quota_factor": args.factor,
         "seconds": round_to_thousandths(elapsed.as_secs_f64()),
         "planned_seconds": round_to_thousandths(planned.as_secs_f64()),
         "seconds_of_planned": round_to_thousandths(plan_ratio),
-        "devices_per_second": whole(rate(devices, elapsed.as_secs_f64())),
-        "dps_operations_per_second": whole(usage.per_second()),
-        "dps_operations_per_second_allowed": whole(allowed),
+        "devices_per_second": round_rate(rate(devices, elapsed.as_secs_f64())),
+        "dps_operations_per_second": round_rate(usage.per_second()),
+        "dps_operations_per_second_allowed": round_rate(allowed),
         "share_of_budget": round_to_thousandths(share),
         "most_without_hub": max_disconnected,
         "enrollments_written": written,
@@ -170,7 +174,7 @@ async fn measure(
         ));
     }
     for missed in &missed {
-        screen.complain(missed);
+        screen.print_diagnostic(missed);
     }
     // Speed depends on the machine, so it fails only with --check. Incorrect counts always fail.
     Ok(match missed.is_empty() {
@@ -182,7 +186,7 @@ async fn measure(
 
 /// Creates the hubs and the scope, and imports the fleet.
 async fn prepare(
-    common: &Common,
+    common: &GlobalArgs,
     args: &HandoverBench,
     dir: &Path,
     azure: &EmulatedAzure,
@@ -210,8 +214,8 @@ async fn prepare(
     cluster.create_scope(v1::CreateScopeRequest { reason: reason(), scope, ..Default::default() }).await?;
     let file = dir.join("fleet.csv");
     write_fleet_file(&file, args.devices)?;
-    let common = Common { endpoints: nodes.addresses(), ..common.clone() };
-    perform(&common, &ImportArgs::of_csv(file), &Acks::default(), screen).await.map(drop)
+    let common = GlobalArgs { endpoints: nodes.addresses(), ..common.clone() };
+    import_file(&common, &ImportArgs::from_csv(file), &AckIntervals::default(), screen).await.map(drop)
 }
 
 fn spec() -> v1::MigrationSpec {

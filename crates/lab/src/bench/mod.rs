@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use berth_client::{Client, v1};
 use berth_commands::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
-use berth_commands::options::Common;
+use berth_commands::options::GlobalArgs;
 use berth_commands::parse;
 use berth_commands::screen::Screen;
 use clap::{Args, Subcommand};
@@ -141,10 +141,10 @@ struct ImportBench {
     devices: u64,
 }
 
-pub async fn run(common: &Common, args: BenchArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: BenchArgs, screen: &mut Screen) -> Result<u8, Failure> {
     use BenchCommand::{Assign, Batch, Import, Lookup, Resolve};
     if matches!(args.command, Lookup(_) | Batch(_) | Resolve(_) | Assign(_) | Import(_)) {
-        screen.remark(
+        screen.print_note(
             "This benchmark adds hubs and devices to the cluster. Remove them with `berth bench clean`.",
         );
     }
@@ -169,7 +169,7 @@ fn round_to_thousandths(value: f64) -> f64 {
 
 /// Measures lookups, singly or in batches.
 async fn lookup(
-    common: &Common,
+    common: &GlobalArgs,
     args: &LookupBench,
     batch: Option<usize>,
     screen: &mut Screen,
@@ -231,7 +231,7 @@ async fn lookup(
 }
 
 /// Measures assignments against the leader.
-async fn assign(common: &Common, args: &AssignBench, screen: &mut Screen) -> Result<u8, Failure> {
+async fn assign(common: &GlobalArgs, args: &AssignBench, screen: &mut Screen) -> Result<u8, Failure> {
     let callers = args.callers.unwrap_or(if args.batch > 1 { 8 } else { 256 });
     validate_load(args.connections, callers, args.devices, args.batch)?;
     let client = common.client()?;
@@ -281,7 +281,7 @@ async fn checkpoint_index(client: &Client, endpoint: &str) -> Result<u64, Failur
 }
 
 /// Measures a whole import, reading and parsing included.
-async fn import(common: &Common, args: &ImportBench, screen: &mut Screen) -> Result<u8, Failure> {
+async fn import(common: &GlobalArgs, args: &ImportBench, screen: &mut Screen) -> Result<u8, Failure> {
     validate_load(1, 1, args.devices, 1)?;
     let client = common.client()?;
     prepare::topology(&client).await?;
@@ -295,7 +295,7 @@ fn print_report(report: &BenchReport, rounds: &[Round], screen: &mut Screen) -> 
     report.print(screen)?;
     let errors: u64 = rounds.iter().map(|round| round.errors).sum();
     if let Some(error) = rounds.iter().find_map(|round| round.first_error.as_deref()) {
-        screen.complain(&format!("{errors} calls failed; first error: {error}"));
+        screen.print_diagnostic(&format!("{errors} calls failed; first error: {error}"));
         return Ok(EXIT_REFUSED);
     }
     Ok(EXIT_DONE)

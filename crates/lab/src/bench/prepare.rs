@@ -60,7 +60,7 @@ pub(super) async fn devices(client: &Client, devices: u64, screen: &mut Screen) 
             };
             client.batch_assign(request).await?;
         }
-        progress.at(first, screen);
+        progress.update(first, screen);
     }
     progress.finish();
     Ok(())

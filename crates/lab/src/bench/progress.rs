@@ -1,6 +1,6 @@
 //! Shows the total, rate and remaining time of a benchmark phase.
 
-use berth_commands::progress::{rate, whole};
+use berth_commands::progress::{rate, round_rate};
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 
 use super::load::Round;
@@ -24,14 +24,14 @@ impl PhaseProgress {
         if per_second < 1.0 {
             self.draw(done, &format!("{:.1}/min", per_second * 60.0));
         } else {
-            self.draw(done, &format!("{}/s", HumanCount(whole(per_second))));
+            self.draw(done, &format!("{}/s", HumanCount(round_rate(per_second))));
         }
     }
 
     /// Sets the completed rounds and shows the call rate of the last one.
     pub(super) fn set_rounds(&self, rounds: &[Round]) {
         let per_second = rounds.last().map_or(0.0, |round| rate(round.calls, round.seconds));
-        self.draw(rounds.len() as u64, &format!("{} calls/s", HumanCount(whole(per_second))));
+        self.draw(rounds.len() as u64, &format!("{} calls/s", HumanCount(round_rate(per_second))));
     }
 
     fn draw(&self, done: u64, rate: &str) {

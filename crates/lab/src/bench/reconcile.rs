@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
 use berth_commands::failure::{EXIT_REFUSED, Failure};
-use berth_commands::import::{Acks, ImportArgs, perform};
-use berth_commands::options::Common;
+use berth_commands::import::{AckIntervals, ImportArgs, import_file};
+use berth_commands::options::GlobalArgs;
 use berth_commands::present;
 use berth_commands::screen::Screen;
 use bytes::Bytes;
@@ -62,7 +62,11 @@ pub(super) struct ReconcileBench {
     in_flight: u16,
 }
 
-pub(super) async fn run(common: &Common, args: &ReconcileBench, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) async fn run(
+    common: &GlobalArgs,
+    args: &ReconcileBench,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     let work = async |dir: &Path, azure: &EmulatedAzure, nodes: &LocalCluster| {
         measure(common, args, dir, azure, nodes, screen).await
     };
@@ -70,7 +74,7 @@ pub(super) async fn run(common: &Common, args: &ReconcileBench, screen: &mut Scr
 }
 
 async fn measure(
-    common: &Common,
+    common: &GlobalArgs,
     args: &ReconcileBench,
     dir: &Path,
     azure: &EmulatedAzure,
@@ -109,7 +113,7 @@ async fn measure(
     }
     drop(progress);
     let (queries, seconds) = (azure.dps_queries() - before, started.elapsed().as_secs_f64());
-    let allowed = berth_commands::progress::whole(BUDGET_PER_SECOND * (seconds + BURST_SECONDS));
+    let allowed = berth_commands::progress::round_rate(BUDGET_PER_SECOND * (seconds + BURST_SECONDS));
     let findings = reports.findings.lock().clone();
     let report = BenchReport::new("reconcile", &with_reports, 1)
         .with_baseline("alone", &baseline)
@@ -126,13 +130,13 @@ async fn measure(
     if failures * FAILED_ONE_IN > u64::from(args.devices)
         && let Some((failure, _)) = failed.max_by_key(|(_, count)| **count)
     {
-        screen.complain(&format!(
+        screen.print_diagnostic(&format!(
             "the results are unreliable because {failures} reports failed; most common: {failure}"
         ));
         return Ok(EXIT_REFUSED);
     }
     if queries > allowed {
-        screen.complain(&format!("DPS received {queries} queries; the budget allows {allowed}"));
+        screen.print_diagnostic(&format!("DPS received {queries} queries; the budget allows {allowed}"));
         return Ok(EXIT_REFUSED);
     }
     Ok(code)
@@ -140,7 +144,7 @@ async fn measure(
 
 /// Creates the field devices in both DPS and the directory.
 pub(super) async fn prepare_field_devices(
-    common: &Common,
+    common: &GlobalArgs,
     devices: u32,
     dir: &Path,
     azure: &EmulatedAzure,
@@ -167,8 +171,8 @@ pub(super) async fn prepare_field_devices(
     cluster.create_scope(v1::CreateScopeRequest { reason: reason(), scope, ..Default::default() }).await?;
     let file = dir.join("field.csv");
     write_field_file(&file, devices)?;
-    let common = Common { endpoints: nodes.addresses(), ..common.clone() };
-    perform(&common, &ImportArgs::of_csv(file), &Acks::default(), screen).await?;
+    let common = GlobalArgs { endpoints: nodes.addresses(), ..common.clone() };
+    import_file(&common, &ImportArgs::from_csv(file), &AckIntervals::default(), screen).await?;
     Ok(())
 }
 

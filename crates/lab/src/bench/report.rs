@@ -2,8 +2,8 @@
 
 use berth_commands::failure::Failure;
 use berth_commands::import;
-use berth_commands::options::Common;
-use berth_commands::progress::{rate, whole};
+use berth_commands::options::GlobalArgs;
+use berth_commands::progress::{rate, round_rate};
 use berth_commands::screen::Screen;
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
@@ -26,17 +26,17 @@ impl BenchReport {
         let mut fields = Map::new();
         let mut put = |key: &str, value: Value| fields.insert(key.to_owned(), value);
         put("bench", name.into());
-        put("per_second", whole(median(&per_round)).into());
+        put("per_second", round_rate(median(&per_round)).into());
         put("p50_us", latency(rounds, 0.5).into());
         put("p99_us", latency(rounds, 0.99).into());
         put("p999_us", latency(rounds, 0.999).into());
         put("max_us", latency(rounds, 1.0).into());
-        put("mean_per_second", whole(rate(calls * devices_per_call, seconds)).into());
-        put("calls_per_second", whole(rate(calls, seconds)).into());
+        put("mean_per_second", round_rate(rate(calls * devices_per_call, seconds)).into());
+        put("calls_per_second", round_rate(rate(calls, seconds)).into());
         put("calls", calls.into());
         put("seconds", json!((seconds * 1_000.0).round() / 1_000.0));
         put("errors", rounds.iter().map(|round| round.errors).sum::<u64>().into());
-        put("rounds", per_round.iter().map(|rate| Value::from(whole(*rate))).collect());
+        put("rounds", per_round.iter().map(|rate| Value::from(round_rate(*rate))).collect());
         Self { fields }
     }
 
@@ -57,25 +57,25 @@ impl BenchReport {
         let baseline_per_second = median(&per_round);
         let per_second = self.fields.get("per_second").and_then(Value::as_f64).unwrap_or(0.0);
         let ratio = if baseline_per_second > 0.0 { per_second / baseline_per_second } else { 0.0 };
-        self.with(&format!("{prefix}_per_second"), whole(baseline_per_second))
+        self.with(&format!("{prefix}_per_second"), round_rate(baseline_per_second))
             .with("ratio", (ratio * 1_000.0).round() / 1_000.0)
             .with(&format!("{prefix}_p50_us"), latency(rounds, 0.5))
             .with(&format!("{prefix}_p99_us"), latency(rounds, 0.99))
             .with(
                 &format!("{prefix}_rounds"),
-                per_round.iter().map(|rate| Value::from(whole(*rate))).collect::<Value>(),
+                per_round.iter().map(|rate| Value::from(round_rate(*rate))).collect::<Value>(),
             )
     }
 
     pub(super) fn print(&self, screen: &mut Screen) -> Result<(), Failure> {
-        screen.one(&Value::Object(self.fields.clone()))?;
+        screen.print_object(&Value::Object(self.fields.clone()))?;
         Ok(())
     }
 }
 
 /// Imports a generated export file and reports the rate and the intervals between acknowledgements.
 pub(super) async fn import(
-    common: &Common,
+    common: &GlobalArgs,
     devices: u64,
     screen: &mut Screen,
 ) -> Result<BenchReport, Failure> {
@@ -83,9 +83,9 @@ pub(super) async fn import(
         .map_err(|e| Failure::refused(format!("cannot create a temporary directory: {e}")))?;
     let file = dir.path().join("devices.txt");
     export_file::write(&file, devices, "import-").map_err(|e| Failure::file("write", &file, &e))?;
-    let acks = import::Acks::default();
-    let args = import::ImportArgs::of_hub_export(file, prepare::hub(0));
-    let summary = import::perform(common, &args, &acks, screen).await?;
+    let acks = import::AckIntervals::default();
+    let args = import::ImportArgs::from_hub_export(file, prepare::hub(0));
+    let summary = import::import_file(common, &args, &acks, screen).await?;
     let mut latencies =
         Histogram::<u64>::new_with_max(60_000_000, 3).map_err(|e| Failure::refused(e.to_string()))?;
     for us in acks.take() {

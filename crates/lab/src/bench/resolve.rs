@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use berth_client::{Resolver, ResolverOptions, Source, linearizable};
 use berth_commands::failure::Failure;
-use berth_commands::options::Common;
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use clap::Args;
 use hdrhistogram::Histogram;
@@ -35,7 +35,11 @@ pub(super) struct ResolveBench {
 }
 
 /// Alternates between the resolver and unbatched lookups, with many callers and with one.
-pub(super) async fn run(common: &Common, args: &ResolveBench, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) async fn run(
+    common: &GlobalArgs,
+    args: &ResolveBench,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     validate_load(CONNECTIONS, args.callers, args.devices, 1)?;
     let client = common.client()?;
     prepare::devices(&client, args.devices, screen).await?;

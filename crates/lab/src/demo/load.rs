@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_commands::failure::Failure;
-use berth_commands::progress::{rate, whole};
+use berth_commands::progress::{rate, round_rate};
 use tokio::task::JoinSet;
 
 use super::export_file::{device_id, is_disabled};
@@ -36,7 +36,7 @@ pub(super) async fn run(devices: u64, nodes: &LocalCluster, steps: &mut Steps<'_
     while let Some(count) = callers.join_next().await {
         total += count.map_err(|e| Failure::refused(format!("a caller task failed: {e}")))??;
     }
-    steps.pass(whole(rate(total, DURATION.as_secs_f64())), "devices/s")
+    steps.pass(round_rate(rate(total, DURATION.as_secs_f64())), "devices/s")
 }
 
 /// Returns the number of devices looked up.

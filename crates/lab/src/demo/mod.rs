@@ -19,8 +19,8 @@ use std::time::Instant;
 
 use berth_client::{Client, v1};
 use berth_commands::failure::{EXIT_DONE, Failure};
-use berth_commands::import::{Acks, ImportArgs, perform};
-use berth_commands::options::Common;
+use berth_commands::import::{AckIntervals, ImportArgs, import_file};
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use clap::Args;
 use indicatif::HumanCount;
@@ -45,19 +45,19 @@ pub struct DemoArgs {
     keep: bool,
 }
 
-pub async fn run(common: &Common, args: DemoArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub async fn run(common: &GlobalArgs, args: DemoArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let mut steps = Steps::new(screen);
     run_on_test_bed(common, &args, &mut steps).await.map_err(|failure| steps.fail(failure))
 }
 
-async fn run_on_test_bed(common: &Common, args: &DemoArgs, steps: &mut Steps<'_>) -> Result<u8, Failure> {
+async fn run_on_test_bed(common: &GlobalArgs, args: &DemoArgs, steps: &mut Steps<'_>) -> Result<u8, Failure> {
     let started = Instant::now();
     steps.print("Directory")?;
     steps.begin("Start three nodes and an Azure emulator");
     let mut dir = testbed::temp_dir()?;
     let azure = EmulatedAzure::start(dir.path(), azure::SMALL_FLEET).await?;
     let mut nodes = LocalCluster::start(dir.path(), &azure.settings()).await?;
-    let common = Common { endpoints: nodes.addresses(), ..common.clone() };
+    let common = GlobalArgs { endpoints: nodes.addresses(), ..common.clone() };
     let result = async {
         run_steps(&common, args, dir.path(), &azure, &mut nodes, steps).await?;
         steps.print(&format!("\nAll checks passed in {:.1} s.", started.elapsed().as_secs_f64()))?;
@@ -74,7 +74,7 @@ async fn run_on_test_bed(common: &Common, args: &DemoArgs, steps: &mut Steps<'_>
 }
 
 async fn run_steps(
-    common: &Common,
+    common: &GlobalArgs,
     args: &DemoArgs,
     dir: &Path,
     azure: &EmulatedAzure,
@@ -112,13 +112,18 @@ async fn run_steps(
     steps.pass(total, "devices")
 }
 
-async fn import(common: &Common, args: &DemoArgs, dir: &Path, steps: &mut Steps<'_>) -> Result<(), Failure> {
+async fn import(
+    common: &GlobalArgs,
+    args: &DemoArgs,
+    dir: &Path,
+    steps: &mut Steps<'_>,
+) -> Result<(), Failure> {
     steps.begin(format!("Import {} devices from an IoT Hub export", HumanCount(args.devices)));
     let file = dir.join("devices.txt");
     export_file::write(&file, args.devices, PREFIX).map_err(|e| Failure::file("write", &file, &e))?;
-    let import =
-        ImportArgs::of_hub_export(file, SOURCE_HUB.to_owned()).with_label_tags(&["region", "ring=site.ring"]);
-    let summary = perform(common, &import, &Acks::default(), steps.screen).await?;
+    let import = ImportArgs::from_hub_export(file, SOURCE_HUB.to_owned())
+        .with_label_tags(&["region", "ring=site.ring"]);
+    let summary = import_file(common, &import, &AckIntervals::default(), steps.screen).await?;
     let created = summary["created"].as_u64().unwrap_or(0);
     check(created == args.devices, || {
         format!("the import created {created} devices; expected {}", args.devices)

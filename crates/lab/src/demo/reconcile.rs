@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
-use berth_commands::import::{Acks, ImportArgs, perform};
-use berth_commands::options::Common;
+use berth_commands::import::{AckIntervals, ImportArgs, import_file};
+use berth_commands::options::GlobalArgs;
 use berth_emulator::Command;
 use indicatif::HumanCount;
 use tokio::task::JoinSet;
@@ -44,7 +44,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// Returns the number of devices added to the directory.
 pub(super) async fn run(
-    common: &Common,
+    common: &GlobalArgs,
     dir: &Path,
     azure: &EmulatedAzure,
     cluster: &Client,
@@ -85,11 +85,12 @@ async fn read_through(azure: &EmulatedAzure, cluster: &Client, steps: &mut Steps
     steps.pass_duration(started.elapsed(), "")
 }
 
-async fn import(common: &Common, dir: &Path, steps: &mut Steps<'_>) -> Result<(), Failure> {
+async fn import(common: &GlobalArgs, dir: &Path, steps: &mut Steps<'_>) -> Result<(), Failure> {
     steps.begin("Import the other DPS devices from a CSV file");
     let file = dir.join("field.csv");
     write_field_file(&file, DEVICES)?;
-    let summary = perform(common, &ImportArgs::of_csv(file), &Acks::default(), steps.screen).await?;
+    let summary =
+        import_file(common, &ImportArgs::from_csv(file), &AckIntervals::default(), steps.screen).await?;
     let created = summary["created"].as_u64().unwrap_or(0);
     check(created == u64::from(DEVICES) - 1, || {
         format!("the import created {created} devices; expected {}", DEVICES - 1)

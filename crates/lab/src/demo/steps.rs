@@ -69,8 +69,8 @@ impl<'a> Steps<'a> {
     /// Prints a line immediately. With JSON output, it goes to stderr.
     pub(super) fn print(&mut self, line: &str) -> Result<(), Failure> {
         match self.screen.format {
-            Format::Table => self.screen.say(line)?,
-            Format::Json | Format::Jsonl => self.screen.remark(line),
+            Format::Table => self.screen.print_text(line)?,
+            Format::Json | Format::Jsonl => self.screen.print_note(line),
         }
         Ok(self.screen.flush()?)
     }
@@ -78,14 +78,15 @@ impl<'a> Steps<'a> {
 
 #[cfg(test)]
 mod tests {
-    use berth_commands::screen::Remarks;
+    use berth_commands::screen::StderrHandle;
 
     use super::*;
 
     #[test]
     fn steps_show_measurement_or_cause() {
         let stdout = tempfile::NamedTempFile::new().unwrap();
-        let mut screen = Screen::new(Format::Table, Box::new(stdout.reopen().unwrap()), Remarks::default());
+        let mut screen =
+            Screen::new(Format::Table, Box::new(stdout.reopen().unwrap()), StderrHandle::default());
         let mut steps = Steps::new(&mut screen);
         steps.begin("Import");
         steps.pass(39_846, "devices/s").unwrap();

@@ -399,8 +399,8 @@ pub(super) async fn run(control: ControlCommand, screen: &mut Screen) -> Result<
     let response: Value = serde_json::from_slice(&body)
         .map_err(|e| Failure::refused(format!("the emulator returned invalid JSON: {e}")))?;
     match response.get("result") {
-        None | Some(Value::Null) => screen.one(&json!({"done": true}))?,
-        Some(result) => screen.one(result)?,
+        None | Some(Value::Null) => screen.print_object(&json!({"done": true}))?,
+        Some(result) => screen.print_object(result)?,
     }
     Ok(EXIT_DONE)
 }

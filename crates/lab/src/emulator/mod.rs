@@ -83,17 +83,17 @@ async fn serve(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let http = running.http_address();
     match screen.format {
         Format::Table => {
-            screen.say(&format!("Azure emulator: https://{}", running.https_address()))?;
+            screen.print_text(&format!("Azure emulator: https://{}", running.https_address()))?;
             if let Some(http) = http {
-                screen.say(&format!("Plain HTTP: http://{http}"))?;
+                screen.print_text(&format!("Plain HTTP: http://{http}"))?;
             }
-            screen.say(&format!("Hosts: {}", hosts.join(", ")))?;
+            screen.print_text(&format!("Hosts: {}", hosts.join(", ")))?;
             if let Some(file) = &ca_file {
-                screen.say(&format!("CA certificate: {}", file.display()))?;
+                screen.print_text(&format!("CA certificate: {}", file.display()))?;
             }
-            screen.say("Press Ctrl-C to stop.")?;
+            screen.print_text("Press Ctrl-C to stop.")?;
         }
-        _ => screen.one(&json!({
+        _ => screen.print_object(&json!({
             "https": running.https_address().to_string(),
             "http": http.map(|http| http.to_string()),
             "hosts": hosts,

@@ -13,7 +13,7 @@ use berth_azure::id::{DeviceId, HostName, RegistrationId};
 use berth_azure::{Client, Credential, Endpoints, IfMatch, KeySource, Missing, System, Transport};
 use berth_client::v1;
 use berth_commands::failure::Failure;
-use berth_emulator::{Behaviour, Command, Config, Emulator, Running, SystemRandomness, WallClock};
+use berth_emulator::{Behaviour, Command, Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
 use berth_server::config::AzureSettings;
 
 pub(crate) const FIELD_SCOPE: &str = "0ne000DEMO1";
@@ -130,7 +130,7 @@ pub(crate) const SMALL_FLEET: FleetConfig =
 
 /// A running emulator and its credential files.
 pub(crate) struct EmulatedAzure {
-    running: Running,
+    running: RunningEmulator,
     factor: u32,
     dir: PathBuf,
     /// Calls the emulator directly, bypassing Berth.

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
 use berth_server::config::{AzureSettings, Config, Settings};
-use berth_server::health::Serving;
-use berth_server::run::{Injected, Node};
+use berth_server::health::Readiness;
+use berth_server::run::{Dependencies, Node};
 use tokio::runtime::Runtime;
 
 use super::TIMEOUT;
@@ -67,7 +67,8 @@ impl LocalCluster {
             if let Some((_, running)) = &node.running {
                 let mut read = running.health().watch_read();
                 let served =
-                    tokio::time::timeout(TIMEOUT, read.wait_for(|serving| *serving == Serving::Yes)).await;
+                    tokio::time::timeout(TIMEOUT, read.wait_for(|serving| *serving == Readiness::Ready))
+                        .await;
                 if !matches!(served, Ok(Ok(_))) {
                     let name = &node.config.node_name;
                     return Err(Failure::refused(format!(
@@ -147,7 +148,7 @@ impl LocalNode {
             .enable_all()
             .build()
             .map_err(|e| refused(e.to_string()))?;
-        let starting = runtime.spawn(Node::start(self.config.clone(), Injected::default()));
+        let starting = runtime.spawn(Node::start(self.config.clone(), Dependencies::default()));
         let started = tokio::time::timeout(TIMEOUT, starting).await;
         let problem = match started {
             Ok(Ok(Ok(node))) => {

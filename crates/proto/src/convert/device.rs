@@ -281,7 +281,7 @@ pub fn mapping_message(
         epoch: mapping.epoch.0,
         revision: mapping.revision.0,
         origin: origin_message(mapping.origin) as i32,
-        evidence: Some(evidence_of(mapping)),
+        evidence: Some(mapping_evidence_message(mapping)),
         labels: labels.map(labels_message).unwrap_or_default(),
         scope: scope.map(|scope| scope.name.to_string()).unwrap_or_default(),
         registration_id: match &mapping.registration {
@@ -293,8 +293,7 @@ pub fn mapping_message(
     }
 }
 
-// RENAME evidence_of=mapping_evidence_message
-pub fn evidence_of(mapping: &Mapping) -> v1::Evidence {
+pub fn mapping_evidence_message(mapping: &Mapping) -> v1::Evidence {
     let seconds = i64::from(mapping.evidence.at.seconds());
     v1::Evidence {
         source: evidence_message(mapping.evidence.source) as i32,

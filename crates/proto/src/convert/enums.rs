@@ -1,7 +1,7 @@
 //! Conversions between core enums and protobuf enums.
 
 use berth_core::migration::{MemberOutcome, MemberPhase, Mode, Phase};
-use berth_core::reconcile::{Absence, DriftClass};
+use berth_core::reconcile::{DriftClass, NoHubReason};
 use berth_core::{EvidenceSource, ObjectKind, Origin, PlaceState, RepairRule, Status, Tier};
 
 use crate::v1;
@@ -17,7 +17,7 @@ macro_rules! enum_conversions {
 
         /// Returns `None` for an unspecified value, and an error for an unknown number.
         pub fn $from(number: i32) -> Result<Option<$core>, String> {
-            match known_kind::<v1::$wire>($type_name, number)? {
+            match parse_enum::<v1::$wire>($type_name, number)? {
                 $(v1::$wire::$message => Ok(Some($core::$variant)),)+
                 #[allow(unreachable_patterns)]
                 _ => Ok(None),
@@ -27,8 +27,7 @@ macro_rules! enum_conversions {
 }
 
 /// Parses a protobuf enum number. `type_name` is used in the error message.
-// RENAME known_kind=parse_enum
-pub fn known_kind<E: TryFrom<i32>>(type_name: &str, number: i32) -> Result<E, String> {
+pub fn parse_enum<E: TryFrom<i32>>(type_name: &str, number: i32) -> Result<E, String> {
     E::try_from(number)
         .map_err(|_| format!("{number} is not a known {type_name}; the caller may be newer than the server"))
 }
@@ -46,7 +45,7 @@ enum_conversions!(tier_message, tier_from, Tier, HubTier, "hub tier":
 enum_conversions!(drift_message, drift_from, DriftClass, DriftClass, "drift class":
     Missing = Missing, WrongHub = WrongHub, Pending = Pending, Duplicate = Duplicate, Disabled = Disabled,
     Orphan = Orphan, HubUnknown = HubUnknown, HubNotLinked = HubNotLinked);
-enum_conversions!(absence_message, absence_from, Absence, NegativeKind, "negative kind":
+enum_conversions!(absence_message, absence_from, NoHubReason, NegativeKind, "negative kind":
     Unknown = Unknown, Unassigned = Unassigned, Enrolling = Enrolling, Disabled = Disabled, Failed = Failed,
     Missing = Missing);
 enum_conversions!(repair_message, repair_from, RepairRule, RepairRule, "repair rule": Adopt = Adopt, Enforce = Enforce);
@@ -124,7 +123,10 @@ mod tests {
         for mode in [Mode::Handover, Mode::CutOver] {
             assert_eq!(mode_from(mode_message(mode) as i32), Ok(Some(mode)));
         }
-        assert_eq!(absence_from(absence_message(Absence::Missing) as i32), Ok(Some(Absence::Missing)));
+        assert_eq!(
+            absence_from(absence_message(NoHubReason::Missing) as i32),
+            Ok(Some(NoHubReason::Missing))
+        );
         assert_eq!(status_from(0), Ok(None));
         assert!(status_from(99).unwrap_err().contains("99"));
     }

@@ -7,13 +7,14 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use berth_core::migration::{
-    AbortRule, Chunk, MIGRATION_NAME_BYTES_MAX, MemberOutcome, MemberPhase, Migration, MigrationSpec,
-    Migrations, Mode, Outcomes, Phase, PhaseChange, Population, READY_PARTS, ROUTES_BYTES_MAX, ROUTES_MAX,
-    Ramp, SHARE_PARTS, Selector, Tally, Target, Triple, WAVES_MAX, Wave, WaveSize, is_without_lever,
+    AbortRule, Chunk, MIGRATION_NAME_BYTES_MAX, MemberOutcome, MemberPhase, MemberTally, Migration,
+    MigrationSpec, Migrations, Mode, OutcomeCounts, PairCounts, Phase, PhaseChange, Population, READY_PARTS,
+    ROUTES_BYTES_MAX, ROUTES_MAX, Ramp, SHARE_PARTS, Selector, Target, WAVES_MAX, Wave, WaveSize,
+    is_without_lever,
 };
 use berth_core::{
-    HubName, HubNo, Labels, Mapping, MigrationNo, MigrationStep, Revision, RouteKey, ScopeName, StampName,
-    StampNo, Timestamp, Topology, Verb,
+    HubName, HubNo, Labels, Mapping, MigrationAction, MigrationNo, MigrationStep, Revision, RouteKey,
+    ScopeName, StampName, StampNo, Timestamp, Topology,
 };
 
 pub use plan::plan_message;
@@ -51,10 +52,14 @@ pub fn migration_no(name: &str) -> Result<MigrationNo, String> {
 }
 
 /// Builds a step for the migration `name`. An `expected_revision` of 0 means no precondition.
-pub fn step_from(name: &str, expected_revision: u64, verb: Verb) -> Result<MigrationStep, ApiError> {
+pub fn step_from(
+    name: &str,
+    expected_revision: u64,
+    verb: MigrationAction,
+) -> Result<MigrationStep, ApiError> {
     let migration = migration_no(name).map_err(|problem| ApiError::invalid("name", problem))?;
     let expected = Some(Revision(expected_revision)).filter(|revision| revision.0 != 0);
-    Ok(MigrationStep { migration, expected, verb })
+    Ok(MigrationStep { migration, expected, action: verb })
 }
 
 pub fn migration_spec_from(
@@ -379,8 +384,8 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
             .map(|((wave, size), index)| wave_message(wave, size, index < head.released, spec.mode))
             .collect(),
         chunks: head.chunks,
-        folded_chunks: head.folded,
-        turned_routes: head.turned.iter().map(route_message).collect(),
+        folded_chunks: head.finalized_chunks,
+        turned_routes: head.switched_routes.iter().map(route_message).collect(),
         returns_at_once: head.returns_at_once,
         leaves_stragglers: head.leaves_stragglers,
         history: migration.history.values().map(phase_change_message).collect(),
@@ -391,35 +396,35 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
     }
 }
 
-fn member_counts(tally: &Tally, mode: Mode) -> v1::MemberCounts {
+fn member_counts(tally: &MemberTally, mode: Mode) -> v1::MemberCounts {
     let [staged, instructed, arrived, settled] = tally.by_phase(mode);
     v1::MemberCounts { staged, instructed, arrived, settled }
 }
 
-fn outcomes_message(outcomes: &Outcomes) -> v1::MemberOutcomes {
+fn outcomes_message(outcomes: &OutcomeCounts) -> v1::MemberOutcomes {
     v1::MemberOutcomes {
-        settled: outcomes.of(MemberOutcome::Settled),
+        settled: outcomes.count(MemberOutcome::Settled),
         stragglers: outcomes.stragglers(),
-        not_told: outcomes.of(MemberOutcome::StragglerUntold),
-        not_come: outcomes.of(MemberOutcome::StragglerAway),
-        not_agreed: outcomes.of(MemberOutcome::Straggler),
-        diverted: outcomes.of(MemberOutcome::Diverted),
-        changed_elsewhere: outcomes.of(MemberOutcome::ChangedElsewhere),
-        removed: outcomes.of(MemberOutcome::Removed),
-        cancelled: outcomes.of(MemberOutcome::Cancelled),
-        rolled_back: outcomes.of(MemberOutcome::RolledBack),
+        not_told: outcomes.count(MemberOutcome::StragglerUntold),
+        not_come: outcomes.count(MemberOutcome::StragglerAway),
+        not_agreed: outcomes.count(MemberOutcome::Straggler),
+        diverted: outcomes.count(MemberOutcome::Diverted),
+        changed_elsewhere: outcomes.count(MemberOutcome::ChangedElsewhere),
+        removed: outcomes.count(MemberOutcome::Removed),
+        cancelled: outcomes.count(MemberOutcome::Cancelled),
+        rolled_back: outcomes.count(MemberOutcome::RolledBack),
     }
 }
 
 fn wave_message(wave: &Wave, size: &WaveSize, released: bool, mode: Mode) -> v1::MigrationWave {
     let state = wave.state;
-    let sum = |count: fn(&Triple) -> u64| wave.triples.values().map(count).fold(0, u64::saturating_add);
-    let let_go_at_target = sum(|triple| triple.folded_at_target);
+    let sum = |count: fn(&PairCounts) -> u64| wave.pairs.values().map(count).fold(0, u64::saturating_add);
+    let let_go_at_target = sum(|triple| triple.finalized_at_target);
     v1::MigrationWave {
         size: Some(wave_size_message(size)),
         released,
         members: Some(member_counts(&wave.tally(), mode)),
-        let_go: sum(|triple| triple.folded_at_source).saturating_add(let_go_at_target),
+        let_go: sum(|triple| triple.finalized_at_source).saturating_add(let_go_at_target),
         let_go_at_target,
         flips: state.flips.into(),
         flip_revision: if state.flips > 0 { state.flipped_revision.0 } else { 0 },
@@ -483,7 +488,7 @@ fn next_steps(migration: &Migration) -> Vec<v1::MigrationVerb> {
         Phase::Settling => vec![Action::Complete, Action::RollBack],
         Phase::RollingBack => vec![Action::Complete],
         // Completing again abandons the endpoints that cannot be updated.
-        Phase::Completing if migration.is_held_by_traffic() => vec![Action::Complete],
+        Phase::Completing if migration.is_blocked_by_traffic() => vec![Action::Complete],
         Phase::Completing | Phase::Cancelling => Vec::new(),
         Phase::Completed | Phase::RolledBack | Phase::Cancelled => vec![Action::Forget],
     }

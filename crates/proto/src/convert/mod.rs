@@ -16,12 +16,13 @@ use berth_core::{LabelError, Labels, RequestId, SoftLimit};
 use uuid::Uuid;
 
 pub use device::{
-    AssignReader, assignment_message, evidence_of, filter_labels, mapping_message, precondition_from,
+    AssignReader, assignment_message, filter_labels, mapping_evidence_message, mapping_message,
+    precondition_from,
 };
 pub use enums::{
     absence_from, absence_message, drift_from, drift_message, evidence_from, evidence_message, kind_message,
-    known_kind, member_phase_from, member_phase_message, mode_from, mode_message, origin_from,
-    origin_message, outcome_message, phase_from, phase_message, repair_from, repair_message, state_from,
+    member_phase_from, member_phase_message, mode_from, mode_message, origin_from, origin_message,
+    outcome_message, parse_enum, phase_from, phase_message, repair_from, repair_message, state_from,
     state_message, status_from, status_message, tier_from, tier_message,
 };
 pub use migration::{

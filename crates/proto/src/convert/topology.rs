@@ -6,8 +6,8 @@
 use std::fmt::Display;
 
 use berth_core::{
-    Cost, DiffAction, DiffEntry, Expect, Hub, HubName, HubPatch, ObjectPatch, Revision, Route, RouteKey,
-    RoutePatch, Scope, ScopeName, ScopePatch, Stamp, StampName, StampPatch, Topology, TopologyEdit,
+    Cost, DiffAction, DiffEntry, Hub, HubName, HubPatch, ObjectPatch, ObjectPrecondition, Revision, Route,
+    RouteKey, RoutePatch, Scope, ScopeName, ScopePatch, Stamp, StampName, StampPatch, Topology, TopologyEdit,
 };
 
 use super::enums::{repair_from, repair_message, state_from, state_message, tier_from, tier_message};
@@ -23,7 +23,7 @@ const TEXT_BYTES_MAX: usize = 1_024;
 const LINKED_HUBS_MAX: usize = 100;
 
 /// A patch and the precondition on its object.
-pub type ExpectedPatch = (Expect, ObjectPatch);
+pub type ExpectedPatch = (ObjectPrecondition, ObjectPatch);
 
 pub fn stamp_message(stamp: &Stamp) -> v1::Stamp {
     v1::Stamp {
@@ -101,7 +101,7 @@ pub fn change_message(entry: &DiffEntry) -> v1::TopologyChange {
 
 pub fn new_stamp(message: Option<v1::Stamp>) -> Result<ExpectedPatch, ApiError> {
     let desired = desired_stamp(required("stamp", message)?, &UpdateMask::NonDefault);
-    build_patch(Expect::Absent, |violations| {
+    build_patch(ObjectPrecondition::Absent, |violations| {
         stamp_patch(violations, "stamp", desired).map(ObjectPatch::Stamp)
     })
 }
@@ -122,7 +122,7 @@ pub fn stamp_update(
 
 pub fn new_hub(message: Option<v1::Hub>) -> Result<ExpectedPatch, ApiError> {
     let desired = desired_hub(required("hub", message)?, &UpdateMask::NonDefault);
-    build_patch(Expect::Absent, |violations| {
+    build_patch(ObjectPrecondition::Absent, |violations| {
         if desired.stamp.is_none() {
             violations.add("hub.stamp", "is empty; name the stamp that the hub is in");
         }
@@ -146,7 +146,7 @@ pub fn hub_update(
 
 pub fn new_scope(message: Option<v1::Scope>) -> Result<ExpectedPatch, ApiError> {
     let desired = desired_scope(required("scope", message)?, &UpdateMask::NonDefault);
-    build_patch(Expect::Absent, |violations| {
+    build_patch(ObjectPrecondition::Absent, |violations| {
         scope_patch(violations, "scope", desired).map(ObjectPatch::Scope)
     })
 }
@@ -167,7 +167,9 @@ pub fn scope_update(
 
 pub fn new_route(message: Option<v1::Route>) -> Result<ExpectedPatch, ApiError> {
     let route = required("route", message)?;
-    build_patch(Expect::Absent, |violations| route_patch(violations, "route", route).map(ObjectPatch::Route))
+    build_patch(ObjectPrecondition::Absent, |violations| {
+        route_patch(violations, "route", route).map(ObjectPatch::Route)
+    })
 }
 
 pub fn route_update(
@@ -206,7 +208,7 @@ pub fn desired_edit(message: Option<v1::DesiredTopology>, prune: bool) -> Result
         patches.extend(route_patch(v, &format!("desired.routes[{n}]"), route).map(ObjectPatch::Route));
     }
     violations.finish()?;
-    let patches = patches.into_iter().map(|patch| (Expect::Any, patch)).collect();
+    let patches = patches.into_iter().map(|patch| (ObjectPrecondition::Any, patch)).collect();
     Ok(TopologyEdit { patches, deletes: Vec::new(), prune })
 }
 
@@ -247,12 +249,12 @@ fn required<T>(field: &str, message: Option<T>) -> Result<T, ApiError> {
     message.ok_or_else(|| ApiError::invalid(field, "is missing"))
 }
 
-fn update_precondition(revision: u64) -> Expect {
-    if revision == 0 { Expect::Present } else { Expect::At(Revision(revision)) }
+fn update_precondition(revision: u64) -> ObjectPrecondition {
+    if revision == 0 { ObjectPrecondition::Present } else { ObjectPrecondition::At(Revision(revision)) }
 }
 
 fn build_patch(
-    expect: Expect,
+    expect: ObjectPrecondition,
     patch: impl FnOnce(&mut Violations) -> Option<ObjectPatch>,
 ) -> Result<ExpectedPatch, ApiError> {
     let mut violations = Violations::default();
@@ -479,7 +481,7 @@ mod tests {
         };
         let (expect, patch) = stamp_update(Some(message), None, 0).unwrap();
         let ObjectPatch::Stamp(patch) = patch else { panic!("{patch:?}") };
-        assert_eq!(expect, Expect::Present);
+        assert_eq!(expect, ObjectPrecondition::Present);
         assert_eq!(patch.app_endpoint.as_deref(), Some("https://app.example"));
         assert_eq!((patch.capacity_soft, patch.capacity_hard), (None, Some(Some(5))));
         assert_eq!((patch.state, patch.labels, patch.cost), (None, None, None));
@@ -490,7 +492,7 @@ mod tests {
         let fields = mask(&["labels", "capacity.hard", "app_endpoint", "cost"]);
         let (expect, patch) = stamp_update(Some(stamp("s")), fields, 9).unwrap();
         let ObjectPatch::Stamp(patch) = patch else { panic!("{patch:?}") };
-        assert_eq!(expect, Expect::At(Revision(9)));
+        assert_eq!(expect, ObjectPrecondition::At(Revision(9)));
         assert_eq!(patch.labels.map(|labels| labels.len()), Some(0));
         assert_eq!((patch.capacity_soft, patch.capacity_hard), (None, Some(None)));
         assert_eq!(patch.app_endpoint.as_deref(), Some(""));
@@ -538,6 +540,6 @@ mod tests {
         assert!(new_hub(Some(hub.clone())).unwrap_err().to_string().contains("hub.stamp"));
         let (expect, patch) = new_hub(Some(v1::Hub { stamp: "s".to_owned(), ..hub })).unwrap();
         let ObjectPatch::Hub(patch) = patch else { panic!("{patch:?}") };
-        assert_eq!((expect, patch.name.as_str()), (Expect::Absent, "h.example"));
+        assert_eq!((expect, patch.name.as_str()), (ObjectPrecondition::Absent, "h.example"));
     }
 }

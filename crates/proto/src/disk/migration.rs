@@ -1,8 +1,8 @@
 //! The stored form of migrations, except their member lists: a format byte, then a protobuf message.
 
 use berth_core::migration::{
-    AbortRule, MemberOutcome, Members, MigrationHead, MigrationSpec, Mode, Outcomes, Phase, PhaseChange,
-    Population, Ramp, Selector, Tally, Target, Triple, WaveSize, WaveState,
+    AbortRule, MemberOutcome, MemberTally, Members, MigrationHead, MigrationSpec, Mode, OutcomeCounts,
+    PairCounts, Phase, PhaseChange, Population, Ramp, Selector, Target, WaveSize, WaveState,
 };
 use berth_core::{
     HubName, MigrationNo, Revision, RouteKey, ScopeName, StampName, StampNo, Status, Timestamp,
@@ -156,19 +156,19 @@ pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
         revision: head.revision.0,
         released: head.released.into(),
         chunks: head.chunks,
-        folded: head.folded,
+        folded: head.finalized_chunks,
         population: head.population,
         outcomes: head.outcomes.counts().to_vec(),
-        turned: head.turned.iter().map(disk_route).collect(),
+        turned: head.switched_routes.iter().map(disk_route).collect(),
         returns_at_once: head.returns_at_once,
         leaves_stragglers: head.leaves_stragglers,
-        next_change: head.next_change,
+        next_change: head.next_history_key,
         without_lever: head.without_lever,
-        excused: head.excused,
+        excused: head.failed_at_resume,
         traffic: head.traffic.iter().map(disk_state).collect(),
         digest: head.digest,
-        told_at_ms: head.told.iter().map(|(at, _)| at.0).collect(),
-        told: head.told.iter().map(|(_, members)| *members).collect(),
+        told_at_ms: head.recently_instructed.iter().map(|(at, _)| at.0).collect(),
+        told: head.recently_instructed.iter().map(|(_, members)| *members).collect(),
     })
 }
 
@@ -192,14 +192,14 @@ pub fn decode_migration_head(bytes: &[u8]) -> Result<MigrationHead, CodecError> 
         revision: Revision(disk.revision),
         released: or_invalid(TYPE_NAME, u16::try_from(disk.released))?,
         chunks: disk.chunks,
-        folded: disk.folded,
+        finalized_chunks: disk.folded,
         population: disk.population,
         without_lever: disk.without_lever,
-        excused: disk.excused,
+        failed_at_resume: disk.excused,
         digest: disk.digest,
-        told: instructed.collect(),
-        outcomes: Outcomes::from_counts(counts(TYPE_NAME, &disk.outcomes)?),
-        turned: disk.turned.iter().map(core_route).collect::<Result<_, _>>()?,
+        recently_instructed: instructed.collect(),
+        outcomes: OutcomeCounts::from_counts(counts(TYPE_NAME, &disk.outcomes)?),
+        switched_routes: disk.turned.iter().map(core_route).collect::<Result<_, _>>()?,
         traffic: disk
             .traffic
             .into_iter()
@@ -207,7 +207,7 @@ pub fn decode_migration_head(bytes: &[u8]) -> Result<MigrationHead, CodecError> 
             .collect::<Result<_, _>>()?,
         returns_at_once: disk.returns_at_once,
         leaves_stragglers: disk.leaves_stragglers,
-        next_change: disk.next_change,
+        next_history_key: disk.next_change,
     })
 }
 
@@ -230,24 +230,22 @@ pub fn decode_wave_state(bytes: &[u8]) -> Result<WaveState, CodecError> {
 }
 
 /// Encodes a wave's member counts for one source and target.
-// RENAME encode_triple=encode_pair_counts
-pub fn encode_triple(pair: &Triple) -> Vec<u8> {
+pub fn encode_pair_counts(pair: &PairCounts) -> Vec<u8> {
     encode_versioned(&DiskTriple {
-        pointing: pair.pointing.counts().to_vec(),
-        folded_at_source: pair.folded_at_source,
-        folded_at_target: pair.folded_at_target,
+        pointing: pair.active.counts().to_vec(),
+        folded_at_source: pair.finalized_at_source,
+        folded_at_target: pair.finalized_at_target,
         failed: pair.failed,
     })
 }
 
-// RENAME decode_triple=decode_pair_counts
-pub fn decode_triple(bytes: &[u8]) -> Result<Triple, CodecError> {
+pub fn decode_pair_counts(bytes: &[u8]) -> Result<PairCounts, CodecError> {
     const TYPE_NAME: &str = "hub pair counts";
     let disk: DiskTriple = decode_versioned(TYPE_NAME, bytes)?;
-    Ok(Triple {
-        pointing: Tally::from_counts(counts(TYPE_NAME, &disk.pointing)?),
-        folded_at_source: disk.folded_at_source,
-        folded_at_target: disk.folded_at_target,
+    Ok(PairCounts {
+        active: MemberTally::from_counts(counts(TYPE_NAME, &disk.pointing)?),
+        finalized_at_source: disk.folded_at_source,
+        finalized_at_target: disk.folded_at_target,
         failed: disk.failed,
     })
 }

@@ -17,8 +17,8 @@
 //! Any other action is a protobuf message.
 
 use berth_core::{
-    BATCH_DEVICES_MAX, ChunkNo, DeviceId, Epoch, EvidenceSource, HubName, MemberEvent, MemberNotes,
-    MigrationNo, MigrationStep, Revision, StageChunk, Verb, WaveNo,
+    BATCH_DEVICES_MAX, ChunkNo, DeviceId, Epoch, EvidenceSource, HubName, MemberEvent, MemberUpdate,
+    MigrationAction, MigrationNo, MigrationStep, Revision, StageChunk, WaveNo,
 };
 use prost::Message;
 
@@ -34,9 +34,9 @@ const FORM_UPDATE: u8 = 2;
 const FORM_MESSAGE: u8 = 3;
 
 pub(super) fn put_step(out: &mut Vec<u8>, step: &MigrationStep) -> Result<(), CodecError> {
-    out.push(match &step.verb {
-        Verb::Stage(_) => FORM_STAGE,
-        Verb::Note(_) => FORM_UPDATE,
+    out.push(match &step.action {
+        MigrationAction::Stage(_) => FORM_STAGE,
+        MigrationAction::UpdateMembers(_) => FORM_UPDATE,
         _ => FORM_MESSAGE,
     });
     out.push(u8::from(step.expected.is_some()));
@@ -44,9 +44,9 @@ pub(super) fn put_step(out: &mut Vec<u8>, step: &MigrationStep) -> Result<(), Co
     if let Some(expected) = step.expected {
         put_varint(out, expected.0);
     }
-    match &step.verb {
-        Verb::Stage(chunk) => put_stage(out, chunk),
-        Verb::Note(update) => put_update(out, update),
+    match &step.action {
+        MigrationAction::Stage(chunk) => put_stage(out, chunk),
+        MigrationAction::UpdateMembers(update) => put_update(out, update),
         other => {
             let message = DiskMigrationVerb { verb: disk_action(other) };
             out.extend_from_slice(&message.encode_to_vec());
@@ -65,8 +65,8 @@ pub(super) fn take_step(reader: &mut ByteReader<'_>) -> Result<MigrationStep, Co
         _ => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(flags) }),
     };
     let verb = match form {
-        FORM_STAGE => Verb::Stage(take_stage(reader)?),
-        FORM_UPDATE => Verb::Note(take_update(reader)?),
+        FORM_STAGE => MigrationAction::Stage(take_stage(reader)?),
+        FORM_UPDATE => MigrationAction::UpdateMembers(take_update(reader)?),
         FORM_MESSAGE => {
             let message = or_invalid(TYPE_NAME, DiskMigrationVerb::decode(reader.rest()))?;
             reader.take(reader.rest().len())?;
@@ -74,7 +74,7 @@ pub(super) fn take_step(reader: &mut ByteReader<'_>) -> Result<MigrationStep, Co
         }
         _ => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(form) }),
     };
-    Ok(MigrationStep { migration, expected, verb })
+    Ok(MigrationStep { migration, expected, action: verb })
 }
 
 fn check_count(count: usize) -> Result<(), CodecError> {
@@ -110,7 +110,7 @@ fn take_stage(reader: &mut ByteReader<'_>) -> Result<StageChunk, CodecError> {
     Ok(StageChunk { chunk, source, target, members })
 }
 
-fn put_update(out: &mut Vec<u8>, update: &MemberNotes) -> Result<(), CodecError> {
+fn put_update(out: &mut Vec<u8>, update: &MemberUpdate) -> Result<(), CodecError> {
     check_count(update.members.len())?;
     out.reserve(update.members.len() * 24);
     out.push(update.event as u8);
@@ -123,7 +123,7 @@ fn put_update(out: &mut Vec<u8>, update: &MemberNotes) -> Result<(), CodecError>
     Ok(())
 }
 
-fn take_update(reader: &mut ByteReader<'_>) -> Result<MemberNotes, CodecError> {
+fn take_update(reader: &mut ByteReader<'_>) -> Result<MemberUpdate, CodecError> {
     let unknown = |found: u8| CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(found) };
     let [event, evidence] = reader.array()?;
     let event = MemberEvent::from_byte(event).ok_or_else(|| unknown(event))?;
@@ -134,51 +134,53 @@ fn take_update(reader: &mut ByteReader<'_>) -> Result<MemberNotes, CodecError> {
         let device = or_invalid(TYPE_NAME, DeviceId::parse(reader.short_text()?))?;
         members.push((device, Epoch(reader.varint()?)));
     }
-    Ok(MemberNotes { event, evidence, members })
+    Ok(MemberUpdate { event, evidence, members })
 }
 
 /// Returns `None` for the actions that have their own binary layout.
-fn disk_action(action: &Verb) -> Option<DiskVerb> {
+fn disk_action(action: &MigrationAction) -> Option<DiskVerb> {
     Some(match action {
-        Verb::Open => DiskVerb::Open(true),
-        Verb::Seal => DiskVerb::Seal(true),
-        Verb::Start { accepts_no_lever } => DiskVerb::Start(*accepts_no_lever),
-        Verb::Release(wave) => DiskVerb::Release(wave.0.into()),
-        Verb::Pause => DiskVerb::Pause(true),
-        Verb::Resume => DiskVerb::Resume(true),
-        Verb::Cancel => DiskVerb::Cancel(true),
-        Verb::RollBack { at_once } => DiskVerb::RollBack(*at_once),
-        Verb::Settle => DiskVerb::Settle(true),
-        Verb::Complete { stragglers_max } => DiskVerb::Complete(*stragglers_max),
-        Verb::Fold { chunk, leaves_stragglers } => {
+        MigrationAction::BeginStaging => DiskVerb::Open(true),
+        MigrationAction::Seal => DiskVerb::Seal(true),
+        MigrationAction::Start { accepts_no_lever } => DiskVerb::Start(*accepts_no_lever),
+        MigrationAction::Release(wave) => DiskVerb::Release(wave.0.into()),
+        MigrationAction::Pause => DiskVerb::Pause(true),
+        MigrationAction::Resume => DiskVerb::Resume(true),
+        MigrationAction::Cancel => DiskVerb::Cancel(true),
+        MigrationAction::RollBack { at_once } => DiskVerb::RollBack(*at_once),
+        MigrationAction::Settle => DiskVerb::Settle(true),
+        MigrationAction::Complete { stragglers_max } => DiskVerb::Complete(*stragglers_max),
+        MigrationAction::Finalize { chunk, leaves_stragglers } => {
             DiskVerb::Fold(DiskFold { chunk: chunk.0, leaves_stragglers: *leaves_stragglers })
         }
-        Verb::Finish => DiskVerb::Finish(true),
-        Verb::Forget => DiskVerb::Forget(true),
-        Verb::Traffic(update) => DiskVerb::Traffic(disk_traffic_update(update)),
-        Verb::Remark => DiskVerb::Remark(true),
-        Verb::Stage(_) | Verb::Note(_) => return None,
+        MigrationAction::Finish => DiskVerb::Finish(true),
+        MigrationAction::Forget => DiskVerb::Forget(true),
+        MigrationAction::Traffic(update) => DiskVerb::Traffic(disk_traffic_update(update)),
+        MigrationAction::Remark => DiskVerb::Remark(true),
+        MigrationAction::Stage(_) | MigrationAction::UpdateMembers(_) => return None,
     })
 }
 
-fn core_action(message: DiskMigrationVerb) -> Result<Verb, CodecError> {
+fn core_action(message: DiskMigrationVerb) -> Result<MigrationAction, CodecError> {
     Ok(match message.verb.ok_or(CodecError::Unknown { type_name: TYPE_NAME, found: 0 })? {
-        DiskVerb::Open(_) => Verb::Open,
-        DiskVerb::Seal(_) => Verb::Seal,
-        DiskVerb::Start(accepts_no_lever) => Verb::Start { accepts_no_lever },
-        DiskVerb::Release(wave) => Verb::Release(WaveNo(or_invalid(TYPE_NAME, u16::try_from(wave))?)),
-        DiskVerb::Pause(_) => Verb::Pause,
-        DiskVerb::Resume(_) => Verb::Resume,
-        DiskVerb::Cancel(_) => Verb::Cancel,
-        DiskVerb::RollBack(at_once) => Verb::RollBack { at_once },
-        DiskVerb::Settle(_) => Verb::Settle,
-        DiskVerb::Complete(stragglers_max) => Verb::Complete { stragglers_max },
-        DiskVerb::Fold(DiskFold { chunk, leaves_stragglers }) => {
-            Verb::Fold { chunk: ChunkNo(chunk), leaves_stragglers }
+        DiskVerb::Open(_) => MigrationAction::BeginStaging,
+        DiskVerb::Seal(_) => MigrationAction::Seal,
+        DiskVerb::Start(accepts_no_lever) => MigrationAction::Start { accepts_no_lever },
+        DiskVerb::Release(wave) => {
+            MigrationAction::Release(WaveNo(or_invalid(TYPE_NAME, u16::try_from(wave))?))
         }
-        DiskVerb::Finish(_) => Verb::Finish,
-        DiskVerb::Forget(_) => Verb::Forget,
-        DiskVerb::Traffic(update) => Verb::Traffic(core_traffic_update(TYPE_NAME, update)?),
-        DiskVerb::Remark(_) => Verb::Remark,
+        DiskVerb::Pause(_) => MigrationAction::Pause,
+        DiskVerb::Resume(_) => MigrationAction::Resume,
+        DiskVerb::Cancel(_) => MigrationAction::Cancel,
+        DiskVerb::RollBack(at_once) => MigrationAction::RollBack { at_once },
+        DiskVerb::Settle(_) => MigrationAction::Settle,
+        DiskVerb::Complete(stragglers_max) => MigrationAction::Complete { stragglers_max },
+        DiskVerb::Fold(DiskFold { chunk, leaves_stragglers }) => {
+            MigrationAction::Finalize { chunk: ChunkNo(chunk), leaves_stragglers }
+        }
+        DiskVerb::Finish(_) => MigrationAction::Finish,
+        DiskVerb::Forget(_) => MigrationAction::Forget,
+        DiskVerb::Traffic(update) => MigrationAction::Traffic(core_traffic_update(TYPE_NAME, update)?),
+        DiskVerb::Remark(_) => MigrationAction::Remark,
     })
 }

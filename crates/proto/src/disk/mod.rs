@@ -24,9 +24,9 @@ use std::fmt;
 pub use command::{ACTOR_BYTES_MAX, REASON_BYTES_MAX, decode_proposal, encode_proposal};
 pub use members::{CHUNK_PIECE_BYTES_MAX, CHUNK_PIECES_MAX, chunk_pieces, decode_chunk, encode_chunk};
 pub use migration::{
-    decode_member_outcome, decode_migration_head, decode_migration_spec, decode_phase_change, decode_triple,
-    decode_wave_state, encode_member_outcome, encode_migration_head, encode_migration_spec,
-    encode_phase_change, encode_triple, encode_wave_state,
+    decode_member_outcome, decode_migration_head, decode_migration_spec, decode_pair_counts,
+    decode_phase_change, decode_wave_state, encode_member_outcome, encode_migration_head,
+    encode_migration_spec, encode_pair_counts, encode_phase_change, encode_wave_state,
 };
 pub use object::{
     decode_hub, decode_label_set, decode_route, decode_scope, decode_stamp, encode_hub, encode_label_set,

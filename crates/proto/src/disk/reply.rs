@@ -86,10 +86,10 @@ fn disk_outcome(outcome: &Outcome) -> DiskOutcome {
             }),
         ),
         Outcome::Removed { epoch, .. } => (&Vec::new(), Kind::Removed(DiskRemoved { epoch: epoch.0 })),
-        Outcome::TopologyEdited { diff, over, .. } => {
+        Outcome::TopologyEdited { diff, over_capacity: over, .. } => {
             (over, Kind::TopologyEdited(DiskTopologyEdited { diff: diff.iter().map(disk_entry).collect() }))
         }
-        Outcome::MigrationStepped { migration, phase, members, passed_over, over_soft, .. } => (
+        Outcome::MigrationStepped { migration, phase, members, skipped: passed_over, over_soft, .. } => (
             over_soft,
             Kind::MigrationStepped(DiskMigrationStepped {
                 migration: migration.0,
@@ -125,14 +125,14 @@ fn core_outcome(disk: DiskOutcome) -> Result<Outcome, CodecError> {
         Kind::TopologyEdited(edited) => Outcome::TopologyEdited {
             revision,
             diff: edited.diff.into_iter().map(core_entry).collect::<Result<_, _>>()?,
-            over: limits,
+            over_capacity: limits,
         },
         Kind::MigrationStepped(stepped) => Outcome::MigrationStepped {
             revision,
             migration: MigrationNo(stepped.migration),
             phase: decode_enum(TYPE_NAME, stepped.phase, Phase::from_byte)?,
             members: stepped.members,
-            passed_over: stepped.passed_over,
+            skipped: stepped.passed_over,
             over_soft: limits,
         },
     })

@@ -98,10 +98,10 @@ fn put_member(out: &mut Vec<u8>, member: &Member) -> Result<(), CodecError> {
     out.extend_from_slice(&fit24(member.source)?.to_le_bytes()[..3]);
     out.extend_from_slice(&fit24(member.target)?.to_le_bytes()[..3]);
     out.extend_from_slice(&member.flips_seen.to_le_bytes());
-    let instructed = if member.is_told { INSTRUCTED } else { 0 };
-    let settled = if member.is_agreed { SETTLED } else { 0 };
+    let instructed = if member.is_instructed { INSTRUCTED } else { 0 };
+    let settled = if member.is_settled { SETTLED } else { 0 };
     let online = if member.came_online { CAME_ONLINE } else { 0 };
-    out.push(instructed | settled | online | (member.home as u8) << SOURCE_ORIGIN_SHIFT);
+    out.push(instructed | settled | online | (member.source_origin as u8) << SOURCE_ORIGIN_SHIFT);
     Ok(())
 }
 
@@ -172,7 +172,17 @@ fn take_member(reader: &mut ByteReader<'_>) -> Result<Member, CodecError> {
     let home =
         Origin::from_byte((flags & !CAME_ONLINE) >> SOURCE_ORIGIN_SHIFT).ok_or_else(|| unknown(flags))?;
     let (is_told, is_agreed) = (flags & INSTRUCTED != 0, flags & SETTLED != 0);
-    Ok(Member { migration, wave, source, target, flips_seen, is_told, is_agreed, came_online, home })
+    Ok(Member {
+        migration,
+        wave,
+        source,
+        target,
+        flips_seen,
+        is_instructed: is_told,
+        is_settled: is_agreed,
+        came_online,
+        source_origin: home,
+    })
 }
 
 fn unknown(found: u8) -> CodecError {

@@ -2,11 +2,11 @@ pub(crate) mod migration;
 mod row;
 
 use berth_core::{
-    Assign, Capacity, Command, Cost, DeviceId, DiffAction, DiffEntry, Epoch, EvidenceSource, Expect,
-    FieldChange, Hub, HubName, HubNo, HubPatch, Labels, MigrationNo, ObjectKind, ObjectPatch, ObjectRef,
-    Origin, Outcome, PlaceState, Precondition, Proposal, RegistrationId, Remove, RepairRule, Reply,
-    RequestId, Revision, Route, RouteKey, RoutePatch, Scope, ScopeName, ScopeNo, ScopePatch, SoftLimit,
-    Stamp, StampName, StampNo, StampPatch, Status, Tier, TopologyEdit,
+    Assign, Capacity, Command, Cost, DeviceId, DiffAction, DiffEntry, Epoch, EvidenceSource, FieldChange,
+    Hub, HubName, HubNo, HubPatch, Labels, MigrationNo, ObjectKind, ObjectPatch, ObjectPrecondition,
+    ObjectRef, Origin, Outcome, PlaceState, Precondition, Proposal, RegistrationId, Remove, RepairRule,
+    Reply, RequestId, Revision, Route, RouteKey, RoutePatch, Scope, ScopeName, ScopeNo, ScopePatch,
+    SoftLimit, Stamp, StampName, StampNo, StampPatch, Status, Tier, TopologyEdit,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -156,12 +156,12 @@ fn patch() -> impl Strategy<Value = ObjectPatch> {
     prop_oneof![stamp_patch, hub_patch, scope_patch, route_patch]
 }
 
-fn expect() -> impl Strategy<Value = Expect> {
+fn expect() -> impl Strategy<Value = ObjectPrecondition> {
     prop_oneof![
-        Just(Expect::Any),
-        Just(Expect::Absent),
-        Just(Expect::Present),
-        any::<u64>().prop_map(|revision| Expect::At(Revision(revision)))
+        Just(ObjectPrecondition::Any),
+        Just(ObjectPrecondition::Absent),
+        Just(ObjectPrecondition::Present),
+        any::<u64>().prop_map(|revision| ObjectPrecondition::At(Revision(revision)))
     ]
 }
 
@@ -247,15 +247,16 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         ),
         (revision(), any::<u64>())
             .prop_map(|(revision, epoch)| Outcome::Removed { revision, epoch: Epoch(epoch) }),
-        (revision(), vec(entry, 0..30), vec(soft_limit(), 0..5))
-            .prop_map(|(revision, diff, over)| Outcome::TopologyEdited { revision, diff, over }),
+        (revision(), vec(entry, 0..30), vec(soft_limit(), 0..5)).prop_map(
+            |(revision, diff, over_capacity)| Outcome::TopologyEdited { revision, diff, over_capacity }
+        ),
         (revision(), any::<[u32; 3]>(), migration::phase(), vec(soft_limit(), 0..5)).prop_map(
-            |(revision, [migration, members, passed_over], phase, over_soft)| Outcome::MigrationStepped {
+            |(revision, [migration, members, skipped], phase, over_soft)| Outcome::MigrationStepped {
                 revision,
                 migration: MigrationNo(migration),
                 phase,
                 members,
-                passed_over,
+                skipped,
                 over_soft
             }
         ),

@@ -1,8 +1,8 @@
 //! The log encoding of topology edits: one protobuf message.
 
 use berth_core::{
-    Expect, HubName, HubPatch, ObjectKind, ObjectPatch, ObjectRef, PlaceState, Revision, RouteKey,
-    RoutePatch, ScopeName, ScopePatch, StampName, StampPatch, Tier, TopologyEdit,
+    HubName, HubPatch, ObjectKind, ObjectPatch, ObjectPrecondition, ObjectRef, PlaceState, Revision,
+    RouteKey, RoutePatch, ScopeName, ScopePatch, StampName, StampPatch, Tier, TopologyEdit,
 };
 use prost::Message;
 
@@ -35,30 +35,30 @@ pub(super) fn decode_topology_edit(bytes: &[u8]) -> Result<TopologyEdit, CodecEr
     })
 }
 
-fn disk_expect(expect: Expect) -> Option<DiskExpect> {
+fn disk_expect(expect: ObjectPrecondition) -> Option<DiskExpect> {
     let kind = match expect {
-        Expect::Any => return None,
-        Expect::Absent => DiskExpectKind::Absent(true),
-        Expect::Present => DiskExpectKind::Present(true),
-        Expect::At(revision) => DiskExpectKind::At(revision.0),
+        ObjectPrecondition::Any => return None,
+        ObjectPrecondition::Absent => DiskExpectKind::Absent(true),
+        ObjectPrecondition::Present => DiskExpectKind::Present(true),
+        ObjectPrecondition::At(revision) => DiskExpectKind::At(revision.0),
     };
     Some(DiskExpect { expect: Some(kind) })
 }
 
-fn core_expect(disk: Option<DiskExpect>) -> Result<Expect, CodecError> {
+fn core_expect(disk: Option<DiskExpect>) -> Result<ObjectPrecondition, CodecError> {
     match disk {
-        None => Ok(Expect::Any),
+        None => Ok(ObjectPrecondition::Any),
         Some(DiskExpect { expect: Some(kind) }) => Ok(match kind {
-            DiskExpectKind::Absent(_) => Expect::Absent,
-            DiskExpectKind::Present(_) => Expect::Present,
-            DiskExpectKind::At(revision) => Expect::At(Revision(revision)),
+            DiskExpectKind::Absent(_) => ObjectPrecondition::Absent,
+            DiskExpectKind::Present(_) => ObjectPrecondition::Present,
+            DiskExpectKind::At(revision) => ObjectPrecondition::At(Revision(revision)),
         }),
         // An unknown precondition must not be treated as no precondition.
         Some(DiskExpect { expect: None }) => Err(CodecError::Unknown { type_name: TYPE_NAME, found: 0 }),
     }
 }
 
-fn disk_patch(expect: Expect, patch: &ObjectPatch) -> DiskPatch {
+fn disk_patch(expect: ObjectPrecondition, patch: &ObjectPatch) -> DiskPatch {
     let patch = match patch {
         ObjectPatch::Stamp(p) => Patch::Stamp(DiskStampPatch {
             name: p.name.to_string(),
@@ -98,7 +98,7 @@ fn disk_patch(expect: Expect, patch: &ObjectPatch) -> DiskPatch {
     DiskPatch { expect: disk_expect(expect), patch: Some(patch) }
 }
 
-fn core_patch(disk: DiskPatch) -> Result<(Expect, ObjectPatch), CodecError> {
+fn core_patch(disk: DiskPatch) -> Result<(ObjectPrecondition, ObjectPatch), CodecError> {
     let state =
         |number: Option<u32>| number.map(|n| decode_enum(TYPE_NAME, n, PlaceState::from_byte)).transpose();
     let stamp = |name: Option<String>| name.map(|n| or_invalid(TYPE_NAME, StampName::parse(&n))).transpose();
@@ -143,7 +143,7 @@ fn core_patch(disk: DiskPatch) -> Result<(Expect, ObjectPatch), CodecError> {
     Ok((core_expect(disk.expect)?, patch))
 }
 
-fn disk_delete(expect: Expect, object: &ObjectRef) -> DiskDelete {
+fn disk_delete(expect: ObjectPrecondition, object: &ObjectRef) -> DiskDelete {
     let (kind, name) = match object {
         ObjectRef::Stamp(name) => (ObjectKind::Stamp, name.to_string()),
         ObjectRef::Hub(name) => (ObjectKind::Hub, name.to_string()),
@@ -153,7 +153,7 @@ fn disk_delete(expect: Expect, object: &ObjectRef) -> DiskDelete {
     DiskDelete { expect: disk_expect(expect), kind: u32::from(kind as u8), name }
 }
 
-fn core_delete(disk: DiskDelete) -> Result<(Expect, ObjectRef), CodecError> {
+fn core_delete(disk: DiskDelete) -> Result<(ObjectPrecondition, ObjectRef), CodecError> {
     let object = match decode_enum(TYPE_NAME, disk.kind, ObjectKind::from_byte)? {
         ObjectKind::Stamp => ObjectRef::Stamp(or_invalid(TYPE_NAME, StampName::parse(&disk.name))?),
         ObjectKind::Hub => ObjectRef::Hub(or_invalid(TYPE_NAME, HubName::parse(&disk.name))?),

@@ -1,8 +1,8 @@
 //! The stored form of a migration's Traffic Manager steps, states and updates.
 
 use berth_core::migration::{
-    EndpointKind, EndpointSetting, TrafficBefore, TrafficEvent, TrafficNote, TrafficProfile, TrafficStage,
-    TrafficState, TrafficStep,
+    EndpointKind, EndpointSetting, TrafficBaseline, TrafficEvent, TrafficProfile, TrafficStage, TrafficState,
+    TrafficStep, TrafficUpdate,
 };
 use berth_core::{ArmName, Timestamp};
 
@@ -71,13 +71,13 @@ fn core_setting(type_name: &'static str, disk: DiskEndpointSetting) -> Result<En
     Ok(EndpointSetting { weight, is_enabled: disk.is_enabled })
 }
 
-fn disk_baseline(before: &TrafficBefore) -> DiskTrafficBefore {
+fn disk_baseline(before: &TrafficBaseline) -> DiskTrafficBefore {
     DiskTrafficBefore { setting: Some(disk_setting(&before.setting)), ttl_seconds: before.ttl_seconds }
 }
 
-fn core_baseline(type_name: &'static str, disk: DiskTrafficBefore) -> Result<TrafficBefore, CodecError> {
+fn core_baseline(type_name: &'static str, disk: DiskTrafficBefore) -> Result<TrafficBaseline, CodecError> {
     let setting = core_setting(type_name, disk.setting.unwrap_or_default())?;
-    Ok(TrafficBefore { setting, ttl_seconds: disk.ttl_seconds })
+    Ok(TrafficBaseline { setting, ttl_seconds: disk.ttl_seconds })
 }
 
 pub(super) fn disk_state(state: &TrafficState) -> DiskTrafficState {
@@ -85,7 +85,7 @@ pub(super) fn disk_state(state: &TrafficState) -> DiskTrafficState {
         stage: u32::from(state.stage as u8),
         before: state.before.as_ref().map(disk_baseline),
         at_ms: state.at.0,
-        trouble: state.trouble.clone(),
+        trouble: state.error.clone(),
     }
 }
 
@@ -97,11 +97,11 @@ pub(super) fn core_state(
         stage: decode_enum(type_name, disk.stage, TrafficStage::from_byte)?,
         before: disk.before.map(|before| core_baseline(type_name, before)).transpose()?,
         at: Timestamp(disk.at_ms),
-        trouble: disk.trouble,
+        error: disk.trouble,
     })
 }
 
-pub(super) fn disk_traffic_update(update: &TrafficNote) -> DiskTrafficNote {
+pub(super) fn disk_traffic_update(update: &TrafficUpdate) -> DiskTrafficNote {
     let event = match &update.event {
         TrafficEvent::Intended(before) => Event::Intended(disk_baseline(before)),
         TrafficEvent::Done => Event::Done(true),
@@ -116,7 +116,7 @@ pub(super) fn disk_traffic_update(update: &TrafficNote) -> DiskTrafficNote {
 pub(super) fn core_traffic_update(
     type_name: &'static str,
     disk: DiskTrafficNote,
-) -> Result<TrafficNote, CodecError> {
+) -> Result<TrafficUpdate, CodecError> {
     let event = match disk.event.ok_or(CodecError::Unknown { type_name, found: 0 })? {
         Event::Intended(before) => TrafficEvent::Intended(core_baseline(type_name, before)?),
         Event::Done(_) => TrafficEvent::Done,
@@ -125,5 +125,5 @@ pub(super) fn core_traffic_update(
         Event::LeftAlone(reason) => TrafficEvent::LeftAlone(reason),
         Event::Failed(error) => TrafficEvent::Failed(error),
     };
-    Ok(TrafficNote { step: or_invalid(type_name, u8::try_from(disk.step))?, event })
+    Ok(TrafficUpdate { step: or_invalid(type_name, u8::try_from(disk.step))?, event })
 }

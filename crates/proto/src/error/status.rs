@@ -28,8 +28,7 @@ impl From<ApiError> for Status {
 }
 
 /// Extracts the read token, if any, from the details of a status or an item error.
-// RENAME token_of=token_from_details
-pub fn token_of(details: &[u8]) -> Option<ReadToken> {
+pub fn token_from_details(details: &[u8]) -> Option<ReadToken> {
     let status = Status::with_details(Code::Unknown, "", Bytes::copy_from_slice(details));
     let details = status.check_error_details().ok()?;
     let info = details.error_info().filter(|info| info.domain == ERROR_DOMAIN)?;
@@ -125,8 +124,7 @@ impl ApiError {
 }
 
 /// Like [`ApiError::reason`], for a borrowed rejection.
-// RENAME reason_of_rejection=rejection_reason
-pub fn reason_of_rejection(rejection: &Rejection) -> &'static str {
+pub fn rejection_reason(rejection: &Rejection) -> &'static str {
     reason_text(rejection::classify(rejection).1)
 }
 

@@ -243,13 +243,13 @@ fn status_carries_read_token() {
         let status = error.clone().into_status(Some(token));
         let item = ItemError::from(status.clone());
         if matches!(error, ApiError::Foreign { .. }) {
-            assert_eq!(token_of(status.details()), None);
+            assert_eq!(token_from_details(status.details()), None);
             continue;
         }
-        assert_eq!(token_of(status.details()), Some(token));
-        assert_eq!((token_of(&item.details), ApiError::from(item)), (Some(token), error.clone()));
+        assert_eq!(token_from_details(status.details()), Some(token));
+        assert_eq!((token_from_details(&item.details), ApiError::from(item)), (Some(token), error.clone()));
         assert_eq!(ApiError::from(&status), error);
-        assert_eq!(token_of(Status::from(error).details()), None);
+        assert_eq!(token_from_details(Status::from(error).details()), None);
     }
 }
 

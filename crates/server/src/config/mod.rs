@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use crate::raft::Start;
+pub use crate::raft::StartMode;
 pub use azure::{AzureConfig, AzureSettings};
 pub use settings::{
     CheckpointSettings, LimitSettings, RaftSettings, Settings, StoreSettings, from_file, from_toml,
@@ -36,7 +36,7 @@ pub struct Config {
     /// Address advertised to peers. Defaults to the peer listen address.
     pub peer_advertise: Option<String>,
     /// Used only if the data directory does not belong to a cluster yet.
-    pub start: Start,
+    pub start: StartMode,
     /// Whether a follower forwards leader-only calls instead of refusing them.
     pub forward_to_leader: bool,
     /// Listen on addresses other than loopback although there is no authentication.
@@ -175,8 +175,8 @@ impl Config {
 
     fn check_start(&self) -> Result<(), ConfigError> {
         match &self.start {
-            Start::Single => Ok(()),
-            Start::Join(addrs) => {
+            StartMode::Single => Ok(()),
+            StartMode::Join(addrs) => {
                 if addrs.len() > JOIN_ADDRS_MAX {
                     return Err(invalid_value(
                         "join",
@@ -186,7 +186,7 @@ impl Config {
                 }
                 addrs.iter().try_for_each(|addr| check_addr("join", addr))
             }
-            Start::Bootstrap(nodes) => {
+            StartMode::Bootstrap(nodes) => {
                 if nodes.is_empty() || nodes.len() > BOOTSTRAP_NODES_MAX {
                     let problem = format!("1 to {BOOTSTRAP_NODES_MAX} nodes are allowed");
                     return Err(invalid_value("bootstrap", nodes.len(), problem));

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::azure::AzureSettings;
-use super::{CheckpointConfig, Config, ConfigError, Limits, RaftTimers, Start, invalid_value, syntax};
+use super::{CheckpointConfig, Config, ConfigError, Limits, RaftTimers, StartMode, invalid_value, syntax};
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -173,9 +173,11 @@ impl Settings {
             (Some(_), Some(join)) => {
                 return Err(invalid_value("join", join, "cannot be combined with `bootstrap`; choose one"));
             }
-            (Some(list), None) => Start::Bootstrap(parse_bootstrap(list)?),
-            (None, Some(list)) => Start::Join(list.split(',').map(|addr| addr.trim().to_owned()).collect()),
-            (None, None) => Start::Single,
+            (Some(list), None) => StartMode::Bootstrap(parse_bootstrap(list)?),
+            (None, Some(list)) => {
+                StartMode::Join(list.split(',').map(|addr| addr.trim().to_owned()).collect())
+            }
+            (None, None) => StartMode::Single,
         };
         let timers = RaftTimers::default();
         let ms = |value: Option<u64>, default: Duration| value.map_or(default, Duration::from_millis);

@@ -9,7 +9,7 @@ fn flags(edit: impl FnOnce(&mut Settings)) -> Settings {
 #[test]
 fn default_is_single_node_on_loopback() {
     let config = Config::from_settings([]).unwrap();
-    assert_eq!(config.start, Start::Single);
+    assert_eq!(config.start, StartMode::Single);
     assert_eq!(config.data_dir, PathBuf::from("berth-data"));
     assert!(
         [config.listen, config.peer_listen, config.http_listen].iter().all(|addr| addr.ip().is_loopback())
@@ -28,7 +28,7 @@ fn earlier_source_takes_precedence() {
 fn join_flag_overrides_bootstrap_in_file() {
     let file = Settings::from_toml("bootstrap = \"n1=127.0.0.1:1\"").unwrap();
     let config = Config::from_settings([flags(|s| s.join = Some("127.0.0.1:9".into())), file]).unwrap();
-    assert_eq!(config.start, Start::Join(vec!["127.0.0.1:9".into()]));
+    assert_eq!(config.start, StartMode::Join(vec!["127.0.0.1:9".into()]));
 }
 
 #[test]

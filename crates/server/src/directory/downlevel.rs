@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use berth_core::{Command, DeviceId, ItemRejection, ObjectKind, Rejection, Verb};
+use berth_core::{Command, DeviceId, ItemRejection, MigrationAction, ObjectKind, Rejection};
 use berth_store::machine::Snapshot;
 
 /// Adapts `command` to the cluster's feature level, or rejects it before it reaches the log.
@@ -28,9 +28,11 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
         Command::Assign(assign) => check_id(&assign.device),
         Command::Remove(remove) => check_id(&remove.device),
         Command::BatchAssign(batch) => check_batch(batch.iter().map(|assign| &assign.device)),
-        Command::Migration(step) => match &step.verb {
-            Verb::Stage(chunk) => check_batch(chunk.members.iter().map(|(device, _)| device)),
-            Verb::Note(notes) => check_batch(notes.members.iter().map(|(device, _)| device)),
+        Command::Migration(step) => match &step.action {
+            MigrationAction::Stage(chunk) => check_batch(chunk.members.iter().map(|(device, _)| device)),
+            MigrationAction::UpdateMembers(notes) => {
+                check_batch(notes.members.iter().map(|(device, _)| device))
+            }
             _ => Ok(()),
         },
         Command::Learn(learn) => Err(Rejection::Invalid {

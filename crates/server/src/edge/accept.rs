@@ -49,8 +49,7 @@ pub enum ListenError {
 pub struct ListenerShutdown(watch::Receiver<bool>);
 
 #[derive(Debug)]
-// RENAME Accepted=AcceptedConnection
-pub struct Accepted {
+pub struct AcceptedConnection {
     pub stream: TcpStream,
     pub stopping: ListenerShutdown,
     /// The connection's address and resource usage.
@@ -62,15 +61,13 @@ pub struct Accepted {
 ///
 /// A conflict with another socket that is also only bound does not appear until [`Self::listen`].
 #[derive(Debug)]
-// RENAME Port=BoundPort
-pub struct Port {
+pub struct BoundPort {
     socket: TcpSocket,
     addr: SocketAddr,
 }
 
-impl Port {
-    // RENAME take=bind
-    pub fn take(addr: SocketAddr) -> Result<Self, ListenError> {
+impl BoundPort {
+    pub fn bind(addr: SocketAddr) -> Result<Self, ListenError> {
         let open = || {
             let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
             // Lets a restarted node bind while old connections are in TIME_WAIT.
@@ -94,7 +91,7 @@ impl Port {
 }
 
 pub fn listen(addr: SocketAddr) -> Result<TcpListener, ListenError> {
-    Port::take(addr)?.listen()
+    BoundPort::bind(addr)?.listen()
 }
 
 fn listen_error(addr: SocketAddr, source: io::Error) -> ListenError {
@@ -113,7 +110,7 @@ pub async fn accept<S, F>(
     stop: impl Future<Output = ()>,
     serve: S,
 ) where
-    S: Fn(Accepted) -> F,
+    S: Fn(AcceptedConnection) -> F,
     F: Future<Output = ()> + Send + 'static,
 {
     let (shutdown, stopping) = watch::channel(false);
@@ -159,7 +156,7 @@ pub async fn accept<S, F>(
                 }
                 let stopping = ListenerShutdown(stopping.clone());
                 let account = budget.account(peer);
-                let task = connections.spawn(serve(Accepted {
+                let task = connections.spawn(serve(AcceptedConnection {
                     stream,
                     stopping,
                     account: Arc::clone(&account),

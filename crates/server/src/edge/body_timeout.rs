@@ -26,8 +26,7 @@ use super::method::Method;
 
 /// A request extension through which the handler of a streaming write reports its progress.
 #[derive(Debug, Clone, Default)]
-// RENAME Movement=StreamActivity
-pub struct Movement(Arc<Mutex<ActivityState>>);
+pub struct StreamActivity(Arc<Mutex<ActivityState>>);
 
 #[derive(Debug, Default)]
 struct ActivityState {
@@ -39,7 +38,7 @@ struct ActivityState {
 /// Memory reserved for one decoded message. A small message needs no reservation.
 pub type DecodePermit = Arc<Option<OwnedSemaphorePermit>>;
 
-impl Movement {
+impl StreamActivity {
     /// Returns the permit of the latest message. A handler that reads ahead keeps it until that message is processed.
     pub fn permit(&self) -> DecodePermit {
         self.0.lock().permit.upgrade().unwrap_or_default()
@@ -50,15 +49,13 @@ impl Movement {
     }
 
     /// Records an incoming message that expects a response.
-    // RENAME received=record_request
-    pub fn received(&self) {
+    pub fn record_request(&self) {
         let mut state = self.0.lock();
         state.last = Some(Instant::now());
         state.unanswered += 1;
     }
 
-    // RENAME answered=record_response
-    pub fn answered(&self) {
+    pub fn record_response(&self) {
         let mut state = self.0.lock();
         state.unanswered = state.unanswered.saturating_sub(1);
     }
@@ -96,7 +93,7 @@ impl TimeoutBody {
         response: Response<Body>,
         method: Method,
         client_deadline: Option<(Instant, Duration)>,
-        activity: Option<Movement>,
+        activity: Option<StreamActivity>,
     ) -> Response<Body> {
         let unbounded = method.idle_max.is_none() && client_deadline.is_none();
         if !method.has_body_timeout() || unbounded || response.body().is_end_stream() {
@@ -116,7 +113,7 @@ async fn run_timer(
     shared: Arc<Mutex<BodyState>>,
     method: Method,
     client_deadline: Option<(Instant, Duration)>,
-    activity: Option<Movement>,
+    activity: Option<StreamActivity>,
 ) {
     loop {
         let sent = match &*shared.lock() {
@@ -124,7 +121,7 @@ async fn run_timer(
             BodyState::Expired(_) | BodyState::Finished => return,
         };
         let last_active =
-            activity.as_ref().and_then(Movement::last).map_or(sent, |received| received.max(sent));
+            activity.as_ref().and_then(StreamActivity::last).map_or(sent, |received| received.max(sent));
         let idle_end = method.idle_max.map(|idle| last_active + idle);
         let deadline = client_deadline.map(|(end, _)| end);
         let Some(end) = idle_end.into_iter().chain(deadline).min() else { return };
@@ -305,13 +302,13 @@ mod tests {
     #[tokio::test]
     async fn timeout_is_unknown_only_with_unanswered_request() {
         let idle = Duration::from_millis(20);
-        let activity = Movement::default();
-        activity.received();
+        let activity = StreamActivity::default();
+        activity.record_request();
         let (response, _dropped) = stream();
         let body = TimeoutBody::wrap(response, import_method(idle), None, Some(activity.clone())).into_body();
         let error = final_error(body).await;
         assert!(matches!(error, ApiError::OutcomeUnknown { .. }), "{error:?}");
-        activity.answered();
+        activity.record_response();
         let (response, _dropped) = stream();
         let body = TimeoutBody::wrap(response, import_method(idle), None, Some(activity)).into_body();
         let error = final_error(body).await;
@@ -320,13 +317,13 @@ mod tests {
 
     #[tokio::test]
     async fn incoming_messages_reset_idle_timeout() {
-        let activity = Movement::default();
+        let activity = StreamActivity::default();
         let (response, mut dropped) = stream();
         let method = import_method(Duration::from_millis(200));
         let body = TimeoutBody::wrap(response, method, None, Some(activity.clone()));
         for _ in 0..8 {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            activity.received();
+            activity.record_request();
             assert!(dropped.try_recv().is_err(), "the stream is still active");
         }
         dropped.await.unwrap();

@@ -12,9 +12,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 
 use super::Handler;
-use super::accept::Accepted;
+use super::accept::AcceptedConnection;
 use super::intake::Intake;
-use super::protocol::Http2;
+use super::protocol::Http2Settings;
 
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Timeout for the preface, so that a silent client cannot hold a connection slot.
@@ -36,8 +36,8 @@ pub enum ConnectionKind {
 }
 
 /// Serves a connection until it closes.
-pub(super) async fn serve(accepted: Accepted, handler: Handler, kind: ConnectionKind) {
-    let Accepted { mut stream, mut stopping, account, intake } = accepted;
+pub(super) async fn serve(accepted: AcceptedConnection, handler: Handler, kind: ConnectionKind) {
+    let AcceptedConnection { mut stream, mut stopping, account, intake } = accepted;
     let peer = account.remote();
     let preface = tokio::select! {
         preface = tokio::time::timeout(PREFACE_TIMEOUT, expect_preface(&mut stream)) => preface,
@@ -49,8 +49,8 @@ pub(super) async fn serve(accepted: Accepted, handler: Handler, kind: Connection
         Err(_) => return tracing::debug!(%peer, "timed out waiting for the HTTP/2 preface"),
     }
     let settings = match kind {
-        ConnectionKind::Clients => Http2::CLIENTS,
-        ConnectionKind::Peers => Http2::PEERS,
+        ConnectionKind::Clients => Http2Settings::CLIENTS,
+        ConnectionKind::Peers => Http2Settings::PEERS,
     };
     let io = TokioIo::new(PrefacedStream { pending: PREFACE, stream, intake: Arc::clone(&intake) });
     let service = hyper::service::service_fn(move |request| {

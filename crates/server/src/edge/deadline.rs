@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::body_timeout::{Movement, TimeoutBody};
+use super::body_timeout::{StreamActivity, TimeoutBody};
 use super::call::Call;
 use super::errors;
 use super::method::Method;
@@ -69,7 +69,7 @@ where
             requested.unwrap_or(method.class.deadline_default()).min(method.class.deadline_max())
         };
         let deadline = call.arrived + timeout;
-        let activity = (method.mutates && method.streams).then(Movement::default);
+        let activity = (method.mutates && method.streams).then(StreamActivity::default);
         if let Some(activity) = &activity {
             call.request.extensions_mut().insert(activity.clone());
         }
@@ -131,7 +131,7 @@ pin_project! {
             timeout: Duration,
             client_deadline: Option<(Instant, Duration)>,
             method: Method,
-            activity: Option<Movement>,
+            activity: Option<StreamActivity>,
         },
         Rejected { status: Option<Status> },
     }

@@ -7,7 +7,7 @@ use http::Response;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::body_timeout::Movement;
+use super::body_timeout::StreamActivity;
 use super::method::{CallClass, Method};
 
 /// Suggested retry delay, long enough for a short burst to clear.
@@ -27,7 +27,11 @@ pub(super) fn buffers_full(limit: usize) -> Status {
     ApiError::Overloaded { what, limit: limit as u64, retry_after: RETRY_AFTER }.into()
 }
 
-pub(super) fn deadline_exceeded(method: Method, timeout: Duration, activity: Option<&Movement>) -> Status {
+pub(super) fn deadline_exceeded(
+    method: Method,
+    timeout: Duration,
+    activity: Option<&StreamActivity>,
+) -> Status {
     timeout_status(
         method,
         activity,
@@ -35,7 +39,7 @@ pub(super) fn deadline_exceeded(method: Method, timeout: Duration, activity: Opt
     )
 }
 
-pub(super) fn idle_timeout(method: Method, timeout: Duration, activity: Option<&Movement>) -> Status {
+pub(super) fn idle_timeout(method: Method, timeout: Duration, activity: Option<&StreamActivity>) -> Status {
     timeout_status(method, activity, format!("{} was idle, after {} s", method.name(), timeout.as_secs()))
 }
 
@@ -62,8 +66,8 @@ pub(super) fn response(status: Status) -> Response<Body> {
 }
 
 /// A write that times out has an unknown outcome, unless its handler reported a response to every request.
-fn timeout_status(method: Method, activity: Option<&Movement>, context: String) -> Status {
-    if method.mutates && !activity.is_some_and(Movement::is_fully_answered) {
+fn timeout_status(method: Method, activity: Option<&StreamActivity>, context: String) -> Status {
+    if method.mutates && !activity.is_some_and(StreamActivity::is_fully_answered) {
         ApiError::OutcomeUnknown { request_id: None, cause: context, timed_out: true }.into()
     } else {
         ApiError::DeadlineExceeded { waiting_for: context }.into()

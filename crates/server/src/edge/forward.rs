@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use super::body_timeout::Movement;
+use super::body_timeout::StreamActivity;
 use super::budget::Budget;
 use super::call::Call;
 use super::catch::trailers;
@@ -48,12 +48,11 @@ pub trait Upstream: Send + Sync {
     fn leader_id(&self) -> Option<u64>;
 
     /// Returns a route for a unary or streaming call, if another node leads.
-    fn route(&self, streaming: bool) -> Option<Route>;
+    fn route(&self, streaming: bool) -> Option<LeaderRoute>;
 }
 
 /// How to reach the leader.
-// RENAME Route=LeaderRoute
-pub struct Route {
+pub struct LeaderRoute {
     pub leader_id: u64,
     /// The leader's advertised client address.
     pub client_addr: String,
@@ -142,7 +141,7 @@ async fn wait_for_new_leader(upstream: &dyn Upstream, leader_id: u64) {
 }
 
 async fn exchange(
-    route: &Route,
+    route: &LeaderRoute,
     call: &mut Call<Body>,
     deadline: Option<Instant>,
 ) -> Result<Option<Response<Body>>, Status> {
@@ -180,9 +179,9 @@ async fn exchange(
     // Dropping an unread response would reset its stream, and HTTP/2 limits resets.
     let _ = probed.into_body().collect().await;
     // No message is ever marked as answered, so a timeout on this node reports an unknown outcome.
-    let activity = call.request.extensions().get::<Movement>().cloned().unwrap_or_default();
+    let activity = call.request.extensions().get::<StreamActivity>().cloned().unwrap_or_default();
     let body = std::mem::take(call.request.body_mut()).map_frame(move |frame| {
-        activity.received();
+        activity.record_request();
         frame
     });
     Ok(Some(match send(route, uri, headers, deadline, Body::new(body)).await? {
@@ -193,7 +192,7 @@ async fn exchange(
 
 /// Sends one request. Returns `None` if the leader certainly did not run it.
 async fn send(
-    route: &Route,
+    route: &LeaderRoute,
     uri: Uri,
     mut headers: HeaderMap,
     deadline: Option<Instant>,

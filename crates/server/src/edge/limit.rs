@@ -27,8 +27,7 @@ const STANDARD_MAX: usize = 1_024;
 
 /// A weighted semaphore that rejects instead of waiting.
 #[derive(Debug)]
-// RENAME Gate=ConcurrencyLimit
-pub struct Gate {
+pub struct ConcurrencyLimit {
     used: AtomicU64,
     limit: u64,
     rejected: AtomicU64,
@@ -36,19 +35,18 @@ pub struct Gate {
 
 /// A share of a [`ConcurrencyLimit`], released on drop.
 pub struct ConcurrencyPermit {
-    limiter: Arc<Gate>,
+    limiter: Arc<ConcurrencyLimit>,
     weight: u64,
 }
 
 /// A request extension of lookup streams. The stream holds no lookup permit, so each lookup in it acquires
 /// one.
 #[derive(Debug, Clone)]
-// RENAME LookupGate=LookupLimit
-pub struct LookupGate(Arc<Gate>);
+pub struct LookupLimit(Arc<ConcurrencyLimit>);
 
 /// One limit per class.
 #[derive(Debug, Clone)]
-pub struct ClassLimits(Arc<[Arc<Gate>; CallClass::ALL.len()]>);
+pub struct ClassLimits(Arc<[Arc<ConcurrencyLimit>; CallClass::ALL.len()]>);
 
 #[derive(Debug, Clone)]
 pub struct LimitLayer(pub ClassLimits);
@@ -59,7 +57,7 @@ pub struct LimitService<S> {
     class_limits: ClassLimits,
 }
 
-impl Gate {
+impl ConcurrencyLimit {
     pub fn new(limit: usize) -> Arc<Self> {
         let limit = u64::try_from(limit).unwrap_or(u64::MAX);
         Arc::new(Self { used: AtomicU64::new(0), limit, rejected: AtomicU64::new(0) })
@@ -67,8 +65,7 @@ impl Gate {
 
     /// Acquires `weight` permits or none. The weight is capped at the limit, so a heavy call can still run
     /// alone.
-    // RENAME enter=try_acquire
-    pub fn enter(self: &Arc<Self>, weight: u32) -> Option<ConcurrencyPermit> {
+    pub fn try_acquire(self: &Arc<Self>, weight: u32) -> Option<ConcurrencyPermit> {
         let weight = u64::from(weight).min(self.limit);
         let take = |used: u64| used.checked_add(weight).filter(|used| *used <= self.limit);
         if self.used.fetch_update(Ordering::AcqRel, Ordering::Relaxed, take).is_err() {
@@ -96,11 +93,10 @@ impl Gate {
     }
 }
 
-impl LookupGate {
+impl LookupLimit {
     /// Acquires a permit for one lookup. Fails with the same error as a unary lookup.
-    // RENAME enter=try_acquire
-    pub fn enter(&self) -> Result<ConcurrencyPermit, ApiError> {
-        self.0.enter(1).ok_or_else(|| errors::overloaded(CallClass::Lookups, self.0.limit()))
+    pub fn try_acquire(&self) -> Result<ConcurrencyPermit, ApiError> {
+        self.0.try_acquire(1).ok_or_else(|| errors::overloaded(CallClass::Lookups, self.0.limit()))
     }
 }
 
@@ -119,7 +115,7 @@ impl fmt::Debug for ConcurrencyPermit {
 impl ClassLimits {
     pub fn new(limits: &Limits) -> Self {
         Self(Arc::new(CallClass::ALL.map(|class| {
-            Gate::new(match class {
+            ConcurrencyLimit::new(match class {
                 CallClass::Lookups => limits.lookups,
                 CallClass::Streams => limits.streams,
                 CallClass::Writes => limits.writes,
@@ -130,7 +126,7 @@ impl ClassLimits {
         })))
     }
 
-    pub fn get(&self, class: CallClass) -> &Arc<Gate> {
+    pub fn get(&self, class: CallClass) -> &Arc<ConcurrencyLimit> {
         let [lookups, streams, writes, bulk, admin, standard] = &*self.0;
         match class {
             CallClass::Lookups => lookups,
@@ -168,10 +164,10 @@ where
         if method.class == CallClass::Streams {
             call.request
                 .extensions_mut()
-                .insert(LookupGate(Arc::clone(self.class_limits.get(CallClass::Lookups))));
+                .insert(LookupLimit(Arc::clone(self.class_limits.get(CallClass::Lookups))));
         }
         let limiter = self.class_limits.get(method.class);
-        match limiter.enter(method.weight) {
+        match limiter.try_acquire(method.weight) {
             Some(permit) => {
                 LimitFuture::Admitted { inner: self.inner.call(call), permit: Some(permit), method }
             }
@@ -221,25 +217,25 @@ mod tests {
 
     #[test]
     fn limit_is_enforced_and_permits_are_released() {
-        let limiter = Gate::new(3);
-        let first = limiter.enter(2);
+        let limiter = ConcurrencyLimit::new(3);
+        let first = limiter.try_acquire(2);
         assert!(first.is_some());
-        assert!(limiter.enter(2).is_none());
-        let second = limiter.enter(1);
+        assert!(limiter.try_acquire(2).is_none());
+        let second = limiter.try_acquire(1);
         assert!(second.is_some());
-        assert!(limiter.enter(1).is_none());
+        assert!(limiter.try_acquire(1).is_none());
         drop(first);
         assert_eq!(limiter.used(), 1);
-        assert!(limiter.enter(2).is_some());
+        assert!(limiter.try_acquire(2).is_some());
         assert_eq!(limiter.rejected(), 2);
     }
 
     #[test]
     fn call_heavier_than_limit_runs_alone() {
-        let limiter = Gate::new(4);
-        let permit = limiter.enter(16);
+        let limiter = ConcurrencyLimit::new(4);
+        let permit = limiter.try_acquire(16);
         assert!(permit.is_some());
-        assert!(limiter.enter(1).is_none());
+        assert!(limiter.try_acquire(1).is_none());
         drop(permit);
         assert_eq!(limiter.used(), 0);
     }

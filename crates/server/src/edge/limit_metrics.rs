@@ -10,13 +10,13 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::budget::Budget;
-use super::limit::{ClassLimits, Gate};
+use super::limit::{ClassLimits, ConcurrencyLimit};
 use super::method::CallClass;
 
 #[derive(Debug)]
 pub(super) struct LimitCollector {
     pub(super) class_limits: ClassLimits,
-    pub(super) connections: Arc<Gate>,
+    pub(super) connections: Arc<ConcurrencyLimit>,
     pub(super) budget: Arc<Budget>,
 }
 
@@ -26,7 +26,7 @@ impl LimitCollector {
         encoder: &mut DescriptorEncoder<'_>,
         (name, help): (&str, &str),
         kind: MetricType,
-        value: impl Fn(&Gate) -> u64,
+        value: impl Fn(&ConcurrencyLimit) -> u64,
     ) -> Result<(), fmt::Error> {
         let mut family = encoder.encode_descriptor(name, help, None, kind)?;
         for class in CallClass::ALL {
@@ -46,11 +46,11 @@ impl Collector for LimitCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let encoder = &mut encoder;
         let in_flight = ("berth_rpc_permits_in_use", "Concurrency permits in use; a batch uses several");
-        self.encode_by_class(encoder, in_flight, MetricType::Gauge, Gate::used)?;
+        self.encode_by_class(encoder, in_flight, MetricType::Gauge, ConcurrencyLimit::used)?;
         let limit = ("berth_rpc_permits_limit", "Maximum number of concurrency permits");
-        self.encode_by_class(encoder, limit, MetricType::Gauge, Gate::limit)?;
+        self.encode_by_class(encoder, limit, MetricType::Gauge, ConcurrencyLimit::limit)?;
         let shed = ("berth_rpc_shed", "Calls rejected at the concurrency limit of their class");
-        self.encode_by_class(encoder, shed, MetricType::Counter, Gate::rejected)?;
+        self.encode_by_class(encoder, shed, MetricType::Counter, ConcurrencyLimit::rejected)?;
 
         let help = "Bytes reserved for buffered requests and unsent responses";
         let buffered =

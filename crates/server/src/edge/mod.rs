@@ -44,13 +44,13 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceBuilder, service_fn};
 
-pub use accept::{ListenError, Port, listen};
-pub use body_timeout::{DecodePermit, Movement};
+pub use accept::{BoundPort, ListenError, listen};
+pub use body_timeout::{DecodePermit, StreamActivity};
 pub use budget::{Account, Budget, Charge, WaitsFor};
-pub use forward::{FORWARDED_FOR, ProxyTarget, Route, Upstream};
-pub use limit::{ClassLimits, ConcurrencyPermit, Gate, LookupGate};
+pub use forward::{FORWARDED_FOR, LeaderRoute, ProxyTarget, Upstream};
+pub use limit::{ClassLimits, ConcurrencyLimit, ConcurrencyPermit, LookupLimit};
 pub use method::{CallClass, Method, MethodTable};
-pub use protocol::Http2;
+pub use protocol::Http2Settings;
 pub use receive::REQUEST_BYTES_MAX;
 pub use registry::ListenerLimits;
 pub use services::Services;
@@ -104,7 +104,7 @@ impl ClientEdge {
     {
         let class_limits = ClassLimits::new(limits);
         let limits = ListenerLimits {
-            connections: Gate::new(limits.connections),
+            connections: ConcurrencyLimit::new(limits.connections),
             per_address: limits.connections_per_address,
             budget: Budget::new(limits.buffer_bytes),
         };
@@ -176,7 +176,7 @@ impl Metrics {
         metrics.add_example_samples();
         metrics.register_collector(LimitCollector {
             class_limits: ClassLimits::new(limits),
-            connections: Gate::new(limits.connections),
+            connections: ConcurrencyLimit::new(limits.connections),
             budget: Budget::new(limits.buffer_bytes),
         });
         let method = MethodTable::global().find("/example");
@@ -221,7 +221,7 @@ where
 /// sets its own deadlines.
 pub async fn serve_peers(listener: TcpListener, handler: Handler) {
     let limits = ListenerLimits {
-        connections: Gate::new(PEER_CONNECTIONS_MAX),
+        connections: ConcurrencyLimit::new(PEER_CONNECTIONS_MAX),
         per_address: PEER_CONNECTIONS_PER_ADDRESS,
         budget: Budget::new(PEER_BUFFER_BYTES),
     };
@@ -245,7 +245,7 @@ pub(crate) async fn call_metered(
 }
 
 /// Answers every gRPC call on an HTTP/2 connection with `status`.
-pub(crate) async fn refuse_grpc(accepted: accept::Accepted, status: Status) {
+pub(crate) async fn refuse_grpc(accepted: accept::AcceptedConnection, status: Status) {
     let handler: Handler = Arc::new(move |request, _| {
         let mut response = errors::response(status.clone());
         let content_type = request.headers().get(http::header::CONTENT_TYPE);

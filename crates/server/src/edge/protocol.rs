@@ -6,8 +6,7 @@ use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Http2=Http2Settings
-pub struct Http2 {
+pub struct Http2Settings {
     /// Maximum concurrent calls per connection.
     pub streams_max: u32,
     /// Maximum unread request bytes per call.
@@ -25,7 +24,7 @@ const HEADER_BYTES_MAX: u32 = 16 * 1_024;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Http2 {
+impl Http2Settings {
     /// For clients: many connections with small requests and occasional batches or import chunks.
     pub const CLIENTS: Self =
         Self { streams_max: 256, stream_window: 1_024 * 1_024, connection_window: 2 * 1_024 * 1_024 };

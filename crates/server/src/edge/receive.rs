@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::body_timeout::Movement;
+use super::body_timeout::StreamActivity;
 use super::budget::{Account, Charge, WaitsFor};
 use super::call::Call;
 use super::cost::{self, DECODED_BYTES_MAX};
@@ -83,7 +83,7 @@ impl DecodePools {
             return call;
         }
         let pools = Arc::clone(self);
-        let activity = call.request.extensions().get::<Movement>().cloned();
+        let activity = call.request.extensions().get::<StreamActivity>().cloned();
         let mut body = std::mem::take(call.request.body_mut());
         *call.request.body_mut() = stream_body(async_stream::try_stream! {
             while let Some(frame) = body.frame().await {

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use tokio::task::{AbortHandle, Id};
 
 use super::budget::{Account, Budget};
-use super::limit::{ConcurrencyPermit, Gate};
+use super::limit::{ConcurrencyLimit, ConcurrencyPermit};
 
 /// The limits of one listener.
 #[derive(Debug)]
 pub struct ListenerLimits {
     /// Limits the total number of connections.
-    pub connections: Arc<Gate>,
+    pub connections: Arc<ConcurrencyLimit>,
     /// Maximum number of connections from one IP address.
     pub per_address: usize,
     /// Limits buffered bytes.
@@ -50,7 +50,7 @@ impl ConnectionRegistry {
         } else if limiter.used() >= limiter.limit() {
             self.evict_idle(None);
         }
-        limiter.enter(1)
+        limiter.try_acquire(1)
     }
 
     pub(super) fn insert(&mut self, account: Arc<Account>, task: AbortHandle, permit: ConcurrencyPermit) {

@@ -16,7 +16,7 @@ use tonic::body::Body;
 use super::budget::{Account, Charge, WaitsFor};
 use super::catch::trailers;
 use super::method::Method;
-use super::protocol::Http2;
+use super::protocol::Http2Settings;
 use super::receive::stream_body;
 
 /// Fixed cost of a unary response: the encoder's buffer.
@@ -41,7 +41,7 @@ impl Backlog {
             return Ok(());
         }
         // The client can fill the receive window while the stream is paused.
-        let _window = account.try_charge(Http2::CLIENTS.stream_window as usize)?;
+        let _window = account.try_charge(Http2Settings::CLIENTS.stream_window as usize)?;
         while self.bytes.load(Ordering::Acquire) > 0 {
             self.drained.notified().await;
         }

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use berth_core::allocation::{
-    Allocation, AllocationRequest, LINKED_HUBS_MAX, NoAllocation, allocate, allocate_verified,
+    Allocation, AllocationError, AllocationRequest, LINKED_HUBS_MAX, allocate, allocate_verified,
 };
 use berth_core::{
     Command, DeviceId, HubName, LABELS_MAX, Labels, Outcome, Proposal, RegistrationId, Rejection, ScopeName,
@@ -13,7 +13,7 @@ use berth_core::{
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::internal::AllocationRefusal;
-use berth_store::machine::Question;
+use berth_store::machine::ViewQuery;
 
 use crate::directory::{Directory, data_loss};
 use crate::raft::Role;
@@ -107,7 +107,7 @@ impl Allocator {
                 return Err(ApiError::NotLeader { leader: None }.into());
             }
             if let Some(scope) = fresh.snapshot.topology().scope_named(&request.scope) {
-                self.reconciler.note_hook(scope.no);
+                self.reconciler.record_hook_call(scope.no);
             }
             if !is_verified && self.reconciler.learn_from_hook(&fresh.snapshot, request).await {
                 is_verified = true;
@@ -118,17 +118,17 @@ impl Allocator {
                 .view(AllocationQuery { request, is_verified })
                 .map_err(|damage| data_loss(&damage))?;
             let (hub, assign) = match decision {
-                Ok(Allocation::Held { device, hub }) => {
-                    self.reconciler.settle_allocation(&device);
+                Ok(Allocation::Existing { device, hub }) => {
+                    self.reconciler.clear_allocation_drift(&device);
                     return Ok(HubAllocation { hub, placed: false });
                 }
-                Ok(Allocation::Stays { device, hub, drift }) => {
+                Ok(Allocation::KeepCurrent { device, hub, drift }) => {
                     if let Some(scope) = fresh.snapshot.topology().scope_named(&request.scope) {
-                        self.reconciler.list_allocation(&device, &drift, scope.no);
+                        self.reconciler.record_allocation_drift(&device, &drift, scope.no);
                     }
                     return Ok(HubAllocation { hub, placed: false });
                 }
-                Ok(Allocation::Tell { step, meanwhile }) => {
+                Ok(Allocation::Instruct { step, fallback: meanwhile }) => {
                     // Mark the member as instructed, then decide again: the migration may have been cancelled
                     // in between.
                     let result = match (self.propose(request, Command::Migration(*step)).await, meanwhile) {
@@ -151,7 +151,7 @@ impl Allocator {
             let device = assign.device.clone();
             match self.propose(request, Command::Assign(*assign)).await? {
                 Ok(_) => {
-                    self.reconciler.settle_allocation(&device);
+                    self.reconciler.clear_allocation_drift(&device);
                     return Ok(HubAllocation { hub, placed: true });
                 }
                 Err(rejection) if is_conflict(&rejection) => {
@@ -181,18 +181,18 @@ impl Allocator {
         self.directory.try_propose(proposal).await
     }
 
-    fn record_refusal(&self, refusal: &NoAllocation, scope: Option<ScopeNo>) -> AllocateError {
+    fn record_refusal(&self, refusal: &AllocationError, scope: Option<ScopeNo>) -> AllocateError {
         // Debug level, because the message names the device. The hook counts the outcome in its metrics.
         tracing::debug!(%refusal, "no hub allocated to a registering device");
         if let (Some((device, drift)), Some(scope)) = (refusal.drift(), scope) {
-            self.reconciler.list_allocation(device, drift, scope);
+            self.reconciler.record_allocation_drift(device, drift, scope);
         }
         let reason = match refusal {
-            NoAllocation::ScopeUnknown(_) => AllocationRefusal::ScopeUnknown,
-            NoAllocation::HubsUnknown { .. } => AllocationRefusal::HubsUnknown,
-            NoAllocation::HubNotLinked { .. } => AllocationRefusal::HubNotLinked,
-            NoAllocation::Duplicate { .. } => AllocationRefusal::Duplicate,
-            NoAllocation::NoRoom { .. } => AllocationRefusal::NoRoom,
+            AllocationError::ScopeUnknown(_) => AllocationRefusal::ScopeUnknown,
+            AllocationError::HubsUnknown { .. } => AllocationRefusal::HubsUnknown,
+            AllocationError::HubNotLinked { .. } => AllocationRefusal::HubNotLinked,
+            AllocationError::Duplicate { .. } => AllocationRefusal::Duplicate,
+            AllocationError::NoCapacity { .. } => AllocationRefusal::NoRoom,
         };
         AllocateError::Refused { reason, problem: refusal.to_string() }
     }
@@ -205,10 +205,10 @@ struct AllocationQuery<'a> {
     is_verified: bool,
 }
 
-impl Question for AllocationQuery<'_> {
-    type Answer = Result<Allocation, NoAllocation>;
+impl ViewQuery for AllocationQuery<'_> {
+    type Output = Result<Allocation, AllocationError>;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         if self.is_verified { allocate_verified(view, self.request) } else { allocate(view, self.request) }
     }
 }

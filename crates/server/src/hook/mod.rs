@@ -28,7 +28,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 pub use allocate::{AllocateError, Allocator, HubAllocation};
 pub use call::{HookCall, MalformedCall};
 
-use crate::edge::Gate;
+use crate::edge::ConcurrencyLimit;
 use crate::metrics::HookMetrics;
 use response::HookError;
 use secret::{HookSecret, SecretCheck};
@@ -49,7 +49,7 @@ pub struct Hook {
     secret: Option<HookSecret>,
     /// Set once the directory is open.
     allocator: OnceLock<Allocator>,
-    calls: Arc<Gate>,
+    calls: Arc<ConcurrencyLimit>,
     metrics: Arc<HookMetrics>,
 }
 
@@ -57,7 +57,12 @@ impl Hook {
     /// `source` holds the accepted secrets. `None` disables the hook.
     pub fn new(source: Option<KeySource>, metrics: Arc<HookMetrics>) -> Arc<Self> {
         let secret = source.map(HookSecret::new);
-        Arc::new(Self { secret, allocator: OnceLock::new(), calls: Gate::new(CALLS_MAX), metrics })
+        Arc::new(Self {
+            secret,
+            allocator: OnceLock::new(),
+            calls: ConcurrencyLimit::new(CALLS_MAX),
+            metrics,
+        })
     }
 
     /// Starts serving allocations. Only the first call has an effect.
@@ -66,7 +71,7 @@ impl Hook {
     }
 
     pub async fn handle(&self, request: Request) -> Response {
-        let result = match self.calls.enter(1) {
+        let result = match self.calls.try_acquire(1) {
             None => Err(HookError::Overloaded { limit: self.calls.limit() }),
             Some(_permit) => match tokio::time::timeout(CALL_TIMEOUT, self.allocate(request)).await {
                 Ok(result) => result,
@@ -75,11 +80,11 @@ impl Hook {
         };
         match result {
             Ok((call, allocated)) => {
-                self.metrics.answered(if allocated.placed { "placed" } else { "held" });
+                self.metrics.record_call(if allocated.placed { "placed" } else { "held" });
                 response::success(call.offered_name(&allocated.hub))
             }
             Err(error) => {
-                self.metrics.answered(error.outcome());
+                self.metrics.record_call(error.outcome());
                 // Log only the outcome, because the message may quote the request.
                 tracing::debug!(outcome = error.outcome(), "the allocation hook refused a call");
                 response::error(&error)

@@ -18,9 +18,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tower::Service;
 
-use crate::edge::accept::{Accepted, accept};
-use crate::edge::{self, Budget, Gate, ListenerLimits, WaitsFor};
-use crate::health::{Health, Serving};
+use crate::edge::accept::{AcceptedConnection, accept};
+use crate::edge::{self, Budget, ConcurrencyLimit, ListenerLimits, WaitsFor};
+use crate::health::{Health, Readiness};
 use crate::hook::{self, Hook};
 use crate::metrics::Metrics;
 
@@ -61,7 +61,7 @@ pub async fn serve(listener: TcpListener, context: HttpContext, stop: impl Futur
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(context);
     let limits = ListenerLimits {
-        connections: Gate::new(CONNECTIONS_MAX),
+        connections: ConcurrencyLimit::new(CONNECTIONS_MAX),
         per_address: CONNECTIONS_PER_ADDRESS,
         budget: Budget::new(CONNECTIONS_MAX * BUFFER_BYTES_MAX),
     };
@@ -70,7 +70,7 @@ pub async fn serve(listener: TcpListener, context: HttpContext, stop: impl Futur
 }
 
 /// Serves HTTP/1, and answers gRPC clients with `wrong_port`.
-async fn detect_protocol(mut accepted: Accepted, routes: Router, wrong_port: ApiError) {
+async fn detect_protocol(mut accepted: AcceptedConnection, routes: Router, wrong_port: ApiError) {
     let mut start = [0; 3];
     let peeked = tokio::select! {
         peeked = tokio::time::timeout(HEADER_TIMEOUT, accepted.stream.peek(&mut start)) => peeked,
@@ -83,8 +83,8 @@ async fn detect_protocol(mut accepted: Accepted, routes: Router, wrong_port: Api
     }
 }
 
-async fn serve_connection(accepted: Accepted, routes: Router) {
-    let Accepted { stream, mut stopping, account, .. } = accepted;
+async fn serve_connection(accepted: AcceptedConnection, routes: Router) {
+    let AcceptedConnection { stream, mut stopping, account, .. } = accepted;
     let peer = account.remote();
     let service = hyper::service::service_fn(move |request| {
         account.record_call(tokio::time::Instant::now());
@@ -143,8 +143,8 @@ async fn healthz() -> &'static str {
 
 async fn readyz(State(context): State<HttpContext>) -> Response {
     match context.health.read() {
-        Serving::Yes => "ready\n".into_response(),
-        Serving::No(reason) => {
+        Readiness::Ready => "ready\n".into_response(),
+        Readiness::NotReady(reason) => {
             (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")).into_response()
         }
     }

@@ -39,9 +39,9 @@ async fn probes_follow_health_and_404_lists_routes() {
     let starting = get(addr, "/readyz").await;
     assert!(starting.starts_with("HTTP/1.1 503"), "{starting}");
     assert!(starting.ends_with("not ready: the node is starting\n"), "{starting}");
-    health.set_read(Serving::Yes);
+    health.set_read(Readiness::Ready);
     assert!(get(addr, "/readyz").await.starts_with("HTTP/1.1 200 OK"));
-    health.set_read(Serving::No("no leader for 3 s".to_owned()));
+    health.set_read(Readiness::NotReady("no leader for 3 s".to_owned()));
     assert!(get(addr, "/readyz").await.ends_with("not ready: no leader for 3 s\n"));
     let not_found = get(addr, "/metric").await;
     assert!(not_found.starts_with("HTTP/1.1 404") && not_found.contains("try /metrics"), "{not_found}");

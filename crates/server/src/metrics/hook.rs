@@ -18,8 +18,7 @@ impl HookMetrics {
     }
 
     /// `outcome` must come from a fixed set.
-    // RENAME answered=record_call
-    pub fn answered(&self, outcome: &'static str) {
+    pub fn record_call(&self, outcome: &'static str) {
         self.calls.get_or_create(&[("outcome", outcome)]).inc();
     }
 }

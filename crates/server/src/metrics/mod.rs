@@ -23,7 +23,7 @@ use prometheus_client::registry::Registry;
 
 pub use histogram::Histogram;
 pub use hook::HookMetrics;
-pub use node::{RaftMetrics, ScrubMetrics, StoreMetrics, whole};
+pub use node::{RaftMetrics, ScrubMetrics, StoreMetrics, gauge_value};
 pub use process::{cpu_seconds, resident_bytes};
 pub use reconcile::ReconcileMetrics;
 pub use work::{LookupOutcome, WorkMetrics};
@@ -61,14 +61,14 @@ impl Metrics {
 
     /// Adds a sample to each labelled family of this module.
     pub(crate) fn add_example_samples(&self) {
-        self.work.write_refused("example");
-        self.reconcile.called("example", "example");
-        self.reconcile.left("example", 0);
-        self.reconcile.distrusted("example");
-        self.reconcile.swept("example", 0);
+        self.work.record_failed_write("example");
+        self.reconcile.record_azure_call("example", "example");
+        self.reconcile.set_budget_left("example", 0);
+        self.reconcile.record_ignored_listing("example");
+        self.reconcile.record_sweep("example", 0);
         self.reconcile.sample(0);
         self.reconcile.set_drift(&std::collections::BTreeMap::new());
-        self.hook.answered("example");
+        self.hook.record_call("example");
         self.raft.set_peer_lag([(1, 0)]);
     }
 
@@ -121,18 +121,18 @@ mod tests {
     #[test]
     fn text_contains_samples_and_eof_marker() {
         let metrics = Metrics::new(UNIX_EPOCH);
-        metrics.work.looked_up(LookupOutcome::Hit, 3);
-        metrics.work.looked_up(LookupOutcome::Unknown, 1);
-        metrics.work.write_accepted(10);
-        metrics.work.write_refused("CAPACITY_EXHAUSTED");
+        metrics.work.record_lookups(LookupOutcome::Hit, 3);
+        metrics.work.record_lookups(LookupOutcome::Unknown, 1);
+        metrics.work.record_accepted_write(10);
+        metrics.work.record_failed_write("CAPACITY_EXHAUSTED");
         metrics.work.record_read_round(40);
-        metrics.reconcile.called("get registration", "ok");
-        metrics.reconcile.left("0ne00112233", 49);
-        metrics.reconcile.joined();
-        metrics.reconcile.odd_rows(2);
-        metrics.reconcile.swept("all", 1_000);
+        metrics.reconcile.record_azure_call("get registration", "ok");
+        metrics.reconcile.set_budget_left("0ne00112233", 49);
+        metrics.reconcile.record_joined_report();
+        metrics.reconcile.record_malformed_rows(2);
+        metrics.reconcile.record_sweep("all", 1_000);
         metrics.reconcile.sample(61_000);
-        metrics.hook.answered("placed");
+        metrics.hook.record_call("placed");
         metrics.reconcile.set_drift(&[(berth_core::reconcile::DriftClass::Pending, 3)].into());
         metrics.set_sampler(Box::new(|metrics| {
             metrics.store.devices.set(7);

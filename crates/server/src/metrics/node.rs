@@ -84,7 +84,7 @@ impl RaftMetrics {
     pub fn set_peer_lag(&self, lags: impl IntoIterator<Item = (u64, u64)>) {
         self.peer_lag.clear();
         for (node, lag) in lags {
-            self.peer_lag.get_or_create(&[("node", node)]).set(whole(lag));
+            self.peer_lag.get_or_create(&[("node", node)]).set(gauge_value(lag));
         }
     }
 }
@@ -140,7 +140,6 @@ impl StoreMetrics {
 }
 
 /// Converts a count to a gauge value, saturating on overflow.
-// RENAME whole=gauge_value
-pub fn whole(count: u64) -> i64 {
+pub fn gauge_value(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }

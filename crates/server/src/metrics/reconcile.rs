@@ -9,7 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::whole;
+use super::gauge_value;
 
 /// Most of these change only on the leader.
 #[derive(Debug, Default)]
@@ -52,49 +52,41 @@ impl ReconcileMetrics {
     }
 
     /// `operation` and `outcome` must come from fixed sets.
-    // RENAME called=record_azure_call
-    pub fn called(&self, operation: &'static str, outcome: &'static str) {
+    pub fn record_azure_call(&self, operation: &'static str, outcome: &'static str) {
         self.calls.get_or_create(&[("operation", operation), ("outcome", outcome)]).inc();
     }
 
     /// Sets the remaining budget of a scope or hub.
-    // RENAME left=set_budget_left
-    pub fn left(&self, resource: &str, operations: u64) {
-        self.budget.get_or_create(&[("place", resource.to_owned())]).set(whole(operations));
+    pub fn set_budget_left(&self, resource: &str, operations: u64) {
+        self.budget.get_or_create(&[("place", resource.to_owned())]).set(gauge_value(operations));
     }
 
     /// Counts a report that joined a verification in progress.
-    // RENAME joined=record_joined_report
-    pub fn joined(&self) {
+    pub fn record_joined_report(&self) {
         self.joined.inc();
     }
 
     /// Counts a report that was served from the cache.
-    // RENAME remembered=record_cached_report
-    pub fn remembered(&self) {
+    pub fn record_cached_report(&self) {
         self.remembered.inc();
     }
 
     /// Counts a report that a follower did not forward to the leader.
-    // RENAME answered_for_leader=record_unforwarded_report
-    pub fn answered_for_leader(&self) {
+    pub fn record_unforwarded_report(&self) {
         self.answered_for_leader.inc();
     }
 
-    // RENAME odd_rows=record_malformed_rows
-    pub fn odd_rows(&self, count: u64) {
+    pub fn record_malformed_rows(&self, count: u64) {
         self.odd_rows.inc_by(count);
     }
 
     /// Counts an incomplete listing of a scope or hub.
-    // RENAME distrusted=record_ignored_listing
-    pub fn distrusted(&self, resource: &str) {
+    pub fn record_ignored_listing(&self, resource: &str) {
         self.distrusted.get_or_create(&[("place", resource.to_owned())]).inc();
     }
 
     /// Records a complete sweep. `target` is `all`, a scope or a hub.
-    // RENAME swept=record_sweep
-    pub fn swept(&self, target: &str, now_ms: u64) {
+    pub fn record_sweep(&self, target: &str, now_ms: u64) {
         self.swept_ms.lock().insert(target.to_owned(), now_ms);
     }
 
@@ -102,7 +94,7 @@ impl ReconcileMetrics {
     pub(crate) fn sample(&self, now_ms: u64) {
         for (target, at_ms) in &*self.swept_ms.lock() {
             let age = now_ms.saturating_sub(*at_ms) / 1_000;
-            self.sweep_age.get_or_create(&[("of", target.clone())]).set(whole(age));
+            self.sweep_age.get_or_create(&[("of", target.clone())]).set(gauge_value(age));
         }
     }
 
@@ -110,7 +102,7 @@ impl ReconcileMetrics {
     pub fn set_drift(&self, counts: &BTreeMap<DriftClass, usize>) {
         for class in DriftClass::ALL {
             let count = counts.get(class).copied().unwrap_or_default();
-            self.drift.get_or_create(&[("class", class.name())]).set(whole(count as u64));
+            self.drift.get_or_create(&[("class", class.name())]).set(gauge_value(count as u64));
         }
     }
 }

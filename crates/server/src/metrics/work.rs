@@ -96,8 +96,7 @@ impl WorkMetrics {
         work
     }
 
-    // RENAME looked_up=record_lookups
-    pub fn looked_up(&self, outcome: LookupOutcome, devices: u64) {
+    pub fn record_lookups(&self, outcome: LookupOutcome, devices: u64) {
         let [hit, unknown, unavailable, refused] = &self.lookups.0;
         let counter = match outcome {
             LookupOutcome::Hit => hit,
@@ -108,21 +107,18 @@ impl WorkMetrics {
         counter.fetch_add(devices, Ordering::Relaxed);
     }
 
-    // RENAME route_looked_up=record_route_lookup
-    pub fn route_looked_up(&self) {
+    pub fn record_route_lookup(&self) {
         self.routes.inc();
     }
 
     /// Counts an accepted command and its devices.
-    // RENAME write_accepted=record_accepted_write
-    pub fn write_accepted(&self, devices: u64) {
+    pub fn record_accepted_write(&self, devices: u64) {
         self.writes.inc();
         self.devices.inc_by(devices);
     }
 
     /// Counts a command that was rejected or has an unknown outcome. `reason` is the API error reason.
-    // RENAME write_refused=record_failed_write
-    pub fn write_refused(&self, reason: &'static str) {
+    pub fn record_failed_write(&self, reason: &'static str) {
         self.writes_refused.get_or_create(&[("reason", reason)]).inc();
     }
 
@@ -143,8 +139,7 @@ impl WorkMetrics {
     }
 
     /// Returns local lookups plus other nodes' read index requests. Its growth measures the read load.
-    // RENAME read_so_far=total_reads
-    pub fn read_so_far(&self) -> u64 {
+    pub fn total_reads(&self) -> u64 {
         let lookups: u64 = self.lookups.0.iter().map(|counter| counter.load(Ordering::Relaxed)).sum();
         lookups.wrapping_add(self.peer_reads.get())
     }

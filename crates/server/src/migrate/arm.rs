@@ -15,10 +15,10 @@ use berth_core::token_bucket::{RefillRate, TokenBucket};
 use parking_lot::Mutex;
 
 use crate::config::AzureConfig;
-use crate::fence::{NoWrite, WriteLeave};
+use crate::fence::{FenceError, WritePermit};
 use crate::metrics::ReconcileMetrics;
 use crate::raft::Clock;
-use crate::reconcile::{Trouble, classify_error, millis};
+use crate::reconcile::{AuthorityError, classify_error, millis};
 
 /// Shared by all profiles, and far below ARM's limit per caller and subscription (ARM, request limits and
 /// throttling).
@@ -36,8 +36,7 @@ const GET_ENDPOINT: &str = "get endpoint";
 const GET_PROFILE: &str = "get profile";
 const PATCH_ENDPOINT: &str = "patch endpoint";
 
-// RENAME Arm=ArmClient
-pub struct Arm {
+pub struct ArmClient {
     client: Client,
     host: HostName,
     credential: Arc<Credential>,
@@ -53,11 +52,11 @@ pub(super) enum ArmError {
     /// The endpoint, profile or resource group does not exist.
     Missing(String),
     /// The write may have been applied.
-    OutcomeUnknown(Trouble),
-    Failed(Trouble),
+    OutcomeUnknown(AuthorityError),
+    Failed(AuthorityError),
 }
 
-impl Arm {
+impl ArmClient {
     /// Returns `None` if no credential is configured. Makes no call. Fails on an invalid address or
     /// certificate file.
     pub fn new(
@@ -100,11 +99,9 @@ impl Arm {
         self.take(GET_PROFILE)?;
         let response = service.profile().await;
         let profile = self.finish_call(GET_PROFILE, response, false)?;
-        profile
-            .properties
-            .dns_config
-            .and_then(|dns| dns.ttl)
-            .ok_or_else(|| ArmError::Failed(Trouble::Nonsense("the profile has no DNS TTL".to_owned())))
+        profile.properties.dns_config.and_then(|dns| dns.ttl).ok_or_else(|| {
+            ArmError::Failed(AuthorityError::InvalidResponse("the profile has no DNS TTL".to_owned()))
+        })
     }
 
     /// Changes an endpoint and returns its new setting. Calls `permit` immediately before the request.
@@ -112,7 +109,7 @@ impl Arm {
         &self,
         step: &TrafficStep,
         setting: &EndpointSetting,
-        permit: impl FnOnce() -> Result<WriteLeave, NoWrite>,
+        permit: impl FnOnce() -> Result<WritePermit, FenceError>,
     ) -> Result<EndpointSetting, ArmError> {
         let (service, name) = self.service(step)?;
         let status = setting.is_enabled.map(|is_enabled| match is_enabled {
@@ -122,7 +119,7 @@ impl Arm {
         let change =
             EndpointChange { status, weight: setting.weight.map(u32::from), ..EndpointChange::default() };
         self.take(PATCH_ENDPOINT)?;
-        let within = permit().map_err(|error| ArmError::Failed(error.into()))?.within;
+        let within = permit().map_err(|error| ArmError::Failed(error.into()))?.timeout;
         let response = service.within(within).patch_endpoint(&arm_kind(step.kind), &name, &change).await;
         let endpoint = self.finish_call(PATCH_ENDPOINT, response, true)?;
         Ok(endpoint_setting(&endpoint.properties))
@@ -131,7 +128,7 @@ impl Arm {
     fn service(&self, step: &TrafficStep) -> Result<(Service, ArmName), ArmError> {
         let name = |name: &berth_core::ArmName| {
             ArmName::new(name.as_str())
-                .map_err(|error| ArmError::Failed(Trouble::Nonsense(error.to_string())))
+                .map_err(|error| ArmError::Failed(AuthorityError::InvalidResponse(error.to_string())))
         };
         let profile = ProfileName {
             subscription: name(&step.profile.subscription)?,
@@ -145,7 +142,7 @@ impl Arm {
 
     fn take(&self, operation: &'static str) -> Result<(), ArmError> {
         self.bucket.lock().take(self.now_ms()).map_err(|wait| {
-            self.metrics.called(operation, "over_budget");
+            self.metrics.record_azure_call(operation, "over_budget");
             ArmError::RateLimited(wait)
         })
     }
@@ -159,7 +156,7 @@ impl Arm {
     ) -> Result<T, ArmError> {
         let error = match response {
             Ok(response) => {
-                self.metrics.called(operation, "ok");
+                self.metrics.record_azure_call(operation, "ok");
                 return Ok(response);
             }
             Err(error) => error,
@@ -168,8 +165,8 @@ impl Arm {
         let is_missing = kinds.into_iter().any(|kind| error.is_missing(kind));
         let is_unknown = is_write && error.outcome_unknown();
         let error = classify_error(error);
-        self.metrics.called(operation, if is_missing { "missing" } else { error.metric_label() });
-        if let Trouble::Throttled { retry_after, .. } = &error {
+        self.metrics.record_azure_call(operation, if is_missing { "missing" } else { error.metric_label() });
+        if let AuthorityError::Throttled { retry_after, .. } = &error {
             let wait = retry_after.unwrap_or(THROTTLED_DEFAULT).min(THROTTLED_MAX);
             self.bucket.lock().back_off(self.now_ms(), wait);
         }

@@ -10,8 +10,10 @@ use std::time::Duration;
 use berth_core::member_check::{
     CheckAction, CheckFailure, CheckObservation, CheckRequest, FIRST_POLL_DELAY, MemberCheck,
 };
-use berth_core::reconcile::Why;
-use berth_core::{DeviceId, Epoch, EvidenceSource, HubNo, MemberEvent, MemberNotes, Outcome, ScopeNo, Verb};
+use berth_core::reconcile::VerifyTrigger;
+use berth_core::{
+    DeviceId, Epoch, EvidenceSource, HubNo, MemberEvent, MemberUpdate, MigrationAction, Outcome, ScopeNo,
+};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
 use tokio::sync::Semaphore;
@@ -135,7 +137,7 @@ impl BatchRunner<'_> {
         while let Some(request) = job.check.request() {
             let device = &job.member.device;
             let result = match request {
-                CheckRequest::Record(MemberEvent::Told) | CheckRequest::WriteEnrollment => break,
+                CheckRequest::Record(MemberEvent::Instructed) | CheckRequest::WriteEnrollment => break,
                 CheckRequest::ReadEnrollment => {
                     let result = reconciler.read_member_enrollment(term, device, epoch, destination).await;
                     result.map(|(observation, update)| {
@@ -149,8 +151,9 @@ impl BatchRunner<'_> {
                     result.map(|()| CheckObservation::Done)
                 }
                 CheckRequest::Record(event) => {
-                    let result =
-                        reconciler.record_move(self.migration.no, (device, epoch), event, Why::Move).await;
+                    let result = reconciler
+                        .record_move(self.migration.no, (device, epoch), event, VerifyTrigger::Move)
+                        .await;
                     result.map(|_| CheckObservation::Done)
                 }
                 CheckRequest::Poll => reconciler.poll_member(term, device, epoch).await,
@@ -165,7 +168,7 @@ impl BatchRunner<'_> {
         if !self.is_current() {
             return Vec::new();
         }
-        self.record_requested(&mut jobs, MemberEvent::Told).await;
+        self.record_requested(&mut jobs, MemberEvent::Instructed).await;
         let mut writers = jobs_requesting(&mut jobs, CheckRequest::WriteEnrollment);
         let updates = writers.iter_mut().filter_map(|job| job.update.take()).collect();
         let mut results = self.reconciler.write_enrollments(self.term, updates).await;
@@ -173,7 +176,7 @@ impl BatchRunner<'_> {
             let result = results.remove(&job.member.device).unwrap_or_else(|| Err(QueryError::superseded()));
             self.observe(job, result.map_or_else(Into::into, |()| CheckObservation::Done));
         }
-        self.record_requested(&mut jobs, MemberEvent::Untold).await;
+        self.record_requested(&mut jobs, MemberEvent::Uninstructed).await;
         jobs
     }
 
@@ -260,7 +263,7 @@ impl BatchRunner<'_> {
         let mut has_changed = false;
         for (event, members) in events {
             // Observations stay valid after a pause or rollback, but no further member may be instructed.
-            if event != MemberEvent::Told || self.is_current() {
+            if event != MemberEvent::Instructed || self.is_current() {
                 has_changed |= self.commit(event, members).await;
             }
         }
@@ -269,9 +272,15 @@ impl BatchRunner<'_> {
 
     /// Returns true if any member changed. After a failure, a later pass checks the members again.
     async fn commit(&self, event: MemberEvent, members: Vec<(DeviceId, Epoch)>) -> bool {
-        let (no, notes) = (self.migration.no, MemberNotes { event, evidence: EvidenceSource::Dps, members });
-        match propose(&self.reconciler.directory, (ACTOR, "observed in DPS"), no, None, Verb::Note(notes))
-            .await
+        let (no, notes) = (self.migration.no, MemberUpdate { event, evidence: EvidenceSource::Dps, members });
+        match propose(
+            &self.reconciler.directory,
+            (ACTOR, "observed in DPS"),
+            no,
+            None,
+            MigrationAction::UpdateMembers(notes),
+        )
+        .await
         {
             Ok(Ok(outcome)) => return matches!(outcome, Outcome::MigrationStepped { members: 1.., .. }),
             Ok(Err(rejection)) => {

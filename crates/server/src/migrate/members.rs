@@ -3,8 +3,8 @@
 use berth_core::member_check::{MoveDirection, MoveState};
 use berth_core::migration::Member;
 use berth_core::{
-    ChunkNo, Command, DeviceId, Epoch, Mapping, MigrationNo, MigrationStep, Outcome, Proposal, Rejection,
-    Revision, Verb,
+    ChunkNo, Command, DeviceId, Epoch, Mapping, MigrationAction, MigrationNo, MigrationStep, Outcome,
+    Proposal, Rejection, Revision,
 };
 use berth_proto::disk::REASON_BYTES_MAX;
 use berth_proto::error::ApiError;
@@ -53,14 +53,14 @@ pub(crate) async fn propose(
     (actor, reason): (&str, &str),
     migration: MigrationNo,
     expected: Option<Revision>,
-    verb: Verb,
+    verb: MigrationAction,
 ) -> Result<Result<Outcome, Rejection>, ApiError> {
     let proposal = Proposal {
         request_id: None,
         payload_hash: 0,
         actor: actor.to_owned(),
         reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
-        command: Command::Migration(MigrationStep { migration, expected, verb }),
+        command: Command::Migration(MigrationStep { migration, expected, action: verb }),
     };
     directory.try_propose(proposal).await
 }
@@ -74,8 +74,7 @@ pub struct MemberRow {
 }
 
 /// Returns the devices of a chunk that are still members.
-// RENAME members_of=chunk_members
-pub(crate) fn members_of(
+pub(crate) fn chunk_members(
     snapshot: &Snapshot,
     no: MigrationNo,
     chunk: u32,

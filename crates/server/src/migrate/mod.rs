@@ -17,9 +17,9 @@ mod stage;
 mod traffic;
 mod worker;
 
-pub use arm::Arm;
+pub use arm::ArmClient;
 pub use driver::Driver;
-pub(crate) use members::members_of;
-pub(crate) use stage::{Arrival, Stager, Stuck};
-pub use traffic::Turner;
-pub use worker::Follower;
+pub(crate) use members::chunk_members;
+pub(crate) use stage::{Stager, StagingError, StagingOrder};
+pub use traffic::TrafficSwitcher;
+pub use worker::MemberMover;

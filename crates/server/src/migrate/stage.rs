@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use berth_core::migration::{MigrationSpec, Source, WaveCursor, target_for};
-use berth_core::{ChunkNo, DeviceId, HubNo, MigrationNo, Outcome, Rejection, StageChunk, Verb, View, WaveNo};
+use berth_core::migration::{MemberSource, MigrationSpec, WaveCursor, choose_target};
+use berth_core::{
+    ChunkNo, DeviceId, HubNo, MigrationAction, MigrationNo, Outcome, Rejection, StageChunk, View, WaveNo,
+};
 use berth_proto::error::ApiError;
-use berth_store::machine::Question;
+use berth_store::machine::ViewQuery;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, poll};
 use parking_lot::Mutex;
@@ -23,11 +25,9 @@ const IN_FLIGHT_MAX: usize = 4;
 const BUFFERED_MAX: usize = 100_000;
 
 #[derive(Debug)]
-// RENAME Stuck=StagingError
-pub(crate) enum Stuck {
+pub(crate) enum StagingError {
     /// No target hub has capacity.
-    // RENAME NoRoom=NoCapacity
-    NoRoom {
+    NoCapacity {
         /// The hub that devices would leave.
         source: String,
     },
@@ -39,22 +39,19 @@ pub(crate) enum Stuck {
 
 #[derive(Debug, Default)]
 pub(crate) struct StagingProgress {
-    // RENAME taken=accepted
-    pub(crate) taken: u64,
+    pub(crate) accepted: u64,
     /// Rejected devices with their tags. The caller drains this list.
     pub(crate) refused: Vec<(u64, DeviceId, Rejection)>,
 }
 
 /// The order in which the caller pushes devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Arrival=StagingOrder
-pub(crate) enum Arrival {
+pub(crate) enum StagingOrder {
     /// In the order of the directory's pages.
     ByPage,
     /// The stager buffers many devices and sorts them by page, because a page write costs the same for one
     /// device as for all.
-    // RENAME Anyhow=Unordered
-    Anyhow,
+    Unordered,
 }
 
 /// Adds devices to one migration.
@@ -64,9 +61,9 @@ pub(crate) struct Stager {
     spec: Arc<MigrationSpec>,
     actor: String,
     reason: String,
-    order: Arrival,
+    order: StagingOrder,
     waves: WaveCursor,
-    buffered: BTreeMap<Source, Vec<BufferedDevice>>,
+    buffered: BTreeMap<MemberSource, Vec<BufferedDevice>>,
     buffered_count: usize,
     in_flight: VecDeque<ChunkInFlight>,
     next: u32,
@@ -81,7 +78,7 @@ struct BufferedDevice {
 }
 
 struct ChunkInFlight {
-    source: Source,
+    source: MemberSource,
     members: Vec<BufferedDevice>,
     /// The mutex only makes the future `Sync`.
     result: Mutex<BoxFuture<'static, Result<Result<Outcome, Rejection>, ApiError>>>,
@@ -93,7 +90,7 @@ impl Stager {
         directory: &Directory,
         migration: MigrationNo,
         (actor, reason): (&str, &str),
-        order: Arrival,
+        order: StagingOrder,
     ) -> Option<Self> {
         let snapshot = directory.newest();
         let current = snapshot.migrations().get(migration)?;
@@ -104,7 +101,7 @@ impl Stager {
             actor: actor.to_owned(),
             reason: reason.to_owned(),
             order,
-            waves: WaveCursor::of(current),
+            waves: WaveCursor::resume(current),
             buffered: BTreeMap::new(),
             buffered_count: 0,
             in_flight: VecDeque::new(),
@@ -113,31 +110,35 @@ impl Stager {
         })
     }
 
-    // RENAME staged=progress
-    pub(crate) fn staged(&mut self) -> &mut StagingProgress {
+    pub(crate) fn progress(&mut self) -> &mut StagingProgress {
         &mut self.staged
     }
 
     /// Buffers a device, and sends chunks as they fill.
-    pub(crate) async fn push(&mut self, device: DeviceId, source: Source, tag: u64) -> Result<(), Stuck> {
-        let wave = self.waves.place(&device);
+    pub(crate) async fn push(
+        &mut self,
+        device: DeviceId,
+        source: MemberSource,
+        tag: u64,
+    ) -> Result<(), StagingError> {
+        let wave = self.waves.assign(&device);
         let buffered = self.buffered.entry(source).or_default();
         buffered.push(BufferedDevice { device, wave, tag });
         self.buffered_count += 1;
         match self.order {
-            Arrival::ByPage if buffered.len() >= CHUNK_DEVICES_MAX => self.send(source).await,
-            Arrival::ByPage if self.buffered_count > BUFFERED_MAX => {
+            StagingOrder::ByPage if buffered.len() >= CHUNK_DEVICES_MAX => self.send(source).await,
+            StagingOrder::ByPage if self.buffered_count > BUFFERED_MAX => {
                 let fullest = self.buffered.iter().max_by_key(|(_, buffered)| buffered.len());
                 let fullest = fullest.map_or(source, |(fullest, _)| *fullest);
                 self.send(fullest).await
             }
-            Arrival::Anyhow if self.buffered_count >= BUFFERED_MAX => self.send_all().await,
+            StagingOrder::Unordered if self.buffered_count >= BUFFERED_MAX => self.send_all().await,
             _ => Ok(()),
         }
     }
 
     /// Sends all buffered devices and waits for the results.
-    pub(crate) async fn finish(&mut self) -> Result<(), Stuck> {
+    pub(crate) async fn finish(&mut self) -> Result<(), StagingError> {
         loop {
             self.send_all().await?;
             match self.in_flight.pop_front() {
@@ -148,8 +149,8 @@ impl Stager {
     }
 
     /// Sends all buffered devices, grouped by page.
-    async fn send_all(&mut self) -> Result<(), Stuck> {
-        if self.order == Arrival::Anyhow && self.buffered_count > CHUNK_DEVICES_MAX {
+    async fn send_all(&mut self) -> Result<(), StagingError> {
+        if self.order == StagingOrder::Unordered && self.buffered_count > CHUNK_DEVICES_MAX {
             let snapshot = self.directory.newest();
             for buffered in self.buffered.values_mut() {
                 buffered.sort_by_cached_key(|buffered| snapshot.page_of_device(&buffered.device));
@@ -162,7 +163,7 @@ impl Stager {
     }
 
     /// Sends one chunk from `source`, limited by the target's free capacity.
-    async fn send(&mut self, source: Source) -> Result<(), Stuck> {
+    async fn send(&mut self, source: MemberSource) -> Result<(), StagingError> {
         while self.in_flight.len() >= IN_FLIGHT_MAX {
             if let Some(sent) = self.in_flight.pop_front() {
                 self.await_chunk(sent).await?;
@@ -176,14 +177,14 @@ impl Stager {
             return Ok(());
         };
         let query = TargetQuery { spec: &self.spec, source };
-        let target = snapshot.view(query).map_err(|damage| Stuck::Failed(data_loss(&damage)))?;
+        let target = snapshot.view(query).map_err(|damage| StagingError::Failed(data_loss(&damage)))?;
         let Some((target_name, capacity)) = target.and_then(|(hub, capacity)| Some((name(hub)?, capacity)))
         else {
             // A chunk in flight may be rejected and leave capacity free.
             if let Some(sent) = self.in_flight.pop_front() {
                 return self.await_chunk(sent).await;
             }
-            return Err(Stuck::NoRoom { source: source_name.to_string() });
+            return Err(StagingError::NoCapacity { source: source_name.to_string() });
         };
         let members = self.take(source, usize::try_from(capacity).unwrap_or(usize::MAX));
         if members.is_empty() {
@@ -198,9 +199,10 @@ impl Stager {
         self.next += 1;
         let (directory, migration) = (self.directory.clone(), self.migration);
         let (actor, reason) = (self.actor.clone(), self.reason.clone());
-        let mut result =
-            async move { propose(&directory, (&actor, &reason), migration, None, Verb::Stage(chunk)).await }
-                .boxed();
+        let mut result = async move {
+            propose(&directory, (&actor, &reason), migration, None, MigrationAction::Stage(chunk)).await
+        }
+        .boxed();
         // Poll once, so that chunks are proposed in order.
         let result = match poll!(&mut result) {
             std::task::Poll::Ready(ready) => std::future::ready(ready).boxed(),
@@ -211,7 +213,7 @@ impl Stager {
     }
 
     /// Removes up to `capacity` devices of a source from the buffer.
-    fn take(&mut self, source: Source, capacity: usize) -> Vec<BufferedDevice> {
+    fn take(&mut self, source: MemberSource, capacity: usize) -> Vec<BufferedDevice> {
         let Some(mut buffered) = self.buffered.remove(&source) else { return Vec::new() };
         let rest = buffered.split_off(buffered.len().min(capacity).min(CHUNK_DEVICES_MAX));
         if !rest.is_empty() {
@@ -222,11 +224,11 @@ impl Stager {
     }
 
     /// Waits for a chunk's result. After a rejection, buffers the devices that can be retried.
-    async fn await_chunk(&mut self, sent: ChunkInFlight) -> Result<(), Stuck> {
+    async fn await_chunk(&mut self, sent: ChunkInFlight) -> Result<(), StagingError> {
         let ChunkInFlight { source, members, result } = sent;
-        let rejection = match result.into_inner().await.map_err(Stuck::Failed)? {
+        let rejection = match result.into_inner().await.map_err(StagingError::Failed)? {
             Ok(_) => {
-                self.staged.taken += members.len() as u64;
+                self.staged.accepted += members.len() as u64;
                 return Ok(());
             }
             Err(rejection) => rejection,
@@ -234,8 +236,8 @@ impl Stager {
         // Later chunks are now out of sequence and must be sent again.
         let later: Vec<ChunkInFlight> = self.in_flight.drain(..).collect();
         for sent in later {
-            match sent.result.into_inner().await.map_err(Stuck::Failed)? {
-                Ok(_) => self.staged.taken += sent.members.len() as u64,
+            match sent.result.into_inner().await.map_err(StagingError::Failed)? {
+                Ok(_) => self.staged.accepted += sent.members.len() as u64,
                 Err(_) => self.put_back(sent.source, sent.members),
             }
         }
@@ -255,18 +257,18 @@ impl Stager {
                 self.put_back(source, valid);
             }
             // They could not take over another migration's reservations, so they need free capacity.
-            Rejection::Full { .. } => self.put_back(Source { kept: None, ..source }, members),
+            Rejection::Full { .. } => self.put_back(MemberSource { reserved_at: None, ..source }, members),
             Rejection::OutOfTurn { .. } => self.put_back(source, members),
-            other => return Err(Stuck::Refused(other)),
+            other => return Err(StagingError::Refused(other)),
         }
         // The barrier makes the local chunk count current.
-        let fresh = self.directory.barrier().await.map_err(Stuck::Failed)?;
+        let fresh = self.directory.barrier().await.map_err(StagingError::Failed)?;
         self.next =
             fresh.snapshot.migrations().get(self.migration).map_or(0, |migration| migration.head.chunks);
         Ok(())
     }
 
-    fn put_back(&mut self, source: Source, members: Vec<BufferedDevice>) {
+    fn put_back(&mut self, source: MemberSource, members: Vec<BufferedDevice>) {
         if members.is_empty() {
             return;
         }
@@ -280,13 +282,13 @@ impl Stager {
 /// Selects the target hub for devices from `source`.
 struct TargetQuery<'a> {
     spec: &'a MigrationSpec,
-    source: Source,
+    source: MemberSource,
 }
 
-impl Question for TargetQuery<'_> {
-    type Answer = Option<(HubNo, u64)>;
+impl ViewQuery for TargetQuery<'_> {
+    type Output = Option<(HubNo, u64)>;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
-        target_for(view, self.spec, self.source)
+    fn run(self, view: &impl View) -> Self::Output {
+        choose_target(view, self.spec, self.source)
     }
 }

@@ -12,18 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::migration::{
-    EndpointSetting, Migration, Phase, TROUBLE_BYTES_MAX, TrafficBefore, TrafficDue, TrafficEvent,
-    TrafficMove, TrafficNote, TrafficState, TrafficStep,
+    EndpointSetting, Migration, Phase, TRAFFIC_ERROR_BYTES_MAX, TrafficAction, TrafficBaseline, TrafficDue,
+    TrafficEvent, TrafficState, TrafficStep, TrafficUpdate,
 };
-use berth_core::{MigrationNo, Rejection, Timestamp, Verb};
+use berth_core::{MigrationAction, MigrationNo, Rejection, Timestamp};
 use berth_store::machine::{Machine, Snapshot};
 
-use super::arm::{Arm, ArmError};
+use super::arm::{ArmClient, ArmError};
 use super::members::{ACTOR, propose};
 use crate::directory::Directory;
-use crate::fence::{Fence, NoWrite};
+use crate::fence::{Fence, FenceError};
 use crate::raft::{Clock, RaftNode};
-use crate::reconcile::{Trouble, millis, while_leading};
+use crate::reconcile::{AuthorityError, millis, while_leading};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive failures after which the error is recorded in the migration.
@@ -37,12 +37,11 @@ const FAILED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The leader task that switches endpoints. Each term runs on a fresh clone.
 #[derive(Clone)]
-// RENAME Turner=TrafficSwitcher
-pub struct Turner {
+pub struct TrafficSwitcher {
     directory: Directory,
     raft: Arc<RaftNode<Machine>>,
     fence: Arc<Fence>,
-    arm: Option<Arc<Arm>>,
+    arm: Option<Arc<ArmClient>>,
     clock: Arc<dyn Clock>,
     retries: BTreeMap<EndpointSwitch, RetryState>,
 }
@@ -61,13 +60,13 @@ struct RetryState {
     not_before_ms: u64,
 }
 
-impl Turner {
+impl TrafficSwitcher {
     /// `arm` is `None` if no credential is configured.
     pub fn new(
         directory: Directory,
         raft: Arc<RaftNode<Machine>>,
         fence: Arc<Fence>,
-        arm: Option<Arm>,
+        arm: Option<ArmClient>,
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self { directory, raft, fence, arm: arm.map(Arc::new), clock, retries: BTreeMap::new() }
@@ -92,7 +91,7 @@ impl Turner {
     /// Advances every due step. Returns true if anything changed, as do the methods below.
     async fn advance_all(&mut self, term: u64) -> bool {
         // The previous leader's write may still be in flight, so a read could be stale.
-        if self.fence.waits(term).is_some() {
+        if self.fence.remaining_delay(term).is_some() {
             return false;
         }
         let snapshot = self.directory.newest();
@@ -124,17 +123,17 @@ impl Turner {
             Err(error) => return self.handle_error(switch, &state, error).await,
         };
         let next = match switch.is_rollback {
-            true => step.returning(&state, &actual),
-            false => step.turning(&state, &actual),
+            true => step.restore_action(&state, &actual),
+            false => step.apply_action(&state, &actual),
         };
         match next {
-            TrafficMove::Keep => match arm.ttl(&step).await {
+            TrafficAction::RecordBaseline => match arm.ttl(&step).await {
                 Ok(ttl) => self.record_previous(switch, &state, actual, ttl).await,
                 Err(error) => self.handle_error(switch, &state, error).await,
             },
-            TrafficMove::Note(TrafficEvent::Failed(problem)) => self.fail(switch, &state, problem).await,
-            TrafficMove::Note(event) => self.record(switch, event).await.is_ok(),
-            TrafficMove::Write(setting) => self.write(term, switch, (step, state), setting).await,
+            TrafficAction::Record(TrafficEvent::Failed(problem)) => self.fail(switch, &state, problem).await,
+            TrafficAction::Record(event) => self.record(switch, event).await.is_ok(),
+            TrafficAction::Write(setting) => self.write(term, switch, (step, state), setting).await,
         }
     }
 
@@ -147,7 +146,7 @@ impl Turner {
         ttl: u64,
     ) -> bool {
         let ttl_seconds = u32::try_from(ttl).unwrap_or(u32::MAX);
-        let before = TrafficBefore { setting: actual, ttl_seconds };
+        let before = TrafficBaseline { setting: actual, ttl_seconds };
         match self.record(switch, TrafficEvent::Intended(before)).await {
             Ok(()) => true,
             Err(Some(Rejection::BadMigration { problem, .. })) => self.fail(switch, state, problem).await,
@@ -165,25 +164,26 @@ impl Turner {
     ) -> bool {
         let Some(arm) = &self.arm else { return false };
         let permit = || match due_step(&self.directory.newest(), switch) {
-            Some((_, current)) if current == state => self.fence.leave(term),
-            _ => Err(NoWrite::Overtaken),
+            Some((_, current)) if current == state => self.fence.permit(term),
+            _ => Err(FenceError::Superseded),
         };
         let result = match arm.change(&step, &setting, permit).await {
             // The write may have been applied.
             Err(ArmError::OutcomeUnknown(cause)) => match arm.endpoint(&step).await {
-                Ok(actual) if setting.holds_in(&actual) => Ok(actual),
+                Ok(actual) if setting.is_satisfied_by(&actual) => Ok(actual),
                 _ => Err(ArmError::Failed(cause)),
             },
             result => result,
         };
         match result {
-            Ok(actual) if setting.holds_in(&actual) => {
+            Ok(actual) if setting.is_satisfied_by(&actual) => {
                 let done = if switch.is_rollback { TrafficEvent::Returned } else { TrafficEvent::Done };
                 self.record(switch, done).await.is_ok()
             }
             Ok(actual) => {
                 let problem = format!("the endpoint is {actual} after it was set to {setting}");
-                self.handle_error(switch, &state, ArmError::Failed(Trouble::Nonsense(problem))).await
+                self.handle_error(switch, &state, ArmError::Failed(AuthorityError::InvalidResponse(problem)))
+                    .await
             }
             Err(error) => self.handle_error(switch, &state, error).await,
         }
@@ -208,14 +208,14 @@ impl Turner {
             ArmError::OutcomeUnknown(cause) | ArmError::Failed(cause) => cause,
         };
         let retry_after = match &cause {
-            Trouble::Fenced(error) => {
+            AuthorityError::Fenced(error) => {
                 self.wait(switch, error.retry_after());
                 return false;
             }
-            Trouble::Throttled { retry_after, .. } => *retry_after,
-            Trouble::Away(_) => None,
+            AuthorityError::Throttled { retry_after, .. } => *retry_after,
+            AuthorityError::Unavailable(_) => None,
             // A retry would fail in the same way.
-            Trouble::Nonsense(_) | Trouble::NoAccess(_) => {
+            AuthorityError::InvalidResponse(_) | AuthorityError::NoAccess(_) => {
                 return self.fail(switch, state, cause.to_string()).await;
             }
         };
@@ -238,7 +238,7 @@ impl Turner {
         if !pauses {
             self.retries.remove(&switch);
             self.wait(switch, FAILED_RETRY_INTERVAL);
-            if state.trouble == problem {
+            if state.error == problem {
                 return false;
             }
         }
@@ -256,7 +256,7 @@ impl Turner {
             TrafficEvent::Failed(problem) => format!("Traffic Manager: {problem}"),
             _ => "observed in Traffic Manager".to_owned(),
         };
-        let verb = Verb::Traffic(TrafficNote { step: switch.step, event });
+        let verb = MigrationAction::Traffic(TrafficUpdate { step: switch.step, event });
         match propose(&self.directory, (ACTOR, &reason), switch.no, None, verb).await {
             Ok(Ok(_)) => Ok(()),
             // The migration was paused or rolled back. The next round sees the new state.
@@ -285,10 +285,10 @@ fn due_switches(migration: &Migration) -> Vec<EndpointSwitch> {
     let no = migration.head.no;
     // The time affects only waits, which do not matter here.
     let mut due = match migration.traffic_due(Timestamp(0)) {
-        Some(TrafficDue::Turn(step)) => vec![EndpointSwitch { no, step, is_rollback: false }],
+        Some(TrafficDue::Apply(step)) => vec![EndpointSwitch { no, step, is_rollback: false }],
         _ => Vec::new(),
     };
-    let returning = migration.traffic_returning();
+    let returning = migration.traffic_to_restore();
     due.extend(returning.into_iter().map(|step| EndpointSwitch { no, step, is_rollback: true }));
     due
 }
@@ -304,7 +304,7 @@ fn due_step(snapshot: &Snapshot, switch: EndpointSwitch) -> Option<(TrafficStep,
 /// Makes a message fit the replicated state: one line of bounded length.
 fn sanitize(text: &str) -> String {
     let mut line = text.replace(char::is_control, " ");
-    line.truncate(line.floor_char_boundary(TROUBLE_BYTES_MAX));
+    line.truncate(line.floor_char_boundary(TRAFFIC_ERROR_BYTES_MAX));
     line
 }
 
@@ -315,7 +315,7 @@ mod tests {
     #[test]
     fn sanitized_message_is_one_bounded_line() {
         assert_eq!(sanitize("two\nlines\t"), "two lines ");
-        let long = sanitize(&"ü".repeat(TROUBLE_BYTES_MAX));
-        assert_eq!(long, "ü".repeat(TROUBLE_BYTES_MAX / 2));
+        let long = sanitize(&"ü".repeat(TRAFFIC_ERROR_BYTES_MAX));
+        assert_eq!(long, "ü".repeat(TRAFFIC_ERROR_BYTES_MAX / 2));
     }
 }

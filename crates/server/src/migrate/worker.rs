@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use berth_core::member_check::{CachedEnrollment, GROUP_WITHOUT_HOOK, MoveState};
 use berth_core::migration::{Migration, Mode};
-use berth_core::{MigrationNo, ScopeNo, Verb};
+use berth_core::{MigrationAction, MigrationNo, ScopeNo};
 use berth_store::machine::{RowDamage, Snapshot};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -24,7 +24,7 @@ use super::members::{
 use super::schedule::{MemberPass, MigrationPasses, PassKind, StartLimit, StartLimiter};
 use crate::directory::Directory;
 use crate::raft::Clock;
-use crate::reconcile::{BULK_WRITE_MAX, Reconciler, millis, while_leading, why_not_asked};
+use crate::reconcile::{BULK_WRITE_MAX, Reconciler, millis, missing_dps_reason, while_leading};
 
 /// Maximum batch size. The other pass and other migrations wait for a batch.
 const BATCH_MAX: usize = 250;
@@ -50,14 +50,13 @@ const INDEX_WAIT_MS: u64 = 50;
 const BATCH_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// The leader task that moves members. It runs one worker per scope.
-// RENAME Follower=MemberMover
-pub struct Follower {
+pub struct MemberMover {
     directory: Directory,
     reconciler: Reconciler,
     clock: Arc<dyn Clock>,
 }
 
-impl Follower {
+impl MemberMover {
     pub fn new(directory: Directory, reconciler: Reconciler, clock: Arc<dyn Clock>) -> Self {
         Self { directory, reconciler, clock }
     }
@@ -277,7 +276,7 @@ impl ScopeWorker {
             let Some(state) = state.filter(|state| state.is_instructed == (kind == PassKind::Poll)) else {
                 continue;
             };
-            match why_not_asked(&snapshot, &device, &mapping) {
+            match missing_dps_reason(&snapshot, &device, &mapping) {
                 None => members.push(PendingMember { position, device, epoch: mapping.epoch, state }),
                 Some(reason) if state.hub != state.destination || state.direction.is_rollback() => {
                     blocked.add(reason, &device)
@@ -354,7 +353,8 @@ impl ScopeWorker {
         let remarks = directory.newest().migrations().get(no).map(|migration| blocked.remarks(migration));
         for remark in remarks.unwrap_or_default() {
             tracing::warn!(migration = no.0, remark, "members cannot be moved");
-            if let Err(error) = propose(directory, (ACTOR, &remark), no, None, Verb::Remark).await {
+            if let Err(error) = propose(directory, (ACTOR, &remark), no, None, MigrationAction::Remark).await
+            {
                 tracing::debug!(migration = no.0, %error, "cannot record remark; the next pass will retry");
             }
         }
@@ -363,8 +363,9 @@ impl ScopeWorker {
     /// Returns true if the migration moves forward and all members of its released waves are instructed.
     fn is_fully_instructed(&self, migration: ActiveMigration) -> bool {
         let snapshot = self.reconciler.directory.newest();
-        let counts = snapshot.migrations().get(migration.no).map(Migration::on_its_way).unwrap_or_default();
-        !migration.direction.is_rollback() && counts.told() == counts.all()
+        let counts =
+            snapshot.migrations().get(migration.no).map(Migration::released_tally).unwrap_or_default();
+        !migration.direction.is_rollback() && counts.instructed() == counts.total()
     }
 
     fn is_newly_instructed(&self, member: &PendingMember) -> bool {

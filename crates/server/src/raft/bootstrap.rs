@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::identity::{IdentityError, read_uuid, uuid_bytes};
 use super::machine::MachineView;
-use super::network::{Links, PEERS_QUERIED_MAX};
+use super::network::{PEERS_QUERIED_MAX, PeerLinks};
 use super::snapshot;
 
 /// Timeout for all founders to start.
@@ -28,8 +28,7 @@ const LOG_EVERY: u32 = 100;
 
 /// Selects how a node with an empty data directory gets its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Start=StartMode
-pub enum Start {
+pub enum StartMode {
     /// Forms a single-node cluster.
     Single,
     /// Forms a cluster from these names and peer addresses, which include this node.
@@ -84,8 +83,8 @@ pub struct ResolvedNode {
 /// `cluster_id` is a random ID for a new cluster. `has_log` is true if the log holds a vote or entries.
 /// `enable_hello` is called once the node may respond to `Hello`.
 pub async fn resolve_node(
-    links: &Links,
-    start: &Start,
+    links: &PeerLinks,
+    start: &StartMode,
     local: &BerthNode,
     cluster_id: Uuid,
     has_log: bool,
@@ -95,20 +94,20 @@ pub async fn resolve_node(
     let identity = identity_store.identity();
     // A node that stopped before it participated repeats its start under the same ID. A vote or an entry
     // proves participation, even if the node had no time to record that in its identity.
-    if let (Some(node_id), true) = (identity.node_id, identity.settled || has_log) {
+    if let (Some(node_id), true) = (identity.node_id, identity.has_participated || has_log) {
         enable_hello();
         return Ok(ResolvedNode { node_id, initial_members: None });
     }
     let cluster_id = identity.cluster.unwrap_or(cluster_id);
     match start {
-        Start::Single => match identity.node_id {
+        StartMode::Single => match identity.node_id {
             // An earlier join was interrupted. That cluster may already count this node as a member.
             Some(node_id) if node_id != SINGLE_ID => {
                 enable_hello();
                 Ok(ResolvedNode { node_id, initial_members: None })
             }
             _ => {
-                identity_store.change(|identity| {
+                identity_store.update(|identity| {
                     identity.node_id = Some(SINGLE_ID);
                     identity.cluster = Some(cluster_id);
                 })?;
@@ -119,8 +118,8 @@ pub async fn resolve_node(
                 })
             }
         },
-        Start::Bootstrap(list) => bootstrap(links, list, local, cluster_id, enable_hello).await,
-        Start::Join(addrs) => {
+        StartMode::Bootstrap(list) => bootstrap(links, list, local, cluster_id, enable_hello).await,
+        StartMode::Join(addrs) => {
             enable_hello();
             join(links, addrs, local).await
         }
@@ -133,7 +132,7 @@ pub async fn resolve_node(
 /// and vote are unchanged. A checkpoint that ends before `purged` is skipped, because it would leave a gap
 /// before the log.
 pub async fn fetch_checkpoint(
-    links: &Links,
+    links: &PeerLinks,
     view: &dyn MachineView,
     purged: Option<LogId>,
 ) -> Result<(SnapshotMeta, SnapshotHandle), FetchError> {
@@ -159,7 +158,7 @@ pub async fn fetch_checkpoint(
 }
 
 async fn bootstrap(
-    links: &Links,
+    links: &PeerLinks,
     list: &[(String, String)],
     local: &BerthNode,
     cluster_id: Uuid,
@@ -179,7 +178,7 @@ async fn bootstrap(
             check_founder(name, addr, identity_store.identity().cluster, &hello)?;
         }
     }
-    identity_store.change(|identity| {
+    identity_store.update(|identity| {
         identity.node_id = Some(node_id);
         identity.peers = founders
             .iter()
@@ -229,7 +228,7 @@ async fn bootstrap(
             });
         }
     }
-    identity_store.change(|identity| identity.cluster = Some(cluster_id))?;
+    identity_store.update(|identity| identity.cluster = Some(cluster_id))?;
     Ok(ResolvedNode { node_id, initial_members: Some(nodes) })
 }
 
@@ -272,7 +271,11 @@ fn check_founder(
 }
 
 /// Tries `addrs` round-robin until one admits this node or the timeout expires.
-async fn join(links: &Links, addrs: &[String], local: &BerthNode) -> Result<ResolvedNode, BootstrapError> {
+async fn join(
+    links: &PeerLinks,
+    addrs: &[String],
+    local: &BerthNode,
+) -> Result<ResolvedNode, BootstrapError> {
     let identity_store = links.identity_store();
     let request = pb::JoinRequest {
         name: local.name.clone(),
@@ -280,7 +283,7 @@ async fn join(links: &Links, addrs: &[String], local: &BerthNode) -> Result<Reso
         peer_addr: local.peer_addr.clone(),
         client_addr: local.client_addr.clone(),
         forwarded: false,
-        feature_level: links.view().feature_levels().known,
+        feature_level: links.view().feature_levels().supported,
     };
     let mut last_error = String::new();
     let attempts = async {
@@ -324,7 +327,7 @@ async fn join(links: &Links, addrs: &[String], local: &BerthNode) -> Result<Reso
     };
     let cluster = read_uuid(&response.cluster)
         .ok_or_else(|| not_admitted(addr, "the response has no cluster ID".to_owned()))?;
-    identity_store.change(|identity| {
+    identity_store.update(|identity| {
         identity.node_id = Some(response.node_id);
         identity.cluster = Some(cluster);
     })?;

@@ -27,28 +27,26 @@ impl LocalDiskSpace {
 
 /// The disk space that the voters reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Rooms=VoterDiskSpace
-pub struct Rooms {
+pub struct VoterDiskSpace {
     /// Total number of voters.
     pub voters: usize,
     /// `(free_bytes, needed_bytes)` by node ID. Voters that did not respond are absent.
-    // RENAME told=reports
-    pub told: BTreeMap<u64, (u64, u64)>,
+    pub reports: BTreeMap<u64, (u64, u64)>,
 }
 
-impl Rooms {
+impl VoterDiskSpace {
     /// Returns whether node `id` reported too little space.
     #[must_use]
     pub fn is_short(&self, id: u64) -> bool {
-        self.told.get(&id).is_some_and(|(free, needed)| free < needed)
+        self.reports.get(&id).is_some_and(|(free, needed)| free < needed)
     }
 
     /// If no majority has enough space, returns the report of the voter that would complete one. A voter
     /// without a report is assumed to have space.
     #[must_use]
-    // RENAME lacking=quorum_shortage
-    pub fn lacking(&self) -> Option<(u64, u64)> {
-        let mut short: Vec<_> = self.told.values().filter(|(free, needed)| free < needed).copied().collect();
+    pub fn quorum_shortage(&self) -> Option<(u64, u64)> {
+        let mut short: Vec<_> =
+            self.reports.values().filter(|(free, needed)| free < needed).copied().collect();
         // Smallest shortfall first: freeing space on these voters restores a quorum soonest.
         short.sort_by_key(|(free, needed)| needed - free);
         let with_space = self.voters.saturating_sub(short.len());
@@ -63,18 +61,22 @@ mod tests {
 
     #[test]
     fn shortage_is_reported_only_without_majority() {
-        let space = |voters, reports: &[(u64, u64)]| Rooms {
+        let space = |voters, reports: &[(u64, u64)]| VoterDiskSpace {
             voters,
-            told: (1..).zip(reports.iter().copied()).collect(),
+            reports: (1..).zip(reports.iter().copied()).collect(),
         };
         let (full, fuller, free) = ((5, 10), (1, 10), (50, 10));
-        assert_eq!(space(3, &[free, free, full]).lacking(), None);
-        assert_eq!(space(3, &[free, fuller, full]).lacking(), Some(full));
-        assert_eq!(space(3, &[full, fuller, full]).lacking(), Some(full));
-        assert_eq!(space(3, &[free, full]).lacking(), None, "a voter without a report may have space");
-        assert_eq!(space(1, &[full]).lacking(), Some(full));
-        assert_eq!(space(2, &[free, full]).lacking(), Some(full));
-        assert_eq!(space(1, &[(0, 0)]).lacking(), None, "not measured yet");
+        assert_eq!(space(3, &[free, free, full]).quorum_shortage(), None);
+        assert_eq!(space(3, &[free, fuller, full]).quorum_shortage(), Some(full));
+        assert_eq!(space(3, &[full, fuller, full]).quorum_shortage(), Some(full));
+        assert_eq!(
+            space(3, &[free, full]).quorum_shortage(),
+            None,
+            "a voter without a report may have space"
+        );
+        assert_eq!(space(1, &[full]).quorum_shortage(), Some(full));
+        assert_eq!(space(2, &[free, full]).quorum_shortage(), Some(full));
+        assert_eq!(space(1, &[(0, 0)]).quorum_shortage(), None, "not measured yet");
         assert!(space(3, &[free, full]).is_short(2) && !space(3, &[free, full]).is_short(3));
     }
 }

@@ -13,11 +13,11 @@ use openraft::{Raft, ServerState};
 use tokio::time::Instant;
 
 use super::machine::RaftMachine;
-use super::network::Links;
+use super::network::PeerLinks;
 use super::timing::Timing;
 
 /// Starts a pre-vote whenever the election timeout expires. Runs until Raft stops.
-pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<Links>, timing: Timing) {
+pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<PeerLinks>, timing: Timing) {
     let id = *raft.node_id();
     let mut metrics = raft.server_metrics();
     let mut last_campaign = None;

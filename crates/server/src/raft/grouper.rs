@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_store::payload::{COMMAND_BYTES_MAX, FRAME_BYTES_MAX, FRAME_COMMANDS_MAX};
-use berth_store::raft::{Applied, BerthNode, CommandResult, LogId, Payload};
+use berth_store::raft::{BerthNode, CommandResult, EntryResults, LogId, Payload};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -68,7 +68,7 @@ pub enum WriteError {
 /// The destination of grouped commands.
 pub trait Replicate: Send + Sync + 'static {
     /// Replicates one entry and returns once it is applied.
-    fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, Applied), WriteError>>;
+    fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, EntryResults), WriteError>>;
 }
 
 /// Returns the highest applied timestamp, in Unix milliseconds.
@@ -275,7 +275,7 @@ impl<R: Replicate> GroupingTask<R> {
     }
 }
 
-fn send_results(group: Vec<Submission>, outcome: Result<(LogId, Applied), WriteError>) {
+fn send_results(group: Vec<Submission>, outcome: Result<(LogId, EntryResults), WriteError>) {
     match outcome {
         Err(error) => {
             for submission in group {

@@ -48,8 +48,7 @@ pub struct Identity {
     pub node_id: Option<u64>,
     pub cluster: Option<Uuid>,
     /// True once the node has participated in Raft. From then on, an empty log means data loss.
-    // RENAME settled=has_participated
-    pub settled: bool,
+    pub has_participated: bool,
     /// Creation time of the lock file in Unix nanoseconds, if known.
     pub created: Option<u64>,
     /// Last known peer addresses by node ID. The node uses them to recover lost state.
@@ -120,8 +119,7 @@ pub struct PeerCaller {
 }
 
 /// Persists the identity and checks peer calls against it.
-// RENAME Keeper=IdentityStore
-pub struct Keeper {
+pub struct IdentityStore {
     path: PathBuf,
     identity: Mutex<Identity>,
     /// Until this node has a cluster, it adopts the cluster ID of any of these callers.
@@ -130,7 +128,7 @@ pub struct Keeper {
     expulsion: watch::Sender<Option<PeerRejection>>,
 }
 
-impl Keeper {
+impl IdentityStore {
     /// Reads the identity in `dir`, or creates one with the random `incarnation`.
     pub fn open(dir: &Path, name: &str, incarnation: Uuid) -> Result<Self, IdentityError> {
         let path = dir.join(FILE_NAME);
@@ -145,7 +143,7 @@ impl Keeper {
                     name: name.to_owned(),
                     node_id: None,
                     cluster: None,
-                    settled: false,
+                    has_participated: false,
                     created: None,
                     peers: BTreeMap::new(),
                 };
@@ -165,8 +163,7 @@ impl Keeper {
     ///
     /// Moving the directory within its file system or mounting it elsewhere is allowed. The check passes if
     /// the file system does not record creation times.
-    // RENAME stay=check_not_copied
-    pub fn stay(&self) -> Result<(), IdentityError> {
+    pub fn check_not_copied(&self) -> Result<(), IdentityError> {
         let dir = self.path.parent().unwrap_or(Path::new("."));
         let created = fs::metadata(dir.join(LOCK_NAME)).and_then(|lock| lock.created()).ok();
         let created = created.and_then(|created| created.duration_since(UNIX_EPOCH).ok());
@@ -179,7 +176,7 @@ impl Keeper {
         if identity.created.is_some_and(|known| known != created) && !was_moved {
             return Err(IdentityError::Copied { dir: dir.to_path_buf(), name: identity.name, moved });
         }
-        self.change(|identity| identity.created = Some(created))?;
+        self.update(|identity| identity.created = Some(created))?;
         if was_moved {
             // The marker confirms only this move.
             fs::remove_file(&moved).map_err(|source| io_error("remove", &moved, source))?;
@@ -213,8 +210,7 @@ impl Keeper {
     }
 
     /// Updates the identity and syncs it to disk. On error, the identity in memory is unchanged.
-    // RENAME change=update
-    pub fn change(&self, change: impl FnOnce(&mut Identity)) -> Result<(), IdentityError> {
+    pub fn update(&self, change: impl FnOnce(&mut Identity)) -> Result<(), IdentityError> {
         let mut identity = self.identity.lock();
         let mut changed = identity.clone();
         change(&mut changed);
@@ -231,8 +227,7 @@ impl Keeper {
     }
 
     /// Adds the envelope for a call to node `to`.
-    // RENAME sign=add_envelope
-    pub fn sign(&self, to: u64, view: &dyn MachineView, metadata: &mut MetadataMap) {
+    pub fn add_envelope(&self, to: u64, view: &dyn MachineView, metadata: &mut MetadataMap) {
         let envelope = {
             let identity = self.identity.lock();
             PeerEnvelope {
@@ -286,7 +281,7 @@ impl Keeper {
                 return Err(PeerRejection::UnexpectedCaller { from });
             }
             // Persist the cluster ID before accepting the call, so that it survives a crash.
-            self.change(|identity| identity.cluster = Some(theirs)).map_err(|error| {
+            self.update(|identity| identity.cluster = Some(theirs)).map_err(|error| {
                 tracing::error!(%error, "cannot store the cluster ID");
                 PeerRejection::UnexpectedCaller { from }
             })?;
@@ -313,8 +308,7 @@ pub fn read_uuid(bytes: &[u8]) -> Option<Uuid> {
     Uuid::from_slice(bytes).ok()
 }
 
-// RENAME SharedKeeper=SharedIdentity
-pub type SharedKeeper = Arc<Keeper>;
+pub type SharedIdentity = Arc<IdentityStore>;
 
 #[must_use]
 pub fn rejection_status(rejection: &PeerRejection) -> Status {
@@ -344,15 +338,15 @@ mod tests {
     fn identity_and_updates_survive_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let incarnation = Uuid::from_u128(7);
-        let store = Keeper::open(dir.path(), "n1", incarnation).unwrap();
+        let store = IdentityStore::open(dir.path(), "n1", incarnation).unwrap();
         store
-            .change(|identity| {
+            .update(|identity| {
                 identity.node_id = Some(4);
                 identity.cluster = Some(Uuid::from_u128(9));
                 identity.peers.insert(2, "host:7001".into());
             })
             .unwrap();
-        let reopened = Keeper::open(dir.path(), "n1", Uuid::from_u128(8)).unwrap();
+        let reopened = IdentityStore::open(dir.path(), "n1", Uuid::from_u128(8)).unwrap();
         assert_eq!(reopened.identity(), store.identity());
         assert_eq!(reopened.identity().incarnation, incarnation, "the incarnation never changes");
     }
@@ -360,8 +354,8 @@ mod tests {
     #[test]
     fn wrong_node_name_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        Keeper::open(dir.path(), "n1", Uuid::from_u128(7)).unwrap();
-        let Err(error) = Keeper::open(dir.path(), "n2", Uuid::from_u128(8)) else { panic!("opened") };
+        IdentityStore::open(dir.path(), "n1", Uuid::from_u128(7)).unwrap();
+        let Err(error) = IdentityStore::open(dir.path(), "n2", Uuid::from_u128(8)) else { panic!("opened") };
         assert!(error.to_string().contains("\"n1\"") && error.to_string().contains("\"n2\""), "{error}");
     }
 
@@ -370,15 +364,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (original, copy) = (dir.path().join("original"), dir.path().join("copy"));
         fs::create_dir(&original).unwrap();
-        let open = |at: &Path| Keeper::open(at, "n1", Uuid::from_u128(7)).unwrap();
+        let open = |at: &Path| IdentityStore::open(at, "n1", Uuid::from_u128(7)).unwrap();
         // The check passes while the creation time is unknown, as in directories of earlier releases.
-        open(&original).stay().unwrap();
+        open(&original).check_not_copied().unwrap();
         fs::write(original.join(LOCK_NAME), "").unwrap();
         if fs::metadata(original.join(LOCK_NAME)).unwrap().created().is_err() {
             return;
         }
-        open(&original).stay().unwrap();
-        open(&original).stay().unwrap();
+        open(&original).check_not_copied().unwrap();
+        open(&original).check_not_copied().unwrap();
         fs::create_dir(&copy).unwrap();
         fs::copy(original.join(FILE_NAME), copy.join(FILE_NAME)).unwrap();
         // File times have a resolution of a few milliseconds. Copy until the time differs.
@@ -387,14 +381,14 @@ mod tests {
             let _ = fs::remove_file(copy.join(LOCK_NAME));
             fs::copy(original.join(LOCK_NAME), copy.join(LOCK_NAME)).unwrap();
         }
-        let error = open(&copy).stay().unwrap_err().to_string();
+        let error = open(&copy).check_not_copied().unwrap_err().to_string();
         assert!(error.contains("is a copy") && error.contains("copy/MOVED"), "{error}");
         fs::write(copy.join(MOVED_NAME), "").unwrap();
-        open(&copy).stay().unwrap();
-        open(&copy).stay().unwrap();
+        open(&copy).check_not_copied().unwrap();
+        open(&copy).check_not_copied().unwrap();
         assert!(!copy.join(MOVED_NAME).exists(), "the marker is valid only once");
         fs::rename(&original, dir.path().join("renamed")).unwrap();
-        open(&dir.path().join("renamed")).stay().unwrap();
+        open(&dir.path().join("renamed")).check_not_copied().unwrap();
     }
 
     /// Later releases must be able to read this file.
@@ -405,7 +399,7 @@ mod tests {
             name: "n1".into(),
             node_id: Some(3),
             cluster: Some(Uuid::from_u128(9)),
-            settled: true,
+            has_participated: true,
             created: Some(5),
             peers: BTreeMap::from([(2, "a:1".to_owned())]),
         };
@@ -425,7 +419,7 @@ check 8f130672e2fd967b
     proptest! {
         #[test]
         fn bit_flip_is_detected(at in 0usize..400, bit in 0u8..8) {
-            let identity = Identity { incarnation: Uuid::from_u128(1), name: "n1".into(), node_id: Some(3), cluster: None, settled: true, created: Some(5), peers: BTreeMap::from([(2, "a:1".to_owned())]) };
+            let identity = Identity { incarnation: Uuid::from_u128(1), name: "n1".into(), node_id: Some(3), cluster: None, has_participated: true, created: Some(5), peers: BTreeMap::from([(2, "a:1".to_owned())]) };
             let mut bytes = render(&identity).into_bytes();
             prop_assert_eq!(parse(&bytes), Ok(identity));
             let at = at % (bytes.len() - 1);

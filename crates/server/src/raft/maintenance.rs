@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_store::machine::FIRST_LEVEL;
-use berth_store::payload::{Genesis, Rise};
+use berth_store::payload::{Genesis, RaiseLevel};
 use berth_store::raft::{BerthConfig, BerthNode, Payload};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
@@ -18,7 +18,7 @@ use openraft::{Raft, ServerState};
 use super::identity::read_uuid;
 use super::machine::{Clock, RaftMachine};
 use super::membership::MembershipManager;
-use super::network::Links;
+use super::network::PeerLinks;
 use super::read_index::wait_for_applied;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -27,7 +27,7 @@ const GENESIS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct MaintenanceTask<SM: RaftMachine> {
     pub raft: Raft<BerthConfig, SM>,
-    pub links: Arc<Links>,
+    pub links: Arc<PeerLinks>,
     pub membership: MembershipManager<SM>,
     pub clock: Arc<dyn Clock>,
     pub local: BerthNode,
@@ -97,9 +97,9 @@ impl<SM: RaftMachine> MaintenanceTask<SM> {
         }
         let others = current.nodes.iter().filter(|(id, _)| **id != current.id);
         let peers = others.map(|(id, node)| (*id, node.peer_addr.clone())).collect();
-        let result = self.links.identity_store().change(|identity| {
+        let result = self.links.identity_store().update(|identity| {
             identity.peers = peers;
-            identity.settled = true;
+            identity.has_participated = true;
         });
         if let Err(error) = &result {
             tracing::error!(%error, "cannot store the peer addresses");
@@ -132,12 +132,12 @@ impl<SM: RaftMachine> MaintenanceTask<SM> {
         let Some(cluster_id) = self.links.identity_store().identity().cluster else { return false };
         let stamp_ms = self.clock.now_ms();
         let genesis = Genesis { stamp_ms, cluster_id, hash_key: self.hash_key };
-        let known = self.links.view().feature_levels().known;
+        let known = self.links.view().feature_levels().supported;
         // Start at the highest level. All founders run the same build, and there is no older state to stay
         // compatible with.
         self.write(Payload::genesis(&genesis)).await
             && (known == FIRST_LEVEL
-                || self.write(Payload::rise(&Rise { stamp_ms, feature_level: known })).await)
+                || self.write(Payload::raise_level(&RaiseLevel { stamp_ms, feature_level: known })).await)
     }
 
     /// Returns whether the entry was committed and applied.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_store::machine::FeatureLevels;
-use berth_store::payload::{Admit, Rise};
+use berth_store::payload::{Admit, RaiseLevel};
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Payload};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, Raft, RaftMetrics, ServerState};
@@ -120,8 +120,8 @@ impl<SM: RaftMachine> MembershipManager<SM> {
     }
 
     fn check_feature_level(&self, applicant: &JoiningNode) -> Result<(), MembershipError> {
-        let levels = FeatureLevels { known: applicant.feature_level, ..self.view.feature_levels() };
-        match levels.known < levels.in_force {
+        let levels = FeatureLevels { supported: applicant.feature_level, ..self.view.feature_levels() };
+        match levels.supported < levels.active {
             true => Err(MembershipError::TooOld { name: applicant.node.name.clone(), levels }),
             false => Ok(()),
         }
@@ -153,7 +153,7 @@ impl<SM: RaftMachine> MembershipManager<SM> {
             return Err(MembershipError::Busy("nodes were added or removed".into()));
         }
         let stamp_ms = self.clock.now_ms().max(self.view.stamp_ms());
-        self.write(Payload::rise(&Rise { stamp_ms, feature_level })).await.map(drop)
+        self.write(Payload::raise_level(&RaiseLevel { stamp_ms, feature_level })).await.map(drop)
     }
 
     /// Promotes a learner that has caught up to a voter.
@@ -229,8 +229,12 @@ impl<SM: RaftMachine> MembershipManager<SM> {
         if self.wait_for_majority(&[id].into(), u64::MAX).await?.is_ok() {
             return Ok(());
         }
-        let silence =
-            self.status().members.iter().find(|member| member.id == id).and_then(|member| member.heard);
+        let silence = self
+            .status()
+            .members
+            .iter()
+            .find(|member| member.id == id)
+            .and_then(|member| member.response_age);
         Err(MembershipError::Unresponsive { id, silence: silence.unwrap_or(SILENCE_MAX) })
     }
 

@@ -30,7 +30,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::dial::{Dial, lazy_channel};
 use super::heartbeats::{HeartbeatAcks, QUORUM_TIMEOUT};
-use super::identity::{SharedKeeper, is_peer_rejection};
+use super::identity::{SharedIdentity, is_peer_rejection};
 use super::machine::MachineView;
 use super::{snapshot, wire};
 
@@ -53,10 +53,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 type Client = PeerServiceClient<Channel>;
 
 /// Connections to all peers. Calls fail with `Unavailable` if the peer is unreachable.
-// RENAME Links=PeerLinks
-pub struct Links {
+pub struct PeerLinks {
     dial: Arc<dyn Dial>,
-    identity_store: SharedKeeper,
+    identity_store: SharedIdentity,
     view: Arc<dyn MachineView>,
     channels: Mutex<HashMap<(String, Lane), Channel>>,
     snapshot_bytes_per_second: Option<u64>,
@@ -99,12 +98,12 @@ enum Lane {
     Forwards,
 }
 
-impl Links {
+impl PeerLinks {
     /// `snapshot_bytes_per_second` limits the rate at which the leader sends snapshots.
     #[must_use]
     pub fn new(
         dial: Arc<dyn Dial>,
-        identity_store: SharedKeeper,
+        identity_store: SharedIdentity,
         view: Arc<dyn MachineView>,
         snapshot_bytes_per_second: Option<u64>,
     ) -> Self {
@@ -135,7 +134,7 @@ impl Links {
     }
 
     #[must_use]
-    pub fn identity_store(&self) -> &SharedKeeper {
+    pub fn identity_store(&self) -> &SharedIdentity {
         &self.identity_store
     }
 
@@ -211,16 +210,16 @@ impl Links {
 
     fn with_envelope<T>(&self, to: u64, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        self.identity_store.sign(to, self.view.as_ref(), request.metadata_mut());
+        self.identity_store.add_envelope(to, self.view.as_ref(), request.metadata_mut());
         request
     }
 }
 
 #[derive(Clone)]
-pub struct PeerNetwork(pub Arc<Links>);
+pub struct PeerNetwork(pub Arc<PeerLinks>);
 
 pub struct PeerClient {
-    links: Arc<Links>,
+    links: Arc<PeerLinks>,
     target: u64,
     /// The target's address when this client was created. A newer address in the identity store takes
     /// precedence.

@@ -16,20 +16,20 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use uuid::Uuid;
 
-use super::bootstrap::{BootstrapError, ResolvedNode, Start, resolve_node};
+use super::bootstrap::{BootstrapError, ResolvedNode, StartMode, resolve_node};
 use super::dial::Dial;
-use super::disk_space::{LocalDiskSpace, Rooms};
+use super::disk_space::{LocalDiskSpace, VoterDiskSpace};
+use super::feature_upgrade;
 use super::grouper::{CommittedCommand, Grouper, WriteError};
 use super::heartbeats::vote_and_voters;
-use super::identity::{PeerRejection, SharedKeeper};
+use super::identity::{PeerRejection, SharedIdentity};
 use super::machine::{Clock, MachineView, RaftMachine};
 use super::maintenance::MaintenanceTask;
 use super::membership::{JoiningNode, MembershipError, MembershipManager};
-use super::network::{Links, PeerNetwork};
-use super::peer_service::{Forwarded, PeerPort, RaftHandles};
+use super::network::{PeerLinks, PeerNetwork};
+use super::peer_service::{ForwardHandlers, PeerPort, RaftHandles};
 use super::quorum::{RaftBarrier, RaftReplicate, current_role};
 use super::read_index::{ReadError, ReadIndex, ReadPoint, Role};
-use super::rise;
 use super::status::{Leadership, MemberStatus, NodeStatus, current_leader};
 use super::timing::Timing;
 use super::{election, probe, removal};
@@ -45,7 +45,7 @@ const SILENT_ELECTIONS_MAX: u32 = 3;
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct RaftNodeOptions {
-    pub start: Start,
+    pub start: StartMode,
     pub node: BerthNode,
     /// The peer listener.
     pub listener: std::net::TcpListener,
@@ -88,8 +88,7 @@ pub enum RaftStartError {
 
 /// The reason why a running node must stop.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME Ended=NodeStopReason
-pub enum Ended {
+pub enum NodeStopReason {
     /// The node ID is bound to another data directory.
     #[error("the cluster refuses this data directory: {0}")]
     IdentityRejected(PeerRejection),
@@ -103,8 +102,7 @@ pub enum Ended {
     Failed(String),
     /// An integrity check (scrub) found inconsistent state in memory.
     #[error("the state in memory is corrupt: {0}; restart the node to reload it from disk")]
-    // RENAME Broken=Corrupt
-    Broken(String),
+    Corrupt(String),
 }
 
 pub struct RaftNode<SM: RaftMachine> {
@@ -113,9 +111,9 @@ pub struct RaftNode<SM: RaftMachine> {
     membership: MembershipManager<SM>,
     grouper: Grouper,
     reads: ReadIndex,
-    identity_store: SharedKeeper,
-    links: Arc<Links>,
-    forwarded: Arc<OnceLock<Forwarded>>,
+    identity_store: SharedIdentity,
+    links: Arc<PeerLinks>,
+    forwarded: Arc<OnceLock<ForwardHandlers>>,
     disk_space: Arc<LocalDiskSpace>,
     /// Time without a response after which the leader considers a peer, or the quorum, lost.
     silence_max: Duration,
@@ -127,13 +125,13 @@ impl<SM: RaftMachine> RaftNode<SM> {
     /// Starts Raft. Bootstrapping or joining waits for peers, but this does not wait for an election.
     pub async fn start(
         options: RaftNodeOptions,
-        identity_store: SharedKeeper,
+        identity_store: SharedIdentity,
         log: LogStore,
         machine: SM,
         view: Arc<dyn MachineView>,
     ) -> Result<Self, RaftStartError> {
         let identity = identity_store.identity();
-        if let (Some(id), true, true) = (identity.node_id, identity.settled, log.is_blank()) {
+        if let (Some(id), true, true) = (identity.node_id, identity.has_participated, log.is_blank()) {
             return Err(RaftStartError::LogLost(id));
         }
         let runtime = RuntimeGuard(Some(
@@ -227,8 +225,7 @@ impl<SM: RaftMachine> RaftNode<SM> {
 
     /// Returns whether this node considers itself the leader. It may already have been replaced.
     #[must_use]
-    // RENAME leads=is_leader
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.raft.metrics().borrow_watched().state == ServerState::Leader
     }
 
@@ -237,10 +234,9 @@ impl<SM: RaftMachine> RaftNode<SM> {
     /// The age comes from `heartbeats`, which never mistakes an old response for a new one.
     /// [`NodeStatus::quorum_age`] does not guarantee that.
     #[must_use]
-    // RENAME led_term=term_and_quorum_age
-    pub fn led_term(&self) -> Option<(u64, Option<Duration>)> {
+    pub fn term_and_quorum_age(&self) -> Option<(u64, Option<Duration>)> {
         let (vote, voters) = vote_and_voters(&self.raft);
-        if !self.leads() || vote.leader_id.voted_for != self.id {
+        if !self.is_leader() || vote.leader_id.voted_for != self.id {
             return None;
         }
         let quorum_at = self.links.acks().last_quorum((self.id, &vote), &voters);
@@ -250,12 +246,11 @@ impl<SM: RaftMachine> RaftNode<SM> {
     /// Returns whether this node is a leader that has lost contact with its quorum.
     #[must_use]
     pub fn lacks_quorum(&self) -> bool {
-        self.status().is_silent_for(self.silence_max)
+        self.status().lacks_quorum_for(self.silence_max)
     }
 
     /// Starts serving calls that followers forward. Only the first call has an effect.
-    // RENAME answer_forwarded=set_forward_handlers
-    pub fn answer_forwarded(&self, forwarded: Forwarded) {
+    pub fn set_forward_handlers(&self, forwarded: ForwardHandlers) {
         let _ = self.forwarded.set(forwarded);
     }
 
@@ -284,22 +279,21 @@ impl<SM: RaftMachine> RaftNode<SM> {
     }
 
     /// Waits until Raft fails or the cluster rejects this node.
-    // RENAME ended=wait_for_stop
-    pub async fn ended(&self) -> Ended {
+    pub async fn wait_for_stop(&self) -> NodeStopReason {
         let mut expulsion = self.identity_store.expulsion();
         let mut metrics = self.raft.metrics();
         loop {
             if let Err(fatal) = &metrics.borrow_watched().running_state {
-                return Ended::Failed(fatal.to_string());
+                return NodeStopReason::Failed(fatal.to_string());
             }
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() {
-                    return Ended::Failed("its core task exited".to_owned());
+                    return NodeStopReason::Failed("its core task exited".to_owned());
                 },
                 rejection = expulsion.wait_for(Option::is_some) => {
                     match rejection.ok().and_then(|rejection| rejection.clone()) {
-                        Some(PeerRejection::Removed { from }) => return Ended::Removed(from),
-                        Some(rejection) => return Ended::IdentityRejected(rejection),
+                        Some(PeerRejection::Removed { from }) => return NodeStopReason::Removed(from),
+                        Some(rejection) => return NodeStopReason::IdentityRejected(rejection),
                         None => {}
                     }
                 }
@@ -310,8 +304,7 @@ impl<SM: RaftMachine> RaftNode<SM> {
     /// Admits the node at `peer_addr`, which was started with `--join`, and returns its ID. Idempotent.
     ///
     /// `name` and `client_addr` must be empty or match the values that the node reports.
-    // RENAME invite=add_learner
-    pub async fn invite(
+    pub async fn add_learner(
         &self,
         peer_addr: &str,
         name: &str,
@@ -353,9 +346,8 @@ impl<SM: RaftMachine> RaftNode<SM> {
     }
 
     /// Transfers leadership to the best successor and returns its ID.
-    // RENAME hand_over_to_any=transfer_to_any
-    pub async fn hand_over_to_any(&self) -> Result<u64, MembershipError> {
-        if !self.leads() {
+    pub async fn transfer_to_any(&self) -> Result<u64, MembershipError> {
+        if !self.is_leader() {
             return Err(MembershipError::NotLeader { leader: self.leader() });
         }
         let successor = self.successor().ok_or(MembershipError::LastVoter(self.id))?;
@@ -363,29 +355,26 @@ impl<SM: RaftMachine> RaftNode<SM> {
     }
 
     /// Sets the disk space that this node reports to peers.
-    // RENAME tell_room=set_disk_space
-    pub fn tell_room(&self, free_bytes: u64, needed_bytes: u64) {
+    pub fn set_disk_space(&self, free_bytes: u64, needed_bytes: u64) {
         self.disk_space.set(free_bytes, needed_bytes);
     }
 
     /// Queries the disk space of the other voters.
-    // RENAME ask_rooms=query_disk_space
-    pub async fn ask_rooms(&self) -> Rooms {
+    pub async fn query_disk_space(&self) -> VoterDiskSpace {
         let voters: Vec<_> = self.status().members.into_iter().filter(|member| member.voter).collect();
         let queries = voters.iter().filter(|voter| voter.id != self.id).map(|voter| async move {
             let hello = self.links.hello(&voter.node.peer_addr).await.ok()?;
             (hello.node_id == Some(voter.id)).then_some((voter.id, (hello.free_bytes, hello.needed_bytes)))
         });
         let reports = futures_util::future::join_all(queries).await.into_iter().flatten();
-        Rooms { voters: voters.len(), told: reports.collect() }
+        VoterDiskSpace { voters: voters.len(), reports: reports.collect() }
     }
 
     /// Tries to transfer leadership to a voter with enough disk space. Returns whether such a voter exists.
-    // RENAME hand_over_to_room=transfer_for_disk_space
-    pub async fn hand_over_to_room(&self, space: &Rooms) -> bool {
+    pub async fn transfer_for_disk_space(&self, space: &VoterDiskSpace) -> bool {
         // An unreachable voter has no report, so `is_short` alone would not exclude it.
         let is_responsive =
-            |member: &MemberStatus| member.heard.is_some_and(|silence| silence <= self.silence_max);
+            |member: &MemberStatus| member.response_age.is_some_and(|silence| silence <= self.silence_max);
         let successor = self.successor_where(|member| is_responsive(member) && !space.is_short(member.id));
         if let Some(successor) = successor
             && let Err(error) = self.membership.transfer(successor).await
@@ -396,8 +385,7 @@ impl<SM: RaftMachine> RaftNode<SM> {
     }
 
     /// Tries to transfer leadership if this node is the leader and another voter exists.
-    // RENAME hand_over=resign
-    pub async fn hand_over(&self) {
+    pub async fn resign(&self) {
         if let Some(successor) = self.successor()
             && let Err(error) = self.membership.transfer(successor).await
         {
@@ -407,7 +395,7 @@ impl<SM: RaftMachine> RaftNode<SM> {
 
     /// Transfers leadership if necessary, then stops Raft.
     pub async fn shutdown(&self) {
-        self.hand_over().await;
+        self.resign().await;
         // An error means that Raft has already stopped.
         let _ = self.raft.shutdown().await;
         self.stop_threads().await;
@@ -431,9 +419,9 @@ impl<SM: RaftMachine> RaftNode<SM> {
             .filter(|member| member.voter && member.id != self.id && is_eligible(member));
         // In an idle cluster, a dead voter can still have the full log.
         let rank = |member: &&MemberStatus| {
-            (member.heard.is_some_and(|silence| silence <= self.silence_max), member.matched)
+            (member.response_age.is_some_and(|silence| silence <= self.silence_max), member.matched)
         };
-        status.leads.then(|| others.max_by_key(rank).map(|member| member.id))?
+        status.is_leader.then(|| others.max_by_key(rank).map(|member| member.id))?
     }
 
     async fn stop_threads(&self) {
@@ -482,8 +470,8 @@ struct RaftParts<SM: RaftMachine> {
     membership: MembershipManager<SM>,
     grouper: Grouper,
     reads: ReadIndex,
-    links: Arc<Links>,
-    forwarded: Arc<OnceLock<Forwarded>>,
+    links: Arc<PeerLinks>,
+    forwarded: Arc<OnceLock<ForwardHandlers>>,
     disk_space: Arc<LocalDiskSpace>,
 }
 
@@ -494,7 +482,7 @@ fn silence_max(timing: &Timing) -> Duration {
 /// Builds the node's components and spawns its tasks. Must run on Raft's runtime.
 async fn assemble<SM: RaftMachine>(
     options: RaftNodeOptions,
-    identity_store: SharedKeeper,
+    identity_store: SharedIdentity,
     log: LogStore,
     machine: SM,
     view: Arc<dyn MachineView>,
@@ -502,12 +490,16 @@ async fn assemble<SM: RaftMachine>(
     let RaftNodeOptions { start, node, listener, timing, dial, clock, seed, snapshot_bytes_per_second, work } =
         options;
     let config = timing.config()?;
-    let links =
-        Arc::new(Links::new(dial, Arc::clone(&identity_store), Arc::clone(&view), snapshot_bytes_per_second));
+    let links = Arc::new(PeerLinks::new(
+        dial,
+        Arc::clone(&identity_store),
+        Arc::clone(&view),
+        snapshot_bytes_per_second,
+    ));
 
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let forwarded = Arc::<OnceLock<Forwarded>>::default();
+    let forwarded = Arc::<OnceLock<ForwardHandlers>>::default();
     let disk_space = Arc::<LocalDiskSpace>::default();
     let port = Arc::new(PeerPort::new(
         Arc::clone(&links),
@@ -547,7 +539,12 @@ async fn assemble<SM: RaftMachine>(
     tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing));
     tokio::spawn(election::run(raft.clone(), Arc::clone(&links), timing));
     tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port));
-    tokio::spawn(rise::watch(raft.clone(), Arc::clone(&links), membership.clone(), Arc::clone(&clock)));
+    tokio::spawn(feature_upgrade::watch(
+        raft.clone(),
+        Arc::clone(&links),
+        membership.clone(),
+        Arc::clone(&clock),
+    ));
     let timestamp_view = Arc::clone(&view);
     let applied_stamp_ms = Arc::new(move || timestamp_view.stamp_ms());
     let grouper = Grouper::start(

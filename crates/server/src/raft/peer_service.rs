@@ -27,7 +27,7 @@ use super::disk_space::LocalDiskSpace;
 use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
 use super::machine::RaftMachine;
 use super::membership::{JoiningNode, MembershipError, MembershipManager};
-use super::network::{Links, PEER_MESSAGE_BYTES_MAX};
+use super::network::{PEER_MESSAGE_BYTES_MAX, PeerLinks};
 use super::quorum::current_role;
 use super::read_index::{ReadError, ReadIndex, Role};
 use super::status::current_leader;
@@ -51,8 +51,7 @@ pub type ForwardHandler =
     Box<dyn Fn(pb::ForwardRequest) -> BoxFuture<'static, Result<pb::ForwardResponse, Status>> + Send + Sync>;
 
 /// The handlers for work that followers send to the leader.
-// RENAME Forwarded=ForwardHandlers
-pub struct Forwarded {
+pub struct ForwardHandlers {
     pub internal: ForwardHandler,
     /// Runs forwarded calls of the public API.
     pub public: ProxyTarget,
@@ -60,14 +59,14 @@ pub struct Forwarded {
 
 /// State of the peer service. It listens before Raft starts, because bootstrapping needs `Hello`.
 pub struct PeerPort<SM: RaftMachine> {
-    links: Arc<Links>,
+    links: Arc<PeerLinks>,
     node: BerthNode,
     /// Set once the node knows that it may form or join a cluster.
     hello_enabled: OnceLock<()>,
     handles: OnceLock<RaftHandles<SM>>,
     install_permit: Arc<Semaphore>,
     fetch_permits: Arc<Semaphore>,
-    forwarded: Arc<OnceLock<Forwarded>>,
+    forwarded: Arc<OnceLock<ForwardHandlers>>,
     forward_permits: Semaphore,
     work: Arc<WorkMetrics>,
     /// Time of the last heartbeat from a leader.
@@ -86,9 +85,9 @@ impl<SM: RaftMachine> PeerPort<SM> {
     /// Creates a service that rejects all calls until they are enabled.
     #[must_use]
     pub fn new(
-        links: Arc<Links>,
+        links: Arc<PeerLinks>,
         node: BerthNode,
-        forwarded: Arc<OnceLock<Forwarded>>,
+        forwarded: Arc<OnceLock<ForwardHandlers>>,
         work: Arc<WorkMetrics>,
         disk_space: Arc<LocalDiskSpace>,
     ) -> Self {
@@ -228,7 +227,7 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
             client_addr: self.node.client_addr.clone(),
             free_bytes,
             needed_bytes,
-            feature_level: self.links.view().feature_levels().known,
+            feature_level: self.links.view().feature_levels().supported,
         }))
     }
 

@@ -15,7 +15,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::MissedTickBehavior;
 
 use super::machine::RaftMachine;
-use super::network::Links;
+use super::network::PeerLinks;
 use super::timing::Timing;
 
 /// Interval between probes of one voter. The `Hello` timeout bounds the probes in flight.
@@ -72,7 +72,7 @@ impl Link {
 }
 
 /// Probes the other voters and updates [`super::network::LinkHealth`]. Runs until Raft's runtime shuts down.
-pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<Links>, timing: Timing) {
+pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<PeerLinks>, timing: Timing) {
     let id = *raft.node_id();
     let mut peers = BTreeMap::<u64, Link>::new();
     let mut voter_sets = Vec::new();
@@ -106,7 +106,7 @@ pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc
 }
 
 /// Returns the peer and its round trip, if it responded.
-async fn probe(links: &Links, peer: u64, addr: String) -> (u64, Option<Duration>) {
+async fn probe(links: &PeerLinks, peer: u64, addr: String) -> (u64, Option<Duration>) {
     let sent_at = Instant::now();
     let responded = links.hello(&addr).await.is_ok_and(|hello| hello.node_id == Some(peer));
     (peer, responded.then(|| sent_at.elapsed()))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_store::raft::{Applied, BerthConfig, BerthNode, LogId, Payload};
+use berth_store::raft::{BerthConfig, BerthNode, EntryResults, LogId, Payload};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
@@ -13,7 +13,7 @@ use openraft::{Raft, ServerState};
 use super::grouper::{Replicate, WriteError};
 use super::heartbeats::vote_and_voters;
 use super::machine::RaftMachine;
-use super::network::Links;
+use super::network::PeerLinks;
 use super::read_index::{ReadBarrier, ReadError, Role};
 use super::status::NodeStatus;
 
@@ -31,7 +31,7 @@ pub(super) struct RaftReplicate<SM: RaftMachine> {
 }
 
 impl<SM: RaftMachine> Replicate for RaftReplicate<SM> {
-    fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, Applied), WriteError>> {
+    fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, EntryResults), WriteError>> {
         let (id, raft, silence_max) = (self.id, self.raft.clone(), self.silence_max);
         Box::pin(async move {
             let started = Instant::now();
@@ -42,7 +42,7 @@ impl<SM: RaftMachine> Replicate for RaftReplicate<SM> {
                     // hundred milliseconds causes this in an otherwise healthy cluster.
                     Err(WriteError::NoQuorum)
                         if started.elapsed() < LEASE_WAIT_MAX
-                            && !NodeStatus::from_raft(id, &raft).is_silent_for(silence_max) =>
+                            && !NodeStatus::from_raft(id, &raft).lacks_quorum_for(silence_max) =>
                     {
                         tokio::time::sleep(LEASE_PAUSE).await;
                     }
@@ -55,7 +55,7 @@ impl<SM: RaftMachine> Replicate for RaftReplicate<SM> {
 
 pub(super) struct RaftBarrier<SM: RaftMachine> {
     pub(super) raft: Raft<BerthConfig, SM>,
-    pub(super) links: Arc<Links>,
+    pub(super) links: Arc<PeerLinks>,
     pub(super) id: u64,
 }
 
@@ -115,7 +115,7 @@ impl<SM: RaftMachine> RaftBarrier<SM> {
                 Role::Learner => Ok((log_id, Role::Learner)),
                 Role::Leader | Role::Follower => Ok((log_id, Role::Follower)),
             },
-            Err(status) => Err(ReadError::LeaderUnreachable { leader, why: status.message().to_owned() }),
+            Err(status) => Err(ReadError::LeaderUnreachable { leader, cause: status.message().to_owned() }),
         }
     }
 

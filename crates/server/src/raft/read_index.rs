@@ -61,17 +61,10 @@ pub enum ReadError {
     NoLeader,
     #[error("the leader could not reach a quorum: {0}; try again shortly")]
     NoQuorum(String),
-    #[error("cannot query the leader {leader}: {}; try again shortly", .why)]
-    LeaderUnreachable {
-        leader: BerthNode,
-        // RENAME why=cause
-        why: String,
-    },
-    #[error("this node did not apply log index {} in time; try again or use another node", .wanted)]
-    Behind {
-        // RENAME wanted=index
-        wanted: u64,
-    },
+    #[error("cannot query the leader {leader}: {}; try again shortly", .cause)]
+    LeaderUnreachable { leader: BerthNode, cause: String },
+    #[error("this node did not apply log index {} in time; try again or use another node", .index)]
+    Behind { index: u64 },
     #[error("too many reads await confirmation (maximum {READ_WAITERS_MAX}); try again later")]
     Overloaded,
     #[error("this node is stopping; use another node")]
@@ -193,7 +186,7 @@ async fn run<B: ReadBarrier>(
                             if wait_for_applied(applied, log_id).await {
                                 complete_reads(waiters, point, &fresh_as_of);
                             } else {
-                                notify_waiters(waiters, &Err(ReadError::Behind { wanted: log_id.index() }));
+                                notify_waiters(waiters, &Err(ReadError::Behind { index: log_id.index() }));
                             }
                         });
                     }
@@ -326,7 +319,7 @@ mod tests {
         let applied = watch::Sender::new(Some(log_id(1, 3)));
         let work = Arc::clone(&Metrics::new(UNIX_EPOCH).work);
         let reads = ReadIndex::start(barrier, applied.subscribe(), work);
-        assert_eq!(reads.confirm().await, Err(ReadError::Behind { wanted: 7 }));
+        assert_eq!(reads.confirm().await, Err(ReadError::Behind { index: 7 }));
         assert_eq!(reads.fresh_as_of(), None, "an unconfirmed state is not fresh");
         applied.send_replace(Some(log_id(1, 20)));
         assert_eq!(reads.confirm().await.unwrap().log_id, log_id(1, 8));

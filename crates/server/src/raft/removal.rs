@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{Raft, ServerState};
 
 use super::machine::RaftMachine;
-use super::network::{Links, PEERS_QUERIED_MAX};
+use super::network::{PEERS_QUERIED_MAX, PeerLinks};
 use super::peer_service::PeerPort;
 
 /// Time without a heartbeat before the node queries its peers. An election normally takes less.
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs until the cluster rejects this node or Raft stops.
 pub(super) async fn watch<SM: RaftMachine>(
     raft: Raft<BerthConfig, SM>,
-    links: Arc<Links>,
+    links: Arc<PeerLinks>,
     port: Arc<PeerPort<SM>>,
 ) {
     let expulsion = links.identity_store().expulsion();

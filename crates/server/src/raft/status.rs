@@ -12,8 +12,7 @@ use super::machine::RaftMachine;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
     pub id: u64,
-    // RENAME leads=is_leader
-    pub leads: bool,
+    pub is_leader: bool,
     pub leader: Option<u64>,
     pub term: u64,
     pub last_index: Option<u64>,
@@ -54,32 +53,30 @@ impl NodeStatus {
     /// Returns whether this node leads and a responsive member lags by more than `entries_behind`. Purging
     /// the log would force that member to start over from a snapshot.
     #[must_use]
-    // RENAME is_followed_from=has_lagging_member
-    pub fn is_followed_from(&self, entries_behind: u64, silence_max: Duration) -> bool {
+    pub fn has_lagging_member(&self, entries_behind: u64, silence_max: Duration) -> bool {
         let last = self.last_index.unwrap_or(0);
         let is_behind = |member: &MemberStatus| {
-            member.heard.is_some_and(|silence| silence <= silence_max)
+            member.response_age.is_some_and(|silence| silence <= silence_max)
                 && last.saturating_sub(member.matched.map_or(0, |id| id.index())) > entries_behind
         };
-        self.leads && self.members.iter().any(is_behind)
+        self.is_leader && self.members.iter().any(is_behind)
     }
 
     /// Returns whether this node leads and member `id` responded within `silence_max`. The leader itself
     /// always counts.
     #[must_use]
-    // RENAME answers_within=responded_within
-    pub fn answers_within(&self, id: u64, silence_max: Duration) -> bool {
+    pub fn responded_within(&self, id: u64, silence_max: Duration) -> bool {
         let member = self.members.iter().find(|member| member.id == id);
         let has_responded =
-            member.and_then(|member| member.heard).is_some_and(|silence| silence <= silence_max);
-        self.leads && (id == self.id || has_responded)
+            member.and_then(|member| member.response_age).is_some_and(|silence| silence <= silence_max);
+        self.is_leader && (id == self.id || has_responded)
     }
 
     /// Like [`Self::responded_within`], but also limits the lag. A commit that needs such a member does not
     /// wait for a snapshot transfer.
     #[must_use]
     pub fn keeps_up(&self, id: u64, entries_behind: u64, silence_max: Duration) -> bool {
-        self.answers_within(id, silence_max) && (id == self.id || self.lag(id) <= entries_behind)
+        self.responded_within(id, silence_max) && (id == self.id || self.lag(id) <= entries_behind)
     }
 
     /// Returns a member's replication lag in entries. Meaningful only on the leader.
@@ -92,9 +89,8 @@ impl NodeStatus {
 
     /// Returns whether this node leads and no quorum has responded within `silence_max`.
     #[must_use]
-    // RENAME is_silent_for=lacks_quorum_for
-    pub fn is_silent_for(&self, silence_max: Duration) -> bool {
-        self.leads && self.quorum_age.is_none_or(|age| age > silence_max)
+    pub fn lacks_quorum_for(&self, silence_max: Duration) -> bool {
+        self.is_leader && self.quorum_age.is_none_or(|age| age > silence_max)
     }
 }
 
@@ -122,8 +118,7 @@ pub struct MemberStatus {
     /// Last entry known to be replicated to this member. Leader only.
     pub matched: Option<LogId>,
     /// Time since this member last responded. Leader only, and `None` for the leader itself.
-    // RENAME heard=response_age
-    pub heard: Option<Duration>,
+    pub response_age: Option<Duration>,
 }
 
 impl NodeStatus {
@@ -142,7 +137,7 @@ impl NodeStatus {
         };
         Self {
             id,
-            leads,
+            is_leader: leads,
             leader: metrics.current_leader,
             term: metrics.current_term,
             last_index: metrics.last_log_index,
@@ -157,7 +152,7 @@ impl NodeStatus {
                     id: *member,
                     node: node.clone(),
                     voter: voters.contains(member),
-                    heard: metrics
+                    response_age: metrics
                         .heartbeat
                         .as_ref()
                         .filter(|_| *member != id)
@@ -178,11 +173,16 @@ mod tests {
 
     #[test]
     fn lag_checks_count_only_responsive_members() {
-        let member =
-            |id, matched, heard| MemberStatus { id, node: BerthNode::default(), voter: true, matched, heard };
+        let member = |id, matched, heard| MemberStatus {
+            id,
+            node: BerthNode::default(),
+            voter: true,
+            matched,
+            response_age: heard,
+        };
         let status = |other: MemberStatus| NodeStatus {
             id: 1,
-            leads: true,
+            is_leader: true,
             leader: Some(1),
             term: 1,
             last_index: Some(1_000),
@@ -194,7 +194,7 @@ mod tests {
             members: vec![member(1, None, None), other],
         };
         let (recent, long_ago) = (Some(Duration::ZERO), Some(Duration::from_secs(60)));
-        let is_lagging = |other| status(other).is_followed_from(100, Duration::from_secs(1));
+        let is_lagging = |other| status(other).has_lagging_member(100, Duration::from_secs(1));
         assert!(is_lagging(member(2, None, recent)), "the member is receiving a snapshot");
         assert!(is_lagging(member(2, Some(log_id(1, 800)), recent)));
         assert!(!is_lagging(member(2, Some(log_id(1, 950)), recent)));

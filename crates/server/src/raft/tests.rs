@@ -6,4 +6,4 @@ mod machine;
 mod scenarios;
 
 pub(crate) use cluster::{free_address, until};
-pub(crate) use links::Cuts;
+pub(crate) use links::LinkFaults;

@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen, Why};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration, VerifyTrigger};
 use berth_core::{DeviceId, Hub, RegistrationId, Scope};
 
-use super::azure::authority::{AuthorityFuture, Trouble};
-use super::outcome::{Cause, QueryError, QueryResult};
+use super::azure::authority::{AuthorityError, AuthorityFuture};
+use super::outcome::{FailureCause, QueryError, QueryResult};
 use super::reconciler::{FlightKey, Reconciler};
 use super::state::budget::{BudgetError, BudgetKey, Budgets, Rate, millis};
 
@@ -51,7 +51,9 @@ impl AzureGate<'_> {
 
     /// Makes a call that is already charged.
     pub async fn send<T>(&self, operation: &'static str, call: AuthorityFuture<'_, T>) -> QueryResult<T> {
-        self.send_part(operation, call).await.inspect(|_| self.reconciler.metrics.called(operation, "ok"))
+        self.send_part(operation, call)
+            .await
+            .inspect(|_| self.reconciler.metrics.record_azure_call(operation, "ok"))
     }
 
     /// Like [`Self::send`], but counts only a failure. Several calls can thus count as one operation.
@@ -69,18 +71,20 @@ impl AzureGate<'_> {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
-        self.reconciler.metrics.called(operation, error.metric_label());
+        self.reconciler.metrics.record_azure_call(operation, error.metric_label());
         let (cause, retry_after) = match &error {
-            Trouble::Fenced(error) => return Err((*error).into()),
-            Trouble::Throttled { retry_after, .. } => {
+            AuthorityError::Fenced(error) => return Err((*error).into()),
+            AuthorityError::Throttled { retry_after, .. } => {
                 let wait =
                     self.with_budgets(|budgets, now_ms| budgets.back_off(key, *retry_after, now_ms))?;
-                (Cause::Throttled { scope: None }, wait)
+                (FailureCause::Throttled { scope: None }, wait)
             }
-            Trouble::Away(_) => (Cause::Away, FAILURE_DELAY),
-            Trouble::Nonsense(_) => (Cause::InvalidResponse, FAILURE_DELAY),
-            Trouble::NoAccess(_) if key.scope().is_some() => (Cause::NoDpsAccess, FAILURE_DELAY),
-            Trouble::NoAccess(_) => (Cause::NoHubAccess, FAILURE_DELAY),
+            AuthorityError::Unavailable(_) => (FailureCause::Unavailable, FAILURE_DELAY),
+            AuthorityError::InvalidResponse(_) => (FailureCause::InvalidResponse, FAILURE_DELAY),
+            AuthorityError::NoAccess(_) if key.scope().is_some() => {
+                (FailureCause::NoDpsAccess, FAILURE_DELAY)
+            }
+            AuthorityError::NoAccess(_) => (FailureCause::NoHubAccess, FAILURE_DELAY),
         };
         if !self.is_for_nudges() {
             tracing::warn!(operation, place = self.name, trouble = %error, "Azure call failed");
@@ -93,7 +97,7 @@ impl AzureGate<'_> {
         let result = self.with_budgets(|budgets, now_ms| budgets.take(&self.rates, count, now_ms))?;
         let remaining = result.map_err(|error| self.refuse(operation, error))?;
         if !self.is_for_nudges() {
-            self.reconciler.metrics.left(self.name, remaining);
+            self.reconciler.metrics.set_budget_left(self.name, remaining);
         }
         Ok(())
     }
@@ -130,7 +134,7 @@ impl AzureGate<'_> {
         let deadline_ms = clock.now_ms().saturating_add(millis(SPARE_WAIT_MAX));
         while let Some(wait) = self.time_until_spare(count)? {
             if clock.now_ms().saturating_add(millis(wait)) > deadline_ms {
-                return Err(QueryError::new(Cause::Away, "the budget is spent", wait));
+                return Err(QueryError::new(FailureCause::Unavailable, "the budget is spent", wait));
             }
             clock.sleep(wait.min(WAIT_STEP)).await;
         }
@@ -150,7 +154,7 @@ impl AzureGate<'_> {
     }
 
     fn refuse(&self, operation: &'static str, error: BudgetError) -> QueryError {
-        self.reconciler.metrics.called(operation, "over_budget");
+        self.reconciler.metrics.record_azure_call(operation, "over_budget");
         self.budget_error(error)
     }
 
@@ -158,13 +162,14 @@ impl AzureGate<'_> {
         let name = self.name;
         match error {
             BudgetError::Throttled(key, wait) => QueryError::new(
-                Cause::Throttled { scope: key.scope() },
+                FailureCause::Throttled { scope: key.scope() },
                 format_args!("{name} is throttling requests"),
                 wait,
             ),
             BudgetError::Spent(key, wait) => {
                 let per_minute = self.rates.iter().find(|rate| rate.0 == key).map_or(0, |rate| rate.1);
-                let cause = Cause::BudgetSpent { service: name.to_owned(), per_minute, scope: key.scope() };
+                let cause =
+                    FailureCause::BudgetSpent { service: name.to_owned(), per_minute, scope: key.scope() };
                 QueryError::new(cause, format_args!("the budget of {name} is spent"), wait)
             }
         }
@@ -189,13 +194,13 @@ impl Reconciler {
         self.gate(term, hub.name.as_str(), (BudgetKey::Hub(hub.no), self.quotas.registry_rate(hub)))
     }
 
-    fn registration_gate<'a>(&'a self, term: u64, purpose: Why, scope: &'a Scope) -> AzureGate<'a> {
+    fn registration_gate<'a>(&'a self, term: u64, purpose: VerifyTrigger, scope: &'a Scope) -> AzureGate<'a> {
         let share = (BudgetKey::ReadThrough(scope.no), self.quotas.read_through_rate(scope));
-        self.dps_gate(term, scope).with_rate((purpose == Why::ReadThrough).then_some(share))
+        self.dps_gate(term, scope).with_rate((purpose == VerifyTrigger::ReadThrough).then_some(share))
     }
 
     /// Fails cheaply if a registration read can neither join a query in flight nor be charged.
-    pub(super) fn admit(&self, key: &FlightKey, purpose: Why, scope: &Scope) -> QueryResult<()> {
+    pub(super) fn admit(&self, key: &FlightKey, purpose: VerifyTrigger, scope: &Scope) -> QueryResult<()> {
         if self.flights.contains(key) {
             return Ok(());
         }
@@ -206,10 +211,10 @@ impl Reconciler {
     pub(super) async fn get_registration(
         &self,
         term: u64,
-        purpose: Why,
+        purpose: VerifyTrigger,
         scope: &Scope,
         id: &RegistrationId,
-    ) -> QueryResult<RegistrationSeen> {
+    ) -> QueryResult<ObservedRegistration> {
         let gate = self.registration_gate(term, purpose, scope);
         gate.charge("get registration", DPS_OPERATIONS)?;
         let record = gate.send("get registration", self.authority.registration(scope, id)).await;
@@ -218,7 +223,7 @@ impl Reconciler {
             return result;
         }
         let state = gate.send("get enrollment", self.authority.enrollment(scope, id)).await?;
-        Ok(state.unwrap_or(RegistrationSeen::NotEnrolled))
+        Ok(state.unwrap_or(ObservedRegistration::NotEnrolled))
     }
 
     pub(super) async fn get_identity(
@@ -226,7 +231,7 @@ impl Reconciler {
         term: u64,
         hub: &Hub,
         device: &DeviceId,
-    ) -> QueryResult<IdentitySeen> {
+    ) -> QueryResult<ObservedIdentity> {
         self.registry_gate(term, hub)
             .call("get identity", || self.authority.identity(&hub.name, device))
             .await

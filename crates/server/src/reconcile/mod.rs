@@ -31,23 +31,23 @@ mod verify;
 
 pub(crate) use azure::authority::classify_error;
 pub use azure::authority::{
-    Authority, BULK_WRITE_MAX, EnrollmentRecord, MayWrite, SkippedWrites, Trouble, WriteMethod,
+    Authority, AuthorityError, BULK_WRITE_MAX, EnrollmentRecord, MayWrite, SkippedWrites, WriteMethod,
 };
 pub use azure::client::AzureAuthority;
 pub use azure::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
 pub use enroll::enforce::Enforcement;
 pub use enroll::nudge::NudgeRequest;
-pub use enroll::sample::{Against, SampledEnrollments};
+pub use enroll::sample::{EnrollmentObstacle, SampledEnrollments};
 pub(crate) use enroll::writer::EnrollmentUpdate;
 pub(crate) use leader::while_leading;
 pub(crate) use outcome::QueryError;
-pub use outcome::{Cause, Finding, Found};
+pub use outcome::{FailureCause, Finding, Verification};
 pub use reconciler::Reconciler;
-pub(crate) use reconciler::{has_dps, why_not_asked};
+pub(crate) use reconciler::{has_dps, missing_dps_reason};
 pub(crate) use state::budget::millis;
-pub use state::budget::{GRANT_LASTS, Quotas};
-pub use state::drifts::{Aspect, DriftKey, Listed};
-pub use state::sweep::{SweepOrder, SweepPhase, SweepPlan, SweepReport, SweepState};
-pub use sweep::schedule::NoSweep;
-pub use verify::forward::no_leave;
-pub use verify::operator::{BudgetLeft, DriftPage};
+pub use state::budget::{GRANT_TTL, Quotas};
+pub use state::drifts::{DriftAspect, DriftEntry, DriftKey};
+pub use state::sweep::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
+pub use sweep::schedule::StartSweepError;
+pub use verify::forward::exhausted_scope_hint;
+pub use verify::operator::{BudgetStatus, DriftPage};

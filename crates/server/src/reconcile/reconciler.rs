@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use berth_core::limits::QuotaConfig;
-use berth_core::reconcile::{Drift, Side, Why};
+use berth_core::reconcile::{Drift, DriftSide, VerifyTrigger};
 use berth_core::{
     Command, DeviceId, Epoch, Mapping, Outcome, Proposal, RegistrationId, Rejection, Scope, ScopeNo,
 };
@@ -15,10 +15,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::azure::authority::Authority;
-use super::outcome::{Finding, Found, QueryError, QueryResult, WAITING_MAX};
+use super::outcome::{Finding, QueryError, QueryResult, Verification, WAITING_MAX};
 use super::state::TermState;
 use super::state::budget::{Budgets, Quotas};
-use super::state::drifts::Aspect;
+use super::state::drifts::DriftAspect;
 use super::state::exhausted::ExhaustedScopes;
 use super::state::singleflight::{FlightKind, FlightRole, SingleFlight};
 use super::state::sweep::SweepControl;
@@ -38,8 +38,8 @@ pub type FlightKey = (u64, ScopeNo, String);
 pub struct FlightResult {
     device: DeviceId,
     epoch: Epoch,
-    purpose: Why,
-    verification: Found,
+    purpose: VerifyTrigger,
+    verification: Verification,
 }
 
 /// A cheaply cloneable handle to a node's reconciler.
@@ -162,14 +162,14 @@ impl Reconciler {
         &self,
         term: u64,
         device: &DeviceId,
-        aspect: Aspect,
+        aspect: DriftAspect,
         drift: &Drift,
         scope: Option<ScopeNo>,
     ) -> Option<()> {
         self.with_term(term, |state| state.drifts.insert(device, aspect, drift, scope, self.clock.now_ms()))
     }
 
-    pub(super) fn clear_drift(&self, term: u64, device: &DeviceId, aspect: Aspect) {
+    pub(super) fn clear_drift(&self, term: u64, device: &DeviceId, aspect: DriftAspect) {
         self.with_term(term, |state| state.drifts.remove(device, aspect));
     }
 
@@ -188,29 +188,29 @@ impl Reconciler {
     }
 
     /// Joins the query in flight for `key`, or starts `run`. Waits for the result until `deadline`.
-    pub(super) async fn run_shared<F: Future<Output = QueryResult<Found>> + Send + 'static>(
+    pub(super) async fn run_shared<F: Future<Output = QueryResult<Verification>> + Send + 'static>(
         &self,
         key: FlightKey,
         (device, epoch): (&DeviceId, Epoch),
         deadline: Instant,
-        purpose: Why,
+        purpose: VerifyTrigger,
         run: impl FnOnce(Self) -> F,
-    ) -> Found {
-        let kind = if purpose == Why::Move { FlightKind::Move } else { FlightKind::Call };
+    ) -> Verification {
+        let kind = if purpose == VerifyTrigger::Move { FlightKind::Move } else { FlightKind::Call };
         // Migrations limit their own concurrency.
         let permit = (kind == FlightKind::Call).then(|| self.waiting.try_acquire()).transpose();
         let Ok(_permit) = permit else { return QueryError::overloaded().into() };
         let mut receiver = match self.flights.join(key, kind) {
             FlightRole::Full => return QueryError::overloaded().into(),
             FlightRole::Joined(receiver) => {
-                self.metrics.joined();
+                self.metrics.record_joined_report();
                 receiver
             }
             FlightRole::Started(owner, receiver) => {
                 let (device, query) = (device.clone(), run(self.clone()));
                 // The query has its own task, so that it finishes and fills the cache even if all callers give up.
                 self.spawn(async move {
-                    let verification = query.await.unwrap_or_else(Found::from);
+                    let verification = query.await.unwrap_or_else(Verification::from);
                     owner.publish(FlightResult { device, epoch, purpose, verification });
                 });
                 receiver
@@ -223,8 +223,8 @@ impl Reconciler {
             return QueryError::temporary("the query was aborted").into();
         };
         // A migration poll does not query the hub, so it cannot confirm a device for other callers.
-        let is_sufficient = result.purpose != Why::Move
-            || purpose == Why::Move
+        let is_sufficient = result.purpose != VerifyTrigger::Move
+            || purpose == VerifyTrigger::Move
             || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
         if is_sufficient && (&result.device, result.epoch) == (device, epoch) {
             return result.verification.clone();
@@ -238,8 +238,7 @@ pub fn has_dps(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> boo
 }
 
 /// Returns the reason why DPS cannot be queried about a device, if any.
-// RENAME why_not_asked=missing_dps_reason
-pub fn why_not_asked(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<&'static str> {
+pub fn missing_dps_reason(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<&'static str> {
     dps_address(snapshot, device, mapping).err()
 }
 
@@ -249,7 +248,7 @@ pub fn dps_address<'a>(
     device: &DeviceId,
     mapping: &Mapping,
 ) -> Result<(&'a Scope, RegistrationId), &'static str> {
-    Ok((served_scope(snapshot, mapping)?, mapping.registration.of(device).ok_or(NO_REGISTRATION)?))
+    Ok((served_scope(snapshot, mapping)?, mapping.registration.resolve(device).ok_or(NO_REGISTRATION)?))
 }
 
 /// Returns the device's scope if it has a DPS host.
@@ -259,7 +258,7 @@ pub fn served_scope<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Result<&'a
 }
 
 /// Returns the directory's side of a drift entry.
-pub fn directory_side(snapshot: &Snapshot, mapping: &Mapping) -> Side {
+pub fn directory_side(snapshot: &Snapshot, mapping: &Mapping) -> DriftSide {
     let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
-    Side { hub: hub.map(|hub| hub.name.clone()), status: Some(mapping.status) }
+    DriftSide { hub: hub.map(|hub| hub.name.clone()), status: Some(mapping.status) }
 }

@@ -8,7 +8,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use berth_store::log::LogStore;
-use berth_store::machine::{Handle, Machine};
+use berth_store::machine::{Machine, MachineHandle};
 use berth_store::raft::LogId;
 use tonic::{Request, Response, Status};
 
@@ -21,7 +21,7 @@ pub struct ClusterApi {
     api: Api,
     directory: Directory,
     raft: Arc<RaftNode<Machine>>,
-    machine: Handle,
+    machine: MachineHandle,
     log: LogStore,
     started: Instant,
 }
@@ -31,7 +31,7 @@ impl ClusterApi {
         api: Api,
         directory: Directory,
         raft: Arc<RaftNode<Machine>>,
-        machine: Handle,
+        machine: MachineHandle,
         log: LogStore,
     ) -> Self {
         Self { api, directory, raft, machine, log, started: Instant::now() }
@@ -62,7 +62,7 @@ impl ClusterApi {
             // Only the leader tracks replication progress. Its own match index is its last log index.
             let matched =
                 if member.id == status.id { Some(last) } else { member.matched.map(|id| id.index()) };
-            let matched_index = matched.filter(|_| status.leads);
+            let matched_index = matched.filter(|_| status.is_leader);
             v1::Node {
                 id: member.id,
                 name: member.node.name.clone(),
@@ -72,7 +72,7 @@ impl ClusterApi {
                 voter: member.voter,
                 matched_index,
                 lag: matched_index.map(|matched| last.saturating_sub(matched)),
-                last_contact: member.heard.map(duration_message),
+                last_contact: member.response_age.map(duration_message),
             }
         });
         let index = |position: Option<LogId>| position.map_or(0, |id| id.index());
@@ -95,8 +95,8 @@ impl ClusterApi {
                 live_bytes: snapshot.live_bytes(),
             }),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            feature_level: levels.in_force,
-            known_feature_level: levels.known,
+            feature_level: levels.active,
+            known_feature_level: levels.supported,
             serving_reads: self.directory.serving().check().is_ok(),
             serving_writes: self.directory.check_writes().is_ok(),
             restore_epoch: cluster.map_or(0, |cluster| cluster.restore_epoch.into()),
@@ -142,7 +142,8 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<v1::AddLearnerResponse>, Status> {
         let request = request.into_inner();
         let reason = parse_reason(&request.reason)?;
-        let invited = self.raft.invite(&request.peer_address, &request.name, &request.client_address).await;
+        let invited =
+            self.raft.add_learner(&request.peer_address, &request.name, &request.client_address).await;
         let node_id = invited.map_err(ApiError::from)?;
         tracing::info!(node = node_id, reason, "added a learner");
         Ok(Response::new(v1::AddLearnerResponse { header: Some(self.local_header()), node_id }))
@@ -177,7 +178,7 @@ impl ClusterService for ClusterApi {
         let request = request.into_inner();
         let reason = parse_reason(&request.reason)?;
         let leader_id = match request.node_id {
-            0 => self.raft.hand_over_to_any().await,
+            0 => self.raft.transfer_to_any().await,
             to => self.raft.membership().transfer(to).await.map(|()| to),
         };
         let leader_id = leader_id.map_err(ApiError::from)?;

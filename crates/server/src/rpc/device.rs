@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::names::DeviceKey;
 use super::{Api, export, import};
-use crate::edge::Movement;
+use crate::edge::StreamActivity;
 
 #[tonic::async_trait]
 impl DeviceService for Api {
@@ -111,7 +111,7 @@ impl DeviceService for Api {
         request: Request<Streaming<ImportRequest>>,
     ) -> Result<Response<Self::ImportStream>, Status> {
         let actor = request_actor(&request);
-        let movement = request.extensions().get::<Movement>().cloned().unwrap_or_default();
+        let movement = request.extensions().get::<StreamActivity>().cloned().unwrap_or_default();
         Ok(Response::new(self.start_import(actor, request.into_inner(), movement).await?))
     }
 

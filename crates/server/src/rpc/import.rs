@@ -36,7 +36,7 @@ use super::Api;
 use super::common::unexpected_outcome;
 use super::device::check_batch_size;
 use crate::directory::{FreshSnapshot, data_loss, recorded_outcome};
-use crate::edge::{DecodePermit, Movement};
+use crate::edge::{DecodePermit, StreamActivity};
 
 /// Number of parsed chunks queued for the writer.
 const CHUNKS_AHEAD_MAX: usize = 2;
@@ -92,7 +92,7 @@ impl Api {
         &self,
         actor: String,
         mut messages: Streaming<ImportRequest>,
-        movement: Movement,
+        movement: StreamActivity,
     ) -> Result<ImportStream, Status> {
         let first = tokio::time::timeout(START_TIMEOUT, messages.message()).await;
         let first = first.map_err(|_| ApiError::DeadlineExceeded {
@@ -115,7 +115,7 @@ impl Api {
         tokio::spawn(read_chunks(options.clone(), messages, chunks, movement.clone()));
         let api = self.clone();
         tokio::spawn(async move { api.write_chunks(options, parsed, responses).await });
-        Ok(ReceiverStream::new(receiver).inspect(move |_| movement.answered()).boxed())
+        Ok(ReceiverStream::new(receiver).inspect(move |_| movement.record_response()).boxed())
     }
 
     async fn write_chunks(
@@ -425,14 +425,14 @@ async fn read_chunks(
     options: ImportOptions,
     mut messages: Streaming<ImportRequest>,
     chunks: mpsc::Sender<Result<(ParsedChunk, DecodePermit), Status>>,
-    movement: Movement,
+    movement: StreamActivity,
 ) {
     let mut expected_no = None;
     loop {
         let parsed = match messages.message().await {
             Ok(None) => return,
             Ok(Some(ImportRequest { message: Some(Message::Chunk(chunk)) })) => {
-                movement.received();
+                movement.record_request();
                 let parsed = options
                     .parse(expected_no, &chunk)
                     .map(|chunk| (chunk, movement.permit()))

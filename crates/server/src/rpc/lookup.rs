@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_core::{DeviceId, DeviceIdRef, Epoch, HubNo, Mapping, ObjectKind, Rejection, RouteKey};
 use berth_proto::convert::{
-    Consistency, PackedIds, duration_message, evidence_of, state_message, status_message,
+    Consistency, PackedIds, duration_message, mapping_evidence_message, state_message, status_message,
 };
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
@@ -27,7 +27,7 @@ use super::Api;
 use super::moves::{BatchMoves, current_move};
 use super::names::{self, DeviceEntry, DeviceKey};
 use crate::directory::{FreshSnapshot, data_loss};
-use crate::edge::LookupGate;
+use crate::edge::LookupLimit;
 use crate::metrics::LookupOutcome;
 use crate::raft::Role;
 
@@ -61,7 +61,7 @@ impl LookupService for Api {
         request: Request<Streaming<LookupStreamRequest>>,
     ) -> Result<Response<Self::LookupStreamStream>, Status> {
         let api = self.clone();
-        let gate = request.extensions().get::<LookupGate>().cloned();
+        let gate = request.extensions().get::<LookupLimit>().cloned();
         let responses = request.into_inner().map(move |message| {
             let (api, gate) = (api.clone(), gate.clone());
             async move { Ok(api.look_up_tagged(message?, gate.as_ref()).await) }
@@ -97,7 +97,7 @@ impl LookupService for Api {
         let result = self.directory.find(consistency, find).await;
         // Count only lookups that produced a result.
         if result.as_ref().map_or_else(|error| error.code() == Code::NotFound, |_| true) {
-            self.directory.work().route_looked_up();
+            self.directory.work().record_route_lookup();
         }
         let (fresh, response) = result.map_err(|error| self.lookup_status(error))?;
         Ok(Response::new(LookupRouteResponse { header: Some(self.header(&fresh)), ..response }))
@@ -108,7 +108,7 @@ impl Api {
     async fn look_up(&self, request: LookupRequest) -> Result<LookupResponse, ApiError> {
         let response = self.find_hub(request).await;
         if let Some(outcome) = lookup_outcome(&response) {
-            self.directory.work().looked_up(outcome, 1);
+            self.directory.work().record_lookups(outcome, 1);
         }
         response
     }
@@ -260,7 +260,7 @@ impl Api {
             (LookupOutcome::Unavailable, negatives - unknown),
         ] {
             if devices > 0 {
-                self.directory.work().looked_up(outcome, devices as u64);
+                self.directory.work().record_lookups(outcome, devices as u64);
             }
         }
     }
@@ -268,9 +268,9 @@ impl Api {
     async fn look_up_tagged(
         &self,
         message: LookupStreamRequest,
-        gate: Option<&LookupGate>,
+        gate: Option<&LookupLimit>,
     ) -> LookupStreamResponse {
-        let lookup = match gate.map(LookupGate::enter).transpose() {
+        let lookup = match gate.map(LookupLimit::try_acquire).transpose() {
             Ok(_permit) => self.look_up(message.lookup.unwrap_or_default()).await,
             Err(full) => Err(full),
         };
@@ -329,7 +329,7 @@ pub(super) fn lookup_result(
         status: status_message(mapping.status) as i32,
         epoch: mapping.epoch.0,
         revision: mapping.revision.0,
-        evidence: Some(evidence_of(mapping)),
+        evidence: Some(mapping_evidence_message(mapping)),
         hub_state: hub.map_or(AcceptState::Unspecified, |hub| state_message(hub.state)) as i32,
         r#move: current_move(snapshot, mapping),
     }

@@ -9,9 +9,10 @@ mod preflight;
 mod stage;
 mod watch;
 
-use berth_core::migration::{Members, MigrationSpec, Population, check_seats};
+use berth_core::migration::{Members, MigrationSpec, Population, check_target_capacity};
 use berth_core::{
-    Command, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection, Verb, View, WaveNo,
+    Command, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection, View,
+    WaveNo,
 };
 use berth_proto::PlanToken;
 use berth_proto::convert::{
@@ -21,14 +22,14 @@ use berth_proto::convert::{
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::migration_service_server::MigrationService;
-use berth_store::machine::{Question, Snapshot};
+use berth_store::machine::{Snapshot, ViewQuery};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Api;
 use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::import::chunk_request_id;
 use crate::directory::data_loss;
-use crate::edge::Movement;
+use crate::edge::StreamActivity;
 
 const PAGE_SIZE_DEFAULT: u32 = 50;
 /// Low, because each migration includes its history and the response size is limited.
@@ -163,7 +164,7 @@ impl MigrationService for Api {
         request: Request<Streaming<v1::StageMigrationRequest>>,
     ) -> Result<Response<Self::StageMigrationStream>, Status> {
         let actor = request_actor(&request);
-        let movement = request.extensions().get::<Movement>().cloned().unwrap_or_default();
+        let movement = request.extensions().get::<StreamActivity>().cloned().unwrap_or_default();
         Ok(Response::new(self.start_staging(actor, request.into_inner(), movement).await?))
     }
 
@@ -178,7 +179,7 @@ impl MigrationService for Api {
             let problem = "has a selected population, which is sealed automatically after staging";
             return Err(ApiError::invalid("name", problem).into());
         }
-        step_handler!(self, request -> SealMigrationResponse: |_: &_| Verb::Seal)
+        step_handler!(self, request -> SealMigrationResponse: |_: &_| MigrationAction::Seal)
     }
 
     async fn start_migration(
@@ -186,7 +187,7 @@ impl MigrationService for Api {
         request: Request<v1::StartMigrationRequest>,
     ) -> Result<Response<v1::StartMigrationResponse>, Status> {
         step_handler!(self, request -> StartMigrationResponse: |request: &v1::StartMigrationRequest| {
-            Verb::Start { accepts_no_lever: request.accept_no_lever }
+            MigrationAction::Start { accepts_no_lever: request.accept_no_lever }
         })
     }
 
@@ -196,7 +197,7 @@ impl MigrationService for Api {
     ) -> Result<Response<v1::ReleaseWaveResponse>, Status> {
         step_handler!(self, request -> ReleaseWaveResponse: |request: &v1::ReleaseWaveRequest| {
             // An out-of-range number is rejected as an unknown wave.
-            Verb::Release(WaveNo(u16::try_from(request.wave).unwrap_or(u16::MAX)))
+            MigrationAction::Release(WaveNo(u16::try_from(request.wave).unwrap_or(u16::MAX)))
         })
     }
 
@@ -204,21 +205,21 @@ impl MigrationService for Api {
         &self,
         request: Request<v1::PauseMigrationRequest>,
     ) -> Result<Response<v1::PauseMigrationResponse>, Status> {
-        step_handler!(self, request -> PauseMigrationResponse: |_: &_| Verb::Pause)
+        step_handler!(self, request -> PauseMigrationResponse: |_: &_| MigrationAction::Pause)
     }
 
     async fn resume_migration(
         &self,
         request: Request<v1::ResumeMigrationRequest>,
     ) -> Result<Response<v1::ResumeMigrationResponse>, Status> {
-        step_handler!(self, request -> ResumeMigrationResponse: |_: &_| Verb::Resume)
+        step_handler!(self, request -> ResumeMigrationResponse: |_: &_| MigrationAction::Resume)
     }
 
     async fn cancel_migration(
         &self,
         request: Request<v1::CancelMigrationRequest>,
     ) -> Result<Response<v1::CancelMigrationResponse>, Status> {
-        step_handler!(self, request -> CancelMigrationResponse: |_: &_| Verb::Cancel)
+        step_handler!(self, request -> CancelMigrationResponse: |_: &_| MigrationAction::Cancel)
     }
 
     async fn roll_back_migration(
@@ -226,7 +227,7 @@ impl MigrationService for Api {
         request: Request<v1::RollBackMigrationRequest>,
     ) -> Result<Response<v1::RollBackMigrationResponse>, Status> {
         step_handler!(self, request -> RollBackMigrationResponse: |request: &v1::RollBackMigrationRequest| {
-            Verb::RollBack { at_once: request.at_once }
+            MigrationAction::RollBack { at_once: request.at_once }
         })
     }
 
@@ -235,7 +236,7 @@ impl MigrationService for Api {
         request: Request<v1::CompleteMigrationRequest>,
     ) -> Result<Response<v1::CompleteMigrationResponse>, Status> {
         step_handler!(self, request -> CompleteMigrationResponse: |request: &v1::CompleteMigrationRequest| {
-            Verb::Complete { stragglers_max: request.stragglers_max }
+            MigrationAction::Complete { stragglers_max: request.stragglers_max }
         })
     }
 
@@ -247,8 +248,9 @@ impl MigrationService for Api {
         let request = request.into_inner();
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let no = parse_migration_name(&request.name)?;
-        let (mut header, _) =
-            self.propose_step(&write, &request.name, request.expected_revision, Verb::Forget).await?;
+        let (mut header, _) = self
+            .propose_step(&write, &request.name, request.expected_revision, MigrationAction::Forget)
+            .await?;
         if !write.validate_only()
             && let Some(last) = self.forget_rest(&write, no).await?
         {
@@ -279,7 +281,7 @@ impl Api {
         write: &WriteContext,
         name: &str,
         expected: u64,
-        verb: Verb,
+        verb: MigrationAction,
     ) -> Result<(v1::ResponseHeader, Option<v1::Migration>), ApiError> {
         let step = step_from(name, expected, verb)?;
         self.write_migration(write, Command::Migration(step)).await
@@ -294,7 +296,7 @@ impl Api {
             self.directory.newest().migrations().get(no).map_or(0, |migration| migration.head.chunks + 1);
         let mut last = None;
         for chunks in (0..steps).rev() {
-            let step = MigrationStep { migration: no, expected: None, verb: Verb::Forget };
+            let step = MigrationStep { migration: no, expected: None, action: MigrationAction::Forget };
             let proposal =
                 Proposal { request_id: step_id(chunks), ..write.proposal(Command::Migration(step)) };
             match self.directory.try_propose(proposal).await? {
@@ -358,11 +360,11 @@ impl Api {
 /// Checks that a migration's target has capacity for all devices at its source.
 struct TargetCapacityCheck<'a>(&'a MigrationSpec);
 
-impl Question for TargetCapacityCheck<'_> {
-    type Answer = Result<(), Rejection>;
+impl ViewQuery for TargetCapacityCheck<'_> {
+    type Output = Result<(), Rejection>;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
-        check_seats(view, &view.topology().canonical_spec(self.0))
+    fn run(self, view: &impl View) -> Self::Output {
+        check_target_capacity(view, &view.topology().canonical_spec(self.0))
     }
 }
 

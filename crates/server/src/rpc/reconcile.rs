@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{Absence, Drift, Side, adopt};
+use berth_core::reconcile::{Drift, DriftSide, NoHubReason, adopt};
 use berth_core::{
     Command, DeviceId, Hub, HubName, HubNo, ObjectKind, Outcome, Scope, ScopeName, ScopeNo, Topology,
 };
 use berth_proto::convert::{
-    Consistency, absence_message, drift_from, drift_message, duration_message, known_kind, mapping_message,
+    Consistency, absence_message, drift_from, drift_message, duration_message, mapping_message, parse_enum,
     status_message, warning_message,
 };
 use berth_proto::error::ApiError;
@@ -25,7 +25,7 @@ use super::topology::pages::{page, page_size};
 use super::{Api, parse_device_id};
 use crate::directory::FreshSnapshot;
 use crate::raft::Role;
-use crate::reconcile::{Aspect, BudgetLeft, DriftKey, Enforcement, Finding, GRANT_LASTS, Listed};
+use crate::reconcile::{BudgetStatus, DriftAspect, DriftEntry, DriftKey, Enforcement, Finding, GRANT_TTL};
 
 /// Default and maximum page size.
 const DRIFT_PAGE_SIZES: (u32, u32) = (100, 1_000);
@@ -127,15 +127,15 @@ impl Api {
         let fresh = self.leader_read().await?;
         let result = match find_mapping(&fresh.snapshot, &device)? {
             Some(mapping) => self.reconciler.verify_now(&device, mapping.epoch).await,
-            None => self.reconciler.look_for(&fresh.snapshot, &device).await,
+            None => self.reconciler.search_all_scopes(&fresh.snapshot, &device).await,
         };
-        self.reconciler.look_again(&device).await;
+        self.reconciler.recheck_secondary_drift(&device).await;
         let fresh = self.directory.read(Consistency::Local).await?;
         let (snapshot, topology) = (&fresh.snapshot, fresh.snapshot.topology());
         let mapping = find_mapping(snapshot, &device)?;
         let mut response = v1::ReconcileDeviceResponse {
             header: Some(self.header(&fresh)),
-            again_after: (!result.again_after.is_zero()).then(|| duration_message(result.again_after)),
+            again_after: (!result.retry_after.is_zero()).then(|| duration_message(result.retry_after)),
             ..Default::default()
         };
         let (finding, drift) = match result.finding {
@@ -143,9 +143,9 @@ impl Api {
             Finding::Changed => (ReportFinding::Changed, None),
             Finding::Superseded => (ReportFinding::Stale, None),
             Finding::Drift(drift) => (ReportFinding::Drift, Some(drift)),
-            Finding::Negative { kind: Absence::Unknown, .. } if mapping.is_none() => {
-                let (kind, device) = (absence_message(Absence::Unknown), device.to_string());
-                return Err(ApiError::NoHub { device, kind, epoch: 0, remember_for: result.again_after });
+            Finding::Negative { kind: NoHubReason::Unknown, .. } if mapping.is_none() => {
+                let (kind, device) = (absence_message(NoHubReason::Unknown), device.to_string());
+                return Err(ApiError::NoHub { device, kind, epoch: 0, remember_for: result.retry_after });
             }
             Finding::Negative { kind, drift } => {
                 response.negative = absence_message(kind) as i32;
@@ -158,8 +158,11 @@ impl Api {
         };
         response.finding = finding as i32;
         // Prefer the recorded drift, which includes the time that it was first seen.
-        let (own, others): (Vec<_>, Vec<_>) =
-            self.reconciler.drifts_of(&device).into_iter().partition(|(aspect, _)| *aspect == Aspect::Own);
+        let (own, others): (Vec<_>, Vec<_>) = self
+            .reconciler
+            .device_drifts(&device)
+            .into_iter()
+            .partition(|(aspect, _)| *aspect == DriftAspect::Main);
         response.drift = drift.map(|drift| match own.first() {
             Some((_, entry)) => drift_record(topology, &device, entry),
             None => base_record(&device, mapping.is_some(), &drift),
@@ -191,7 +194,7 @@ impl Api {
         };
         let fresh = self.leader_read().await?;
         let scope = optional_scope(&fresh.snapshot, &request.scope)?;
-        let matches = |entry: &Listed| {
+        let matches = |entry: &DriftEntry| {
             class.is_none_or(|class| class == entry.drift.class)
                 && scope.is_none_or(|scope| Some(scope) == entry.scope)
         };
@@ -218,7 +221,7 @@ impl Api {
     ) -> Result<v1::ResolveDriftResponse, ApiError> {
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let device = parse_device_id(&request.device_id)?;
-        let resolution = known_kind("drift resolution", request.how);
+        let resolution = parse_enum("drift resolution", request.how);
         let resolution = resolution.map_err(|problem| ApiError::invalid("how", problem))?;
         let fresh = self.leader_read().await?;
         match resolution {
@@ -227,7 +230,7 @@ impl Api {
             }
             DriftResolution::Dismiss => {
                 let existed = match request.validate_only {
-                    true => !self.reconciler.drifts_of(&device).is_empty(),
+                    true => !self.reconciler.device_drifts(&device).is_empty(),
                     false => self.reconciler.dismiss(&device),
                 };
                 if !existed {
@@ -256,7 +259,7 @@ impl Api {
             }
             return Ok(adoption_response(self.write_header(outcome.revision()), &outcome)?.0);
         }
-        let mut drifts = self.reconciler.drifts_of(device);
+        let mut drifts = self.reconciler.device_drifts(device);
         // If the device has several drift records, prefer an adoptable one.
         drifts.sort_by_key(|(_, entry)| !entry.drift.is_adoptable());
         let (aspect, entry) = drifts.into_iter().next().ok_or_else(|| self.no_drift(device))?;
@@ -277,7 +280,7 @@ impl Api {
             let drift = match result.finding {
                 Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } => drift,
                 Finding::NotVerified { problem, cause } => {
-                    return Err(cause.refusal(device, problem, result.again_after));
+                    return Err(cause.into_api_error(device, problem, result.retry_after));
                 }
                 Finding::Confirmed
                 | Finding::Changed
@@ -298,7 +301,7 @@ impl Api {
         let (header, outcome) = self.execute(write, Command::Assign(assign)).await?;
         let (response, epoch) = adoption_response(header, &outcome)?;
         if !write.validate_only() {
-            self.reconciler.adopted(device, aspect, epoch);
+            self.reconciler.record_adoption(device, aspect, epoch);
         }
         Ok(response)
     }
@@ -310,7 +313,7 @@ impl Api {
         write: &WriteContext,
         device: &DeviceId,
     ) -> Result<v1::ResolveDriftResponse, ApiError> {
-        let drifts = self.reconciler.drifts_of(device);
+        let drifts = self.reconciler.device_drifts(device);
         let (_, entry) = drifts.first().ok_or_else(|| self.no_drift(device))?;
         let mapping = find_mapping(&fresh.snapshot, device)?;
         let Some(mapping) = mapping.filter(|_| entry.drift.is_enforceable()) else {
@@ -325,7 +328,7 @@ impl Api {
         match result.finding {
             Finding::Drift(drift) if drift.is_enforceable() => {}
             Finding::NotVerified { problem, cause } => {
-                return Err(cause.refusal(device, problem, result.again_after));
+                return Err(cause.into_api_error(device, problem, result.retry_after));
             }
             _ => {
                 let latest = self.directory.read(Consistency::Local).await?;
@@ -333,11 +336,11 @@ impl Api {
             }
         }
         match self.reconciler.enforce(device, mapping.epoch).await {
-            Enforcement::Written | Enforcement::Already => {
+            Enforcement::Written | Enforcement::UpToDate => {
                 self.resolution_response(fresh, device, DriftEnd::Enforced)
             }
             Enforcement::NoLever(problem) => Err(unresolved(device, problem)),
-            Enforcement::NotNow { problem, retry_after } => {
+            Enforcement::Deferred { problem, retry_after } => {
                 Err(ApiError::Unverified { device: device.to_string(), problem, retry_after })
             }
         }
@@ -405,21 +408,25 @@ impl Api {
         Ok(v1::GrantOperationsResponse {
             header: Some(self.header(&fresh)),
             operations,
-            expires_after: Some(duration_message(GRANT_LASTS)),
+            expires_after: Some(duration_message(GRANT_TTL)),
             retry_after: again_after.map(duration_message),
         })
     }
 
     fn budget_message(&self, service: &BudgetedService<'_>) -> Option<v1::AzureBudget> {
         let (place, budget) = match service {
-            BudgetedService::Hub(hub) => {
-                (Place::Hub(hub.name.to_string()), self.reconciler.budget_of_hub(hub)?)
-            }
+            BudgetedService::Hub(hub) => (Place::Hub(hub.name.to_string()), self.reconciler.hub_budget(hub)?),
             BudgetedService::Scope(scope) => {
-                (Place::Scope(scope.name.to_string()), self.reconciler.budget_of_scope(scope)?)
+                (Place::Scope(scope.name.to_string()), self.reconciler.scope_budget(scope)?)
             }
         };
-        let BudgetLeft { share_percent, per_minute, left, closed_until_ms, read_through_per_minute } = budget;
+        let BudgetStatus {
+            share_percent,
+            per_minute,
+            available: left,
+            throttled_until_ms: closed_until_ms,
+            read_through_per_minute,
+        } = budget;
         Some(v1::AzureBudget {
             place: Some(place),
             share_percent: share_percent.into(),
@@ -465,20 +472,20 @@ fn describe_azure_side(drift: &Drift) -> String {
 
 fn encode_page_token((device, aspect): &DriftKey) -> String {
     match aspect {
-        Aspect::Own => device.to_string(),
-        Aspect::Barred => format!("{device} b"),
-        Aspect::SecondEnrollment => format!("{device} e"),
-        Aspect::Left(HubNo(no)) => format!("{device} {no}"),
+        DriftAspect::Main => device.to_string(),
+        DriftAspect::DisabledEnrollment => format!("{device} b"),
+        DriftAspect::SecondEnrollment => format!("{device} e"),
+        DriftAspect::StrayIdentity(HubNo(no)) => format!("{device} {no}"),
     }
 }
 
 fn decode_page_token(token: &str) -> Option<DriftKey> {
     // No device ID has a space.
     let (device, aspect) = match token.split_once(' ') {
-        None => (token, Aspect::Own),
-        Some((device, "b")) => (device, Aspect::Barred),
-        Some((device, "e")) => (device, Aspect::SecondEnrollment),
-        Some((device, no)) => (device, Aspect::Left(HubNo(no.parse().ok()?))),
+        None => (token, DriftAspect::Main),
+        Some((device, "b")) => (device, DriftAspect::DisabledEnrollment),
+        Some((device, "e")) => (device, DriftAspect::SecondEnrollment),
+        Some((device, no)) => (device, DriftAspect::StrayIdentity(HubNo(no.parse().ok()?))),
     };
     Some((DeviceId::parse(device).ok()?, aspect))
 }
@@ -501,7 +508,7 @@ pub(super) fn optional_scope(snapshot: &Snapshot, name: &str) -> Result<Option<S
     names::scope_no(snapshot, &name).map(Some)
 }
 
-fn drift_record(topology: &Topology, device: &DeviceId, entry: &Listed) -> v1::DriftRecord {
+fn drift_record(topology: &Topology, device: &DeviceId, entry: &DriftEntry) -> v1::DriftRecord {
     let scope = entry.scope.and_then(|no| topology.scope(no)).map(|scope| scope.name.to_string());
     let has_mapping = entry.drift.ours.status.is_some();
     v1::DriftRecord {
@@ -512,7 +519,7 @@ fn drift_record(topology: &Topology, device: &DeviceId, entry: &Listed) -> v1::D
 }
 
 fn base_record(device: &DeviceId, has_mapping: bool, drift: &Drift) -> v1::DriftRecord {
-    let side = |side: &Side| v1::DriftSide {
+    let side = |side: &DriftSide| v1::DriftSide {
         hub: side.hub.as_ref().map(ToString::to_string).unwrap_or_default(),
         status: side.status.map(|status| status_message(status) as i32),
     };

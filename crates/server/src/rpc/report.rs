@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use berth_core::{DeviceId, Epoch, HubName, Mapping, Rejection};
-use berth_proto::convert::{Consistency, absence_message, drift_message, duration_message, known_kind};
+use berth_proto::convert::{Consistency, absence_message, drift_message, duration_message, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::report_response::Result as ReportResult;
@@ -16,7 +16,7 @@ use super::lookup::{lookup_result, negative_message};
 use super::names::{self, DeviceKey, find_mapping};
 use crate::directory::FreshSnapshot;
 use crate::raft::Role;
-use crate::reconcile::{Finding, Found, no_leave};
+use crate::reconcile::{Finding, Verification, exhausted_scope_hint};
 
 /// A validated report.
 struct DeviceReport {
@@ -28,7 +28,7 @@ struct DeviceReport {
 
 impl DeviceReport {
     fn parse(request: &ReportRequest) -> Result<Self, ApiError> {
-        let observation = known_kind("observation", request.observation)
+        let observation = parse_enum("observation", request.observation)
             .map_err(|problem| ApiError::invalid("observation", problem))?;
         if observation == HubObservation::Unspecified {
             return Err(ApiError::invalid("observation", "is missing; specify what the hub returned"));
@@ -95,12 +95,12 @@ impl Api {
             let verification = self.reconciler.verify(&report.device, report.epoch).await;
             return self.verified_report_response(&report.device, report.epoch, verification).await;
         }
-        match self.reconciler.without_leader(&fresh.snapshot, &report.device, mapping) {
+        match self.reconciler.answer_on_follower(&fresh.snapshot, &report.device, mapping) {
             Some(verification) => Ok(self.report_response(fresh, &report.device, mapping, verification)),
             None => {
                 // Release the snapshot before waiting for the leader.
                 drop(checked);
-                self.reconciler.send_on(request).await
+                self.reconciler.forward_report(request).await
             }
         }
     }
@@ -116,7 +116,7 @@ impl Api {
             None if checked.fresh.role == Role::Leader => {
                 let DeviceReport { device, epoch, .. } = checked.report;
                 let verification = self.reconciler.verify(&device, epoch).await;
-                let no_leave = no_leave(&verification);
+                let no_leave = exhausted_scope_hint(&verification);
                 (self.verified_report_response(&device, epoch, verification).await?, no_leave)
             }
             None => return Err(ApiError::NotLeader { leader: None }),
@@ -149,7 +149,7 @@ impl Api {
         &self,
         device: &DeviceId,
         epoch: Epoch,
-        mut verification: Found,
+        mut verification: Verification,
     ) -> Result<ReportResponse, ApiError> {
         let fresh = self.directory.read(Consistency::Local).await?;
         let Some(mapping) = find_mapping(&fresh.snapshot, device)? else {
@@ -157,7 +157,7 @@ impl Api {
         };
         // The finding is obsolete if another write changed the device after the verification.
         if mapping.epoch != epoch && verification.finding != Finding::Changed {
-            verification = Found { finding: Finding::Superseded, again_after: Duration::ZERO };
+            verification = Verification { finding: Finding::Superseded, retry_after: Duration::ZERO };
         }
         Ok(self.report_response(&fresh, device, &mapping, verification))
     }
@@ -167,10 +167,10 @@ impl Api {
         fresh: &FreshSnapshot,
         device: &DeviceId,
         mapping: &Mapping,
-        verification: Found,
+        verification: Verification,
     ) -> ReportResponse {
         let again_after =
-            (!verification.again_after.is_zero()).then(|| duration_message(verification.again_after));
+            (!verification.retry_after.is_zero()).then(|| duration_message(verification.retry_after));
         let mut response = ReportResponse {
             header: Some(self.header(fresh)),
             result: Some(mapping_result(&fresh.snapshot, device, mapping)),
@@ -184,7 +184,7 @@ impl Api {
             Finding::Drift(drift) => (ReportFinding::Drift, Some(drift)),
             Finding::Negative { kind, drift } => {
                 let negative =
-                    Some((absence_message(kind), verification.again_after.max(Duration::from_secs(1))));
+                    Some((absence_message(kind), verification.retry_after.max(Duration::from_secs(1))));
                 response.result =
                     Some(ReportResult::Negative(negative_message(negative, Some(mapping), true)));
                 (ReportFinding::Negative, drift)
@@ -226,28 +226,31 @@ fn mapping_result(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> 
 
 #[cfg(test)]
 mod tests {
-    use berth_core::reconcile::{Absence, Drift, DriftClass, Side};
+    use berth_core::reconcile::{Drift, DriftClass, DriftSide, NoHubReason};
 
     use super::*;
-    use crate::reconcile::Cause;
-    use crate::run::tests::asking::Asking;
+    use crate::reconcile::FailureCause;
+    use crate::run::tests::azure_waiters::HangingAzureBed;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn finding_for_old_epoch_is_reported_as_stale() {
-        let mut bed = Asking::start().await;
+        let mut bed = HangingAzureBed::start().await;
         let (device, old_epoch) = (DeviceId::parse("d-1").unwrap(), bed.assign("d-1", 0).await);
-        let drift = Drift { class: DriftClass::Pending, ours: Side::default(), theirs: Side::default() };
+        let drift =
+            Drift { class: DriftClass::Pending, ours: DriftSide::default(), theirs: DriftSide::default() };
         let findings = [
             (Finding::Confirmed, ReportFinding::Confirmed),
             (Finding::Drift(drift.clone()), ReportFinding::Drift),
-            (Finding::Negative { kind: Absence::Missing, drift: Some(drift) }, ReportFinding::Negative),
+            (Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) }, ReportFinding::Negative),
             (
-                Finding::NotVerified { problem: "no route".to_owned(), cause: Cause::Away },
+                Finding::NotVerified { problem: "no route".to_owned(), cause: FailureCause::Unavailable },
                 ReportFinding::NotVerified,
             ),
         ];
-        let verification =
-            |finding: &Finding| Found { finding: finding.clone(), again_after: Duration::from_secs(5) };
+        let verification = |finding: &Finding| Verification {
+            finding: finding.clone(),
+            retry_after: Duration::from_secs(5),
+        };
         for (finding, expected) in &findings {
             let response =
                 bed.api().verified_report_response(&device, old_epoch, verification(finding)).await.unwrap();
@@ -275,7 +278,7 @@ mod tests {
             assert_eq!((result.hub.as_str(), result.epoch), ("hub-2.azure-devices.net", new_epoch.0));
         }
         // `Changed` is kept, because the verification itself raised the epoch.
-        let changed = Found { finding: Finding::Changed, again_after: Duration::ZERO };
+        let changed = Verification { finding: Finding::Changed, retry_after: Duration::ZERO };
         let response = bed.api().verified_report_response(&device, old_epoch, changed).await.unwrap();
         assert_eq!(response.finding(), ReportFinding::Changed);
         bed.stop().await;

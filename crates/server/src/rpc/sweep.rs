@@ -10,7 +10,7 @@ use berth_proto::v1::planned_place::Place;
 use super::Api;
 use super::common::WriteContext;
 use super::reconcile::{optional_hub, optional_scope, timestamp};
-use crate::reconcile::{NoSweep, SweepOrder, SweepPhase, SweepPlan, SweepReport, SweepState};
+use crate::reconcile::{StartSweepError, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
 
 /// Maximum number of hubs and scopes listed in a sweep plan.
 const PLAN_ENTRIES_MAX: usize = 1_000;
@@ -28,9 +28,9 @@ impl Api {
         let fresh = self.leader_read().await?;
         let scope = optional_scope(&fresh.snapshot, &request.scope)?;
         let hub = optional_hub(&fresh.snapshot, &request.hub)?;
-        let order = SweepOrder { scope, hub, request_id: write.request_id() };
+        let order = SweepOptions { scope, hub, request_id: write.request_id() };
         let plan = self.reconciler.sweep_plan(&fresh.snapshot, &order);
-        let duration_ms = plan.iter().map(SweepPlan::takes_ms).max().unwrap_or_default();
+        let duration_ms = plan.iter().map(SweepPlan::duration_ms).max().unwrap_or_default();
         let calls = plan.iter().map(|entry| entry.pages).sum();
         let sweep = match write.validate_only() {
             true => None,
@@ -44,8 +44,8 @@ impl Api {
                     );
                     Some(sweep_message(&report))
                 }
-                Err(NoSweep::NotLeader) => return Err(self.not_leader()),
-                Err(NoSweep::Running) => return Err(ApiError::SweepRunning),
+                Err(StartSweepError::NotLeader) => return Err(self.not_leader()),
+                Err(StartSweepError::Running) => return Err(ApiError::SweepRunning),
             },
         };
         Ok(v1::StartSweepResponse {
@@ -59,7 +59,7 @@ impl Api {
 
     /// Updates `sweep` with its current progress, if it is still the latest sweep.
     pub(super) fn refresh_sweep(&self, sweep: &mut v1::Sweep) {
-        if let Some(report) = self.reconciler.sweep().filter(|report| report.number == sweep.number) {
+        if let Some(report) = self.reconciler.latest_sweep().filter(|report| report.number == sweep.number) {
             *sweep = sweep_message(&report);
         }
     }
@@ -80,7 +80,7 @@ impl Api {
 
     pub(super) async fn handle_get_sweep(&self) -> Result<v1::GetSweepResponse, ApiError> {
         let fresh = self.leader_read().await?;
-        let sweep = self.reconciler.sweep().as_ref().map(sweep_message);
+        let sweep = self.reconciler.latest_sweep().as_ref().map(sweep_message);
         Ok(v1::GetSweepResponse { header: Some(self.header(&fresh)), sweep })
     }
 }
@@ -91,7 +91,7 @@ fn plan_entry_message(plan: &SweepPlan) -> v1::PlannedPlace {
         place: Some(place),
         devices: plan.devices,
         calls: plan.pages,
-        takes: Some(duration_message(Duration::from_millis(plan.takes_ms()))),
+        takes: Some(duration_message(Duration::from_millis(plan.duration_ms()))),
     }
 }
 
@@ -117,14 +117,14 @@ fn sweep_message(report: &SweepReport) -> v1::Sweep {
         number: report.number,
         state: state as i32,
         phase: phase as i32,
-        began: Some(timestamp(report.began_ms)),
+        began: Some(timestamp(report.started_ms)),
         ended: report.ended_ms.map(timestamp),
         scope: report.scope.as_ref().map(ToString::to_string).unwrap_or_default(),
         hub: report.hub.as_ref().map(ToString::to_string).unwrap_or_default(),
         pages: report.pages,
         pages_expected: report.pages_expected,
         rows: report.rows,
-        odd_rows: report.odd_rows,
+        odd_rows: report.malformed_rows,
         walked: report.walked,
         waiting: report.waiting,
         verified: report.verified,
@@ -136,6 +136,6 @@ fn sweep_message(report: &SweepReport) -> v1::Sweep {
         enforced: report.enforced,
         distrusted_listings: report.distrusted,
         problems: report.problems.clone(),
-        left: report.left_ms().map(|ms| duration_message(Duration::from_millis(ms))),
+        left: report.remaining_ms().map(|ms| duration_message(Duration::from_millis(ms))),
     }
 }

@@ -5,8 +5,8 @@ pub(super) mod pages;
 mod stored;
 
 use berth_core::{
-    Command, Expect, HubName, HubPatch, ObjectPatch, ObjectRef, Outcome, PlaceState, Revision, RouteKey,
-    ScopeName, StampName, StampPatch, TopologyEdit,
+    Command, HubName, HubPatch, ObjectPatch, ObjectPrecondition, ObjectRef, Outcome, PlaceState, Revision,
+    RouteKey, ScopeName, StampName, StampPatch, TopologyEdit,
 };
 use berth_proto::convert::{
     Consistency, ExpectedPatch, change_message, desired_edit, hub_message, hub_update, new_hub, new_route,
@@ -294,13 +294,13 @@ impl TopologyService for Api {
         let (request, write) = parse_write!(request);
         let edit = desired_edit(request.desired, request.prune)?;
         let (header, outcome) = self.execute(&write, Command::Topology(edit)).await?;
-        let Outcome::TopologyEdited { diff, over, .. } = &outcome else {
+        let Outcome::TopologyEdited { diff, over_capacity, .. } = &outcome else {
             return Err(unexpected_outcome(&outcome).into());
         };
         Ok(Response::new(v1::ApplyResponse {
             header: Some(header),
             changes: diff.iter().map(change_message).collect(),
-            warnings: over.iter().map(warning_message).collect(),
+            warnings: over_capacity.iter().map(warning_message).collect(),
         }))
     }
 
@@ -313,7 +313,7 @@ impl TopologyService for Api {
         let state = state.ok_or_else(|| {
             ApiError::invalid("state", "is missing; use ACTIVE, CORDONED, DRAINING or OFFLINE")
         })?;
-        let edit = single_edit((Expect::Present, state_patch(request.target, state)?));
+        let edit = single_edit((ObjectPrecondition::Present, state_patch(request.target, state)?));
         let (header, outcome) = self.execute(&write, Command::Topology(edit)).await?;
         let Outcome::TopologyEdited { diff, .. } = &outcome else {
             return Err(unexpected_outcome(&outcome).into());
@@ -372,7 +372,11 @@ impl Api {
         revision: u64,
         object: ObjectRef,
     ) -> Result<v1::ResponseHeader, ApiError> {
-        let expect = if revision == 0 { Expect::Present } else { Expect::At(Revision(revision)) };
+        let expect = if revision == 0 {
+            ObjectPrecondition::Present
+        } else {
+            ObjectPrecondition::At(Revision(revision))
+        };
         let edit = TopologyEdit { deletes: vec![(expect, object)], ..TopologyEdit::default() };
         self.execute(write, Command::Topology(edit)).await.map(|(header, _)| header)
     }
@@ -399,11 +403,11 @@ fn state_patch(target: Option<Target>, state: PlaceState) -> Result<ObjectPatch,
     match target {
         Some(Target::Stamp(name)) => {
             let name = StampName::parse(&name).map_err(|error| ApiError::invalid("stamp", error))?;
-            Ok(ObjectPatch::Stamp(StampPatch { state: Some(state), ..StampPatch::of(name) }))
+            Ok(ObjectPatch::Stamp(StampPatch { state: Some(state), ..StampPatch::new(name) }))
         }
         Some(Target::Hub(name)) => {
             let name = HubName::parse(&name).map_err(|error| ApiError::invalid("hub", error))?;
-            Ok(ObjectPatch::Hub(HubPatch { state: Some(state), ..HubPatch::of(name) }))
+            Ok(ObjectPatch::Hub(HubPatch { state: Some(state), ..HubPatch::new(name) }))
         }
         None => Err(ApiError::invalid("target", "is missing; name a stamp or a hub")),
     }

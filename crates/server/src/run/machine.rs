@@ -2,7 +2,7 @@
 
 use std::io;
 
-use berth_store::machine::{FeatureLevels, Handle, Receiving};
+use berth_store::machine::{FeatureLevels, MachineHandle, SnapshotDownload};
 use berth_store::raft::{LogId, SnapshotHandle, SnapshotMeta};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -18,11 +18,11 @@ use crate::raft::{MachineView, SnapshotSink, SnapshotSource};
 const PARTS_AHEAD_MAX: usize = 2;
 
 pub struct MachineAdaptor {
-    machine: Handle,
+    machine: MachineHandle,
 }
 
 impl MachineAdaptor {
-    pub fn new(machine: Handle) -> Self {
+    pub fn new(machine: MachineHandle) -> Self {
         Self { machine }
     }
 }
@@ -47,7 +47,7 @@ impl MachineView for MachineAdaptor {
     }
 
     fn stamp_ms(&self) -> u64 {
-        self.machine.reader().snapshot().meta().stamped.0
+        self.machine.reader().snapshot().meta().log_time.0
     }
 
     fn feature_levels(&self) -> FeatureLevels {
@@ -112,7 +112,7 @@ impl MachineView for MachineAdaptor {
 /// Writes an incoming snapshot to disk.
 struct DiskSink {
     /// `None` while a part is being written, and after a failed write.
-    writer: Option<Receiving>,
+    writer: Option<SnapshotDownload>,
 }
 
 impl SnapshotSink for DiskSink {

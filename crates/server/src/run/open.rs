@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::machine::MachineAdaptor;
 use crate::config::Config;
 use crate::edge::ListenError;
-use crate::raft::identity::{IdentityError, SharedKeeper};
+use crate::raft::identity::{IdentityError, SharedIdentity};
 use crate::raft::node::ClusterSeed;
 use crate::raft::{Clock, Dial, RaftStartError, SystemClock, TcpDial};
 use crate::reconcile::Authority;
@@ -24,8 +24,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// External dependencies that tests and simulations can replace.
 #[derive(Clone)]
-// RENAME Injected=Dependencies
-pub struct Injected {
+pub struct Dependencies {
     pub clock: Arc<dyn Clock>,
     pub dial: Arc<dyn Dial>,
     pub entropy: Arc<dyn Entropy>,
@@ -34,7 +33,7 @@ pub struct Injected {
     pub authority: Option<Arc<dyn Authority>>,
 }
 
-impl Default for Injected {
+impl Default for Dependencies {
     fn default() -> Self {
         Self {
             clock: Arc::new(SystemClock),
@@ -112,7 +111,7 @@ pub enum StartError {
 
 /// An opened data directory.
 pub(super) struct NodeStorage {
-    pub(super) keeper: SharedKeeper,
+    pub(super) keeper: SharedIdentity,
     pub(super) log: LogStore,
     pub(super) machine: Machine,
     /// True if the pages were fetched from a peer.
@@ -123,7 +122,7 @@ pub(super) struct NodeStorage {
 
 pub(super) async fn open(
     config: &Config,
-    deps: &Injected,
+    deps: &Dependencies,
     local_node: &BerthNode,
 ) -> Result<NodeStorage, StartError> {
     let (data_dir, name) = (config.data_dir.clone(), local_node.name.clone());
@@ -143,13 +142,13 @@ pub(super) async fn open(
     let applied = machine.handle().reader().position().borrow().applied;
     if let Some(applied) = applied {
         // Do this on every start, because the previous run may have crashed right after it fetched the pages.
-        log.cut_diverged(applied).await.map_err(|e| StartError::Opening(e.to_string()))?;
+        log.truncate_diverged(applied).await.map_err(|e| StartError::Opening(e.to_string()))?;
     }
     Ok(NodeStorage { keeper, log, machine, rebuilt, fell_back })
 }
 
 struct LocalStorage {
-    keeper: SharedKeeper,
+    keeper: SharedIdentity,
     log: LogStore,
     machine: Machine,
     /// Set if the pages are lost and the log alone cannot rebuild them.
@@ -165,8 +164,8 @@ fn open_files(
 ) -> Result<LocalStorage, StartError> {
     let dir = Arc::new(lock(data_dir)?);
     tracing::debug!(dir = %dir.path().display(), "opening the data directory");
-    let keeper = Arc::new(crate::raft::identity::Keeper::open(dir.path(), name, incarnation)?);
-    keeper.stay()?;
+    let keeper = Arc::new(crate::raft::identity::IdentityStore::open(dir.path(), name, incarnation)?);
+    keeper.check_not_copied()?;
     let log = LogStore::open(&dir.path().join("log"), PurgeGate::closed())?;
     tracing::debug!(last = index(log.last()), "opened the log");
     match Machine::open(&dir, &log, options.clone()) {
@@ -208,7 +207,7 @@ fn open_files(
                     "the pages are damaged; moved them to quarantine, replacing any earlier quarantine"
                 );
             }
-            let machine = Machine::rebuilding(&dir, &log, options)?;
+            let machine = Machine::open_for_rebuild(&dir, &log, options)?;
             let damage = (!is_log_complete).then_some(damage);
             Ok(LocalStorage { keeper, log, machine, damage, fell_back: false })
         }
@@ -240,8 +239,8 @@ fn index(position: Option<LogId>) -> u64 {
 async fn restore_from_peer(
     mut machine: Machine,
     purged: Option<LogId>,
-    keeper: SharedKeeper,
-    deps: &Injected,
+    keeper: SharedIdentity,
+    deps: &Dependencies,
     damage: &str,
     data_dir: &std::path::Path,
 ) -> Result<Machine, StartError> {
@@ -252,7 +251,7 @@ async fn restore_from_peer(
         cause,
         location: "in quarantine",
     };
-    let links = crate::raft::network::Links::new(Arc::clone(&deps.dial), keeper, Arc::clone(&view), None);
+    let links = crate::raft::network::PeerLinks::new(Arc::clone(&deps.dial), keeper, Arc::clone(&view), None);
     let (meta, handle) = crate::raft::bootstrap::fetch_checkpoint(&links, &*view, purged)
         .await
         .map_err(|error| lost(error.to_string()))?;
@@ -261,7 +260,7 @@ async fn restore_from_peer(
         .await
         .map_err(|e| StartError::Opening(e.to_string()))?
         .map_err(|error| match error {
-            InstallError::TooOld(cause) => StartError::Machine(OpenError::TooOld(cause)),
+            InstallError::UnsupportedLevel(cause) => StartError::Machine(OpenError::UnsupportedLevel(cause)),
             error => lost(error.to_string()),
         })?;
     tracing::info!(index = index(position), "the pages were rebuilt from a peer");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use berth_store::disk::DiskError;
 use berth_store::log::LogStore;
-use berth_store::machine::{Handle, Machine};
+use berth_store::machine::{Machine, MachineHandle};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -13,10 +13,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use super::readiness;
 use crate::config::CheckpointConfig;
 use crate::directory::{Directory, GateState, SpaceGate, UNCONFIRMED_MAX};
-use crate::health::{Health, Serving};
-use crate::metrics::{Metrics, ScrubMetrics, whole};
+use crate::health::{Health, Readiness};
+use crate::metrics::{Metrics, ScrubMetrics, gauge_value};
 use crate::raft::timing::KEPT_ENTRIES;
-use crate::raft::{RaftNode, Rooms};
+use crate::raft::{RaftNode, VoterDiskSpace};
 use crate::reconcile::Reconciler;
 
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -48,7 +48,7 @@ pub(super) struct BackgroundTasks {
     /// True if the latest checkpoint was damaged and the node started from the previous one.
     pub(super) fell_back: bool,
     pub(super) raft: Arc<RaftNode<Machine>>,
-    pub(super) machine: Handle,
+    pub(super) machine: MachineHandle,
     pub(super) log: LogStore,
     pub(super) directory: Directory,
     pub(super) health: Health,
@@ -109,39 +109,39 @@ impl BackgroundTasks {
 
 fn sample_raft(metrics: &Metrics, raft: &RaftNode<Machine>) {
     let status = raft.status();
-    let index = |position: Option<berth_store::raft::LogId>| whole(position.map_or(0, |id| id.index));
+    let index = |position: Option<berth_store::raft::LogId>| gauge_value(position.map_or(0, |id| id.index));
     let gauges = &metrics.raft;
-    gauges.term.set(whole(status.term));
-    gauges.is_leader.set(i64::from(status.leads));
+    gauges.term.set(gauge_value(status.term));
+    gauges.is_leader.set(i64::from(status.is_leader));
     let voters = status.members.iter().filter(|member| member.voter).count() as u64;
-    gauges.voters.set(whole(voters));
-    gauges.learners.set(whole(status.members.len() as u64 - voters));
-    gauges.last_log_index.set(whole(status.last_index.unwrap_or(0)));
+    gauges.voters.set(gauge_value(voters));
+    gauges.learners.set(gauge_value(status.members.len() as u64 - voters));
+    gauges.last_log_index.set(gauge_value(status.last_index.unwrap_or(0)));
     gauges.committed_index.set(index(status.committed));
     gauges.applied_index.set(index(status.applied));
     gauges.snapshot_index.set(index(status.snapshot));
     gauges.purged_index.set(index(status.purged));
     let last = status.last_index.unwrap_or(0);
-    let others = status.members.iter().filter(|member| status.leads && member.id != status.id);
+    let others = status.members.iter().filter(|member| status.is_leader && member.id != status.id);
     gauges.set_peer_lag(others.map(|m| (m.id, last.saturating_sub(m.matched.map_or(0, |id| id.index)))));
 }
 
-fn sample_store(metrics: &Metrics, machine: &Handle, log: &LogStore, directory: &Directory) {
+fn sample_store(metrics: &Metrics, machine: &MachineHandle, log: &LogStore, directory: &Directory) {
     let snapshot = directory.newest();
     let disk = machine.disk_stats();
     let gauges = &metrics.store;
-    gauges.revision.set(whole(snapshot.revision().0));
-    gauges.devices.set(whole(snapshot.device_count()));
-    gauges.hubs.set(whole(snapshot.topology().hubs().count() as u64));
-    gauges.stamps.set(whole(snapshot.topology().stamps().count() as u64));
-    gauges.live_bytes.set(whole(snapshot.live_bytes()));
-    gauges.pages.set(whole(snapshot.page_count()));
-    gauges.pinned_roots.set(whole(directory.pins().count() as u64));
-    gauges.disk_bytes.set(whole(disk.disk_bytes));
-    gauges.log_bytes.set(whole(log.on_disk_bytes()));
-    gauges.checkpoint_generation.set(whole(disk.generation));
+    gauges.revision.set(gauge_value(snapshot.revision().0));
+    gauges.devices.set(gauge_value(snapshot.device_count()));
+    gauges.hubs.set(gauge_value(snapshot.topology().hubs().count() as u64));
+    gauges.stamps.set(gauge_value(snapshot.topology().stamps().count() as u64));
+    gauges.live_bytes.set(gauge_value(snapshot.live_bytes()));
+    gauges.pages.set(gauge_value(snapshot.page_count()));
+    gauges.pinned_roots.set(gauge_value(directory.pins().count() as u64));
+    gauges.disk_bytes.set(gauge_value(disk.disk_bytes));
+    gauges.log_bytes.set(gauge_value(log.on_disk_bytes()));
+    gauges.checkpoint_generation.set(gauge_value(disk.generation));
     gauges.checkpoint_age_seconds.set(machine.checkpoint_age().map_or(0.0, |age| age.as_secs_f64()));
-    gauges.checkpoint_duration_seconds.set(disk.checkpoint_took.as_secs_f64());
+    gauges.checkpoint_duration_seconds.set(disk.checkpoint_duration.as_secs_f64());
 }
 
 /// Opens the read gate with a read-index barrier, after startup and after each snapshot installation.
@@ -169,16 +169,16 @@ async fn open_gate(directory: Directory, health: Health) {
 /// Reports the node as ready while a quorum confirms its reads. An isolated node rejects most reads, so load
 /// balancers should avoid it.
 async fn report_read_readiness(directory: &Directory, health: &Health) {
-    health.set_read(Serving::Yes);
+    health.set_read(Readiness::Ready);
     let mut confirmed = Instant::now();
     loop {
         tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
         if matches!(timeout(QUORUM_CHECK_INTERVAL, directory.barrier()).await, Ok(Ok(_))) {
             confirmed = Instant::now();
-            health.set_read(Serving::Yes);
+            health.set_read(Readiness::Ready);
         } else if confirmed.elapsed() >= UNCONFIRMED_MAX {
             let seconds = confirmed.elapsed().as_secs();
-            health.set_read(Serving::No(format!("no quorum has confirmed a lookup for {seconds} s")));
+            health.set_read(Readiness::NotReady(format!("no quorum has confirmed a lookup for {seconds} s")));
         }
     }
 }
@@ -186,10 +186,10 @@ async fn report_read_readiness(directory: &Directory, health: &Health) {
 /// Stops reads at every consistency level once the node is removed or Raft fails. The process may take a
 /// while to exit.
 async fn close_on_raft_exit(raft: Arc<RaftNode<Machine>>, directory: Directory) {
-    directory.serving().fail(raft.ended().await.to_string());
+    directory.serving().fail(raft.wait_for_stop().await.to_string());
 }
 
-async fn close_on_install(machine: Handle, directory: Directory) {
+async fn close_on_install(machine: MachineHandle, directory: Directory) {
     let mut position = machine.reader().position();
     let mut installs = position.borrow_and_update().installs;
     while position.changed().await.is_ok() {
@@ -214,7 +214,7 @@ async fn report_write_readiness(directory: Directory, health: Health) {
 /// If `urgent` is set, the first checkpoint is taken immediately, because no fallback checkpoint is left.
 async fn take_checkpoints(
     raft: Arc<RaftNode<Machine>>,
-    machine: Handle,
+    machine: MachineHandle,
     checkpoint: CheckpointConfig,
     mut urgent: bool,
 ) {
@@ -236,7 +236,7 @@ async fn take_checkpoints(
         let since = *due_since.get_or_insert_with(Instant::now);
         let may_defer = since.elapsed() < DEFER_MAX
             && log_growth < checkpoint.log_bytes.saturating_mul(DEFER_LOG_FACTOR_MAX);
-        if !urgent && may_defer && raft.status().is_followed_from(KEPT_ENTRIES, FOLLOWER_SILENCE_MAX) {
+        if !urgent && may_defer && raft.status().has_lagging_member(KEPT_ENTRIES, FOLLOWER_SILENCE_MAX) {
             continue;
         }
         due_since = None;
@@ -251,7 +251,7 @@ async fn take_checkpoints(
 /// stopped.
 ///
 /// Raft silently drops a request while the previous checkpoint is running, and for a moment afterwards.
-pub(super) async fn checkpoint_all<Fut, E>(machine: &Handle, request: impl Fn() -> Fut) -> bool
+pub(super) async fn checkpoint_all<Fut, E>(machine: &MachineHandle, request: impl Fn() -> Fut) -> bool
 where
     Fut: Future<Output = Result<(), E>>,
 {
@@ -269,18 +269,19 @@ where
 /// Monitors free disk space. When it runs low, blocks writes, deletes the ballast file and transfers the leadership.
 async fn watch_disk(
     raft: Arc<RaftNode<Machine>>,
-    machine: Handle,
+    machine: MachineHandle,
     directory: Directory,
     ballast_bytes: u64,
     space: SpaceGate,
 ) {
-    let (mut transferred, mut cluster_space, mut last_poll) = (false, Rooms::default(), None::<Instant>);
+    let (mut transferred, mut cluster_space, mut last_poll) =
+        (false, VoterDiskSpace::default(), None::<Instant>);
     let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     // Keep an existing ballast file of the configured size, and delete one of any other size. The loop
     // creates a new file only if there is enough space, because Raft is already writing.
-    let mut has_ballast =
-        machine.has_ballast(ballast_bytes) || !update_ballast(machine.clone(), Handle::drop_ballast).await;
+    let mut has_ballast = machine.has_ballast(ballast_bytes)
+        || !update_ballast(machine.clone(), MachineHandle::drop_ballast).await;
     let mut last_ballast_attempt = None::<Instant>;
     loop {
         ticks.tick().await;
@@ -293,31 +294,31 @@ async fn watch_disk(
             }
         };
         let (free_bytes, needed_bytes) = (free.free_bytes, free.needed_bytes(live_bytes));
-        let is_low = free.is_short(live_bytes);
-        raft.tell_room(free_bytes, needed_bytes);
-        if !raft.leads() {
-            (cluster_space, last_poll) = (Rooms::default(), None);
+        let is_low = free.is_low(live_bytes);
+        raft.set_disk_space(free_bytes, needed_bytes);
+        if !raft.is_leader() {
+            (cluster_space, last_poll) = (VoterDiskSpace::default(), None);
         } else if last_poll.is_none_or(|at| at.elapsed() >= PEER_SPACE_INTERVAL) {
-            cluster_space = raft.ask_rooms().await;
+            cluster_space = raft.query_disk_space().await;
             last_poll = Some(Instant::now());
         }
-        if raft.leads() {
-            cluster_space.told.insert(raft.id(), (free_bytes, needed_bytes));
+        if raft.is_leader() {
+            cluster_space.reports.insert(raft.id(), (free_bytes, needed_bytes));
         }
         // Also block writes if this node has space but no quorum does.
         let (free_bytes, needed_bytes) =
-            cluster_space.lacking().filter(|_| !is_low).unwrap_or((free_bytes, needed_bytes));
+            cluster_space.quorum_shortage().filter(|_| !is_low).unwrap_or((free_bytes, needed_bytes));
         space.set(free_bytes, needed_bytes);
         if is_low && has_ballast {
             tracing::error!(
                 free_bytes = free.free_bytes,
                 "the disk is nearly full; deleting the ballast file"
             );
-            has_ballast = !update_ballast(machine.clone(), Handle::drop_ballast).await;
-        } else if is_low && raft.leads() && !transferred {
+            has_ballast = !update_ballast(machine.clone(), MachineHandle::drop_ballast).await;
+        } else if is_low && raft.is_leader() && !transferred {
             // Let a node with free space lead. Transfer at most once per shortage, so that the leadership
             // does not circulate.
-            transferred = raft.hand_over_to_room(&cluster_space).await;
+            transferred = raft.transfer_for_disk_space(&cluster_space).await;
             if transferred {
                 tracing::warn!(
                     free_bytes = free.free_bytes,
@@ -333,7 +334,7 @@ async fn watch_disk(
                 free.free_bytes >= free.needed_bytes(live_bytes).saturating_add(2 * ballast_bytes);
             if has_margin {
                 last_ballast_attempt = Some(Instant::now());
-                has_ballast = update_ballast(machine.clone(), move |m| m.take_ballast(ballast_bytes)).await;
+                has_ballast = update_ballast(machine.clone(), move |m| m.create_ballast(ballast_bytes)).await;
             }
         }
         transferred &= is_low;
@@ -342,8 +343,8 @@ async fn watch_disk(
 
 /// Creates or deletes the ballast file on the blocking pool. Returns true on success.
 async fn update_ballast(
-    machine: Handle,
-    work: impl FnOnce(&Handle) -> Result<(), berth_store::disk::DiskError> + Send + 'static,
+    machine: MachineHandle,
+    work: impl FnOnce(&MachineHandle) -> Result<(), berth_store::disk::DiskError> + Send + 'static,
 ) -> bool {
     let done = tokio::task::spawn_blocking(move || work(&machine)).await;
     match done {
@@ -359,7 +360,7 @@ async fn update_ballast(
 /// Detects latent corruption by recounting the in-memory state and rereading the latest checkpoint.
 struct Scrubber {
     raft: Arc<RaftNode<Machine>>,
-    machine: Handle,
+    machine: MachineHandle,
     directory: Directory,
     metrics: ScrubMetrics,
     corruption: watch::Sender<Option<String>>,
@@ -408,7 +409,7 @@ impl Scrubber {
     }
 }
 
-async fn reclaim_memory(machine: Handle, directory: Directory) {
+async fn reclaim_memory(machine: MachineHandle, directory: Directory) {
     let mut ticks = interval(RECLAIM_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {

@@ -1,8 +1,7 @@
 //! Tests of complete nodes with real storage and gRPC. The tests control the clock, the network and
 //! randomness.
 
-// RENAME asking=azure_waiters
-pub(crate) mod asking;
+pub(crate) mod azure_waiters;
 mod upgrade;
 
 use std::io::{Read, Write};
@@ -24,11 +23,11 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use tempfile::TempDir;
 use tonic::Code;
 
-use super::{Entropy, Injected, Node, StartError, tasks};
+use super::{Dependencies, Entropy, Node, StartError, tasks};
 use crate::config::{Config, Settings};
-use crate::health::Serving;
-use crate::raft::tests::{Cuts, free_address, until};
-use crate::raft::{Clock, Ended, SystemClock};
+use crate::health::Readiness;
+use crate::raft::tests::{LinkFaults, free_address, until};
+use crate::raft::{Clock, NodeStopReason, SystemClock};
 
 /// September 2001.
 const START_MS: u64 = 1_000_000_000_000;
@@ -84,7 +83,7 @@ struct NodeCluster {
     nodes: Vec<Node>,
     peers: Vec<(String, String)>,
     clock: ManualClock,
-    cuts: Cuts,
+    cuts: LinkFaults,
     dirs: Vec<TempDir>,
 }
 
@@ -97,7 +96,7 @@ impl NodeCluster {
     async fn bootstrap_at(feature_level: u32) -> Self {
         let clock = ManualClock::default();
         clock.set(START_MS);
-        let cuts = Cuts::default();
+        let cuts = LinkFaults::default();
         let peers: Vec<(String, String)> = (1..=3).map(|n| (format!("n{n}"), free_address())).collect();
         let dirs = peers.iter().map(|_| tempfile::tempdir().unwrap()).collect();
         let mut cluster = Self { nodes: Vec::new(), peers, clock, cuts, dirs };
@@ -120,12 +119,12 @@ impl NodeCluster {
             bootstrap: Some(list.join(",")),
             ..Settings::default()
         };
-        let deps = Injected {
+        let deps = Dependencies {
             clock: Arc::new(self.clock.clone()),
             dial: self.cuts.dial(name),
             entropy: Arc::new(CountingEntropy { node: index as u8 + 1, counter: AtomicU8::new(0) }),
             machine: MachineOptions { feature_level, ..MachineOptions::default() },
-            ..Injected::default()
+            ..Dependencies::default()
         };
         Node::start(Config::from_settings([settings]).unwrap(), deps).await
     }
@@ -140,7 +139,7 @@ impl NodeCluster {
     /// Waits for a leader other than `exclude` and returns its index.
     async fn leader(&self, exclude: Option<usize>) -> usize {
         let leads = |index: usize, node: &Node| {
-            Some(index) != exclude && node.raft().leads() && !node.raft().lacks_quorum()
+            Some(index) != exclude && node.raft().is_leader() && !node.raft().lacks_quorum()
         };
         let find = || self.nodes.iter().enumerate().find(|(index, node)| leads(*index, node));
         until("there is a leader", || find().is_some()).await;
@@ -286,13 +285,13 @@ async fn removed_node_stops_serving_and_reports_reason() {
     cluster.nodes[leader].raft().membership().remove(node.raft().id()).await.unwrap();
     until(
         "the node reports its removal",
-        || matches!(node.health().read(), Serving::No(reason) if reason.contains("was removed")),
+        || matches!(node.health().read(), Readiness::NotReady(reason) if reason.contains("was removed")),
     )
     .await;
     let error = cluster.mapping(removed, Consistency::Local).await.unwrap_err();
     assert_eq!(error.code(), Code::Unavailable, "{error}");
     assert!(node.directory().check_writes().is_err());
-    assert_eq!(node.ended().await, Ended::Removed(node.raft().id()));
+    assert_eq!(node.ended().await, NodeStopReason::Removed(node.raft().id()));
     join_all(cluster.nodes.into_iter().map(Node::shutdown)).await;
 }
 
@@ -311,7 +310,7 @@ fn single_node_config(dir: &TempDir) -> Config {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_during_checkpoint_takes_another() {
     let dir = tempfile::tempdir().unwrap();
-    let mut deps = Injected::default();
+    let mut deps = Dependencies::default();
     // The first checkpoint must still be running at shutdown.
     deps.machine.bytes_per_second = Some(SLOW_BYTES_PER_SECOND);
     let node = Node::start(single_node_config(&dir), deps).await.unwrap();
@@ -326,7 +325,7 @@ async fn shutdown_during_checkpoint_takes_another() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_checkpoint_request_is_retried() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(single_node_config(&dir), Injected::default()).await.unwrap();
+    let node = Node::start(single_node_config(&dir), Dependencies::default()).await.unwrap();
     until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     apply_hubs(&node).await.unwrap();
     let applied = node.directory().position().applied;
@@ -348,7 +347,7 @@ async fn dropped_checkpoint_request_is_retried() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoint_overrides_diverged_log() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(single_node_config(&dir), Injected::default()).await.unwrap();
+    let node = Node::start(single_node_config(&dir), Dependencies::default()).await.unwrap();
     until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     apply_hubs(&node).await.unwrap();
     let (machine, id) = (node.machine.clone(), node.raft().id());
@@ -365,7 +364,7 @@ async fn checkpoint_overrides_diverged_log() {
     log.blocking_append((0..applied.index() + 5).map(entry)).await.unwrap();
     drop(log);
 
-    let node = Node::start(single_node_config(&dir), Injected::default()).await.unwrap();
+    let node = Node::start(single_node_config(&dir), Dependencies::default()).await.unwrap();
     until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     assert_eq!(node.directory().newest().topology().hubs().count(), HUBS.len());
     apply_hubs(&node).await.unwrap();
@@ -378,7 +377,7 @@ async fn scrub_runs_periodically() {
     let mut config = single_node_config(&dir);
     assert_eq!(config.scrub_interval, Some(Duration::from_secs(86_400)));
     config.scrub_interval = Some(Duration::from_millis(20));
-    let node = Node::start(config, Injected::default()).await.unwrap();
+    let node = Node::start(config, Dependencies::default()).await.unwrap();
     until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     node.raft().checkpoint().await.unwrap();
     let http = node.addresses().http;

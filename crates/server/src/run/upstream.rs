@@ -7,15 +7,15 @@ use parking_lot::Mutex;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
-use crate::edge::{Route, Upstream};
+use crate::edge::{LeaderRoute, Upstream};
 use crate::raft::dial::lazy_channel;
-use crate::raft::identity::SharedKeeper;
+use crate::raft::identity::SharedIdentity;
 use crate::raft::{Dial, MachineView, RaftNode};
 
 /// Follows the leader that Raft reports.
 pub(super) struct LeaderLink {
     pub(super) raft: Arc<RaftNode<Machine>>,
-    pub(super) keeper: SharedKeeper,
+    pub(super) keeper: SharedIdentity,
     pub(super) view: Arc<dyn MachineView>,
     pub(super) dial: Arc<dyn Dial>,
     /// The peer address and channel for unary calls and for streams. Imports must not delay single writes.
@@ -27,7 +27,7 @@ impl Upstream for LeaderLink {
         self.raft.leadership().map(|leadership| leadership.leader)
     }
 
-    fn route(&self, streaming: bool) -> Option<Route> {
+    fn route(&self, streaming: bool) -> Option<LeaderRoute> {
         let (leader_id, leader) = self.raft.leader().filter(|(id, _)| *id != self.raft.id())?;
         let addr = self.keeper.peer_addr(leader_id).unwrap_or(leader.peer_addr);
         let channel = match &mut *self.channels[usize::from(streaming)].lock() {
@@ -39,8 +39,8 @@ impl Upstream for LeaderLink {
             }
         };
         let mut envelope = MetadataMap::new();
-        self.keeper.sign(leader_id, self.view.as_ref(), &mut envelope);
-        Some(Route {
+        self.keeper.add_envelope(leader_id, self.view.as_ref(), &mut envelope);
+        Some(LeaderRoute {
             leader_id,
             client_addr: leader.client_addr,
             cluster_id: self.view.cluster_id()?.to_string(),

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use berth_proto::v1;
 use berth_server::config::{AzureSettings, Settings};
-use berth_server::run::Injected;
+use berth_server::run::Dependencies;
 use futures_util::future::join_all;
 use serde_json::json;
 use tempfile::TempDir;
@@ -43,7 +43,7 @@ impl HookTest {
             ..AzureSettings::default()
         };
         let settings = Settings { azure, ..Settings::default() };
-        let mut server = TestNode::with_settings(settings, Injected::default()).await;
+        let mut server = TestNode::with_settings(settings, Dependencies::default()).await;
         server.topology.apply(apply(topology())).await.unwrap();
         Self { server, secrets }
     }

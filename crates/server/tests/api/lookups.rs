@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use berth_proto::convert::{Consistency, pack_ids};
-use berth_proto::error::{ApiError, token_of};
+use berth_proto::error::{ApiError, token_from_details};
 use berth_proto::v1;
 use berth_proto::v1::lookup_request::Device;
 use berth_proto::v1::lookup_response::Result as LookupOutcome;
@@ -64,7 +64,10 @@ async fn negative_result_is_an_error_only_when_linearizable() {
     let mut server = TestNode::start().await;
     let written = server.assign("known", HUB_1).await.header.unwrap().revision;
     let status = server.lookups.lookup(by_id("unknown", Consistency::Linearizable)).await.unwrap_err();
-    assert!(token_of(status.details()).is_some_and(|token| token.revision.0 >= written), "{status:?}");
+    assert!(
+        token_from_details(status.details()).is_some_and(|token| token.revision.0 >= written),
+        "{status:?}"
+    );
     let error = ApiError::from(&status);
     assert_eq!(status.code(), Code::NotFound);
     assert!(matches!(error, ApiError::NoHub { kind: v1::NegativeKind::Unknown, .. }), "{error:?}");

@@ -19,8 +19,8 @@ use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_server::config::{Config, LimitSettings, Settings};
-use berth_server::health::Serving;
-use berth_server::run::{Injected, Node};
+use berth_server::health::Readiness;
+use berth_server::run::{Dependencies, Node};
 use tempfile::TempDir;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -41,10 +41,10 @@ impl TestNode {
 
     async fn with_limits(limits: LimitSettings) -> Self {
         let settings = Settings { limits, ..Settings::default() };
-        Self::with_settings(settings, Injected::default()).await
+        Self::with_settings(settings, Dependencies::default()).await
     }
 
-    async fn with_settings(settings: Settings, injected: Injected) -> Self {
+    async fn with_settings(settings: Settings, injected: Dependencies) -> Self {
         let mut server = Self::open(tempfile::tempdir().unwrap(), settings, injected).await;
         // The first write must succeed once the node reports that it serves writes.
         server.topology.apply(apply(initial_topology())).await.unwrap();
@@ -52,13 +52,13 @@ impl TestNode {
     }
 
     /// Restarts the node on the same data directory.
-    async fn restart(self, injected: Injected) -> Self {
+    async fn restart(self, injected: Dependencies) -> Self {
         let Self { node, _dir: dir, .. } = self;
         node.shutdown().await;
         Self::open(dir, Settings::default(), injected).await
     }
 
-    async fn open(dir: TempDir, settings: Settings, injected: Injected) -> Self {
+    async fn open(dir: TempDir, settings: Settings, injected: Dependencies) -> Self {
         let settings = Settings {
             data_dir: Some(dir.path().to_path_buf()),
             node_name: Some("n1".to_owned()),
@@ -69,8 +69,8 @@ impl TestNode {
         };
         let config = Config::from_settings([settings]).unwrap();
         let node = Node::start(config, injected).await.unwrap();
-        node.health().watch_read().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
-        node.health().watch_write().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
+        node.health().watch_read().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
+        node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
         let channel = Channel::from_shared(format!("http://{}", node.addresses().client))
             .unwrap()
             .connect()

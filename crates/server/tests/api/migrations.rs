@@ -13,7 +13,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
 use berth_proto::v1::stage_migration_request::Message;
-use berth_server::run::Injected;
+use berth_server::run::Dependencies;
 use futures_util::{StreamExt, stream};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -395,7 +395,7 @@ async fn migration_resumes_after_restart() {
     let automatic = v1::MigrationSpec { automatic: true, ..hub_cut_over() };
     test.create(automatic).await;
     let MigrationTest { server, .. } = test;
-    let server = server.restart(Injected::default()).await;
+    let server = server.restart(Dependencies::default()).await;
     let mut test = MigrationTest::new(server).await;
     test.wait_for_phase("migrations/1", v1::MigrationPhase::Settling).await;
     let done = test.complete("migrations/1").await;

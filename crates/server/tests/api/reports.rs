@@ -17,11 +17,11 @@ mod test_bed;
 
 use std::time::Duration;
 
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::{DriftClass, HubObservation, NegativeKind, ReportFinding};
-use berth_server::reconcile::Trouble;
+use berth_server::reconcile::AuthorityError;
 use tonic::Code;
 
 use crate::{HUB_1, HUB_2, HUB_3, apply, assignment};
@@ -67,7 +67,7 @@ async fn concurrent_reports_share_one_query() {
     let mut bed = TestBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    bed.authority.set_identity("d-1", Ok(IdentitySeen::Enabled));
+    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     bed.authority.hold();
     let reports: Vec<_> = (0..1_000)
         .map(|_| {
@@ -129,7 +129,7 @@ async fn reports_track_disabled_and_reenabled_identity() {
     let mut bed = TestBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    bed.authority.set_identity("d-1", Ok(IdentitySeen::Disabled));
+    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Disabled));
     let disabled = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!(disabled.finding(), ReportFinding::Changed);
     let negative = negative_of(&disabled);
@@ -146,7 +146,7 @@ async fn reports_track_disabled_and_reenabled_identity() {
     let mapping = bed.server.get("d-1").await.unwrap();
     assert_eq!((mapping.status(), mapping.hub.as_str()), (v1::MappingStatus::Disabled, HUB_1));
     bed.clock.advance(Duration::from_secs(61));
-    bed.authority.set_identity("d-1", Ok(IdentitySeen::Enabled));
+    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     let enabled = bed.report("d-1", HUB_1, epoch + 1, HubObservation::NotFound).await.unwrap();
     assert_eq!((enabled.finding(), hub_of(&enabled)), (ReportFinding::Changed, HUB_1));
     bed.stop().await;
@@ -157,7 +157,7 @@ async fn missing_identity_is_cached_for_a_minute() {
     let mut bed = TestBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    bed.authority.set_identity("d-1", Ok(IdentitySeen::Missing));
+    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
     for round in 1..=2 {
         for _ in 0..50 {
             let mut reports = Vec::new();
@@ -194,8 +194,8 @@ async fn other_registration_states_yield_expected_findings() {
     let mut bed = TestBed::start().await;
     let drift = |class: DriftClass| (ReportFinding::Drift, class);
     let cases = [
-        (Some(RegistrationSeen::Assigning), (ReportFinding::Negative, DriftClass::Unspecified)),
-        (Some(RegistrationSeen::Unassigned), (ReportFinding::Negative, DriftClass::Pending)),
+        (Some(ObservedRegistration::Assigning), (ReportFinding::Negative, DriftClass::Unspecified)),
+        (Some(ObservedRegistration::Unassigned), (ReportFinding::Negative, DriftClass::Pending)),
         (Some(assigned("d", HUB_3, Some(u64::MAX))), drift(DriftClass::HubNotLinked)),
         (Some(assigned("d", "stranger.example", None)), drift(DriftClass::HubUnknown)),
         (Some(assigned("other", HUB_2, None)), drift(DriftClass::Duplicate)),
@@ -204,8 +204,8 @@ async fn other_registration_states_yield_expected_findings() {
     for (index, (state, (finding, class))) in cases.into_iter().enumerate() {
         let device = format!("d-{index}");
         let state = state.map(|state| match state {
-            RegistrationSeen::Assigned { hub, device: named, updated } if named.as_str() == "d" => {
-                RegistrationSeen::Assigned { hub, device: device.parse().unwrap(), updated }
+            ObservedRegistration::Assigned { hub, device: named, updated } if named.as_str() == "d" => {
+                ObservedRegistration::Assigned { hub, device: device.parse().unwrap(), updated }
             }
             other => other,
         });
@@ -248,9 +248,9 @@ async fn other_registration_states_yield_expected_findings() {
 async fn azure_errors_leave_the_mapping_unchanged() {
     let mut bed = TestBed::start().await;
     for (index, error) in [
-        Trouble::Away("no route".to_owned()),
-        Trouble::Nonsense("truncated body".to_owned()),
-        Trouble::NoAccess("wrong key".to_owned()),
+        AuthorityError::Unavailable("no route".to_owned()),
+        AuthorityError::InvalidResponse("truncated body".to_owned()),
+        AuthorityError::NoAccess("wrong key".to_owned()),
     ]
     .into_iter()
     .enumerate()
@@ -277,11 +277,13 @@ async fn throttling_backs_off_the_whole_scope() {
     let mut bed = TestBed::start().await;
     let first = bed.enroll("d-1", HUB_1).await;
     let second = bed.enroll("d-2", HUB_1).await;
-    let throttled =
-        Trouble::Throttled { problem: "too many".to_owned(), retry_after: Some(Duration::from_secs(30)) };
+    let throttled = AuthorityError::Throttled {
+        problem: "too many".to_owned(),
+        retry_after: Some(Duration::from_secs(30)),
+    };
     bed.authority.set_registration("d-1", Err(throttled));
     bed.authority.set_registration("d-2", Ok(Some(assigned("d-2", HUB_1, None))));
-    bed.authority.set_identity("d-2", Ok(IdentitySeen::Enabled));
+    bed.authority.set_identity("d-2", Ok(ObservedIdentity::Enabled));
     let response = bed.report("d-1", HUB_1, first, HubObservation::NotFound).await.unwrap();
     assert_eq!(response.finding(), ReportFinding::NotVerified);
     assert_eq!(response.retry_after.unwrap().seconds, 30);
@@ -305,7 +307,7 @@ async fn many_devices_stay_within_the_budget() {
     for index in 0..60 {
         let device = format!("d-{index}");
         let epoch = bed.enroll(&device, HUB_1).await;
-        bed.authority.set_registration(&device, Ok(Some(RegistrationSeen::Assigning)));
+        bed.authority.set_registration(&device, Ok(Some(ObservedRegistration::Assigning)));
         let response = bed.report(&device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
         match response.finding() {
             ReportFinding::Negative => verified += 1,

@@ -8,7 +8,7 @@ use super::snapshot::DiskHandle;
 use super::staging::GENERATION_GAP;
 use super::tree::{PageTree, dir_size, run_with_watchdog};
 use super::{DiskError, seal};
-use crate::pages::{Contents, HashKey, RowHash, TableId};
+use crate::pages::{HashKey, LoadedTables, RowHash, TableId};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ pub struct OpenOptions {
 }
 
 pub struct OpenedStore {
-    pub contents: Contents,
+    pub contents: LoadedTables,
     /// The state machine's metadata. Empty if no checkpoint was loaded.
     pub meta: Vec<u8>,
     /// 0 if no checkpoint was loaded.
@@ -216,13 +216,13 @@ fn read_active(dir: &DataDir, active: &ActiveDir, options: &OpenOptions) -> Resu
 
 pub(crate) struct LoadedGeneration {
     pub(crate) manifest: Manifest,
-    pub(crate) contents: Contents,
+    pub(crate) contents: LoadedTables,
     pub(crate) on_disk: TreeIndex,
 }
 
 impl LoadedGeneration {
     fn empty(row_hash: RowHash) -> Self {
-        let contents = Contents::empty(HashKey([0; 16]), row_hash);
+        let contents = LoadedTables::empty(HashKey([0; 16]), row_hash);
         let manifest = Manifest {
             generation: 0,
             page_counts: [1; TableId::COUNT],
@@ -352,7 +352,7 @@ fn read_generation(
     manifests: &[StoredObject],
     row_hash: RowHash,
 ) -> Result<LoadedGeneration, GenerationError> {
-    let mut contents = Contents::expecting(manifest.hash_key, row_hash, manifest.page_counts);
+    let mut contents = LoadedTables::with_page_counts(manifest.hash_key, row_hash, manifest.page_counts);
     let mut on_disk = TreeIndex::default();
     let (older, newer) =
         manifests.split_at(manifests.partition_point(|stored| stored.generation <= manifest.generation));
@@ -414,7 +414,7 @@ pub(crate) fn read_received(
 }
 
 /// Checks the page counts, row counts and digest against the manifest.
-fn verify(contents: &Contents, found: &[u32; TableId::COUNT], manifest: &Manifest) -> Result<(), String> {
+fn verify(contents: &LoadedTables, found: &[u32; TableId::COUNT], manifest: &Manifest) -> Result<(), String> {
     for ((table, &expected), &found) in TableId::ALL.into_iter().zip(&manifest.page_counts).zip(found) {
         // A table that never had a row counts one page, but that page was never written.
         if found != expected && (found, expected) != (0, 1) {

@@ -230,7 +230,7 @@ impl DiskHandle {
     pub(crate) fn record_open(&self, elapsed: Duration) -> Result<(), DiskError> {
         let disk_bytes = self.tree().disk_bytes()?;
         let stats = &mut self.shared.state.lock().stats;
-        (stats.open_took, stats.disk_bytes) = (elapsed, disk_bytes);
+        (stats.open_duration, stats.disk_bytes) = (elapsed, disk_bytes);
         Ok(())
     }
 
@@ -250,7 +250,7 @@ impl DiskHandle {
             rewrites: stats.rewrites + u64::from(completed.rewritten),
             pages_written: completed.pages_written,
             bytes_written: completed.bytes_written,
-            checkpoint_took: elapsed,
+            checkpoint_duration: elapsed,
             ..*stats
         };
     }

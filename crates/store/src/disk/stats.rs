@@ -26,10 +26,8 @@ pub struct DiskStats {
     /// Bytes of pages written by the last checkpoint.
     pub bytes_written: u64,
     /// Duration of the last checkpoint.
-    // RENAME checkpoint_took=checkpoint_duration
-    pub checkpoint_took: Duration,
-    // RENAME open_took=open_duration
-    pub open_took: Duration,
+    pub checkpoint_duration: Duration,
+    pub open_duration: Duration,
     /// Snapshots being sent now.
     pub snapshots: usize,
 }
@@ -55,8 +53,7 @@ impl FreeSpace {
     }
 
     /// Returns true if writes must be rejected to leave space for checkpoints and rewrites.
-    // RENAME is_short=is_low
-    pub fn is_short(&self, live_bytes: u64) -> bool {
+    pub fn is_low(&self, live_bytes: u64) -> bool {
         self.free_bytes < self.needed_bytes(live_bytes)
     }
 }
@@ -68,8 +65,8 @@ mod tests {
     #[test]
     fn space_is_low_below_5_percent_or_twice_live_bytes() {
         let space = FreeSpace { free_bytes: 100, total_bytes: 1_000 };
-        assert!(!space.is_short(50));
-        assert!(space.is_short(51));
-        assert!(FreeSpace { free_bytes: 49, total_bytes: 1_000 }.is_short(0));
+        assert!(!space.is_low(50));
+        assert!(space.is_low(51));
+        assert!(FreeSpace { free_bytes: 49, total_bytes: 1_000 }.is_low(0));
     }
 }

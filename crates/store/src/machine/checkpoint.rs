@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_core::migration::{MigrationChange, Migrations, Tally};
+use berth_core::migration::{MemberTally, MigrationChange, Migrations};
 use berth_core::{
     HubNo, LabelSetNo, MigrationNo, Revision, RouteKey, Timestamp, Topology, TopologyChange, WaveNo,
 };
@@ -43,7 +43,7 @@ pub(crate) fn encode_meta(meta: &MachineMeta) -> Vec<u8> {
         revision: meta.revision.0,
         cluster_id: meta.cluster.map_or_else(Vec::new, |cluster| cluster.id.as_bytes().to_vec()).into(),
         restore_epoch: meta.cluster.map_or(0, |cluster| cluster.restore_epoch),
-        stamped_ms: meta.stamped.0,
+        stamped_ms: meta.log_time.0,
         next_stamp,
         next_hub,
         next_scope: next_scope.into(),
@@ -106,7 +106,7 @@ pub(crate) fn decode_meta<M>(
         membership,
         revision: Revision(stored.revision),
         cluster,
-        stamped: Timestamp(stored.stamped_ms),
+        log_time: Timestamp(stored.stamped_ms),
         topology: Arc::new(topology),
         migrations: Arc::new(migrations),
         nodes: Arc::new(nodes),
@@ -227,8 +227,8 @@ fn read_migrations<M>(rows: &Root<M>) -> Result<Migrations, RowDamage> {
                 deferred.push(MigrationChange::Wave(no, wave, state));
             }
             MigrationRow::Triple(wave, source, target) => {
-                let triple = disk::decode_triple(value).map_err(codec_error)?;
-                deferred.push(MigrationChange::Triple(no, wave, source, target, triple));
+                let triple = disk::decode_pair_counts(value).map_err(codec_error)?;
+                deferred.push(MigrationChange::Pair(no, wave, source, target, triple));
             }
             MigrationRow::History(index) => {
                 let change = disk::decode_phase_change(value).map_err(codec_error)?;
@@ -244,7 +244,7 @@ fn read_migrations<M>(rows: &Root<M>) -> Result<Migrations, RowDamage> {
 
 /// Member counts by migration, wave, source and target, computed from the device rows.
 #[derive(Debug, Default)]
-pub(crate) struct MemberCounts(BTreeMap<(MigrationNo, WaveNo, HubNo, HubNo), Tally>);
+pub(crate) struct MemberCounts(BTreeMap<(MigrationNo, WaveNo, HubNo, HubNo), MemberTally>);
 
 impl MemberCounts {
     /// Returns a migration whose stored counts differ from these.
@@ -256,16 +256,16 @@ impl MemberCounts {
             })
             .flat_map(|(migration, index, wave)| {
                 let no = migration.head.no;
-                wave.triples.iter().map(move |((source, target), triple)| {
-                    ((no, WaveNo(index), *source, *target), triple.pointing)
+                wave.pairs.iter().map(move |((source, target), triple)| {
+                    ((no, WaveNo(index), *source, *target), triple.active)
                 })
             })
-            .filter(|(_, tally)| tally.all() > 0)
+            .filter(|(_, tally)| tally.total() > 0)
             .collect();
         if stored == self.0 {
             return None;
         }
-        let differs = |(key, tally): (&(MigrationNo, WaveNo, HubNo, HubNo), &Tally)| {
+        let differs = |(key, tally): (&(MigrationNo, WaveNo, HubNo, HubNo), &MemberTally)| {
             (self.0.get(key) != Some(tally)).then_some(key.0)
         };
         let unknown = |key: &(MigrationNo, WaveNo, HubNo, HubNo)| !stored.contains_key(key);
@@ -305,7 +305,7 @@ pub(crate) fn recount<M>(
         if in_range { Ok(()) } else { Err(out_of_range()) }
     })?;
     for (&(source, target), triple) in
-        migrations.open().flat_map(|migration| &migration.waves).flat_map(|wave| &wave.triples)
+        migrations.open().flat_map(|migration| &migration.waves).flat_map(|wave| &wave.pairs)
     {
         let (at_target, at_source) = triple.reserved();
         if !(reserve(&mut counters, topology, target, source, at_target)
@@ -323,7 +323,7 @@ fn reserve(counters: &mut Counters, topology: &Topology, hub: HubNo, other: HubN
     let Ok(count) = i64::try_from(count) else { return false };
     counters.hubs_reserved.add(hub.0 as usize, count)
         && topology
-            .keeps_seat_too(hub, other)
+            .reservation_stamp(hub, other)
             .is_none_or(|stamp| counters.stamps_reserved.add(stamp.0 as usize, count))
 }
 

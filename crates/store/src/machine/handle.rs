@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::keys;
 use super::level::FeatureLevels;
 use super::meta::MachineMeta;
-use super::reader::{Position, Reader};
+use super::reader::{DirectoryReader, MachinePosition};
 use super::writer::EntryApplier;
 use crate::disk::{
     DataDir, DiskError, DiskHandle, DiskStats, FreeSpace, RewriteUrgency, ScrubReport, SnapshotReader,
@@ -31,7 +31,7 @@ pub(super) struct MachineShared {
     pub(super) writer: Mutex<EntryApplier>,
     published: RootReader<MachineMeta>,
     supported_level: u32,
-    position: watch::Sender<Position>,
+    position: watch::Sender<MachinePosition>,
     applied: watch::Sender<Option<LogId>>,
     checkpointed: watch::Sender<Option<LogId>>,
     checkpoint: Mutex<Option<CheckpointInfo>>,
@@ -51,7 +51,12 @@ pub(super) struct CheckpointInfo {
 }
 
 impl MachineShared {
-    pub(super) fn new(dir: Arc<DataDir>, disk: DiskHandle, writer: EntryApplier, position: Position) -> Self {
+    pub(super) fn new(
+        dir: Arc<DataDir>,
+        disk: DiskHandle,
+        writer: EntryApplier,
+        position: MachinePosition,
+    ) -> Self {
         Self {
             dir,
             disk,
@@ -84,7 +89,7 @@ impl MachineShared {
     }
 
     /// Notifies watchers that the root at `position` is published.
-    pub(super) fn notify_published(&self, position: Position, bytes: u64) {
+    pub(super) fn notify_published(&self, position: MachinePosition, bytes: u64) {
         self.bytes_applied.fetch_add(bytes, Ordering::Relaxed);
         self.position.send_replace(position);
         self.applied.send_replace(position.applied);
@@ -133,18 +138,17 @@ impl MachineShared {
 
 /// A cheaply cloneable handle to the state machine.
 #[derive(Clone)]
-// RENAME Handle=MachineHandle
-pub struct Handle {
+pub struct MachineHandle {
     shared: Arc<MachineShared>,
 }
 
-impl Handle {
+impl MachineHandle {
     pub(super) fn new(shared: Arc<MachineShared>) -> Self {
         Self { shared }
     }
 
-    pub fn reader(&self) -> Reader {
-        Reader::new(self.shared.published.clone(), self.shared.position.subscribe())
+    pub fn reader(&self) -> DirectoryReader {
+        DirectoryReader::new(self.shared.published.clone(), self.shared.position.subscribe())
     }
 
     pub fn feature_levels(&self) -> FeatureLevels {
@@ -189,8 +193,7 @@ impl Handle {
     }
 
     /// See [`DataDir::create_ballast`].
-    // RENAME take_ballast=create_ballast
-    pub fn take_ballast(&self, bytes: u64) -> Result<(), DiskError> {
+    pub fn create_ballast(&self, bytes: u64) -> Result<(), DiskError> {
         self.shared.dir.create_ballast(bytes)
     }
 
@@ -230,11 +233,11 @@ impl Handle {
     }
 
     /// Starts receiving a snapshot. This call and all methods of [`SnapshotDownload`] block.
-    pub fn receive_snapshot(&self) -> Result<Receiving, DiskError> {
+    pub fn receive_snapshot(&self) -> Result<SnapshotDownload, DiskError> {
         // Discard any uninstalled snapshot, so at most one is pending.
         *self.shared.staged.lock() = None;
         let newest_local = self.shared.disk.stats().generation;
-        Ok(Receiving {
+        Ok(SnapshotDownload {
             shared: Arc::clone(&self.shared),
             staging: StagingDir::create(&self.shared.dir, newest_local)?,
             last: None,
@@ -243,15 +246,14 @@ impl Handle {
 }
 
 /// A snapshot that is being received. Dropping it removes its files.
-// RENAME Receiving=SnapshotDownload
-pub struct Receiving {
+pub struct SnapshotDownload {
     shared: Arc<MachineShared>,
     staging: StagingDir,
     /// The latest part. It is buffered because it is the manifest if no other part follows.
     last: Option<Vec<u8>>,
 }
 
-impl Receiving {
+impl SnapshotDownload {
     /// Accepts the next part: a chunk of pages or, last, the manifest. An error refers to the previous part.
     pub fn write(&mut self, part: Vec<u8>) -> Result<(), DiskError> {
         match self.last.replace(part) {

@@ -76,7 +76,7 @@ pub(crate) fn device(id: &DeviceId) -> &[u8] {
 
 /// `lower-case registration ID | scope u16`
 pub(crate) fn registration(scope: ScopeNo, id: &RegistrationId) -> Vec<u8> {
-    let mut key = id.folded().into_bytes();
+    let mut key = id.to_lowercase().into_bytes();
     key.extend_from_slice(&scope.0.to_be_bytes());
     key
 }

@@ -9,11 +9,9 @@ pub const FIRST_LEVEL: u32 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FeatureLevels {
     /// The cluster's level, or 0 before the genesis entry.
-    // RENAME in_force=active
-    pub in_force: u32,
+    pub active: u32,
     /// The highest level that this build supports. It also supports all lower ones.
-    // RENAME known=supported
-    pub known: u32,
+    pub supported: u32,
 }
 
 /// The cluster's feature level is too high for this build.
@@ -21,22 +19,21 @@ pub struct FeatureLevels {
 #[error(
     "the cluster is at feature level {}, but this version supports at most {}: install the version that \
      the other nodes run",
-    .0.in_force, .0.known
+    .0.active, .0.supported
 )]
-// RENAME TooOld=UnsupportedLevel
-pub struct TooOld(pub FeatureLevels);
+pub struct UnsupportedLevel(pub FeatureLevels);
 
 impl FeatureLevels {
     pub(super) fn from_meta(meta: &MachineMeta, known: u32) -> Self {
-        Self { in_force: meta.cluster.map_or(0, |cluster| cluster.feature_level), known }
+        Self { active: meta.cluster.map_or(0, |cluster| cluster.feature_level), supported: known }
     }
 
     pub(super) fn from_checkpoint(meta: &[u8], known: u32) -> Self {
-        Self { in_force: feature_level_of(meta), known }
+        Self { active: feature_level_of(meta), supported: known }
     }
 
     /// Fails if this build does not support the active level.
-    pub(super) fn check(self) -> Result<(), TooOld> {
-        if self.in_force > self.known { Err(TooOld(self)) } else { Ok(()) }
+    pub(super) fn check(self) -> Result<(), UnsupportedLevel> {
+        if self.active > self.supported { Err(UnsupportedLevel(self)) } else { Ok(()) }
     }
 }

@@ -44,8 +44,7 @@ pub struct MachineMeta {
     /// `None` until the genesis entry is applied.
     pub cluster: Option<ClusterIdentity>,
     /// The highest leader timestamp in any applied entry.
-    // RENAME stamped=log_time
-    pub stamped: Timestamp,
+    pub log_time: Timestamp,
     pub topology: Arc<Topology>,
     /// Excludes the member lists, which are only in rows.
     pub migrations: Arc<Migrations>,

@@ -13,10 +13,10 @@ mod view;
 mod writer;
 
 pub use checkpoint::CheckpointError;
-pub use handle::{Handle, Receiving};
-pub use level::{FIRST_LEVEL, FeatureLevels, TooOld};
+pub use handle::{MachineHandle, SnapshotDownload};
+pub use level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 pub use meta::{ClusterIdentity, MachineMeta, NodeRecord};
-pub use reader::{Position, Question, Reader, RecountError, Snapshot};
+pub use reader::{DirectoryReader, MachinePosition, RecountError, Snapshot, ViewQuery};
 pub use state::{CheckpointBuilder, InstallError, Machine, MachineOptions, OpenError, OpenReport};
 pub use view::RowDamage;
 pub use writer::ApplyError;

@@ -18,8 +18,7 @@ use crate::raft::LogId;
 
 /// The progress of the state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-// RENAME Position=MachinePosition
-pub struct Position {
+pub struct MachinePosition {
     /// The last applied entry.
     pub applied: Option<LogId>,
     /// The last accepted command.
@@ -30,14 +29,16 @@ pub struct Position {
 
 /// A cheaply cloneable read handle.
 #[derive(Clone)]
-// RENAME Reader=DirectoryReader
-pub struct Reader {
+pub struct DirectoryReader {
     published: RootReader<MachineMeta>,
-    position: watch::Receiver<Position>,
+    position: watch::Receiver<MachinePosition>,
 }
 
-impl Reader {
-    pub(crate) fn new(published: RootReader<MachineMeta>, position: watch::Receiver<Position>) -> Self {
+impl DirectoryReader {
+    pub(crate) fn new(
+        published: RootReader<MachineMeta>,
+        position: watch::Receiver<MachinePosition>,
+    ) -> Self {
         Self { published, position }
     }
 
@@ -47,7 +48,7 @@ impl Reader {
     }
 
     /// Watches the position, which changes after each published root.
-    pub fn position(&self) -> watch::Receiver<Position> {
+    pub fn position(&self) -> watch::Receiver<MachinePosition> {
         self.position.clone()
     }
 }
@@ -59,13 +60,10 @@ pub struct Snapshot {
 }
 
 /// A query on a [`View`]. This is a trait because a closure cannot be generic over the view type.
-// RENAME Question=ViewQuery
-pub trait Question {
-    // RENAME Answer=Output
-    type Answer;
+pub trait ViewQuery {
+    type Output;
 
-    // RENAME ask=run
-    fn ask(self, view: &impl View) -> Self::Answer;
+    fn run(self, view: &impl View) -> Self::Output;
 }
 
 /// The incrementally maintained state does not match the rows.
@@ -142,9 +140,9 @@ impl Snapshot {
     }
 
     /// Runs `query` on this revision. Fails if the query read a damaged row.
-    pub fn view<Q: Question>(&self, query: Q) -> Result<Q::Answer, RowDamage> {
+    pub fn view<Q: ViewQuery>(&self, query: Q) -> Result<Q::Output, RowDamage> {
         let row_view = RowView::new(&*self.root, self.root.meta());
-        let output = query.ask(&row_view);
+        let output = query.run(&row_view);
         match row_view.damage() {
             None => Ok(output),
             Some(damage) => Err(damage),

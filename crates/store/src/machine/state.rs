@@ -9,11 +9,11 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 
 use super::checkpoint::{CheckpointError, decode_meta, encode_meta};
-use super::handle::{CheckpointInfo, Handle, MachineShared};
+use super::handle::{CheckpointInfo, MachineHandle, MachineShared};
 use super::keys;
-use super::level::{FeatureLevels, TooOld};
+use super::level::{FeatureLevels, UnsupportedLevel};
 use super::meta::MachineMeta;
-use super::reader::Position;
+use super::reader::MachinePosition;
 use super::writer::EntryApplier;
 use crate::disk::{
     self, CheckpointWriter, DataDir, DiskError, GenerationSource, OpenOptions, OpenedStore, RewriteUrgency,
@@ -68,8 +68,7 @@ pub enum OpenError {
     #[error("the pages do not hold a directory: {0}")]
     Checkpoint(#[from] CheckpointError),
     #[error(transparent)]
-    // RENAME TooOld=UnsupportedLevel
-    TooOld(#[from] TooOld),
+    UnsupportedLevel(#[from] UnsupportedLevel),
     /// The log was purged past the position of the pages.
     #[error(
         "the pages end at log index {pages:?}, but the log begins after index {purged}: this node has \
@@ -90,7 +89,7 @@ impl OpenError {
         match self {
             Self::Disk(error) => error.is_damage(),
             Self::Checkpoint(_) | Self::Gap { .. } | Self::Lost { .. } => true,
-            Self::TooOld(_) => false,
+            Self::UnsupportedLevel(_) => false,
         }
     }
 }
@@ -144,8 +143,7 @@ impl Machine {
 
     /// Opens an empty machine after its pages were quarantined. Blocking. Fill it by replaying the complete
     /// log or with [`Machine::adopt`].
-    // RENAME rebuilding=open_for_rebuild
-    pub fn rebuilding(
+    pub fn open_for_rebuild(
         dir: &Arc<DataDir>,
         log: &LogStore,
         options: MachineOptions,
@@ -186,8 +184,8 @@ impl Machine {
         Ok((machine, report))
     }
 
-    pub fn handle(&self) -> Handle {
-        Handle::new(Arc::clone(&self.shared))
+    pub fn handle(&self) -> MachineHandle {
+        MachineHandle::new(Arc::clone(&self.shared))
     }
 
     fn apply_group(&mut self, group: &mut ApplyGroup) -> io::Result<()> {
@@ -464,8 +462,8 @@ fn snapshot_meta(meta: &MachineMeta) -> SnapshotMeta {
     SnapshotMeta { last_log_id: meta.applied, last_membership: meta.membership.clone() }
 }
 
-fn position(meta: &MachineMeta, installs: u64) -> Position {
-    Position { applied: meta.applied, revision: meta.revision, installs }
+fn position(meta: &MachineMeta, installs: u64) -> MachinePosition {
+    MachinePosition { applied: meta.applied, revision: meta.revision, installs }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -475,8 +473,7 @@ pub enum InstallError {
     #[error("the received pages do not hold a directory: {0}")]
     Checkpoint(#[from] CheckpointError),
     #[error(transparent)]
-    // RENAME TooOld=UnsupportedLevel
-    TooOld(#[from] TooOld),
+    UnsupportedLevel(#[from] UnsupportedLevel),
     #[error("the snapshot to install is not the one that was received last")]
     NotReceived,
     #[error("the log could not record the installed checkpoint: {0}")]

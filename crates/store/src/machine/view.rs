@@ -108,7 +108,7 @@ pub(crate) fn decode_device(migrations: &Migrations, value: &[u8]) -> Result<Map
     let row = disk::decode_mapping(value).map_err(|e| RowDamage::new(TableId::Devices, e))?;
     let Some(member) = row.member else { return Ok(row) };
     match migrations.get(member.migration).and_then(|migration| migration.wave(member.wave)) {
-        Some(wave) => Ok(row.in_force(&wave.state)),
+        Some(wave) => Ok(row.effective(&wave.state)),
         None => {
             let (no, wave) = (member.migration, member.wave);
             Err(RowDamage::new(TableId::Devices, format!("there is no wave {wave} of migration {no}")))
@@ -166,7 +166,7 @@ pub(crate) fn registered(
     id: &RegistrationId,
     scope: Option<ScopeNo>,
 ) -> Result<Vec<(ScopeNo, DeviceId, Mapping)>, RowDamage> {
-    let lowercase = id.folded();
+    let lowercase = id.to_lowercase();
     let mut devices = Vec::new();
     let in_scope = |candidate: ScopeNo| scope.is_none_or(|scope| scope == candidate);
     let hash = keys::lowercase_hash(&rows.key(), lowercase.as_bytes());
@@ -220,7 +220,7 @@ impl<R: RowSource> View for RowView<'_, R> {
         self.record_damage(device(self.rows, &self.meta.migrations, keys::device(id)))
     }
 
-    fn device_twins(&self, id: &DeviceId) -> usize {
+    fn case_variant_count(&self, id: &DeviceId) -> usize {
         let hash = keys::lowercase_hash(&self.rows.key(), keys::device(id));
         let mut candidates = self.rows.candidates(TableId::Devices, hash);
         let mut case_variants = 0;
@@ -289,7 +289,7 @@ impl<R: RowSource> View for RowView<'_, R> {
         )
     }
 
-    fn replies(&self) -> u64 {
+    fn reply_count(&self) -> u64 {
         self.meta.reply_count()
     }
 
@@ -314,7 +314,7 @@ impl<R: RowSource> View for RowView<'_, R> {
         self.record_damage(result)
     }
 
-    fn replies_forgotten_until(&self) -> Option<Timestamp> {
+    fn replies_evicted_until(&self) -> Option<Timestamp> {
         self.meta.forgotten_until
     }
 

@@ -8,12 +8,12 @@ use berth_core::{ChunkNo, Decision, Delta, MigrationNo, Revision, Timestamp, Top
 use berth_proto::disk;
 
 use super::keys::{self, MigrationRow, ObjectRow};
-use super::level::{FIRST_LEVEL, FeatureLevels, TooOld};
+use super::level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 use super::meta::{ClusterIdentity, MachineMeta, NodeRecord};
 use super::view::{RowDamage, RowSource, RowView, piece_count};
 use crate::pages::{HashKey, PageError, Pages, TableId, WorkingSet};
-use crate::payload::{Admit, Frame, Genesis, PayloadError, Rise};
-use crate::raft::{Applied, CommandResult, Entry, EntryPayload, StoredMembership};
+use crate::payload::{Admit, Frame, Genesis, PayloadError, RaiseLevel};
+use crate::raft::{CommandResult, Entry, EntryPayload, EntryResults, StoredMembership};
 
 /// A fatal error: this node can no longer follow the cluster's state.
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +28,7 @@ pub enum ApplyError {
         source: disk::CodecError,
     },
     #[error("entry {index} cannot be applied: {source}")]
-    UnsupportedLevel { index: u64, source: TooOld },
+    UnsupportedLevel { index: u64, source: UnsupportedLevel },
     #[error(transparent)]
     Damage(#[from] RowDamage),
     /// A row exceeds the page limits. The core's own limits should prevent this.
@@ -51,7 +51,7 @@ impl EntryApplier {
     /// Applies `entries` in order, publishes them as one root, and returns one response per entry.
     ///
     /// The genesis entry is published separately. An error discards all unpublished changes.
-    pub(crate) fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Applied>, ApplyError> {
+    pub(crate) fn apply(&mut self, entries: &[Entry]) -> Result<Vec<EntryResults>, ApplyError> {
         let mut responses = Vec::with_capacity(entries.len());
         let mut meta = self.pages.root().meta().clone();
         let mut rest = entries;
@@ -61,7 +61,7 @@ impl EntryApplier {
                 meta.applied = Some(rest[0].log_id);
                 init_cluster(&mut meta, &genesis);
                 self.pages.set_hash_key(HashKey(genesis.hash_key), meta.clone())?;
-                responses.push(Applied::default());
+                responses.push(EntryResults::default());
                 rest = &rest[1..];
                 continue;
             }
@@ -97,7 +97,7 @@ fn first_genesis(entry: &Entry, meta: &MachineMeta) -> Result<Option<Genesis>, A
 fn init_cluster(meta: &mut MachineMeta, genesis: &Genesis) {
     let feature_level = FIRST_LEVEL;
     meta.cluster = Some(ClusterIdentity { id: genesis.cluster_id, restore_epoch: 0, feature_level });
-    meta.stamped = meta.stamped.max(Timestamp(genesis.stamp_ms));
+    meta.log_time = meta.log_time.max(Timestamp(genesis.stamp_ms));
 }
 
 fn apply_entry(
@@ -105,9 +105,9 @@ fn apply_entry(
     meta: &mut MachineMeta,
     entry: &Entry,
     supported_level: u32,
-) -> Result<Applied, ApplyError> {
+) -> Result<EntryResults, ApplyError> {
     let index = entry.log_id.index;
-    let mut applied = Applied::default();
+    let mut applied = EntryResults::default();
     match &entry.payload {
         EntryPayload::Blank => {}
         EntryPayload::Membership(membership) => {
@@ -116,7 +116,7 @@ fn apply_entry(
         EntryPayload::Normal(payload) => {
             match payload.frame().map_err(|source| ApplyError::Frame { index, source })? {
                 Frame::Commands { stamp_ms, commands } => {
-                    meta.stamped = meta.stamped.max(Timestamp(stamp_ms));
+                    meta.log_time = meta.log_time.max(Timestamp(stamp_ms));
                     applied.results.reserve(commands.len());
                     for (command, bytes) in commands.into_iter().enumerate() {
                         let proposal = disk::decode_proposal(bytes)
@@ -126,7 +126,7 @@ fn apply_entry(
                 }
                 Frame::Genesis(_) => {}
                 Frame::Admit(admit) => admit_node(working, meta, index, &admit)?,
-                Frame::Rise(raise) => {
+                Frame::RaiseLevel(raise) => {
                     raise_level(meta, &raise, supported_level)
                         .map_err(|source| ApplyError::UnsupportedLevel { index, source })?;
                 }
@@ -139,9 +139,13 @@ fn apply_entry(
 }
 
 /// Raises the feature level for all later entries. Fails if this build does not support it.
-fn raise_level(meta: &mut MachineMeta, raise: &Rise, supported_level: u32) -> Result<(), TooOld> {
-    FeatureLevels { in_force: raise.feature_level, known: supported_level }.check()?;
-    meta.stamped = meta.stamped.max(Timestamp(raise.stamp_ms));
+fn raise_level(
+    meta: &mut MachineMeta,
+    raise: &RaiseLevel,
+    supported_level: u32,
+) -> Result<(), UnsupportedLevel> {
+    FeatureLevels { active: raise.feature_level, supported: supported_level }.check()?;
+    meta.log_time = meta.log_time.max(Timestamp(raise.stamp_ms));
     if let Some(cluster) = &mut meta.cluster {
         cluster.feature_level = cluster.feature_level.max(raise.feature_level);
     }
@@ -155,7 +159,7 @@ fn apply_proposal(
 ) -> Result<CommandResult, ApplyError> {
     let revision = meta.revision.next();
     let row_view = RowView::new(working, meta);
-    let decision = decide(&row_view, proposal, revision, meta.stamped);
+    let decision = decide(&row_view, proposal, revision, meta.log_time);
     if let Some(damage) = row_view.damage() {
         return Err(damage.into());
     }
@@ -165,7 +169,7 @@ fn apply_proposal(
             Ok(Ok(outcome))
         }
         Decision::Repeated(outcome) => Ok(Ok(outcome)),
-        Decision::Refused(rejection) => Ok(Err(rejection)),
+        Decision::Rejected(rejection) => Ok(Err(rejection)),
     }
 }
 
@@ -177,7 +181,7 @@ fn admit_node(
     index: u64,
     admit: &Admit,
 ) -> Result<(), ApplyError> {
-    meta.stamped = meta.stamped.max(Timestamp(admit.stamp_ms));
+    meta.log_time = meta.log_time.max(Timestamp(admit.stamp_ms));
     let id = admit.node_id.unwrap_or(index);
     if meta.nodes.get(&id).is_some_and(|known| known.incarnation != admit.incarnation) {
         return Ok(());
@@ -259,7 +263,7 @@ fn write_delta(
     for change in &delta.migrations {
         write_migration(working, meta, change)?;
     }
-    if let Some(id) = &delta.forget {
+    if let Some(id) = &delta.evicted_reply {
         remove(working, TableId::Replies, keys::reply(id));
         remove(working, TableId::ReplyOrder, &keys::reply_order(meta.replies.start));
         meta.replies.start += 1;
@@ -327,9 +331,9 @@ fn write_migration(
             let key = keys::migration(*no, MigrationRow::Wave(*wave));
             put(working, table, &key, &disk::encode_wave_state(state))?;
         }
-        MigrationChange::Triple(no, wave, source, target, triple) => {
+        MigrationChange::Pair(no, wave, source, target, triple) => {
             let key = keys::migration(*no, MigrationRow::Triple(*wave, *source, *target));
-            put(working, table, &key, &disk::encode_triple(triple))?;
+            put(working, table, &key, &disk::encode_pair_counts(triple))?;
         }
         MigrationChange::History(no, index, entry) => {
             let key = keys::migration(*no, MigrationRow::History(*index));
@@ -389,7 +393,7 @@ fn drop_migration(working: &mut WorkingSet<'_, MachineMeta>, meta: &MachineMeta,
     let waves = (0u16..).zip(&migration.waves).map(|(index, wave)| (berth_core::WaveNo(index), wave));
     let wave_rows = waves.flat_map(|(index, wave)| {
         let triples =
-            wave.triples.keys().map(move |(source, target)| MigrationRow::Triple(index, *source, *target));
+            wave.pairs.keys().map(move |(source, target)| MigrationRow::Triple(index, *source, *target));
         triples.chain([MigrationRow::Wave(index)])
     });
     let history = migration.history.keys().map(|index| MigrationRow::History(*index));

@@ -10,22 +10,24 @@ use super::{HashKey, RowHash, TableId};
 pub(crate) const LOADED_VERSION: u64 = 1;
 
 /// Tables that are being loaded. Each page is checked for a valid layout and correctly placed rows.
-// RENAME Contents=LoadedTables
-pub struct Contents {
+pub struct LoadedTables {
     tables: [TableRoot; TableId::COUNT],
     digest: u128,
     hash_key: HashKey,
     row_hash: RowHash,
 }
 
-impl Contents {
+impl LoadedTables {
     pub fn empty(hash_key: HashKey, row_hash: RowHash) -> Self {
         Self { tables: std::array::from_fn(|_| TableRoot::empty()), digest: 0, hash_key, row_hash }
     }
 
     /// Creates tables with the given page counts, to be filled by [`Self::add_page`]. A count of 0 means 1.
-    // RENAME expecting=with_page_counts
-    pub fn expecting(hash_key: HashKey, row_hash: RowHash, page_counts: [u32; TableId::COUNT]) -> Self {
+    pub fn with_page_counts(
+        hash_key: HashKey,
+        row_hash: RowHash,
+        page_counts: [u32; TableId::COUNT],
+    ) -> Self {
         let mut contents = Self::empty(hash_key, row_hash);
         for (table, pages) in contents.tables.iter_mut().zip(page_counts) {
             table.size.pages = pages.max(1);

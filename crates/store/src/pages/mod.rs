@@ -46,8 +46,8 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub use contents::Contents;
 pub(crate) use contents::LOADED_VERSION;
+pub use contents::LoadedTables;
 pub use digest::row_digest;
 pub use layout::PageDamage;
 pub(crate) use root::page_digest;

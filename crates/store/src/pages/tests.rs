@@ -130,7 +130,7 @@ proptest! {
                 Step::Unpin(_) => {}
                 Step::Adopt => {
                     let root = published.root();
-                    let mut contents = Contents::expecting(
+                    let mut contents = LoadedTables::with_page_counts(
                         root.hash_key(), row_hash, std::array::from_fn(|t| root.page_count(TableId::ALL[t])));
                     for table in TableId::ALL {
                         for page in 0..root.page_count(table) {
@@ -277,7 +277,7 @@ fn full_page_rejects_new_key_but_allows_update() {
         page.push(4);
         page.extend_from_slice(&number.to_be_bytes());
     }
-    let mut contents = Contents::empty(HashKey([1; 16]), one_hash);
+    let mut contents = LoadedTables::empty(HashKey([1; 16]), one_hash);
     assert_eq!(contents.add_page(TableId::Replies, 0, &page), Ok(()));
     let mut pages = Pages::from_contents(contents, ());
     let digest = pages.root().digest();
@@ -316,7 +316,7 @@ fn loading_rejects_misplaced_rows() {
     let root = working.publish(());
     let count = root.page_count(TableId::Devices);
     assert!(count > 4);
-    let mut contents = Contents::expecting(root.hash_key(), row_hash, [count; TableId::COUNT]);
+    let mut contents = LoadedTables::with_page_counts(root.hash_key(), row_hash, [count; TableId::COUNT]);
     let first = root.rows_in_page(TableId::Devices, 0).map(|page| page.bytes().to_vec()).unwrap();
     assert!(matches!(contents.add_page(TableId::Devices, 1, &first), Err(PageDamage::Misplaced { .. })));
     assert!(matches!(contents.add_page(TableId::Devices, count, &first), Err(PageDamage::NoSuchPage { .. })));

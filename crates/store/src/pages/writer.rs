@@ -1,6 +1,6 @@
 //! Publishes new roots, and frees old page versions once no reader needs them.
 
-use super::contents::Contents;
+use super::contents::LoadedTables;
 use super::root::{Root, TableRoot};
 use super::slot::{self, PageDraft, PageVersion};
 use super::working::{Overlay, WorkingSet};
@@ -31,10 +31,10 @@ pub struct RootReader<M> {
 
 impl<M> Pages<M> {
     pub fn new(hash_key: HashKey, row_hash: RowHash, meta: M) -> Self {
-        Self::from_contents(Contents::empty(hash_key, row_hash), meta)
+        Self::from_contents(LoadedTables::empty(hash_key, row_hash), meta)
     }
 
-    pub fn from_contents(contents: Contents, meta: M) -> Self {
+    pub fn from_contents(contents: LoadedTables, meta: M) -> Self {
         let newest = Arc::new(contents.into_root(1, meta));
         Self {
             published: Arc::new(ArcSwap::new(Arc::clone(&newest))),
@@ -65,7 +65,7 @@ impl<M> Pages<M> {
     }
 
     /// Atomically replaces all tables. Existing roots keep their old contents.
-    pub fn adopt(&mut self, contents: Contents, meta: M) -> Arc<Root<M>> {
+    pub fn adopt(&mut self, contents: LoadedTables, meta: M) -> Arc<Root<M>> {
         let root = contents.into_root(self.newest.version + 1, meta);
         // The old slot arrays own the old page versions. They are freed with their last root.
         self.retained.clear();
@@ -81,7 +81,7 @@ impl<M> Pages<M> {
             return Err(PageError::HashKeyInUse { rows });
         }
         let row_hash = self.newest.row_hash;
-        Ok(self.adopt(Contents::empty(hash_key, row_hash), meta))
+        Ok(self.adopt(LoadedTables::empty(hash_key, row_hash), meta))
     }
 
     pub(crate) fn publish(&mut self, meta: M) -> Arc<Root<M>> {

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::{Budget, Ended, Outgoing, Permit, Spent};
+use berth_azure::{Budget, BudgetExhausted, Outgoing, Permit, RequestOutcome};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
@@ -11,7 +11,7 @@ pub struct RecordingBudget {
     remaining: Mutex<u32>,
     /// Operation and attempt number of each permitted request.
     pub granted: Mutex<Vec<(&'static str, u32)>>,
-    pub outcomes: Mutex<Vec<Ended>>,
+    pub outcomes: Mutex<Vec<RequestOutcome>>,
     /// Current and peak number of outstanding permits.
     pub permits: Arc<Mutex<(u32, u32)>>,
 }
@@ -31,12 +31,12 @@ impl RecordingBudget {
 }
 
 impl Budget for RecordingBudget {
-    fn ask<'a>(&'a self, request: Outgoing<'a>) -> BoxFuture<'a, Result<Permit, Spent>> {
+    fn ask<'a>(&'a self, request: Outgoing<'a>) -> BoxFuture<'a, Result<Permit, BudgetExhausted>> {
         Box::pin(async move {
             let mut remaining = self.remaining.lock();
             if *remaining == 0 {
                 let retry_after = Some(Duration::from_secs(9));
-                return Err(Spent { problem: "0 of 2 left this minute".into(), retry_after });
+                return Err(BudgetExhausted { problem: "0 of 2 left this minute".into(), retry_after });
             }
             *remaining -= 1;
             self.granted.lock().push((request.operation, request.attempt));
@@ -47,7 +47,7 @@ impl Budget for RecordingBudget {
         })
     }
 
-    fn ended(&self, _request: Outgoing<'_>, outcome: Ended) {
+    fn ended(&self, _request: Outgoing<'_>, outcome: RequestOutcome) {
         self.outcomes.lock().push(outcome);
     }
 }

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::Surroundings;
+use berth_azure::ClientClock;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -34,7 +34,7 @@ impl TestClock {
     }
 }
 
-impl Surroundings for TestClock {
+impl ClientClock for TestClock {
     fn elapsed(&self) -> Duration {
         *self.now.borrow()
     }

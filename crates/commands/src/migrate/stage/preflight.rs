@@ -47,7 +47,7 @@ impl Staging<'_> {
             if let Some(problem) = rejection_reason(id, mapping, spec) {
                 summary.refused += 1;
                 summary.record_bad_line(self.ids, RejectedLine { line, problem });
-                summary.messages.drain(..).for_each(|message| screen.remark(&message));
+                summary.messages.drain(..).for_each(|message| screen.print_note(&message));
             }
         })
         .await?;

@@ -8,8 +8,8 @@ use super::super::assign::check_open;
 use super::history_entry;
 use crate::migration::{
     LATE_SECONDS_MAX, MIGRATION_NAME_BYTES_MAX, MIGRATIONS_MAX, MigrationChange, MigrationHead,
-    MigrationSpec, Mode, NUDGE_BYTES_MAX, Nudge, OPEN_MAX, Phase, Population, ROUTES_BYTES_MAX, ROUTES_MAX,
-    Ramp, SHARE_PARTS, Selector, Target, TrafficState, WAVES_MAX, WaveSize, validate_steps,
+    MigrationSpec, Mode, NUDGE_BYTES_MAX, Nudge, OPEN_MIGRATIONS_MAX, Phase, Population, ROUTES_BYTES_MAX,
+    ROUTES_MAX, Ramp, SHARE_PARTS, Selector, Target, TrafficState, WAVES_MAX, WaveSize, validate_steps,
 };
 use crate::{
     Delta, Hub, ObjectKind, Outcome, PlaceState, Proposal, Rejection, Revision, RouteKey, Timestamp,
@@ -49,8 +49,7 @@ pub(in crate::decide) fn create(
     delta.migrations.push(MigrationChange::Head(head));
     delta.migrations.extend(history);
     let over_soft = Vec::new();
-    let outcome =
-        Outcome::MigrationStepped { revision, migration, phase, members: 0, passed_over: 0, over_soft };
+    let outcome = Outcome::MigrationStepped { revision, migration, phase, members: 0, skipped: 0, over_soft };
     Ok((outcome, delta))
 }
 
@@ -66,8 +65,8 @@ fn check_migration_count(view: &impl View) -> Result<(), Rejection> {
         advice: advice.to_owned(),
     };
     let open = view.migrations().open().count();
-    if open >= OPEN_MAX {
-        return Err(full(open, "open", OPEN_MAX, "complete or cancel some first"));
+    if open >= OPEN_MIGRATIONS_MAX {
+        return Err(full(open, "open", OPEN_MIGRATIONS_MAX, "complete or cancel some first"));
     }
     let stored = view.migrations().len();
     if stored >= MIGRATIONS_MAX {
@@ -285,7 +284,7 @@ fn check_traffic(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection
         return Err(invalid_spec(spec, problem));
     }
     let conflict =
-        spec.traffic.iter().find_map(|step| Some((step, view.migrations().turning(step)?.head.no)));
+        spec.traffic.iter().find_map(|step| Some((step, view.migrations().endpoint_owner(step)?.head.no)));
     match conflict {
         Some((step, no)) => Err(invalid_spec(
             spec,

@@ -8,12 +8,12 @@ use super::super::assign::check_open;
 use super::StepContext;
 use crate::broken::is_broken;
 use crate::migration::{
-    Chunk, Member, MemberOutcome, MigrationChange, Mode, Phase, Population, TRIPLES_MAX, digest_of,
+    Chunk, HUB_PAIRS_MAX, Member, MemberOutcome, MigrationChange, Mode, Phase, Population, device_digest,
     is_without_lever,
 };
 use crate::{
     BATCH_DEVICES_MAX, ChunkNo, Delta, DeviceId, Epoch, Evidence, EvidenceSource, Hub, HubName,
-    ItemRejection, Mapping, MemberEvent, MemberNotes, ObjectKind, Origin, Outcome, Rejection, StageChunk,
+    ItemRejection, Mapping, MemberEvent, MemberUpdate, ObjectKind, Origin, Outcome, Rejection, StageChunk,
     Status, Timestamp, View, WaveNo,
 };
 
@@ -24,14 +24,14 @@ impl<V: View> StepContext<'_, V> {
             let advice = "members can be added only while it is PLANNED or STAGING";
             return Err(self.wrong_phase("staged", advice));
         }
-        self.check_turn("chunk", request.chunk.0, self.migration.head.chunks)?;
+        self.check_order("chunk", request.chunk.0, self.migration.head.chunks)?;
         check_size(request.members.len())?;
         let (source, target) = (self.hub(&request.source)?, self.hub(&request.target)?);
         if source.no == target.no {
             return Err(Rejection::TargetIsSource { place: source.name.to_string() });
         }
         if !self.migration.spec.target.includes(self.view.topology(), target.no) {
-            return Err(self.bad(format!("hub `{}` is not among its targets", target.name)));
+            return Err(self.invalid(format!("hub `{}` is not among its targets", target.name)));
         }
         check_open(self.view, target.no)?;
 
@@ -51,7 +51,7 @@ impl<V: View> StepContext<'_, V> {
             match result {
                 Ok(NewMember { mapping, member, previous }) => {
                     if let Some(previous) = previous {
-                        draft.ledger.pass_on(device, &previous, source.no);
+                        draft.ledger.yield_to_evacuation(device, &previous, source.no);
                     }
                     let (topology, destination) =
                         (self.view.topology(), (target.no, self.migration.spec.mode));
@@ -65,12 +65,12 @@ impl<V: View> StepContext<'_, V> {
         if !items.is_empty() {
             return Err(Rejection::Batch { items });
         }
-        if draft.ledger.triple_count(self.no()) > TRIPLES_MAX {
+        if draft.ledger.pair_count(self.no()) > HUB_PAIRS_MAX {
             let problem = format!(
-                "would have more than {TRIPLES_MAX} source-target pairs across its waves; split the \
+                "would have more than {HUB_PAIRS_MAX} source-target pairs across its waves; split the \
                  migration"
             );
-            return Err(self.bad(problem));
+            return Err(self.invalid(problem));
         }
         let over_soft = draft.ledger.check_capacity(self.migration.spec.overcommits)?;
         draft.members = u32::try_from(request.members.len()).unwrap_or(u32::MAX);
@@ -84,12 +84,12 @@ impl<V: View> StepContext<'_, V> {
             if self.migration.spec.planned.is_some() {
                 let members = request.members.iter().map(|(device, _)| device);
                 head.digest =
-                    members.fold(head.digest, |digest, device| digest.wrapping_add(digest_of(device)));
+                    members.fold(head.digest, |digest, device| digest.wrapping_add(device_digest(device)));
             }
         }
         let chunk = Chunk { source: source.no, target: target.no, members: request.members.clone() };
         draft.delta.migrations.push(MigrationChange::Chunk(self.no(), request.chunk, Some(chunk)));
-        self.end(draft, over_soft)
+        self.accept(draft, over_soft)
     }
 
     /// Checks that a device can join the migration, and builds its new mapping.
@@ -109,7 +109,9 @@ impl<V: View> StepContext<'_, V> {
             return Err(Rejection::DeviceUnknown { device: device.to_string() });
         };
         let previous = mapping.member.filter(|_| !is_broken("two_moves"));
-        if let Some(member) = previous.filter(|member| !self.view.migrations().gives_up(member, migration)) {
+        if let Some(member) =
+            previous.filter(|member| !self.view.migrations().can_take_over(member, migration))
+        {
             return Err(Rejection::InMigration { device: device.to_string(), migration: member.migration });
         }
         // A former member cannot rejoin, because its outcome is already counted.
@@ -126,7 +128,7 @@ impl<V: View> StepContext<'_, V> {
         }
         if let Population::Selected(selector) = &self.migration.spec.population {
             let labels = self.view.label_set(mapping.labels);
-            let fits = |labels| selector.fits(self.view.topology(), device, &mapping, labels);
+            let fits = |labels| selector.matches(self.view.topology(), device, &mapping, labels);
             if !labels.is_some_and(fits) {
                 return Err(Rejection::NotSelected { device: device.to_string(), migration });
             }
@@ -138,10 +140,11 @@ impl<V: View> StepContext<'_, V> {
             target: target.no,
             flips_seen: state.flips,
             // A rollback must also undo the previous migration's enrollment update.
-            is_told: previous.is_some_and(|previous| self.is_sent_elsewhere(device, &mapping, &previous)),
-            is_agreed: false,
+            is_instructed: previous
+                .is_some_and(|previous| self.is_sent_elsewhere(device, &mapping, &previous)),
+            is_settled: false,
             came_online: false,
-            home: mapping.origin,
+            source_origin: mapping.origin,
         };
         mapping.member = Some(member);
         Ok(NewMember { mapping, member, previous })
@@ -151,17 +154,16 @@ impl<V: View> StepContext<'_, V> {
     /// hub.
     fn is_sent_elsewhere(&self, device: &DeviceId, mapping: &Mapping, previous: &Member) -> bool {
         if mapping.hub != Some(previous.target) {
-            return previous.is_told;
+            return previous.is_instructed;
         }
         let (topology, other) = (self.view.topology(), self.view.migrations().get(previous.migration));
         let is_rolling_back = other.is_some_and(|other| other.head.phase == Phase::RollingBack);
         // If Berth cannot update the enrollment, a rollback would wait for this member forever.
-        (is_rolling_back || !previous.is_agreed)
+        (is_rolling_back || !previous.is_settled)
             && !is_without_lever(topology, device, mapping, (previous.target, Mode::Handover))
     }
 
-    // RENAME note=update_members
-    pub(super) fn note(&self, update: &MemberNotes) -> DecideResult {
+    pub(super) fn update_members(&self, update: &MemberUpdate) -> DecideResult {
         check_size(update.members.len())?;
         let phase = self.migration.head.paused_in.unwrap_or(self.phase());
         if !matches!(phase, Phase::Moving | Phase::Settling | Phase::RollingBack) {
@@ -176,28 +178,28 @@ impl<V: View> StepContext<'_, V> {
                 before.as_ref().and_then(|before| Some((before, self.apply_event(before, *epoch, update)?)));
             match change {
                 Some((before, after)) => {
-                    draft.ledger.change(before, &after);
-                    instructed += u64::from(update.event == MemberEvent::Told);
-                    uninstructed += u64::from(update.event == MemberEvent::Untold);
+                    draft.ledger.update_member(before, &after);
+                    instructed += u64::from(update.event == MemberEvent::Instructed);
+                    uninstructed += u64::from(update.event == MemberEvent::Uninstructed);
                     draft.delta.devices.push((device.clone(), Some(after)));
                     draft.members = draft.members.saturating_add(1);
                 }
-                None => draft.passed_over = draft.passed_over.saturating_add(1),
+                None => draft.skipped = draft.skipped.saturating_add(1),
             }
         }
         if let Some(head) = draft.ledger.head(self.no()).filter(|_| instructed > 0) {
-            head.note_told(&self.migration.spec.ramp, instructed, self.now);
+            head.record_instructed(&self.migration.spec.ramp, instructed, self.now);
         }
         if let Some(head) =
             draft.ledger.head(self.no()).filter(|_| uninstructed > 0 && self.view.feature_level() >= 2)
         {
-            head.take_back_told(uninstructed);
+            head.record_uninstructed(uninstructed);
         }
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     /// Returns the mapping after the event, or `None` if the event is stale, repeated or not applicable.
-    fn apply_event(&self, before: &Mapping, epoch: Epoch, update: &MemberNotes) -> Option<Mapping> {
+    fn apply_event(&self, before: &Mapping, epoch: Epoch, update: &MemberUpdate) -> Option<Mapping> {
         let mut after = before.clone();
         let member = after.member.as_mut().filter(|member| member.migration == self.no())?;
         if before.epoch != epoch && !is_broken("note_epoch") {
@@ -208,12 +210,14 @@ impl<V: View> StepContext<'_, V> {
         let is_rolling_back = self.phase() == Phase::RollingBack;
         let is_immediate_rollback = is_rolling_back && self.migration.head.returns_at_once;
         let moves_to = match update.event {
-            MemberEvent::Told if !member.is_told && member.wave.0 < self.migration.head.released => {
-                member.is_told = true;
+            MemberEvent::Instructed
+                if !member.is_instructed && member.wave.0 < self.migration.head.released =>
+            {
+                member.is_instructed = true;
                 None
             }
-            MemberEvent::Untold if member.is_told => {
-                member.is_told = false;
+            MemberEvent::Uninstructed if member.is_instructed => {
+                member.is_instructed = false;
                 // The device may have registered at the target unobserved. The operator's rollback must outrank
                 // that DPS record, or the next report would move the mapping to the target.
                 if is_immediate_rollback && !is_at_target && self.view.feature_level() >= 2 {
@@ -229,8 +233,8 @@ impl<V: View> StepContext<'_, V> {
                 Some(member.target)
             }
             MemberEvent::Returned if is_handover && is_rolling_back && is_at_target => Some(member.source),
-            MemberEvent::Agreed if !member.is_agreed && is_at_target != is_rolling_back => {
-                member.is_agreed = true;
+            MemberEvent::Settled if !member.is_settled && is_at_target != is_rolling_back => {
+                member.is_settled = true;
                 None
             }
             // A rollback does not undo this status change. The hub is unchanged, so the evidence stays.
@@ -245,10 +249,10 @@ impl<V: View> StepContext<'_, V> {
         };
         if let Some(hub) = moves_to {
             // An arrival is based on the DPS record, so it also settles the member.
-            member.is_agreed = update.event == MemberEvent::Arrived;
-            after.origin = if hub == member.target { Origin::Migrated } else { member.home };
+            member.is_settled = update.event == MemberEvent::Arrived;
+            after.origin = if hub == member.target { Origin::Migrated } else { member.source_origin };
             after.hub = Some(hub);
-            if update.evidence.observes() && after.status.awaits_registration() {
+            if update.evidence.is_observer() && after.status.awaits_registration() {
                 member.came_online = true;
                 after.status = Status::Assigned;
             }
@@ -264,13 +268,12 @@ impl<V: View> StepContext<'_, V> {
     }
 
     /// Finalizes the next chunk: stores each member's effective mapping and clears its membership.
-    // RENAME fold=finalize
-    pub(super) fn fold(&self, chunk: ChunkNo, leaves_stragglers: bool) -> DecideResult {
+    pub(super) fn finalize(&self, chunk: ChunkNo, leaves_stragglers: bool) -> DecideResult {
         let phase = self.phase();
         if !matches!(phase, Phase::Completing | Phase::RollingBack | Phase::Cancelling) {
             return Err(self.wrong_phase("finalized", "members are finalized only while it is ending"));
         }
-        self.check_turn("chunk", chunk.0, self.migration.head.folded)?;
+        self.check_order("chunk", chunk.0, self.migration.head.finalized_chunks)?;
         let Some(members) = self.view.chunk(self.no(), chunk).map(|chunk| chunk.members) else {
             let (asked, next) = (chunk.0, self.migration.head.chunks);
             let what = "chunk".to_owned();
@@ -289,7 +292,7 @@ impl<V: View> StepContext<'_, V> {
             let Some(hub) = mapping.hub else { continue };
             let outcome = final_outcome(phase, &member, hub == member.target);
             stragglers += u64::from(outcome.is_straggler());
-            draft.ledger.fold(device, &member, hub, outcome);
+            draft.ledger.finalize(device, &member, hub, outcome);
             if outcome == MemberOutcome::RolledBack && member.came_online {
                 // Store the outcome explicitly, because the device returned with a different status.
                 let listed = MigrationChange::Outcome(self.no(), device.clone(), Some(outcome));
@@ -303,9 +306,9 @@ impl<V: View> StepContext<'_, V> {
             return Err(Rejection::NotReturned { migration: self.no(), chunk, members: stragglers });
         }
         if let Some(head) = draft.ledger.head(self.no()) {
-            head.folded = head.folded.saturating_add(1);
+            head.finalized_chunks = head.finalized_chunks.saturating_add(1);
         }
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     /// Deletes an ended migration: one chunk per call, then the migration itself.
@@ -317,14 +320,8 @@ impl<V: View> StepContext<'_, V> {
         let Some(last) = self.migration.head.chunks.checked_sub(1).map(ChunkNo) else {
             let (revision, migration, phase) = (self.revision, self.no(), self.phase());
             let over_soft = Vec::new();
-            let outcome = Outcome::MigrationStepped {
-                revision,
-                migration,
-                phase,
-                members: 0,
-                passed_over: 0,
-                over_soft,
-            };
+            let outcome =
+                Outcome::MigrationStepped { revision, migration, phase, members: 0, skipped: 0, over_soft };
             let dropped = vec![MigrationChange::Drop(migration)];
             return Ok((outcome, Delta { migrations: dropped, ..Delta::default() }));
         };
@@ -338,7 +335,7 @@ impl<V: View> StepContext<'_, V> {
         if let Some(head) = draft.ledger.head(self.no()) {
             head.chunks = last.0;
         }
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     fn hub(&self, name: &HubName) -> Result<&Hub, Rejection> {
@@ -346,14 +343,12 @@ impl<V: View> StepContext<'_, V> {
         self.view.topology().hub_named(name).ok_or_else(unknown)
     }
 
-    // RENAME bad=invalid
-    pub(super) fn bad(&self, problem: String) -> Rejection {
+    pub(super) fn invalid(&self, problem: String) -> Rejection {
         Rejection::BadMigration { name: self.no().to_string(), problem }
     }
 
     /// Checks that the requested chunk or wave is the next one.
-    // RENAME check_turn=check_order
-    pub(super) fn check_turn(&self, unit: &str, requested: u32, next: u32) -> Result<(), Rejection> {
+    pub(super) fn check_order(&self, unit: &str, requested: u32, next: u32) -> Result<(), Rejection> {
         if requested == next {
             return Ok(());
         }
@@ -370,11 +365,11 @@ struct NewMember {
 
 fn final_outcome(phase: Phase, member: &Member, is_at_target: bool) -> MemberOutcome {
     match phase {
-        Phase::Completing if is_at_target && member.is_agreed => MemberOutcome::Settled,
-        Phase::RollingBack if !is_at_target && !member.is_told => MemberOutcome::RolledBack,
+        Phase::Completing if is_at_target && member.is_settled => MemberOutcome::Settled,
+        Phase::RollingBack if !is_at_target && !member.is_instructed => MemberOutcome::RolledBack,
         Phase::Cancelling => MemberOutcome::Cancelled,
         _ if is_at_target => MemberOutcome::Straggler,
-        _ if member.is_told => MemberOutcome::StragglerAway,
+        _ if member.is_instructed => MemberOutcome::StragglerAway,
         _ => MemberOutcome::StragglerUntold,
     }
 }

@@ -14,8 +14,8 @@ use super::DecideResult;
 use super::ledger::Ledger;
 use crate::migration::{HISTORY_MAX, Migration, MigrationChange, MigrationHead, Phase, PhaseChange};
 use crate::{
-    Delta, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection, Revision, SoftLimit,
-    Timestamp, Verb, View,
+    Delta, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection, Revision,
+    SoftLimit, Timestamp, View,
 };
 
 /// Number of initial history entries that are never evicted.
@@ -37,24 +37,26 @@ pub(super) fn step(
         return Err(Rejection::EtagMismatch { kind, name, expected, actual });
     }
     let context = StepContext { view, migration, proposal, revision, now };
-    match &step.verb {
-        Verb::Stage(chunk) => context.stage(chunk),
-        Verb::Note(update) => context.note(update),
-        Verb::Fold { chunk, leaves_stragglers } => context.fold(*chunk, *leaves_stragglers),
-        Verb::Forget => context.forget(),
-        Verb::Open => context.open(),
-        Verb::Seal => context.seal(),
-        Verb::Start { accepts_no_lever } => context.start(*accepts_no_lever),
-        Verb::Release(wave) => context.release(*wave),
-        Verb::Pause => context.pause(),
-        Verb::Resume => context.resume(),
-        Verb::Cancel => context.cancel(),
-        Verb::RollBack { at_once } => context.roll_back(*at_once),
-        Verb::Settle => context.settle(),
-        Verb::Complete { stragglers_max } => context.complete(*stragglers_max),
-        Verb::Finish => context.finish(),
-        Verb::Traffic(update) => context.traffic(update),
-        Verb::Remark => context.remark(),
+    match &step.action {
+        MigrationAction::Stage(chunk) => context.stage(chunk),
+        MigrationAction::UpdateMembers(update) => context.update_members(update),
+        MigrationAction::Finalize { chunk, leaves_stragglers } => {
+            context.finalize(*chunk, *leaves_stragglers)
+        }
+        MigrationAction::Forget => context.forget(),
+        MigrationAction::BeginStaging => context.begin_staging(),
+        MigrationAction::Seal => context.seal(),
+        MigrationAction::Start { accepts_no_lever } => context.start(*accepts_no_lever),
+        MigrationAction::Release(wave) => context.release(*wave),
+        MigrationAction::Pause => context.pause(),
+        MigrationAction::Resume => context.resume(),
+        MigrationAction::Cancel => context.cancel(),
+        MigrationAction::RollBack { at_once } => context.roll_back(*at_once),
+        MigrationAction::Settle => context.settle(),
+        MigrationAction::Complete { stragglers_max } => context.complete(*stragglers_max),
+        MigrationAction::Finish => context.finish(),
+        MigrationAction::Traffic(update) => context.traffic(update),
+        MigrationAction::Remark => context.remark(),
     }
 }
 
@@ -72,8 +74,7 @@ struct StepDraft<'v, V> {
     ledger: Ledger<'v, V>,
     delta: Delta,
     members: u32,
-    // RENAME passed_over=skipped
-    passed_over: u32,
+    skipped: u32,
 }
 
 impl<'v, V: View> StepContext<'v, V> {
@@ -87,7 +88,7 @@ impl<'v, V: View> StepContext<'v, V> {
 
     fn draft(&self) -> StepDraft<'v, V> {
         let ledger = Ledger::new(self.view, self.revision);
-        StepDraft { ledger, delta: Delta::default(), members: 0, passed_over: 0 }
+        StepDraft { ledger, delta: Delta::default(), members: 0, skipped: 0 }
     }
 
     fn wrong_phase(&self, verb: &str, advice: &str) -> Rejection {
@@ -116,13 +117,22 @@ impl<'v, V: View> StepContext<'v, V> {
         draft.delta.migrations.extend(evicted.map(|old| MigrationChange::History(self.no(), old, None)));
     }
 
-    // RENAME end=accept
-    fn end(&self, draft: StepDraft<'v, V>, over_soft: Vec<SoftLimit>) -> DecideResult {
-        let StepDraft { mut ledger, mut delta, members, passed_over } = draft;
+    fn accept(&self, draft: StepDraft<'v, V>, over_soft: Vec<SoftLimit>) -> DecideResult {
+        let StepDraft { mut ledger, mut delta, members, skipped: passed_over } = draft;
         let phase = ledger.head(self.no()).map_or(self.phase(), |head| head.phase);
-        ledger.close(&mut delta);
+        ledger.write_to(&mut delta);
         let (revision, migration) = (self.revision, self.no());
-        Ok((Outcome::MigrationStepped { revision, migration, phase, members, passed_over, over_soft }, delta))
+        Ok((
+            Outcome::MigrationStepped {
+                revision,
+                migration,
+                phase,
+                members,
+                skipped: passed_over,
+                over_soft,
+            },
+            delta,
+        ))
     }
 }
 
@@ -133,8 +143,8 @@ fn history_entry(
     revision: Revision,
     now: Timestamp,
 ) -> MigrationChange {
-    let at = head.next_change;
-    head.next_change = at.saturating_add(1);
+    let at = head.next_history_key;
+    head.next_history_key = at.saturating_add(1);
     let change = PhaseChange {
         phase: head.phase,
         revision,

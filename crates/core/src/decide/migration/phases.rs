@@ -7,8 +7,7 @@ use crate::migration::{MigrationSpec, Mode, Phase, Target};
 use crate::{Rejection, Route, RouteKey, StampNo, TopologyChange, View, WaveNo};
 
 impl<'v, V: View> StepContext<'v, V> {
-    // RENAME open=begin_staging
-    pub(super) fn open(&self) -> DecideResult {
+    pub(super) fn begin_staging(&self) -> DecideResult {
         match self.phase() {
             Phase::Planned => self.transition_to(Phase::Staging),
             _ => Err(self.wrong_phase("staged", "staging can begin only while it is PLANNED")),
@@ -34,7 +33,7 @@ impl<'v, V: View> StepContext<'v, V> {
             return Ok(());
         }
         let qualifier = if staged.members == planned.members { " different" } else { "" };
-        Err(self.bad(format!(
+        Err(self.invalid(format!(
             "has {}{qualifier} members, but was planned for {}; cancel it and plan again with the \
              intended devices",
             staged.members, planned.members
@@ -57,7 +56,7 @@ impl<'v, V: View> StepContext<'v, V> {
         let mut draft = self.draft();
         self.enter(&mut draft, Phase::Moving);
         self.release_next(&mut draft);
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     pub(super) fn release(&self, wave: WaveNo) -> DecideResult {
@@ -68,7 +67,7 @@ impl<'v, V: View> StepContext<'v, V> {
         if u32::from(wave.0) >= waves {
             return Err(Rejection::WaveUnknown { migration: self.no(), wave, waves });
         }
-        self.check_turn("wave", wave.0.into(), self.migration.head.released.into())?;
+        self.check_order("wave", wave.0.into(), self.migration.head.released.into())?;
         self.check_targets(wave)?;
         let mut draft = self.draft();
         // The phase is unchanged, but the history records the release. This text is replicated state: do not
@@ -79,16 +78,16 @@ impl<'v, V: View> StepContext<'v, V> {
         };
         self.enter_with_reason(&mut draft, Phase::Moving, &reason);
         self.release_next(&mut draft);
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     /// Rejects a wave whose target is being vacated. A plain cordon does not block the wave, because its
     /// capacity is already reserved.
     fn check_targets(&self, wave: WaveNo) -> Result<(), Rejection> {
         let topology = self.view.topology();
-        let targets = self.migration.wave(wave).into_iter().flat_map(|wave| wave.triples.keys());
+        let targets = self.migration.wave(wave).into_iter().flat_map(|wave| wave.pairs.keys());
         for hub in targets.filter_map(|(_, target)| topology.hub(*target)) {
-            if self.view.migrations().is_left(topology, hub, self.migration) {
+            if self.view.migrations().is_vacated(topology, hub, self.migration) {
                 check_open(self.view, hub.no)?;
             }
         }
@@ -103,7 +102,7 @@ impl<'v, V: View> StepContext<'v, V> {
             head.released = head.released.saturating_add(1);
         }
         if self.migration.spec.mode == Mode::Handover {
-            draft.ledger.begin(self.no(), wave, self.now);
+            draft.ledger.release_wave(self.no(), wave, self.now);
             return;
         }
         draft.ledger.flip(self.no(), wave, self.now);
@@ -133,7 +132,7 @@ impl<'v, V: View> StepContext<'v, V> {
         if let Some(head) = draft.ledger.head(self.no()) {
             head.paused_in = Some(resume_phase);
         }
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     pub(super) fn resume(&self) -> DecideResult {
@@ -142,10 +141,10 @@ impl<'v, V: View> StepContext<'v, V> {
                 let mut draft = self.draft();
                 self.enter(&mut draft, paused_in);
                 if let Some(head) = draft.ledger.head(self.no()) {
-                    head.excused = self.migration.failed();
+                    head.failed_at_resume = self.migration.failed();
                 }
-                self.forget_trouble(&mut draft);
-                self.end(draft, Vec::new())
+                self.clear_traffic_errors(&mut draft);
+                self.accept(draft, Vec::new())
             }
             _ => Err(self.wrong_phase("resumed", "only a PAUSED migration can be resumed")),
         }
@@ -157,7 +156,7 @@ impl<'v, V: View> StepContext<'v, V> {
         let phase = self.migration.head.paused_in.unwrap_or(self.phase());
         match phase {
             Phase::Planned => self.transition_to(Phase::Cancelled),
-            Phase::Staging | Phase::Staged if self.migration.tally().told() > 0 => {
+            Phase::Staging | Phase::Staged if self.migration.tally().instructed() > 0 => {
                 self.transition_to(Phase::RollingBack)
             }
             Phase::Staging | Phase::Staged => self.transition_to(Phase::Cancelling),
@@ -183,16 +182,16 @@ impl<'v, V: View> StepContext<'v, V> {
         let mut switched = Vec::new();
         if let Some(head) = draft.ledger.head(self.no()) {
             head.returns_at_once = at_once;
-            switched = std::mem::take(&mut head.turned);
+            switched = std::mem::take(&mut head.switched_routes);
         }
         self.restore_routes(&mut draft, switched);
-        self.forget_trouble(&mut draft);
+        self.clear_traffic_errors(&mut draft);
         for (wave, at) in self.migration.waves.iter().zip(0u16..) {
             if wave.state.flips % 2 == 1 {
                 draft.ledger.flip(self.no(), WaveNo(at), self.now);
             }
         }
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     pub(super) fn settle(&self) -> DecideResult {
@@ -206,26 +205,28 @@ impl<'v, V: View> StepContext<'v, V> {
 
     /// Ends the migration or its rollback, if at most `stragglers_max` members are outstanding.
     pub(super) fn complete(&self, stragglers_max: u64) -> DecideResult {
-        if self.migration.is_held_by_traffic() {
+        if self.migration.is_blocked_by_traffic() {
             let mut draft = self.draft();
-            self.give_up_awaited(&mut draft);
+            self.abandon_pending_steps(&mut draft);
             // The phase is unchanged, but the history records the actor and reason.
             self.enter(&mut draft, Phase::Completing);
-            return self.end(draft, Vec::new());
+            return self.accept(draft, Vec::new());
         }
         let tally = self.migration.tally();
         let stragglers = match self.phase() {
-            Phase::Settling => tally.all().saturating_sub(tally.agreed()),
-            Phase::Moving if self.migration.is_all_released() => tally.all().saturating_sub(tally.agreed()),
+            Phase::Settling => tally.total().saturating_sub(tally.settled()),
+            Phase::Moving if self.migration.is_all_released() => {
+                tally.total().saturating_sub(tally.settled())
+            }
             // If its target is being vacated, the leader would pause it again right after a resume.
             Phase::Paused
                 if self.is_level_2_handover()
                     && self.migration.head.paused_in == Some(Phase::Moving)
                     && self.migration.is_all_released() =>
             {
-                tally.all().saturating_sub(tally.agreed())
+                tally.total().saturating_sub(tally.settled())
             }
-            Phase::RollingBack => tally.astray(),
+            Phase::RollingBack => tally.not_returned(),
             _ => {
                 let advice = "it is completed once all its waves are released, or while it is ROLLING_BACK";
                 return Err(self.wrong_phase("completed", advice));
@@ -236,7 +237,8 @@ impl<'v, V: View> StepContext<'v, V> {
             let MigrationSpec { routes, traffic, .. } = &*self.migration.spec;
             if self.is_level_2_handover() && !(routes.is_empty() && traffic.is_empty()) {
                 // Do not send routes or traffic to a target that is being vacated.
-                let vacated = self.view.migrations().is_target_left(self.view.topology(), self.migration);
+                let vacated =
+                    self.view.migrations().fully_vacated_target(self.view.topology(), self.migration);
                 vacated.map_or(Ok(()), |hub| check_open(self.view, hub))?;
             }
         }
@@ -250,15 +252,15 @@ impl<'v, V: View> StepContext<'v, V> {
                 // Handover members arrive gradually, so the routes switch only on completion.
                 self.switch_routes(&mut draft);
             }
-            return self.end(draft, Vec::new());
+            return self.accept(draft, Vec::new());
         }
         if let Some(head) = draft.ledger.head(self.no()) {
             head.leaves_stragglers = true;
         }
-        self.give_up_troubled(&mut draft);
+        self.abandon_failed_restores(&mut draft);
         // The phase is unchanged, but the history records the actor and reason.
         self.enter(&mut draft, Phase::RollingBack);
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     /// Releases the reservations and enters the terminal phase, once all chunks are finalized.
@@ -272,15 +274,15 @@ impl<'v, V: View> StepContext<'v, V> {
             }
         };
         let head = &self.migration.head;
-        if head.folded < head.chunks {
+        if head.finalized_chunks < head.chunks {
             let advice = "finalize its remaining chunks first";
             return Err(self.wrong_phase("finished", advice));
         }
         self.check_traffic("finished")?;
         let mut draft = self.draft();
-        draft.ledger.release(self.no());
+        draft.ledger.release_reservations(self.no());
         self.enter(&mut draft, ended);
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     /// Adds a history entry without changing the phase.
@@ -296,7 +298,7 @@ impl<'v, V: View> StepContext<'v, V> {
     fn transition_to(&self, phase: Phase) -> DecideResult {
         let mut draft = self.draft();
         self.enter(&mut draft, phase);
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     fn switch_routes(&self, draft: &mut StepDraft<'v, V>) {
@@ -310,7 +312,7 @@ impl<'v, V: View> StepContext<'v, V> {
         for route in routes.filter(|route| route.stamp != stamp) {
             self.set_route(draft, &route.key, stamp);
             if let Some(head) = draft.ledger.head(self.no()) {
-                head.turned.push((route.key.clone(), route.stamp));
+                head.switched_routes.push((route.key.clone(), route.stamp));
             }
         }
     }

@@ -3,19 +3,19 @@
 use super::super::DecideResult;
 use super::{StepContext, StepDraft};
 use crate::migration::{
-    Phase, TROUBLE_BYTES_MAX, TTL_SECONDS_MAX, TrafficBefore, TrafficDue, TrafficEvent, TrafficNote,
-    TrafficStage, TrafficState, TrafficStep,
+    Phase, TRAFFIC_ERROR_BYTES_MAX, TTL_SECONDS_MAX, TrafficBaseline, TrafficDue, TrafficEvent, TrafficStage,
+    TrafficState, TrafficStep, TrafficUpdate,
 };
 use crate::{Rejection, Timestamp, View};
 
 impl<'v, V: View> StepContext<'v, V> {
     /// Records an event for one step. A failure pauses a `MOVING` migration.
-    pub(super) fn traffic(&self, update: &TrafficNote) -> DecideResult {
+    pub(super) fn traffic(&self, update: &TrafficUpdate) -> DecideResult {
         let entry = self.migration.traffic().find(|(at, ..)| *at == update.step);
         let Some((_, step, state)) = entry else {
             let steps = self.migration.spec.traffic.len();
             return Err(
-                self.bad(format!("has {steps} Traffic Manager steps; there is no step {}", update.step))
+                self.invalid(format!("has {steps} Traffic Manager steps; there is no step {}", update.step))
             );
         };
         let is_failing = matches!(update.event, TrafficEvent::Failed(_));
@@ -32,20 +32,20 @@ impl<'v, V: View> StepContext<'v, V> {
                 head.paused_in = Some(Phase::Moving);
             }
         }
-        self.end(draft, Vec::new())
+        self.accept(draft, Vec::new())
     }
 
     fn next_traffic_state(
         &self,
-        update: &TrafficNote,
+        update: &TrafficUpdate,
         step: &TrafficStep,
         state: TrafficState,
     ) -> Result<TrafficState, Rejection> {
         // Accept events only for a step that is due. This rejects reads from before a flip or rollback.
         let due = self.migration.traffic_due(Timestamp(0));
-        let is_applying = due == Some(TrafficDue::Turn(update.step));
-        let is_restoring = self.phase() == Phase::RollingBack && state.stage.is_turned();
-        let base = TrafficState { trouble: String::new(), at: self.now, ..state.clone() };
+        let is_applying = due == Some(TrafficDue::Apply(update.step));
+        let is_restoring = self.phase() == Phase::RollingBack && state.stage.needs_restore();
+        let base = TrafficState { error: String::new(), at: self.now, ..state.clone() };
         match &update.event {
             TrafficEvent::Intended(before) if is_applying && state.stage == TrafficStage::Waiting => {
                 self.check_baseline(step, before)?;
@@ -67,11 +67,11 @@ impl<'v, V: View> StepContext<'v, V> {
             }
             TrafficEvent::LeftAlone(error) if is_restoring => {
                 self.check_error_text(error)?;
-                Ok(TrafficState { stage: TrafficStage::LeftAlone, trouble: error.clone(), ..base })
+                Ok(TrafficState { stage: TrafficStage::LeftAlone, error: error.clone(), ..base })
             }
             TrafficEvent::Failed(error) if is_applying || is_restoring => {
                 self.check_error_text(error)?;
-                Ok(TrafficState { trouble: error.clone(), ..state })
+                Ok(TrafficState { error: error.clone(), ..state })
             }
             _ => Err(self.wrong_phase(
                 "updated",
@@ -80,13 +80,13 @@ impl<'v, V: View> StepContext<'v, V> {
         }
     }
 
-    fn check_baseline(&self, step: &TrafficStep, before: &TrafficBefore) -> Result<(), Rejection> {
-        let TrafficBefore { setting, ttl_seconds } = before;
-        let restorable = setting.where_named_by(&step.change);
+    fn check_baseline(&self, step: &TrafficStep, before: &TrafficBaseline) -> Result<(), Rejection> {
+        let TrafficBaseline { setting, ttl_seconds } = before;
+        let restorable = setting.masked_by(&step.change);
         if restorable.weight.is_some() != step.change.weight.is_some()
             || restorable.is_enabled.is_some() != step.change.is_enabled.is_some()
         {
-            return Err(self.bad(format!(
+            return Err(self.invalid(format!(
                 "{step} could not be restored later: its current weight or status is unknown"
             )));
         }
@@ -94,15 +94,16 @@ impl<'v, V: View> StepContext<'v, V> {
             let problem = format!(
                 "{step} has a time to live of {ttl_seconds} s; lower it to at most {TTL_SECONDS_MAX} s"
             );
-            return Err(self.bad(problem));
+            return Err(self.invalid(problem));
         }
         Ok(())
     }
 
     fn check_error_text(&self, error: &str) -> Result<(), Rejection> {
-        if error.is_empty() || error.len() > TROUBLE_BYTES_MAX || error.chars().any(char::is_control) {
-            let problem = format!("a step's error must be 1 to {TROUBLE_BYTES_MAX} bytes of plain text");
-            return Err(self.bad(problem));
+        if error.is_empty() || error.len() > TRAFFIC_ERROR_BYTES_MAX || error.chars().any(char::is_control) {
+            let problem =
+                format!("a step's error must be 1 to {TRAFFIC_ERROR_BYTES_MAX} bytes of plain text");
+            return Err(self.invalid(problem));
         }
         Ok(())
     }
@@ -119,30 +120,27 @@ impl<'v, V: View> StepContext<'v, V> {
     }
 
     /// Clears the errors of all steps, so that they are retried.
-    // RENAME forget_trouble=clear_traffic_errors
-    pub(super) fn forget_trouble(&self, draft: &mut StepDraft<'v, V>) {
+    pub(super) fn clear_traffic_errors(&self, draft: &mut StepDraft<'v, V>) {
         let Some(head) = draft.ledger.head(self.no()) else { return };
-        head.traffic.iter_mut().for_each(|state| state.trouble.clear());
+        head.traffic.iter_mut().for_each(|state| state.error.clear());
     }
 
     /// Abandons all unapplied steps after one has failed. Applying only the others could leave the profile
     /// without an enabled endpoint.
-    // RENAME give_up_awaited=abandon_pending_steps
-    pub(super) fn give_up_awaited(&self, draft: &mut StepDraft<'v, V>) {
+    pub(super) fn abandon_pending_steps(&self, draft: &mut StepDraft<'v, V>) {
         let Some(head) = draft.ledger.head(self.no()) else { return };
-        for state in head.traffic.iter_mut().filter(|state| state.stage.is_awaited()) {
-            if state.trouble.is_empty() {
+        for state in head.traffic.iter_mut().filter(|state| state.stage.is_pending()) {
+            if state.error.is_empty() {
                 // This text is replicated state: do not reword it.
-                "given up with another one".clone_into(&mut state.trouble);
+                "given up with another one".clone_into(&mut state.error);
             }
             (state.stage, state.at) = (TrafficStage::LeftAlone, self.now);
         }
     }
 
-    // RENAME give_up_troubled=abandon_failed_restores
-    pub(super) fn give_up_troubled(&self, draft: &mut StepDraft<'v, V>) {
+    pub(super) fn abandon_failed_restores(&self, draft: &mut StepDraft<'v, V>) {
         let Some(head) = draft.ledger.head(self.no()) else { return };
-        let has_failed = |state: &&mut TrafficState| state.stage.is_turned() && !state.trouble.is_empty();
+        let has_failed = |state: &&mut TrafficState| state.stage.needs_restore() && !state.error.is_empty();
         for state in head.traffic.iter_mut().filter(has_failed) {
             (state.stage, state.at) = (TrafficStage::LeftAlone, self.now);
         }

@@ -1,9 +1,9 @@
 //! Abort rules: which members count as failed or late, and what a resume resets.
 
 use berth_core::migration::{
-    AbortRule, Breach, HISTORY_MAX, MigrationSpec, Mode, Next, Phase, Ramp, SHARE_PARTS, WaveSize,
+    AbortBreach, AbortRule, HISTORY_MAX, MigrationSpec, Mode, NextStep, Phase, Ramp, SHARE_PARTS, WaveSize,
 };
-use berth_core::{Command, MemberEvent, PlaceState, Timestamp, Verb};
+use berth_core::{Command, MemberEvent, MigrationAction, PlaceState, Timestamp};
 
 use super::{START_ANYWAY, TestBed, evacuation, spec};
 
@@ -15,14 +15,20 @@ fn resume_resets_failure_count() {
     let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
     bed.stage(Mode::Handover, ramp, &["d1", "d2", "d3"], None);
     bed.act(START_ANYWAY).unwrap();
-    assert!(!matches!(bed.next(), Next::Abort(..)));
+    assert!(!matches!(bed.next(), NextStep::Abort(..)));
     bed.assign("d1", 1, None);
-    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "one of three is more than a quarter");
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
-    assert!(!matches!(bed.next(), Next::Abort(..)), "earlier failures must not count");
+    assert!(
+        matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _)),
+        "one of three is more than a quarter"
+    );
+    bed.act(MigrationAction::Pause).unwrap();
+    bed.act(MigrationAction::Resume).unwrap();
+    assert!(!matches!(bed.next(), NextStep::Abort(..)), "earlier failures must not count");
     bed.assign("d2", 1, None);
-    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "a member failed after the resume");
+    assert!(
+        matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _)),
+        "a member failed after the resume"
+    );
 }
 
 #[test]
@@ -37,12 +43,12 @@ fn only_failures_in_released_waves_count() {
     bed.assign("d2", 3, None);
     bed.act(START_ANYWAY).unwrap();
     bed.assign("d3", 3, None);
-    assert!(!matches!(bed.next(), Next::Abort(..)), "wave 0 has no failures");
+    assert!(!matches!(bed.next(), NextStep::Abort(..)), "wave 0 has no failures");
     bed.assign("d1", 3, None);
-    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "all of wave 0 has failed");
+    assert!(matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _)), "all of wave 0 has failed");
     assert!(!bed.migration().is_ready_for_next_wave(), "no member has arrived");
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
+    bed.act(MigrationAction::Pause).unwrap();
+    bed.act(MigrationAction::Resume).unwrap();
     assert!(bed.migration().is_ready_for_next_wave(), "the resume accepts the failure");
 }
 
@@ -54,19 +60,19 @@ fn member_is_late_only_after_time_limit() {
     bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2", "d3"], None);
     bed.act(START_ANYWAY).unwrap();
     bed.now.0 += 200_000;
-    assert!(!matches!(bed.next(), Next::Abort(..)), "no member is instructed yet");
-    bed.record(MemberEvent::Told, &["d1"]);
+    assert!(!matches!(bed.next(), NextStep::Abort(..)), "no member is instructed yet");
+    bed.record(MemberEvent::Instructed, &["d1"]);
     bed.record(MemberEvent::Arrived, &["d1"]);
     bed.now.0 += 60_000;
-    bed.record(MemberEvent::Told, &["d2", "d3"]);
+    bed.record(MemberEvent::Instructed, &["d2", "d3"]);
     bed.now.0 += 79_000;
-    assert!(!matches!(bed.next(), Next::Abort(..)), "instructed only 79 s ago");
+    assert!(!matches!(bed.next(), NextStep::Abort(..)), "instructed only 79 s ago");
     bed.now.0 += 1_000;
-    let late = Breach::Late { members: 2, of: 3, seconds: 80 };
-    assert_eq!(bed.next(), Next::Abort(Verb::Pause, late), "d0 is not instructed");
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
-    assert!(!matches!(bed.next(), Next::Abort(..)), "a resume restarts the time limit");
+    let late = AbortBreach::Late { members: 2, total: 3, seconds: 80 };
+    assert_eq!(bed.next(), NextStep::Abort(MigrationAction::Pause, late), "d0 is not instructed");
+    bed.act(MigrationAction::Pause).unwrap();
+    bed.act(MigrationAction::Resume).unwrap();
+    assert!(!matches!(bed.next(), NextStep::Abort(..)), "a resume restarts the time limit");
 }
 
 #[test]
@@ -76,23 +82,23 @@ fn settling_handover_can_be_paused() {
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2"], None);
     bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d0", "d1"]);
+    bed.record(MemberEvent::Instructed, &["d0", "d1"]);
     bed.record(MemberEvent::Arrived, &["d0"]);
-    bed.act(Verb::Settle).unwrap();
+    bed.act(MigrationAction::Settle).unwrap();
     bed.now.0 += 80_000;
-    assert!(matches!(bed.next(), Next::Abort(Verb::Pause, _)), "d2 is not instructed yet");
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
-    assert_eq!(bed.next(), Next::Do(Verb::Settle));
-    bed.act(Verb::Settle).unwrap();
-    bed.record(MemberEvent::Told, &["d2"]);
+    assert!(matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _)), "d2 is not instructed yet");
+    bed.act(MigrationAction::Pause).unwrap();
+    bed.act(MigrationAction::Resume).unwrap();
+    assert_eq!(bed.next(), NextStep::Propose(MigrationAction::Settle));
+    bed.act(MigrationAction::Settle).unwrap();
+    bed.record(MemberEvent::Instructed, &["d2"]);
     bed.now.0 += 80_000;
-    assert_eq!(bed.next(), Next::Wait, "a pause would have no effect");
+    assert_eq!(bed.next(), NextStep::Wait, "a pause would have no effect");
     bed.set_state(2, PlaceState::Draining);
     let model = &bed.checked.model;
-    assert!(model.migrations.dead_end(&model.topology, bed.migration()).is_some());
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Complete { stragglers_max: 2 }).expect("a paused handover can be completed");
+    assert!(model.migrations.vacated_destination(&model.topology, bed.migration()).is_some());
+    bed.act(MigrationAction::Pause).unwrap();
+    bed.act(MigrationAction::Complete { stragglers_max: 2 }).expect("a paused handover can be completed");
 }
 
 #[test]
@@ -119,13 +125,13 @@ fn uninstructed_members_do_not_hide_late_member() {
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
     bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1"]);
+    bed.record(MemberEvent::Instructed, &["d1"]);
     bed.now.0 += 80_000;
-    bed.record(MemberEvent::Told, &["d2", "d3"]);
-    bed.record(MemberEvent::Untold, &["d2", "d3"]);
+    bed.record(MemberEvent::Instructed, &["d2", "d3"]);
+    bed.record(MemberEvent::Uninstructed, &["d2", "d3"]);
     assert_eq!(
         bed.next(),
-        Next::Abort(Verb::Pause, Breach::Late { members: 1, of: 1, seconds: 80 }),
+        NextStep::Abort(MigrationAction::Pause, AbortBreach::Late { members: 1, total: 1, seconds: 80 }),
         "d2 and d3 are no longer instructed"
     );
 }
@@ -136,14 +142,14 @@ fn cut_over_aborts_on_unconfirmed_members() {
     let mut bed = TestBed::new();
     bed.stage(Mode::CutOver, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
     bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1", "d2", "d3"]);
+    bed.record(MemberEvent::Instructed, &["d1", "d2", "d3"]);
     bed.now.0 += 79_000;
-    assert!(!matches!(bed.next(), Next::Abort(..)), "instructed only 79 s ago");
+    assert!(!matches!(bed.next(), NextStep::Abort(..)), "instructed only 79 s ago");
     bed.now.0 += 1_000;
-    let late = Breach::Late { members: 3, of: 3, seconds: 80 };
-    assert_eq!(bed.next(), Next::Abort(Verb::RollBack { at_once: false }, late));
-    bed.record(MemberEvent::Agreed, &["d1", "d2"]);
-    assert!(!matches!(bed.next(), Next::Abort(..)), "one of three is less than half");
+    let late = AbortBreach::Late { members: 3, total: 3, seconds: 80 };
+    assert_eq!(bed.next(), NextStep::Abort(MigrationAction::RollBack { at_once: false }, late));
+    bed.record(MemberEvent::Settled, &["d1", "d2"]);
+    assert!(!matches!(bed.next(), NextStep::Abort(..)), "one of three is less than half");
 }
 
 #[test]
@@ -152,23 +158,23 @@ fn remarks_do_not_evict_resume_time() {
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
     bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1"]);
+    bed.record(MemberEvent::Instructed, &["d1"]);
     let instructed_at = bed.now;
-    let remark = |bed: &mut TestBed| bed.act(Verb::Remark).unwrap();
+    let remark = |bed: &mut TestBed| bed.act(MigrationAction::Remark).unwrap();
     // Fill the pinned history entries, so that the resume could be evicted.
     (0..10).for_each(|_| remark(&mut bed));
     bed.now = Timestamp(instructed_at.0 + 3_000_000);
-    bed.act(Verb::Pause).unwrap();
-    bed.act(Verb::Resume).unwrap();
+    bed.act(MigrationAction::Pause).unwrap();
+    bed.act(MigrationAction::Resume).unwrap();
     let resumed = bed.now;
     (0..70).for_each(|_| remark(&mut bed));
     let history = &bed.migration().history;
     assert_eq!(history.len(), HISTORY_MAX);
     assert!(history.values().any(|change| change.phase == Phase::Paused), "remarks must be evicted first");
     bed.now = Timestamp(instructed_at.0 + 3_700_000);
-    assert!(!matches!(bed.next(), Next::Abort(..)), "resumed only 700 s ago");
+    assert!(!matches!(bed.next(), NextStep::Abort(..)), "resumed only 700 s ago");
     bed.now = Timestamp(resumed.0 + 3_700_000);
-    assert!(matches!(bed.next(), Next::Abort(..)));
+    assert!(matches!(bed.next(), NextStep::Abort(..)));
 }
 
 #[test]
@@ -176,15 +182,15 @@ fn remark_does_not_restart_time_limit() {
     let rule = AbortRule { failed_parts: None, late: Some((0, 10)), rolls_back: false };
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
-    assert!(bed.act(Verb::Remark).is_err(), "the migration has not started");
+    assert!(bed.act(MigrationAction::Remark).is_err(), "the migration has not started");
     bed.act(START_ANYWAY).unwrap();
-    bed.record(MemberEvent::Told, &["d1"]);
+    bed.record(MemberEvent::Instructed, &["d1"]);
     let instructed_at = bed.now;
-    bed.act(Verb::Remark).unwrap();
+    bed.act(MigrationAction::Remark).unwrap();
     let history: Vec<Phase> = bed.migration().history.values().map(|change| change.phase).collect();
     assert_eq!(history[history.len() - 2..], [Phase::Moving, Phase::Moving]);
     bed.now = Timestamp(instructed_at.0 + 9_000);
-    assert!(!matches!(bed.next(), Next::Abort(..)));
+    assert!(!matches!(bed.next(), NextStep::Abort(..)));
     bed.now = Timestamp(instructed_at.0 + 10_000);
-    assert!(matches!(bed.next(), Next::Abort(..)), "the remark must not delay the abort");
+    assert!(matches!(bed.next(), NextStep::Abort(..)), "the remark must not delay the abort");
 }

@@ -2,13 +2,13 @@
 
 use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Selector, Target, WaveSize};
 use berth_core::{
-    ChunkNo, Command, DeviceId, EvidenceSource, HubName, MemberEvent, MemberNotes, MigrationNo,
-    MigrationStep, StageChunk, Timestamp, Verb, View, WaveNo,
+    ChunkNo, Command, DeviceId, EvidenceSource, HubName, MemberEvent, MemberUpdate, MigrationAction,
+    MigrationNo, MigrationStep, StageChunk, Timestamp, View, WaveNo,
 };
 
 use super::ShadowModel;
-use crate::intentions::{Intention, inhabitants, intend};
-use crate::strategies::{HUBS, NOW_FIRST, anonymous, small_world};
+use crate::intentions::{Intention, initial_devices, resolve_intention};
+use crate::strategies::{HUBS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult};
 
 pub(super) struct MigrationRun {
@@ -19,8 +19,8 @@ pub(super) struct MigrationRun {
 
 impl MigrationRun {
     pub(super) fn new() -> Self {
-        let (mut checked, shadow, now) = (CheckedModel::new(1_000), ShadowModel::default(), NOW_FIRST);
-        for command in [Command::Topology(small_world()), inhabitants()] {
+        let (mut checked, shadow, now) = (CheckedModel::new(1_000), ShadowModel::default(), START_TIME);
+        for command in [Command::Topology(small_world()), initial_devices()] {
             let step = checked.step(&anonymous(command), now);
             assert!(matches!(step, StepResult::Accepted(_)), "setup failed: {step:?}");
         }
@@ -40,7 +40,7 @@ impl MigrationRun {
 
     pub(super) fn execute(mut self, intentions: &[Intention]) -> Self {
         for intention in intentions {
-            self.propose(intend(&self.checked.model, intention));
+            self.propose(resolve_intention(&self.checked.model, intention));
         }
         self
     }
@@ -66,18 +66,22 @@ impl MigrationRun {
         let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(3), members };
         let epoch = |device| run.checked.model.device(device).unwrap().epoch;
         let instructed = devices[..2].iter().map(|device| (device.clone(), epoch(device))).collect();
-        let instructed =
-            MemberNotes { event: MemberEvent::Told, evidence: EvidenceSource::Dps, members: instructed };
-        let verb =
-            |no, verb| Command::Migration(MigrationStep { migration: MigrationNo(no), expected: None, verb });
+        let instructed = MemberUpdate {
+            event: MemberEvent::Instructed,
+            evidence: EvidenceSource::Dps,
+            members: instructed,
+        };
+        let verb = |no, verb| {
+            Command::Migration(MigrationStep { migration: MigrationNo(no), expected: None, action: verb })
+        };
         for command in [
             Command::CreateMigration(Box::new(handover)),
-            verb(1, Verb::Stage(chunk.clone())),
-            verb(1, Verb::Seal),
-            verb(1, Verb::Start { accepts_no_lever: true }),
-            verb(1, Verb::Note(instructed)),
+            verb(1, MigrationAction::Stage(chunk.clone())),
+            verb(1, MigrationAction::Seal),
+            verb(1, MigrationAction::Start { accepts_no_lever: true }),
+            verb(1, MigrationAction::UpdateMembers(instructed)),
             Command::CreateMigration(Box::new(evacuation)),
-            verb(2, Verb::Stage(chunk)),
+            verb(2, MigrationAction::Stage(chunk)),
         ] {
             let step = run.propose(command);
             assert!(matches!(step, StepResult::Accepted(_)), "setup failed: {step:?}");

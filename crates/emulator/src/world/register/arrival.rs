@@ -9,7 +9,7 @@ use super::super::hub::Identity;
 use super::super::registration::{PendingAssignment, Substatus};
 use super::super::{ScheduledEvent, World};
 use crate::clock::Time;
-use crate::config::Moving;
+use crate::config::MoveMode;
 
 impl World {
     fn new_identity(&self, pending: &PendingAssignment, now: Time) -> Identity {
@@ -93,7 +93,7 @@ impl World {
         let (moving, overlap) = (self.dps[dps_index].moving, self.dps[dps_index].overlap);
         let old = match (&pending.removed_identity, moving) {
             (Some((_, identity)), _) => Some((**identity).clone()),
-            (None, Moving::Both) => {
+            (None, MoveMode::Both) => {
                 let old = self.hub_mut(from).and_then(|hub| hub.peek(old_id).cloned());
                 let (host, device_id) = (Arc::clone(from), old_id.into());
                 if let Some(generation) = old.as_ref().map(|old| old.generation) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use berth_client::Client;
 use berth_commands::failure::Failure;
-use berth_commands::progress::{Progress, rate, whole};
+use berth_commands::progress::{Progress, rate, round_rate};
 use berth_commands::screen::Screen;
 use serde_json::{Value, json};
 
@@ -47,18 +47,19 @@ impl FlipStats {
     pub(super) fn to_json(&self, population: &Population) -> Value {
         let mut latencies = self.latencies_us();
         latencies.sort_by(f64::total_cmp);
-        let staged = |rates: &[f64]| if rates.is_empty() { Value::Null } else { whole(median(rates)).into() };
+        let staged =
+            |rates: &[f64]| if rates.is_empty() { Value::Null } else { round_rate(median(rates)).into() };
         json!({
             "devices": population.devices(),
             "flips": latencies.len(),
-            "flip_p50_us": whole(median(&latencies)),
-            "flip_p99_us": whole(p99(&latencies)),
-            "flip_max_us": whole(latencies.last().copied().unwrap_or(0.0)),
-            "start_p50_us": whole(median(&self.starts_us)),
-            "roll_back_p50_us": whole(median(&self.rollbacks_us)),
+            "flip_p50_us": round_rate(median(&latencies)),
+            "flip_p99_us": round_rate(p99(&latencies)),
+            "flip_max_us": round_rate(latencies.last().copied().unwrap_or(0.0)),
+            "start_p50_us": round_rate(median(&self.starts_us)),
+            "roll_back_p50_us": round_rate(median(&self.rollbacks_us)),
             "staged_selected_per_second": staged(&self.selected),
             "staged_listed_per_second": staged(&self.listed),
-            "flips_us": latencies.iter().map(|us| whole(*us)).collect::<Value>(),
+            "flips_us": latencies.iter().map(|us| round_rate(*us)).collect::<Value>(),
         })
     }
 }
@@ -93,7 +94,7 @@ pub(super) async fn measure(
         for (population, stats) in order {
             run_cycle(population, method, stats, cluster, nodes).await?;
             done += 1;
-            progress.at(done, screen);
+            progress.update(done, screen);
         }
     }
     progress.finish();

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use berth_client::Client;
 use berth_commands::failure::Failure;
-use berth_commands::progress::{rate, whole};
+use berth_commands::progress::{rate, round_rate};
 use serde_json::{Value, json};
 
 use super::flips::wait_idle;
@@ -48,9 +48,9 @@ impl LookupImpact {
 
     pub(super) fn to_json(&self) -> Value {
         let mut fields = json!({
-            "max_per_second": whole(self.max_per_second),
-            "per_second": whole(self.per_second),
-            "flips_us": self.flips.iter().map(|elapsed| whole(elapsed.as_secs_f64() * 1e6)).collect::<Value>(),
+            "max_per_second": round_rate(self.max_per_second),
+            "per_second": round_rate(self.per_second),
+            "flips_us": self.flips.iter().map(|elapsed| round_rate(elapsed.as_secs_f64() * 1e6)).collect::<Value>(),
             "errors": self.errors,
         });
         for (name, round) in PHASES.iter().zip(&self.rounds) {

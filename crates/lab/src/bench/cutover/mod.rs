@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use berth_commands::failure::{EXIT_DONE, EXIT_MISSED, EXIT_REFUSED, Failure};
-use berth_commands::options::Common;
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::{Column, Format, Screen};
 use berth_server::config::AzureSettings;
 use clap::Args;
@@ -65,7 +65,11 @@ pub(super) struct CutoverBench {
     check: bool,
 }
 
-pub(super) async fn run(common: &Common, args: &CutoverBench, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) async fn run(
+    common: &GlobalArgs,
+    args: &CutoverBench,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     if args.devices.is_empty() || args.devices.len() > SIZES_MAX {
         let problem = format!("--devices has {} sizes; 1 to {SIZES_MAX} are allowed", args.devices.len());
         return Err(Failure::usage(problem));
@@ -85,7 +89,7 @@ pub(super) async fn run(common: &Common, args: &CutoverBench, screen: &mut Scree
 }
 
 async fn measure(
-    common: &Common,
+    common: &GlobalArgs,
     args: &CutoverBench,
     dir: &Path,
     nodes: &LocalCluster,
@@ -95,7 +99,7 @@ async fn measure(
     let cluster = client(&nodes.addresses())?;
     nodes.wait_ready(&cluster).await?;
     let populations = population::from_sizes(&args.devices);
-    let common = Common { endpoints: nodes.addresses(), ..common.clone() };
+    let common = GlobalArgs { endpoints: nodes.addresses(), ..common.clone() };
     let imported = population::prepare(&common, &populations, dir, &cluster, screen).await?;
     let flips = flips::measure(&populations, args.flips, &cluster, nodes, screen).await?;
 
@@ -125,7 +129,7 @@ async fn measure(
     let mut results = json!({
         "bench": "cutover",
         "flip_ratio": round_to_thousandths(flip_ratio),
-        "staged_per_second": berth_commands::progress::whole(staged),
+        "staged_per_second": berth_commands::progress::round_rate(staged),
         "imported_per_second": imported,
         "seed": seed,
     });
@@ -148,10 +152,10 @@ async fn measure(
     }
     print_results(results, &sizes, screen)?;
     for missed in &missed {
-        screen.complain(missed);
+        screen.print_diagnostic(missed);
     }
     if let Some((errors, error)) = failed {
-        screen.complain(&format!("{errors} lookups failed; first error: {error}"));
+        screen.print_diagnostic(&format!("{errors} lookups failed; first error: {error}"));
         return Ok(EXIT_REFUSED);
     }
     Ok(if args.check && !missed.is_empty() { EXIT_MISSED } else { EXIT_DONE })
@@ -170,10 +174,10 @@ fn print_results(mut results: Value, sizes: &[Value], screen: &mut Screen) -> Re
             Column("STAGED/s, SELECTED", "/staged_selected_per_second"),
             Column("STAGED/s, LISTED", "/staged_listed_per_second"),
         ];
-        screen.list(&columns, sizes)?;
+        screen.print_list(&columns, sizes)?;
     } else {
         results["sizes"] = sizes.into();
     }
-    screen.one(&results)?;
+    screen.print_object(&results)?;
     Ok(())
 }

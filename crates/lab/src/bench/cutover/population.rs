@@ -6,8 +6,8 @@ use std::path::Path;
 
 use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
-use berth_commands::import::{Acks, ImportArgs, perform};
-use berth_commands::options::Common;
+use berth_commands::import::{AckIntervals, ImportArgs, import_file};
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 
 use crate::bench::prepare::device_id;
@@ -54,7 +54,7 @@ pub(super) fn from_sizes(sizes: &[u64]) -> Vec<Population> {
 
 /// Creates the hubs and imports the devices. Returns the import rate in lines per second.
 pub(super) async fn prepare(
-    common: &Common,
+    common: &GlobalArgs,
     populations: &[Population],
     dir: &Path,
     cluster: &Client,
@@ -78,7 +78,7 @@ pub(super) async fn prepare(
 
     let file = dir.join("devices.csv");
     write_file(&file, populations)?;
-    let summary = perform(common, &ImportArgs::of_csv(file), &Acks::default(), screen).await?;
+    let summary = import_file(common, &ImportArgs::from_csv(file), &AckIntervals::default(), screen).await?;
     let total: u64 = populations.iter().map(Population::devices).sum();
     if summary["created"].as_u64() != Some(total) {
         return Err(Failure::refused(format!("{} of {total} devices were created", summary["created"])));

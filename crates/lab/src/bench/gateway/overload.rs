@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use berth_azure::id::DeviceId;
 use berth_azure::{AzureError, hub};
 use berth_commands::failure::Failure;
-use berth_commands::progress::{rate, whole};
+use berth_commands::progress::{rate, round_rate};
 use berth_emulator::Command as EmulatorCommand;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -88,10 +88,10 @@ pub(super) async fn measure(azure: &EmulatedAzure, app: &hub::Service) -> Result
     let latency = |round: &Round, quantile| round.latencies_us.value_at_quantile(quantile);
     let results = json!({
         "places": CONCURRENCY_LIMIT,
-        "limit_per_second": whole(limit),
-        "offered_per_second": whole(rate(offered, accepted.seconds)),
+        "limit_per_second": round_rate(limit),
+        "offered_per_second": round_rate(rate(offered, accepted.seconds)),
         "seconds": LOAD_DURATION.as_secs(),
-        "answered_per_second": whole(per_second),
+        "answered_per_second": round_rate(per_second),
         "answered_share": share(accepted.calls),
         "shed_share": share(shed),
         "other": accepted.errors,
@@ -99,7 +99,7 @@ pub(super) async fn measure(azure: &EmulatedAzure, app: &hub::Service) -> Result
         "answered_p99_us": latency(&accepted, 0.99),
         "quiet_p50_us": latency(&baseline, 0.5),
         "quiet_p99_us": latency(&baseline, 0.99),
-        "recovered_ms": whole(recovered.as_secs_f64() * 1e3),
+        "recovered_ms": round_rate(recovered.as_secs_f64() * 1e3),
     });
     Ok(OverloadReport { results, missed, rounds: [baseline, accepted] })
 }
@@ -109,7 +109,7 @@ async fn offer_load(app: &hub::Service, per_second: f64) -> Result<OverloadStats
     let devices = (0..DEVICES).map(device).collect::<Result<Arc<[DeviceId]>, Failure>>()?;
     let (started, next, mut tasks) = (Instant::now(), Arc::new(AtomicU64::new(0)), JoinSet::new());
     let progress =
-        Arc::new(PhaseProgress::new("overload calls", whole(per_second * LOAD_DURATION.as_secs_f64())));
+        Arc::new(PhaseProgress::new("overload calls", round_rate(per_second * LOAD_DURATION.as_secs_f64())));
     for _ in 0..CALLERS {
         let progress = Arc::clone(&progress);
         let (app, devices, next) = (app.attempts(1), Arc::clone(&devices), Arc::clone(&next));

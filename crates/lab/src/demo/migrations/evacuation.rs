@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
-use berth_commands::progress::{rate, whole};
+use berth_commands::progress::{rate, round_rate};
 use v1::MigrationPhase as Phase;
 
 use super::support::{CALLERS, LOAD_MARGIN, hub, reason, wait_for_migration};
@@ -66,5 +66,5 @@ pub(super) async fn run(
         format!("expected {population} settled members and one flip; got {done:?}")
     })?;
     check_device_count(cluster, SOURCE_HUB, 0).await?;
-    steps.pass(whole(rate(population, elapsed.as_secs_f64())), "devices/s")
+    steps.pass(round_rate(rate(population, elapsed.as_secs_f64())), "devices/s")
 }

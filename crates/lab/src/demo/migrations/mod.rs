@@ -9,7 +9,7 @@ use std::path::Path;
 
 use berth_client::Client;
 use berth_commands::failure::Failure;
-use berth_commands::options::Common;
+use berth_commands::options::GlobalArgs;
 
 use super::gateway_load::GatewayLoad;
 use super::steps::Steps;
@@ -17,7 +17,7 @@ use crate::testbed::{EmulatedAzure, LocalCluster};
 
 /// Returns the number of devices added to the directory.
 pub(super) async fn run(
-    common: &Common,
+    common: &GlobalArgs,
     devices: u64,
     dir: &Path,
     azure: &EmulatedAzure,

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
-use berth_commands::import::{Acks, ImportArgs, perform};
-use berth_commands::options::Common;
+use berth_commands::import::{AckIntervals, ImportArgs, import_file};
+use berth_commands::options::GlobalArgs;
 use berth_commands::present;
 use v1::migration_spec::Population;
 use v1::wave_size::Size;
@@ -27,7 +27,7 @@ use crate::testbed::{EmulatedAzure, LocalCluster};
 
 /// Returns the number of devices added to the directory.
 pub(super) async fn run(
-    common: &Common,
+    common: &GlobalArgs,
     dir: &Path,
     azure: &EmulatedAzure,
     cluster: &Client,
@@ -136,7 +136,7 @@ pub(super) async fn run(
 
 /// Waits for the fleet to connect, then imports it without registration IDs.
 async fn import(
-    common: &Common,
+    common: &GlobalArgs,
     dir: &Path,
     azure: &EmulatedAzure,
     cluster: &Client,
@@ -153,7 +153,8 @@ async fn import(
     cluster.create_scope(request).await?;
     let file = dir.join("fleet.csv");
     write_fleet_file(&file, FLEET_SIZE)?;
-    let summary = perform(common, &ImportArgs::of_csv(file), &Acks::default(), steps.screen).await?;
+    let summary =
+        import_file(common, &ImportArgs::from_csv(file), &AckIntervals::default(), steps.screen).await?;
     check(summary["created"].as_u64() == Some(FLEET_SIZE.into()), || {
         format!("the import created {} devices in {PILOT_SCOPE}; expected {FLEET_SIZE}", summary["created"])
     })

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use berth_core::migration::Conflict;
 use berth_core::plan::{
-    ConflictFound, Limit, LimitKind, LimitPlace, Pair, Plan, PlannedSeats, PlannedTraffic, PlannedWave,
+    DeviceGroup, LimitKind, LimitOwner, Plan, PlannedLimit, PlannedMove, PlannedSeats, PlannedTraffic,
+    PlannedWave,
 };
 
 use super::super::{duration_message, kind_message};
@@ -14,7 +15,7 @@ use crate::v1;
 
 pub fn plan_message(plan: &Plan) -> v1::MigrationPlan {
     let time = |ms| Some(duration_message(Duration::from_millis(ms)));
-    let wave = |wave: &PlannedWave| v1::PlannedWave { devices: wave.devices, takes: time(wave.takes_ms) };
+    let wave = |wave: &PlannedWave| v1::PlannedWave { devices: wave.devices, takes: time(wave.duration_ms) };
     let costs = plan
         .costs
         .iter()
@@ -24,14 +25,14 @@ pub fn plan_message(plan: &Plan) -> v1::MigrationPlan {
         ttl: planned.ttl_seconds.map(seconds_message),
     };
     v1::MigrationPlan {
-        population: plan.asked,
+        population: plan.candidates,
         members: plan.members,
         conflicts: plan.conflicts.iter().map(conflict_message).collect(),
         pairs: plan.pairs.iter().map(pair_message).collect(),
         seats: plan.seats.iter().map(seats_message).collect(),
         limits: plan.limits.iter().map(limit_message).collect(),
         waves: plan.waves.iter().map(wave).collect(),
-        takes: time(plan.takes_ms),
+        takes: time(plan.duration_ms),
         costs: costs.collect(),
         warnings: plan.warnings.clone(),
         traffic: plan.traffic.iter().map(traffic).collect(),
@@ -40,7 +41,7 @@ pub fn plan_message(plan: &Plan) -> v1::MigrationPlan {
     }
 }
 
-fn conflict_message((conflict, group): (&Conflict, &ConflictFound)) -> v1::PlanConflict {
+fn conflict_message((conflict, group): (&Conflict, &DeviceGroup)) -> v1::PlanConflict {
     use v1::PlanConflictClass as Class;
     let class = match conflict {
         Conflict::Unknown => Class::Unknown,
@@ -70,7 +71,7 @@ fn conflict_message((conflict, group): (&Conflict, &ConflictFound)) -> v1::PlanC
     }
 }
 
-fn pair_message(pair: &Pair) -> v1::PlannedPair {
+fn pair_message(pair: &PlannedMove) -> v1::PlannedPair {
     v1::PlannedPair { from: pair.source.to_string(), to: pair.target.to_string(), devices: pair.devices }
 }
 
@@ -87,7 +88,7 @@ fn seats_message(planned: &PlannedSeats) -> v1::PlannedSeats {
     }
 }
 
-fn limit_message(limit: &Limit) -> v1::PlannedLimit {
+fn limit_message(limit: &PlannedLimit) -> v1::PlannedLimit {
     use v1::planned_limit::Place;
     let kind = match limit.kind {
         LimitKind::ScopeShare => v1::PlanLimitKind::ScopeShare,
@@ -97,17 +98,17 @@ fn limit_message(limit: &Limit) -> v1::PlannedLimit {
         LimitKind::HubConnections => v1::PlanLimitKind::HubConnections,
         LimitKind::Rate => v1::PlanLimitKind::Rate,
     };
-    let place = match &limit.place {
-        LimitPlace::Scope(name) => Some(Place::Scope(name.to_string())),
-        LimitPlace::Hub(name) => Some(Place::Hub(name.to_string())),
-        LimitPlace::Migration => None,
+    let place = match &limit.owner {
+        LimitOwner::Scope(name) => Some(Place::Scope(name.to_string())),
+        LimitOwner::Hub(name) => Some(Place::Hub(name.to_string())),
+        LimitOwner::Migration => None,
     };
     v1::PlannedLimit {
         kind: kind as i32,
         place,
         per_minute: limit.per_minute,
         units: limit.units,
-        takes: Some(duration_message(Duration::from_millis(limit.takes_ms))),
+        takes: Some(duration_message(Duration::from_millis(limit.duration_ms))),
         arithmetic: limit.arithmetic.clone(),
     }
 }

@@ -109,11 +109,11 @@ fn malformed_resource_names_are_rejected() {
         let problem = migration_no(name).unwrap_err();
         assert!(problem.contains(name) && problem.contains("migrations/17"), "{problem}");
     }
-    let error = step_from("hubs/1", 0, Verb::Seal).unwrap_err().to_string();
+    let error = step_from("hubs/1", 0, MigrationAction::Seal).unwrap_err().to_string();
     assert!(error.starts_with("name: "), "{error}");
-    let step = step_from("migrations/3", 0, Verb::Seal).unwrap();
+    let step = step_from("migrations/3", 0, MigrationAction::Seal).unwrap();
     assert_eq!((step.migration, step.expected), (MigrationNo(3), None));
-    assert_eq!(step_from("migrations/3", 9, Verb::Seal).unwrap().expected, Some(Revision(9)));
+    assert_eq!(step_from("migrations/3", 9, MigrationAction::Seal).unwrap().expected, Some(Revision(9)));
 }
 
 fn violated_fields(error: ApiError) -> Vec<String> {
@@ -272,10 +272,10 @@ fn mapping(hub: HubNo, is_told: bool) -> Mapping {
         source: A,
         target: B,
         flips_seen: 0,
-        is_told,
-        is_agreed: false,
+        is_instructed: is_told,
+        is_settled: false,
         came_online: false,
-        home: Origin::Placed,
+        source_origin: Origin::Placed,
     };
     Mapping {
         hub: Some(hub),
@@ -400,16 +400,20 @@ fn migration_counts_add_up() {
         migrations(core_spec(Mode::Handover, Population::Listed, 2), Phase::Moving, |head| {
             head.population = 36 + 21;
             head.released = 1;
-            head.outcomes = Outcomes::from_counts([1, 2, 3, 4, 0, 0, 0, 5, 6]);
-            head.turned = vec![
+            head.outcomes = OutcomeCounts::from_counts([1, 2, 3, 4, 0, 0, 0, 5, 6]);
+            head.switched_routes = vec![
                 (RouteKey::parse("k").unwrap(), StampNo(1)),
                 (RouteKey::parse("l").unwrap(), StampNo(9)),
             ];
         });
-    let pointing = Tally::from_counts([1, 2, 3, 4, 5, 6, 7, 8]);
-    let triple =
-        berth_core::migration::Triple { pointing, folded_at_source: 4, folded_at_target: 5, failed: 0 };
-    migrations.apply(&MigrationChange::Triple(NO, WaveNo(0), A, B, triple));
+    let pointing = MemberTally::from_counts([1, 2, 3, 4, 5, 6, 7, 8]);
+    let triple = berth_core::migration::PairCounts {
+        active: pointing,
+        finalized_at_source: 4,
+        finalized_at_target: 5,
+        failed: 0,
+    };
+    migrations.apply(&MigrationChange::Pair(NO, WaveNo(0), A, B, triple));
     let at = Timestamp(1_700_000_000_123);
     let change = PhaseChange {
         phase: Phase::Planned,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use berth_core::migration::{
-    EndpointKind, EndpointSetting, Migration, TRAFFIC_STEPS_MAX, TrafficBefore, TrafficProfile, TrafficStage,
-    TrafficState, TrafficStep, WEIGHT_MAX,
+    EndpointKind, EndpointSetting, Migration, TRAFFIC_STEPS_MAX, TrafficBaseline, TrafficProfile,
+    TrafficStage, TrafficState, TrafficStep, WEIGHT_MAX,
 };
 use berth_core::{ArmName, Timestamp};
 
@@ -97,7 +97,7 @@ fn traffic_message(step: &TrafficStep, state: TrafficState) -> v1::MigrationTraf
         TrafficStage::Returned => v1::TrafficStage::Returned,
         TrafficStage::LeftAlone => v1::TrafficStage::LeftAlone,
     };
-    let before = |before: TrafficBefore| v1::TrafficBefore {
+    let before = |before: TrafficBaseline| v1::TrafficBefore {
         weight: before.setting.weight.map(u32::from),
         enabled: before.setting.is_enabled,
         ttl: Some(seconds_message(before.ttl_seconds)),
@@ -107,8 +107,8 @@ fn traffic_message(step: &TrafficStep, state: TrafficState) -> v1::MigrationTraf
         stage: stage.into(),
         before: state.before.map(before),
         time: (state.at != Timestamp(0)).then(|| time_message(state.at)),
-        waits_until: state.waits_until().map(time_message),
-        trouble: state.trouble,
+        waits_until: state.dns_expiry().map(time_message),
+        trouble: state.error,
     }
 }
 

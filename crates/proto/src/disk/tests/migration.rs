@@ -1,14 +1,15 @@
 use berth_core::migration::{
-    AbortRule, Chunk, EndpointKind, EndpointSetting, MIGRATION_NAME_BYTES_MAX, MemberOutcome, Members,
-    MigrationHead, MigrationSpec, Mode, Nudge, Outcomes, Phase, PhaseChange, Population, ROUTES_BYTES_MAX,
-    ROUTES_MAX, Ramp, SHARE_PARTS, Selector, TOLD_MAX, TRAFFIC_BYTES_MAX, TRAFFIC_STEPS_MAX,
-    TROUBLE_BYTES_MAX, Tally, Target, TrafficBefore, TrafficEvent, TrafficNote, TrafficProfile, TrafficStage,
-    TrafficState, TrafficStep, Triple, WAVES_MAX, WEIGHT_MAX, WaveSize, WaveState,
+    AbortRule, Chunk, EndpointKind, EndpointSetting, INSTRUCTED_BUCKETS_MAX, MIGRATION_NAME_BYTES_MAX,
+    MemberOutcome, MemberTally, Members, MigrationHead, MigrationSpec, Mode, Nudge, OutcomeCounts,
+    PairCounts, Phase, PhaseChange, Population, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp, SHARE_PARTS, Selector,
+    TRAFFIC_BYTES_MAX, TRAFFIC_ERROR_BYTES_MAX, TRAFFIC_STEPS_MAX, Target, TrafficBaseline, TrafficEvent,
+    TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate, WAVES_MAX, WEIGHT_MAX, WaveSize,
+    WaveState,
 };
 use berth_core::{
     ArmName, BATCH_DEVICES_MAX, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo,
-    LABELS_MAX, Labels, MemberEvent, MemberNotes, MigrationNo, MigrationStep, Proposal, Revision, RouteKey,
-    ScopeName, StageChunk, StampName, StampNo, Status, Timestamp, Verb, WaveNo,
+    LABELS_MAX, Labels, MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, Proposal,
+    Revision, RouteKey, ScopeName, StageChunk, StampName, StampNo, Status, Timestamp, WaveNo,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -63,8 +64,8 @@ fn setting() -> impl Strategy<Value = EndpointSetting> {
         .prop_map(|(weight, is_enabled)| EndpointSetting { weight, is_enabled })
 }
 
-fn traffic_before() -> impl Strategy<Value = TrafficBefore> {
-    (setting(), any::<u32>()).prop_map(|(setting, ttl_seconds)| TrafficBefore { setting, ttl_seconds })
+fn traffic_before() -> impl Strategy<Value = TrafficBaseline> {
+    (setting(), any::<u32>()).prop_map(|(setting, ttl_seconds)| TrafficBaseline { setting, ttl_seconds })
 }
 
 /// Generates steps from two profiles, so that consecutive steps often share one.
@@ -83,8 +84,9 @@ fn traffic_steps() -> impl Strategy<Value = Vec<TrafficStep>> {
 }
 
 fn traffic_state() -> impl Strategy<Value = TrafficState> {
-    (select(TrafficStage::ALL), option::of(traffic_before()), any::<u64>(), ".{0,40}")
-        .prop_map(|(stage, before, at, trouble)| TrafficState { stage, before, at: Timestamp(at), trouble })
+    (select(TrafficStage::ALL), option::of(traffic_before()), any::<u64>(), ".{0,40}").prop_map(
+        |(stage, before, at, trouble)| TrafficState { stage, before, at: Timestamp(at), error: trouble },
+    )
 }
 
 fn traffic_event() -> impl Strategy<Value = TrafficEvent> {
@@ -112,12 +114,12 @@ fn longest_traffic() -> Vec<TrafficStep> {
 fn longest_state() -> TrafficState {
     TrafficState {
         stage: TrafficStage::LeftAlone,
-        before: Some(TrafficBefore {
+        before: Some(TrafficBaseline {
             setting: EndpointSetting { weight: Some(u16::MAX), is_enabled: Some(true) },
             ttl_seconds: u32::MAX,
         }),
         at: Timestamp(u64::MAX),
-        trouble: with_length(TROUBLE_BYTES_MAX, str::to_owned),
+        error: with_length(TRAFFIC_ERROR_BYTES_MAX, str::to_owned),
     }
 }
 
@@ -170,36 +172,37 @@ fn event() -> impl Strategy<Value = MemberEvent> {
     (0u8..6).prop_map(|byte| MemberEvent::from_byte(byte).unwrap())
 }
 
-fn verb() -> impl Strategy<Value = Verb> {
+fn verb() -> impl Strategy<Value = MigrationAction> {
     let stage = (any::<u32>(), hub(), hub(), vec((device(), wave()), 0..30)).prop_map(
         |(chunk, source, target, members)| {
-            Verb::Stage(StageChunk { chunk: ChunkNo(chunk), source, target, members })
+            MigrationAction::Stage(StageChunk { chunk: ChunkNo(chunk), source, target, members })
         },
     );
     let members = vec((device(), any::<u64>().prop_map(Epoch)), 0..30);
-    let update = (event(), select(EvidenceSource::ALL), members)
-        .prop_map(|(event, evidence, members)| Verb::Note(MemberNotes { event, evidence, members }));
+    let update = (event(), select(EvidenceSource::ALL), members).prop_map(|(event, evidence, members)| {
+        MigrationAction::UpdateMembers(MemberUpdate { event, evidence, members })
+    });
     prop_oneof![
         4 => stage,
         4 => update,
-        2 => (any::<u8>(), traffic_event()).prop_map(|(step, event)| Verb::Traffic(TrafficNote { step, event })),
+        2 => (any::<u8>(), traffic_event()).prop_map(|(step, event)| MigrationAction::Traffic(TrafficUpdate { step, event })),
         8 => select(vec![
-            Verb::Open,
-            Verb::Seal,
-            Verb::Start { accepts_no_lever: false },
-            Verb::Start { accepts_no_lever: true },
-            Verb::Pause,
-            Verb::Resume,
-            Verb::Cancel,
-            Verb::Settle,
-            Verb::Finish,
-            Verb::Forget,
-            Verb::Remark
+            MigrationAction::BeginStaging,
+            MigrationAction::Seal,
+            MigrationAction::Start { accepts_no_lever: false },
+            MigrationAction::Start { accepts_no_lever: true },
+            MigrationAction::Pause,
+            MigrationAction::Resume,
+            MigrationAction::Cancel,
+            MigrationAction::Settle,
+            MigrationAction::Finish,
+            MigrationAction::Forget,
+            MigrationAction::Remark
         ]),
-        1 => wave().prop_map(Verb::Release),
-        1 => any::<bool>().prop_map(|at_once| Verb::RollBack { at_once }),
-        1 => any::<u64>().prop_map(|stragglers_max| Verb::Complete { stragglers_max }),
-        1 => any::<(u32, bool)>().prop_map(|(chunk, leaves_stragglers)| Verb::Fold {
+        1 => wave().prop_map(MigrationAction::Release),
+        1 => any::<bool>().prop_map(|at_once| MigrationAction::RollBack { at_once }),
+        1 => any::<u64>().prop_map(|stragglers_max| MigrationAction::Complete { stragglers_max }),
+        1 => any::<(u32, bool)>().prop_map(|(chunk, leaves_stragglers)| MigrationAction::Finalize {
             chunk: ChunkNo(chunk),
             leaves_stragglers
         }),
@@ -210,7 +213,7 @@ pub(super) fn step() -> impl Strategy<Value = MigrationStep> {
     (any::<u32>(), any::<Option<u64>>(), verb()).prop_map(|(migration, expected, verb)| MigrationStep {
         migration: MigrationNo(migration),
         expected: expected.map(Revision),
-        verb,
+        action: verb,
     })
 }
 
@@ -234,18 +237,18 @@ fn head() -> impl Strategy<Value = MigrationHead> {
                 revision: Revision(revision),
                 released,
                 chunks,
-                folded,
+                finalized_chunks: folded,
                 population,
                 without_lever: population / 2,
-                outcomes: Outcomes::from_counts(outcomes),
-                excused: revision / 3,
+                outcomes: OutcomeCounts::from_counts(outcomes),
+                failed_at_resume: revision / 3,
                 digest: revision,
-                told: vec![(Timestamp(revision), population); usize::from(released % 3)],
-                turned,
+                recently_instructed: vec![(Timestamp(revision), population); usize::from(released % 3)],
+                switched_routes: turned,
                 traffic,
                 returns_at_once: at_once,
                 leaves_stragglers: !at_once,
-                next_change,
+                next_history_key: next_change,
             }
         },
     )
@@ -266,7 +269,7 @@ pub(super) fn decode_all(bytes: &[u8]) {
     let _ = decode_migration_spec(bytes);
     let _ = decode_migration_head(bytes);
     let _ = decode_wave_state(bytes);
-    let _ = decode_triple(bytes);
+    let _ = decode_pair_counts(bytes);
     let _ = decode_phase_change(bytes);
     let _ = decode_member_outcome(bytes);
     let _ = chunk_pieces(bytes);
@@ -286,10 +289,10 @@ proptest! {
         let (flipped_revision, flipped_at) = (Revision(revision), Timestamp(at));
         let state = WaveState { flips, flipped_revision, flipped_at };
         prop_assert_eq!(decode_wave_state(&encode_wave_state(&state)).unwrap(), state);
-        let pointing = Tally::from_counts(counts);
+        let active = MemberTally::from_counts(counts);
         let pair =
-            Triple { pointing, folded_at_source: finalized.0, folded_at_target: finalized.1, failed: finalized.2 };
-        prop_assert_eq!(decode_triple(&encode_triple(&pair)).unwrap(), pair);
+            PairCounts { active, finalized_at_source: finalized.0, finalized_at_target: finalized.1, failed: finalized.2 };
+        prop_assert_eq!(decode_pair_counts(&encode_pair_counts(&pair)).unwrap(), pair);
         let change = PhaseChange {
             phase, revision: flipped_revision, at: flipped_at, actor: text.clone(), reason: text,
         };
@@ -399,18 +402,18 @@ fn largest_valid_records_fit_in_a_row() {
             revision: Revision(u64::MAX),
             released: u16::MAX,
             chunks: u32::MAX,
-            folded: u32::MAX,
+            finalized_chunks: u32::MAX,
             population: u64::MAX,
             without_lever: u64::MAX,
-            excused: u64::MAX,
+            failed_at_resume: u64::MAX,
             digest: u64::MAX,
-            told: vec![(Timestamp(u64::MAX), u64::MAX); TOLD_MAX],
-            outcomes: Outcomes::from_counts([u64::MAX; 9]),
-            turned: routes.into_iter().map(|key| (key, StampNo(u32::MAX))).collect(),
+            recently_instructed: vec![(Timestamp(u64::MAX), u64::MAX); INSTRUCTED_BUCKETS_MAX],
+            outcomes: OutcomeCounts::from_counts([u64::MAX; 9]),
+            switched_routes: routes.into_iter().map(|key| (key, StampNo(u32::MAX))).collect(),
             traffic: vec![longest_state(); TRAFFIC_STEPS_MAX],
             returns_at_once: true,
             leaves_stragglers: true,
-            next_change: u32::MAX,
+            next_history_key: u32::MAX,
         };
         let bytes = encode_migration_head(&head);
         assert!(bytes.len() <= ROW_VALUE_BYTES_MAX, "a head of {} bytes", bytes.len());
@@ -456,13 +459,17 @@ fn empty_chunk_has_one_piece() {
     assert!(decode_chunk(Vec::<Vec<u8>>::new()).is_err());
 }
 
-fn proposal(verb: Verb) -> Proposal {
+fn proposal(verb: MigrationAction) -> Proposal {
     Proposal {
         request_id: None,
         payload_hash: 0,
         actor: String::new(),
         reason: String::new(),
-        command: Command::Migration(MigrationStep { migration: MigrationNo(1), expected: None, verb }),
+        command: Command::Migration(MigrationStep {
+            migration: MigrationNo(1),
+            expected: None,
+            action: verb,
+        }),
     }
 }
 
@@ -470,7 +477,7 @@ fn proposal(verb: Verb) -> Proposal {
 fn member_encoding_overhead_is_small() {
     let ids = || (0..1_000).map(|n| DeviceId::parse(&format!("device-{n:09}")).unwrap());
     let hub = |name: &str| HubName::parse(name).unwrap();
-    let stage = Verb::Stage(StageChunk {
+    let stage = MigrationAction::Stage(StageChunk {
         chunk: ChunkNo(3),
         source: hub("hub-1.azure-devices.net"),
         target: hub("hub-2.azure-devices.net"),
@@ -478,7 +485,7 @@ fn member_encoding_overhead_is_small() {
     });
     let bytes = encode_proposal(&proposal(stage)).unwrap();
     assert!(bytes.len() < 1_000 * 17 + 80, "{} bytes", bytes.len());
-    let update = Verb::Note(MemberNotes {
+    let update = MigrationAction::UpdateMembers(MemberUpdate {
         event: MemberEvent::Arrived,
         evidence: EvidenceSource::Dps,
         members: ids().map(|device| (device, Epoch(1 << 20))).collect(),
@@ -493,12 +500,12 @@ fn oversized_member_list_fails_to_encode_and_decode() {
     let hub = |name: &str| HubName::parse(name).unwrap();
     let stage = |members| {
         let (source, target) = (hub("a.example"), hub("b.example"));
-        proposal(Verb::Stage(StageChunk { chunk: ChunkNo(0), source, target, members }))
+        proposal(MigrationAction::Stage(StageChunk { chunk: ChunkNo(0), source, target, members }))
     };
     let update = |members: &[(DeviceId, WaveNo)]| {
         let members = members.iter().map(|(device, _)| (device.clone(), Epoch(1))).collect();
-        let (event, evidence) = (MemberEvent::Told, EvidenceSource::Dps);
-        proposal(Verb::Note(MemberNotes { event, evidence, members }))
+        let (event, evidence) = (MemberEvent::Instructed, EvidenceSource::Dps);
+        proposal(MigrationAction::UpdateMembers(MemberUpdate { event, evidence, members }))
     };
     for proposal in [stage(members.clone()), update(&members)] {
         let mut bytes = encode_proposal(&proposal).unwrap().to_vec();
@@ -536,9 +543,9 @@ fn counts_missing_from_older_format_are_zero() {
     let disk =
         crate::internal::DiskTriple { pointing: vec![7, 8], folded_at_target: 9, ..Default::default() };
     bytes.extend_from_slice(&disk.encode_to_vec());
-    let pair = decode_triple(&bytes).unwrap();
-    assert_eq!(pair.pointing.counts(), [7, 8, 0, 0, 0, 0, 0, 0]);
+    let pair = decode_pair_counts(&bytes).unwrap();
+    assert_eq!(pair.active.counts(), [7, 8, 0, 0, 0, 0, 0, 0]);
     let more = crate::internal::DiskTriple { pointing: vec![1; 9], ..disk };
     let bytes = [&[1], more.encode_to_vec().as_slice()].concat();
-    assert!(decode_triple(&bytes).unwrap_err().is_unknown());
+    assert!(decode_pair_counts(&bytes).unwrap_err().is_unknown());
 }

@@ -52,10 +52,10 @@ fn member() -> impl Strategy<Value = Member> {
             source,
             target,
             flips_seen,
-            is_told,
-            is_agreed,
+            is_instructed: is_told,
+            is_settled: is_agreed,
             came_online,
-            home,
+            source_origin: home,
         },
     )
 }
@@ -123,10 +123,10 @@ fn out_of_range_numbers_are_rejected() {
         source: HubNo(1),
         target: HubNo(0x100_0000),
         flips_seen: 0,
-        is_told: false,
-        is_agreed: false,
+        is_instructed: false,
+        is_settled: false,
         came_online: false,
-        home: Origin::Placed,
+        source_origin: Origin::Placed,
     };
     let with_member = |member| Mapping { hub: None, member: Some(member), ..mapping.clone() };
     assert!(encode_error(&with_member(member)).contains("16777216"));

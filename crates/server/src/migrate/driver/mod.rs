@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::migration::{Migration, Next, next, next_unless_aborted};
-use berth_core::{MigrationNo, Rejection, Revision, Timestamp, Verb};
+use berth_core::migration::{Migration, NextStep, next_step, next_step_ignoring_abort};
+use berth_core::{MigrationAction, MigrationNo, Rejection, Revision, Timestamp};
 use berth_store::machine::{Machine, Snapshot};
 
 use self::reason::step_reason;
@@ -108,47 +108,55 @@ impl Driver {
         self.next_chunks.retain(|no, _| is_active(no));
         self.backoffs.retain(|no, _| is_active(no));
         let todo = snapshot.migrations().open().filter_map(|migration| {
-            let (head, next) = (&migration.head, next_step(&snapshot, migration, now));
+            let (head, next) = (&migration.head, due_step(&snapshot, migration, now));
             let is_ending = matches!(
                 next,
-                Next::Do(Verb::Settle | Verb::Complete { .. } | Verb::Fold { .. } | Verb::Finish)
+                NextStep::Propose(
+                    MigrationAction::Settle
+                        | MigrationAction::Complete { .. }
+                        | MigrationAction::Finalize { .. }
+                        | MigrationAction::Finish
+                )
             );
             if is_ending && self.is_in_traffic_margin(migration, now) {
                 return None;
             }
-            let reason = match (&next, snapshot.migrations().dead_end(snapshot.topology(), migration)) {
-                (Next::Do(Verb::Pause), Some(hub)) => format!(
+            let reason = match (
+                &next,
+                snapshot.migrations().vacated_destination(snapshot.topology(), migration),
+            ) {
+                (NextStep::Propose(MigrationAction::Pause), Some(hub)) => format!(
                     "target hub `{}` is being drained or is offline: roll this back, or open that hub and \
                      resume",
                     hub.name
                 ),
-                (Next::Do(verb), _) => step_reason(migration, verb),
+                (NextStep::Propose(action), _) => step_reason(migration, action),
                 _ => String::new(),
             };
-            (next != Next::Wait).then_some((head.no, head.revision, next, reason))
+            (next != NextStep::Wait).then_some((head.no, head.revision, next, reason))
         });
-        let todo: Vec<(MigrationNo, Revision, Next, String)> = todo.collect();
+        let todo: Vec<(MigrationNo, Revision, NextStep, String)> = todo.collect();
         drop(snapshot);
         let mut round = StepOutcome::Idle;
         for (no, revision, next, reason) in todo {
             let outcome = match next {
-                Next::Wait => StepOutcome::Idle,
-                Next::Do(verb @ Verb::Fold { .. }) => {
+                NextStep::Wait => StepOutcome::Idle,
+                NextStep::Propose(action @ MigrationAction::Finalize { .. }) => {
                     let throttle = StepThrottle::start(self.directory.work());
-                    let outcome = self.advance(no, revision, verb, &reason).await;
+                    let outcome = self.advance(no, revision, action, &reason).await;
                     throttle.pause(self.directory.work()).await;
                     outcome
                 }
-                Next::Do(verb) => self.advance(no, revision, verb, &reason).await,
-                Next::Abort(verb, breach) => {
+                NextStep::Propose(action) => self.advance(no, revision, action, &reason).await,
+                NextStep::Abort(action, breach) => {
                     tracing::warn!(migration = no.0, %breach, "abort rule stopped a migration");
-                    self.step(no, Some(revision), verb, &breach.to_string()).await
+                    self.step(no, Some(revision), action, &breach.to_string()).await
                 }
-                Next::Choose => self.select_members(no).await,
-                Next::Settle => self.settle(no).await,
-                Next::ReturnAtOnce => self.reset_mappings(no).await,
+                NextStep::SelectMembers => self.select_members(no).await,
+                NextStep::Settle => self.settle(no).await,
+                NextStep::ReturnAtOnce => self.reset_mappings(no).await,
                 // The scope workers and the traffic switcher perform these.
-                Next::Return | Next::Traffic(_) => StepOutcome::Idle,
+                NextStep::Return | NextStep::Traffic(_) => StepOutcome::Idle,
             };
             round = round.max(outcome);
         }
@@ -157,16 +165,24 @@ impl Driver {
 
     /// True while DNS may still return the endpoints that the migration has changed.
     fn is_in_traffic_margin(&self, migration: &Migration, now: Timestamp) -> bool {
-        let mut expiries = migration.traffic().filter_map(|(.., state)| state.waits_until());
+        let mut expiries = migration.traffic().filter_map(|(.., state)| state.dns_expiry());
         expiries.any(|expiry| Duration::from_millis(now.0.saturating_sub(expiry.0)) < self.traffic_margin)
     }
 
     /// Proposes the next step. If a start, release or completion is rejected, pauses the migration so that
     /// operators see the reason.
-    async fn advance(&self, no: MigrationNo, revision: Revision, verb: Verb, reason: &str) -> StepOutcome {
-        let pauses_on_rejection =
-            matches!(verb, Verb::Start { .. } | Verb::Release(_) | Verb::Complete { .. });
-        match self.try_step(no, Some(revision), verb, reason).await {
+    async fn advance(
+        &self,
+        no: MigrationNo,
+        revision: Revision,
+        action: MigrationAction,
+        reason: &str,
+    ) -> StepOutcome {
+        let pauses_on_rejection = matches!(
+            action,
+            MigrationAction::Start { .. } | MigrationAction::Release(_) | MigrationAction::Complete { .. }
+        );
+        match self.try_step(no, Some(revision), action, reason).await {
             Err(rejection) if pauses_on_rejection => self.pause(no, &rejection.to_string()).await,
             Err(_) => StepOutcome::Failed,
             Ok(outcome) => outcome,
@@ -177,10 +193,10 @@ impl Driver {
         &self,
         no: MigrationNo,
         expected: Option<Revision>,
-        verb: Verb,
+        action: MigrationAction,
         reason: &str,
     ) -> StepOutcome {
-        self.try_step(no, expected, verb, reason).await.unwrap_or(StepOutcome::Failed)
+        self.try_step(no, expected, action, reason).await.unwrap_or(StepOutcome::Failed)
     }
 
     /// Proposes a step. A rejection caused by a concurrent change counts as progress.
@@ -188,10 +204,10 @@ impl Driver {
         &self,
         no: MigrationNo,
         expected: Option<Revision>,
-        verb: Verb,
+        action: MigrationAction,
         reason: &str,
     ) -> Result<StepOutcome, Rejection> {
-        let result = propose(&self.directory, (ACTOR, reason), no, expected, verb).await;
+        let result = propose(&self.directory, (ACTOR, reason), no, expected, action).await;
         Ok(match result {
             Ok(Ok(_)) => StepOutcome::Progress,
             Ok(Err(Rejection::EtagMismatch { .. } | Rejection::OutOfTurn { .. })) => StepOutcome::Progress,
@@ -209,21 +225,23 @@ impl Driver {
     /// Pauses a migration and records the reason.
     async fn pause(&self, no: MigrationNo, reason: &str) -> StepOutcome {
         tracing::warn!(migration = no.0, why = reason, "migration paused");
-        self.step(no, None, Verb::Pause, reason).await
+        self.step(no, None, MigrationAction::Pause, reason).await
     }
 }
 
 /// Returns the next step. Pauses instead of moving or returning devices to a hub that is being drained.
-fn next_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> Next {
+fn due_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> NextStep {
     let (topology, migrations) = (snapshot.topology(), snapshot.migrations());
-    if migrations.dead_end(topology, migration).is_some() {
-        return Next::Do(Verb::Pause);
+    if migrations.vacated_destination(topology, migration).is_some() {
+        return NextStep::Propose(MigrationAction::Pause);
     }
-    match next(migration, now) {
-        Next::Abort(Verb::RollBack { .. }, breach) if migrations.returns_to_left(topology, migration) => {
-            match migration.begins_more() {
-                true => Next::Abort(Verb::Pause, breach),
-                false => next_unless_aborted(migration, now),
+    match next_step(migration, now) {
+        NextStep::Abort(MigrationAction::RollBack { .. }, breach)
+            if migrations.has_vacated_source(topology, migration) =>
+        {
+            match migration.has_pausable_work() {
+                true => NextStep::Abort(MigrationAction::Pause, breach),
+                false => next_step_ignoring_abort(migration, now),
             }
         }
         next => next,

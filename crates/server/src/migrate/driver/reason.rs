@@ -1,27 +1,32 @@
 //! The reasons that a migration's history shows for the driver's steps.
 
-use berth_core::Verb;
-use berth_core::migration::{Migration, Mode, THINKING_SECONDS};
+use berth_core::MigrationAction;
+use berth_core::migration::{Migration, Mode, ROLLBACK_WINDOW_SECONDS};
 
 use crate::migrate::members::ACTOR;
 
-pub(super) fn step_reason(migration: &Migration, verb: &Verb) -> String {
+pub(super) fn step_reason(migration: &Migration, verb: &MigrationAction) -> String {
     let tally = migration.tally();
     let is_cut_over = migration.spec.mode == Mode::CutOver;
     match verb {
-        Verb::Open => "automatic: staging all devices that match the selector".to_owned(),
-        Verb::Start { .. } => format!("automatic: {} members are staged", tally.all()),
-        Verb::Release(_) if is_cut_over => {
-            format!("automatic: {} members of earlier waves have settled", tally.agreed())
+        MigrationAction::BeginStaging => "automatic: staging all devices that match the selector".to_owned(),
+        MigrationAction::Start { .. } => format!("automatic: {} members are staged", tally.total()),
+        MigrationAction::Release(_) if is_cut_over => {
+            format!("automatic: {} members of earlier waves have settled", tally.settled())
         }
-        Verb::Release(_) => format!("automatic: {} members have arrived", tally.at(true)),
-        Verb::Settle if is_cut_over => format!("all {} members are at their targets", tally.at(true)),
-        Verb::Settle => format!("{} of {} members have arrived", tally.at(true), tally.all()),
-        Verb::Complete { .. } if is_cut_over => {
-            let minutes = THINKING_SECONDS / 60;
-            format!("automatic: all {} members have settled, {minutes} min after the last flip", tally.all())
+        MigrationAction::Release(_) => format!("automatic: {} members have arrived", tally.at(true)),
+        MigrationAction::Settle if is_cut_over => {
+            format!("all {} members are at their targets", tally.at(true))
         }
-        Verb::Complete { .. } => format!("automatic: all {} members have arrived", tally.all()),
+        MigrationAction::Settle => format!("{} of {} members have arrived", tally.at(true), tally.total()),
+        MigrationAction::Complete { .. } if is_cut_over => {
+            let minutes = ROLLBACK_WINDOW_SECONDS / 60;
+            format!(
+                "automatic: all {} members have settled, {minutes} min after the last flip",
+                tally.total()
+            )
+        }
+        MigrationAction::Complete { .. } => format!("automatic: all {} members have arrived", tally.total()),
         _ => inherited_reason(migration),
     }
 }

@@ -1,6 +1,6 @@
 //! Resets mappings in the immediate rollback of a handover. This step neither calls Azure nor waits for it.
 
-use berth_core::{EvidenceSource, MemberEvent, MemberNotes, MigrationNo, Verb};
+use berth_core::{EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, MigrationNo};
 use berth_store::machine::RowDamage;
 
 use super::throttle::StepThrottle;
@@ -32,9 +32,10 @@ impl Driver {
             }
             Ok(members) => {
                 let evidence = EvidenceSource::Operator;
-                let notes = MemberNotes { event: MemberEvent::Returned, evidence, members };
+                let notes = MemberUpdate { event: MemberEvent::Returned, evidence, members };
                 let throttle = StepThrottle::start(self.directory.work());
-                let outcome = self.step(no, None, Verb::Note(notes), "immediate rollback").await;
+                let outcome =
+                    self.step(no, None, MigrationAction::UpdateMembers(notes), "immediate rollback").await;
                 throttle.pause(self.directory.work()).await;
                 outcome
             }

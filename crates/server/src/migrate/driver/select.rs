@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use berth_core::migration::{MigrationSpec, Phase, Population, Selector, Source};
-use berth_core::{DeviceId, MigrationNo, Rejection, Verb};
+use berth_core::migration::{MemberSource, MigrationSpec, Phase, Population, Selector};
+use berth_core::{DeviceId, MigrationAction, MigrationNo, Rejection};
 use berth_store::machine::{RowDamage, Snapshot};
 
 use super::{Driver, StepOutcome};
 use crate::migrate::members::ACTOR;
-use crate::migrate::stage::{Arrival, Stager, Stuck};
+use crate::migrate::stage::{Stager, StagingError, StagingOrder};
 
 /// Devices to scan before yielding to other tasks.
 const STEP_DEVICES: usize = 20_000;
@@ -43,17 +43,16 @@ impl Driver {
             return StepOutcome::Idle;
         };
         let Population::Selected(selector) = &spec.population else { return StepOutcome::Idle };
-        let scan = match self.scans.remove(&no) {
-            Some(scan) => Some(scan),
-            None => {
-                let author = (ACTOR, "matched the selector");
-                Stager::new(&self.directory, no, author, Arrival::ByPage).map(|stager| SelectorScan {
-                    page: 0,
-                    stager,
-                    exceptions: SelectionExceptions::default(),
-                })
-            }
-        };
+        let scan =
+            match self.scans.remove(&no) {
+                Some(scan) => Some(scan),
+                None => {
+                    let author = (ACTOR, "matched the selector");
+                    Stager::new(&self.directory, no, author, StagingOrder::ByPage).map(|stager| {
+                        SelectorScan { page: 0, stager, exceptions: SelectionExceptions::default() }
+                    })
+                }
+            };
         let Some(mut scan) = scan else { return StepOutcome::Idle };
         let ScannedPages { pages, devices, exceptions } =
             match scan_pages(&snapshot, no, &spec, selector, scan.page) {
@@ -78,7 +77,7 @@ impl Driver {
         if is_last && result.is_ok() {
             result = scan.stager.finish().await;
         }
-        let left_out = std::mem::take(&mut scan.stager.staged().refused).len();
+        let left_out = std::mem::take(&mut scan.stager.progress().refused).len();
         scan.exceptions.refused += left_out as u64;
         if left_out > 0 {
             tracing::info!(migration = no.0, left_out, "skipped devices that changed during staging");
@@ -90,16 +89,16 @@ impl Driver {
                 tokio::task::yield_now().await;
                 StepOutcome::Progress
             }
-            Err(Stuck::NoRoom { source }) => {
+            Err(StagingError::NoCapacity { source }) => {
                 let reason = format!(
                     "the target has no room for more devices of hub `{source}`; raise its capacity and resume, or cancel"
                 );
                 self.pause(no, &reason).await
             }
             // An operator paused or cancelled the migration.
-            Err(Stuck::Refused(Rejection::WrongPhase { .. })) => StepOutcome::Idle,
-            Err(Stuck::Refused(rejection)) => self.pause(no, &rejection.to_string()).await,
-            Err(Stuck::Failed(error)) => {
+            Err(StagingError::Refused(Rejection::WrongPhase { .. })) => StepOutcome::Idle,
+            Err(StagingError::Refused(rejection)) => self.pause(no, &rejection.to_string()).await,
+            Err(StagingError::Failed(error)) => {
                 tracing::debug!(migration = no.0, %error, "staging failed; restarting the scan");
                 StepOutcome::Failed
             }
@@ -128,16 +127,24 @@ impl Driver {
         match population {
             0 => {
                 let reason = format!("no device matches the selector, so nothing is moved{details}");
-                self.step(no, None, Verb::Cancel, &reason).await
+                self.step(no, None, MigrationAction::Cancel, &reason).await
             }
-            _ => self.step(no, None, Verb::Seal, &format!("all selected devices are staged{details}")).await,
+            _ => {
+                self.step(
+                    no,
+                    None,
+                    MigrationAction::Seal,
+                    &format!("all selected devices are staged{details}"),
+                )
+                .await
+            }
         }
     }
 }
 
 struct ScannedPages {
     pages: u32,
-    devices: Vec<(DeviceId, Source)>,
+    devices: Vec<(DeviceId, MemberSource)>,
     exceptions: SelectionExceptions,
 }
 
@@ -154,7 +161,7 @@ fn scan_pages(
     while from + pages < snapshot.device_pages() && scanned < STEP_DEVICES {
         snapshot.devices_in_page(from + pages, |device, mapping| {
             scanned += 1;
-            let Some(source) = Source::of(&mapping) else { return };
+            let Some(source) = MemberSource::from_mapping(&mapping) else { return };
             let is_member = mapping.member.is_some_and(|member| member.migration == no);
             if is_member || spec.is_at_target(snapshot.topology(), source.hub) {
                 return;
@@ -163,9 +170,9 @@ fn scan_pages(
             else {
                 return;
             };
-            if selector.fits(snapshot.topology(), &device, &mapping, labels) {
+            if selector.matches(snapshot.topology(), &device, &mapping, labels) {
                 let member = mapping.member;
-                if member.is_some_and(|member| !snapshot.migrations().gives_up(&member, no)) {
+                if member.is_some_and(|member| !snapshot.migrations().can_take_over(&member, no)) {
                     exceptions.skipped += 1;
                 } else {
                     exceptions.taken += u64::from(member.is_some());

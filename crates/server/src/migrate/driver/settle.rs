@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberNotes, MigrationNo, Verb};
+use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, MigrationNo};
 use berth_store::machine::{RowDamage, Snapshot};
 
 use super::throttle::StepThrottle;
@@ -53,9 +53,11 @@ impl Driver {
             };
             if !members.is_empty() {
                 let notes =
-                    MemberNotes { event: MemberEvent::Agreed, evidence: EvidenceSource::Operator, members };
+                    MemberUpdate { event: MemberEvent::Settled, evidence: EvidenceSource::Operator, members };
                 let throttle = StepThrottle::start(self.directory.work());
-                outcome = self.step(no, None, Verb::Note(notes), "the members have no DPS instance").await;
+                outcome = self
+                    .step(no, None, MigrationAction::UpdateMembers(notes), "the members have no DPS instance")
+                    .await;
                 throttle.pause(self.directory.work()).await;
                 if outcome == StepOutcome::Failed {
                     break;
@@ -87,7 +89,7 @@ fn members_without_dps(
     let mut members = Vec::new();
     for row in member_rows(snapshot, no, chunk, 0) {
         let MemberRow { device, mapping, member, .. } = row?;
-        let is_unsettled = mapping.hub == Some(member.target) && !member.is_agreed;
+        let is_unsettled = mapping.hub == Some(member.target) && !member.is_settled;
         if is_unsettled && !has_dps(snapshot, &device, &mapping) {
             members.push((device, mapping.epoch));
         }

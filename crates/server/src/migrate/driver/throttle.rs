@@ -22,12 +22,12 @@ pub(super) struct StepThrottle {
 
 impl StepThrottle {
     pub(super) fn start(work: &WorkMetrics) -> Self {
-        Self { started: Instant::now(), initial_reads: work.read_so_far() }
+        Self { started: Instant::now(), initial_reads: work.total_reads() }
     }
 
     /// Pauses after the step if the node is busy with lookups.
     pub(super) async fn pause(self, work: &WorkMetrics) {
-        let reads = work.read_so_far().wrapping_sub(self.initial_reads);
+        let reads = work.total_reads().wrapping_sub(self.initial_reads);
         let pause = pause_after(self.started.elapsed(), reads);
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;

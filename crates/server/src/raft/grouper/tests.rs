@@ -22,7 +22,7 @@ struct MockReplicator {
 }
 
 impl Replicate for MockReplicator {
-    fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, Applied), WriteError>> {
+    fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, EntryResults), WriteError>> {
         let Ok(Frame::Commands { stamp_ms, commands }) = payload.frame() else { panic!("not commands") };
         let results = commands.iter().map(|command| result_for(command)).collect();
         let index = {
@@ -33,7 +33,7 @@ impl Replicate for MockReplicator {
         let permits = Arc::clone(&self.permits);
         Box::pin(async move {
             permits.acquire().await.unwrap().forget();
-            Ok((log_id(1, index), Applied { results }))
+            Ok((log_id(1, index), EntryResults { results }))
         })
     }
 }

@@ -49,7 +49,7 @@ pub(super) fn render(identity: &Identity) -> String {
     if let Some(cluster) = identity.cluster {
         let _ = writeln!(text, "cluster {cluster}");
     }
-    if identity.settled {
+    if identity.has_participated {
         text.push_str("settled yes\n");
     }
     if let Some(created) = identity.created {
@@ -100,7 +100,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, String> {
         name: name.ok_or("missing name")?,
         node_id,
         cluster,
-        settled,
+        has_participated: settled,
         created,
         peers,
     })

@@ -40,7 +40,7 @@ pub enum MembershipError {
     #[error(
         "node {name:?} supports feature levels up to {}, but the cluster is at {}: install the version \
          that the other nodes run",
-        levels.known, levels.in_force
+        levels.supported, levels.active
     )]
     TooOld { name: String, levels: FeatureLevels },
     #[error("the cluster has the maximum of {NODES_MAX} nodes; remove one first")]
@@ -169,7 +169,7 @@ mod tests {
             (
                 MembershipError::TooOld {
                     name: "n2".into(),
-                    levels: FeatureLevels { in_force: 2, known: 1 },
+                    levels: FeatureLevels { active: 2, supported: 1 },
                 },
                 Code::FailedPrecondition,
             ),

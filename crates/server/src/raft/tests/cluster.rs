@@ -18,15 +18,15 @@ use openraft::{Membership, RaftSnapshotBuilder};
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use super::links::Cuts;
+use super::links::LinkFaults;
 use super::machine::{MemoryDisk, MemoryMachine};
 use crate::metrics::Metrics;
 use crate::raft::bootstrap::{FetchError, fetch_checkpoint};
-use crate::raft::identity::{Identity, Keeper};
+use crate::raft::identity::{Identity, IdentityStore};
 use crate::raft::machine::{MachineView, SystemClock};
-use crate::raft::network::{Links, PeerClient, PeerNetwork};
+use crate::raft::network::{PeerClient, PeerLinks, PeerNetwork};
 use crate::raft::node::{ClusterSeed, RaftNode, RaftNodeOptions, RaftStartError};
-use crate::raft::{Start, Timing};
+use crate::raft::{StartMode, Timing};
 
 /// Generous enough for a busy machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,17 +70,17 @@ impl NodeHome {
 
     /// Simulates a crash just before the node recorded its participation.
     pub fn clear_participation(&self) {
-        let identity_store = Keeper::open(self.dir.path(), &self.name, self.incarnation).unwrap();
-        identity_store.change(|identity| identity.settled = false).unwrap();
+        let identity_store = IdentityStore::open(self.dir.path(), &self.name, self.incarnation).unwrap();
+        identity_store.update(|identity| identity.has_participated = false).unwrap();
     }
 
     /// Writes the state that a single founder has just before its first vote.
     pub async fn write_founding_entry(&self, id: u64) {
-        let identity_store = Keeper::open(self.dir.path(), &self.name, self.incarnation).unwrap();
+        let identity_store = IdentityStore::open(self.dir.path(), &self.name, self.incarnation).unwrap();
         let founding = |identity: &mut Identity| {
             (identity.node_id, identity.cluster) = (Some(id), Some(Uuid::from_u128(1)));
         };
-        identity_store.change(founding).unwrap();
+        identity_store.update(founding).unwrap();
         let node =
             BerthNode { name: self.name.clone(), peer_addr: self.addr.clone(), ..BerthNode::default() };
         let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, node)])).unwrap();
@@ -99,21 +99,23 @@ impl NodeHome {
     /// Fetches and installs a peer's checkpoint, as a node without pages does before Raft starts.
     pub async fn fetch_pages(
         &self,
-        faults: &Cuts,
+        faults: &LinkFaults,
         purged: Option<LogId>,
     ) -> Result<SnapshotMeta, FetchError> {
-        let identity_store = Arc::new(Keeper::open(self.dir.path(), &self.name, self.incarnation).unwrap());
+        let identity_store =
+            Arc::new(IdentityStore::open(self.dir.path(), &self.name, self.incarnation).unwrap());
         let log = LogStore::open(&self.log_dir(), PurgeGate::closed()).unwrap();
         let mut machine = MemoryMachine::open(self.disk.clone(), log);
         let view: Arc<dyn MachineView> = Arc::new(machine.clone());
-        let links = Links::new(faults.dial(&self.name), identity_store, Arc::clone(&view), None);
+        let links = PeerLinks::new(faults.dial(&self.name), identity_store, Arc::clone(&view), None);
         let (meta, handle) = fetch_checkpoint(&links, view.as_ref(), purged).await?;
         machine.install_snapshot(&meta, handle).await.unwrap();
         Ok(meta)
     }
 
-    pub async fn start(&self, start: Start, faults: &Cuts) -> Result<RaftTestNode, RaftStartError> {
-        let identity_store = Arc::new(Keeper::open(self.dir.path(), &self.name, self.incarnation).unwrap());
+    pub async fn start(&self, start: StartMode, faults: &LinkFaults) -> Result<RaftTestNode, RaftStartError> {
+        let identity_store =
+            Arc::new(IdentityStore::open(self.dir.path(), &self.name, self.incarnation).unwrap());
         let log = LogStore::open(&self.log_dir(), PurgeGate::closed()).unwrap();
         let machine = MemoryMachine::open(self.disk.clone(), log.clone());
         let options = RaftNodeOptions {
@@ -142,11 +144,15 @@ impl NodeHome {
 const CANDIDATE: u64 = 3;
 
 /// Creates a client that calls `callee` as the third founder.
-async fn third_founder(callee: (u64, &NodeHome), faults: &Cuts) -> (PeerClient, MemoryMachine, NodeHome) {
+async fn third_founder(
+    callee: (u64, &NodeHome),
+    faults: &LinkFaults,
+) -> (PeerClient, MemoryMachine, NodeHome) {
     let home = NodeHome::new("n3");
-    let identity_store = Arc::new(Keeper::open(home.dir.path(), &home.name, home.incarnation).unwrap());
+    let identity_store =
+        Arc::new(IdentityStore::open(home.dir.path(), &home.name, home.incarnation).unwrap());
     identity_store
-        .change(|identity| {
+        .update(|identity| {
             identity.node_id = Some(CANDIDATE);
             identity.cluster = Some(Uuid::from_u128(1));
         })
@@ -154,13 +160,13 @@ async fn third_founder(callee: (u64, &NodeHome), faults: &Cuts) -> (PeerClient, 
     let log = LogStore::open(&home.log_dir(), PurgeGate::closed()).unwrap();
     let machine = MemoryMachine::open(MemoryDisk::default(), log);
     let links =
-        Arc::new(Links::new(faults.dial(&home.name), identity_store, Arc::new(machine.clone()), None));
+        Arc::new(PeerLinks::new(faults.dial(&home.name), identity_store, Arc::new(machine.clone()), None));
     let (id, callee) = callee;
     let node = BerthNode { peer_addr: callee.addr.clone(), ..BerthNode::default() };
     (PeerNetwork(links).new_client(id, &node).await, machine, home)
 }
 
-pub async fn send_empty_snapshot(receiver: (u64, &NodeHome), faults: &Cuts) -> Result<(), String> {
+pub async fn send_empty_snapshot(receiver: (u64, &NodeHome), faults: &LinkFaults) -> Result<(), String> {
     let (mut peer, mut machine, _home) = third_founder(receiver, faults).await;
     let snapshot = machine.build_snapshot().await.unwrap();
     let vote = Vote::new_committed(9, CANDIDATE);
@@ -168,7 +174,7 @@ pub async fn send_empty_snapshot(receiver: (u64, &NodeHome), faults: &Cuts) -> R
     sent.map(drop).map_err(|error| error.to_string())
 }
 
-pub async fn request_vote(voter: (u64, &NodeHome), last: LogId, faults: &Cuts) -> Result<bool, String> {
+pub async fn request_vote(voter: (u64, &NodeHome), last: LogId, faults: &LinkFaults) -> Result<bool, String> {
     let (mut peer, ..) = third_founder(voter, faults).await;
     let request = VoteRequest::new(Vote::new(last.committed_leader_id().term + 1, CANDIDATE), Some(last));
     let option = RPCOption::new(WAIT_TIMEOUT);
@@ -209,16 +215,16 @@ impl RaftTestNode {
 pub struct RaftCluster {
     pub homes: Vec<NodeHome>,
     pub nodes: Vec<Option<RaftTestNode>>,
-    pub faults: Cuts,
+    pub faults: LinkFaults,
 }
 
 impl RaftCluster {
     /// Bootstraps three nodes and waits until all are bound to their data directories.
     pub async fn bootstrap() -> Self {
         let homes: Vec<NodeHome> = ["n1", "n2", "n3"].into_iter().map(NodeHome::new).collect();
-        let faults = Cuts::default();
+        let faults = LinkFaults::default();
         let list: Vec<_> = homes.iter().map(|home| (home.name.clone(), home.addr.clone())).collect();
-        let starting = homes.iter().map(|home| home.start(Start::Bootstrap(list.clone()), &faults));
+        let starting = homes.iter().map(|home| home.start(StartMode::Bootstrap(list.clone()), &faults));
         let nodes: Vec<_> = futures_util::future::join_all(starting).await;
         let nodes = nodes.into_iter().map(|node| Some(node.unwrap())).collect();
         let cluster = Self { homes, nodes, faults };
@@ -244,7 +250,7 @@ impl RaftCluster {
 
     /// Restarts a stopped node from its stored state.
     pub async fn restart(&mut self, index: usize) {
-        let node = self.homes[index].start(Start::Single, &self.faults).await.unwrap();
+        let node = self.homes[index].start(StartMode::Single, &self.faults).await.unwrap();
         self.nodes[index] = Some(node);
     }
 
@@ -254,7 +260,7 @@ impl RaftCluster {
         let mut leader = 0;
         self.until("a leader exists", |cluster| {
             cluster.nodes.iter().enumerate().any(|(index, node)| {
-                let leads = node.as_ref().is_some_and(|node| node.raft.leads());
+                let leads = node.as_ref().is_some_and(|node| node.raft.is_leader());
                 if leads {
                     leader = index;
                 }
@@ -276,7 +282,7 @@ impl RaftCluster {
         let bytes = Bytes::copy_from_slice(command.as_bytes());
         let started = Instant::now();
         loop {
-            for node in self.live().filter(|node| node.raft.leads()) {
+            for node in self.live().filter(|node| node.raft.is_leader()) {
                 match node.raft.propose(bytes.clone()).await {
                     Ok(_) => return,
                     Err(crate::raft::WriteError::Unknown(cause)) => panic!("unknown: {cause}"),

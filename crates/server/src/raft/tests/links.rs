@@ -21,10 +21,9 @@ const BUFFER_BYTES: usize = 64 * 1_024;
 
 /// The cut links, as (caller name, target address), and the response delay.
 #[derive(Clone, Default)]
-// RENAME Cuts=LinkFaults
-pub struct Cuts(Arc<Mutex<HashSet<(String, String)>>>, Arc<Mutex<Duration>>);
+pub struct LinkFaults(Arc<Mutex<HashSet<(String, String)>>>, Arc<Mutex<Duration>>);
 
-impl Cuts {
+impl LinkFaults {
     pub fn cut(&self, from: &str, to: &str) {
         self.0.lock().insert((from.to_owned(), to.to_owned()));
     }
@@ -48,7 +47,7 @@ impl Cuts {
 }
 
 struct FaultyDial {
-    faults: Cuts,
+    faults: LinkFaults,
     from: String,
 }
 
@@ -71,7 +70,11 @@ impl Dial for FaultyDial {
 }
 
 /// Copies response bytes after the configured delay.
-async fn relay_delayed(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, faults: Cuts) {
+async fn relay_delayed(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    faults: LinkFaults,
+) {
     let (chunks, mut due) = mpsc::unbounded_channel();
     let reading = async move {
         let mut chunk = vec![0; BUFFER_BYTES];
@@ -98,7 +101,7 @@ async fn relay_delayed(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite
 /// A connection that fails on its next use after its link is cut.
 struct FaultyIo {
     stream: Box<dyn PeerIo>,
-    faults: Cuts,
+    faults: LinkFaults,
     from: String,
     addr: String,
 }

@@ -9,7 +9,7 @@ use berth_store::log::{LogStore, Watermark};
 use berth_store::machine::{FIRST_LEVEL, FeatureLevels};
 use berth_store::payload::Frame;
 use berth_store::raft::{
-    Applied, BerthConfig, EntryPayload, LogId, Snapshot, SnapshotHandle, SnapshotMeta, StoredMembership,
+    BerthConfig, EntryPayload, EntryResults, LogId, Snapshot, SnapshotHandle, SnapshotMeta, StoredMembership,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -111,13 +111,13 @@ impl RaftStateMachine<BerthConfig> for MemoryMachine {
                             let id = admit.node_id.unwrap_or(entry.log_id.index());
                             state.nodes.entry(id).or_insert(admit.incarnation);
                         }
-                        Frame::Rise(_) => {}
+                        Frame::RaiseLevel(_) => {}
                     },
                 }
             }
             self.applied.send_replace(Some(entry.log_id));
             if let Some(responder) = responder {
-                responder.send(Applied { results });
+                responder.send(EntryResults { results });
             }
         }
         Ok(())
@@ -199,7 +199,7 @@ impl MachineView for MemoryMachine {
     }
 
     fn feature_levels(&self) -> FeatureLevels {
-        FeatureLevels { in_force: FIRST_LEVEL, known: FIRST_LEVEL }
+        FeatureLevels { active: FIRST_LEVEL, supported: FIRST_LEVEL }
     }
 
     fn open_snapshot(&self, _: &SnapshotHandle) -> BoxFuture<'static, io::Result<SnapshotSource>> {

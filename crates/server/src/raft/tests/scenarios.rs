@@ -8,13 +8,13 @@ use bytes::Bytes;
 use super::cluster::{
     NodeHome, RaftCluster, WAIT_TIMEOUT, free_address, request_vote, send_empty_snapshot, truncate_log, until,
 };
-use super::links::Cuts;
+use super::links::LinkFaults;
 use super::machine::MemoryDisk;
 use crate::raft::bootstrap::{BootstrapError, FetchError};
 use crate::raft::identity::PeerRejection;
 use crate::raft::membership::MembershipError;
-use crate::raft::node::{Ended, RaftStartError};
-use crate::raft::{ReadError, Role, Start, WriteError};
+use crate::raft::node::{NodeStopReason, RaftStartError};
+use crate::raft::{ReadError, Role, StartMode, WriteError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_elects_writes_reads_and_transfers() {
@@ -40,7 +40,7 @@ async fn cluster_elects_writes_reads_and_transfers() {
 
     let successor = cluster.node(follower).raft.id();
     cluster.node(leader).raft.membership().transfer(successor).await.unwrap();
-    cluster.until("the successor leads", |cluster| cluster.node(follower).raft.leads()).await;
+    cluster.until("the successor leads", |cluster| cluster.node(follower).raft.is_leader()).await;
     cluster.write("from the successor").await;
 
     cluster.take(follower).stop().await;
@@ -117,7 +117,7 @@ async fn node_behind_purged_log_recovers_from_snapshot() {
     // The node now loses its pages. Its log is partly purged, so it needs a peer's checkpoint.
     cluster.take(offline).crash().await;
     cluster.homes[offline].disk = MemoryDisk::default();
-    let rejected = cluster.homes[offline].start(Start::Single, &cluster.faults).await;
+    let rejected = cluster.homes[offline].start(StartMode::Single, &cluster.faults).await;
     assert!(matches!(rejected, Err(RaftStartError::Fatal(_))), "must not start without pages");
 
     // A checkpoint that ends before the log starts would leave a gap, so the node tries the next peer.
@@ -176,7 +176,7 @@ async fn node_joins_is_promoted_and_is_removed() {
     // The first address is unused. The second is a follower, which forwards the request.
     let home = NodeHome::new("n4");
     let addrs = vec![NodeHome::new("unused").addr, cluster.homes[follower].addr.clone()];
-    let node = home.start(Start::Join(addrs), &cluster.faults).await.unwrap();
+    let node = home.start(StartMode::Join(addrs), &cluster.faults).await.unwrap();
     let id = node.raft.id();
     assert!(id > 3, "IDs of joined nodes come from the log");
     cluster.homes.push(home);
@@ -193,16 +193,16 @@ async fn node_joins_is_promoted_and_is_removed() {
 
     // A mismatched name or client address is rejected.
     let (addr, raft) = (cluster.homes[3].addr.clone(), &cluster.node(leader).raft);
-    let error = raft.invite(&addr, "n5", "").await.unwrap_err();
+    let error = raft.add_learner(&addr, "n5", "").await.unwrap_err();
     assert!(matches!(error, MembershipError::NodeMismatch { field: "name", .. }), "{error}");
-    let error = raft.invite(&addr, "n4", "elsewhere:1").await.unwrap_err();
+    let error = raft.add_learner(&addr, "n4", "elsewhere:1").await.unwrap_err();
     assert!(matches!(error, MembershipError::NodeMismatch { field: "client address", .. }), "{error}");
-    assert_eq!(raft.invite(&addr, "n4", "n4.example:7000").await, Ok(id));
+    assert_eq!(raft.add_learner(&addr, "n4", "n4.example:7000").await, Ok(id));
 
     // Another data directory cannot use the same name.
     let duplicate = NodeHome::new("n4");
     let rejected =
-        duplicate.start(Start::Join(vec![cluster.homes[leader].addr.clone()]), &cluster.faults).await;
+        duplicate.start(StartMode::Join(vec![cluster.homes[leader].addr.clone()]), &cluster.faults).await;
     let Err(RaftStartError::Bootstrap(BootstrapError::NotAdmitted { cause, .. })) = rejected else {
         panic!("admitted")
     };
@@ -212,8 +212,8 @@ async fn node_joins_is_promoted_and_is_removed() {
     assert_eq!(membership.remove(id).await, Err(MembershipError::UnknownNode(id)));
     // The node detects its removal, and does so again after a restart.
     for _ in 0..2 {
-        let reason = tokio::time::timeout(WAIT_TIMEOUT, cluster.node(3).raft.ended()).await.unwrap();
-        assert_eq!(reason, Ended::Removed(id));
+        let reason = tokio::time::timeout(WAIT_TIMEOUT, cluster.node(3).raft.wait_for_stop()).await.unwrap();
+        assert_eq!(reason, NodeStopReason::Removed(id));
         cluster.take(3).crash().await;
         cluster.restart(3).await;
     }
@@ -232,22 +232,22 @@ async fn moved_node_is_reached_at_new_address() {
     cluster.restart(moved).await;
     cluster.write("two").await;
     let leader = cluster.leader().await;
-    cluster.node(leader).raft.invite(&cluster.homes[moved].addr, "", "").await.unwrap();
+    cluster.node(leader).raft.add_learner(&cluster.homes[moved].addr, "", "").await.unwrap();
     cluster.wait_for_commands(2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_node_cluster_accepts_joins() {
     let home = NodeHome::new("solo");
-    let faults = Cuts::default();
-    let solo = home.start(Start::Single, &faults).await.unwrap();
-    until("the node leads", || solo.raft.leads()).await;
+    let faults = LinkFaults::default();
+    let solo = home.start(StartMode::Single, &faults).await.unwrap();
+    until("the node leads", || solo.raft.is_leader()).await;
     until("the cluster is initialized", || solo.machine.state().nodes.len() == 1).await;
     solo.write("alone").await;
     assert!(!solo.raft.lacks_quorum(), "a sole voter is a quorum");
     assert_eq!(solo.raft.membership().remove(1).await, Err(MembershipError::LastVoter(1)));
     let second = NodeHome::new("second");
-    let joined = second.start(Start::Join(vec![home.addr.clone()]), &faults).await.unwrap();
+    let joined = second.start(StartMode::Join(vec![home.addr.clone()]), &faults).await.unwrap();
     until("the new node has the command", || joined.commands() == ["alone"]).await;
     solo.stop().await;
     joined.crash().await;
@@ -257,7 +257,7 @@ async fn single_node_cluster_accepts_joins() {
 async fn founder_restarts_after_crash_before_first_vote() {
     let home = NodeHome::new("solo");
     home.write_founding_entry(1).await;
-    let solo = home.start(Start::Single, &Cuts::default()).await.unwrap();
+    let solo = home.start(StartMode::Single, &LinkFaults::default()).await.unwrap();
     until("the cluster is initialized", || solo.machine.state().nodes.len() == 1).await;
     solo.write("kept").await;
     solo.stop().await;
@@ -266,14 +266,14 @@ async fn founder_restarts_after_crash_before_first_vote() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn founder_restarts_with_unrecorded_participation() {
     let home = NodeHome::new("solo");
-    let faults = Cuts::default();
-    let solo = home.start(Start::Single, &faults).await.unwrap();
+    let faults = LinkFaults::default();
+    let solo = home.start(StartMode::Single, &faults).await.unwrap();
     until("the cluster is initialized", || solo.machine.state().nodes.len() == 1).await;
     solo.write("kept").await;
     solo.crash().await;
     home.clear_participation();
-    let solo = home.start(Start::Single, &faults).await.unwrap();
-    until("the node leads", || solo.raft.leads()).await;
+    let solo = home.start(StartMode::Single, &faults).await.unwrap();
+    until("the node leads", || solo.raft.is_leader()).await;
     solo.write("more").await;
     assert_eq!(solo.commands(), ["kept", "more"]);
     solo.stop().await;
@@ -288,7 +288,8 @@ async fn founder_restarts_with_unrecorded_participation() {
         cluster.homes[index].clear_participation();
     }
     for index in 0..3 {
-        let node = cluster.homes[index].start(Start::Bootstrap(list.clone()), &cluster.faults).await.unwrap();
+        let node =
+            cluster.homes[index].start(StartMode::Bootstrap(list.clone()), &cluster.faults).await.unwrap();
         cluster.nodes[index] = Some(node);
     }
     cluster.write("two").await;
@@ -307,7 +308,7 @@ async fn wiped_node_cannot_reuse_its_id() {
     cluster.homes[wiped].wipe();
 
     // The wiped node queries its peers and finds the existing cluster.
-    let rejected = cluster.homes[wiped].start(Start::Bootstrap(list.clone()), &cluster.faults).await;
+    let rejected = cluster.homes[wiped].start(StartMode::Bootstrap(list.clone()), &cluster.faults).await;
     assert!(matches!(rejected, Err(RaftStartError::Bootstrap(BootstrapError::ClusterExists { .. }))));
 
     // With its outgoing links cut, it starts. The leader's first call then reveals the incarnation mismatch.
@@ -316,10 +317,10 @@ async fn wiped_node_cannot_reuse_its_id() {
     for home in &cluster.homes {
         cluster.faults.cut(&name, &home.addr);
     }
-    let node = cluster.homes[wiped].start(Start::Bootstrap(list), &cluster.faults).await.unwrap();
-    let reason = tokio::time::timeout(super::cluster::WAIT_TIMEOUT, node.raft.ended()).await.unwrap();
+    let node = cluster.homes[wiped].start(StartMode::Bootstrap(list), &cluster.faults).await.unwrap();
+    let reason = tokio::time::timeout(super::cluster::WAIT_TIMEOUT, node.raft.wait_for_stop()).await.unwrap();
     assert!(
-        matches!(reason, Ended::IdentityRejected(PeerRejection::ReceiverIncarnation { .. })),
+        matches!(reason, NodeStopReason::IdentityRejected(PeerRejection::ReceiverIncarnation { .. })),
         "{reason:?}"
     );
     assert!(node.machine.state().applied.is_none(), "the node must apply nothing");
@@ -332,9 +333,9 @@ async fn wiped_node_cannot_reuse_its_id() {
 async fn empty_log_votes_only_in_first_election() {
     let homes: Vec<NodeHome> = ["n1", "n2", "n3"].into_iter().map(NodeHome::new).collect();
     let list: Vec<_> = homes.iter().map(|home| (home.name.clone(), home.addr.clone())).collect();
-    let faults = Cuts::default();
+    let faults = LinkFaults::default();
     // No peer is running, so the node assumes that the cluster is new.
-    let wiped = homes[1].start(Start::Bootstrap(list), &faults).await.unwrap();
+    let wiped = homes[1].start(StartMode::Bootstrap(list), &faults).await.unwrap();
 
     let rejected = request_vote((2, &homes[1]), log_id(1, 7), &faults).await.unwrap_err();
     assert!(rejected.contains("does not vote"), "{rejected}");
@@ -354,7 +355,7 @@ async fn lost_log_prevents_start() {
     until("participation is recorded", || cluster.homes[lost].has_participated()).await;
     cluster.take(lost).crash().await;
     std::fs::remove_dir_all(cluster.homes[lost].log_dir()).unwrap();
-    let rejected = cluster.homes[lost].start(Start::Single, &cluster.faults).await;
+    let rejected = cluster.homes[lost].start(StartMode::Single, &cluster.faults).await;
     let Err(error @ RaftStartError::LogLost(_)) = rejected else { panic!("started") };
     assert!(error.to_string().contains("--join"), "{error}");
 }
@@ -371,14 +372,15 @@ async fn isolated_leader_rejects_writes_and_reads() {
     }
     let old = cluster.node(leader);
     until("the others have a leader", || {
-        cluster.live().any(|node| node.raft.id() != old.raft.id() && node.raft.leads())
+        cluster.live().any(|node| node.raft.id() != old.raft.id() && node.raft.is_leader())
     })
     .await;
-    until("the old leader notices the lost quorum", || old.raft.lacks_quorum() || !old.raft.leads()).await;
+    until("the old leader notices the lost quorum", || old.raft.lacks_quorum() || !old.raft.is_leader())
+        .await;
     until("the new leader has a quorum", || {
         cluster
             .live()
-            .any(|node| node.raft.id() != old.raft.id() && node.raft.leads() && !node.raft.lacks_quorum())
+            .any(|node| node.raft.id() != old.raft.id() && node.raft.is_leader() && !node.raft.lacks_quorum())
     })
     .await;
     let read = old.raft.confirm_read().await.unwrap_err();
@@ -386,7 +388,7 @@ async fn isolated_leader_rejects_writes_and_reads() {
     let write = old.raft.propose(Bytes::from_static(b"lost")).await.unwrap_err();
     assert!(matches!(write, WriteError::NoQuorum | WriteError::NotLeader { .. }), "{write:?}");
     cluster.faults.heal();
-    until("the old leader steps down", || !old.raft.leads()).await;
+    until("the old leader steps down", || !old.raft.is_leader()).await;
     cluster.write("two").await;
     cluster.wait_for_commands(2).await;
 }
@@ -401,7 +403,7 @@ async fn late_heartbeat_acks_confirm_leadership() {
     // On a busy machine the leader may change. The new leader's responses are delayed too.
     until("a quorum acknowledges a new heartbeat", || {
         cluster.live().any(|node| {
-            let term_and_age = node.raft.led_term();
+            let term_and_age = node.raft.term_and_quorum_age();
             term_and_age.and_then(|(_, quorum_age)| quorum_age).is_some_and(|age| age < started.elapsed())
         })
     })
@@ -420,7 +422,7 @@ async fn membership_change_requires_responsive_quorum() {
     let (first, successor) = (cluster.leader().await, cluster.follower().await);
     let (first_id, successor_id) = (cluster.node(first).raft.id(), cluster.node(successor).raft.id());
     cluster.node(first).raft.membership().transfer(successor_id).await.unwrap();
-    until("the successor leads", || cluster.node(successor).raft.leads()).await;
+    until("the successor leads", || cluster.node(successor).raft.is_leader()).await;
     let (term, membership) =
         (cluster.node(successor).raft.status().term, cluster.node(successor).raft.membership().clone());
 
@@ -433,11 +435,11 @@ async fn membership_change_requires_responsive_quorum() {
     // A crashed learner cannot be promoted.
     let home = NodeHome::new("n4");
     let addrs = vec![cluster.homes[successor].addr.clone()];
-    let learner = home.start(Start::Join(addrs), &cluster.faults).await.unwrap();
+    let learner = home.start(StartMode::Join(addrs), &cluster.faults).await.unwrap();
     let learner_id = learner.raft.id();
     learner.crash().await;
     until("the learner is unresponsive", || {
-        !cluster.node(successor).raft.status().answers_within(learner_id, Duration::from_secs(1))
+        !cluster.node(successor).raft.status().responded_within(learner_id, Duration::from_secs(1))
     })
     .await;
     let error = membership.promote(learner_id).await.unwrap_err();

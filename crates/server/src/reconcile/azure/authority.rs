@@ -5,20 +5,20 @@ use std::time::Duration;
 use berth_azure::AzureError;
 use berth_azure::dps::{AttestationKind, IndividualEnrollment};
 use berth_core::member_check::EnrollmentPolicy;
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope};
 use futures_util::future::BoxFuture;
 
 use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
-use crate::fence::{NoWrite, WriteLeave};
+use crate::fence::{FenceError, WritePermit};
 
 /// Maximum enrollments per bulk request (DPS REST API, bulk enrollment operations).
 pub const BULK_WRITE_MAX: usize = 10;
 
-pub type AuthorityFuture<'a, T> = BoxFuture<'a, Result<T, Trouble>>;
+pub type AuthorityFuture<'a, T> = BoxFuture<'a, Result<T, AuthorityError>>;
 
 /// Returns a permit for one write that starts immediately.
-pub type MayWrite<'a> = dyn Fn() -> Result<WriteLeave, NoWrite> + Send + Sync + 'a;
+pub type MayWrite<'a> = dyn Fn() -> Result<WritePermit, FenceError> + Send + Sync + 'a;
 
 /// Calls to DPS and hubs. Every method fails by default.
 ///
@@ -32,7 +32,7 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<RegistrationSeen>> {
+    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
         unsupported("registrations")
     }
 
@@ -41,11 +41,15 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<RegistrationSeen>> {
+    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
         unsupported("enrollments")
     }
 
-    fn identity<'a>(&'a self, hub: &'a HubName, device: &'a DeviceId) -> AuthorityFuture<'a, IdentitySeen> {
+    fn identity<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+    ) -> AuthorityFuture<'a, ObservedIdentity> {
         unsupported("identities")
     }
 
@@ -146,14 +150,16 @@ pub trait Authority: Send + Sync + 'static {
 }
 
 fn unsupported<'a, T>(feature: &'static str) -> AuthorityFuture<'a, T> {
-    Box::pin(async move { Err(Trouble::NoAccess(format!("this authority does not support {feature}"))) })
+    Box::pin(
+        async move { Err(AuthorityError::NoAccess(format!("this authority does not support {feature}"))) },
+    )
 }
 
 /// An individual enrollment as DPS returned it.
 #[derive(Debug)]
 pub struct EnrollmentRecord {
     pub registration: RegistrationId,
-    pub state: RegistrationSeen,
+    pub state: ObservedRegistration,
     pub policy: EnrollmentPolicy,
     /// The complete enrollment with its etag. A mock has none.
     pub body: Option<Box<IndividualEnrollment>>,
@@ -162,7 +168,7 @@ pub struct EnrollmentRecord {
 impl EnrollmentRecord {
     /// Returns false if the registration or the enrollment names another device.
     pub(crate) fn belongs_to(&self, device: &DeviceId) -> bool {
-        if let RegistrationSeen::Assigned { device: named, .. } = &self.state {
+        if let ObservedRegistration::Assigned { device: named, .. } = &self.state {
             return named == device;
         }
         let named = self.body.as_ref().and_then(|body| body.device_id.as_ref());
@@ -202,53 +208,50 @@ pub struct SkippedWrites {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-// RENAME Trouble=AuthorityError
-pub enum Trouble {
+pub enum AuthorityError {
     #[error("Azure throttles: {problem}")]
     Throttled { problem: String, retry_after: Option<Duration> },
     #[error("Azure is unavailable: {0}")]
-    // RENAME Away=Unavailable
-    Away(String),
+    Unavailable(String),
     /// Azure rejected the request, or its response is malformed.
     #[error("unexpected response from Azure: {0}")]
-    // RENAME Nonsense=InvalidResponse
-    Nonsense(String),
+    InvalidResponse(String),
     /// The credential is missing or was rejected.
     #[error("no access to Azure: {0}")]
     NoAccess(String),
     /// The write permit was refused, and nothing was written.
     #[error(transparent)]
-    Fenced(#[from] NoWrite),
+    Fenced(#[from] FenceError),
 }
 
-impl Trouble {
+impl AuthorityError {
     pub(crate) fn metric_label(&self) -> &'static str {
         match self {
             Self::Throttled { .. } => "throttled",
-            Self::Away(_) => "away",
-            Self::Nonsense(_) => "nonsense",
+            Self::Unavailable(_) => "away",
+            Self::InvalidResponse(_) => "nonsense",
             Self::NoAccess(_) => "no_access",
             Self::Fenced(_) => "fenced",
         }
     }
 }
 
-pub fn classify_error(error: AzureError) -> Trouble {
+pub fn classify_error(error: AzureError) -> AuthorityError {
     let problem = error.to_string();
     match error {
         AzureError::Throttled { told: response } => {
-            Trouble::Throttled { problem, retry_after: response.retry_after }
+            AuthorityError::Throttled { problem, retry_after: response.retry_after }
         }
         AzureError::Unauthorized { .. } | AzureError::Forbidden { .. } | AzureError::Credential { .. } => {
-            Trouble::NoAccess(problem)
+            AuthorityError::NoAccess(problem)
         }
         AzureError::Unavailable { told: response } if response.retry_after.is_some() => {
-            Trouble::Throttled { problem, retry_after: response.retry_after }
+            AuthorityError::Throttled { problem, retry_after: response.retry_after }
         }
         AzureError::Unavailable { .. }
         | AzureError::Deadline { .. }
         | AzureError::Connect { .. }
-        | AzureError::Broken { .. } => Trouble::Away(problem),
-        _ => Trouble::Nonsense(problem),
+        | AzureError::Broken { .. } => AuthorityError::Unavailable(problem),
+        _ => AuthorityError::InvalidResponse(problem),
     }
 }

@@ -9,18 +9,18 @@ use berth_azure::dps::{
 };
 use berth_azure::hub::{MethodCall, TwinChange};
 use berth_azure::{
-    AzureError, Client, Continuation, CredentialLoader, CredentialRef, EndpointError, IfMatch, Missing, Page,
-    Query, Surroundings, System, Transport, dps, hub, id,
+    AzureError, Client, ClientClock, Continuation, CredentialLoader, CredentialRef, EndpointError, IfMatch,
+    Missing, Page, Query, System, Transport, dps, hub, id,
 };
 use berth_core::member_check::EnrollmentPolicy;
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope, ScopeNo, Timestamp};
 use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::authority::{
-    Authority, AuthorityFuture, EnrollmentRecord, MayWrite, SkippedWrites, Trouble, WriteMethod,
+    Authority, AuthorityError, AuthorityFuture, EnrollmentRecord, MayWrite, SkippedWrites, WriteMethod,
     classify_error,
 };
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
@@ -57,12 +57,11 @@ impl AzureAuthority {
     /// Creates a client without calling Azure or reading credentials. Fails on an invalid address or
     /// certificate file.
     pub fn new(config: &AzureConfig) -> Result<Self, EndpointError> {
-        Self::on(config, Arc::new(System::new()))
+        Self::with_runtime(config, Arc::new(System::new()))
     }
 
     /// Like [`AzureAuthority::new`], with an injected clock and random source.
-    // RENAME on=with_runtime
-    pub fn on(config: &AzureConfig, runtime: Arc<dyn Surroundings>) -> Result<Self, EndpointError> {
+    pub fn with_runtime(config: &AzureConfig, runtime: Arc<dyn ClientClock>) -> Result<Self, EndpointError> {
         let endpoints = config.endpoints()?;
         let transport = Transport::new(endpoints.clone())?;
         let credentials = CredentialLoader::new(config.cloud, endpoints, Arc::clone(&runtime));
@@ -78,13 +77,14 @@ impl AzureAuthority {
         })
     }
 
-    fn dps(&self, scope: &Scope) -> Result<dps::Service, Trouble> {
+    fn dps(&self, scope: &Scope) -> Result<dps::Service, AuthorityError> {
         if let Some((cached, service)) = self.services.lock().scopes.get(&scope.no)
             && (&cached.service_host, &cached.credential_ref) == (&scope.service_host, &scope.credential_ref)
         {
             return Ok(service.clone());
         }
-        let no_access = |problem: String| Trouble::NoAccess(format!("scope `{}`: {problem}", scope.name));
+        let no_access =
+            |problem: String| AuthorityError::NoAccess(format!("scope `{}`: {problem}", scope.name));
         let host = id::HostName::new(&scope.service_host).map_err(|error| no_access(error.to_string()))?;
         let reference = CredentialRef::parse(&scope.credential_ref).map_err(&no_access)?;
         let credential =
@@ -94,11 +94,11 @@ impl AzureAuthority {
         Ok(service)
     }
 
-    fn hub(&self, name: &HubName) -> Result<hub::Service, Trouble> {
+    fn hub(&self, name: &HubName) -> Result<hub::Service, AuthorityError> {
         if let Some(service) = self.services.lock().hubs.get(name) {
             return Ok(service.clone());
         }
-        let no_access = |problem: String| Trouble::NoAccess(format!("hub `{name}`: {problem}"));
+        let no_access = |problem: String| AuthorityError::NoAccess(format!("hub `{name}`: {problem}"));
         let entries = self.hub_credentials.iter().filter(|(key, _)| key.same_hub(name));
         let (key, source) = entries.min_by_key(|(key, _)| *key != name).ok_or_else(|| {
             no_access("no credential is configured; name one in [azure.hub_credentials]".to_owned())
@@ -116,7 +116,7 @@ impl Authority for AzureAuthority {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<RegistrationSeen>> {
+    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
         Box::pin(async move {
             let azure_id = registration_id(id)?;
             match self.dps(scope)?.registration(&azure_id).await {
@@ -131,7 +131,7 @@ impl Authority for AzureAuthority {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<RegistrationSeen>> {
+    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
         Box::pin(async move {
             let azure_id = registration_id(id)?;
             let enrollment = match self.dps(scope)?.enrollment(&azure_id).await {
@@ -143,14 +143,18 @@ impl Authority for AzureAuthority {
         })
     }
 
-    fn identity<'a>(&'a self, hub: &'a HubName, device: &'a DeviceId) -> AuthorityFuture<'a, IdentitySeen> {
+    fn identity<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+    ) -> AuthorityFuture<'a, ObservedIdentity> {
         Box::pin(async move {
-            let azure_id =
-                id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
+            let azure_id = id::DeviceId::new(device.as_str())
+                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
             match self.hub(hub)?.identity(&azure_id).await {
-                Ok(identity) if identity.is_enabled() => Ok(IdentitySeen::Enabled),
-                Ok(_) => Ok(IdentitySeen::Disabled),
-                Err(error) if error.is_missing(Missing::Device) => Ok(IdentitySeen::Missing),
+                Ok(identity) if identity.is_enabled() => Ok(ObservedIdentity::Enabled),
+                Ok(_) => Ok(ObservedIdentity::Disabled),
+                Err(error) if error.is_missing(Missing::Device) => Ok(ObservedIdentity::Missing),
                 Err(error) => Err(classify_error(error)),
             }
         })
@@ -162,8 +166,8 @@ impl Authority for AzureAuthority {
         device: &'a DeviceId,
     ) -> AuthorityFuture<'a, Option<u64>> {
         Box::pin(async move {
-            let azure_id =
-                id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
+            let azure_id = id::DeviceId::new(device.as_str())
+                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
             match self.hub(hub)?.identity(&azure_id).await {
                 Ok(identity) => Ok(identity.cloud_to_device_message_count),
                 Err(error) if error.is_missing(Missing::Device) => Ok(None),
@@ -185,7 +189,7 @@ impl Authority for AzureAuthority {
                 Err(error) => return Err(classify_error(error)),
             };
             if enrollment.etag.is_none() {
-                return Err(Trouble::Nonsense(format!("enrollment `{azure_id}` has no etag")));
+                return Err(AuthorityError::InvalidResponse(format!("enrollment `{azure_id}` has no etag")));
             }
             let (state, policy) =
                 (embedded_registration(&azure_id, &enrollment)?, enrollment_policy(&enrollment));
@@ -240,15 +244,16 @@ impl Authority for AzureAuthority {
         method: &'a str,
     ) -> AuthorityFuture<'a, ()> {
         Box::pin(async move {
-            let azure_id =
-                id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
+            let azure_id = id::DeviceId::new(device.as_str())
+                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
             let call =
                 MethodCall { response_timeout_s: Some(NUDGE_TIMEOUT_SECONDS), ..MethodCall::new(method) };
             match self.hub(hub)?.invoke(&azure_id, &call).await {
                 Ok(response) if response.status < 400 => Ok(()),
-                Ok(response) => {
-                    Err(Trouble::Nonsense(format!("the device responded with status {}", response.status)))
-                }
+                Ok(response) => Err(AuthorityError::InvalidResponse(format!(
+                    "the device responded with status {}",
+                    response.status
+                ))),
                 Err(error) => Err(classify_error(error)),
             }
         })
@@ -262,8 +267,8 @@ impl Authority for AzureAuthority {
         within: Duration,
     ) -> AuthorityFuture<'a, ()> {
         Box::pin(async move {
-            let azure_id =
-                id::DeviceId::new(device.as_str()).map_err(|e| Trouble::Nonsense(e.to_string()))?;
+            let azure_id = id::DeviceId::new(device.as_str())
+                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
             let desired = serde_json::json!({ property: value });
             let change = TwinChange { desired: Some(desired), tags: None };
             // A patch leaves the rest of the twin unchanged, so it needs no etag.
@@ -289,7 +294,7 @@ impl Authority for AzureAuthority {
                     registration: RegistrationId::parse(registration.as_str()).ok()?,
                     device: DeviceId::parse(device).ok()?,
                     is_disabled: enrollment.provisioning_status == Some(ProvisioningStatus::Disabled),
-                    seen: state.map(|state| parse_registration(registration, state)).transpose().ok()?,
+                    state: state.map(|state| parse_registration(registration, state)).transpose().ok()?,
                 })
             })
             .await
@@ -315,14 +320,15 @@ impl Authority for AzureAuthority {
         cursor: Option<&Cursor>,
     ) -> AuthorityFuture<'a, Listing<RegistrationRow>> {
         let query = page_query("SELECT *", cursor);
-        let group = id::EnrollmentGroupId::new(group).map_err(|error| Trouble::Nonsense(error.to_string()));
+        let group = id::EnrollmentGroupId::new(group)
+            .map_err(|error| AuthorityError::InvalidResponse(error.to_string()));
         Box::pin(async move {
             let pages = self.dps(scope)?.registrations(&group?, query?);
             first_page(pages, |state| {
                 let registration = state.registration_id.as_ref()?;
                 Some(RegistrationRow {
                     registration: RegistrationId::parse(registration.as_str()).ok()?,
-                    seen: parse_registration(registration, state).ok()?,
+                    state: parse_registration(registration, state).ok()?,
                 })
             })
             .await
@@ -355,13 +361,13 @@ impl Authority for AzureAuthority {
 fn embedded_registration(
     azure_id: &id::RegistrationId,
     enrollment: &IndividualEnrollment,
-) -> Result<RegistrationSeen, Trouble> {
+) -> Result<ObservedRegistration, AuthorityError> {
     if enrollment.provisioning_status == Some(ProvisioningStatus::Disabled) {
-        return Ok(RegistrationSeen::Disabled);
+        return Ok(ObservedRegistration::Disabled);
     }
     match &enrollment.registration_state {
         Some(state) => parse_registration(azure_id, state),
-        None => Ok(RegistrationSeen::Unassigned),
+        None => Ok(ObservedRegistration::Unassigned),
     }
 }
 
@@ -378,11 +384,11 @@ fn enrollment_policy(enrollment: &IndividualEnrollment) -> EnrollmentPolicy {
 }
 
 /// Builds the query for the page at `cursor`.
-fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, Trouble> {
+fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, AuthorityError> {
     let query = Query::new(text).page_items(PAGE_ROWS).pages_max(1);
     let Some(Cursor(token)) = cursor else { return Ok(query) };
-    let next =
-        Continuation::new(token).ok_or_else(|| Trouble::Nonsense("invalid continuation token".to_owned()))?;
+    let next = Continuation::new(token)
+        .ok_or_else(|| AuthorityError::InvalidResponse("invalid continuation token".to_owned()))?;
     Ok(query.from(next))
 }
 
@@ -390,58 +396,61 @@ fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, Trouble> {
 async fn first_page<T, R>(
     pages: impl Stream<Item = Result<Page<T>, AzureError>>,
     read: impl Fn(&T) -> Option<R>,
-) -> Result<Listing<R>, Trouble> {
+) -> Result<Listing<R>, AuthorityError> {
     let first = std::pin::pin!(pages).next().await;
     let page = match first {
         Some(Ok(page)) => page,
         Some(Err(error)) => return Err(classify_error(error)),
-        None => return Err(Trouble::Nonsense("the listing returned no page".to_owned())),
+        None => return Err(AuthorityError::InvalidResponse("the listing returned no page".to_owned())),
     };
     let rows: Vec<R> = page.items.iter().filter_map(read).collect();
     let odd = page.odd.len() + page.items.len() - rows.len();
-    Ok(Listing { rows, odd, next: page.next.map(|next| Cursor(next.as_str().to_owned())) })
+    Ok(Listing { rows, malformed: odd, next: page.next.map(|next| Cursor(next.as_str().to_owned())) })
 }
 
-fn registration_id(id: &RegistrationId) -> Result<id::RegistrationId, Trouble> {
-    id::RegistrationId::new(id.as_str()).map_err(|error| Trouble::Nonsense(error.to_string()))
+fn registration_id(id: &RegistrationId) -> Result<id::RegistrationId, AuthorityError> {
+    id::RegistrationId::new(id.as_str()).map_err(|error| AuthorityError::InvalidResponse(error.to_string()))
 }
 
 /// Converts a registration state, and rejects an incomplete one.
 fn parse_registration(
     azure_id: &id::RegistrationId,
     state: &RegistrationState,
-) -> Result<RegistrationSeen, Trouble> {
+) -> Result<ObservedRegistration, AuthorityError> {
     // The client checks this for single reads, but not for listings.
     if state.registration_id.as_ref().is_some_and(|actual| actual != azure_id) {
-        return Err(Trouble::Nonsense(format!(
+        return Err(AuthorityError::InvalidResponse(format!(
             "the state of registration `{azure_id}` has another registration ID"
         )));
     }
-    let lacks =
-        |field: &str| Trouble::Nonsense(format!("registration `{azure_id}` is assigned, without {field}"));
-    let illegal = |error: berth_core::IdError| Trouble::Nonsense(error.to_string());
+    let lacks = |field: &str| {
+        AuthorityError::InvalidResponse(format!("registration `{azure_id}` is assigned, without {field}"))
+    };
+    let illegal = |error: berth_core::IdError| AuthorityError::InvalidResponse(error.to_string());
     let updated = state.last_updated_date_time_utc.and_then(|at| at.since_unix());
     let updated = updated.map(|at| Timestamp(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)));
     Ok(match &state.status {
         RegistrationStatus::Assigned => {
             let hub = state.assigned_hub.as_ref().ok_or_else(|| lacks("a hub"))?;
             let device = state.device_id.as_ref().ok_or_else(|| lacks("a device ID"))?;
-            RegistrationSeen::Assigned {
+            ObservedRegistration::Assigned {
                 hub: HubName::parse(hub.as_str()).map_err(illegal)?,
                 device: DeviceId::parse(device.as_str()).map_err(illegal)?,
                 updated,
             }
         }
-        RegistrationStatus::Assigning => RegistrationSeen::Assigning,
-        RegistrationStatus::Unassigned => RegistrationSeen::Unassigned,
-        RegistrationStatus::Disabled => RegistrationSeen::Disabled,
-        RegistrationStatus::Failed => RegistrationSeen::Failed { updated },
+        RegistrationStatus::Assigning => ObservedRegistration::Assigning,
+        RegistrationStatus::Unassigned => ObservedRegistration::Unassigned,
+        RegistrationStatus::Disabled => ObservedRegistration::Disabled,
+        RegistrationStatus::Failed => ObservedRegistration::Failed { updated },
         RegistrationStatus::Other(word) => {
             // Show only a plain word. Other text could echo a secret from the request.
             let is_plain =
                 word.len() <= STATUS_CHARS_MAX && word.bytes().all(|byte| byte.is_ascii_lowercase());
             let shown = if is_plain { format!(" `{word}`") } else { String::new() };
-            return Err(Trouble::Nonsense(format!("registration `{azure_id}` has an unknown status{shown}")));
+            return Err(AuthorityError::InvalidResponse(format!(
+                "registration `{azure_id}` has an unknown status{shown}"
+            )));
         }
     })
 }

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::dps::{AllocationPolicy, BulkMode, BulkResult, IndividualEnrollment, ReprovisionPolicy};
-use berth_azure::{AzureError, IfMatch, Surroundings, dps, id};
+use berth_azure::{AzureError, ClientClock, IfMatch, dps, id};
 use berth_core::{HubEndpoint, HubName, RegistrationId, ScopeNo};
 use parking_lot::Mutex;
 
-use super::authority::{MayWrite, SkippedWrites, Trouble, classify_error};
+use super::authority::{AuthorityError, MayWrite, SkippedWrites, classify_error};
 
 /// How long a host name that DPS has refused is tried second.
 const UNLINKED_TTL: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ const SUBSTITUTIONS_MAX: usize = 1_000_000;
 
 /// Writes enrollments and learns from the results which host names are linked.
 pub(super) struct EnrollmentWriter {
-    clock: Arc<dyn Surroundings>,
+    clock: Arc<dyn ClientClock>,
     /// Host names that a scope has not linked, with the expiry time of each entry.
     unlinked: Mutex<BTreeMap<(ScopeNo, HubName), Duration>>,
     /// Hashes of (scope, registration, host) where the host replaced the enrollment's preferred endpoint.
@@ -59,7 +59,7 @@ impl Update {
 }
 
 impl EnrollmentWriter {
-    pub(super) fn new(clock: Arc<dyn Surroundings>) -> Self {
+    pub(super) fn new(clock: Arc<dyn ClientClock>) -> Self {
         Self {
             clock,
             unlinked: Mutex::default(),
@@ -76,15 +76,15 @@ impl EnrollmentWriter {
         enrollment: IndividualEnrollment,
         hub: &HubName,
         permit: &MayWrite<'_>,
-    ) -> Result<SkippedWrites, Trouble> {
+    ) -> Result<SkippedWrites, AuthorityError> {
         let etag = enrollment
             .etag
             .clone()
-            .ok_or_else(|| Trouble::Nonsense("the enrollment has no etag".to_owned()))?;
+            .ok_or_else(|| AuthorityError::InvalidResponse("the enrollment has no etag".to_owned()))?;
         let (mut update, if_match) = (self.plan(scope, enrollment, hub), IfMatch::Etag(etag));
         loop {
             let body = self.prepare(&update)?;
-            match service.within(permit()?.within).put_enrollment(&body, &if_match).await {
+            match service.within(permit()?.timeout).put_enrollment(&body, &if_match).await {
                 Ok(_) => {
                     self.record_success(&update);
                     return Ok(SkippedWrites::default());
@@ -108,7 +108,7 @@ impl EnrollmentWriter {
         scope: ScopeNo,
         changes: Vec<(IndividualEnrollment, HubName)>,
         permit: &MayWrite<'_>,
-    ) -> Result<SkippedWrites, Trouble> {
+    ) -> Result<SkippedWrites, AuthorityError> {
         let mut updates: Vec<_> =
             changes.into_iter().map(|(body, hub)| self.plan(scope, body, &hub)).collect();
         let total = updates.len();
@@ -116,7 +116,7 @@ impl EnrollmentWriter {
         while !updates.is_empty() {
             let bodies = updates.iter().map(|update| self.prepare(update)).collect::<Result<Vec<_>, _>>()?;
             let within = match permit() {
-                Ok(permit) => permit.within,
+                Ok(permit) => permit.timeout,
                 Err(error) if updates.len() == total => return Err(error.into()),
                 Err(_) => break,
             };
@@ -204,9 +204,9 @@ impl EnrollmentWriter {
     }
 
     /// Builds the request body. Records a substitution before the write, because its response can be lost.
-    fn prepare(&self, update: &Update) -> Result<IndividualEnrollment, Trouble> {
-        let host =
-            id::HostName::new(update.host.as_str()).map_err(|error| Trouble::Nonsense(error.to_string()))?;
+    fn prepare(&self, update: &Update) -> Result<IndividualEnrollment, AuthorityError> {
+        let host = id::HostName::new(update.host.as_str())
+            .map_err(|error| AuthorityError::InvalidResponse(error.to_string()))?;
         let mut body = update.enrollment.clone();
         body.allocation_policy = Some(AllocationPolicy::Static);
         body.iot_hubs = Some(vec![host]);

@@ -1,6 +1,6 @@
 //! Pages of Azure's listings. Rows can be stale, so callers verify them before acting.
 
-use berth_core::reconcile::RegistrationSeen;
+use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, RegistrationId};
 
 /// Requested page size. IoT Hub allows at most 1,000. DPS documents no limit and may return fewer rows.
@@ -19,8 +19,7 @@ pub struct Listing<T> {
     /// In no particular order.
     pub rows: Vec<T>,
     /// Number of rows that could not be parsed. A device that is absent from `rows` may be one of them.
-    // RENAME odd=malformed
-    pub odd: usize,
+    pub malformed: usize,
     /// `None` on the last page.
     pub next: Option<Cursor>,
 }
@@ -32,8 +31,7 @@ pub struct EnrollmentRow {
     pub device: DeviceId,
     pub is_disabled: bool,
     /// The registration state, which DPS usually omits from query results (DPS REST API, query).
-    // RENAME seen=state
-    pub seen: Option<RegistrationSeen>,
+    pub state: Option<ObservedRegistration>,
 }
 
 impl EnrollmentRow {
@@ -45,8 +43,7 @@ impl EnrollmentRow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistrationRow {
     pub registration: RegistrationId,
-    // RENAME seen=state
-    pub seen: RegistrationSeen,
+    pub state: ObservedRegistration,
 }
 
 /// An identity in a hub's registry.

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use berth_core::member_check::{CachedEnrollment, RequiredChange};
-use berth_core::reconcile::Why;
+use berth_core::reconcile::VerifyTrigger;
 use berth_core::{DeviceId, Epoch};
 
 use super::writer::EnrollmentUpdate;
-use crate::fence::NoWrite;
+use crate::fence::FenceError;
 use crate::reconcile::azure::authority::WriteMethod;
-use crate::reconcile::outcome::{Cause, QueryError, QueryResult, RETRY_DELAY};
+use crate::reconcile::outcome::{FailureCause, QueryError, QueryResult, RETRY_DELAY};
 use crate::reconcile::reconciler::Reconciler;
 
 /// Maximum reads before the write: the enrollment and its keys.
@@ -22,12 +22,10 @@ pub const ENFORCE_READS: u64 = 2;
 pub enum Enforcement {
     Written,
     /// The enrollment already names the hub.
-    // RENAME Already=UpToDate
-    Already,
+    UpToDate,
     /// Berth cannot make DPS assign the hub, for this reason.
     NoLever(String),
-    // RENAME NotNow=Deferred
-    NotNow {
+    Deferred {
         problem: String,
         retry_after: Duration,
     },
@@ -37,12 +35,12 @@ impl Reconciler {
     pub async fn enforce(&self, device: &DeviceId, epoch: Epoch) -> Enforcement {
         match self.try_enforce(device, epoch).await {
             Ok(true) => Enforcement::Written,
-            Ok(false) => Enforcement::Already,
-            Err(QueryError { cause: Cause::Permanent, problem, .. }) => Enforcement::NoLever(problem),
-            Err(QueryError { cause: Cause::Superseded, problem, .. }) => {
-                Enforcement::NotNow { problem, retry_after: RETRY_DELAY }
+            Ok(false) => Enforcement::UpToDate,
+            Err(QueryError { cause: FailureCause::Permanent, problem, .. }) => Enforcement::NoLever(problem),
+            Err(QueryError { cause: FailureCause::Superseded, problem, .. }) => {
+                Enforcement::Deferred { problem, retry_after: RETRY_DELAY }
             }
-            Err(QueryError { problem, retry_after, .. }) => Enforcement::NotNow { problem, retry_after },
+            Err(QueryError { problem, retry_after, .. }) => Enforcement::Deferred { problem, retry_after },
         }
     }
 
@@ -50,8 +48,8 @@ impl Reconciler {
     ///
     /// At most one write takes effect per device and epoch: this leader caches it, and a later leader reads it.
     pub(crate) async fn try_enforce(&self, device: &DeviceId, epoch: Epoch) -> QueryResult<bool> {
-        let term = self.leading_term().ok_or(NoWrite::TermOver)?;
-        let query = self.device_query(term, Why::Sweep, device, epoch)?;
+        let term = self.leading_term().ok_or(FenceError::TermOver)?;
+        let query = self.device_query(term, VerifyTrigger::Sweep, device, epoch)?;
         let (scope, mapping, migrations) = (&query.scope, &query.mapping, query.snapshot.migrations());
         let hub = migrations.hub_to_register_at(mapping).filter(|hub| scope.linked_hubs.contains(hub));
         let Some(hub) = hub.and_then(|no| query.snapshot.topology().hub(no)) else {
@@ -59,7 +57,9 @@ impl Reconciler {
                 "the device has no hub that its scope is linked to; link it first",
             ));
         };
-        if migrations.way_of(mapping).is_some() && mapping.member.is_some_and(|member| !member.is_told) {
+        if migrations.move_kind(mapping).is_some()
+            && mapping.member.is_some_and(|member| !member.is_instructed)
+        {
             // A rollback restores only the enrollments of instructed members.
             return Err(QueryError::temporary("the device is in a migration that has not instructed it yet"));
         }
@@ -67,7 +67,7 @@ impl Reconciler {
             return Ok(false);
         }
         // Spend no reads unless the write can follow.
-        self.fence.leave(term)?;
+        self.fence.permit(term)?;
         let operation = WriteMethod::Put.metric_label();
         let (reads, writes) = (self.dps_gate(term, scope), self.write_gate(term, scope));
         writes.charge(operation, 1)?;
@@ -96,7 +96,7 @@ impl Reconciler {
             Some((RequiredChange::Impossible(reason), _)) => Err(reason),
             None => Err("it has no individual enrollment; changing its group would affect other devices"),
         };
-        self.metrics.called(operation, "ok");
+        self.metrics.record_azure_call(operation, "ok");
         result.map_err(QueryError::permanent)
     }
 }

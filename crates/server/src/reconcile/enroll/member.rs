@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::{CheckObservation, PollResult};
-use berth_core::reconcile::Why;
+use berth_core::reconcile::VerifyTrigger;
 use berth_core::{DeviceId, Epoch, HubNo};
 use tokio::time::Instant;
 
@@ -26,7 +26,7 @@ const REASON_TTL_MS: u64 = 6 * 3_600_000;
 impl Reconciler {
     /// Returns the time for which a new leader must still wait before it writes to Azure.
     pub(crate) fn write_fence_delay(&self) -> Option<Duration> {
-        self.fence.waits(self.leading_term()?)
+        self.fence.remaining_delay(self.leading_term()?)
     }
 
     /// Reads a member's enrollment. Also returns the update that would point it at `destination`.
@@ -37,7 +37,7 @@ impl Reconciler {
         epoch: Epoch,
         destination: HubNo,
     ) -> QueryResult<(CheckObservation, Option<EnrollmentUpdate>)> {
-        let query = self.device_query(term, Why::Move, device, epoch)?;
+        let query = self.device_query(term, VerifyTrigger::Move, device, epoch)?;
         if !self.has_destination(device, epoch, destination) {
             return Err(QueryError::superseded());
         }
@@ -46,7 +46,7 @@ impl Reconciler {
             return Ok((CheckObservation::NotLinked, None));
         };
         // Spend no read unless a write can follow.
-        self.fence.leave(term)?;
+        self.fence.permit(term)?;
         self.dps_gate(term, &query.scope).wait_for_spare(DPS_OPERATIONS).await?;
         let Some(record) = self.read_enrollment_exclusively(&query).await? else {
             return Ok((CheckObservation::NoEnrollment, None));
@@ -73,7 +73,7 @@ impl Reconciler {
             Err(QueryError::temporary("the enrollment was being read for a migration"))
         };
         let (subject, deadline) = ((&query.device, query.mapping.epoch), Instant::now() + RESPONSE_WAIT_MAX);
-        let shared = self.run_shared(query.flight_key(), subject, deadline, Why::Move, run).await;
+        let shared = self.run_shared(query.flight_key(), subject, deadline, VerifyTrigger::Move, run).await;
         receiver.try_recv().map_err(|_| shared.into_result().err().unwrap_or_else(QueryError::superseded))
     }
 
@@ -106,16 +106,20 @@ impl Reconciler {
         device: &DeviceId,
         epoch: Epoch,
     ) -> QueryResult<CheckObservation> {
-        let query = self.device_query(term, Why::Move, device, epoch)?;
+        let query = self.device_query(term, VerifyTrigger::Move, device, epoch)?;
         self.dps_gate(term, &query.scope).wait_for_spare(DPS_OPERATIONS).await?;
         let may_be_stale = self.flights.contains(&query.flight_key());
-        let result =
-            match self.verify_for(Why::Move, device, epoch, RESPONSE_WAIT_MAX).await.into_result()?.finding {
-                Finding::Confirmed => PollResult::Confirmed,
-                Finding::Drift(drift) => PollResult::Drift(drift),
-                Finding::Negative { kind, .. } => PollResult::NoHub(kind),
-                _ => return Ok(CheckObservation::Changed),
-            };
+        let result = match self
+            .verify_for(VerifyTrigger::Move, device, epoch, RESPONSE_WAIT_MAX)
+            .await
+            .into_result()?
+            .finding
+        {
+            Finding::Confirmed => PollResult::Confirmed,
+            Finding::Drift(drift) => PollResult::Drift(drift),
+            Finding::Negative { kind, .. } => PollResult::NoHub(kind),
+            _ => return Ok(CheckObservation::Changed),
+        };
         Ok(CheckObservation::Polled { result, may_be_stale })
     }
 
@@ -128,8 +132,7 @@ impl Reconciler {
     }
 
     /// Returns the reason why each member has not settled, if this leader knows one.
-    // RENAME hindrances=blocked_reasons
-    pub fn hindrances(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Arc<str>>> {
+    pub fn blocked_reasons(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Arc<str>>> {
         let now_ms = self.clock.now_ms();
         let reasons = self.with_current_term(|state| {
             let reason = |(device, epoch): &(DeviceId, Epoch)| match state.blocked.get(device, *epoch, now_ms)

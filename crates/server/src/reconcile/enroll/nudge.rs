@@ -9,7 +9,7 @@ use berth_core::migration::Nudge;
 use berth_core::{DeviceId, Epoch, HubNo, MigrationNo};
 use tokio::sync::Semaphore;
 
-use crate::reconcile::outcome::Cause;
+use crate::reconcile::outcome::FailureCause;
 use crate::reconcile::reconciler::Reconciler;
 use crate::reconcile::state::TermState;
 use crate::reconcile::state::budget::BudgetKey;
@@ -120,12 +120,12 @@ impl Reconciler {
             }
             Nudge::Property(name) => {
                 // A property persists, so a deposed leader must not write it.
-                let Ok(permit) = self.fence.leave(term) else {
-                    self.metrics.called(OPERATION, "fenced");
+                let Ok(permit) = self.fence.permit(term) else {
+                    self.metrics.record_azure_call(OPERATION, "fenced");
                     return Some(Delivery::Deferred);
                 };
                 let write =
-                    || self.authority.set_desired_property(&hub.name, device, (name, &value), permit.within);
+                    || self.authority.set_desired_property(&hub.name, device, (name, &value), permit.timeout);
                 gate.call(OPERATION, write).await
             }
         };
@@ -133,10 +133,10 @@ impl Reconciler {
         request.is_charged |= error.is_from_azure;
         tracing::debug!(%device, hub = %hub.name, error = error.problem, "nudge failed");
         Some(match error.cause {
-            Cause::Superseded => return None,
-            Cause::Away => Delivery::Failed(HUB_UNAVAILABLE),
-            Cause::InvalidResponse => Delivery::Failed(NOT_DELIVERED),
-            Cause::NoHubAccess => Delivery::Failed(NO_CREDENTIAL),
+            FailureCause::Superseded => return None,
+            FailureCause::Unavailable => Delivery::Failed(HUB_UNAVAILABLE),
+            FailureCause::InvalidResponse => Delivery::Failed(NOT_DELIVERED),
+            FailureCause::NoHubAccess => Delivery::Failed(NO_CREDENTIAL),
             _ => Delivery::Deferred,
         })
     }

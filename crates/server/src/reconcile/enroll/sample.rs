@@ -22,13 +22,11 @@ const HUB_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why DPS cannot assign a device to another hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Against=EnrollmentObstacle
-pub enum Against {
+pub enum EnrollmentObstacle {
     /// The reprovisioning policy forbids a change of hub.
     KeepsHub,
     /// The device has no individual enrollment, and DPS has not called Berth's hook in this term.
-    // RENAME OfGroup=GroupWithoutHook
-    OfGroup,
+    GroupWithoutHook,
     /// The enrollment uses a webhook, and DPS has not called Berth's hook in this term.
     OtherWebhook,
 }
@@ -36,8 +34,7 @@ pub enum Against {
 #[derive(Debug)]
 pub struct SampledEnrollment {
     pub device: DeviceId,
-    // RENAME against=obstacle
-    pub against: Option<Against>,
+    pub obstacle: Option<EnrollmentObstacle>,
     /// Pending cloud-to-device messages, if the hub reported them.
     pub messages: Option<u64>,
     /// Whether its individual enrollment has no reprovisioning policy.
@@ -46,21 +43,18 @@ pub struct SampledEnrollment {
 
 #[derive(Debug, Default)]
 pub struct SampledEnrollments {
-    // RENAME read=enrollments
-    pub read: Vec<SampledEnrollment>,
+    pub enrollments: Vec<SampledEnrollment>,
     /// The first error, if the sample is incomplete.
-    // RENAME trouble=error
-    pub trouble: Option<String>,
+    pub error: Option<String>,
 }
 
 impl Reconciler {
     /// Reads as many of the devices' enrollments as the budget and the time limit allow.
-    // RENAME levers=sample_enrollments
-    pub async fn levers(&self, devices: Vec<DeviceId>) -> SampledEnrollments {
+    pub async fn sample_enrollments(&self, devices: Vec<DeviceId>) -> SampledEnrollments {
         let Some(term) = self.leading_term() else {
             return SampledEnrollments {
-                read: Vec::new(),
-                trouble: Some("the leadership changed".to_owned()),
+                enrollments: Vec::new(),
+                error: Some("the leadership changed".to_owned()),
             };
         };
         let failures = Mutex::default();
@@ -69,14 +63,14 @@ impl Reconciler {
         let (deadline, mut sample) = (Instant::now() + TIMEOUT, SampledEnrollments::default());
         loop {
             match timeout_at(deadline, reads.next()).await {
-                Ok(Some(Ok(read))) => sample.read.push(read),
+                Ok(Some(Ok(read))) => sample.enrollments.push(read),
                 Ok(Some(Err(problem))) => {
-                    sample.trouble.get_or_insert(problem);
+                    sample.error.get_or_insert(problem);
                 }
                 Ok(None) => break,
                 Err(_) => {
                     let late = || format!("the sample reached its time limit of {} s", TIMEOUT.as_secs());
-                    sample.trouble.get_or_insert_with(late);
+                    sample.error.get_or_insert_with(late);
                     break;
                 }
             }
@@ -123,7 +117,7 @@ impl Reconciler {
             None => None,
         };
         let lacks_policy = record.is_some_and(|record| record.policy.lacks_policy);
-        Ok(SampledEnrollment { device, against, messages, lacks_policy })
+        Ok(SampledEnrollment { device, obstacle: against, messages, lacks_policy })
     }
 
     /// Reads a device's pending message count. A plan does not depend on it, so errors yield `None`.
@@ -150,12 +144,12 @@ impl Reconciler {
 }
 
 /// `policy` is `None` for a device without an individual enrollment.
-fn find_obstacle(policy: Option<&EnrollmentPolicy>, has_hook: bool) -> Option<Against> {
+fn find_obstacle(policy: Option<&EnrollmentPolicy>, has_hook: bool) -> Option<EnrollmentObstacle> {
     match policy {
         // DPS offers no other hub to the hook either (DPS, custom allocation).
-        Some(policy) if policy.keeps_hub => Some(Against::KeepsHub),
-        Some(policy) if policy.uses_webhook && !has_hook => Some(Against::OtherWebhook),
-        None if !has_hook => Some(Against::OfGroup),
+        Some(policy) if policy.keeps_hub => Some(EnrollmentObstacle::KeepsHub),
+        Some(policy) if policy.uses_webhook && !has_hook => Some(EnrollmentObstacle::OtherWebhook),
+        None if !has_hook => Some(EnrollmentObstacle::GroupWithoutHook),
         _ => None,
     }
 }
@@ -171,9 +165,9 @@ mod tests {
         let webhook = EnrollmentPolicy { uses_webhook: true, ..EnrollmentPolicy::default() };
         for (policy, without_hook, with_hook) in [
             (Some(&plain), None, None),
-            (Some(&pinned), Some(Against::KeepsHub), Some(Against::KeepsHub)),
-            (Some(&webhook), Some(Against::OtherWebhook), None),
-            (None, Some(Against::OfGroup), None),
+            (Some(&pinned), Some(EnrollmentObstacle::KeepsHub), Some(EnrollmentObstacle::KeepsHub)),
+            (Some(&webhook), Some(EnrollmentObstacle::OtherWebhook), None),
+            (None, Some(EnrollmentObstacle::GroupWithoutHook), None),
         ] {
             assert_eq!(
                 (find_obstacle(policy, false), find_obstacle(policy, true)),

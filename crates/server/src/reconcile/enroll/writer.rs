@@ -9,9 +9,9 @@ use std::time::Duration;
 use berth_core::member_check::CachedEnrollment;
 use berth_core::{DeviceId, Epoch, Hub, HubName, HubNo, Scope};
 
-use crate::fence::NoWrite;
+use crate::fence::FenceError;
 use crate::reconcile::azure::authority::{EnrollmentRecord, SkippedWrites, WriteMethod};
-use crate::reconcile::outcome::{Cause, QueryError, QueryResult};
+use crate::reconcile::outcome::{FailureCause, QueryError, QueryResult};
 use crate::reconcile::reconciler::Reconciler;
 use crate::reconcile::verify::device::DeviceQuery;
 
@@ -90,7 +90,7 @@ impl Reconciler {
             if self.has_destination(&device, epoch, hub_no) {
                 // The outcome of the write may stay unknown.
                 self.with_term(term, |state| state.enrollments.remove(&device));
-                subjects.insert(record.registration.folded(), (device, epoch, hub_no));
+                subjects.insert(record.registration.to_lowercase(), (device, epoch, hub_no));
                 changes.push((record, hub));
             }
         }
@@ -101,14 +101,14 @@ impl Reconciler {
         let permit =
             || match subjects.values().all(|(device, epoch, hub)| self.has_destination(device, *epoch, *hub))
             {
-                true => self.fence.leave(term),
-                false => Err(NoWrite::Overtaken),
+                true => self.fence.permit(term),
+                false => Err(FenceError::Superseded),
             };
-        permit().inspect_err(|_| self.metrics.called(method.metric_label(), "fenced"))?;
+        permit().inspect_err(|_| self.metrics.record_azure_call(method.metric_label(), "fenced"))?;
         let write = self.authority.write_enrollments(scope, changes, method, &permit);
         let skipped = match self.write_gate(term, scope).send(method.metric_label(), write).await {
             Ok(skipped) => skipped,
-            Err(error) if error.cause != Cause::InvalidResponse || method == WriteMethod::Put => {
+            Err(error) if error.cause != FailureCause::InvalidResponse || method == WriteMethod::Put => {
                 return Err(error);
             }
             Err(_) if subjects.len() == 1 => SkippedWrites { changed: Vec::new(), refused: ids },

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use berth_core::allocation::AllocationRequest;
-use berth_core::reconcile::{Drift, DriftClass, RegistrationSeen, Why};
+use berth_core::reconcile::{Drift, DriftClass, ObservedRegistration, VerifyTrigger};
 use berth_core::{DeviceId, ScopeNo};
 use berth_store::machine::Snapshot;
 use tokio::time::{Instant, timeout_at};
@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use super::holder;
 use super::scan::ScanFreshness;
 use crate::reconcile::reconciler::Reconciler;
-use crate::reconcile::state::drifts::Aspect;
+use crate::reconcile::state::drifts::DriftAspect;
 
 /// How long a hook call waits for DPS before it replaces a guessed registration ID.
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -47,10 +47,11 @@ impl Reconciler {
                 return false;
             }
             // The guess may be right. If DPS does not confirm it in time, the call wins and the next sweep checks.
-            let Some(guess) = mapping.registration.of(&affected).filter(|_| is_served) else { continue };
+            let Some(guess) = mapping.registration.resolve(&affected).filter(|_| is_served) else { continue };
             let dps_state =
-                timeout_at(deadline, self.get_registration(term, Why::Sweep, scope, &guess)).await;
-            if matches!(dps_state, Ok(Ok(RegistrationSeen::Assigned { device, .. })) if device == affected) {
+                timeout_at(deadline, self.get_registration(term, VerifyTrigger::Sweep, scope, &guess)).await;
+            if matches!(dps_state, Ok(Ok(ObservedRegistration::Assigned { device, .. })) if device == affected)
+            {
                 return false;
             }
         }
@@ -65,8 +66,7 @@ impl Reconciler {
     }
 
     /// Records that DPS has called the allocation hook for this scope.
-    // RENAME note_hook=record_hook_call
-    pub fn note_hook(&self, scope: ScopeNo) {
+    pub fn record_hook_call(&self, scope: ScopeNo) {
         self.with_current_term(|state| state.hooked.insert(scope));
     }
 
@@ -77,19 +77,17 @@ impl Reconciler {
     }
 
     /// Records drift that the allocation hook has found.
-    // RENAME list_allocation=record_allocation_drift
-    pub fn list_allocation(&self, device: &DeviceId, drift: &Drift, scope: ScopeNo) {
+    pub fn record_allocation_drift(&self, device: &DeviceId, drift: &Drift, scope: ScopeNo) {
         let Some(term) = self.leading_term() else { return };
-        self.record_drift(term, device, Aspect::Own, drift, Some(scope));
+        self.record_drift(term, device, DriftAspect::Main, drift, Some(scope));
     }
 
     /// Clears the hook's drift entry after a successful allocation.
-    // RENAME settle_allocation=clear_allocation_drift
-    pub fn settle_allocation(&self, device: &DeviceId) {
+    pub fn clear_allocation_drift(&self, device: &DeviceId) {
         self.with_current_term(|state| {
-            let own = state.drifts.get(device, Aspect::Own);
+            let own = state.drifts.get(device, DriftAspect::Main);
             if own.is_some_and(|entry| HOOK_DRIFT_CLASSES.contains(&entry.drift.class)) {
-                state.drifts.remove(device, Aspect::Own);
+                state.drifts.remove(device, DriftAspect::Main);
             }
         });
     }

@@ -12,7 +12,7 @@ pub mod pass;
 mod scan;
 
 use berth_core::migration::Phase;
-use berth_core::reconcile::{RegistrationSeen, Why};
+use berth_core::reconcile::{ObservedRegistration, VerifyTrigger};
 use berth_core::{
     Assign, Command, DeviceId, EvidenceSource, Learn, Mapping, Precondition, RegistrationId, Scope, ScopeNo,
 };
@@ -36,7 +36,7 @@ impl Reconciler {
         device: &DeviceId,
         mapping: Option<&Mapping>,
     ) -> Option<RegistrationId> {
-        let stored = || mapping.map_or_else(|| device.as_registration(), |m| m.registration.of(device));
+        let stored = || mapping.map_or_else(|| device.as_registration(), |m| m.registration.resolve(device));
         if mapping.is_some_and(|mapping| !mapping.registration_is_guess()) {
             return stored();
         }
@@ -72,15 +72,15 @@ impl Reconciler {
     pub(crate) async fn read_registration(
         &self,
         term: u64,
-        purpose: Why,
+        purpose: VerifyTrigger,
         scope: &Scope,
         device: &DeviceId,
         id: Option<&RegistrationId>,
-    ) -> QueryResult<(Option<RegistrationId>, RegistrationSeen)> {
+    ) -> QueryResult<(Option<RegistrationId>, ObservedRegistration)> {
         let read = |id: Option<RegistrationId>| async move {
             let dps_state = match &id {
                 Some(id) => self.get_registration(term, purpose, scope, id).await?,
-                None => RegistrationSeen::NotEnrolled,
+                None => ObservedRegistration::NotEnrolled,
             };
             Ok::<_, QueryError>((id, dps_state))
         };
@@ -88,14 +88,16 @@ impl Reconciler {
         let mapping = self.mapping(device)?;
         let is_guess = mapping.as_ref().is_none_or(Mapping::registration_is_guess);
         let freshness = match &first.1 {
-            RegistrationSeen::Assigned { device: named, .. } if named == device => {
+            ObservedRegistration::Assigned { device: named, .. } if named == device => {
                 if let Some(id) = id.filter(|_| mapping.is_some()) {
                     // Stores an ID that came from the cache. The result is valid even if this fails.
                     let _ = self.store_ids(term, scope, vec![(device.clone(), id.clone())]).await;
                 }
                 return Ok(first);
             }
-            RegistrationSeen::Assigned { .. } | RegistrationSeen::NotEnrolled => ScanFreshness::Recent,
+            ObservedRegistration::Assigned { .. } | ObservedRegistration::NotEnrolled => {
+                ScanFreshness::Recent
+            }
             // The other states name no device, so a guessed ID may have matched another device's enrollment.
             _ if is_guess => ScanFreshness::ThisTerm,
             _ => return Ok(first),

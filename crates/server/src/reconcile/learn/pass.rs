@@ -2,14 +2,14 @@
 
 use std::collections::HashSet;
 
-use berth_core::reconcile::{Drift, DriftClass, RegistrationSeen, Side, Why};
+use berth_core::reconcile::{Drift, DriftClass, DriftSide, ObservedRegistration, VerifyTrigger};
 use berth_core::{DeviceId, RegistrationId, Scope, Status, Timestamp};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::reconcile::gate::DPS_OPERATIONS;
 use crate::reconcile::outcome::QueryResult;
 use crate::reconcile::reconciler::{Reconciler, directory_side};
-use crate::reconcile::state::drifts::Aspect;
+use crate::reconcile::state::drifts::DriftAspect;
 use crate::reconcile::state::scans::ScanCoverage;
 
 /// Maximum number of devices tracked for duplicates. DPS allows 1,000,000 individual enrollments.
@@ -55,8 +55,9 @@ impl<'a> EnrollmentPass<'a> {
             let is_repeat =
                 self.devices.len() < TRACKED_MAX && !self.devices.insert(xxh3_64(device.as_str().as_bytes()));
             let mapping = self.reconciler.mapping(&device)?;
-            let stored =
-                mapping.as_ref().map_or_else(|| device.as_registration(), |m| m.registration.of(&device));
+            let stored = mapping
+                .as_ref()
+                .map_or_else(|| device.as_registration(), |m| m.registration.resolve(&device));
             match mapping {
                 Some(mapping) if mapping.scope != Some(self.scope.no) => {}
                 _ if is_repeat || self.is_duplicate(&device) => conflicts.push((device, id)),
@@ -85,7 +86,7 @@ impl<'a> EnrollmentPass<'a> {
 
     fn is_duplicate(&self, device: &DeviceId) -> bool {
         self.reconciler
-            .with_term(self.term, |state| state.drifts.get(device, Aspect::SecondEnrollment).is_some())
+            .with_term(self.term, |state| state.drifts.get(device, DriftAspect::SecondEnrollment).is_some())
             == Some(true)
     }
 
@@ -96,7 +97,7 @@ impl<'a> EnrollmentPass<'a> {
         let current = match reconciler.known_registration(term, scope.no, &device, mapping.as_ref()) {
             Some(current) if current.same_as(other.as_str()) => return Ok(false),
             Some(current) => self.read(&device, &current).await?,
-            None => (RegistrationMatch::None, Side::default()),
+            None => (RegistrationMatch::None, DriftSide::default()),
         };
         let mut worse = self.read(&device, &other).await?;
         if worse.0 > current.0 {
@@ -106,21 +107,25 @@ impl<'a> EnrollmentPass<'a> {
         let Some(mapping) = mapping.filter(|_| worse.0 != RegistrationMatch::None) else { return Ok(false) };
         let ours = directory_side(&reconciler.directory.newest(), &mapping);
         let drift = Drift { class: DriftClass::Duplicate, ours, theirs: worse.1 };
-        reconciler.record_drift(term, &device, Aspect::SecondEnrollment, &drift, Some(scope.no));
+        reconciler.record_drift(term, &device, DriftAspect::SecondEnrollment, &drift, Some(scope.no));
         Ok(true)
     }
 
-    async fn read(&self, device: &DeviceId, id: &RegistrationId) -> QueryResult<(RegistrationMatch, Side)> {
+    async fn read(
+        &self,
+        device: &DeviceId,
+        id: &RegistrationId,
+    ) -> QueryResult<(RegistrationMatch, DriftSide)> {
         self.reconciler.dps_gate(self.term, self.scope).wait_for_spare(DPS_OPERATIONS).await?;
-        Ok(match self.reconciler.get_registration(self.term, Why::Sweep, self.scope, id).await? {
-            RegistrationSeen::Assigned { hub, device: named, updated } if named == *device => (
+        Ok(match self.reconciler.get_registration(self.term, VerifyTrigger::Sweep, self.scope, id).await? {
+            ObservedRegistration::Assigned { hub, device: named, updated } if named == *device => (
                 RegistrationMatch::Registered(updated),
-                Side { hub: Some(hub), status: Some(Status::Assigned) },
+                DriftSide { hub: Some(hub), status: Some(Status::Assigned) },
             ),
-            RegistrationSeen::Assigned { .. }
-            | RegistrationSeen::NotEnrolled
-            | RegistrationSeen::Disabled => (RegistrationMatch::None, Side::default()),
-            _ => (RegistrationMatch::Enrolled, Side { hub: None, status: Some(Status::Unassigned) }),
+            ObservedRegistration::Assigned { .. }
+            | ObservedRegistration::NotEnrolled
+            | ObservedRegistration::Disabled => (RegistrationMatch::None, DriftSide::default()),
+            _ => (RegistrationMatch::Enrolled, DriftSide { hub: None, status: Some(Status::Unassigned) }),
         })
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::pass::EnrollmentPass;
 use crate::reconcile::azure::listing::{Cursor, EnrollmentRow, Listing, PAGES_MAX};
-use crate::reconcile::outcome::{Cause, QueryError, QueryResult};
+use crate::reconcile::outcome::{FailureCause, QueryError, QueryResult};
 use crate::reconcile::reconciler::Reconciler;
 use crate::reconcile::state::budget::millis;
 use crate::reconcile::state::scans::{RunningScan, ScanCoverage};
@@ -150,7 +150,7 @@ impl Reconciler {
         }
         let problem = format!("scope `{}` has more than {PAGES_MAX} pages of enrollments", scope.name);
         let pause = Duration::from_millis(u64::from(PAGES_MAX) * RECENT_MS_MIN);
-        Err(QueryError::new(Cause::InvalidResponse, problem, pause))
+        Err(QueryError::new(FailureCause::InvalidResponse, problem, pause))
     }
 
     async fn scan_page(
@@ -169,7 +169,7 @@ impl Reconciler {
                 };
             // A failure on the first page loses no progress, so callers get it at once.
             let is_final = error.is_from_azure && cursor.is_none()
-                || matches!(error.cause, Cause::NoDpsAccess | Cause::Superseded);
+                || matches!(error.cause, FailureCause::NoDpsAccess | FailureCause::Superseded);
             if is_final || attempts == ATTEMPTS_MAX {
                 return Err(error);
             }
@@ -184,7 +184,7 @@ impl Reconciler {
 }
 
 fn is_permanent(error: &QueryError) -> bool {
-    matches!(error.cause, Cause::NoDpsAccess | Cause::InvalidResponse)
+    matches!(error.cause, FailureCause::NoDpsAccess | FailureCause::InvalidResponse)
 }
 
 /// Returns the scopes that have devices and a DPS host.

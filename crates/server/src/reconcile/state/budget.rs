@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_core::limits::{QuotaConfig, units_of_hub};
+use berth_core::limits::{QuotaConfig, hub_units};
 use berth_core::token_bucket::{RefillRate, TokenBucket};
 use berth_core::{Hub, HubNo, Scope, ScopeNo, Tier};
 
@@ -30,8 +30,7 @@ const READ_THROUGH_PERCENT: u64 = 20;
 const GRANTS_PERCENT: u64 = 10;
 /// Lifetime of a grant. All valid grants add up to one minute of the scope's budget. Clients use them only
 /// when they reach no node, and the cluster then uses little itself.
-// RENAME GRANT_LASTS=GRANT_TTL
-pub const GRANT_LASTS: Duration = Duration::from_secs(60 * 100 / GRANTS_PERCENT);
+pub const GRANT_TTL: Duration = Duration::from_secs(60 * 100 / GRANTS_PERCENT);
 /// Bucket capacity, in milliseconds of refill.
 const BURST_MS: u32 = 5_000;
 /// Initial content, in milliseconds of refill. The previous leader may have just emptied its own buckets.
@@ -88,7 +87,7 @@ impl Quotas {
             Tier::B3 | Tier::S3 => QUERIES_PER_MINUTE_TIER_3,
             _ => QUERIES_PER_MINUTE,
         };
-        self.0.hub_factor(hub) * per_unit * units_of_hub(hub) * HUB_PERCENT / 100
+        self.0.hub_factor(hub) * per_unit * hub_units(hub) * HUB_PERCENT / 100
     }
 
     pub fn method_rate(&self, hub: &Hub) -> u64 {
@@ -97,11 +96,11 @@ impl Quotas {
             Tier::B2 | Tier::S2 => METHODS_PER_SECOND_TIER_2,
             _ => METHODS_PER_SECOND,
         };
-        self.0.hub_factor(hub) * 60 * per_unit * units_of_hub(hub) * HUB_PERCENT / 100
+        self.0.hub_factor(hub) * 60 * per_unit * hub_units(hub) * HUB_PERCENT / 100
     }
 
     pub fn twin_rate(&self, hub: &Hub) -> u64 {
-        let units = units_of_hub(hub);
+        let units = hub_units(hub);
         let per_second = match hub.tier {
             Tier::B3 | Tier::S3 => TWINS_PER_SECOND_TIER_3 * units,
             Tier::B2 | Tier::S2 => TWINS_PER_SECOND.max(TWINS_PER_SECOND_TIER_2 * units),
@@ -379,7 +378,7 @@ mod tests {
             let within = |taken: &[u64], length: u64| {
                 (0..taken.len()).map(|at| taken[at..].iter().take_while(|t| **t < taken[at] + length).count() as u64).max()
             };
-            let ttl_ms = millis(GRANT_LASTS);
+            let ttl_ms = millis(GRANT_TTL);
             // Ten minutes at a tenth of the rate, plus the burst.
             let limit = per_minute + (per_minute / 10 * u64::from(BURST_MS / 1_000) / 60).max(OPERATIONS_MAX) + 1;
             prop_assert!(within(&granted, ttl_ms).unwrap_or(0) <= limit, "{limit}");
@@ -410,7 +409,7 @@ mod tests {
         assert_eq!(budgets.take(&writes[..1], 2, now), Ok(8));
         // A bucket that is first used later has been filling since the term began.
         let mut budgets = Budgets::new(now);
-        let later = now + millis(crate::fence::NEW_LEADER_WAITS);
+        let later = now + millis(crate::fence::NEW_LEADER_DELAY);
         let taken = (0..100).take_while(|_| budgets.take(&writes[1..], 1, later).is_ok()).count();
         assert_eq!(taken, 27, "2.7 s at ten per second");
     }

@@ -11,26 +11,21 @@ pub const DRIFTS_MAX: usize = 10_000;
 
 /// The part of a device's state that differs. Each aspect is recorded and cleared separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-// RENAME Aspect=DriftAspect
-pub enum Aspect {
+pub enum DriftAspect {
     /// The DPS registration, or the identity on the mapped hub.
-    // RENAME Own=Main
-    Own,
+    Main,
     /// The enrollment is disabled.
-    // RENAME Barred=DisabledEnrollment
-    Barred,
+    DisabledEnrollment,
     /// A second enrollment names the same device ID.
     SecondEnrollment,
     /// An identity exists on this hub, which is not the mapped one.
-    // RENAME Left=StrayIdentity
-    Left(HubNo),
+    StrayIdentity(HubNo),
 }
 
-pub type DriftKey = (DeviceId, Aspect);
+pub type DriftKey = (DeviceId, DriftAspect);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Listed=DriftEntry
-pub struct Listed {
+pub struct DriftEntry {
     pub drift: Drift,
     /// The scope that was queried, if any.
     pub scope: Option<ScopeNo>,
@@ -42,7 +37,7 @@ pub struct Listed {
 
 #[derive(Debug, Default)]
 pub struct DriftList {
-    by_device: BTreeMap<DriftKey, (u64, Listed)>,
+    by_device: BTreeMap<DriftKey, (u64, DriftEntry)>,
     by_age: BTreeMap<u64, DriftKey>,
     next: u64,
     counts: BTreeMap<DriftClass, usize>,
@@ -54,7 +49,7 @@ impl DriftList {
     pub fn insert(
         &mut self,
         device: &DeviceId,
-        aspect: Aspect,
+        aspect: DriftAspect,
         drift: &Drift,
         scope: Option<ScopeNo>,
         now_ms: u64,
@@ -75,27 +70,27 @@ impl DriftList {
         }
         *self.counts.entry(drift.class).or_default() += 1;
         self.by_age.insert(age, key.clone());
-        let entry = Listed { drift: drift.clone(), scope, since_ms, checked_ms: now_ms };
+        let entry = DriftEntry { drift: drift.clone(), scope, since_ms, checked_ms: now_ms };
         self.by_device.insert(key, (age, entry));
     }
 
     /// Returns true if the entry existed.
-    pub fn remove(&mut self, device: &DeviceId, aspect: Aspect) -> bool {
+    pub fn remove(&mut self, device: &DeviceId, aspect: DriftAspect) -> bool {
         self.take(&(device.clone(), aspect)).is_some()
     }
 
     /// Returns true if the device had any entry.
     pub fn remove_device(&mut self, device: &DeviceId) -> bool {
-        let aspects: Vec<Aspect> = self.for_device(device).map(|(aspect, _)| aspect).collect();
+        let aspects: Vec<DriftAspect> = self.for_device(device).map(|(aspect, _)| aspect).collect();
         aspects.iter().filter(|aspect| self.remove(device, **aspect)).count() > 0
     }
 
-    pub fn get(&self, device: &DeviceId, aspect: Aspect) -> Option<&Listed> {
+    pub fn get(&self, device: &DeviceId, aspect: DriftAspect) -> Option<&DriftEntry> {
         self.by_device.get(&(device.clone(), aspect)).map(|(_, entry)| entry)
     }
 
-    pub fn for_device(&self, device: &DeviceId) -> impl Iterator<Item = (Aspect, &Listed)> {
-        let rows = self.by_device.range((device.clone(), Aspect::Own)..);
+    pub fn for_device(&self, device: &DeviceId) -> impl Iterator<Item = (DriftAspect, &DriftEntry)> {
+        let rows = self.by_device.range((device.clone(), DriftAspect::Main)..);
         let rows = rows.take_while({
             let device = device.clone();
             move |((owner, _), _)| *owner == device
@@ -104,7 +99,7 @@ impl DriftList {
     }
 
     /// Iterates over the entries after `key`, ordered by device ID.
-    pub fn after(&self, key: Option<&DriftKey>) -> impl Iterator<Item = (&DriftKey, &Listed)> {
+    pub fn after(&self, key: Option<&DriftKey>) -> impl Iterator<Item = (&DriftKey, &DriftEntry)> {
         let from = key.map_or(Bound::Unbounded, Bound::Excluded);
         let rows = self.by_device.range::<DriftKey, _>((from, Bound::Unbounded));
         rows.map(|(key, (_, entry))| (key, entry))
@@ -125,7 +120,7 @@ impl DriftList {
         self.dropped
     }
 
-    fn take(&mut self, key: &DriftKey) -> Option<(u64, Listed)> {
+    fn take(&mut self, key: &DriftKey) -> Option<(u64, DriftEntry)> {
         let (age, entry) = self.by_device.remove(key)?;
         self.by_age.remove(&age);
         if let Some(count) = self.counts.get_mut(&entry.drift.class) {
@@ -137,7 +132,7 @@ impl DriftList {
 
 #[cfg(test)]
 mod tests {
-    use berth_core::reconcile::Side;
+    use berth_core::reconcile::DriftSide;
 
     use super::*;
 
@@ -148,11 +143,11 @@ mod tests {
     }
 
     fn drift(class: DriftClass) -> Drift {
-        Drift { class, ours: Side::default(), theirs: Side::default() }
+        Drift { class, ours: DriftSide::default(), theirs: DriftSide::default() }
     }
 
     fn insert(drifts: &mut DriftList, n: usize, class: DriftClass, now_ms: u64) {
-        drifts.insert(&device(n), Aspect::Own, &drift(class), SCOPE, now_ms);
+        drifts.insert(&device(n), DriftAspect::Main, &drift(class), SCOPE, now_ms);
     }
 
     #[test]
@@ -163,20 +158,23 @@ mod tests {
         }
         // Confirming an entry keeps its age.
         insert(&mut drifts, 0, DriftClass::Pending, 9);
-        let first = drifts.get(&device(0), Aspect::Own).unwrap();
+        let first = drifts.get(&device(0), DriftAspect::Main).unwrap();
         assert_eq!((first.since_ms, first.checked_ms, drifts.dropped()), (0, 9, 0));
         insert(&mut drifts, DRIFTS_MAX, DriftClass::Pending, 10);
         assert!(
-            drifts.get(&device(0), Aspect::Own).is_none() && drifts.get(&device(1), Aspect::Own).is_some()
+            drifts.get(&device(0), DriftAspect::Main).is_none()
+                && drifts.get(&device(1), DriftAspect::Main).is_some()
         );
         assert_eq!(drifts.dropped(), 1);
         // A change of class resets the age.
         insert(&mut drifts, 5, DriftClass::Missing, 11);
-        assert_eq!(drifts.get(&device(5), Aspect::Own).unwrap().since_ms, 11);
-        assert!(drifts.remove(&device(6), Aspect::Own) && !drifts.remove(&device(6), Aspect::Own));
+        assert_eq!(drifts.get(&device(5), DriftAspect::Main).unwrap().since_ms, 11);
+        assert!(
+            drifts.remove(&device(6), DriftAspect::Main) && !drifts.remove(&device(6), DriftAspect::Main)
+        );
         let counts: BTreeMap<_, _> = drifts.counts().collect();
         assert_eq!((counts[&DriftClass::Pending], counts[&DriftClass::Missing]), (DRIFTS_MAX - 2, 1));
-        let fourth = (device(4), Aspect::Own);
+        let fourth = (device(4), DriftAspect::Main);
         let after = drifts.after(Some(&fourth)).take(2);
         let after: Vec<_> = after.map(|((device, _), _)| device.clone()).collect();
         assert_eq!(after, [device(5), device(7)]);
@@ -187,15 +185,28 @@ mod tests {
     #[test]
     fn aspects_are_removed_singly_or_together() {
         let mut drifts = DriftList::default();
-        let aspects = [Aspect::Left(HubNo(7)), Aspect::Own, Aspect::Barred, Aspect::Left(HubNo(3))];
+        let aspects = [
+            DriftAspect::StrayIdentity(HubNo(7)),
+            DriftAspect::Main,
+            DriftAspect::DisabledEnrollment,
+            DriftAspect::StrayIdentity(HubNo(3)),
+        ];
         for (n, aspect) in aspects.into_iter().enumerate() {
             drifts.insert(&device(1), aspect, &drift(DriftClass::Duplicate), SCOPE, n as u64);
         }
         insert(&mut drifts, 0, DriftClass::Pending, 0);
         insert(&mut drifts, 2, DriftClass::Pending, 0);
         let aspects: Vec<_> = drifts.for_device(&device(1)).map(|(aspect, _)| aspect).collect();
-        assert_eq!(aspects, [Aspect::Own, Aspect::Barred, Aspect::Left(HubNo(3)), Aspect::Left(HubNo(7))]);
-        assert!(drifts.remove(&device(1), Aspect::Own));
+        assert_eq!(
+            aspects,
+            [
+                DriftAspect::Main,
+                DriftAspect::DisabledEnrollment,
+                DriftAspect::StrayIdentity(HubNo(3)),
+                DriftAspect::StrayIdentity(HubNo(7))
+            ]
+        );
+        assert!(drifts.remove(&device(1), DriftAspect::Main));
         assert_eq!(drifts.for_device(&device(1)).count(), 3);
         assert!(drifts.remove_device(&device(1)) && !drifts.remove_device(&device(1)));
         assert_eq!(drifts.after(None).count(), 2);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use berth_core::ScopeNo;
 
 use crate::raft::Leadership;
-use crate::reconcile::outcome::{Cause, Found, QueryError};
+use crate::reconcile::outcome::{FailureCause, QueryError, Verification};
 
 /// Maximum lifetime of an entry, because an operator may raise the budget.
 const TTL_MAX: Duration = Duration::from_secs(1);
@@ -72,7 +72,7 @@ impl ExhaustedScopes {
     }
 
     /// Returns the response that the leader would give, or `None` if the report should be forwarded.
-    pub fn answer(&mut self, leadership: Leadership, scope: ScopeNo, now: Instant) -> Option<Found> {
+    pub fn answer(&mut self, leadership: Leadership, scope: ScopeNo, now: Instant) -> Option<Verification> {
         if self.leadership != Some(leadership) {
             return None;
         }
@@ -81,7 +81,10 @@ impl ExhaustedScopes {
         if entry.answered.is_multiple_of(FORWARD_ONE_IN) {
             return None;
         }
-        Some(QueryError::new(Cause::Away, &entry.problem, entry.retry_at.duration_since(now)).into())
+        Some(
+            QueryError::new(FailureCause::Unavailable, &entry.problem, entry.retry_at.duration_since(now))
+                .into(),
+        )
     }
 }
 
@@ -105,8 +108,8 @@ mod tests {
         let (mut cache, now) = cache_with_entry(200 * MS);
         let verification = cache.answer(LEADERSHIP, SCOPE, now + 50 * MS).unwrap();
         let Finding::NotVerified { problem, .. } = &verification.finding else { panic!("{verification:?}") };
-        assert_eq!((problem.as_str(), verification.again_after), ("the budget is spent", 150 * MS));
-        assert_eq!(cache.answer(LEADERSHIP, SCOPE, now + 199 * MS).unwrap().again_after, MS);
+        assert_eq!((problem.as_str(), verification.retry_after), ("the budget is spent", 150 * MS));
+        assert_eq!(cache.answer(LEADERSHIP, SCOPE, now + 199 * MS).unwrap().retry_after, MS);
         assert_eq!(cache.answer(LEADERSHIP, SCOPE, now + 200 * MS), None);
         assert_eq!(cache.answer(LEADERSHIP, ScopeNo(8), now), None);
     }
@@ -116,7 +119,7 @@ mod tests {
         let (mut cache, now) = cache_with_entry(Duration::from_secs(3_600));
         let last = now + TTL_MAX - MS;
         let left = Duration::from_secs(3_600) - (TTL_MAX - MS);
-        assert_eq!(cache.answer(LEADERSHIP, SCOPE, last).unwrap().again_after, left);
+        assert_eq!(cache.answer(LEADERSHIP, SCOPE, last).unwrap().retry_after, left);
         assert_eq!(cache.answer(LEADERSHIP, SCOPE, now + TTL_MAX), None);
     }
 

@@ -69,8 +69,7 @@ impl SweepPlan {
         self.devices * 2 + 1_000
     }
 
-    // RENAME takes_ms=duration_ms
-    pub fn takes_ms(&self) -> u64 {
+    pub fn duration_ms(&self) -> u64 {
         time_for_calls_ms(self.pages, self.per_minute)
     }
 }
@@ -86,8 +85,7 @@ pub struct SweepReport {
     pub state: SweepState,
     pub phase: SweepPhase,
     /// Unix time.
-    // RENAME began_ms=started_ms
-    pub began_ms: u64,
+    pub started_ms: u64,
     pub ended_ms: Option<u64>,
     /// Only this scope's DPS instance and its linked hubs.
     pub scope: Option<ScopeName>,
@@ -100,8 +98,7 @@ pub struct SweepReport {
     /// Rows read.
     pub rows: u64,
     /// Rows that could not be parsed.
-    // RENAME odd_rows=malformed_rows
-    pub odd_rows: u64,
+    pub malformed_rows: u64,
     /// Directory entries compared with the listings.
     pub walked: u64,
     /// Suspects that wait for verification.
@@ -128,13 +125,11 @@ pub struct SweepReport {
 
 impl SweepReport {
     /// Returns the estimated remaining time of a running sweep.
-    // RENAME left_ms=remaining_ms
-    pub fn left_ms(&self) -> Option<u64> {
+    pub fn remaining_ms(&self) -> Option<u64> {
         (self.state == SweepState::Running).then_some(self.left_ms)
     }
 
-    // RENAME found_in_all=drift_total
-    pub fn found_in_all(&self) -> u64 {
+    pub fn drift_total(&self) -> u64 {
         self.found.values().sum()
     }
 
@@ -170,8 +165,7 @@ impl SweepReport {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-// RENAME SweepOrder=SweepOptions
-pub struct SweepOrder {
+pub struct SweepOptions {
     /// Only this scope's DPS instance and the hubs linked to it.
     pub scope: Option<ScopeNo>,
     /// Only this hub.
@@ -192,7 +186,7 @@ pub struct SweepControl {
 #[derive(Debug, Default)]
 pub struct SweepSlot {
     /// Set until the sweep task picks up the request.
-    pub options: Option<SweepOrder>,
+    pub options: Option<SweepOptions>,
     pub last: Option<SweepReport>,
     pub request_id: Option<RequestId>,
     pub number: u64,

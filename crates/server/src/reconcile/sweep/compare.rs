@@ -1,6 +1,6 @@
 //! Selects the suspects of a sweep: listed rows and unlisted devices that need verification.
 
-use berth_core::reconcile::RegistrationSeen;
+use berth_core::reconcile::ObservedRegistration;
 use berth_core::{
     DeviceId, EvidenceSource, HubNo, LabelSetNo, Mapping, Origin, RegistrationId, Scope, ScopeNo, Status,
     Topology,
@@ -46,7 +46,7 @@ pub fn compare_enrollment(
     row: &EnrollmentRow,
     mapping: Option<&Mapping>,
 ) -> Option<Suspect> {
-    if let Some(dps_state) = &row.seen {
+    if let Some(dps_state) = &row.state {
         return compare_registration(topology, scope, &row.registration, dps_state, &row.device, mapping);
     }
     // The hub listings reveal unmapped devices that have a hub.
@@ -60,16 +60,16 @@ pub fn compare_registration(
     topology: &Topology,
     scope: &Scope,
     registration: &RegistrationId,
-    dps_state: &RegistrationSeen,
+    dps_state: &ObservedRegistration,
     enrolled: &DeviceId,
     mapping: Option<&Mapping>,
 ) -> Option<Suspect> {
     let device = match dps_state {
-        RegistrationSeen::Assigned { device, .. } => device,
+        ObservedRegistration::Assigned { device, .. } => device,
         _ => enrolled,
     };
     let Some(mapping) = mapping else {
-        let has_hub = matches!(dps_state, RegistrationSeen::Assigned { .. });
+        let has_hub = matches!(dps_state, ObservedRegistration::Assigned { .. });
         return has_hub.then(|| Suspect::Unmapped(device.clone(), registration.clone(), scope.no));
     };
     let known = || Some(Suspect::Mismatch(device.clone()));
@@ -78,19 +78,21 @@ pub fn compare_registration(
         return None;
     }
     match dps_state {
-        RegistrationSeen::Assigned { hub, .. } => {
+        ObservedRegistration::Assigned { hub, .. } => {
             let named = topology.resolve_hub(hub).map(|hub| hub.no);
             let agrees = named.is_some() && named == mapping.hub;
             // The hub listing reveals whether the identity is disabled.
             let is_registered = matches!(mapping.status, Status::Assigned | Status::Disabled);
             if agrees && is_registered { None } else { known() }
         }
-        RegistrationSeen::Disabled if mapping.status == Status::Disabled => None,
-        RegistrationSeen::Assigning if mapping.status == Status::Enrolling => None,
-        RegistrationSeen::Unassigned if matches!(mapping.status, Status::Unassigned | Status::Enrolling) => {
+        ObservedRegistration::Disabled if mapping.status == Status::Disabled => None,
+        ObservedRegistration::Assigning if mapping.status == Status::Enrolling => None,
+        ObservedRegistration::Unassigned
+            if matches!(mapping.status, Status::Unassigned | Status::Enrolling) =>
+        {
             None
         }
-        RegistrationSeen::Failed { .. } if mapping.status == Status::Failed => None,
+        ObservedRegistration::Failed { .. } if mapping.status == Status::Failed => None,
         _ => known(),
     }
 }
@@ -115,7 +117,7 @@ pub fn expected_listings(
 ) -> impl Iterator<Item = (SweepTarget, String)> {
     // Before a device registers, it has no identity. In a group, it has no DPS record either.
     let is_expected = matches!(mapping.status, Status::Assigned | Status::Disabled);
-    let registration = mapping.registration.of(device).map(|id| id.folded());
+    let registration = mapping.registration.resolve(device).map(|id| id.to_lowercase());
     let scope = mapping.scope.map(SweepTarget::Scope).zip(registration);
     let hub = mapping.hub.map(|hub| (SweepTarget::Hub(hub), device.as_str().to_owned()));
     [scope, hub].into_iter().flatten().filter(move |_| is_expected)

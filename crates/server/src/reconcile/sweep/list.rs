@@ -1,6 +1,6 @@
 //! Lists one DPS instance or hub page by page, and verifies suspects in batches along the way.
 
-use berth_core::reconcile::{DriftClass, RegistrationSeen};
+use berth_core::reconcile::{DriftClass, ObservedRegistration};
 use berth_core::{DeviceId, Hub, RegistrationId, Scope};
 
 use super::compare::{Suspect, compare_enrollment, compare_identity, compare_registration};
@@ -11,7 +11,7 @@ use crate::reconcile::azure::authority::AuthorityFuture;
 use crate::reconcile::azure::listing::{EnrollmentRow, Listing, PAGES_MAX};
 use crate::reconcile::gate::AzureGate;
 use crate::reconcile::learn::pass::EnrollmentPass;
-use crate::reconcile::outcome::Cause;
+use crate::reconcile::outcome::FailureCause;
 use crate::reconcile::state::budget::BudgetKey;
 use crate::reconcile::state::sweep::SweepTarget;
 
@@ -87,11 +87,11 @@ impl SweepRun {
             let snapshot = self.reconciler.directory.newest();
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
-                progress.hashes.push(hash(self.seed, target, &row.registration.folded()));
-                let stored = mapping.as_ref().and_then(|mapping| mapping.registration.of(&row.device));
+                progress.hashes.push(hash(self.seed, target, &row.registration.to_lowercase()));
+                let stored = mapping.as_ref().and_then(|mapping| mapping.registration.resolve(&row.device));
                 if let Some(stored) = stored.filter(|stored| !stored.same_as(row.registration.as_str())) {
                     // The device is enrolled, although the directory stores another ID for it.
-                    progress.hashes.push(hash(self.seed, target, &stored.folded()));
+                    progress.hashes.push(hash(self.seed, target, &stored.to_lowercase()));
                 }
                 let suspect = compare_enrollment(snapshot.topology(), scope, &row, mapping.as_ref());
                 progress.suspects.extend(suspect);
@@ -134,18 +134,18 @@ impl SweepRun {
             let page = self.read_page(target, &gate, "query registrations", fetch).await?;
             let mut ids = Vec::new();
             for row in &page.rows {
-                if let RegistrationSeen::Assigned { device, .. } = &row.seen {
+                if let ObservedRegistration::Assigned { device, .. } = &row.state {
                     ids.push((device.clone(), row.registration.clone()));
                 }
             }
             self.learn(pass, ids).await?;
             let snapshot = self.reconciler.directory.newest();
             for row in page.rows {
-                progress.hashes.push(hash(self.seed, target, &row.registration.folded()));
+                progress.hashes.push(hash(self.seed, target, &row.registration.to_lowercase()));
                 // In a group, the device ID equals the registration ID (DPS, concepts).
                 let Ok(enrolled) = DeviceId::parse(row.registration.as_str()) else { continue };
-                let device = match &row.seen {
-                    RegistrationSeen::Assigned { device, .. } => device,
+                let device = match &row.state {
+                    ObservedRegistration::Assigned { device, .. } => device,
                     _ => &enrolled,
                 };
                 let mapping = snapshot.device(device).map_err(damaged)?;
@@ -154,7 +154,7 @@ impl SweepRun {
                     topology,
                     scope,
                     &row.registration,
-                    &row.seen,
+                    &row.state,
                     &enrolled,
                     mapping.as_ref(),
                 ));
@@ -184,7 +184,7 @@ impl SweepRun {
             Ok(count) => {
                 self.update_report(|report| *report.found.entry(DriftClass::Duplicate).or_default() += count)
             }
-            Err(error) if error.cause == Cause::Superseded => return Err(SweepError::Aborted),
+            Err(error) if error.cause == FailureCause::Superseded => return Err(SweepError::Aborted),
             Err(error) => {
                 return Err(SweepError::Skipped(format!("cannot store registration IDs: {}", error.problem)));
             }
@@ -230,9 +230,9 @@ impl SweepRun {
     }
 
     fn count_page<T>(&self, target: SweepTarget, name: &str, page: &Listing<T>) {
-        let (rows, odd) = ((page.rows.len() + page.odd) as u64, page.odd as u64);
+        let (rows, odd) = ((page.rows.len() + page.malformed) as u64, page.malformed as u64);
         if odd > 0 {
-            self.reconciler.metrics.odd_rows(odd);
+            self.reconciler.metrics.record_malformed_rows(odd);
             tracing::warn!(
                 place = name,
                 odd,
@@ -243,7 +243,7 @@ impl SweepRun {
         self.update_report(|report| {
             report.pages += 1;
             report.rows += rows;
-            report.odd_rows += odd;
+            report.malformed_rows += odd;
         });
     }
 }

@@ -7,7 +7,7 @@ use berth_store::machine::Snapshot;
 
 use super::run::{SweepError, SweepRun};
 use crate::reconcile::gate::{AzureGate, DPS_OPERATIONS};
-use crate::reconcile::outcome::{Cause, QueryResult, RETRY_DELAY};
+use crate::reconcile::outcome::{FailureCause, QueryResult, RETRY_DELAY};
 
 /// Maximum attempts per device.
 const ATTEMPTS_MAX: usize = 5;
@@ -33,10 +33,10 @@ pub(super) struct PageBackoff {
 
 impl PageBackoff {
     /// Returns the delay before the next attempt, or `None` to give up.
-    pub(super) fn next_delay(&mut self, cause: &Cause, now_ms: u64) -> Option<Duration> {
+    pub(super) fn next_delay(&mut self, cause: &FailureCause, now_ms: u64) -> Option<Duration> {
         match cause {
-            Cause::NoDpsAccess | Cause::NoHubAccess => None,
-            Cause::InvalidResponse => {
+            FailureCause::NoDpsAccess | FailureCause::NoHubAccess => None,
+            FailureCause::InvalidResponse => {
                 self.invalid += 1;
                 (self.invalid < INVALID_RESPONSES_MAX).then_some(RETRY_DELAYS.0)
             }
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn unavailable_service_is_retried_for_an_hour() {
-        let (mut backoff, unavailable) = (PageBackoff::default(), Cause::Away);
+        let (mut backoff, unavailable) = (PageBackoff::default(), FailureCause::Unavailable);
         let (mut now_ms, mut waits) = (1_000_000, Vec::new());
         while let Some(wait) = backoff.next_delay(&unavailable, now_ms) {
             now_ms += crate::reconcile::millis(wait);
@@ -148,8 +148,8 @@ mod tests {
     #[test]
     fn permanent_errors_end_retries_early() {
         let mut backoff = PageBackoff::default();
-        assert_eq!(backoff.next_delay(&Cause::NoDpsAccess, 0), None);
-        let invalid = Cause::InvalidResponse;
+        assert_eq!(backoff.next_delay(&FailureCause::NoDpsAccess, 0), None);
+        let invalid = FailureCause::InvalidResponse;
         let tries = std::iter::from_fn(|| backoff.next_delay(&invalid, 0)).count();
         assert_eq!(tries, 2, "three attempts in total");
     }

@@ -12,7 +12,7 @@ use super::compare::{Suspect, compare_unlisted};
 use super::names::{HASHES_MAX, ListedNames, hash};
 use crate::reconcile::reconciler::Reconciler;
 use crate::reconcile::state::sweep::{
-    SweepOrder, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget,
+    SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget,
 };
 
 /// Maximum concurrent listings. Each target has its own budget.
@@ -36,7 +36,7 @@ pub(super) struct SweepRun {
 
 impl Reconciler {
     /// Runs a sweep and finishes its report.
-    pub(super) async fn run_sweep(&self, term: u64, options: SweepOrder) {
+    pub(super) async fn run_sweep(&self, term: u64, options: SweepOptions) {
         let (snapshot, began_ms) = (self.directory.newest(), self.clock.now_ms());
         let plan = self.sweep_plan(&snapshot, &options);
         let run = SweepRun {
@@ -67,13 +67,13 @@ impl Reconciler {
             };
             report.end(state, now_ms);
             if state == SweepState::Completed {
-                self.metrics.swept(report.metric_label(), now_ms);
+                self.metrics.record_sweep(report.metric_label(), now_ms);
             }
             tracing::info!(
                 ?state,
                 pages = report.pages,
                 verified = report.verified,
-                found = report.found_in_all(),
+                found = report.drift_total(),
                 repaired = report.repaired,
                 adopted = report.adopted,
                 "sweep ended"

@@ -12,7 +12,7 @@ use crate::reconcile::leader::while_leading;
 use crate::reconcile::reconciler::Reconciler;
 use crate::reconcile::state::budget::millis;
 use crate::reconcile::state::sweep::{
-    SweepOrder, SweepPlan, SweepReport, SweepSlot, SweepState, SweepTarget,
+    SweepOptions, SweepPlan, SweepReport, SweepSlot, SweepState, SweepTarget,
 };
 
 /// Minimum delay before a new leader's first sweep. The previous leader may have just run one.
@@ -20,30 +20,29 @@ const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME NoSweep=StartSweepError
-pub enum NoSweep {
+pub enum StartSweepError {
     NotLeader,
     Running,
 }
 
 impl Reconciler {
     /// Starts a sweep and returns its report. A retry returns the report of the original sweep.
-    pub fn start_sweep(&self, options: SweepOrder) -> Result<SweepReport, NoSweep> {
-        let term = self.leading_term().ok_or(NoSweep::NotLeader)?;
+    pub fn start_sweep(&self, options: SweepOptions) -> Result<SweepReport, StartSweepError> {
+        let term = self.leading_term().ok_or(StartSweepError::NotLeader)?;
         let mut slot = self.sweep_slot();
         if let Some(last) = &slot.last {
             if options.request_id.is_some() && slot.request_id == options.request_id {
                 return Ok(last.clone());
             }
             if last.state == SweepState::Running {
-                return Err(NoSweep::Running);
+                return Err(StartSweepError::Running);
             }
         }
         (slot.number, slot.term) = (slot.number + 1, term);
         let snapshot = self.directory.newest();
         let report = SweepReport {
             number: slot.number,
-            began_ms: self.clock.now_ms(),
+            started_ms: self.clock.now_ms(),
             scope: options.scope.and_then(|no| snapshot.topology().scope(no)).map(|scope| scope.name.clone()),
             hub: options.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| hub.name.clone()),
             pages_expected: self.sweep_plan(&snapshot, &options).iter().map(|plan| plan.pages).sum(),
@@ -61,8 +60,8 @@ impl Reconciler {
     /// Cancels the running sweep, unless `number` names another one. It stops before its next Azure call.
     ///
     /// Returns the report of this node's latest sweep.
-    pub fn cancel_sweep(&self, number: Option<u64>) -> Result<Option<SweepReport>, NoSweep> {
-        self.leading_term().ok_or(NoSweep::NotLeader)?;
+    pub fn cancel_sweep(&self, number: Option<u64>) -> Result<Option<SweepReport>, StartSweepError> {
+        self.leading_term().ok_or(StartSweepError::NotLeader)?;
         let slot = self.sweep_slot();
         let Some(last) = &slot.last else { return Ok(None) };
         if last.state == SweepState::Running && number.is_none_or(|number| number == last.number) {
@@ -72,8 +71,7 @@ impl Reconciler {
     }
 
     /// Returns the report of this node's latest sweep.
-    // RENAME sweep=latest_sweep
-    pub fn sweep(&self) -> Option<SweepReport> {
+    pub fn latest_sweep(&self) -> Option<SweepReport> {
         self.sweep_slot().last.clone()
     }
 
@@ -94,7 +92,7 @@ impl Reconciler {
                 if now_ms >= due_ms {
                     due_ms = now_ms.saturating_add(interval_ms);
                     // This fails if an operator has just requested a sweep, which then replaces this one.
-                    let _ = self.start_sweep(SweepOrder::default());
+                    let _ = self.start_sweep(SweepOptions::default());
                 }
             }
             let options = self.sweep_slot().options.take();
@@ -129,7 +127,7 @@ impl Reconciler {
     /// Returns a sweep's targets, with costs estimated from the directory's device counts.
     ///
     /// Scopes come first, so that registration IDs are known before the hubs are listed.
-    pub fn sweep_plan(&self, snapshot: &Snapshot, options: &SweepOrder) -> Vec<SweepPlan> {
+    pub fn sweep_plan(&self, snapshot: &Snapshot, options: &SweepOptions) -> Vec<SweepPlan> {
         let topology = snapshot.topology();
         let selected_scope = options.scope.and_then(|no| topology.scope(no));
         let pages = |devices: u64| devices / u64::from(PAGE_ROWS) + 1;

@@ -1,6 +1,6 @@
 //! Verifies the suspects of a sweep, with the same queries as a report but only on spare budget.
 
-use berth_core::reconcile::{Absence, Drift, RegistrationSeen, Why};
+use berth_core::reconcile::{Drift, NoHubReason, ObservedRegistration, VerifyTrigger};
 use berth_core::{
     Command, DeviceId, HubNo, Mapping, Precondition, RegistrationId, Rejection, Remove, RepairRule, Scope,
 };
@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use super::compare::{Suspect, is_expired_placement};
 use super::run::{SweepError, SweepRun, damaged};
 use crate::reconcile::enroll::enforce::ENFORCE_READS;
-use crate::reconcile::outcome::{Cause, Finding, Found};
+use crate::reconcile::outcome::{FailureCause, Finding, Verification};
 use crate::reconcile::reconciler::has_dps;
-use crate::reconcile::state::drifts::Aspect;
+use crate::reconcile::state::drifts::DriftAspect;
 use crate::reconcile::state::sweep::SweepPhase;
 use crate::reconcile::verify::device::VERIFY_WAIT_MAX;
 
@@ -82,8 +82,10 @@ impl SweepRun {
     ) -> Result<bool, SweepError> {
         self.update_report(|report| report.verified += 1);
         let verify = || async { self.reconciler.verify_now(device, mapping.epoch).await.into_result() };
-        let verification =
-            self.retry(&self.device_cost(snapshot, mapping), verify).await?.unwrap_or_else(Found::from);
+        let verification = self
+            .retry(&self.device_cost(snapshot, mapping), verify)
+            .await?
+            .unwrap_or_else(Verification::from);
         self.count(&verification, true);
         if let Finding::Drift(drift) = &verification.finding {
             self.enforce(snapshot, device, mapping, drift).await?;
@@ -108,7 +110,7 @@ impl SweepRun {
         match self.retry(&[cost], || self.reconciler.try_enforce(device, mapping.epoch)).await? {
             Ok(is_written) => self.update_report(|report| report.enforced += u64::from(is_written)),
             // The drift stays listed. An operator who resolves it sees the reason.
-            Err(error) if error.cause == Cause::Permanent => {}
+            Err(error) if error.cause == FailureCause::Permanent => {}
             Err(_) => self.update_report(|report| report.unverified += 1),
         }
         Ok(())
@@ -120,7 +122,7 @@ impl SweepRun {
         device: &DeviceId,
         scope: &Scope,
         registration: Option<RegistrationId>,
-    ) -> Result<Found, SweepError> {
+    ) -> Result<Verification, SweepError> {
         let search = || async {
             let deadline = Instant::now() + VERIFY_WAIT_MAX;
             self.reconciler
@@ -128,7 +130,7 @@ impl SweepRun {
                 .await
                 .into_result()
         };
-        Ok(self.retry(&[self.dps_cost(scope)], search).await?.unwrap_or_else(Found::from))
+        Ok(self.retry(&[self.dps_cost(scope)], search).await?.unwrap_or_else(Verification::from))
     }
 
     /// Handles a hub identity that has no mapping: adopts the device if DPS knows it, and records drift
@@ -143,7 +145,7 @@ impl SweepRun {
         let is_linked = |scope: &&Scope| !scope.service_host.is_empty() && scope.linked_hubs.contains(&hub);
         for scope in snapshot.topology().scopes().filter(is_linked) {
             let verification = self.search(device, scope, None).await?;
-            if matches!(verification.finding, Finding::Negative { kind: Absence::Unknown, drift: None }) {
+            if matches!(verification.finding, Finding::Negative { kind: NoHubReason::Unknown, drift: None }) {
                 continue;
             }
             self.count(&verification, false);
@@ -160,7 +162,7 @@ impl SweepRun {
         let snapshot = self.reconciler.directory.newest();
         let Some(hub) = snapshot.topology().hub(hub) else { return Ok(()) };
         let check = || self.reconciler.check_stray_identity(self.term, device, hub);
-        self.count(&self.retry(&[self.hub_cost(hub)], check).await?.unwrap_or_else(Found::from), true);
+        self.count(&self.retry(&[self.hub_cost(hub)], check).await?.unwrap_or_else(Verification::from), true);
         Ok(())
     }
 
@@ -173,7 +175,7 @@ impl SweepRun {
         self.update_report(|report| report.verified += 1);
         let check = || self.reconciler.check_disabled_enrollment(self.term, device, mapping.epoch);
         let result = self.retry(&self.device_cost(snapshot, mapping), check).await?;
-        self.count(&result.unwrap_or_else(Found::from), true);
+        self.count(&result.unwrap_or_else(Verification::from), true);
         Ok(())
     }
 
@@ -191,11 +193,15 @@ impl SweepRun {
             return Ok(());
         }
         let reconciler = &self.reconciler;
-        let Ok(query) = reconciler.device_query(self.term, Why::Sweep, device, mapping.epoch) else {
+        let Ok(query) = reconciler.device_query(self.term, VerifyTrigger::Sweep, device, mapping.epoch)
+        else {
             return Ok(());
         };
-        match reconciler.get_registration(self.term, Why::Sweep, &query.scope, &query.registration).await {
-            Ok(RegistrationSeen::Unassigned | RegistrationSeen::NotEnrolled) => {}
+        match reconciler
+            .get_registration(self.term, VerifyTrigger::Sweep, &query.scope, &query.registration)
+            .await
+        {
+            Ok(ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled) => {}
             Ok(_) => return self.verify(snapshot, device, mapping).await.map(drop),
             // The next sweep retries.
             Err(_) => {
@@ -223,11 +229,13 @@ impl SweepRun {
         for (device, aspect) in unchecked.ok_or(SweepError::Aborted)? {
             let has_mapping = snapshot.device(&device).map_err(damaged)?.is_some();
             match aspect {
-                Aspect::Left(hub) => suspects.push(Suspect::StrayIdentity(device, hub)),
-                Aspect::Barred if has_mapping => suspects.push(Suspect::DisabledEnrollment(device)),
-                Aspect::Own if has_mapping => suspects.push(Suspect::Mismatch(device)),
-                Aspect::Own => self.recheck_absent(&snapshot, &device).await?,
-                Aspect::Barred | Aspect::SecondEnrollment => {
+                DriftAspect::StrayIdentity(hub) => suspects.push(Suspect::StrayIdentity(device, hub)),
+                DriftAspect::DisabledEnrollment if has_mapping => {
+                    suspects.push(Suspect::DisabledEnrollment(device))
+                }
+                DriftAspect::Main if has_mapping => suspects.push(Suspect::Mismatch(device)),
+                DriftAspect::Main => self.recheck_absent(&snapshot, &device).await?,
+                DriftAspect::DisabledEnrollment | DriftAspect::SecondEnrollment => {
                     self.reconciler.clear_drift(self.term, &device, aspect);
                 }
             }
@@ -237,23 +245,24 @@ impl SweepRun {
 
     /// Verifies the drift of a device that is not in the directory.
     async fn recheck_absent(&self, snapshot: &Snapshot, device: &DeviceId) -> Result<(), SweepError> {
-        let entry =
-            self.reconciler.with_term(self.term, |state| state.drifts.get(device, Aspect::Own).cloned());
+        let entry = self
+            .reconciler
+            .with_term(self.term, |state| state.drifts.get(device, DriftAspect::Main).cloned());
         let scope = entry.flatten().and_then(|entry| entry.scope);
         let Some(scope) = scope.and_then(|no| snapshot.topology().scope(no)) else {
-            self.reconciler.clear_drift(self.term, device, Aspect::Own);
+            self.reconciler.clear_drift(self.term, device, DriftAspect::Main);
             return Ok(());
         };
         let verification = self.search(device, scope, None).await?;
         if !matches!(verification.finding, Finding::Drift(_) | Finding::NotVerified { .. }) {
-            self.reconciler.clear_drift(self.term, device, Aspect::Own);
+            self.reconciler.clear_drift(self.term, device, DriftAspect::Main);
         }
         self.count(&verification, false);
         Ok(())
     }
 
     /// Adds a result to the report. `was_known` is true if the device was already in the directory.
-    fn count(&self, verification: &Found, was_known: bool) {
+    fn count(&self, verification: &Verification, was_known: bool) {
         self.update_report(|report| match &verification.finding {
             Finding::Changed if was_known => report.repaired += 1,
             Finding::Changed => report.adopted += 1,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen, Why};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration, VerifyTrigger};
 use berth_core::{DeviceId, Revision};
 
 use super::compare::expected_listings;
@@ -94,7 +94,7 @@ impl SweepRun {
                     plan,
                     &format!("its listing lacks {missing} of {expected} devices, and {objection}"),
                 );
-                self.reconciler.metrics.distrusted(&plan.name);
+                self.reconciler.metrics.record_ignored_listing(&plan.name);
                 self.update_report(|report| report.distrusted += 1);
             }
         }
@@ -162,16 +162,16 @@ impl SweepRun {
                 let Some(hub) = snapshot.topology().hub(no) else { return Ok(None) };
                 let identity =
                     self.retry(&[self.hub_cost(hub)], || reconciler.get_identity(term, hub, device)).await?;
-                identity.ok().map(|identity| identity != IdentitySeen::Missing)
+                identity.ok().map(|identity| identity != ObservedIdentity::Missing)
             }
             SweepTarget::Scope(no) => {
                 let address = dps_address(&snapshot, device, &mapping).ok();
                 let Some((scope, id)) = address.filter(|(scope, _)| scope.no == no) else { return Ok(None) };
-                let read = || reconciler.get_registration(term, Why::Sweep, scope, &id);
+                let read = || reconciler.get_registration(term, VerifyTrigger::Sweep, scope, &id);
                 self.retry(&[self.dps_cost(scope)], read)
                     .await?
                     .ok()
-                    .map(|state| state != RegistrationSeen::NotEnrolled)
+                    .map(|state| state != ObservedRegistration::NotEnrolled)
             }
         })
     }

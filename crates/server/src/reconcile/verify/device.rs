@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use berth_core::reconcile::{
-    Absence, Case, Drift, DriftClass, IdentitySeen, REMEMBER_ASSIGNING_MS, REMEMBER_CONFIRMED_MS,
-    REMEMBER_DRIFT_MS, REMEMBER_NEGATIVE_MS, RegistrationSeen, Side, Verdict, Why, judge,
+    ASSIGNING_TTL_MS, CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, JudgeInput,
+    NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, judge,
 };
 use berth_core::{
-    Assign, Command, DeviceId, Epoch, Mapping, MemberEvent, MemberNotes, MigrationNo, MigrationStep, Outcome,
-    RegistrationId, Rejection, Scope, Status, Timestamp, Verb,
+    Assign, Command, DeviceId, Epoch, Mapping, MemberEvent, MemberUpdate, MigrationAction, MigrationNo,
+    MigrationStep, Outcome, RegistrationId, Rejection, Scope, Status, Timestamp,
 };
 use berth_store::machine::Snapshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::reconcile::outcome::{Cause, Finding, Found, QueryError, QueryResult};
+use crate::reconcile::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
 use crate::reconcile::reconciler::{FlightKey, NO_REGISTRATION, Reconciler, directory_side, served_scope};
 use crate::reconcile::state::budget::millis;
-use crate::reconcile::state::drifts::Aspect;
+use crate::reconcile::state::drifts::DriftAspect;
 
 /// Maximum wait of a report or read-through. The query continues, and its result serves the next caller.
 pub const VERIFY_WAIT_MAX: Duration = Duration::from_secs(4);
@@ -26,7 +26,7 @@ const RECHECK_WAIT_MAX: Duration = Duration::from_secs(2);
 /// A device's state at the start of a query.
 pub struct DeviceQuery {
     pub term: u64,
-    pub purpose: Why,
+    pub purpose: VerifyTrigger,
     pub device: DeviceId,
     pub mapping: Mapping,
     pub scope: Scope,
@@ -36,14 +36,14 @@ pub struct DeviceQuery {
 
 impl DeviceQuery {
     pub fn flight_key(&self) -> FlightKey {
-        (self.term, self.scope.no, self.registration.folded())
+        (self.term, self.scope.no, self.registration.to_lowercase())
     }
 }
 
 impl Reconciler {
     /// Verifies a reported device, unless a recent finding is cached.
-    pub async fn verify(&self, device: &DeviceId, epoch: Epoch) -> Found {
-        self.verify_for(Why::Report, device, epoch, VERIFY_WAIT_MAX).await
+    pub async fn verify(&self, device: &DeviceId, epoch: Epoch) -> Verification {
+        self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await
     }
 
     /// Returns true if the device's scope has a DPS host, which [`Self::recheck`] needs.
@@ -53,19 +53,19 @@ impl Reconciler {
 
     /// Verifies a device without a usable hub, on the read-through budget. Returns true if its mapping may have changed.
     pub async fn recheck(&self, device: &DeviceId, epoch: Epoch) -> bool {
-        let result = self.verify_for(Why::ReadThrough, device, epoch, RECHECK_WAIT_MAX).await;
+        let result = self.verify_for(VerifyTrigger::ReadThrough, device, epoch, RECHECK_WAIT_MAX).await;
         matches!(result.finding, Finding::Changed | Finding::Superseded)
     }
 
     pub(crate) async fn verify_for(
         &self,
-        purpose: Why,
+        purpose: VerifyTrigger,
         device: &DeviceId,
         epoch: Epoch,
         wait: Duration,
-    ) -> Found {
+    ) -> Verification {
         let deadline = Instant::now() + wait;
-        let Some(term) = self.leading_term() else { return Found::superseded() };
+        let Some(term) = self.leading_term() else { return Verification::superseded() };
         if let Some(cached) = self.cached_finding(term, purpose, device, epoch) {
             return cached;
         }
@@ -73,7 +73,7 @@ impl Reconciler {
         let scan = scan.unwrap_or_else(|_| Err(QueryError::timed_out()));
         let query = match scan.and_then(|_| self.device_query(term, purpose, device, epoch)) {
             Ok(query) => query,
-            Err(error) if purpose == Why::Report => {
+            Err(error) if purpose == VerifyTrigger::Report => {
                 return self.verify_at_both_hubs(term, device, epoch, deadline).await.unwrap_or(error.into());
             }
             Err(error) => return error.into(),
@@ -92,7 +92,7 @@ impl Reconciler {
     pub(crate) fn device_query(
         &self,
         term: u64,
-        purpose: Why,
+        purpose: VerifyTrigger,
         device: &DeviceId,
         epoch: Epoch,
     ) -> QueryResult<DeviceQuery> {
@@ -105,7 +105,7 @@ impl Reconciler {
         Ok(DeviceQuery { term, purpose, device: device.clone(), mapping, scope, registration, snapshot })
     }
 
-    async fn run_query(&self, query: &DeviceQuery) -> QueryResult<Found> {
+    async fn run_query(&self, query: &DeviceQuery) -> QueryResult<Verification> {
         let (term, device, epoch) = (query.term, &query.device, query.mapping.epoch);
         // Another query may have finished since the caller checked the cache.
         if let Some(cached) = self.cached_finding(term, query.purpose, device, epoch) {
@@ -128,14 +128,12 @@ impl Reconciler {
                 let migration = query.mapping.member.ok_or_else(QueryError::superseded)?.migration;
                 return self.record_move(migration, (device, epoch), event, query.purpose).await;
             }
-            Verdict::AskIdentity(_) => {
+            Verdict::QueryIdentity(_) => {
                 return Err(QueryError::temporary("the hub's response is inconclusive"));
             }
-            Verdict::Confirmed => (Finding::Confirmed, REMEMBER_CONFIRMED_MS),
-            Verdict::Drift(drift) => (Finding::Drift(drift), REMEMBER_DRIFT_MS),
-            Verdict::Negative { kind, remember_ms: ttl_ms, drift } => {
-                (Finding::Negative { kind, drift }, ttl_ms)
-            }
+            Verdict::Confirmed => (Finding::Confirmed, CONFIRMED_TTL_MS),
+            Verdict::Drift(drift) => (Finding::Drift(drift), DRIFT_TTL_MS),
+            Verdict::Negative { kind, ttl_ms, drift } => (Finding::Negative { kind, drift }, ttl_ms),
         };
         Ok(self.record_finding(query, epoch, finding, ttl_ms))
     }
@@ -143,17 +141,17 @@ impl Reconciler {
     pub(crate) fn judge(
         &self,
         query: &DeviceQuery,
-        registration: &RegistrationSeen,
-        identity: Option<IdentitySeen>,
+        registration: &ObservedRegistration,
+        identity: Option<ObservedIdentity>,
     ) -> Verdict {
-        let case = Case {
+        let case = JudgeInput {
             scope: &query.scope,
             device: &query.device,
             mapping: Some(&query.mapping),
-            way: query.snapshot.migrations().way_of(&query.mapping),
+            move_kind: query.snapshot.migrations().move_kind(&query.mapping),
             registration,
             identity,
-            why: query.purpose,
+            trigger: query.purpose,
             now: Timestamp(self.clock.now_ms()),
         };
         judge(query.snapshot.topology(), &case)
@@ -163,33 +161,35 @@ impl Reconciler {
     pub(super) async fn judge_with_hub(
         &self,
         query: &DeviceQuery,
-        registration: &RegistrationSeen,
+        registration: &ObservedRegistration,
     ) -> QueryResult<Verdict> {
         let verdict = self.judge(query, registration, None);
-        let Verdict::AskIdentity(hub) = verdict else { return Ok(verdict) };
+        let Verdict::QueryIdentity(hub) = verdict else { return Ok(verdict) };
         let hub = query.snapshot.topology().hub(hub).ok_or_else(QueryError::superseded)?;
-        let is_newly_registered = matches!(registration, RegistrationSeen::Assigned { .. })
+        let is_newly_registered = matches!(registration, ObservedRegistration::Assigned { .. })
             && query.mapping.status.awaits_registration();
         let identity = match self.get_identity(query.term, hub, &query.device).await {
             // Hub credentials are optional. Without one, only DPS can confirm that the registration has completed.
-            Err(error) if error.cause == Cause::NoHubAccess && is_newly_registered => IdentitySeen::Enabled,
+            Err(error) if error.cause == FailureCause::NoHubAccess && is_newly_registered => {
+                ObservedIdentity::Enabled
+            }
             result => result?,
         };
         Ok(self.judge(query, registration, Some(identity)))
     }
 
     /// Changes a mapping to match Azure. Records drift if the directory rejects the change.
-    pub(super) async fn repair(&self, query: &DeviceQuery, assign: Assign) -> QueryResult<Found> {
-        let theirs = Side { hub: assign.hub.clone(), status: assign.status };
+    pub(super) async fn repair(&self, query: &DeviceQuery, assign: Assign) -> QueryResult<Verification> {
+        let theirs = DriftSide { hub: assign.hub.clone(), status: assign.status };
         match self.propose("repaired to match Azure", Command::Assign(assign)).await? {
             Ok(Outcome::Assigned { epoch, .. }) => {
                 // Reports for the new epoch need no further query.
                 let (absence, ttl_ms) = match theirs.status {
-                    None | Some(Status::Assigned) => (None, REMEMBER_CONFIRMED_MS),
-                    Some(Status::Enrolling) => (Some(Absence::Enrolling), REMEMBER_ASSIGNING_MS),
-                    Some(Status::Unassigned) => (Some(Absence::Unassigned), REMEMBER_NEGATIVE_MS),
-                    Some(Status::Disabled) => (Some(Absence::Disabled), REMEMBER_NEGATIVE_MS),
-                    Some(Status::Failed) => (Some(Absence::Failed), REMEMBER_NEGATIVE_MS),
+                    None | Some(Status::Assigned) => (None, CONFIRMED_TTL_MS),
+                    Some(Status::Enrolling) => (Some(NoHubReason::Enrolling), ASSIGNING_TTL_MS),
+                    Some(Status::Unassigned) => (Some(NoHubReason::Unassigned), NEGATIVE_TTL_MS),
+                    Some(Status::Disabled) => (Some(NoHubReason::Disabled), NEGATIVE_TTL_MS),
+                    Some(Status::Failed) => (Some(NoHubReason::Failed), NEGATIVE_TTL_MS),
                 };
                 self.record_finding(
                     query,
@@ -197,16 +197,16 @@ impl Reconciler {
                     absence.map_or(Finding::Confirmed, Finding::negative),
                     ttl_ms,
                 );
-                Ok(Found::new(Finding::Changed, 0))
+                Ok(Verification::new(Finding::Changed, 0))
             }
             Ok(_) | Err(Rejection::EpochMismatch { .. } | Rejection::DeviceUnknown { .. }) => {
-                Ok(Found::superseded())
+                Ok(Verification::superseded())
             }
             Err(rejection) => {
                 tracing::debug!(%rejection, "cannot repair a mapping; recording drift");
                 let ours = directory_side(&query.snapshot, &query.mapping);
                 let drift = Drift { class: drift_class(&rejection), ours, theirs };
-                Ok(self.record_finding(query, query.mapping.epoch, Finding::Drift(drift), REMEMBER_DRIFT_MS))
+                Ok(self.record_finding(query, query.mapping.epoch, Finding::Drift(drift), DRIFT_TTL_MS))
             }
         }
     }
@@ -217,33 +217,39 @@ impl Reconciler {
         migration: MigrationNo,
         (device, epoch): (&DeviceId, Epoch),
         event: MemberEvent,
-        purpose: Why,
-    ) -> QueryResult<Found> {
+        purpose: VerifyTrigger,
+    ) -> QueryResult<Verification> {
         let notes =
-            MemberNotes { event, evidence: purpose.evidence(), members: vec![(device.clone(), epoch)] };
-        let step = MigrationStep { migration, expected: None, verb: Verb::Note(notes) };
+            MemberUpdate { event, evidence: purpose.evidence(), members: vec![(device.clone(), epoch)] };
+        let step = MigrationStep { migration, expected: None, action: MigrationAction::UpdateMembers(notes) };
         let outcome = self.propose("observed in Azure", Command::Migration(step)).await?;
         if !matches!(outcome, Ok(Outcome::MigrationStepped { members: 1.., .. })) {
             return Err(QueryError::superseded());
         }
         self.with_current_term(|state| state.findings.remove(device));
-        Ok(Found::new(Finding::Changed, 0))
+        Ok(Verification::new(Finding::Changed, 0))
     }
 
     /// Caches a finding and updates the drift list. Skips both for a migration poll, which has not queried the hub.
-    fn record_finding(&self, query: &DeviceQuery, epoch: Epoch, finding: Finding, ttl_ms: u64) -> Found {
+    fn record_finding(
+        &self,
+        query: &DeviceQuery,
+        epoch: Epoch,
+        finding: Finding,
+        ttl_ms: u64,
+    ) -> Verification {
         let (term, device) = (query.term, &query.device);
-        if query.purpose != Why::Move {
+        if query.purpose != VerifyTrigger::Move {
             if let Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } = &finding {
-                self.record_drift(term, device, Aspect::Own, drift, Some(query.scope.no));
+                self.record_drift(term, device, DriftAspect::Main, drift, Some(query.scope.no));
             } else {
-                self.clear_drift(term, device, Aspect::Own);
+                self.clear_drift(term, device, DriftAspect::Main);
             }
             if self.cache_finding(term, device, epoch, finding.clone(), ttl_ms).is_none() {
-                return Found::superseded();
+                return Verification::superseded();
             }
         }
-        Found::new(finding, ttl_ms)
+        Verification::new(finding, ttl_ms)
     }
 
     /// Returns `None` if the term has ended.
@@ -266,7 +272,7 @@ impl Reconciler {
                 term,
                 device,
                 epoch,
-                Found::from(error.clone()).finding,
+                Verification::from(error.clone()).finding,
                 millis(error.retry_after),
             );
         }
@@ -276,17 +282,17 @@ impl Reconciler {
     pub(super) fn cached_finding(
         &self,
         term: u64,
-        purpose: Why,
+        purpose: VerifyTrigger,
         device: &DeviceId,
         epoch: Epoch,
-    ) -> Option<Found> {
+    ) -> Option<Verification> {
         let (finding, ttl) =
             self.with_term(term, |state| state.findings.get(device, epoch, self.clock.now_ms()))??;
-        if purpose == Why::Move && !matches!(finding, Finding::NotVerified { .. }) {
+        if purpose == VerifyTrigger::Move && !matches!(finding, Finding::NotVerified { .. }) {
             return None;
         }
-        self.metrics.remembered();
-        Some(Found::new(finding, millis(ttl)))
+        self.metrics.record_cached_report();
+        Some(Verification::new(finding, millis(ttl)))
     }
 }
 

@@ -10,7 +10,7 @@ use berth_proto::v1::{ReportFinding, ReportRequest, ReportResponse};
 use berth_store::machine::Snapshot;
 
 use super::registry::other_hub;
-use crate::reconcile::outcome::{Cause, Finding, Found, QueryError, overloaded_error};
+use crate::reconcile::outcome::{FailureCause, Finding, QueryError, Verification, overloaded_error};
 use crate::reconcile::reconciler::{Reconciler, served_scope};
 
 impl Reconciler {
@@ -32,8 +32,12 @@ impl Reconciler {
     /// Answers a report on a follower if the device has no DPS or the scope's budget is exhausted.
     ///
     /// `snapshot` must have passed a read barrier, so that this node knows the current leader.
-    // RENAME without_leader=answer_on_follower
-    pub fn without_leader(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<Found> {
+    pub fn answer_on_follower(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Option<Verification> {
         let scope = match served_scope(snapshot, mapping) {
             Ok(scope) => scope.no,
             // The leader can query the hubs instead.
@@ -42,13 +46,12 @@ impl Reconciler {
         };
         let leadership = self.raft.leadership()?;
         let verification = self.exhausted_scopes.lock().answer(leadership, scope, Instant::now())?;
-        self.metrics.answered_for_leader();
+        self.metrics.record_unforwarded_report();
         Some(verification)
     }
 
     /// Forwards a report to the leader, and caches the response if the scope's budget is exhausted.
-    // RENAME send_on=forward_report
-    pub async fn send_on(&self, request: ReportRequest) -> Result<ReportResponse, ApiError> {
+    pub async fn forward_report(&self, request: ReportRequest) -> Result<ReportResponse, ApiError> {
         // Read both before the call: the leader may change during it, and its retry delay starts after this
         // point.
         let (leadership, sent) = (self.raft.leadership(), Instant::now());
@@ -70,13 +73,14 @@ impl Reconciler {
 }
 
 /// Returns the hint that lets a follower answer further reports for an exhausted scope itself.
-// RENAME no_leave=exhausted_scope_hint
-pub fn no_leave(verification: &Found) -> Option<peer::NoLeave> {
+pub fn exhausted_scope_hint(verification: &Verification) -> Option<peer::NoLeave> {
     let Finding::NotVerified { cause, .. } = &verification.finding else { return None };
-    let (Cause::Throttled { scope } | Cause::BudgetSpent { scope, .. }) = cause else { return None };
+    let (FailureCause::Throttled { scope } | FailureCause::BudgetSpent { scope, .. }) = cause else {
+        return None;
+    };
     let scope = (*scope)?;
     Some(peer::NoLeave {
         scope: scope.0.into(),
-        retry_after: Some(duration_message(verification.again_after)),
+        retry_after: Some(duration_message(verification.retry_after)),
     })
 }

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{Absence, REMEMBER_CONFIRMED_MS, Why};
+use berth_core::reconcile::{CONFIRMED_TTL_MS, NoHubReason, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Hub, Scope};
 use berth_store::machine::Snapshot;
 use tokio::time::Instant;
 
 use super::device::VERIFY_WAIT_MAX;
-use crate::reconcile::outcome::{Finding, Found, QueryError};
+use crate::reconcile::outcome::{Finding, QueryError, Verification};
 use crate::reconcile::reconciler::Reconciler;
 use crate::reconcile::state::budget::{BudgetKey, HUB_PERCENT};
-use crate::reconcile::state::drifts::{Aspect, DriftKey, Listed};
+use crate::reconcile::state::drifts::{DriftAspect, DriftEntry, DriftKey};
 
 #[derive(Debug, Clone, Default)]
 pub struct DriftPage {
     /// Ordered by device ID.
-    pub drifts: Vec<(DriftKey, Listed)>,
+    pub drifts: Vec<(DriftKey, DriftEntry)>,
     pub has_more: bool,
     /// Entries evicted from the full list in this term.
     pub dropped: u64,
@@ -24,26 +24,23 @@ pub struct DriftPage {
 
 /// The budget of one DPS instance or hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME BudgetLeft=BudgetStatus
-pub struct BudgetLeft {
+pub struct BudgetStatus {
     /// Berth's share of the Azure quota.
     pub share_percent: u8,
     /// That share in operations per minute.
     pub per_minute: u64,
     /// Operations available now.
-    // RENAME left=available
-    pub left: u64,
+    pub available: u64,
     /// Unix time at which the back-off ends, if Azure has throttled Berth.
-    // RENAME closed_until_ms=throttled_until_ms
-    pub closed_until_ms: Option<u64>,
+    pub throttled_until_ms: Option<u64>,
     /// The part of the budget that read-through may use. Zero for a hub.
     pub read_through_per_minute: u64,
 }
 
 impl Reconciler {
     /// Verifies a device without using the cache. A device without DPS is compared with its hub only.
-    pub async fn verify_now(&self, device: &DeviceId, epoch: Epoch) -> Found {
-        let Some(term) = self.leading_term() else { return Found::superseded() };
+    pub async fn verify_now(&self, device: &DeviceId, epoch: Epoch) -> Verification {
+        let Some(term) = self.leading_term() else { return Verification::superseded() };
         self.with_term(term, |state| state.findings.remove(device));
         let has_id = match self.ensure_registration(term, device).await {
             Ok(has_id) => has_id,
@@ -51,25 +48,24 @@ impl Reconciler {
         };
         match self.directory.newest().device(device) {
             Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
-                self.verify_by_hub(term, device, &mapping).await.unwrap_or_else(Found::from)
+                self.verify_by_hub(term, device, &mapping).await.unwrap_or_else(Verification::from)
             }
-            _ => self.verify_for(Why::Sweep, device, epoch, VERIFY_WAIT_MAX).await,
+            _ => self.verify_for(VerifyTrigger::Sweep, device, epoch, VERIFY_WAIT_MAX).await,
         }
     }
 
     /// Rechecks a device's secondary drift: a disabled enrollment or identities on other hubs.
-    // RENAME look_again=recheck_secondary_drift
-    pub async fn look_again(&self, device: &DeviceId) {
+    pub async fn recheck_secondary_drift(&self, device: &DeviceId) {
         let Some(term) = self.leading_term() else { return };
-        for (aspect, _) in self.drifts_of(device) {
+        for (aspect, _) in self.device_drifts(device) {
             self.check_aspect(term, device, aspect).await;
         }
     }
 
     /// Rechecks one drift entry, and removes it if it no longer applies.
-    pub async fn verify_drift(&self, device: &DeviceId, epoch: Epoch, aspect: Aspect) -> Found {
-        let Some(term) = self.leading_term() else { return Found::superseded() };
-        if aspect == Aspect::Own {
+    pub async fn verify_drift(&self, device: &DeviceId, epoch: Epoch, aspect: DriftAspect) -> Verification {
+        let Some(term) = self.leading_term() else { return Verification::superseded() };
+        if aspect == DriftAspect::Main {
             return self.verify_now(device, epoch).await;
         }
         self.check_aspect(term, device, aspect).await
@@ -78,11 +74,10 @@ impl Reconciler {
     /// Searches every scope that has a DPS host for an unmapped device, without using the cache.
     ///
     /// Stops when the device is adopted. Otherwise returns the most informative result.
-    // RENAME look_for=search_all_scopes
-    pub async fn look_for(&self, snapshot: &Snapshot, device: &DeviceId) -> Found {
-        let Some(term) = self.leading_term() else { return Found::superseded() };
+    pub async fn search_all_scopes(&self, snapshot: &Snapshot, device: &DeviceId) -> Verification {
+        let Some(term) = self.leading_term() else { return Verification::superseded() };
         let deadline = Instant::now() + VERIFY_WAIT_MAX;
-        let mut best: Option<Found> = None;
+        let mut best: Option<Verification> = None;
         for scope in snapshot.topology().scopes().filter(|scope| !scope.service_host.is_empty()) {
             self.with_term(term, |state| state.absent.remove(&(scope.no, device.clone())));
             let verification = self.search_scope(term, device, None, scope, deadline).await;
@@ -101,7 +96,7 @@ impl Reconciler {
         &self,
         after: Option<&DriftKey>,
         count: usize,
-        filter: impl Fn(&Listed) -> bool,
+        filter: impl Fn(&DriftEntry) -> bool,
     ) -> Option<DriftPage> {
         self.with_current_term(|state| {
             let mut rows = state.drifts.after(after).filter(|(_, entry)| filter(entry));
@@ -112,8 +107,7 @@ impl Reconciler {
     }
 
     /// Returns a device's drift entries. A follower has none.
-    // RENAME drifts_of=device_drifts
-    pub fn drifts_of(&self, device: &DeviceId) -> Vec<(Aspect, Listed)> {
+    pub fn device_drifts(&self, device: &DeviceId) -> Vec<(DriftAspect, DriftEntry)> {
         let entries = self.with_current_term(|state| {
             state.drifts.for_device(device).map(|(aspect, entry)| (aspect, entry.clone())).collect()
         });
@@ -126,19 +120,17 @@ impl Reconciler {
     }
 
     /// Records that an operator has resolved a drift in Azure's favour, which produced `epoch`.
-    // RENAME adopted=record_adoption
-    pub fn adopted(&self, device: &DeviceId, aspect: Aspect, epoch: Epoch) {
+    pub fn record_adoption(&self, device: &DeviceId, aspect: DriftAspect, epoch: Epoch) {
         let Some(term) = self.leading_term() else { return };
-        self.cache_finding(term, device, epoch, Finding::Confirmed, REMEMBER_CONFIRMED_MS);
+        self.cache_finding(term, device, epoch, Finding::Confirmed, CONFIRMED_TTL_MS);
         self.clear_drift(term, device, aspect);
     }
 
     /// Returns `None` on a follower.
-    // RENAME budget_of_scope=scope_budget
-    pub fn budget_of_scope(&self, scope: &Scope) -> Option<BudgetLeft> {
+    pub fn scope_budget(&self, scope: &Scope) -> Option<BudgetStatus> {
         let share = (scope.budget_percent, self.quotas.scope_rate(scope));
         let budget = self.budget(BudgetKey::Scope(scope.no), share)?;
-        Some(BudgetLeft { read_through_per_minute: self.quotas.read_through_rate(scope), ..budget })
+        Some(BudgetStatus { read_through_per_minute: self.quotas.read_through_rate(scope), ..budget })
     }
 
     /// Grants DPS operations to a client. Returns the number granted and, if that is fewer than requested, a
@@ -150,33 +142,38 @@ impl Reconciler {
     }
 
     /// Returns `None` on a follower.
-    // RENAME budget_of_hub=hub_budget
-    pub fn budget_of_hub(&self, hub: &Hub) -> Option<BudgetLeft> {
+    pub fn hub_budget(&self, hub: &Hub) -> Option<BudgetStatus> {
         let percent = u8::try_from(HUB_PERCENT).unwrap_or(u8::MAX);
         self.budget(BudgetKey::Hub(hub.no), (percent, self.quotas.registry_rate(hub)))
     }
 
     /// Rechecks one secondary drift entry.
-    async fn check_aspect(&self, term: u64, device: &DeviceId, aspect: Aspect) -> Found {
+    async fn check_aspect(&self, term: u64, device: &DeviceId, aspect: DriftAspect) -> Verification {
         let snapshot = self.directory.newest();
         let result = match (aspect, snapshot.device(device)) {
-            (Aspect::Left(no), _) => match snapshot.topology().hub(no) {
+            (DriftAspect::StrayIdentity(no), _) => match snapshot.topology().hub(no) {
                 Some(hub) => self.check_stray_identity(term, device, hub).await,
                 None => Ok(self.update_drift(term, device, aspect, None, None)),
             },
-            (Aspect::Barred, Ok(Some(mapping))) => {
+            (DriftAspect::DisabledEnrollment, Ok(Some(mapping))) => {
                 self.check_disabled_enrollment(term, device, mapping.epoch).await
             }
-            _ => Ok(Found::new(Finding::Confirmed, 0)),
+            _ => Ok(Verification::new(Finding::Confirmed, 0)),
         };
-        result.unwrap_or_else(Found::from)
+        result.unwrap_or_else(Verification::from)
     }
 
-    fn budget(&self, key: BudgetKey, (share_percent, per_minute): (u8, u64)) -> Option<BudgetLeft> {
+    fn budget(&self, key: BudgetKey, (share_percent, per_minute): (u8, u64)) -> Option<BudgetStatus> {
         let (term, now_ms) = (self.leading_term()?, self.clock.now_ms());
         let (left, closed_until_ms) =
             self.with_term(term, |state| state.budgets.left(key, per_minute, now_ms))?;
-        Some(BudgetLeft { share_percent, per_minute, left, closed_until_ms, read_through_per_minute: 0 })
+        Some(BudgetStatus {
+            share_percent,
+            per_minute,
+            available: left,
+            throttled_until_ms: closed_until_ms,
+            read_through_per_minute: 0,
+        })
     }
 }
 
@@ -186,7 +183,7 @@ const RANK_CONCLUSIVE: u8 = 4;
 /// Ranks the finding of one scope by how much it reveals about the device.
 fn rank(finding: &Finding) -> u8 {
     match finding {
-        Finding::Negative { kind: Absence::Unknown, drift: None } => 0,
+        Finding::Negative { kind: NoHubReason::Unknown, drift: None } => 0,
         Finding::Negative { .. } => 1,
         // A failure outranks an absence, because that scope may have the device.
         Finding::NotVerified { .. } => 2,

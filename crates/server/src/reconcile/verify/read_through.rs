@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::reconcile::{
-    Absence, Case, Drift, REMEMBER_DRIFT_MS, REMEMBER_NEGATIVE_MS, RegistrationSeen, Side, Verdict, Why,
-    judge,
+    DRIFT_TTL_MS, Drift, DriftSide, JudgeInput, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict,
+    VerifyTrigger, judge,
 };
 use berth_core::{Command, DeviceId, Epoch, RegistrationId, Rejection, Scope, ScopeNo, Timestamp};
 use berth_proto::convert::{absence_message, drift_message};
@@ -14,10 +14,10 @@ use berth_store::machine::Snapshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::device::{VERIFY_WAIT_MAX, drift_class};
-use crate::reconcile::outcome::{Finding, Found, QueryError, QueryResult};
+use crate::reconcile::outcome::{Finding, QueryError, QueryResult, Verification};
 use crate::reconcile::reconciler::Reconciler;
 use crate::reconcile::state::budget::millis;
-use crate::reconcile::state::drifts::Aspect;
+use crate::reconcile::state::drifts::DriftAspect;
 
 /// The cache epoch for devices without a mapping. No mapping has this epoch.
 const NO_EPOCH: Epoch = Epoch(0);
@@ -34,7 +34,7 @@ struct DeviceSearch {
     first: ScopeNo,
     scope: Scope,
     snapshot: Snapshot,
-    purpose: Why,
+    purpose: VerifyTrigger,
 }
 
 impl Reconciler {
@@ -60,7 +60,7 @@ impl Reconciler {
         for scope in scopes {
             let (owned_id, snapshot) = (device.clone(), snapshot.clone());
             let registration = self.known_registration(term, scope.no, device, None);
-            let purpose = Why::ReadThrough;
+            let purpose = VerifyTrigger::ReadThrough;
             let search = DeviceSearch {
                 term,
                 purpose,
@@ -71,10 +71,10 @@ impl Reconciler {
                 snapshot,
             };
             let verification = self.search(search, deadline).await;
-            let (name, remember_for) = (device.to_string(), verification.again_after);
+            let (name, remember_for) = (device.to_string(), verification.retry_after);
             match verification.finding {
                 Finding::Changed | Finding::Confirmed | Finding::Superseded => return Ok(()),
-                Finding::Negative { kind: Absence::Unknown, .. } => {}
+                Finding::Negative { kind: NoHubReason::Unknown, .. } => {}
                 // Another scope may have a hub: a device that moves from test to production is in both.
                 Finding::Negative { kind, .. } => {
                     let kind = absence_message(kind);
@@ -87,7 +87,7 @@ impl Reconciler {
                     not_adopted = Some(ApiError::NotAdopted { device: name, hub, drift, remember_for });
                 }
                 Finding::NotVerified { problem, cause } => {
-                    failure = Some(cause.refusal(device, problem, remember_for));
+                    failure = Some(cause.into_api_error(device, problem, remember_for));
                 }
             }
             if Instant::now() >= deadline {
@@ -95,7 +95,7 @@ impl Reconciler {
             }
         }
         if failure.is_none() && not_adopted.is_none() {
-            self.clear_drift(term, device, Aspect::Own);
+            self.clear_drift(term, device, DriftAspect::Main);
         }
         // A failure takes precedence, because that scope may have the device.
         Err(failure.or(not_adopted).or(no_hub).unwrap_or_else(|| unknown_device_error(device)))
@@ -111,20 +111,21 @@ impl Reconciler {
         registration: Option<RegistrationId>,
         scope: &Scope,
         deadline: Instant,
-    ) -> Found {
+    ) -> Verification {
         let registration = registration.or_else(|| self.known_registration(term, scope.no, device, None));
         let (device, scope, snapshot) = (device.clone(), scope.clone(), self.directory.newest());
-        let (purpose, first) = (Why::Sweep, scope.no);
+        let (purpose, first) = (VerifyTrigger::Sweep, scope.no);
         self.search(DeviceSearch { term, purpose, device, registration, first, scope, snapshot }, deadline)
             .await
     }
 
-    async fn search(&self, search: DeviceSearch, deadline: Instant) -> Found {
+    async fn search(&self, search: DeviceSearch, deadline: Instant) -> Verification {
         if let Some(verification) = self.cached_search(&search) {
             return verification;
         }
         let device = search.device.clone();
-        let id = search.registration.as_ref().map_or_else(|| device.to_string(), RegistrationId::folded);
+        let id =
+            search.registration.as_ref().map_or_else(|| device.to_string(), RegistrationId::to_lowercase);
         let key = (search.term, search.scope.no, id);
         if let Err(error) = self.admit(&key, search.purpose, &search.scope) {
             // Another query may have finished since the first cache lookup.
@@ -141,21 +142,21 @@ impl Reconciler {
         self.with_term(term, |state| state.absent.get(&key, NO_EPOCH, now_ms)).flatten()
     }
 
-    fn cached_search(&self, search: &DeviceSearch) -> Option<Found> {
+    fn cached_search(&self, search: &DeviceSearch) -> Option<Verification> {
         let (finding, again_after) = self.cached_absence(search.term, search.scope.no, &search.device)?;
-        self.metrics.remembered();
-        Some(Found { finding, again_after })
+        self.metrics.record_cached_report();
+        Some(Verification { finding, retry_after: again_after })
     }
 
     /// Returns the result of an earlier search, which is either cached or already in the directory.
-    fn earlier_result(&self, search: &DeviceSearch) -> Option<Found> {
+    fn earlier_result(&self, search: &DeviceSearch) -> Option<Verification> {
         self.cached_search(search).or_else(|| match self.directory.newest().device(&search.device) {
-            Ok(Some(_)) => Some(Found::superseded()),
+            Ok(Some(_)) => Some(Verification::superseded()),
             Ok(None) | Err(_) => None,
         })
     }
 
-    async fn run_search(&self, mut search: DeviceSearch) -> QueryResult<Found> {
+    async fn run_search(&self, mut search: DeviceSearch) -> QueryResult<Verification> {
         if let Some(earlier) = self.earlier_result(&search) {
             return Ok(earlier);
         }
@@ -164,7 +165,11 @@ impl Reconciler {
             self.read_registration(search.term, search.purpose, &search.scope, &search.device, id).await;
         let (id, registration) = result.inspect_err(|error| {
             if error.is_from_azure {
-                self.cache_search(&search, Found::from(error.clone()).finding, millis(error.retry_after));
+                self.cache_search(
+                    &search,
+                    Verification::from(error.clone()).finding,
+                    millis(error.retry_after),
+                );
             }
         })?;
         search.registration = id;
@@ -172,40 +177,41 @@ impl Reconciler {
         if self.leading_term() != Some(search.term) {
             return Err(QueryError::superseded());
         }
-        let case = Case {
+        let case = JudgeInput {
             scope: &search.scope,
             device: &search.device,
             mapping: None,
-            way: None,
+            move_kind: None,
             registration: &registration,
             identity: None,
-            why: search.purpose,
+            trigger: search.purpose,
             now: Timestamp(self.clock.now_ms()),
         };
         Ok(match judge(search.snapshot.topology(), &case) {
             Verdict::Write(mut assign) => {
                 assign.registration.clone_from(&search.registration);
-                let theirs = Side { hub: assign.hub.clone(), status: assign.status };
+                let theirs = DriftSide { hub: assign.hub.clone(), status: assign.status };
                 match self.propose("adopted from DPS", Command::Assign(*assign)).await? {
                     Ok(_) => {
-                        self.clear_drift(search.term, &search.device, Aspect::Own);
-                        Found::new(Finding::Changed, 0)
+                        self.clear_drift(search.term, &search.device, DriftAspect::Main);
+                        Verification::new(Finding::Changed, 0)
                     }
-                    Err(Rejection::DeviceExists { .. }) => Found::superseded(),
+                    Err(Rejection::DeviceExists { .. }) => Verification::superseded(),
                     Err(rejection) => {
                         tracing::debug!(%rejection, "cannot adopt a device from DPS; recording drift");
-                        let drift = Drift { class: drift_class(&rejection), ours: Side::default(), theirs };
+                        let drift =
+                            Drift { class: drift_class(&rejection), ours: DriftSide::default(), theirs };
                         self.record_not_adopted(&search, drift)
                     }
                 }
             }
             Verdict::Drift(drift) => self.record_not_adopted(&search, drift),
-            Verdict::Negative { kind, remember_ms, drift } => {
+            Verdict::Negative { kind, ttl_ms: remember_ms, drift } => {
                 self.cache_search(&search, Finding::Negative { kind, drift }, remember_ms)
             }
             // `judge` never returns these for a device without a mapping.
-            Verdict::Confirmed | Verdict::AskIdentity(_) | Verdict::Moved(_) => {
-                self.cache_search(&search, Finding::negative(Absence::Unknown), REMEMBER_NEGATIVE_MS)
+            Verdict::Confirmed | Verdict::QueryIdentity(_) | Verdict::Moved(_) => {
+                self.cache_search(&search, Finding::negative(NoHubReason::Unknown), NEGATIVE_TTL_MS)
             }
         })
     }
@@ -214,10 +220,10 @@ impl Reconciler {
     async fn select_latest_scope(
         &self,
         mut search: DeviceSearch,
-        mut latest: RegistrationSeen,
-    ) -> (DeviceSearch, RegistrationSeen) {
-        let RegistrationSeen::Assigned { updated, .. } = &latest else { return (search, latest) };
-        if search.purpose != Why::ReadThrough {
+        mut latest: ObservedRegistration,
+    ) -> (DeviceSearch, ObservedRegistration) {
+        let ObservedRegistration::Assigned { updated, .. } = &latest else { return (search, latest) };
+        if search.purpose != VerifyTrigger::ReadThrough {
             return (search, latest);
         }
         let (mut last, deadline) = (*updated, Instant::now() + OTHERS_WAIT_MAX);
@@ -235,32 +241,32 @@ impl Reconciler {
             // Most devices are in one scope, so a slow scope must not delay the lookup for long.
             let result = self.get_registration(search.term, search.purpose, &scope, &id);
             let response = timeout_at(deadline, result).await;
-            if let Ok(Ok(RegistrationSeen::Assigned { hub, device, updated })) = response
+            if let Ok(Ok(ObservedRegistration::Assigned { hub, device, updated })) = response
                 && device == search.device
                 && updated > last
             {
                 last = updated;
                 (search.scope, search.registration) = (scope, Some(id));
-                latest = RegistrationSeen::Assigned { hub, device, updated };
+                latest = ObservedRegistration::Assigned { hub, device, updated };
             }
         }
         (search, latest)
     }
 
     /// Records that DPS has the device on a hub that the directory cannot accept.
-    fn record_not_adopted(&self, search: &DeviceSearch, drift: Drift) -> Found {
-        self.record_drift(search.term, &search.device, Aspect::Own, &drift, Some(search.scope.no));
-        self.cache_search(search, Finding::Drift(drift), REMEMBER_DRIFT_MS)
+    fn record_not_adopted(&self, search: &DeviceSearch, drift: Drift) -> Verification {
+        self.record_drift(search.term, &search.device, DriftAspect::Main, &drift, Some(search.scope.no));
+        self.cache_search(search, Finding::Drift(drift), DRIFT_TTL_MS)
     }
 
-    fn cache_search(&self, search: &DeviceSearch, finding: Finding, ttl_ms: u64) -> Found {
+    fn cache_search(&self, search: &DeviceSearch, finding: Finding, ttl_ms: u64) -> Verification {
         let (device, now_ms) = (&search.device, self.clock.now_ms());
         let stored = self.with_term(search.term, |state| {
             for scope in BTreeSet::from([search.first, search.scope.no]) {
                 state.absent.put((scope, device.clone()), NO_EPOCH, finding.clone(), ttl_ms, now_ms);
             }
         });
-        stored.map_or_else(Found::superseded, |()| Found::new(finding, ttl_ms))
+        stored.map_or_else(Verification::superseded, |()| Verification::new(finding, ttl_ms))
     }
 }
 
@@ -269,10 +275,10 @@ fn allows_read_through(scope: &Scope) -> bool {
 }
 
 fn unknown_device_error(device: &DeviceId) -> ApiError {
-    let remember_for = Duration::from_millis(REMEMBER_NEGATIVE_MS);
+    let remember_for = Duration::from_millis(NEGATIVE_TTL_MS);
     ApiError::NoHub {
         device: device.to_string(),
-        kind: absence_message(Absence::Unknown),
+        kind: absence_message(NoHubReason::Unknown),
         epoch: 0,
         remember_for,
     }

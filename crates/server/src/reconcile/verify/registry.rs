@@ -3,13 +3,13 @@
 //! Such a member has moved when its new hub has an enabled identity and its old hub does not. The leader
 //! queries both, because identities can be created long in advance and a report is not evidence.
 
-use berth_core::migration::Way;
-use berth_core::reconcile::{IdentitySeen, REMEMBER_CONFIRMED_MS, Why};
+use berth_core::migration::MoveKind;
+use berth_core::reconcile::{CONFIRMED_TTL_MS, ObservedIdentity, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, HubNo, Mapping, MemberEvent, MigrationNo, ScopeNo};
 use berth_store::machine::Snapshot;
 use tokio::time::Instant;
 
-use crate::reconcile::outcome::{Finding, Found, QueryError, QueryResult};
+use crate::reconcile::outcome::{Finding, QueryError, QueryResult, Verification};
 use crate::reconcile::reconciler::{Reconciler, has_dps};
 
 /// The hub to which a member may have moved, and the event to record if it has.
@@ -25,10 +25,10 @@ pub struct OtherHub {
 pub(crate) fn other_hub(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<OtherHub> {
     let member = mapping.member.filter(|_| !has_dps(snapshot, device, mapping))?;
     let is_at_target = mapping.hub == Some(member.target);
-    let (hub, event) = match snapshot.migrations().way_of(mapping)? {
-        Way::Handover | Way::Return if !is_at_target => (member.target, MemberEvent::Arrived),
-        Way::Return => (member.source, MemberEvent::Returned),
-        Way::Handover | Way::CutOver => return None,
+    let (hub, event) = match snapshot.migrations().move_kind(mapping)? {
+        MoveKind::Handover | MoveKind::Return if !is_at_target => (member.target, MemberEvent::Arrived),
+        MoveKind::Return => (member.source, MemberEvent::Returned),
+        MoveKind::Handover | MoveKind::CutOver => return None,
     };
     Some(OtherHub { hub, current: mapping.hub?, event, migration: member.migration })
 }
@@ -41,7 +41,7 @@ impl Reconciler {
         device: &DeviceId,
         epoch: Epoch,
         deadline: Instant,
-    ) -> Option<Found> {
+    ) -> Option<Verification> {
         let snapshot = self.directory.newest();
         let mapping = snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == epoch)?;
         let other = other_hub(&snapshot, device, &mapping)?;
@@ -52,7 +52,7 @@ impl Reconciler {
         let run = |reconciler: Self| async move {
             reconciler.query_both_hubs(term, &owned_id, epoch, &other).await
         };
-        Some(self.run_shared(key, (device, epoch), deadline, Why::Report, run).await)
+        Some(self.run_shared(key, (device, epoch), deadline, VerifyTrigger::Report, run).await)
     }
 
     async fn query_both_hubs(
@@ -61,8 +61,8 @@ impl Reconciler {
         device: &DeviceId,
         epoch: Epoch,
         other: &OtherHub,
-    ) -> QueryResult<Found> {
-        if let Some(cached) = self.cached_finding(term, Why::Report, device, epoch) {
+    ) -> QueryResult<Verification> {
+        if let Some(cached) = self.cached_finding(term, VerifyTrigger::Report, device, epoch) {
             return Ok(cached);
         }
         let snapshot = self.directory.newest();
@@ -73,16 +73,18 @@ impl Reconciler {
                 .await
                 .inspect_err(|error| self.cache_failure(term, device, epoch, error))
         };
-        let result = if identity_at(old_hub).await? == IdentitySeen::Enabled {
-            Found::new(Finding::Confirmed, REMEMBER_CONFIRMED_MS)
-        } else if identity_at(new_hub).await? == IdentitySeen::Enabled {
-            return self.record_move(other.migration, (device, epoch), other.event, Why::Report).await;
+        let result = if identity_at(old_hub).await? == ObservedIdentity::Enabled {
+            Verification::new(Finding::Confirmed, CONFIRMED_TTL_MS)
+        } else if identity_at(new_hub).await? == ObservedIdentity::Enabled {
+            return self
+                .record_move(other.migration, (device, epoch), other.event, VerifyTrigger::Report)
+                .await;
         } else {
             let problem =
                 format!("the device is moving to hub `{}`, which does not have it yet", new_hub.name);
             QueryError::temporary(problem).into()
         };
-        self.cache_finding(term, device, epoch, result.finding.clone(), REMEMBER_CONFIRMED_MS);
+        self.cache_finding(term, device, epoch, result.finding.clone(), CONFIRMED_TTL_MS);
         Ok(result)
     }
 }

@@ -2,14 +2,14 @@
 //! and devices without DPS. They update the drift list and never change a mapping.
 
 use berth_core::reconcile::{
-    Absence, Drift, DriftClass, IdentitySeen, REMEMBER_DRIFT_MS, REMEMBER_NEGATIVE_MS, RegistrationSeen,
-    Side, Verdict, Why,
+    DRIFT_TTL_MS, Drift, DriftClass, DriftSide, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity,
+    ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{DeviceId, Epoch, Hub, Mapping, ScopeNo, Status};
 
-use crate::reconcile::outcome::{Finding, Found, QueryError, QueryResult};
+use crate::reconcile::outcome::{Finding, QueryError, QueryResult, Verification};
 use crate::reconcile::reconciler::{Reconciler, directory_side};
-use crate::reconcile::state::drifts::Aspect;
+use crate::reconcile::state::drifts::DriftAspect;
 
 impl Reconciler {
     /// Checks whether `hub` has an identity of a device that is not mapped to it.
@@ -18,26 +18,26 @@ impl Reconciler {
         term: u64,
         device: &DeviceId,
         hub: &Hub,
-    ) -> QueryResult<Found> {
+    ) -> QueryResult<Verification> {
         let mapping = self.mapping(device)?;
         let ours = mapping
             .as_ref()
             .map(|mapping| directory_side(&self.directory.newest(), mapping))
             .unwrap_or_default();
         // The device's main drift entry may already name this hub.
-        let drifted_to =
-            self.with_term(term, |state| state.drifts.get(device, Aspect::Own)?.drift.theirs.hub.clone());
+        let drifted_to = self
+            .with_term(term, |state| state.drifts.get(device, DriftAspect::Main)?.drift.theirs.hub.clone());
         let name = Some(hub.name.clone());
         let status = match ours.hub == name || drifted_to.flatten() == name {
             true => None,
             false => identity_status(self.get_identity(term, hub, device).await?),
         };
         let class = if mapping.is_some() { DriftClass::Duplicate } else { DriftClass::Orphan };
-        let drift = status.map(|_| Drift { class, ours, theirs: Side { hub: name, status } });
+        let drift = status.map(|_| Drift { class, ours, theirs: DriftSide { hub: name, status } });
         Ok(self.update_drift(
             term,
             device,
-            Aspect::Left(hub.no),
+            DriftAspect::StrayIdentity(hub.no),
             drift,
             mapping.and_then(|mapping| mapping.scope),
         ))
@@ -49,18 +49,20 @@ impl Reconciler {
         term: u64,
         device: &DeviceId,
         epoch: Epoch,
-    ) -> QueryResult<Found> {
-        let query = self.device_query(term, Why::Sweep, device, epoch)?;
+    ) -> QueryResult<Verification> {
+        let query = self.device_query(term, VerifyTrigger::Sweep, device, epoch)?;
         let read = || self.authority.enrollment(&query.scope, &query.registration);
         let drift = match self.dps_gate(term, &query.scope).call("get enrollment", read).await? {
-            Some(state @ RegistrationSeen::Disabled) => match self.judge_with_hub(&query, &state).await? {
-                Verdict::Drift(drift) if drift.class == DriftClass::Disabled => Some(drift),
-                // A normal verification finds any other mismatch.
-                _ => None,
-            },
+            Some(state @ ObservedRegistration::Disabled) => {
+                match self.judge_with_hub(&query, &state).await? {
+                    Verdict::Drift(drift) if drift.class == DriftClass::Disabled => Some(drift),
+                    // A normal verification finds any other mismatch.
+                    _ => None,
+                }
+            }
             _ => None,
         };
-        Ok(self.update_drift(term, device, Aspect::Barred, drift, Some(query.scope.no)))
+        Ok(self.update_drift(term, device, DriftAspect::DisabledEnrollment, drift, Some(query.scope.no)))
     }
 
     /// Compares a device without DPS with its hub. An application that enables or disables such a device must update
@@ -70,29 +72,32 @@ impl Reconciler {
         term: u64,
         device: &DeviceId,
         mapping: &Mapping,
-    ) -> QueryResult<Found> {
+    ) -> QueryResult<Verification> {
         let snapshot = self.directory.newest();
         let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else {
             return Err(QueryError::permanent("the device is in no scope with a DPS host, and on no hub"));
         };
         let status = identity_status(self.get_identity(term, hub, device).await?);
         if status == Some(mapping.status) {
-            self.clear_drift(term, device, Aspect::Own);
+            self.clear_drift(term, device, DriftAspect::Main);
             return Ok(match mapping.status {
-                Status::Disabled => Found::new(Finding::negative(Absence::Disabled), 0),
-                _ => Found::new(Finding::Confirmed, 0),
+                Status::Disabled => Verification::new(Finding::negative(NoHubReason::Disabled), 0),
+                _ => Verification::new(Finding::Confirmed, 0),
             });
         }
         let class = if status.is_some() { DriftClass::Disabled } else { DriftClass::Missing };
-        let drift =
-            Drift { class, ours: directory_side(&snapshot, mapping), theirs: Side { hub: None, status } };
-        self.record_drift(term, device, Aspect::Own, &drift, mapping.scope);
+        let drift = Drift {
+            class,
+            ours: directory_side(&snapshot, mapping),
+            theirs: DriftSide { hub: None, status },
+        };
+        self.record_drift(term, device, DriftAspect::Main, &drift, mapping.scope);
         Ok(match status {
-            None => Found::new(
-                Finding::Negative { kind: Absence::Missing, drift: Some(drift) },
-                REMEMBER_NEGATIVE_MS,
+            None => Verification::new(
+                Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) },
+                NEGATIVE_TTL_MS,
             ),
-            Some(_) => Found::new(Finding::Drift(drift), REMEMBER_DRIFT_MS),
+            Some(_) => Verification::new(Finding::Drift(drift), DRIFT_TTL_MS),
         })
     }
 
@@ -101,23 +106,23 @@ impl Reconciler {
         &self,
         term: u64,
         device: &DeviceId,
-        aspect: Aspect,
+        aspect: DriftAspect,
         drift: Option<Drift>,
         scope: Option<ScopeNo>,
-    ) -> Found {
+    ) -> Verification {
         let Some(drift) = drift else {
             self.clear_drift(term, device, aspect);
-            return Found::new(Finding::Confirmed, 0);
+            return Verification::new(Finding::Confirmed, 0);
         };
         let recorded = self.record_drift(term, device, aspect, &drift, scope);
-        Found::new(recorded.map_or(Finding::Superseded, |()| Finding::Drift(drift)), 0)
+        Verification::new(recorded.map_or(Finding::Superseded, |()| Finding::Drift(drift)), 0)
     }
 }
 
-fn identity_status(identity: IdentitySeen) -> Option<Status> {
+fn identity_status(identity: ObservedIdentity) -> Option<Status> {
     match identity {
-        IdentitySeen::Enabled => Some(Status::Assigned),
-        IdentitySeen::Disabled => Some(Status::Disabled),
-        IdentitySeen::Missing => None,
+        ObservedIdentity::Enabled => Some(Status::Assigned),
+        ObservedIdentity::Disabled => Some(Status::Disabled),
+        ObservedIdentity::Missing => None,
     }
 }

@@ -1,13 +1,13 @@
 //! Tests of races between a verification and its commit, which the API cannot provoke.
 
-use berth_core::reconcile::Why;
+use berth_core::reconcile::VerifyTrigger;
 use berth_core::{Assign, Command, DeviceId, Epoch, EvidenceSource, Origin, Precondition, Remove, Status};
 
 use super::device::DeviceQuery;
-use crate::reconcile::outcome::{Finding, Found, QueryError};
+use crate::reconcile::outcome::{Finding, QueryError, Verification};
 use crate::reconcile::reconciler::Reconciler;
-use crate::reconcile::state::drifts::Aspect;
-use crate::run::tests::asking::Asking;
+use crate::reconcile::state::drifts::DriftAspect;
+use crate::run::tests::azure_waiters::HangingAzureBed;
 
 /// A query and the assignment that resulted from it.
 struct PendingRepair {
@@ -17,7 +17,7 @@ struct PendingRepair {
 
 fn pending_repair(reconciler: &Reconciler, device: &DeviceId, epoch: Epoch) -> PendingRepair {
     let term = reconciler.leading_term().unwrap();
-    let query = reconciler.device_query(term, Why::Report, device, epoch).unwrap();
+    let query = reconciler.device_query(term, VerifyTrigger::Report, device, epoch).unwrap();
     let assign = Assign {
         device: device.clone(),
         hub: None,
@@ -35,20 +35,21 @@ fn pending_repair(reconciler: &Reconciler, device: &DeviceId, epoch: Epoch) -> P
 
 /// Returns true if the device has neither a cached finding nor a drift entry.
 fn has_no_findings(reconciler: &Reconciler, term: u64, device: &DeviceId, epoch: Epoch) -> bool {
-    let is_listed = reconciler.with_term(term, |state| state.drifts.get(device, Aspect::Own).is_some());
-    is_listed == Some(false) && reconciler.cached_finding(term, Why::Report, device, epoch).is_none()
+    let is_listed = reconciler.with_term(term, |state| state.drifts.get(device, DriftAspect::Main).is_some());
+    is_listed == Some(false)
+        && reconciler.cached_finding(term, VerifyTrigger::Report, device, epoch).is_none()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_before_commit_is_stale_and_not_drift() {
-    let mut bed = Asking::start().await;
+    let mut bed = HangingAzureBed::start().await;
     let reconciler = bed.reconciler().clone();
     // The device moves before the commit.
     let (moved, old_epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
     let PendingRepair { query, assign } = pending_repair(&reconciler, &moved, old_epoch);
     let new_epoch = bed.assign("d-0", 1).await;
     let term = query.term;
-    assert_eq!(reconciler.repair(&query, assign).await.unwrap(), Found::superseded());
+    assert_eq!(reconciler.repair(&query, assign).await.unwrap(), Verification::superseded());
     let mapping = reconciler.directory.newest().device(&moved).unwrap().unwrap();
     assert_eq!((mapping.epoch, mapping.status), (new_epoch, Status::Assigned));
     assert!(
@@ -61,7 +62,7 @@ async fn change_before_commit_is_stale_and_not_drift() {
     let remove =
         Command::Remove(Remove { device: removed.clone(), precondition: Precondition::Epoch(old_epoch) });
     reconciler.propose("", remove).await.unwrap().unwrap();
-    assert_eq!(reconciler.repair(&query, assign).await.unwrap(), Found::superseded());
+    assert_eq!(reconciler.repair(&query, assign).await.unwrap(), Verification::superseded());
     assert!(has_no_findings(&reconciler, term, &removed, old_epoch));
     // Without a concurrent change, the write succeeds.
     let (unchanged, old_epoch) = (DeviceId::parse("d-2").unwrap(), bed.assign("d-2", 0).await);
@@ -75,7 +76,7 @@ async fn change_before_commit_is_stale_and_not_drift() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn migration_poll_ignores_cached_location() {
-    let mut bed = Asking::start().await;
+    let mut bed = HangingAzureBed::start().await;
     let reconciler = bed.reconciler().clone();
     let (device, epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
     let (term, now_ms) = (reconciler.leading_term().unwrap(), reconciler.clock.now_ms());
@@ -84,8 +85,11 @@ async fn migration_poll_ignores_cached_location() {
             .with_term(term, |state| state.findings.put(device.clone(), epoch, finding, 30_000, now_ms));
         reconciler.cached_finding(term, purpose, &device, epoch).is_some()
     };
-    assert!(is_cached(Why::Report, Finding::Confirmed) && !is_cached(Why::Move, Finding::Confirmed));
+    assert!(
+        is_cached(VerifyTrigger::Report, Finding::Confirmed)
+            && !is_cached(VerifyTrigger::Move, Finding::Confirmed)
+    );
     // Cached failures also apply to polls.
-    assert!(is_cached(Why::Move, Found::from(QueryError::temporary("closed")).finding));
+    assert!(is_cached(VerifyTrigger::Move, Verification::from(QueryError::temporary("closed")).finding));
     bed.stop().await;
 }

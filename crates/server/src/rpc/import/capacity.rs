@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use berth_core::{Assign, Capacity, Hub, HubNo, ObjectKind, Rejection, Seats, StampNo, View};
-use berth_store::machine::Question;
+use berth_store::machine::ViewQuery;
 
 /// Query for the assignments, by index, that must be rejected so that the rest fit.
 pub(super) struct OverCapacity<'a>(pub(super) Vec<&'a Assign>);
@@ -29,10 +29,10 @@ struct ProjectedUsage {
     arriving: Vec<usize>,
 }
 
-impl Question for OverCapacity<'_> {
-    type Answer = BTreeMap<usize, Rejection>;
+impl ViewQuery for OverCapacity<'_> {
+    type Output = BTreeMap<usize, Rejection>;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         let topology = view.topology();
         let (mut usage, mut transfers_by_row) = (BTreeMap::new(), Vec::with_capacity(self.0.len()));
         for (index, assign) in self.0.iter().enumerate() {
@@ -124,8 +124,8 @@ impl ProjectedUsage {
 mod tests {
     use berth_core::model::Model;
     use berth_core::{
-        Command, DeviceId, EvidenceSource, Expect, HubName, HubPatch, ObjectPatch, Origin, Outcome,
-        Precondition, Proposal, StampName, StampPatch, Timestamp, TopologyEdit,
+        Command, DeviceId, EvidenceSource, HubName, HubPatch, ObjectPatch, ObjectPrecondition, Origin,
+        Outcome, Precondition, Proposal, StampName, StampPatch, Timestamp, TopologyEdit,
     };
 
     use super::*;
@@ -159,15 +159,15 @@ mod tests {
     /// Creates one stamp with these hubs and hard capacities.
     fn directory(hubs: &[(&str, u64)], stamp_hard: Option<u64>) -> Model {
         let stamp = StampName::parse("s").unwrap();
-        let stamp_patch = StampPatch { capacity_hard: Some(stamp_hard), ..StampPatch::of(stamp.clone()) };
+        let stamp_patch = StampPatch { capacity_hard: Some(stamp_hard), ..StampPatch::new(stamp.clone()) };
         let hub_patch = |(name, hard): &(&str, u64)| HubPatch {
             stamp: Some(stamp.clone()),
             capacity_hard: Some(Some(*hard)),
-            ..HubPatch::of(HubName::parse(name).unwrap())
+            ..HubPatch::new(HubName::parse(name).unwrap())
         };
         let patches = std::iter::once(ObjectPatch::Stamp(stamp_patch))
             .chain(hubs.iter().map(|hub| ObjectPatch::Hub(hub_patch(hub))))
-            .map(|patch| (Expect::Any, patch))
+            .map(|patch| (ObjectPrecondition::Any, patch))
             .collect();
         let mut model = Model::default();
         let edit = TopologyEdit { patches, ..TopologyEdit::default() };
@@ -177,7 +177,7 @@ mod tests {
 
     /// Returns the indexes of the rejected rows, and checks that the other rows are accepted.
     fn rejected_rows(model: &mut Model, rows: &[Assign]) -> Vec<usize> {
-        let rejected = OverCapacity(rows.iter().collect()).ask(model);
+        let rejected = OverCapacity(rows.iter().collect()).run(model);
         assert!(
             rejected.values().all(|rejection| matches!(rejection, Rejection::Full { .. })),
             "{rejected:?}"

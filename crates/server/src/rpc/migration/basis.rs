@@ -9,7 +9,7 @@ use berth_core::{Hub, StampNo, View};
 use berth_proto::PlanToken;
 use berth_proto::disk::REASON_BYTES_MAX;
 use berth_proto::error::ApiError;
-use berth_store::machine::{Question, Snapshot};
+use berth_store::machine::{Snapshot, ViewQuery};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::directory::data_loss;
@@ -23,7 +23,7 @@ impl Api {
     /// Fails with [`ApiError::StalePlan`] if the basis has changed.
     pub(super) async fn check_plan(&self, plan: &PlanToken, spec: &MigrationSpec) -> Result<(), ApiError> {
         let fresh = self.directory.barrier().await?;
-        match basis(&fresh.snapshot, spec)? == plan.basis {
+        match basis(&fresh.snapshot, spec)? == plan.inputs_hash {
             true => Ok(()),
             false => Err(ApiError::StalePlan { planned_at: plan.revision }),
         }
@@ -32,7 +32,7 @@ impl Api {
 
 /// Appends a summary of the plan to `reason`. Truncates `reason` if both do not fit.
 pub(super) fn reason_with_plan(reason: &str, plan: &PlanToken) -> String {
-    let PlanToken { revision, members, asked, takes_ms, .. } = plan;
+    let PlanToken { revision, members, candidates: asked, duration_ms: takes_ms, .. } = plan;
     let seconds = takes_ms.div_ceil(1_000);
     let planned = format!("(planned at revision {revision}: {members} of {asked} devices in {seconds} s)");
     if reason.is_empty() {
@@ -46,10 +46,10 @@ pub(super) fn reason_with_plan(reason: &str, plan: &PlanToken) -> String {
 /// their stamps. A source counts only if the selector names it.
 struct BasisQuery<'a>(&'a MigrationSpec);
 
-impl Question for BasisQuery<'_> {
-    type Answer = u64;
+impl ViewQuery for BasisQuery<'_> {
+    type Output = u64;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         let (spec, topology) = (self.0, view.topology());
         // The display name does not affect the plan.
         let mut text = format!("{:?}", MigrationSpec { name: String::new(), ..spec.clone() });
@@ -85,7 +85,13 @@ mod tests {
     #[test]
     fn plan_summary_survives_long_reason() {
         let (members, asked, takes_ms) = (2_000, 2_012, 60_001);
-        let plan = PlanToken { revision: 300, members, asked, takes_ms, ..PlanToken::default() };
+        let plan = PlanToken {
+            revision: 300,
+            members,
+            candidates: asked,
+            duration_ms: takes_ms,
+            ..PlanToken::default()
+        };
         let planned = "(planned at revision 300: 2000 of 2012 devices in 61 s)";
         assert_eq!(reason_with_plan("", &plan), planned);
         assert_eq!(reason_with_plan("why", &plan), format!("why {planned}"));

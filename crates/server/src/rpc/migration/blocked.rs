@@ -22,8 +22,8 @@ pub(super) fn is_pending(migration: &Migration, mapping: &Mapping) -> bool {
     };
     let is_at_target = mapping.hub == Some(member.target);
     match migration.head.phase {
-        Phase::RollingBack => is_at_target || member.is_told,
-        _ => member.wave.0 < migration.head.released && !(is_at_target && member.is_agreed),
+        Phase::RollingBack => is_at_target || member.is_instructed,
+        _ => member.wave.0 < migration.head.released && !(is_at_target && member.is_settled),
     }
 }
 
@@ -77,7 +77,7 @@ impl Api {
             let next = u32::try_from(index_by_reason.len()).unwrap_or(u32::MAX).saturating_add(1);
             reason.map_or(0, |reason| *index_by_reason.entry(reason).or_insert(next))
         };
-        let indexes = self.reconciler.hindrances(&members?).into_iter().map(intern).collect();
+        let indexes = self.reconciler.blocked_reasons(&members?).into_iter().map(intern).collect();
         let mut reasons: Vec<_> = index_by_reason.into_iter().collect();
         reasons.sort_by_key(|(_, index)| *index);
         Ok(peer::HindrancesRead {

@@ -3,16 +3,21 @@
 
 use std::collections::BTreeMap;
 
-use berth_core::plan::{Drawn, PLAN_ENROLLMENTS_MAX, PLAN_SAMPLES_MAX, Sample};
+use berth_core::plan::{EnrollmentSample, PLAN_ENROLLMENTS_MAX, PLAN_SAMPLES_MAX, SampleDevice};
 use berth_proto::error::ApiError;
 use berth_proto::{internal as peer, v1};
 
-use crate::reconcile::Against;
+use crate::reconcile::EnrollmentObstacle;
 use crate::rpc::{Api, parse_device_id};
 
 impl Api {
     /// Reads the enrollments of up to `limit` sampled members, and adds the findings to `plan`.
-    pub(super) async fn add_enrollments(&self, sampled: &Drawn, limit: u32, plan: &mut v1::MigrationPlan) {
+    pub(super) async fn add_enrollments(
+        &self,
+        sampled: &EnrollmentSample,
+        limit: u32,
+        plan: &mut v1::MigrationPlan,
+    ) {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         // Keep the sampling order, so that the sample stays uniform if a timeout cuts it short.
         let device_ids: Vec<String> =
@@ -20,22 +25,23 @@ impl Api {
         if device_ids.is_empty() {
             return;
         }
-        let samples: BTreeMap<String, &Sample> = device_ids.iter().cloned().zip(sampled.samples()).collect();
+        let samples: BTreeMap<String, &SampleDevice> =
+            device_ids.iter().cloned().zip(sampled.samples()).collect();
         let request = peer::ReadEnrollments { device_ids };
         let response = self.enrollments_from_leader(request).await;
         // The plan is still useful without enrollments.
         let response = response
             .unwrap_or_else(|error| peer::EnrollmentsRead { read: Vec::new(), trouble: error.to_string() });
-        plan.conflicts.extend(conflicts(&response, sampled.of, &samples));
+        plan.conflicts.extend(conflicts(&response, sampled.population, &samples));
         plan.warnings.extend(policy_warning(&response.read));
         let queued: Vec<u64> = response.read.iter().filter_map(|enrollment| enrollment.messages).collect();
         let messages = queued.iter().fold(0, |sum: u64, messages| sum.saturating_add(*messages));
         plan.enrollments = Some(v1::PlannedEnrollments {
-            members: sampled.of,
+            members: sampled.population,
             read: u32::try_from(response.read.len()).unwrap_or(u32::MAX),
             trouble: response.trouble,
             hubs_read: u32::try_from(queued.len()).unwrap_or(u32::MAX),
-            messages: extrapolate(messages, queued.len() as u64, sampled.of),
+            messages: extrapolate(messages, queued.len() as u64, sampled.population),
         });
     }
 
@@ -71,14 +77,14 @@ impl Api {
             self.reconciler.learn_registrations().await;
         }
         let devices: Result<Vec<_>, _> = request.device_ids.iter().map(|id| parse_device_id(id)).collect();
-        let result = self.reconciler.levers(devices?).await;
-        let read = result.read.into_iter().map(|enrollment| peer::EnrollmentRead {
+        let result = self.reconciler.sample_enrollments(devices?).await;
+        let read = result.enrollments.into_iter().map(|enrollment| peer::EnrollmentRead {
             device_id: enrollment.device.to_string(),
-            against: enrollment.against.map_or(v1::PlanConflictClass::Unspecified, conflict_class) as i32,
+            against: enrollment.obstacle.map_or(v1::PlanConflictClass::Unspecified, conflict_class) as i32,
             messages: enrollment.messages,
             lacks_policy: enrollment.lacks_policy,
         });
-        Ok(peer::EnrollmentsRead { read: read.collect(), trouble: result.trouble.unwrap_or_default() })
+        Ok(peer::EnrollmentsRead { read: read.collect(), trouble: result.error.unwrap_or_default() })
     }
 }
 
@@ -94,11 +100,11 @@ fn policy_warning(sample: &[peer::EnrollmentRead]) -> Option<String> {
     })
 }
 
-fn conflict_class(conflict: Against) -> v1::PlanConflictClass {
+fn conflict_class(conflict: EnrollmentObstacle) -> v1::PlanConflictClass {
     match conflict {
-        Against::KeepsHub => v1::PlanConflictClass::KeepsHub,
-        Against::OfGroup => v1::PlanConflictClass::OfGroup,
-        Against::OtherWebhook => v1::PlanConflictClass::OtherWebhook,
+        EnrollmentObstacle::KeepsHub => v1::PlanConflictClass::KeepsHub,
+        EnrollmentObstacle::GroupWithoutHook => v1::PlanConflictClass::OfGroup,
+        EnrollmentObstacle::OtherWebhook => v1::PlanConflictClass::OtherWebhook,
     }
 }
 
@@ -106,7 +112,7 @@ fn conflict_class(conflict: Against) -> v1::PlanConflictClass {
 fn conflicts(
     response: &peer::EnrollmentsRead,
     members: u64,
-    samples: &BTreeMap<String, &Sample>,
+    samples: &BTreeMap<String, &SampleDevice>,
 ) -> Vec<v1::PlanConflict> {
     let mut by_class: BTreeMap<i32, Vec<v1::PlannedDevice>> = BTreeMap::new();
     let conflicting =

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use berth_core::{ChunkNo, Mapping, MigrationNo};
-use berth_proto::convert::{Consistency, Violations, known_kind, member_message, member_phase_from};
+use berth_proto::convert::{Consistency, Violations, member_message, member_phase_from, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_store::machine::{RowDamage, Snapshot};
@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::blocked::is_pending;
 use super::{parse_migration_name, unknown_migration};
 use crate::directory::data_loss;
-use crate::reconcile::why_not_asked;
+use crate::reconcile::missing_dps_reason;
 use crate::rpc::Api;
 use crate::rpc::common::task_failed;
 use crate::rpc::list::parse_token;
@@ -105,7 +105,7 @@ fn parse_filter(request: &v1::ListMembersRequest) -> Result<MemberFilter, ApiErr
         violations.check("phases", member_phase_from(*phase));
     }
     for outcome in &request.outcomes {
-        violations.check("outcomes", known_kind::<v1::MemberOutcome>("member outcome", *outcome));
+        violations.check("outcomes", parse_enum::<v1::MemberOutcome>("member outcome", *outcome));
     }
     violations.finish()?;
     // Ignore UNSPECIFIED (0): every member has either no phase or no outcome, so it would match unintended
@@ -145,7 +145,9 @@ fn scan_members(
                 let is_pending = mapping.as_ref().is_some_and(|mapping| is_pending(migration, mapping));
                 let must_move = |mapping: &Mapping| is_pending && destination(mapping) != mapping.hub;
                 let mapping = mapping.filter(must_move);
-                if let Some(reason) = mapping.and_then(|mapping| why_not_asked(snapshot, device, &mapping)) {
+                if let Some(reason) =
+                    mapping.and_then(|mapping| missing_dps_reason(snapshot, device, &mapping))
+                {
                     reason.clone_into(&mut member.hindrance);
                 }
                 bytes += prost::Message::encoded_len(&member) + 4;

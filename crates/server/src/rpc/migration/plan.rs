@@ -11,14 +11,14 @@ use berth_proto::convert::{Consistency, PackedIds, migration_no, migration_spec_
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::plan_migration_request::Message;
-use berth_store::machine::{Question, RowDamage, Snapshot};
+use berth_store::machine::{RowDamage, Snapshot, ViewQuery};
 use tonic::{Status, Streaming};
 
 use super::basis::basis;
 use super::preflight::obstacles;
 use super::unknown_migration;
 use crate::directory::data_loss;
-use crate::migrate::members_of;
+use crate::migrate::chunk_members;
 use crate::rpc::Api;
 use crate::rpc::common::task_failed;
 use crate::rpc::device::check_batch_size;
@@ -69,17 +69,17 @@ impl Api {
         let plan = snapshot.view(FinishPlan(planner)).map_err(|damage| data_loss(&damage))?;
         let token = PlanToken {
             revision: snapshot.revision().0,
-            basis: basis(&snapshot, &spec)?,
+            inputs_hash: basis(&snapshot, &spec)?,
             members: plan.members,
             digest: plan.digest,
-            takes_ms: plan.takes_ms,
-            asked: plan.asked,
+            duration_ms: plan.duration_ms,
+            candidates: plan.candidates,
         };
         let (header, mut message) = (self.header(&fresh), plan_message(&plan));
         message.obstacles = obstacles(&snapshot, &spec, &plan)?.into_iter().map(Into::into).collect();
         // Release the snapshot before querying Azure.
         drop((fresh, snapshot));
-        self.add_enrollments(&plan.drawn, start.enrollments_max, &mut message).await;
+        self.add_enrollments(&plan.enrollment_sample, start.enrollments_max, &mut message).await;
         Ok(v1::PlanMigrationResponse {
             header: Some(header),
             plan: Some(message),
@@ -124,8 +124,8 @@ fn add_unsettled(
     no: MigrationNo,
     chunk: u32,
 ) -> Result<Planner, RowDamage> {
-    for (device, mapping, member) in members_of(snapshot, no, chunk)? {
-        if !member.is_agreed {
+    for (device, mapping, member) in chunk_members(snapshot, no, chunk)? {
+        if !member.is_settled {
             let mapping = Mapping { hub: Some(member.source), member: None, ..mapping };
             planner.add(snapshot.topology(), &device, Some(&mapping), snapshot.labels(mapping.labels));
         }
@@ -192,7 +192,7 @@ async fn add_listed(
         };
         let count = PackedIds::new(&chunk.packed_device_ids).count_ids();
         check_batch_size(count)?;
-        if planner.asked().saturating_add(count as u64) > PLAN_LISTED_MAX {
+        if planner.candidates().saturating_add(count as u64) > PLAN_LISTED_MAX {
             let problem = format!("more than {PLAN_LISTED_MAX} devices; plan them in parts");
             return Err(ApiError::invalid("packed_device_ids", problem).into());
         }
@@ -200,7 +200,10 @@ async fn add_listed(
             let parsed = id.map_err(|error| error.to_string());
             let parsed = parsed.and_then(|id| DeviceId::parse(id).map_err(|error| error.to_string()));
             let device = parsed.map_err(|problem| {
-                ApiError::invalid("packed_device_ids", format!("position {}: {problem}", planner.asked()))
+                ApiError::invalid(
+                    "packed_device_ids",
+                    format!("position {}: {problem}", planner.candidates()),
+                )
             })?;
             let mapping = snapshot.device(&device).map_err(|damage| data_loss(&damage))?;
             let labels = mapping.as_ref().and_then(|mapping| snapshot.labels(mapping.labels));
@@ -212,10 +215,10 @@ async fn add_listed(
 
 struct StartPlan<'a>(&'a MigrationSpec, &'a QuotaConfig);
 
-impl Question for StartPlan<'_> {
-    type Answer = Result<Planner, Rejection>;
+impl ViewQuery for StartPlan<'_> {
+    type Output = Result<Planner, Rejection>;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         Ok(Planner::new(view, self.0.clone())?.with_quotas(self.1.clone()))
     }
 }
@@ -223,20 +226,20 @@ impl Question for StartPlan<'_> {
 /// Creates a planner for the remaining work of a migration.
 struct StartRemainingPlan<'a>(&'a MigrationSpec, &'a QuotaConfig);
 
-impl Question for StartRemainingPlan<'_> {
-    type Answer = Planner;
+impl ViewQuery for StartRemainingPlan<'_> {
+    type Output = Planner;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
-        Planner::of_rest(view, self.0).with_quotas(self.1.clone())
+    fn run(self, view: &impl View) -> Self::Output {
+        Planner::for_remaining(view, self.0).with_quotas(self.1.clone())
     }
 }
 
 pub(super) struct FinishPlan(pub(super) Planner);
 
-impl Question for FinishPlan {
-    type Answer = Plan;
+impl ViewQuery for FinishPlan {
+    type Output = Plan;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         self.0.finish(view)
     }
 }

@@ -6,7 +6,7 @@ use berth_core::plan::{Plan, Planner};
 use berth_core::{Rejection, View};
 use berth_proto::PlanToken;
 use berth_proto::error::ApiError;
-use berth_store::machine::{Question, Snapshot};
+use berth_store::machine::{Snapshot, ViewQuery};
 
 use super::plan::{FinishPlan, add_selected};
 use crate::directory::data_loss;
@@ -83,7 +83,7 @@ pub(super) fn obstacles(
         }
     }
     // Draining an empty source is valid: the migration cordons the source and completes.
-    let only_cordons = plan.asked == 0
+    let only_cordons = plan.candidates == 0
         && (spec.cordons_source && spec.is_automatic)
         && (spec.routes.is_empty() && spec.traffic.is_empty());
     errors.extend(
@@ -106,13 +106,13 @@ pub(super) enum StartPreflight<'a> {
     Existing(&'a MigrationSpec),
 }
 
-impl Question for StartPreflight<'_> {
-    type Answer = Result<Planner, Rejection>;
+impl ViewQuery for StartPreflight<'_> {
+    type Output = Result<Planner, Rejection>;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         match self {
             Self::New(spec) => Planner::new(view, spec.clone()),
-            Self::Existing(spec) => Planner::of_written(view, spec.clone()),
+            Self::Existing(spec) => Planner::for_existing(view, spec.clone()),
         }
     }
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::migration::{Migration, Phase, Population, Source};
+use berth_core::migration::{MemberSource, Migration, Phase, Population};
 use berth_core::plan::Planner;
 use berth_core::{
-    Command, DeviceId, HubNo, Mapping, MigrationNo, MigrationStep, ObjectKind, Rejection, SoftLimit, Verb,
+    Command, DeviceId, HubNo, Mapping, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Rejection,
+    SoftLimit,
 };
 use berth_proto::convert::{Consistency, PackedIds, warning_message};
 use berth_proto::error::ApiError;
@@ -24,8 +25,8 @@ use super::plan::FinishPlan;
 use super::preflight::{StartPreflight, obstacle_error};
 use super::{find_migration, parse_migration_name, unknown_migration};
 use crate::directory::{Directory, data_loss};
-use crate::edge::Movement;
-use crate::migrate::{Arrival, Stager, Stuck};
+use crate::edge::StreamActivity;
+use crate::migrate::{Stager, StagingError, StagingOrder};
 use crate::rpc::Api;
 use crate::rpc::common::WriteContext;
 use crate::rpc::device::check_batch_size;
@@ -64,7 +65,7 @@ impl Api {
         &self,
         actor: String,
         mut messages: Streaming<v1::StageMigrationRequest>,
-        movement: Movement,
+        movement: StreamActivity,
     ) -> Result<StageStream, Status> {
         let first = tokio::time::timeout(START_TIMEOUT, messages.message()).await;
         let first = first.map_err(|_| ApiError::DeadlineExceeded {
@@ -98,7 +99,7 @@ impl Api {
         };
         check_phase(migration.head.phase, no)?;
         let actor_and_reason = (write.actor(), write.reason());
-        let stager = Stager::new(&self.directory, no, actor_and_reason, Arrival::Anyhow);
+        let stager = Stager::new(&self.directory, no, actor_and_reason, StagingOrder::Unordered);
         let stager = stager.ok_or_else(|| unknown_migration(no))?;
         let planner = write.validate_only().then(|| {
             let planner = fresh.snapshot.view(StartPreflight::Existing(&migration.spec));
@@ -121,7 +122,7 @@ impl Api {
         };
         let (responses, receiver) = mpsc::channel(RESPONSE_BUFFER);
         tokio::spawn(staging.run(messages, responses, movement.clone()));
-        Ok(ReceiverStream::new(receiver).inspect(move |_| movement.answered()).boxed())
+        Ok(ReceiverStream::new(receiver).inspect(move |_| movement.record_response()).boxed())
     }
 
     /// Starts staging a selected population. The leader then selects the members in the background.
@@ -140,7 +141,7 @@ impl Api {
         {
             self.unless_repeat(write, self.check_staging(&spec).await)?;
         }
-        let step = MigrationStep { migration: no, expected: None, verb: Verb::Open };
+        let step = MigrationStep { migration: no, expected: None, action: MigrationAction::BeginStaging };
         let (header, migration) = self.write_migration(write, Command::Migration(step)).await?;
         let migration = migration.filter(|_| !write.validate_only());
         Ok(v1::StageMigrationResponse { header: Some(header), migration, ..Default::default() })
@@ -161,12 +162,12 @@ impl StagingCall {
         mut self,
         mut messages: Streaming<v1::StageMigrationRequest>,
         responses: mpsc::Sender<Result<v1::StageMigrationResponse, Status>>,
-        movement: Movement,
+        movement: StreamActivity,
     ) {
         loop {
             let has_more = match messages.message().await {
                 Ok(Some(v1::StageMigrationRequest { message: Some(Message::Chunk(chunk)) })) => {
-                    movement.received();
+                    movement.record_request();
                     self.stage_chunk(&chunk).await.map_err(Status::from)
                 }
                 Ok(Some(_)) => Err(ApiError::invalid(
@@ -254,7 +255,7 @@ impl StagingCall {
 
     /// Records the devices that `decide` rejected after they passed the local check.
     fn collect_rejections(&mut self) {
-        for (ordinal, device, rejection) in std::mem::take(&mut self.stager.staged().refused) {
+        for (ordinal, device, rejection) in std::mem::take(&mut self.stager.progress().refused) {
             self.refuse(ordinal, device.to_string(), rejection.into());
         }
     }
@@ -262,7 +263,7 @@ impl StagingCall {
     async fn progress(&mut self) -> Result<v1::StageMigrationResponse, ApiError> {
         let header = self.api.header(&self.api.directory.read(Consistency::Local).await?);
         let taken =
-            if self.write.validate_only() { self.dry_run_accepted } else { self.stager.staged().taken };
+            if self.write.validate_only() { self.dry_run_accepted } else { self.stager.progress().accepted };
         Ok(v1::StageMigrationResponse {
             header: Some(header),
             received: self.received,
@@ -279,7 +280,7 @@ impl StagingCall {
         &self,
         snapshot: &Snapshot,
         device: &DeviceId,
-    ) -> Result<Option<(Mapping, Source)>, ApiError> {
+    ) -> Result<Option<(Mapping, MemberSource)>, ApiError> {
         let mapping = snapshot.device(device).map_err(|damage| data_loss(&damage))?;
         let Some(mapping) = mapping else {
             return Err(Rejection::DeviceUnknown { device: device.to_string() }.into());
@@ -292,7 +293,7 @@ impl StagingCall {
             }
             None => {}
         }
-        let Some(source) = Source::of(&mapping) else {
+        let Some(source) = MemberSource::from_mapping(&mapping) else {
             return Err(Rejection::HubRequired { device: device.to_string() }.into());
         };
         let topology = snapshot.topology();
@@ -307,11 +308,11 @@ impl StagingCall {
         Ok(Some((mapping, source)))
     }
 
-    fn staging_error(&self, error: Stuck) -> ApiError {
+    fn staging_error(&self, error: StagingError) -> ApiError {
         match error {
-            Stuck::NoRoom { source } => target_full(&self.api.directory, self.migration, &source),
-            Stuck::Refused(rejection) => rejection.into(),
-            Stuck::Failed(error) => error,
+            StagingError::NoCapacity { source } => target_full(&self.api.directory, self.migration, &source),
+            StagingError::Refused(rejection) => rejection.into(),
+            StagingError::Failed(error) => error,
         }
     }
 
@@ -336,7 +337,8 @@ impl StagingCall {
         self.collect_rejections();
         let may_seal = self.refused == 0 || self.continue_on_error;
         if self.seals && may_seal && !self.write.validate_only() {
-            let step = MigrationStep { migration: self.migration, expected: None, verb: Verb::Seal };
+            let step =
+                MigrationStep { migration: self.migration, expected: None, action: MigrationAction::Seal };
             self.api.directory.propose(self.write.proposal_without_id(Command::Migration(step))).await?;
         }
         let mut response = self.progress().await?;
@@ -353,7 +355,7 @@ impl StagingCall {
 /// Returns the target hubs and stamps that exceed their soft capacity.
 fn soft_limits(snapshot: &Snapshot, migration: &Migration) -> Vec<SoftLimit> {
     let topology = snapshot.topology();
-    let triples = migration.waves.iter().flat_map(|wave| wave.triples.keys());
+    let triples = migration.waves.iter().flat_map(|wave| wave.pairs.keys());
     let targets: BTreeSet<HubNo> = triples.map(|(_, target)| *target).collect();
     let hubs = targets.iter().filter_map(|no| topology.hub(*no)).map(|hub| {
         (ObjectKind::Hub, hub.name.to_string(), hub.capacity.soft, snapshot.hub_seats(hub.no).taken())

@@ -1,12 +1,12 @@
 //! Capacity reports and placement suggestions.
 
-use berth_core::capacity::{PlaceReport, hub_report, stamp_report};
+use berth_core::capacity::{CapacityReport, hub_report, stamp_report};
 use berth_core::placement::{self, PlacementRequest, Suggestion};
 use berth_core::{ObjectKind, PlaceState, Rejection, ScopeName, StampNo, View};
 use berth_proto::convert::{cost_message, kind_message, labels_from, state_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_store::machine::Question;
+use berth_store::machine::ViewQuery;
 
 const SUGGEST_DEVICES_MAX: u64 = 1_000_000;
 const SUGGESTIONS_MAX: usize = 100;
@@ -67,11 +67,11 @@ impl CapacityCursor {
     }
 }
 
-impl Question for CapacityQuery {
+impl ViewQuery for CapacityQuery {
     /// Stamps, hubs, and the token of the next page.
-    type Answer = (Vec<v1::Usage>, Vec<v1::Usage>, String);
+    type Output = (Vec<v1::Usage>, Vec<v1::Usage>, String);
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         let topology = view.topology();
         let is_selected = |stamp| self.stamp.is_none_or(|selected| selected == stamp);
         let (mut stamps, mut hubs) = (Vec::new(), Vec::new());
@@ -115,7 +115,7 @@ fn token_after(kind: fn(String) -> CapacityCursor, last: Option<&v1::Usage>) -> 
     kind(last.map(|usage| usage.name.clone()).unwrap_or_default()).token()
 }
 
-fn usage(kind: ObjectKind, name: String, state: PlaceState, report: &PlaceReport) -> v1::Usage {
+fn usage(kind: ObjectKind, name: String, state: PlaceState, report: &CapacityReport) -> v1::Usage {
     v1::Usage {
         name,
         kind: kind_message(kind) as i32,
@@ -133,10 +133,10 @@ pub(super) struct PlacementQuery<'a> {
     pub(super) placement: &'a PlacementRequest,
 }
 
-impl Question for PlacementQuery<'_> {
-    type Answer = Result<Vec<v1::Placement>, Rejection>;
+impl ViewQuery for PlacementQuery<'_> {
+    type Output = Result<Vec<v1::Placement>, Rejection>;
 
-    fn ask(self, view: &impl View) -> Self::Answer {
+    fn run(self, view: &impl View) -> Self::Output {
         let topology = view.topology();
         let message = |suggestion: Suggestion| v1::Placement {
             hub: topology.hub(suggestion.hub).map(|hub| hub.name.to_string()).unwrap_or_default(),

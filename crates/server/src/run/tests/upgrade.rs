@@ -3,7 +3,7 @@
 use berth_store::machine::{FeatureLevels, OpenError};
 
 use super::*;
-use crate::raft::{Start, rise};
+use crate::raft::{StartMode, feature_upgrade};
 
 const OLD: u32 = 1;
 const NEW: u32 = 2;
@@ -18,7 +18,7 @@ impl NodeCluster {
     }
 
     fn levels(&self) -> Vec<u32> {
-        self.nodes.iter().map(|node| node.machine.feature_levels().in_force).collect()
+        self.nodes.iter().map(|node| node.machine.feature_levels().active).collect()
     }
 }
 
@@ -33,16 +33,16 @@ async fn level_rises_after_last_upgrade_and_rejects_old_builds() {
         let _ = cluster.nodes[2].raft().membership().transfer(successor).await;
     }
     for _ in 0..2 {
-        cluster.clock.advance(rise::WAIT);
-        tokio::time::sleep(rise::LOOK_EVERY).await;
+        cluster.clock.advance(feature_upgrade::UPGRADE_DELAY);
+        tokio::time::sleep(feature_upgrade::POLL_INTERVAL).await;
     }
     assert_eq!(cluster.levels(), [OLD; 3], "one node still runs the old build");
 
     cluster.restart(2, NEW).await;
-    tokio::time::sleep(2 * rise::LOOK_EVERY).await;
+    tokio::time::sleep(2 * feature_upgrade::POLL_INTERVAL).await;
     assert_eq!(cluster.levels(), [OLD; 3], "a downgrade is still possible during the wait");
     let rises = || {
-        cluster.clock.advance(rise::WAIT / 100);
+        cluster.clock.advance(feature_upgrade::UPGRADE_DELAY / 100);
         cluster.levels() == [NEW; 3]
     };
     until("the feature level rises", rises).await;
@@ -52,9 +52,9 @@ async fn level_rises_after_last_upgrade_and_rejects_old_builds() {
     // An old build finds the new level in its checkpoint or log and refuses to start.
     cluster.nodes.remove(0).shutdown().await;
     let Err(error) = cluster.start(0, OLD).await else { panic!("the old build started") };
-    let levels = FeatureLevels { in_force: NEW, known: OLD };
+    let levels = FeatureLevels { active: NEW, supported: OLD };
     assert!(
-        matches!(&error, StartError::Machine(OpenError::TooOld(too_old)) if too_old.0 == levels),
+        matches!(&error, StartError::Machine(OpenError::UnsupportedLevel(too_old)) if too_old.0 == levels),
         "{error}"
     );
     let dirs = std::fs::read_dir(cluster.dirs[0].path()).unwrap();
@@ -68,9 +68,9 @@ async fn level_rises_after_last_upgrade_and_rejects_old_builds() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = single_node_config(&dir);
     config.node_name = "n4".to_owned();
-    config.start = Start::Join(vec![cluster.peers[1].1.clone()]);
+    config.start = StartMode::Join(vec![cluster.peers[1].1.clone()]);
     let machine = MachineOptions { feature_level: OLD, ..MachineOptions::default() };
-    let deps = Injected { machine, ..Injected::default() };
+    let deps = Dependencies { machine, ..Dependencies::default() };
     let Err(error) = Node::start(config, deps).await else { panic!("the old build joined") };
     assert!(error.to_string().contains("install the version that the other nodes run"), "{error}");
     join_all(cluster.nodes.into_iter().map(Node::shutdown)).await;
@@ -80,8 +80,9 @@ async fn level_rises_after_last_upgrade_and_rejects_old_builds() {
 async fn new_cluster_starts_at_newest_level() {
     let dir = tempfile::tempdir().unwrap();
     let machine = MachineOptions { feature_level: NEW, ..MachineOptions::default() };
-    let node =
-        Node::start(single_node_config(&dir), Injected { machine, ..Injected::default() }).await.unwrap();
-    until("the cluster is initialized", || node.machine.feature_levels().in_force == NEW).await;
+    let node = Node::start(single_node_config(&dir), Dependencies { machine, ..Dependencies::default() })
+        .await
+        .unwrap();
+    until("the cluster is initialized", || node.machine.feature_levels().active == NEW).await;
     node.shutdown().await;
 }

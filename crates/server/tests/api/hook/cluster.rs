@@ -7,8 +7,8 @@ use std::path::Path;
 use berth_core::{DeviceId, EvidenceSource};
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_server::config::{AzureSettings, Config, Settings};
-use berth_server::health::Serving;
-use berth_server::run::{Injected, Node};
+use berth_server::health::Readiness;
+use berth_server::run::{Dependencies, Node};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
@@ -53,13 +53,13 @@ impl TestCluster {
 
     async fn wait_until_serving(&self) {
         for node in &self.nodes {
-            node.health().watch_read().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
-            node.health().watch_write().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
+            node.health().watch_read().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
+            node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
         }
     }
 
     fn leader(&self) -> Option<&Node> {
-        self.nodes.iter().find(|node| node.raft().leads() && !node.raft().lacks_quorum())
+        self.nodes.iter().find(|node| node.raft().is_leader() && !node.raft().lacks_quorum())
     }
 
     async fn stop(self) {
@@ -87,7 +87,7 @@ fn settings(name: &str, peer: &str, list: &str, dir: &Path) -> Settings {
 
 async fn start(settings: &Settings) -> Node {
     let config = Config::from_settings([settings.clone()]).unwrap();
-    Node::start(config, Injected::default()).await.unwrap()
+    Node::start(config, Dependencies::default()).await.unwrap()
 }
 
 /// Retries on status 429 and above, as DPS does, until the hook returns a hub.
@@ -141,7 +141,7 @@ async fn all_nodes_return_the_leaders_decision() {
 async fn placements_survive_leader_crash() {
     let mut cluster = TestCluster::start().await;
     let leader = loop {
-        match cluster.nodes.iter().position(|node| node.raft().leads() && !node.raft().lacks_quorum()) {
+        match cluster.nodes.iter().position(|node| node.raft().is_leader() && !node.raft().lacks_quorum()) {
             Some(index) => break index,
             None => tokio::task::yield_now().await,
         }

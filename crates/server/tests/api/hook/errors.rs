@@ -2,7 +2,7 @@
 
 use berth_proto::v1;
 use berth_server::config::Settings;
-use berth_server::run::Injected;
+use berth_server::run::Dependencies;
 use serde_json::{Value, json};
 
 use super::call::{self, allocate, body, post, send};
@@ -149,7 +149,7 @@ async fn secret_rotates_without_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hook_is_disabled_without_secret() {
-    let server = TestNode::with_settings(Settings::default(), Injected::default()).await;
+    let server = TestNode::with_settings(Settings::default(), Dependencies::default()).await;
     let response = allocate(server.node.addresses().http, "pump-1", &[HUB_1]).await;
     assert_eq!((response.status, response.reason()), (404, "OFF"), "{response:?}");
     assert!(response.text.contains("hook_secret"), "{response:?}");

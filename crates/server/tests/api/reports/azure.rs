@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use berth_proto::v1::{DriftClass, HubObservation, NegativeKind, ReportFinding};
 use berth_server::config::{AzureSettings, Settings};
-use berth_server::run::Injected;
+use berth_server::run::Dependencies;
 use parking_lot::Mutex;
 
 use super::test_bed::{SCOPE, hub_of, negative_of, topology};
@@ -85,7 +85,7 @@ async fn reports_are_verified_by_dps_and_the_hub() {
         },
         ..Settings::default()
     };
-    let mut server = TestNode::with_settings(settings, Injected::default()).await;
+    let mut server = TestNode::with_settings(settings, Dependencies::default()).await;
     let mut desired = topology();
     desired.scopes[0].credential_ref = Some(credential(DPS));
     server.topology.apply(apply(desired)).await.unwrap();

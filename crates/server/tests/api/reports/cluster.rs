@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::reconcile::IdentitySeen;
+use berth_core::reconcile::ObservedIdentity;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_server::config::{Config, Settings};
-use berth_server::health::Serving;
-use berth_server::run::{Injected, Node};
+use berth_server::health::Readiness;
+use berth_server::run::{Dependencies, Node};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tonic::transport::Channel;
@@ -44,19 +44,20 @@ impl TestCluster {
                 bootstrap: Some(list.join(",")),
                 ..Settings::default()
             };
-            let injected = Injected { authority: Some(Arc::new(authority.clone())), ..Injected::default() };
+            let injected =
+                Dependencies { authority: Some(Arc::new(authority.clone())), ..Dependencies::default() };
             async move { Node::start(Config::from_settings([settings]).unwrap(), injected).await.unwrap() }
         });
         let nodes = join_all(starting).await;
         for node in &nodes {
-            node.health().watch_read().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
-            node.health().watch_write().wait_for(|serving| *serving == Serving::Yes).await.unwrap();
+            node.health().watch_read().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
+            node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
         }
         Self { nodes, authority, _dirs: dirs }
     }
 
     fn current_leader(&self) -> Option<&Node> {
-        self.nodes.iter().find(|node| node.raft().leads() && !node.raft().lacks_quorum())
+        self.nodes.iter().find(|node| node.raft().is_leader() && !node.raft().lacks_quorum())
     }
 
     /// Waits until there is a leader.
@@ -73,7 +74,7 @@ impl TestCluster {
     pub async fn transfer<'a>(&'a self, from: &Node, to: Option<&'a Node>) -> &'a Node {
         let any = self.nodes.iter().find(|node| node.raft().id() != from.raft().id());
         let successor = to.or(any).unwrap();
-        while from.raft().leads() || !successor.raft().leads() {
+        while from.raft().is_leader() || !successor.raft().is_leader() {
             // On a busy machine a third node may have become the leader.
             let _ = self.leader().await.raft().membership().transfer(successor.raft().id()).await;
             tokio::task::yield_now().await;
@@ -117,7 +118,7 @@ impl TestCluster {
             }
         };
         self.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-        self.authority.set_identity("d-1", Ok(IdentitySeen::Missing));
+        self.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
         for node in &self.nodes {
             let mut lookups = lookup_client(node).await;
             let response = loop {
@@ -159,7 +160,7 @@ impl TestCluster {
             assert_eq!(found.hub, HUB_2);
         }
         let mut lists = Vec::new();
-        for node in self.nodes.iter().filter(|node| !node.raft().leads()) {
+        for node in self.nodes.iter().filter(|node| !node.raft().is_leader()) {
             let address = format!("http://{}", node.addresses().client);
             let mut client = ReconcileServiceClient::connect(address).await.unwrap();
             let listed = client.list_drift(v1::ListDriftRequest::default()).await;

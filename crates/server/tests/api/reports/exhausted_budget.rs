@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use berth_core::reconcile::IdentitySeen;
+use berth_core::reconcile::ObservedIdentity;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
@@ -30,7 +30,7 @@ async fn joined_and_cached_reports_need_no_budget() {
     let (first, second) = (bed.enroll("d-1", HUB_1).await, bed.enroll("d-2", HUB_1).await);
     for id in ["d-1", "d-2"] {
         bed.authority.set_registration(id, Ok(Some(assigned(id, HUB_1, None))));
-        bed.authority.set_identity(id, Ok(IdentitySeen::Enabled));
+        bed.authority.set_identity(id, Ok(ObservedIdentity::Enabled));
     }
     bed.authority.hold();
     let report = |bed: &TestBed| {
@@ -97,7 +97,7 @@ async fn check_follower_cache() -> bool {
     let epochs = set_up(&cluster, &IDS).await;
     for id in IDS {
         cluster.authority.set_registration(id, Ok(Some(assigned(id, HUB_1, None))));
-        cluster.authority.set_identity(id, Ok(IdentitySeen::Missing));
+        cluster.authority.set_identity(id, Ok(ObservedIdentity::Missing));
     }
     let leader = cluster.leader().await;
     let term = leader.raft().status().term;
@@ -114,7 +114,7 @@ async fn check_follower_cache() -> bool {
     for _ in 0..16 {
         forwarded |= report(node, IDS[0], epochs[0]).await.finding() == ReportFinding::Negative;
     }
-    let is_undisturbed = is_quick && leader.raft().leads() && leader.raft().status().term == term;
+    let is_undisturbed = is_quick && leader.raft().is_leader() && leader.raft().status().term == term;
     if is_undisturbed {
         assert_eq!((verified.finding(), role(&verified)), (ReportFinding::Negative, NodeRole::Leader));
         assert_eq!((exhausted.finding(), role(&exhausted)), (ReportFinding::NotVerified, NodeRole::Leader));
@@ -135,7 +135,7 @@ async fn check_follower_cache() -> bool {
         // A new leader has its own budget, so the follower forwards again.
         cluster.transfer(leader, Some(successor)).await;
         let after_transfer = report(node, IDS[3], epochs[3]).await;
-        if successor.raft().leads() {
+        if successor.raft().is_leader() {
             assert_eq!(
                 (after_transfer.finding(), role(&after_transfer)),
                 (ReportFinding::Negative, NodeRole::Leader)

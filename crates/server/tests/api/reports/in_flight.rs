@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_core::reconcile::RegistrationSeen;
+use berth_core::reconcile::ObservedRegistration;
 use berth_core::{RegistrationId, Scope};
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::{HubObservation, ReportFinding};
 use berth_server::config::Settings;
-use berth_server::reconcile::{Authority, Trouble};
-use berth_server::run::Injected;
+use berth_server::reconcile::{Authority, AuthorityError};
+use berth_server::run::Dependencies;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ impl Authority for SlowDps {
         &'a self,
         scope: &'a Scope,
         _: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
         Box::pin(async move {
             self.queries.lock().push(scope.name.to_string());
             match scope.name.as_str() == SCOPES[0] {
@@ -53,7 +53,7 @@ impl Authority for SlowDps {
         &'a self,
         _: &'a Scope,
         _: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
         Box::pin(async { Ok(None) })
     }
 }
@@ -62,7 +62,7 @@ impl Authority for SlowDps {
 async fn read_through_has_one_deadline_for_all_scopes() {
     let slow = Arc::new(SlowDps::default());
     let authority: Arc<dyn Authority> = Arc::<SlowDps>::clone(&slow);
-    let injected = Injected { authority: Some(authority), ..Injected::default() };
+    let injected = Dependencies { authority: Some(authority), ..Dependencies::default() };
     let mut server = TestNode::with_settings(Settings::default(), injected).await;
     let mut desired = topology();
     let scope = desired.scopes[0].clone();
@@ -132,10 +132,10 @@ async fn node_restarts_after_crash_during_query() {
     node.halt().await;
     drop(report.await.unwrap());
     // The pending query must not keep the data directory locked.
-    let injected = Injected {
+    let injected = Dependencies {
         clock: Arc::new(clock.clone()),
         authority: Some(Arc::new(authority.clone())),
-        ..Injected::default()
+        ..Dependencies::default()
     };
     let server = TestNode::open(dir, Settings::default(), injected).await;
     let mut bed = TestBed { server, clock, authority };
@@ -158,7 +158,7 @@ impl Authority for ThrottlingDps {
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
         Box::pin(async move {
             self.queries.send_modify(|queries| queries.push(id.to_string()));
             if id.as_str() == "d-1" {
@@ -166,7 +166,7 @@ impl Authority for ThrottlingDps {
                 return Ok(None);
             }
             let retry_after = Some(Duration::from_secs(300));
-            Err(Trouble::Throttled { problem: "too many".to_owned(), retry_after })
+            Err(AuthorityError::Throttled { problem: "too many".to_owned(), retry_after })
         })
     }
 
@@ -174,7 +174,7 @@ impl Authority for ThrottlingDps {
         &'a self,
         _: &'a Scope,
         _: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
         Box::pin(async {
             self.queries.send_modify(|queries| queries.push("an enrollment".to_owned()));
             Ok(None)
@@ -187,7 +187,7 @@ async fn throttling_stops_a_verification_in_progress() {
     let (queries, released) = (watch::Sender::new(Vec::new()), watch::Sender::new(false));
     let throttling = Arc::new(ThrottlingDps { queries, released });
     let authority: Arc<dyn Authority> = Arc::<ThrottlingDps>::clone(&throttling);
-    let injected = Injected { authority: Some(authority), ..Injected::default() };
+    let injected = Dependencies { authority: Some(authority), ..Dependencies::default() };
     let mut server = TestNode::with_settings(Settings::default(), injected).await;
     server.topology.apply(apply(topology())).await.unwrap();
     let mut reports = Vec::new();

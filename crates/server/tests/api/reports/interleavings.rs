@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope, Timestamp};
 use berth_proto::convert::Consistency;
 use berth_proto::v1;
 use berth_proto::v1::HubObservation;
 use berth_server::config::Settings;
 use berth_server::raft::Clock;
-use berth_server::reconcile::{Authority, Trouble};
-use berth_server::run::Injected;
+use berth_server::reconcile::{Authority, AuthorityError};
+use berth_server::run::Dependencies;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -47,7 +47,7 @@ enum Step {
     Register(usize, usize),
     /// Sets the device's state in DPS.
     DpsState(usize, DpsState),
-    Identity(usize, IdentitySeen),
+    Identity(usize, ObservedIdentity),
     /// An operator puts the device on a hub.
     Assign(usize, usize),
     /// A gateway reports the device as not found. `true` uses a stale epoch.
@@ -80,8 +80,11 @@ fn step() -> impl Strategy<Value = Step> {
         DpsState::Assigning,
         DpsState::Failed,
     ]);
-    let identity =
-        prop::sample::select(vec![IdentitySeen::Enabled, IdentitySeen::Disabled, IdentitySeen::Missing]);
+    let identity = prop::sample::select(vec![
+        ObservedIdentity::Enabled,
+        ObservedIdentity::Disabled,
+        ObservedIdentity::Missing,
+    ]);
     prop_oneof![
         4 => (device.clone(), hub.clone()).prop_map(|(device, hub)| Step::Register(device, hub)),
         2 => (device.clone(), record).prop_map(|(device, record)| Step::DpsState(device, record)),
@@ -101,7 +104,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct AzureDevice {
     record: DpsState,
     updated: u64,
-    identity: IdentitySeen,
+    identity: ObservedIdentity,
 }
 
 /// The simulated Azure and its call history. An incarnation is one run of the node between restarts.
@@ -127,7 +130,7 @@ struct ModelAuthority {
 }
 
 impl ModelAuthority {
-    async fn dps<T>(&self, id: &str, respond: impl FnOnce(DpsState, u64) -> T) -> Result<T, Trouble> {
+    async fn dps<T>(&self, id: &str, respond: impl FnOnce(DpsState, u64) -> T) -> Result<T, AuthorityError> {
         let key = (self.incarnation, id.to_owned());
         let response = {
             let (mut azure, now) = (self.azure.lock(), self.clock.now());
@@ -143,11 +146,11 @@ impl ModelAuthority {
             let state = &azure.devices[id];
             let response = respond(state.record, state.updated);
             match azure.throttle.take() {
-                Some(seconds) => Err(Trouble::Throttled {
+                Some(seconds) => Err(AuthorityError::Throttled {
                     problem: "too many".to_owned(),
                     retry_after: Some(Duration::from_secs(seconds)),
                 }),
-                None if azure.is_down => Err(Trouble::Away("no route".to_owned())),
+                None if azure.is_down => Err(AuthorityError::Unavailable("no route".to_owned())),
                 None => Ok(response),
             }
         };
@@ -156,7 +159,7 @@ impl ModelAuthority {
         if let Some(in_flight) = azure.in_flight.get_mut(&key) {
             *in_flight -= 1;
         }
-        if let Err(Trouble::Throttled { retry_after: Some(wait), .. }) = &response {
+        if let Err(AuthorityError::Throttled { retry_after: Some(wait), .. }) = &response {
             let until = self.clock.now() + u64::try_from(wait.as_millis()).unwrap();
             let throttled_until = azure.throttled_until.entry(self.incarnation).or_default();
             *throttled_until = until.max(*throttled_until);
@@ -170,14 +173,14 @@ impl Authority for ModelAuthority {
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
         let respond = |record, updated| {
             let updated = Some(Timestamp(updated));
             match record {
                 DpsState::None | DpsState::Unassigned => None,
-                DpsState::Assigning => Some(RegistrationSeen::Assigning),
-                DpsState::Failed => Some(RegistrationSeen::Failed { updated }),
-                DpsState::Assigned(hub) => Some(RegistrationSeen::Assigned {
+                DpsState::Assigning => Some(ObservedRegistration::Assigning),
+                DpsState::Failed => Some(ObservedRegistration::Failed { updated }),
+                DpsState::Assigned(hub) => Some(ObservedRegistration::Assigned {
                     hub: HUBS[hub].parse().unwrap(),
                     device: id.as_str().parse().unwrap(),
                     updated,
@@ -191,8 +194,9 @@ impl Authority for ModelAuthority {
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
-        let respond = |record, _| (record == DpsState::Unassigned).then_some(RegistrationSeen::Unassigned);
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+        let respond =
+            |record, _| (record == DpsState::Unassigned).then_some(ObservedRegistration::Unassigned);
         Box::pin(self.dps(id.as_str(), respond))
     }
 
@@ -200,7 +204,7 @@ impl Authority for ModelAuthority {
         &'a self,
         _: &'a HubName,
         device: &'a DeviceId,
-    ) -> BoxFuture<'a, Result<IdentitySeen, Trouble>> {
+    ) -> BoxFuture<'a, Result<ObservedIdentity, AuthorityError>> {
         Box::pin(async move {
             let _ = self.paused.clone().wait_for(|paused| !paused).await;
             Ok(self.azure.lock().devices[device.as_str()].identity)
@@ -225,8 +229,11 @@ impl Simulation {
     async fn start() -> Self {
         let (clock, paused) = (ManualClock::new(), watch::Sender::new(false));
         let device = |id: &&str| {
-            let state =
-                AzureDevice { record: DpsState::None, updated: clock.now(), identity: IdentitySeen::Enabled };
+            let state = AzureDevice {
+                record: DpsState::None,
+                updated: clock.now(),
+                identity: ObservedIdentity::Enabled,
+            };
             ((*id).to_owned(), state)
         };
         let azure = Arc::new(Mutex::new(AzureModel {
@@ -352,7 +359,7 @@ impl Simulation {
         self.clock.advance(Duration::from_secs(100));
         for (device, hub) in hubs.iter().enumerate() {
             self = self.run_step(Step::Register(device, *hub)).await;
-            self = self.run_step(Step::Identity(device, IdentitySeen::Enabled)).await;
+            self = self.run_step(Step::Identity(device, ObservedIdentity::Enabled)).await;
         }
         self.clock.advance(Duration::from_secs(61));
         let mut wrong = Vec::new();
@@ -401,11 +408,11 @@ fn injected(
     incarnation: usize,
     clock: &ManualClock,
     paused: &watch::Sender<bool>,
-) -> Injected {
+) -> Dependencies {
     let (azure, paused) = (Arc::clone(azure), paused.subscribe());
     let authority = ModelAuthority { azure, incarnation, clock: clock.clone(), paused };
     let clock: Arc<dyn Clock> = Arc::new(clock.clone());
-    Injected { clock, authority: Some(Arc::new(authority)), ..Injected::default() }
+    Dependencies { clock, authority: Some(Arc::new(authority)), ..Dependencies::default() }
 }
 
 /// Set `BERTH_SEED` to generate the steps of an earlier run.

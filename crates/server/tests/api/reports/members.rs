@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::IdentitySeen;
+use berth_core::reconcile::ObservedIdentity;
 use berth_proto::v1;
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
 use berth_proto::v1::{HubObservation, MigrationPhase, ReportFinding};
@@ -66,11 +66,11 @@ async fn report_detects_arrival_of_unscoped_member() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
-    bed.authority.set_identity("unscoped", Ok(IdentitySeen::Missing));
+    bed.authority.set_identity("unscoped", Ok(ObservedIdentity::Missing));
     let missing = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((missing.finding(), hub_of(&missing)), (ReportFinding::NotVerified, HUB_1), "{missing:?}");
     assert!(missing.problem.contains(HUB_2), "{}", missing.problem);
-    bed.authority.set_identity("unscoped", Ok(IdentitySeen::Enabled));
+    bed.authority.set_identity("unscoped", Ok(ObservedIdentity::Enabled));
     bed.clock.advance(Duration::from_secs(10));
     // Both hubs have the identity, so the mapping stays on the source.
     let confirmed = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();

@@ -3,11 +3,11 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope};
 use berth_server::reconcile::{
-    Authority, Cursor, EnrollmentRecord, EnrollmentRow, IdentityRow, Listing, MayWrite, RegistrationRow,
-    SkippedWrites, Trouble, WriteMethod,
+    Authority, AuthorityError, Cursor, EnrollmentRecord, EnrollmentRow, IdentityRow, Listing, MayWrite,
+    RegistrationRow, SkippedWrites, WriteMethod,
 };
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -17,14 +17,14 @@ use super::test_bed::SCOPE;
 
 #[derive(Default)]
 struct MockState {
-    registrations: HashMap<String, Result<Option<RegistrationSeen>, Trouble>>,
-    identities: HashMap<String, Result<IdentitySeen, Trouble>>,
+    registrations: HashMap<String, Result<Option<ObservedRegistration>, AuthorityError>>,
+    identities: HashMap<String, Result<ObservedIdentity, AuthorityError>>,
     /// (hub, device) pairs that are missing regardless of `identities`.
     removed: HashSet<(String, String)>,
     enrollment_rows: Vec<EnrollmentRow>,
     group_rows: HashMap<String, Vec<RegistrationRow>>,
     identity_rows: HashMap<String, Vec<IdentityRow>>,
-    enrollments: HashMap<String, RegistrationSeen>,
+    enrollments: HashMap<String, ObservedRegistration>,
     registration_queries: usize,
     calls: usize,
     /// Pages of enrollments that were read. They also count in `calls`.
@@ -55,11 +55,11 @@ impl MockAuthority {
     }
 
     /// Sets the response to a registration query. For a scope other than [`SCOPE`], pass `scope/id`.
-    pub fn set_registration(&self, id: &str, response: Result<Option<RegistrationSeen>, Trouble>) {
+    pub fn set_registration(&self, id: &str, response: Result<Option<ObservedRegistration>, AuthorityError>) {
         self.state.lock().registrations.insert(id.to_owned(), response);
     }
 
-    pub fn set_identity(&self, id: &str, response: Result<IdentitySeen, Trouble>) {
+    pub fn set_identity(&self, id: &str, response: Result<ObservedIdentity, AuthorityError>) {
         self.state.lock().identities.insert(id.to_owned(), response);
     }
 
@@ -68,7 +68,7 @@ impl MockAuthority {
         self.state.lock().removed.insert((hub.to_owned(), id.to_owned()));
     }
 
-    pub fn set_enrollment(&self, id: &str, response: RegistrationSeen) {
+    pub fn set_enrollment(&self, id: &str, response: ObservedRegistration) {
         self.state.lock().enrollments.insert(id.to_owned(), response);
     }
 
@@ -78,7 +78,7 @@ impl MockAuthority {
             registration: registration.parse().unwrap(),
             device: device.parse().unwrap(),
             is_disabled,
-            seen: None,
+            state: None,
         });
     }
 
@@ -87,8 +87,8 @@ impl MockAuthority {
     }
 
     /// Adds a row to a group's registration listing.
-    pub fn group(&self, group: &str, id: &str, seen: RegistrationSeen) {
-        let row = RegistrationRow { registration: id.parse().unwrap(), seen };
+    pub fn group(&self, group: &str, id: &str, seen: ObservedRegistration) {
+        let row = RegistrationRow { registration: id.parse().unwrap(), state: seen };
         self.state.lock().group_rows.entry(group.to_owned()).or_default().push(row);
     }
 
@@ -107,7 +107,7 @@ impl MockAuthority {
         let start: usize = from.map_or(0, |Cursor(offset)| offset.parse().unwrap());
         let end = all.len().min(start + PAGE_ROWS);
         let next = (end < all.len()).then(|| Cursor(end.to_string()));
-        Listing { rows: all[start..end].to_vec(), odd: 0, next }
+        Listing { rows: all[start..end].to_vec(), malformed: 0, next }
     }
 
     /// Delays all responses until [`Self::release`].
@@ -177,7 +177,7 @@ impl Authority for MockAuthority {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
         let scoped_id = format!("{}/{id}", scope.name);
         let key = if scope.name.as_str() == SCOPE { id.as_str() } else { &scoped_id };
         let response = self.state.lock().registrations.get(key).cloned();
@@ -189,7 +189,7 @@ impl Authority for MockAuthority {
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
         Box::pin(self.handle_call(false, |state| Ok(state.enrollments.get(id.as_str()).cloned())))
     }
 
@@ -197,13 +197,14 @@ impl Authority for MockAuthority {
         &'a self,
         hub: &'a HubName,
         device: &'a DeviceId,
-    ) -> BoxFuture<'a, Result<IdentitySeen, Trouble>> {
+    ) -> BoxFuture<'a, Result<ObservedIdentity, AuthorityError>> {
         let respond = |state: &MockState| {
             if state.removed.contains(&(hub.to_string(), device.to_string())) {
-                return Ok(IdentitySeen::Missing);
+                return Ok(ObservedIdentity::Missing);
             }
             let response = state.identities.get(device.as_str()).cloned();
-            response.unwrap_or_else(|| Err(Trouble::Nonsense("no mock response is set".to_owned())))
+            response
+                .unwrap_or_else(|| Err(AuthorityError::InvalidResponse("no mock response is set".to_owned())))
         };
         Box::pin(self.handle_call(false, respond))
     }
@@ -212,8 +213,8 @@ impl Authority for MockAuthority {
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<EnrollmentRecord>, Trouble>> {
-        let (state, policy) = (RegistrationSeen::Unassigned, Default::default());
+    ) -> BoxFuture<'a, Result<Option<EnrollmentRecord>, AuthorityError>> {
+        let (state, policy) = (ObservedRegistration::Unassigned, Default::default());
         let record = EnrollmentRecord { registration: id.clone(), state, policy, body: None };
         Box::pin(self.handle_call(false, |_| Ok(Some(record))))
     }
@@ -224,7 +225,7 @@ impl Authority for MockAuthority {
         _: Vec<(EnrollmentRecord, HubName)>,
         _: WriteMethod,
         permit: &'a MayWrite<'a>,
-    ) -> BoxFuture<'a, Result<SkippedWrites, Trouble>> {
+    ) -> BoxFuture<'a, Result<SkippedWrites, AuthorityError>> {
         Box::pin(async move {
             self.writes_started.send_modify(|writes_started| *writes_started += 1);
             self.writes_paused.subscribe().wait_for(|paused| !paused).await.unwrap();
@@ -238,7 +239,7 @@ impl Authority for MockAuthority {
         &'a self,
         _: &'a Scope,
         from: Option<&Cursor>,
-    ) -> BoxFuture<'a, Result<Listing<EnrollmentRow>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Listing<EnrollmentRow>, AuthorityError>> {
         self.state.lock().enrollment_pages += 1;
         let from = from.cloned();
         Box::pin(async move { Ok(self.page(from.as_ref(), |state| state.enrollment_rows.clone()).await) })
@@ -248,7 +249,7 @@ impl Authority for MockAuthority {
         &'a self,
         _: &'a Scope,
         from: Option<&Cursor>,
-    ) -> BoxFuture<'a, Result<Listing<String>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Listing<String>, AuthorityError>> {
         let from = from.cloned();
         let groups = |state: &MockState| state.group_rows.keys().cloned().collect();
         Box::pin(async move { Ok(self.page(from.as_ref(), groups).await) })
@@ -259,7 +260,7 @@ impl Authority for MockAuthority {
         _: &'a Scope,
         group: &str,
         from: Option<&Cursor>,
-    ) -> BoxFuture<'a, Result<Listing<RegistrationRow>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Listing<RegistrationRow>, AuthorityError>> {
         let (group, from) = (group.to_owned(), from.cloned());
         Box::pin(async move { Ok(self.page(from.as_ref(), |state| state.group_rows[&group].clone()).await) })
     }
@@ -268,7 +269,7 @@ impl Authority for MockAuthority {
         &'a self,
         hub: &'a HubName,
         from: Option<&Cursor>,
-    ) -> BoxFuture<'a, Result<Listing<IdentityRow>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Listing<IdentityRow>, AuthorityError>> {
         let from = from.cloned();
         let identity_rows =
             |state: &MockState| state.identity_rows.get(hub.as_str()).cloned().unwrap_or_default();

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::{DriftClass, DriftEnd, DriftResolution, HubObservation, ReportFinding};
-use berth_server::reconcile::Trouble;
+use berth_server::reconcile::AuthorityError;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -75,12 +75,12 @@ async fn reconcile_device_bypasses_the_cache() {
     let mut test = OperatorTest::start().await;
     let epoch = test.bed.enroll("d-1", HUB_1).await;
     test.bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    test.bed.authority.set_identity("d-1", Ok(IdentitySeen::Missing));
+    test.bed.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
     let reported = test.bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!(reported.drift(), DriftClass::Missing);
     assert_eq!(test.drifted_devices().await, ["d-1"]);
     // A report would get the cached result.
-    test.bed.authority.set_identity("d-1", Ok(IdentitySeen::Enabled));
+    test.bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     let response = test.reconcile("d-1").await.unwrap();
     assert_eq!(response.finding(), ReportFinding::Confirmed, "{response:?}");
     assert_eq!(response.mapping.unwrap().epoch, epoch);
@@ -101,7 +101,7 @@ async fn reconcile_device_bypasses_the_cache() {
     assert_eq!((response.mapping, drift.ours.unwrap().status), (None, None));
     assert_eq!(drift.theirs.unwrap().hub, "stranger.azure-devices.net");
 
-    let outage = Err(Trouble::Away("DPS is down".to_owned()));
+    let outage = Err(AuthorityError::Unavailable("DPS is down".to_owned()));
     test.bed.authority.set_registration("d-1", outage.clone());
     test.bed.authority.set_registration("new-3", outage);
     for id in ["d-1", "new-3"] {
@@ -207,7 +207,7 @@ async fn adopt_verifies_the_drift_again() {
     let authority = test.bed.authority.clone();
     // DPS now agrees for `d-1`, names a third hub for `d-2`, and fails for `d-3`.
     authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    authority.set_identity("d-1", Ok(IdentitySeen::Enabled));
+    authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     let settled = test.resolve(adopt("d-1")).await.unwrap();
     assert_eq!(settled.end(), DriftEnd::Settled);
     let mut wider = super::test_bed::topology();
@@ -218,7 +218,7 @@ async fn adopt_verifies_the_drift_again() {
     let other = test.resolve(adopt("d-2")).await.unwrap_err();
     assert_eq!((other.code(), other.reason()), (Code::FailedPrecondition, "DRIFT_STANDS"));
     assert!(other.to_string().contains(HUB_3), "{other}");
-    authority.set_registration("d-3", Err(Trouble::Away("DPS is down".to_owned())));
+    authority.set_registration("d-3", Err(AuthorityError::Unavailable("DPS is down".to_owned())));
     let outage = test.resolve(adopt("d-3")).await.unwrap_err();
     assert_eq!((outage.code(), outage.reason()), (Code::Unavailable, "DEVICE_UNVERIFIED"));
     // Adopting a cordoned hub fails, and the drift stays listed.
@@ -259,8 +259,8 @@ async fn adopt_verifies_the_drift_again() {
 async fn adopting_disabled_enrollment_disables_mapping() {
     let mut test = OperatorTest::start().await;
     let epoch = test.bed.enroll("d-1", HUB_1).await;
-    test.bed.authority.set_registration("d-1", Ok(Some(RegistrationSeen::Disabled)));
-    test.bed.authority.set_identity("d-1", Ok(IdentitySeen::Enabled));
+    test.bed.authority.set_registration("d-1", Ok(Some(ObservedRegistration::Disabled)));
+    test.bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     assert_eq!(test.reconcile("d-1").await.unwrap().drift.unwrap().class(), DriftClass::Disabled);
     assert_eq!(test.resolve(adopt("d-1")).await.unwrap().epoch, epoch + 1);
     let mapping = test.bed.server.get("d-1").await.unwrap();
@@ -283,7 +283,7 @@ async fn budget_shows_remaining_operations_and_backoff() {
     test.add_pending_drift("d-1").await;
     assert_eq!(budget(&mut test, by_scope.clone()).await.budgets[0].left, 9);
     let throttled =
-        Trouble::Throttled { problem: "busy".to_owned(), retry_after: Some(Duration::from_secs(30)) };
+        AuthorityError::Throttled { problem: "busy".to_owned(), retry_after: Some(Duration::from_secs(30)) };
     test.bed.authority.set_registration("d-1", Err(throttled));
     test.reconcile("d-1").await.unwrap();
     let closed = budget(&mut test, by_scope).await.budgets.remove(0);

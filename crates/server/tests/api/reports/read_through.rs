@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::lookup_response::Result as LookupOutcome;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
-use berth_server::reconcile::Trouble;
+use berth_server::reconcile::AuthorityError;
 use tonic::Code;
 
 use super::test_bed::{SCOPE, TestBed, assigned, hub_of, topology};
@@ -113,9 +113,9 @@ async fn negative_results_are_cached_and_not_adopted() {
     }
     for (device, state, kind) in [
         ("Mine", assigned("mine", HUB_1, None), NegativeKind::Unknown),
-        ("soon", RegistrationSeen::Assigning, NegativeKind::Enrolling),
-        ("later", RegistrationSeen::Unassigned, NegativeKind::Unassigned),
-        ("never", RegistrationSeen::Disabled, NegativeKind::Disabled),
+        ("soon", ObservedRegistration::Assigning, NegativeKind::Enrolling),
+        ("later", ObservedRegistration::Unassigned, NegativeKind::Unassigned),
+        ("never", ObservedRegistration::Disabled, NegativeKind::Disabled),
     ] {
         bed.authority.set_registration(device, Ok(Some(state)));
         assert_eq!(no_hub(look_up(&mut bed, device).await).0, kind, "{device}");
@@ -139,7 +139,7 @@ async fn negative_results_are_cached_and_not_adopted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_query_is_not_reported_as_unknown_device() {
     let mut bed = TestBed::start().await;
-    bed.authority.set_registration("lost", Err(Trouble::Away("no route".to_owned())));
+    bed.authority.set_registration("lost", Err(AuthorityError::Unavailable("no route".to_owned())));
     for _ in 0..20 {
         let error = look_up(&mut bed, "lost").await.unwrap_err();
         assert_eq!((error.code(), error.reason()), (Code::Unavailable, "DEVICE_UNVERIFIED"), "{error:?}");
@@ -324,7 +324,7 @@ async fn shared_query_does_not_verify_a_different_device() {
     };
     let epoch = bed.server.try_assign(row).await.unwrap().epoch;
     bed.authority.set_registration("y", Ok(Some(assigned("x", HUB_1, None))));
-    bed.authority.set_identity("x", Ok(IdentitySeen::Enabled));
+    bed.authority.set_identity("x", Ok(ObservedIdentity::Enabled));
     bed.authority.hold();
     let mut lookups = bed.server.lookups.clone();
     let lookup =

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::lookup_response::Result as LookupOutcome;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
-use berth_server::reconcile::Trouble;
+use berth_server::reconcile::AuthorityError;
 
 use super::read_through::{look_up, lookup_request};
 use super::test_bed::{SCOPE, TestBed, assigned, negative_of, topology};
@@ -32,8 +32,8 @@ async fn adopt(bed: &mut TestBed, device: &str) -> u64 {
 async fn lookup_rechecks_negative_result_after_expiry() {
     let mut bed = TestBed::start().await;
     for (device, state, kind, seconds) in [
-        ("d-1", RegistrationSeen::Assigning, NegativeKind::Enrolling, 2),
-        ("d-2", RegistrationSeen::Unassigned, NegativeKind::Unassigned, 60),
+        ("d-1", ObservedRegistration::Assigning, NegativeKind::Enrolling, 2),
+        ("d-2", ObservedRegistration::Unassigned, NegativeKind::Unassigned, 60),
     ] {
         let epoch = adopt(&mut bed, device).await;
         bed.authority.set_registration(device, Ok(Some(state)));
@@ -63,12 +63,12 @@ async fn lookup_detects_reenabled_identity() {
     let mut bed = TestBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    bed.authority.set_identity("d-1", Ok(IdentitySeen::Disabled));
+    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Disabled));
     bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     bed.clock.advance(Duration::from_secs(61));
     assert_eq!(no_hub(look_up(&mut bed, "d-1").await), (NegativeKind::Disabled, epoch + 1));
     bed.clock.advance(Duration::from_secs(61));
-    bed.authority.set_identity("d-1", Ok(IdentitySeen::Enabled));
+    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     assert_eq!(look_up(&mut bed, "d-1").await.unwrap(), HUB_1);
     let mapping = bed.server.get("d-1").await.unwrap();
     assert_eq!(
@@ -89,8 +89,9 @@ async fn lookup_detects_registration_without_hub_credential() {
         ..assignment("d-1", HUB_1)
     };
     let epoch = bed.server.try_assign(row).await.unwrap().epoch;
-    bed.authority.set_identity("d-1", Err(Trouble::NoAccess("no credential is configured".to_owned())));
-    bed.authority.set_registration("d-1", Ok(Some(RegistrationSeen::Assigning)));
+    bed.authority
+        .set_identity("d-1", Err(AuthorityError::NoAccess("no credential is configured".to_owned())));
+    bed.authority.set_registration("d-1", Ok(Some(ObservedRegistration::Assigning)));
     assert_eq!(no_hub(look_up(&mut bed, "d-1").await), (NegativeKind::Enrolling, epoch));
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
     bed.clock.advance(Duration::from_secs(61));
@@ -111,7 +112,7 @@ async fn lookup_detects_first_registration() {
         ..assignment("d-1", "")
     };
     let epoch = bed.server.try_assign(row).await.unwrap().epoch;
-    bed.authority.set_registration("reg-1", Ok(Some(RegistrationSeen::Unassigned)));
+    bed.authority.set_registration("reg-1", Ok(Some(ObservedRegistration::Unassigned)));
     assert_eq!(no_hub(look_up(&mut bed, "d-1").await), (NegativeKind::Unassigned, epoch));
     bed.authority.set_registration("reg-1", Ok(Some(assigned("d-1", HUB_2, None))));
     bed.clock.advance(Duration::from_secs(61));
@@ -138,7 +139,7 @@ async fn failed_recheck_returns_the_stored_status() {
         let (device, row) = (format!("d-{n}"), assignment(&format!("d-{n}"), ""));
         let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..row };
         epochs.push(bed.server.try_assign(row).await.unwrap().epoch);
-        bed.authority.set_registration(&device, Err(Trouble::Away("no route".to_owned())));
+        bed.authority.set_registration(&device, Err(AuthorityError::Unavailable("no route".to_owned())));
     }
     for _ in 0..3 {
         for (n, epoch) in epochs.iter().enumerate() {

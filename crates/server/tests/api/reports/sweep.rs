@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{IdentitySeen, RegistrationSeen};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{Assign, Command, EvidenceSource, Origin, Precondition, Proposal, Status};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -64,7 +64,7 @@ impl SweepTest {
         authority.enroll(id, id, false);
         authority.list(hub, id, true);
         authority.set_registration(id, Ok(Some(assigned(id, hub, None))));
-        authority.set_identity(id, Ok(IdentitySeen::Enabled));
+        authority.set_identity(id, Ok(ObservedIdentity::Enabled));
         self.bed.enroll(id, hub).await
     }
 
@@ -129,9 +129,9 @@ async fn sweep_adopts_device_with_different_registration_id() {
     // Only the hub lists these two, and their IDs are not valid registration IDs. The second was deleted
     // after the listing.
     authority.list(HUB_1, "alien#1", true);
-    authority.set_identity("alien#1", Ok(IdentitySeen::Disabled));
+    authority.set_identity("alien#1", Ok(ObservedIdentity::Disabled));
     authority.list(HUB_1, "gone#1", true);
-    authority.set_identity("gone#1", Ok(IdentitySeen::Missing));
+    authority.set_identity("gone#1", Ok(ObservedIdentity::Missing));
     let sweep = test.sweep().await;
     assert_eq!((sweep.adopted, sweep.state()), (1, SweepState::Completed), "{sweep:?}");
     let mapping = test.bed.server.get("Device#1").await.unwrap();
@@ -150,7 +150,7 @@ async fn secondary_drift_outlives_a_confirmed_mapping() {
     test.add_consistent("d-2", HUB_1).await;
     let authority = test.bed.authority.clone();
     authority.list(HUB_3, "d-1", true);
-    authority.set_enrollment("d-2", RegistrationSeen::Disabled);
+    authority.set_enrollment("d-2", ObservedRegistration::Disabled);
     authority.enroll("d-2", "d-2", true);
     let sweep = test.sweep().await;
     assert_eq!(sweep.found.iter().map(|found| found.count).sum::<u64>(), 2, "{sweep:?}");
@@ -177,7 +177,7 @@ async fn secondary_drift_outlives_a_confirmed_mapping() {
     };
     test.client.resolve_drift(adopt).await.unwrap();
     assert_eq!(test.bed.server.get("d-2").await.unwrap().status(), v1::MappingStatus::Disabled);
-    authority.set_identity("d-1", Ok(IdentitySeen::Missing));
+    authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
     let response = test.client.reconcile_device(request("d-1")).await.unwrap().into_inner();
     assert!(response.others.is_empty(), "{response:?}");
     assert_eq!(test.drift().await, [("d-1".to_owned(), DriftClass::Missing)]);
@@ -191,10 +191,10 @@ async fn sweep_disables_revoked_device() {
     let mut test = SweepTest::start().await;
     let authority = test.bed.authority.clone();
     authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    authority.set_enrollment("d-1", RegistrationSeen::Disabled);
+    authority.set_enrollment("d-1", ObservedRegistration::Disabled);
     authority.enroll("d-1", "d-1", true);
     authority.list(HUB_1, "d-1", false);
-    authority.set_identity("d-1", Ok(IdentitySeen::Disabled));
+    authority.set_identity("d-1", Ok(ObservedIdentity::Disabled));
     test.bed.enroll("d-1", HUB_1).await;
     let sweep = test.sweep().await;
     assert_eq!(sweep.repaired, 1, "{sweep:?}");
@@ -209,8 +209,8 @@ async fn unused_placement_is_released_after_a_day() {
         test.add_placement(id, HUB_1).await;
     }
     test.bed.authority.set_registration("arrived-1", Ok(Some(assigned("arrived-1", HUB_1, None))));
-    test.bed.authority.set_identity("arrived-1", Ok(IdentitySeen::Enabled));
-    test.bed.authority.set_enrollment("enrolled-1", RegistrationSeen::Unassigned);
+    test.bed.authority.set_identity("arrived-1", Ok(ObservedIdentity::Enabled));
+    test.bed.authority.set_enrollment("enrolled-1", ObservedRegistration::Unassigned);
     test.bed.clock.advance(Duration::from_secs(23 * 3_600));
     let early = test.sweep().await;
     assert_eq!((early.released, early.verified), (0, 0), "{early:?}");
@@ -233,8 +233,8 @@ async fn unscoped_devices_are_compared_with_their_hub() {
     let authority = test.bed.authority.clone();
     authority.list(HUB_1, "unscoped-1", true);
     authority.list(HUB_1, "unscoped-2", false);
-    authority.set_identity("unscoped-2", Ok(IdentitySeen::Disabled));
-    authority.set_identity("unscoped-3", Ok(IdentitySeen::Missing));
+    authority.set_identity("unscoped-2", Ok(ObservedIdentity::Disabled));
+    authority.set_identity("unscoped-3", Ok(ObservedIdentity::Missing));
     test.sweep().await;
     let both =
         [("unscoped-2".to_owned(), DriftClass::Disabled), ("unscoped-3".to_owned(), DriftClass::Missing)];
@@ -330,7 +330,7 @@ async fn cancelled_sweep_stops_and_next_sweep_completes() {
 }
 
 /// Adds devices to the first hub, whose listing omits `omitted` of them. Direct queries return `identity`.
-async fn add_partly_listed(test: &mut SweepTest, listed: usize, omitted: usize, identity: &IdentitySeen) {
+async fn add_partly_listed(test: &mut SweepTest, listed: usize, omitted: usize, identity: &ObservedIdentity) {
     for n in 0..listed + omitted {
         let id = format!("d-{n:03}");
         test.bed.server.assign(&id, HUB_1).await;
@@ -344,7 +344,7 @@ async fn add_partly_listed(test: &mut SweepTest, listed: usize, omitted: usize, 
 #[tokio::test(flavor = "multi_thread")]
 async fn hub_listing_contradicted_by_sample_is_distrusted() {
     let mut test = SweepTest::start().await;
-    add_partly_listed(&mut test, 40, 101, &IdentitySeen::Enabled).await;
+    add_partly_listed(&mut test, 40, 101, &ObservedIdentity::Enabled).await;
     let sweep = test.sweep().await;
     assert_eq!((sweep.state(), sweep.distrusted_listings), (SweepState::Incomplete, 1), "{sweep:?}");
     assert_eq!((sweep.verified, sweep.found.len()), (0, 0), "omitted devices must be skipped: {sweep:?}");
@@ -356,7 +356,7 @@ async fn hub_listing_contradicted_by_sample_is_distrusted() {
     assert_eq!(test.bed.metric(&line).await, 1);
     // The listings of other hubs are still trusted.
     test.bed.server.assign("e-1", HUB_2).await;
-    test.bed.authority.set_identity("e-1", Ok(IdentitySeen::Missing));
+    test.bed.authority.set_identity("e-1", Ok(ObservedIdentity::Missing));
     let again = test.sweep().await;
     assert_eq!((again.verified, again.distrusted_listings), (1, 1), "{again:?}");
     assert_eq!(test.drift().await, [("e-1".to_owned(), DriftClass::Missing)]);
@@ -366,7 +366,7 @@ async fn hub_listing_contradicted_by_sample_is_distrusted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn confirmed_or_small_listing_gap_is_trusted() {
     let mut test = SweepTest::start().await;
-    add_partly_listed(&mut test, 40, 101, &IdentitySeen::Missing).await;
+    add_partly_listed(&mut test, 40, 101, &ObservedIdentity::Missing).await;
     let sweep = test.sweep().await;
     assert_eq!((sweep.state(), sweep.distrusted_listings), (SweepState::Completed, 0), "{sweep:?}");
     assert_eq!(
@@ -376,7 +376,7 @@ async fn confirmed_or_small_listing_gap_is_trusted() {
     );
     test.bed.stop().await;
     let mut test = SweepTest::start().await;
-    add_partly_listed(&mut test, 0, 100, &IdentitySeen::Enabled).await;
+    add_partly_listed(&mut test, 0, 100, &ObservedIdentity::Enabled).await;
     let sweep = test.sweep().await;
     assert_eq!((sweep.state(), sweep.distrusted_listings), (SweepState::Completed, 0), "{sweep:?}");
     assert_eq!((sweep.verified, sweep.found.len()), (100, 0), "each omitted device is verified: {sweep:?}");

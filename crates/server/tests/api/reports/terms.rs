@@ -1,6 +1,6 @@
 //! Reconciliation across leader changes.
 
-use berth_core::reconcile::IdentitySeen;
+use berth_core::reconcile::ObservedIdentity;
 use berth_proto::convert::Consistency;
 use berth_proto::v1;
 use berth_proto::v1::{HubObservation, ReportFinding};
@@ -105,7 +105,7 @@ async fn reelected_leader_starts_with_empty_state() {
     let cluster = TestCluster::start().await;
     cluster.set_up().await;
     cluster.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    cluster.authority.set_identity("d-1", Ok(IdentitySeen::Missing));
+    cluster.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
     let (_, epoch) = look_up(&cluster, "d-1").await;
     let make_request = || request("d-1", HUB_1, epoch, HubObservation::NotFound);
     // Reports the device until the leader finds its identity missing.
@@ -131,7 +131,7 @@ async fn reelected_leader_starts_with_empty_state() {
     assert!(cluster.authority.calls() >= calls + 2, "DPS and the hub must be queried again");
     // DPS confirms the hub, so the next step would be a hub query.
     cluster.authority.set_registration("d-2", Ok(Some(assigned("d-2", HUB_1, None))));
-    cluster.authority.set_identity("d-2", Ok(IdentitySeen::Missing));
+    cluster.authority.set_identity("d-2", Ok(ObservedIdentity::Missing));
     let (_, epoch) = look_up(&cluster, "d-2").await;
     let calls = cluster.authority.calls();
     cluster.authority.hold();

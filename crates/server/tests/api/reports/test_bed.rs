@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use berth_core::reconcile::RegistrationSeen;
+use berth_core::reconcile::ObservedRegistration;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_proto::v1::report_response::Result as ReportOutcome;
 use berth_server::config::{AzureSettings, Settings};
 use berth_server::raft::Clock;
-use berth_server::run::{Injected, Node};
+use berth_server::run::{Dependencies, Node};
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Channel;
@@ -79,8 +79,8 @@ pub fn topology() -> v1::DesiredTopology {
     topology
 }
 
-pub fn assigned(device: &str, hub: &str, updated_ms: Option<u64>) -> RegistrationSeen {
-    RegistrationSeen::Assigned {
+pub fn assigned(device: &str, hub: &str, updated_ms: Option<u64>) -> ObservedRegistration {
+    ObservedRegistration::Assigned {
         hub: hub.parse().unwrap(),
         device: device.parse().unwrap(),
         updated: updated_ms.map(berth_core::Timestamp),
@@ -110,10 +110,10 @@ pub struct TestBed {
 impl TestBed {
     pub async fn start() -> Self {
         let (clock, authority) = (ManualClock::new(), MockAuthority::new());
-        let injected = Injected {
+        let injected = Dependencies {
             clock: Arc::new(clock.clone()),
             authority: Some(Arc::new(authority.clone())),
-            ..Injected::default()
+            ..Dependencies::default()
         };
         let azure = AzureSettings { sweep_every: Some("0".to_owned()), ..AzureSettings::default() };
         let mut server = TestNode::with_settings(Settings { azure, ..Settings::default() }, injected).await;

@@ -117,7 +117,7 @@ fn r3_machine_checks_pages_against_watermark() {
     log.record_checkpoint_blocking(Watermark { generation: 7, position: Some(log_id(1, 4)) }).unwrap();
     let lost = open().map(|_| ()).unwrap_err();
     assert!(matches!(lost, OpenError::Lost { pages: None, log: None, recorded: 4 }), "{lost}");
-    assert!(lost.is_damage() && Machine::rebuilding(&dir, &log, MachineOptions::default()).is_ok());
+    assert!(lost.is_damage() && Machine::open_for_rebuild(&dir, &log, MachineOptions::default()).is_ok());
 }
 
 #[test]
@@ -361,7 +361,7 @@ fn r10_free_space_is_measured_and_ballast_is_released() {
     let dir = DataDir::lock(home.path()).unwrap();
     let space = dir.free_space().unwrap();
     assert!(space.free_bytes > 0 && space.free_bytes <= space.total_bytes);
-    assert!(space.is_short(space.free_bytes / 2 + 1));
+    assert!(space.is_low(space.free_bytes / 2 + 1));
     let ballast = home.path().join("BALLAST");
     dir.create_ballast(3_000_000).unwrap();
     dir.create_ballast(3_000_000).unwrap();

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::disk::DataDir;
 use crate::log::{LogStore, PurgeGate};
-use crate::machine::{Handle, Machine, MachineOptions};
+use crate::machine::{Machine, MachineHandle, MachineOptions};
 use crate::raft::{BerthConfig, LogId, Snapshot, SnapshotHandle, SnapshotMeta, StoredMembership};
 
 type Builder = <Machine as RaftStateMachine<BerthConfig>>::SnapshotBuilder;
@@ -22,17 +22,17 @@ type TestSnapshot = openraft::type_config::alias::SnapshotOf<BerthConfig, Snapsh
 
 struct SnapshotSource {
     handle: SnapshotHandle,
-    node: Handle,
+    node: MachineHandle,
 }
 
 struct TestMachine {
     machine: Machine,
-    handle: Handle,
+    handle: MachineHandle,
 }
 
 struct TestSnapshotBuilder {
     builder: Builder,
-    handle: Handle,
+    handle: MachineHandle,
 }
 
 struct TestStoreBuilder;
@@ -114,7 +114,7 @@ impl RaftSnapshotBuilder<BerthConfig> for TestSnapshotBuilder {
     }
 }
 
-fn attach_source(node: &Handle, snapshot: Snapshot) -> TestSnapshot {
+fn attach_source(node: &MachineHandle, snapshot: Snapshot) -> TestSnapshot {
     let Snapshot { meta, snapshot: handle } = snapshot;
     TestSnapshot { meta, snapshot: SnapshotSource { handle, node: node.clone() } }
 }

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::log::PurgeGate;
-use crate::payload::{Genesis, Rise};
+use crate::payload::{Genesis, RaiseLevel};
 use crate::raft::{Payload, Vote, log_id};
 
 struct TestNode {
@@ -154,24 +154,24 @@ async fn checkpoint_with_unsupported_level_is_not_damage() {
     writer.checkpoint(&root, &stored.encode_to_vec()).unwrap();
     drop((writer, machine));
     let Err(error) = Machine::open(&dir, &log, MachineOptions::default()) else { panic!("open must fail") };
-    assert!(matches!(error, OpenError::TooOld(_)) && !error.is_damage(), "{error}");
+    assert!(matches!(error, OpenError::UnsupportedLevel(_)) && !error.is_damage(), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_level_is_rejected_and_level_never_drops() {
     let mut node = TestNode::new();
     let genesis = Genesis { stamp_ms: 1, cluster_id: uuid::Uuid::from_u128(7), hash_key: [1; 16] };
-    let raise_to = |feature_level| Payload::rise(&Rise { stamp_ms: 2, feature_level });
+    let raise_to = |feature_level| Payload::raise_level(&RaiseLevel { stamp_ms: 2, feature_level });
     node.write(Payload::genesis(&genesis)).await.unwrap();
-    let known = berth_core::FEATURE_LEVEL;
-    node.write(raise_to(known)).await.unwrap();
-    let error = node.write(raise_to(known + 1)).await.unwrap_err();
+    let supported = berth_core::FEATURE_LEVEL;
+    node.write(raise_to(supported)).await.unwrap();
+    let error = node.write(raise_to(supported + 1)).await.unwrap_err();
     assert!(error.to_string().contains("install the version that the other nodes run"), "{error}");
     let levels = node.machine.handle().feature_levels();
-    assert_eq!(levels, FeatureLevels { in_force: known, known });
+    assert_eq!(levels, FeatureLevels { active: supported, supported });
     // A leader that missed a later raise can propose a lower level. That has no effect.
-    node.machine.shared.writer.lock().supported_level = known + 1;
-    node.write(raise_to(known + 1)).await.unwrap();
-    node.write(raise_to(known)).await.unwrap();
-    assert_eq!(node.machine.handle().feature_levels().in_force, known + 1);
+    node.machine.shared.writer.lock().supported_level = supported + 1;
+    node.write(raise_to(supported + 1)).await.unwrap();
+    node.write(raise_to(supported)).await.unwrap();
+    assert_eq!(node.machine.handle().feature_levels().active, supported + 1);
 }

@@ -2,8 +2,8 @@ use std::collections::BTreeSet;
 
 use berth_core::model::Model;
 use berth_core::{
-    Command, Epoch, Evidence, Expect, HubName, HubPatch, LabelSetNo, ObjectPatch, Proposal, Registration,
-    Revision, ScopeName, ScopePatch, StampPatch, Timestamp, TopologyEdit,
+    Command, Epoch, Evidence, HubName, HubPatch, LabelSetNo, ObjectPatch, ObjectPrecondition, Proposal,
+    Registration, Revision, ScopeName, ScopePatch, StampPatch, Timestamp, TopologyEdit,
 };
 
 use super::super::names::hash;
@@ -17,14 +17,14 @@ const STATUSES: &[Status] = Status::ALL;
 
 fn topology() -> Topology {
     let mut model = Model::default();
-    let mut patches = vec![ObjectPatch::Stamp(StampPatch::of("s".parse().unwrap()))];
+    let mut patches = vec![ObjectPatch::Stamp(StampPatch::new("s".parse().unwrap()))];
     for name in &HUBS[..2] {
-        let mut patch = HubPatch::of(name.parse().unwrap());
+        let mut patch = HubPatch::new(name.parse().unwrap());
         patch.stamp = Some("s".parse().unwrap());
         patches.push(ObjectPatch::Hub(patch));
     }
-    patches.extend(SCOPES.map(|name| ObjectPatch::Scope(ScopePatch::of(name.parse().unwrap()))));
-    let patches = patches.into_iter().map(|patch| (Expect::Any, patch)).collect();
+    patches.extend(SCOPES.map(|name| ObjectPatch::Scope(ScopePatch::new(name.parse().unwrap()))));
+    let patches = patches.into_iter().map(|patch| (ObjectPrecondition::Any, patch)).collect();
     let proposal = Proposal {
         request_id: None,
         payload_hash: 0,
@@ -70,7 +70,7 @@ impl Fixture {
         }
     }
 
-    fn registered(&self, state: &RegistrationSeen, mapping: Option<&Mapping>) -> Option<Suspect> {
+    fn registered(&self, state: &ObservedRegistration, mapping: Option<&Mapping>) -> Option<Suspect> {
         compare_registration(&self.topology, &self.scope, &id("d"), state, &device("d"), mapping)
     }
 
@@ -87,21 +87,25 @@ fn id(text: &str) -> RegistrationId {
     text.parse().unwrap()
 }
 
-fn assigned(hub: &str, device: &str) -> RegistrationSeen {
-    RegistrationSeen::Assigned { hub: hub.parse().unwrap(), device: device.parse().unwrap(), updated: None }
+fn assigned(hub: &str, device: &str) -> ObservedRegistration {
+    ObservedRegistration::Assigned {
+        hub: hub.parse().unwrap(),
+        device: device.parse().unwrap(),
+        updated: None,
+    }
 }
 
 fn row(is_disabled: bool) -> EnrollmentRow {
-    EnrollmentRow { registration: id("d"), device: device("d"), is_disabled, seen: None }
+    EnrollmentRow { registration: id("d"), device: device("d"), is_disabled, state: None }
 }
 
 /// Registration states that name no hub.
-const HUBLESS: [RegistrationSeen; 5] = [
-    RegistrationSeen::Assigning,
-    RegistrationSeen::Unassigned,
-    RegistrationSeen::Failed { updated: None },
-    RegistrationSeen::Disabled,
-    RegistrationSeen::NotEnrolled,
+const HUBLESS: [ObservedRegistration; 5] = [
+    ObservedRegistration::Assigning,
+    ObservedRegistration::Unassigned,
+    ObservedRegistration::Failed { updated: None },
+    ObservedRegistration::Disabled,
+    ObservedRegistration::NotEnrolled,
 ];
 
 #[test]
@@ -125,7 +129,7 @@ fn disabled_enrollment_of_assigned_device_is_suspect() {
 fn enrollment_with_registration_compares_as_registration() {
     let fixture = Fixture::new();
     for state in HUBLESS.into_iter().chain([assigned(HUBS[0], "d"), assigned(HUBS[1], "d")]) {
-        let row = EnrollmentRow { seen: Some(state.clone()), ..row(true) };
+        let row = EnrollmentRow { state: Some(state.clone()), ..row(true) };
         for mapping in STATUSES.iter().map(|status| Some(fixture.mapping(*status))).chain([None]) {
             let expected = fixture.registered(&state, mapping.as_ref());
             assert_eq!(fixture.enrolled(&row, mapping.as_ref()), expected, "{state:?} {mapping:?}");
@@ -154,15 +158,15 @@ fn registration_that_differs_from_mapping_is_suspect() {
     use Status::{Assigned, Disabled, Enrolling, Failed, Unassigned};
     let fixture = Fixture::new();
     // Each registration state, with the statuses that match it.
-    let cases: [(RegistrationSeen, &[Status]); 8] = [
+    let cases: [(ObservedRegistration, &[Status]); 8] = [
         (assigned(HUBS[0], "d"), &[Assigned, Disabled]),
         (assigned(HUBS[1], "d"), &[]),
         (assigned(HUBS[2], "d"), &[]),
-        (RegistrationSeen::Disabled, &[Disabled]),
-        (RegistrationSeen::Assigning, &[Enrolling]),
-        (RegistrationSeen::Unassigned, &[Unassigned, Enrolling]),
-        (RegistrationSeen::Failed { updated: None }, &[Failed]),
-        (RegistrationSeen::NotEnrolled, &[]),
+        (ObservedRegistration::Disabled, &[Disabled]),
+        (ObservedRegistration::Assigning, &[Enrolling]),
+        (ObservedRegistration::Unassigned, &[Unassigned, Enrolling]),
+        (ObservedRegistration::Failed { updated: None }, &[Failed]),
+        (ObservedRegistration::NotEnrolled, &[]),
     ];
     for (state, agrees) in cases {
         for status in STATUSES {

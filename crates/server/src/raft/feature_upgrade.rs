@@ -13,46 +13,44 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::machine::{Clock, RaftMachine};
 use super::membership::{MembershipManager, SILENCE_MAX};
-use super::network::Links;
+use super::network::PeerLinks;
 use super::status::NodeStatus;
 
-// RENAME LOOK_EVERY=POLL_INTERVAL
-pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which all nodes must continuously support a level and respond to the leader. Raising the level is
 /// irreversible, so this leaves time to notice problems with a new version.
-// RENAME WAIT=UPGRADE_DELAY
-pub(crate) const WAIT: Duration = Duration::from_secs(600);
+pub(crate) const UPGRADE_DELAY: Duration = Duration::from_secs(600);
 
 /// Acts only on the leader. Runs until the cluster reaches this build's highest level or Raft stops.
 pub(super) async fn watch<SM: RaftMachine>(
     raft: Raft<BerthConfig, SM>,
-    links: Arc<Links>,
+    links: Arc<PeerLinks>,
     membership: MembershipManager<SM>,
     clock: Arc<dyn Clock>,
 ) {
     // `Ok` holds the level that all nodes support, and since when. `Err` holds the last logged obstacle.
     let mut supported_since = Err(String::new());
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let levels = links.view().feature_levels();
-        if levels.in_force >= levels.known || raft.metrics().borrow_watched().running_state.is_err() {
+        if levels.active >= levels.supported || raft.metrics().borrow_watched().running_state.is_err() {
             return;
         }
         let status = NodeStatus::from_raft(*raft.node_id(), &raft);
-        if !status.leads || levels.in_force == 0 {
+        if !status.is_leader || levels.active == 0 {
             supported_since = Err(String::new());
             continue;
         }
-        let common = match common_level(&links, &status, levels.known).await {
-            Ok(common) if common > levels.in_force => common,
+        let common = match common_level(&links, &status, levels.supported).await {
+            Ok(common) if common > levels.active => common,
             // Log each obstacle once.
             result => {
                 let reason = result
                     .map_or_else(|error| error, |common| format!("some nodes support only level {common}"));
                 if supported_since.as_ref() != Err(&reason) {
                     tracing::info!(
-                        in_force = levels.in_force,
-                        known = levels.known,
+                        in_force = levels.active,
+                        known = levels.supported,
                         told = reason,
                         "cannot raise the feature level yet"
                     );
@@ -67,12 +65,12 @@ pub(super) async fn watch<SM: RaftMachine>(
             _ => now,
         };
         supported_since = Ok((common, since));
-        if now.saturating_sub(since) < WAIT {
+        if now.saturating_sub(since) < UPGRADE_DELAY {
             continue;
         }
         let nodes = status.members.iter().map(|member| member.id).collect();
         match membership.raise_feature_level(common, &nodes).await {
-            Ok(()) => tracing::info!(from = levels.in_force, to = common, "raised the feature level"),
+            Ok(()) => tracing::info!(from = levels.active, to = common, "raised the feature level"),
             Err(error) => {
                 tracing::warn!(%error, to = common, "could not confirm that the feature level was raised")
             }
@@ -82,11 +80,11 @@ pub(super) async fn watch<SM: RaftMachine>(
 
 /// Returns the highest level that all members support. Fails if a member does not respond to both `Hello` and
 /// heartbeats, because it could return with an older version.
-async fn common_level(links: &Links, leader: &NodeStatus, own_level: u32) -> Result<u32, String> {
+async fn common_level(links: &PeerLinks, leader: &NodeStatus, own_level: u32) -> Result<u32, String> {
     let others = leader.members.iter().filter(|member| member.id != leader.id).map(|member| async move {
         let (id, node) = (member.id, &member.node);
         let hello = links.hello(&node.peer_addr).await.ok().filter(|hello| hello.node_id == Some(id));
-        match hello.filter(|_| leader.answers_within(id, SILENCE_MAX)) {
+        match hello.filter(|_| leader.responded_within(id, SILENCE_MAX)) {
             Some(hello) => Ok(hello.feature_level.max(FIRST_LEVEL)),
             None => Err(format!("node {id} ({}) does not respond", node.name)),
         }

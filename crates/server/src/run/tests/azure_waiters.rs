@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use berth_core::reconcile::RegistrationSeen;
+use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, Epoch, RegistrationId, Scope};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
@@ -21,9 +21,9 @@ use tonic::Code;
 use super::HUBS;
 use crate::config::{Config, Settings};
 use crate::raft::tests::until;
-use crate::reconcile::{Authority, Cause, Finding, Found, Reconciler, Trouble};
+use crate::reconcile::{Authority, AuthorityError, FailureCause, Finding, Reconciler, Verification};
 use crate::rpc::Api;
-use crate::run::{Injected, Node};
+use crate::run::{Dependencies, Node};
 
 /// The reconciler's limit on waiting calls.
 const WAITING_MAX: usize = 2_048;
@@ -47,21 +47,20 @@ impl Authority for HangingAzure {
         &'a self,
         _: &'a Scope,
         _: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<RegistrationSeen>, Trouble>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
         Box::pin(self.hang())
     }
 }
 
 /// A single node with one read-through scope, backed by [`HangingAzure`].
-// RENAME Asking=HangingAzureBed
-pub(crate) struct Asking {
+pub(crate) struct HangingAzureBed {
     node: Node,
     azure: HangingAzure,
     devices: DeviceServiceClient<tonic::transport::Channel>,
     _dir: TempDir,
 }
 
-impl Asking {
+impl HangingAzureBed {
     pub(crate) async fn start() -> Self {
         let (dir, azure) = (tempfile::tempdir().unwrap(), HangingAzure(watch::Sender::new(0)));
         let any = || Some("127.0.0.1:0".to_owned());
@@ -72,7 +71,7 @@ impl Asking {
             http_listen: any(),
             ..Settings::default()
         };
-        let deps = Injected { authority: Some(Arc::new(azure.clone())), ..Injected::default() };
+        let deps = Dependencies { authority: Some(Arc::new(azure.clone())), ..Dependencies::default() };
         let node = Node::start(Config::from_settings([settings]).unwrap(), deps).await.unwrap();
         until("the node is ready", || {
             node.directory().serving().check().is_ok() && node.directory().check_writes().is_ok()
@@ -141,15 +140,15 @@ impl Asking {
 struct PendingCalls {
     reconciler: Reconciler,
     devices: Vec<(DeviceId, Epoch)>,
-    waiting: Vec<BoxFuture<'static, Found>>,
+    waiting: Vec<BoxFuture<'static, Verification>>,
 }
 
 impl PendingCalls {
     /// Starts another call. Returns its result as an error if it was rejected instead of waiting.
-    fn add(&mut self) -> Result<(), Found> {
+    fn add(&mut self) -> Result<(), Verification> {
         let (device, epoch) = self.devices[self.waiting.len() % DEVICES.len()].clone();
         let reconciler = self.reconciler.clone();
-        let mut call: BoxFuture<'static, Found> =
+        let mut call: BoxFuture<'static, Verification> =
             Box::pin(async move { reconciler.verify(&device, epoch).await });
         match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Pending => self.waiting.push(call),
@@ -172,13 +171,15 @@ fn read_through(device: &str) -> peer::ForwardRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_over_limit_are_rejected_with_retry_delay() {
-    let mut bed = Asking::start().await;
+    let mut bed = HangingAzureBed::start().await;
     let mut pending_calls = bed.pending_calls().await;
     pending_calls.fill(WAITING_MAX);
     // A report returns without verification.
     let rejected = pending_calls.add().unwrap_err();
-    let Finding::NotVerified { cause: Cause::Crowded, .. } = rejected.finding else { panic!("{rejected:?}") };
-    assert_eq!(rejected.again_after, Duration::from_secs(1));
+    let Finding::NotVerified { cause: FailureCause::Overloaded, .. } = rejected.finding else {
+        panic!("{rejected:?}")
+    };
+    assert_eq!(rejected.retry_after, Duration::from_secs(1));
     // A read-through is rejected, both locally and on the forwarding path.
     let address = format!("http://{}", bed.node.addresses().client);
     let device = Some(v1::lookup_request::Device::DeviceId("new-1".to_owned()));
@@ -202,7 +203,7 @@ async fn waiters_over_limit_are_rejected_with_retry_delay() {
 
 /// Returns true if dropping a forwarded call frees its slot before the time limit.
 async fn ends_with_its_caller() -> bool {
-    let mut bed = Asking::start().await;
+    let mut bed = HangingAzureBed::start().await;
     let mut pending_calls = bed.pending_calls().await;
     let forwarded = bed.node._api.forward_handler();
     let started = Instant::now();
@@ -235,7 +236,7 @@ async fn forwarded_call_is_cancelled_with_its_caller() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_epoch_does_not_query_azure() {
-    let mut bed = Asking::start().await;
+    let mut bed = HangingAzureBed::start().await;
     let (device, old_epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
     bed.assign("d-0", 1).await;
     let result = bed.node.reconciler.verify(&device, old_epoch).await;
