@@ -116,7 +116,7 @@ async fn start_emulator(dir: &TempDir) -> (ScenarioTarget, Arc<RunningEmulator>)
     let key = |name, host, policy, key| connection_string(dir.path(), name, host, policy, key);
     let bed = ScenarioTarget {
         endpoints: Endpoints::public().all_at(address).trust_pem(running.ca_pem().as_bytes()).unwrap(),
-        surroundings: Arc::new(System::new()),
+        clock: Arc::new(System::new()),
         dps: key("dps", DPS, "provisioningserviceowner", KEY),
         dps_wrong_key: key("wrong-key", DPS, "provisioningserviceowner", OTHER_KEY),
         device_host: HostName::new(berth_azure::dps::GLOBAL_HOST).unwrap(),
