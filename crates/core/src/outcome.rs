@@ -212,7 +212,7 @@ pub enum Rejection {
     /// The whole batch is rejected because of these items, which are ordered by index.
     #[error("{} of the batch's items are refused, the first at index {}: {}", .items.len(), .items.first().map_or(0, |i| i.index), .items.first().map_or_else(String::new, |i| i.rejection.to_string()))]
     Batch { items: Vec<ItemRejection> },
-    #[error("a batch of {count} devices; 1 to {max} are allowed")]
+    #[error("the request has {count} items; 1 to {max} are allowed")]
     BatchSize { count: u64, max: u64 },
     #[error(
         "no more label sets: 65,536 are in use; use fewer values for label `{key}`, which has the most \

@@ -120,7 +120,9 @@ pub enum CommandError {
     #[error("{reason}")]
     Refused { reason: String },
     #[error("too many pending faults (maximum {FAULTS_MAX}): clear them first")]
-    TooMany,
+    TooManyFaults,
+    #[error("too many devices have a behaviour override (maximum {max})", max = crate::devices::OVERRIDES_MAX)]
+    TooManyOverrides,
     #[error("the hub rejected the connection of `{device}`: {reason}")]
     NotConnected { device: String, reason: &'static str },
     #[error("the state could not be saved: {0}")]
@@ -181,7 +183,7 @@ impl Command {
             }
             Command::Behave { device, behaviour } => match service.behaviours.set(&device, behaviour) {
                 true => Ok(Value::Null),
-                false => Err(CommandError::TooMany),
+                false => Err(CommandError::TooManyOverrides),
             },
             other => other.run_in_world(service),
         }
@@ -207,13 +209,13 @@ impl Command {
                             bounds: "200 to 599".into(),
                         });
                     }
-                    world.faults.fail_next(fault).then_some(Value::Null).ok_or(CommandError::TooMany)
+                    world.faults.fail_next(fault).then_some(Value::Null).ok_or(CommandError::TooManyFaults)
                 }
                 Command::Latency { operation, ms } => {
                     check_operation(&operation)?;
                     let latency = bounded_ms("ms", ms)?;
                     let set = world.faults.set_latency(&operation, latency);
-                    set.then_some(Value::Null).ok_or(CommandError::TooMany)
+                    set.then_some(Value::Null).ok_or(CommandError::TooManyFaults)
                 }
                 Command::Outage { service, out } => {
                     match (hub_index(&service), dps_index(&service)) {

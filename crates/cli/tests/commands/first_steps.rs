@@ -150,7 +150,7 @@ fn unavailable_errors_name_the_cause() {
     bed.assert_fails(
         4,
         &["cluster", "add", "--peer-address", closed_port],
-        &["nobody answers at 127.0.0.1:1"],
+        &["cannot reach 127.0.0.1:1"],
     );
 }
 

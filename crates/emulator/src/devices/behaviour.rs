@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-const OVERRIDES_MAX: usize = 1_000_000;
+pub(crate) const OVERRIDES_MAX: usize = 1_000_000;
 
 /// A connected device's response to direct methods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

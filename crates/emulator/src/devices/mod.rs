@@ -6,7 +6,7 @@ mod fleet;
 mod signing;
 
 pub use behaviour::Behaviour;
-pub(crate) use behaviour::Behaviours;
+pub(crate) use behaviour::{Behaviours, OVERRIDES_MAX};
 pub(crate) use fleet::{Fleets, REPROVISION};
 
 /// A notification for the simulated device with the given ID.

@@ -310,20 +310,17 @@ impl<SM: RaftMachine> RaftNode<SM> {
         name: &str,
         client_addr: &str,
     ) -> Result<u64, MembershipError> {
-        let invalid = |cause: String| MembershipError::InvalidField {
-            field: "peer address",
-            value: format!("{peer_addr} ({cause})"),
-        };
+        let ineligible = |problem| MembershipError::Ineligible { peer_addr: peer_addr.to_owned(), problem };
         let hello = self.links.hello(peer_addr).await.map_err(|status| MembershipError::Unreachable {
             peer_addr: peer_addr.to_owned(),
             cause: status.message().to_owned(),
         })?;
         let theirs = super::identity::read_uuid(&hello.cluster);
         if theirs.is_some() && theirs != self.identity_store.identity().cluster {
-            return Err(invalid("that node belongs to another cluster".to_owned()));
+            return Err(ineligible("that node belongs to another cluster"));
         }
         let incarnation = super::identity::read_uuid(&hello.incarnation)
-            .ok_or_else(|| invalid("that node reports no data directory ID".to_owned()))?;
+            .ok_or_else(|| ineligible("that node reports no data directory ID"))?;
         for (field, expected, actual) in
             [("name", name, &hello.name), ("client address", client_addr, &hello.client_addr)]
         {

@@ -40,9 +40,10 @@ pub(in crate::decide) fn create(
     let actor = &proposal.actor;
     let mut history = vec![history_entry(&mut head, (actor, &proposal.reason), revision, now)];
     if let Some(place) = empty_source(view, spec) {
-        // The cordon is all there is to do. The reason below is replicated state: do not reword it.
+        // The cordon is all there is to do. The reason is replicated state, so rewording needs a feature level.
         head.phase = Phase::Completed;
-        let reason = format!("there is no device on `{place}` to move; it takes no newcomers now");
+        let effect = if view.feature_level() >= 2 { "it no longer accepts new devices" } else { "it takes no newcomers now" };
+let reason = format!("there is no device on `{place}` to move; {effect}");
         history.push(history_entry(&mut head, (actor, &reason), revision, now));
     }
     let phase = head.phase;

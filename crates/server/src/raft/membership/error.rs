@@ -31,10 +31,13 @@ pub enum MembershipError {
     NameTaken { name: String, id: u64 },
     #[error("invalid {field} of the joining node: {value:?}; expected 1 to 1,024 bytes")]
     InvalidField { field: &'static str, value: String },
-    /// Released CLIs match on the first two words of this message.
+    #[error("cannot add the node at {peer_addr}: {problem}; check the address, or start the node with an empty \
+         data directory")]
+    Ineligible { peer_addr: String, problem: &'static str },
+    /// `berth cluster add` matches on the first two words of this message.
     #[error(
-        "nobody answers at {peer_addr} ({cause}); start the node with `--join` and check that the leader \
-         can reach it"
+        "cannot reach {peer_addr} ({cause}); start the node with `--join` and check that the leader \
+         can connect to it"
     )]
     Unreachable { peer_addr: String, cause: String },
     #[error(
@@ -102,7 +105,8 @@ impl From<MembershipError> for ApiError {
             MembershipError::NameTaken { .. }
             | MembershipError::NodeMismatch { .. }
             | MembershipError::InvalidField { .. }
-            | MembershipError::Unreachable { .. }
+            | MembershipError::Ineligible { .. }
+| MembershipError::Unreachable { .. }
             | MembershipError::TooOld { .. }
             | MembershipError::Full
             | MembershipError::NotCaughtUp { .. }
