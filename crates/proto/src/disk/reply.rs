@@ -71,7 +71,7 @@ fn drop_last_entry(disk: &mut DiskOutcome) -> bool {
     disk.limits.pop().is_some()
 }
 
-fn disk_outcome(outcome: &Outcome) -> DiskOutcome {
+pub(super) fn disk_outcome(outcome: &Outcome) -> DiskOutcome {
     let (limits, kind) = match outcome {
         Outcome::Assigned { epoch, created, moved, over_soft, .. } => {
             (over_soft, Kind::Assigned(DiskAssigned { epoch: epoch.0, created: *created, moved: *moved }))

@@ -359,10 +359,11 @@ proptest! {
     }
 }
 
-/// Returns the encoded size, or `usize::MAX` if encoding loses part of the outcome.
+/// Returns the encoded size of a reply before truncation.
 fn untruncated_len(reply: &Reply) -> usize {
-    let bytes = encode_reply(reply);
-    if decode_reply(&bytes).unwrap().outcome == reply.outcome { bytes.len() } else { usize::MAX }
+    let outcome_len = prost::Message::encoded_len(&super::reply::disk_outcome(&reply.outcome));
+    // The payload hash and the format byte precede the outcome.
+    size_of::<u128>() + 1 + outcome_len
 }
 
 #[test]
