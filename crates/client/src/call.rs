@@ -22,6 +22,31 @@ use crate::options::Options;
 use crate::request_id::RequestIdGenerator;
 use crate::session::{ReadPosition, Session};
 
+/// Defines a [`Client`] method for each unary RPC of a service. `$kind` is the method that sends the request.
+/// Write `name = rpc` if the method and the RPC have different names.
+macro_rules! calls {
+    (@rpc $service:ident $name:ident) => { $service::$name };
+    (@rpc $service:ident $name:ident $rpc:ident) => { $service::$rpc };
+    (
+        $service:ident;
+        $($kind:ident $(#[$doc:meta])* $name:ident $(= $rpc:ident)? ($request:ident) -> $response:ident;)+
+    ) => {
+        impl Client {
+            $(
+                $(#[$doc])*
+                pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
+                    let call = |channel, request| async move {
+                        let send = calls!(@rpc $service $name $($rpc)?);
+                        send(&mut $service::new(channel), request).await
+                    };
+                    self.$kind(request, call).await
+                }
+            )+
+        }
+    };
+}
+pub(crate) use calls;
+
 /// Maximum leader hints followed without a delay. Two nodes that name each other must not cause a busy loop.
 const HINTS_MAX: u32 = 4;
 /// Maximum attempts while no node is reachable, which suggests wrong addresses or a stopped cluster.

@@ -3,26 +3,11 @@
 use berth_proto::v1;
 use berth_proto::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::call::{CallError, CallKind, Client};
+use crate::call::{CallError, CallKind, Client, calls};
 use crate::error::{EndpointError, Error};
 
-macro_rules! calls {
-    ($($kind:ident $(#[$doc:meta])* $name:ident($request:ident) -> $response:ident;)+) => {
-        impl Client {
-            $(
-                $(#[$doc])*
-                pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
-                    let call = |channel, request| async move {
-                        ClusterServiceClient::new(channel).$name(request).await
-                    };
-                    self.$kind(request, call).await
-                }
-            )+
-        }
-    };
-}
-
 calls! {
+    ClusterServiceClient;
     read /// Returns the cluster status as seen by any one node.
     status(StatusRequest) -> StatusResponse;
     admin_call /// Adds a non-voting node.

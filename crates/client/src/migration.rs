@@ -13,7 +13,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use crate::call::{CallError, CallKind, Client};
+use crate::call::{CallError, CallKind, Client, calls};
 use crate::error::{AttemptError, Error, RetryClass};
 use crate::node::Node;
 use crate::pages::MemberPages;
@@ -28,49 +28,34 @@ const STAGE_CHUNK_BYTES_MAX: usize = 4 << 20;
 /// Planning may transfer or scan millions of devices.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-macro_rules! calls {
-    ($($kind:ident $(#[$doc:meta])* $name:ident($call:ident: $request:ident) -> $response:ident;)+) => {
-        impl Client {
-            $(
-                $(#[$doc])*
-                pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
-                    let call = |channel, request| async move {
-                        MigrationServiceClient::new(channel).$call(request).await
-                    };
-                    self.$kind(request, call).await
-                }
-            )+
-        }
-    };
-}
-
 calls! {
+    MigrationServiceClient;
     write /// Creates a migration in the PLANNED phase.
-    create_migration(create_migration: CreateMigrationRequest) -> CreateMigrationResponse;
+    create_migration(CreateMigrationRequest) -> CreateMigrationResponse;
     read /// Reads a migration.
-    migration(get_migration: GetMigrationRequest) -> GetMigrationResponse;
+    migration = get_migration(GetMigrationRequest) -> GetMigrationResponse;
     read /// Lists a page of migrations by number. Each page is read at its own revision.
-    migrations(list_migrations: ListMigrationsRequest) -> ListMigrationsResponse;
+    migrations = list_migrations(ListMigrationsRequest) -> ListMigrationsResponse;
     write /// Marks the member list as complete.
-    seal_migration(seal_migration: SealMigrationRequest) -> SealMigrationResponse;
+    seal_migration(SealMigrationRequest) -> SealMigrationResponse;
     write /// Releases the first wave.
-    start_migration(start_migration: StartMigrationRequest) -> StartMigrationResponse;
+    start_migration(StartMigrationRequest) -> StartMigrationResponse;
     write /// Releases the next wave.
-    release_wave(release_wave: ReleaseWaveRequest) -> ReleaseWaveResponse;
+    release_wave(ReleaseWaveRequest) -> ReleaseWaveResponse;
     write /// Pauses a migration. No new moves start until it resumes.
-    pause_migration(pause_migration: PauseMigrationRequest) -> PauseMigrationResponse;
+    pause_migration(PauseMigrationRequest) -> PauseMigrationResponse;
     write /// Resumes a paused migration.
-    resume_migration(resume_migration: ResumeMigrationRequest) -> ResumeMigrationResponse;
+    resume_migration(ResumeMigrationRequest) -> ResumeMigrationResponse;
     write /// Cancels a migration before any member has moved.
-    cancel_migration(cancel_migration: CancelMigrationRequest) -> CancelMigrationResponse;
+    cancel_migration(CancelMigrationRequest) -> CancelMigrationResponse;
     write /// Starts a rollback. Returns before the members are back at their sources.
-    roll_back_migration(roll_back_migration: RollBackMigrationRequest) -> RollBackMigrationResponse;
+    roll_back_migration(RollBackMigrationRequest) -> RollBackMigrationResponse;
     write /// Completes a migration. It can no longer be rolled back.
-    complete_migration(complete_migration: CompleteMigrationRequest) -> CompleteMigrationResponse;
+    complete_migration(CompleteMigrationRequest) -> CompleteMigrationResponse;
     write /// Deletes the record of a migration that has ended.
-    forget_migration(forget_migration: ForgetMigrationRequest) -> ForgetMigrationResponse;
+    forget_migration(ForgetMigrationRequest) -> ForgetMigrationResponse;
     write /// Moves all devices off a hub or stamp.
-    evacuate(evacuate: EvacuateRequest) -> EvacuateResponse;
+    evacuate(EvacuateRequest) -> EvacuateResponse;
 }
 
 impl Client {

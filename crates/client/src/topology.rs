@@ -3,26 +3,11 @@
 use berth_proto::v1;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 
-use crate::call::Client;
+use crate::call::{Client, calls};
 use crate::error::Error;
 
-macro_rules! calls {
-    ($($kind:ident $(#[$doc:meta])* $name:ident($request:ident) -> $response:ident;)+) => {
-        impl Client {
-            $(
-                $(#[$doc])*
-                pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
-                    let call = |channel, request| async move {
-                        TopologyServiceClient::new(channel).$name(request).await
-                    };
-                    self.$kind(request, call).await
-                }
-            )+
-        }
-    };
-}
-
 calls! {
+    TopologyServiceClient;
     write /// Creates a stamp.
     create_stamp(CreateStampRequest) -> CreateStampResponse;
     read /// Reads a stamp.

@@ -146,11 +146,6 @@ impl LogStore {
         self.log.read().on_disk_size()
     }
 
-    #[must_use]
-    pub fn cached_bytes(&self) -> u64 {
-        self.log.read().stat().payload_cache_size
-    }
-
     /// The number of synced write batches. It increases before any write in the batch is acknowledged.
     #[must_use]
     pub fn syncs(&self) -> u64 {

@@ -121,14 +121,6 @@ impl AssignReader {
         }
     }
 
-    /// Parses packed IDs as assignments to the default hub.
-    pub fn read_packed_ids(&mut self, path: impl Fn() -> String, packed: &[u8], out: &mut Vec<Assign>) {
-        let template = v1::DeviceAssignment { device_id: "-".to_owned(), ..v1::DeviceAssignment::default() };
-        if let Some(template) = self.read(&path, &template) {
-            self.read_ids(path, packed, &template, out);
-        }
-    }
-
     fn read_ids(
         &mut self,
         path: impl Fn() -> String,

@@ -135,8 +135,8 @@ impl Grouper {
     }
 
     /// Returns the number and total bytes of commands that are queued or replicating.
-    #[must_use]
-    pub fn in_flight(&self) -> (usize, usize) {
+    #[cfg(test)]
+    fn in_flight(&self) -> (usize, usize) {
         (self.load.commands.load(Ordering::Relaxed), self.load.bytes.load(Ordering::Relaxed))
     }
 }

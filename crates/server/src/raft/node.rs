@@ -182,12 +182,6 @@ impl<SM: RaftMachine> RaftNode<SM> {
         self.grouper.propose(command).await
     }
 
-    /// Returns the number and total bytes of commands that are queued or replicating.
-    #[must_use]
-    pub fn in_flight(&self) -> (usize, usize) {
-        self.grouper.in_flight()
-    }
-
     /// Waits until the local state can serve a linearizable read that starts now.
     pub async fn confirm_read(&self) -> Result<ReadPoint, ReadError> {
         self.reads.confirm().await

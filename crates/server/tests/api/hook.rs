@@ -1,6 +1,6 @@
 //! The allocation hook, called over HTTP with the requests that DPS sends.
 
-mod call;
+pub mod call;
 mod cluster;
 mod errors;
 

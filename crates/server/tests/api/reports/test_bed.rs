@@ -13,7 +13,6 @@ use berth_server::config::{AzureSettings, Settings};
 use berth_server::raft::Clock;
 use berth_server::run::{Dependencies, Node};
 use futures_util::future::BoxFuture;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Channel;
 
 use super::mock_authority::MockAuthority;
@@ -159,13 +158,7 @@ impl TestBed {
 
 /// Scrapes one metric by name and labels. Returns 0 if it is absent.
 pub async fn node_metric(node: &Node, name: &str) -> u64 {
-    let mut stream = tokio::net::TcpStream::connect(node.addresses().http).await.unwrap();
-    let request = "GET /metrics HTTP/1.1\r\nhost: berth\r\nconnection: close\r\n\r\n";
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.unwrap();
-    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.map_or(0, |value| value.trim().parse().unwrap())
+    crate::hook::call::metric(node.addresses().http, name).await
 }
 
 pub async fn lookup_client(node: &Node) -> LookupServiceClient<Channel> {
