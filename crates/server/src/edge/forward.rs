@@ -33,10 +33,11 @@ use super::completion::header_code;
 use super::method::{CallClass, Method};
 use super::receive::{PREFIX_BYTES, full_body, message_size, stream_body};
 use super::{Handler, HandlerFn, deadline, errors};
-use crate::raft::identity::is_peer_rejection;
 
 /// Carries the client's address. Only the peer port reads it, together with the sender's envelope.
 pub const FORWARDED_FOR: &str = "berth-forwarded-for";
+/// Carries the reason why the peer port rejected a caller.
+pub const REJECTION_KEY: &str = "berth-refusal";
 /// How often a waiting call checks whether the leader has changed.
 const LEADER_POLL: Duration = Duration::from_millis(50);
 /// How long a replaced leader may still take to answer.
@@ -217,6 +218,12 @@ async fn send(
         _ => Status::from_header_map(response.headers()).is_some_and(|status| is_peer_rejection(&status)),
     };
     Ok((!not_run).then(|| response.map(|_| Body::empty())))
+}
+
+/// Returns whether the peer port rejected the caller without running the call.
+#[must_use]
+pub fn is_peer_rejection(status: &Status) -> bool {
+    status.metadata().contains_key(REJECTION_KEY)
 }
 
 fn is_connect_error(error: &(dyn Error + 'static)) -> bool {

@@ -47,7 +47,7 @@ use tower::{Service, ServiceBuilder, service_fn};
 pub use accept::{BoundPort, ListenError, listen};
 pub use body_timeout::{DecodePermit, StreamActivity};
 pub use budget::{Account, Budget, Charge, WaitsFor};
-pub use forward::{FORWARDED_FOR, LeaderRoute, ProxyTarget, Upstream};
+pub use forward::{FORWARDED_FOR, LeaderRoute, ProxyTarget, REJECTION_KEY, Upstream, is_peer_rejection};
 pub use limit::{ClassLimits, ConcurrencyLimit, ConcurrencyPermit, LookupLimit};
 pub use method::{CallClass, Method, MethodTable};
 pub use protocol::Http2Settings;

@@ -27,10 +27,9 @@ use uuid::Uuid;
 
 use self::file::{io_error, read, write};
 use super::machine::MachineView;
+use crate::edge::REJECTION_KEY;
 
 const ENVELOPE_KEY: &str = "berth-peer-bin";
-/// Metadata key for the reason of a rejection.
-const REJECTION_KEY: &str = "berth-refusal";
 /// The reason sent to a removed node.
 const REMOVED: &str = "removed";
 const FILE_NAME: &str = "IDENTITY";
@@ -242,7 +241,7 @@ impl IdentityStore {
         metadata.insert_bin(ENVELOPE_KEY, value);
     }
 
-    /// Checks the envelope of an incoming call. Callers recognize a failure with [`is_peer_rejection`].
+    /// Checks the envelope of an incoming call. A failure carries [`REJECTION_KEY`].
     pub fn check(&self, metadata: &MetadataMap, view: &dyn MachineView) -> Result<PeerCaller, Status> {
         let envelope = metadata
             .get_bin(ENVELOPE_KEY)
@@ -288,12 +287,6 @@ impl IdentityStore {
         }
         Ok(())
     }
-}
-
-/// Returns whether `status` encodes a [`PeerRejection`].
-#[must_use]
-pub fn is_peer_rejection(status: &Status) -> bool {
-    status.metadata().contains_key(REJECTION_KEY)
 }
 
 /// Encodes an optional UUID. `None` becomes empty bytes.

@@ -30,9 +30,10 @@ use tonic::{Code, Request, Response, Status};
 
 use super::dial::{Dial, lazy_channel};
 use super::heartbeats::{HeartbeatAcks, QUORUM_TIMEOUT};
-use super::identity::{SharedIdentity, is_peer_rejection};
+use super::identity::SharedIdentity;
 use super::machine::MachineView;
 use super::{snapshot, wire};
+use crate::edge::is_peer_rejection;
 
 /// Maximum peer message size. The largest entry fits with a margin.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
