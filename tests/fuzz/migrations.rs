@@ -17,7 +17,7 @@ use berth_proto::disk::{
     encode_pair_counts, encode_phase_change, encode_proposal, encode_wave_state,
 };
 use berth_store::pages::VALUE_BYTES_MAX;
-use berth_tests::moves::{initial_devices, intention, ramp, resolve_intention, traffic};
+use berth_tests::migration_steps::{initial_devices, intention, ramp, resolve_intention, traffic};
 use berth_tests::strategies::{
     DEVICES, HUBS, ROUTES, SCOPES, STAMPS, START_TIME, anonymous, named, small_world,
 };
@@ -219,10 +219,11 @@ fn hostile_action() -> impl Strategy<Value = MigrationAction> {
 }
 
 fn hostile_command() -> impl Strategy<Value = Command> {
-    let step = (number(), option::of(number()), hostile_action()).prop_map(|(migration, expected, verb)| {
-        let (migration, expected) = (MigrationNo(saturating_u32(migration)), expected.map(Revision));
-        Command::Migration(MigrationStep { migration, expected, action: verb })
-    });
+    let step =
+        (number(), option::of(number()), hostile_action()).prop_map(|(migration, expected, action)| {
+            let (migration, expected) = (MigrationNo(saturating_u32(migration)), expected.map(Revision));
+            Command::Migration(MigrationStep { migration, expected, action })
+        });
     prop_oneof![
         1 => hostile_spec().prop_map(|spec| Command::CreateMigration(Box::new(spec))),
         3 => step,
@@ -355,12 +356,8 @@ fn largest_member_lists_survive_mutation() {
     let mut fuzz = Fuzzer::new("largest member lists", 100);
     let (model, _) = model_with_migrations(&mut fuzz, STEPS);
     let id = |n: usize| DeviceId::parse(DEVICES.get(n).copied().unwrap_or(&format!("d{n}"))).unwrap();
-    let step = |verb| {
-        anonymous(Command::Migration(MigrationStep {
-            migration: MigrationNo(1),
-            expected: None,
-            action: verb,
-        }))
+    let step = |action| {
+        anonymous(Command::Migration(MigrationStep { migration: MigrationNo(1), expected: None, action }))
     };
     let stage = |count: usize| {
         let members = (0..count).map(|n| (id(n), WaveNo(u16::try_from(n % 3).unwrap_or_default()))).collect();

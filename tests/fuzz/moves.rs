@@ -13,7 +13,7 @@ use berth_store::disk::{DataDir, DiskError};
 use berth_store::log::{LogStore, PurgeGate};
 use berth_store::machine::{Machine, MachineOptions, Snapshot};
 use berth_store::payload::Payload;
-use berth_tests::moves::{initial_devices, intention, resolve_intention};
+use berth_tests::migration_steps::{initial_devices, intention, resolve_intention};
 use berth_tests::process::WAIT_TIMEOUT;
 use berth_tests::strategies::{START_TIME, anonymous, small_world};
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};

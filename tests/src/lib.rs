@@ -6,6 +6,6 @@
 pub mod azure;
 pub mod history;
 pub mod load;
-pub mod moves;
+pub mod migration_steps;
 pub mod process;
 pub mod strategies;

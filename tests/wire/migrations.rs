@@ -238,10 +238,10 @@ fn chunks() {
 }
 
 fn commands() -> Vec<(&'static str, Command, &'static str)> {
-    let step = |expected, verb| {
-        Command::Migration(MigrationStep { migration: MigrationNo(0x0102_0304), expected, action: verb })
+    let step = |expected, action| {
+        Command::Migration(MigrationStep { migration: MigrationNo(0x0102_0304), expected, action })
     };
-    let verb = |verb| step(None, verb);
+    let step_command = |action| step(None, action);
     let stage = MigrationAction::Stage(StageChunk {
         chunk: ChunkNo(0x0506_0708),
         source: hub("a.example"),
@@ -253,7 +253,7 @@ fn commands() -> Vec<(&'static str, Command, &'static str)> {
         evidence: EvidenceSource::Gateway,
         members: vec![(device("a"), Epoch(1)), (device("bb"), Epoch(300))],
     });
-    let traffic_update = |event| verb(MigrationAction::Traffic(TrafficUpdate { step: 1, event }));
+    let traffic_update = |event| step_command(MigrationAction::Traffic(TrafficUpdate { step: 1, event }));
     let before = TrafficBaseline {
         setting: EndpointSetting { weight: Some(5), is_enabled: Some(false) },
         ttl_seconds: 300,
@@ -266,29 +266,29 @@ fn commands() -> Vec<(&'static str, Command, &'static str)> {
             "010104030201ac020807060509612e6578616d706c6509622e6578616d706c6504016100ac020262620163000001\
              64",
         ),
-        ("update members", verb(update), "020004030201020202016101026262ac02"),
-        ("begin staging", verb(MigrationAction::BeginStaging), "0300040302016801"),
-        ("seal", verb(MigrationAction::Seal), "0300040302010801"),
+        ("update members", step_command(update), "020004030201020202016101026262ac02"),
+        ("begin staging", step_command(MigrationAction::BeginStaging), "0300040302016801"),
+        ("seal", step_command(MigrationAction::Seal), "0300040302010801"),
         (
             "start",
             step(Some(Revision(300)), MigrationAction::Start { accepts_no_lever: false }),
             "030104030201ac021000",
         ),
-        ("release", verb(MigrationAction::Release(WaveNo(2))), "0300040302011802"),
-        ("pause", verb(MigrationAction::Pause), "0300040302012001"),
-        ("resume", verb(MigrationAction::Resume), "0300040302012801"),
-        ("cancel", verb(MigrationAction::Cancel), "0300040302013001"),
-        ("roll back", verb(MigrationAction::RollBack { at_once: false }), "0300040302013800"),
-        ("roll back at once", verb(MigrationAction::RollBack { at_once: true }), "0300040302013801"),
-        ("settle", verb(MigrationAction::Settle), "0300040302014001"),
-        ("complete", verb(MigrationAction::Complete { stragglers_max: 300 }), "03000403020148ac02"),
+        ("release", step_command(MigrationAction::Release(WaveNo(2))), "0300040302011802"),
+        ("pause", step_command(MigrationAction::Pause), "0300040302012001"),
+        ("resume", step_command(MigrationAction::Resume), "0300040302012801"),
+        ("cancel", step_command(MigrationAction::Cancel), "0300040302013001"),
+        ("roll back", step_command(MigrationAction::RollBack { at_once: false }), "0300040302013800"),
+        ("roll back at once", step_command(MigrationAction::RollBack { at_once: true }), "0300040302013801"),
+        ("settle", step_command(MigrationAction::Settle), "0300040302014001"),
+        ("complete", step_command(MigrationAction::Complete { stragglers_max: 300 }), "03000403020148ac02"),
         (
             "finalize",
-            verb(MigrationAction::Finalize { chunk: ChunkNo(300), leaves_stragglers: true }),
+            step_command(MigrationAction::Finalize { chunk: ChunkNo(300), leaves_stragglers: true }),
             "030004030201520508ac021001",
         ),
-        ("finish", verb(MigrationAction::Finish), "0300040302015801"),
-        ("forget", verb(MigrationAction::Forget), "0300040302016001"),
+        ("finish", step_command(MigrationAction::Finish), "0300040302015801"),
+        ("forget", step_command(MigrationAction::Forget), "0300040302016001"),
         (
             "intended",
             traffic_update(TrafficEvent::Intended(before)),
@@ -303,7 +303,7 @@ fn commands() -> Vec<(&'static str, Command, &'static str)> {
             "030004030201720c080132087765696768742037",
         ),
         ("failed", traffic_update(TrafficEvent::Failed(text("away"))), "030004030201720808013a0461776179"),
-        ("remark", verb(MigrationAction::Remark), "0300040302017801"),
+        ("remark", step_command(MigrationAction::Remark), "0300040302017801"),
     ]
 }
 

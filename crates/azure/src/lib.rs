@@ -20,7 +20,7 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = Client::new(Transport::new(Endpoints::public())?, Arc::new(System::new()));
 //! let credential = Credential::connection_string(KeySource::Environment("DPS_CONNECTION_STRING".into()))?;
-//! let host = credential.host().cloned().ok_or("a bearer token names no host")?;
+//! let host = credential.host().cloned().ok_or("a bearer token has no host")?;
 //! let dps = dps::Service::new(client, host, credential).within(Duration::from_secs(10));
 //! let state = dps.registration(&RegistrationId::new("pump-1")?).await?;
 //! # let _ = state;

@@ -32,7 +32,7 @@ pub enum Error {
         /// The last attempt's error.
         last: String,
     },
-    /// A write may or may not have happened.
+    /// The outcome of a write is unknown.
     #[error(
         "it is not known whether the write happened ({last}); repeat it only with the same request ID {request_id}"
     )]

@@ -137,7 +137,9 @@ pub async fn run(common: &GlobalArgs, args: ClusterArgs, screen: &mut Screen) ->
 fn add_failure(error: Error) -> Failure {
     let is_unreachable = match error.api_error() {
         // Nodes identify this case only by its text. Older releases send the second form.
-        Some(ApiError::MembershipRefused { problem }) => problem.starts_with("cannot reach") || problem.starts_with("nobody answers"),
+        Some(ApiError::MembershipRefused { problem }) => {
+            problem.starts_with("cannot reach") || problem.starts_with("nobody answers")
+        }
         _ => false,
     };
     let failure = Failure::from(error);

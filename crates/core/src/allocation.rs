@@ -202,11 +202,11 @@ impl<V: View> Allocator<'_, V> {
             return None;
         }
         let members = vec![(device.clone(), mapping.epoch)];
-        let notes = MemberUpdate { event: MemberEvent::Instructed, evidence: EvidenceSource::Hook, members };
+        let update = MemberUpdate { event: MemberEvent::Instructed, evidence: EvidenceSource::Hook, members };
         Some(MigrationStep {
             migration: member.migration,
             expected: None,
-            action: MigrationAction::UpdateMembers(notes),
+            action: MigrationAction::UpdateMembers(update),
         })
     }
 

@@ -378,11 +378,11 @@ impl Directory {
         match error {
             ReadError::NoLeader => ApiError::NoQuorum { cause: "no leader is known".to_owned() },
             ReadError::NoQuorum(cause) => ApiError::NoQuorum { cause },
-            ReadError::LeaderUnreachable { leader, cause: why } => {
-                ApiError::NoQuorum { cause: format!("the leader `{}` is unreachable: {why}", leader.name) }
+            ReadError::LeaderUnreachable { leader, cause } => {
+                ApiError::NoQuorum { cause: format!("the leader `{}` is unreachable: {cause}", leader.name) }
             }
-            ReadError::Behind { index: wanted } => ApiError::ReplicaBehind {
-                asked: format!("log index {wanted}"),
+            ReadError::Behind { index } => ApiError::ReplicaBehind {
+                asked: format!("log index {index}"),
                 actual: format!("log index {}", self.position().applied.map_or(0, |id| id.index())),
             },
             ReadError::Overloaded => ApiError::Overloaded {
@@ -423,7 +423,7 @@ fn device_count(command: &Command) -> u64 {
         Command::Learn(learn) => learn.devices.len() as u64,
         Command::Migration(step) => match &step.action {
             MigrationAction::Stage(chunk) => chunk.members.len() as u64,
-            MigrationAction::UpdateMembers(notes) => notes.members.len() as u64,
+            MigrationAction::UpdateMembers(update) => update.members.len() as u64,
             _ => 0,
         },
         Command::Topology(_) | Command::CreateMigration(_) => 0,

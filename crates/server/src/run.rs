@@ -141,7 +141,7 @@ impl Node {
         };
         let raft = RaftNode::start(
             options,
-            Arc::clone(&storage.keeper),
+            Arc::clone(&storage.identity_store),
             storage.log.clone(),
             storage.machine,
             Arc::clone(&view),
@@ -207,7 +207,7 @@ impl Node {
         let routes = routes(&api, cluster, &health)?;
         let link: Arc<dyn edge::Upstream> = Arc::new(upstream::LeaderLink {
             raft: Arc::clone(&raft),
-            keeper: storage.keeper,
+            identity_store: storage.identity_store,
             view,
             dial: Arc::clone(&deps.dial),
             channels: Default::default(),

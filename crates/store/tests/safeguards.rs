@@ -307,7 +307,7 @@ async fn cut_over_and_roll_back(replica: &mut Replica, migration: MigrationNo) {
     replica.command(Command::CreateMigration(Box::new(spec))).await;
     let members = (0..DEVICES).map(|no| (device(no), WaveNo(0))).collect();
     let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(1), members };
-    for (verb, expected_side) in [
+    for (action, expected_side) in [
         (MigrationAction::Stage(chunk), 0),
         (MigrationAction::Seal, 0),
         (MigrationAction::Start { accepts_no_lever: true }, 1),
@@ -315,7 +315,7 @@ async fn cut_over_and_roll_back(replica: &mut Replica, migration: MigrationNo) {
         (MigrationAction::Finalize { chunk: ChunkNo(0), leaves_stragglers: false }, 0),
         (MigrationAction::Finish, 0),
     ] {
-        replica.command(Command::Migration(MigrationStep { migration, expected: None, action: verb })).await;
+        replica.command(Command::Migration(MigrationStep { migration, expected: None, action })).await;
         assert_eq!(current_side(&replica.machine.handle().reader().snapshot()), expected_side);
     }
 }

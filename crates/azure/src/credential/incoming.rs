@@ -51,7 +51,7 @@ impl SasToken {
         }
         let single_field = |name: &'static str| {
             let mut values = fields.trim().split('&').filter_map(|field| {
-                field.split_once('=').filter(|(given, _)| *given == name).map(|(_, value)| value)
+                field.split_once('=').filter(|(key, _)| *key == name).map(|(_, value)| value)
             });
             match (values.next(), values.next()) {
                 (Some(value), None) => Ok(value),

@@ -26,7 +26,7 @@ pub enum EndpointError {
     },
     #[error("too many {what}: {count} (maximum {max})")]
     TooMany { what: &'static str, count: usize, max: usize },
-    #[error("plain http to {host} needs an address: name the emulator or proxy that is meant")]
+    #[error("plain http to {host} needs an address: specify the emulator or proxy")]
     PlainWithoutAddress { host: String },
     #[error("TLS cannot be set up: {problem}")]
     Tls { problem: String },

@@ -238,7 +238,7 @@ fn decode_registration(
     if let Some((cached_age, Some(last_hub))) = peek
         && last_hub != hub
     {
-        // DPS names a device's old hub until it registers again.
+        // DPS returns a device's old hub until it registers again.
         let changed = state.last_updated_date_time_utc.and_then(berth_azure::Timestamp::since_unix)?;
         let now = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).ok()?;
         let record_age = now.saturating_sub(changed);

@@ -13,9 +13,9 @@ use crate::screen::{Format, Screen};
 // Values of the JSON field `done` whose table text differs. See `describe_done`.
 pub(super) const CREATED: &str = "written down";
 pub(super) const EVACUATING: &str = "an evacuation, written down";
-pub(super) const SELECTING: &str = "its members are being chosen";
-const CANCELLING: &str = "cancelled, and ends once DPS names the hubs of its members again";
-const ROLLING_BACK: &str = "on its way back";
+pub(super) const SELECTING: &str = "its members are being selected";
+const CANCELLING: &str = "cancelled, and ends once the DPS enrollments of its members are restored";
+const ROLLING_BACK: &str = "rolling back";
 const ENDING_ROLLBACK: &str = "its rollback may end with stragglers";
 const FORGOTTEN: &str = "forgotten";
 

@@ -76,12 +76,12 @@ impl Cluster {
         cluster.propose(Command::CreateMigration(Box::new(spec))).unwrap();
         let members = (0..DEVICES).map(|index| (device_id(index), WaveNo(0))).collect();
         let chunk = StageChunk { chunk: ChunkNo(0), source, target, members };
-        for verb in [
+        for action in [
             MigrationAction::Stage(chunk),
             MigrationAction::Seal,
             MigrationAction::Start { accepts_no_lever: true },
         ] {
-            cluster.step(verb).unwrap();
+            cluster.step(action).unwrap();
         }
         cluster
     }
@@ -97,16 +97,16 @@ impl Cluster {
         self.model.propose(&proposal, self.now)
     }
 
-    pub fn step(&mut self, verb: MigrationAction) -> Result<Outcome, Rejection> {
-        self.propose(Command::Migration(MigrationStep { migration: MIGRATION, expected: None, action: verb }))
+    pub fn step(&mut self, action: MigrationAction) -> Result<Outcome, Rejection> {
+        self.propose(Command::Migration(MigrationStep { migration: MIGRATION, expected: None, action }))
     }
 
     /// Returns true if the event changed the member.
     pub fn record(&mut self, index: usize, epoch: Epoch, event: MemberEvent) -> bool {
-        let notes =
+        let update =
             MemberUpdate { event, evidence: EvidenceSource::Dps, members: vec![(device_id(index), epoch)] };
         matches!(
-            self.step(MigrationAction::UpdateMembers(notes)),
+            self.step(MigrationAction::UpdateMembers(update)),
             Ok(Outcome::MigrationStepped { members: 1.., .. })
         )
     }

@@ -176,9 +176,9 @@ impl Simulation {
         self.has_faults && self.random.below(16) == 0
     }
 
-    fn command(&mut self, verb: MigrationAction) {
-        if self.cluster.step(verb.clone()).is_ok() {
-            self.trace.push(format!("operator: {verb:?}"));
+    fn command(&mut self, action: MigrationAction) {
+        if self.cluster.step(action.clone()).is_ok() {
+            self.trace.push(format!("operator: {action:?}"));
         }
     }
 

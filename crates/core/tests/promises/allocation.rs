@@ -295,13 +295,13 @@ pub(crate) fn start_migration(model: &mut Model, mode: Mode, device: &str, from:
     let members = vec![(device.parse().unwrap(), WaveNo(0))];
     let (source, target) = (from.parse().unwrap(), to.parse().unwrap());
     let staged = MigrationAction::Stage(StageChunk { chunk: ChunkNo(0), source, target, members });
-    for verb in [staged, MigrationAction::Seal, MigrationAction::Start { accepts_no_lever: true }] {
-        apply_action(model, verb);
+    for action in [staged, MigrationAction::Seal, MigrationAction::Start { accepts_no_lever: true }] {
+        apply_action(model, action);
     }
 }
 
-pub(crate) fn apply_action(model: &mut Model, verb: MigrationAction) {
-    let step = MigrationStep { migration: MigrationNo(1), expected: None, action: verb };
+pub(crate) fn apply_action(model: &mut Model, action: MigrationAction) {
+    let step = MigrationStep { migration: MigrationNo(1), expected: None, action };
     model.propose(&anonymous(Command::Migration(step)), after_history()).unwrap();
 }
 

@@ -13,12 +13,12 @@ use berth_core::{
     Precondition, Rejection, ScopePatch, StageChunk, StampPatch, Timestamp, TopologyEdit, View, WaveNo,
 };
 
-use crate::intentions::initial_devices;
+use crate::migration_steps::initial_devices;
 use crate::strategies::{HUBS, SCOPES, STAMPS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult};
 
 const START: MigrationAction = MigrationAction::Start { accepts_no_lever: false };
-const START_ANYWAY: MigrationAction = MigrationAction::Start { accepts_no_lever: true };
+const FORCE_START: MigrationAction = MigrationAction::Start { accepts_no_lever: true };
 
 /// A small directory. Migration 1 normally moves devices from hub 0 to hub 2, which no scope links.
 struct TestBed {
@@ -73,8 +73,8 @@ impl TestBed {
     }
 
     /// Applies an action to migration 1.
-    fn act(&mut self, verb: MigrationAction) -> Result<(), Rejection> {
-        let step = MigrationStep { migration: MigrationNo(1), expected: None, action: verb };
+    fn act(&mut self, action: MigrationAction) -> Result<(), Rejection> {
+        let step = MigrationStep { migration: MigrationNo(1), expected: None, action };
         self.propose(Command::Migration(step))
     }
 
@@ -97,8 +97,8 @@ impl TestBed {
     }
 
     /// Applies an action to migration 2.
-    fn act_on_second(&mut self, verb: MigrationAction) -> Result<(), Rejection> {
-        let step = MigrationStep { migration: MigrationNo(2), expected: None, action: verb };
+    fn act_on_second(&mut self, action: MigrationAction) -> Result<(), Rejection> {
+        let step = MigrationStep { migration: MigrationNo(2), expected: None, action };
         self.propose(Command::Migration(step))
     }
 
@@ -160,7 +160,7 @@ fn start_with_no_lever_requires_acceptance() {
         bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], scope);
         let rejection = bed.act(START);
         assert_eq!(rejection, Err(Rejection::NoLever { migration: MigrationNo(1), members: 2 }));
-        bed.act(START_ANYWAY).unwrap();
+        bed.act(FORCE_START).unwrap();
     }
 }
 
@@ -208,7 +208,7 @@ fn cut_over_waits_for_settling_and_rollback_window() {
 fn immediate_rollback_ignores_late_arrivals() {
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Arrived, &["d1"]);
     bed.act(MigrationAction::RollBack { at_once: true }).unwrap();
     assert_eq!(bed.next(), NextStep::ReturnAtOnce);
@@ -272,7 +272,7 @@ fn evacuation_takes_over_members() {
         ..spec(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() })
     };
     bed.stage_with_spec(handover, &[("d1", 0), ("d2", 0), ("d3", 0)], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1", "d2"]);
     bed.record(MemberEvent::Arrived, &["d1"]);
     let target = bed.checked.model.topology.hub_named(&hub(2)).unwrap().no;
@@ -304,7 +304,7 @@ fn evacuation_takes_over_members() {
 fn cancel_with_instructed_members_rolls_back() {
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1"]);
     bed.propose(Command::CreateMigration(Box::new(evacuation(0, 2)))).unwrap();
     bed.act_on_second(stage((0, 2), &["d1", "d2"])).unwrap();
@@ -318,8 +318,8 @@ fn cancel_with_instructed_members_rolls_back() {
     let epoch = bed.checked.model.device(&device("d1")).unwrap().epoch;
     let members = vec![(device("d1"), epoch)];
     let update = MemberUpdate { event: MemberEvent::Uninstructed, evidence: EvidenceSource::Dps, members };
-    for verb in [MigrationAction::UpdateMembers(update), finalize(), MigrationAction::Finish] {
-        bed.act_on_second(verb).unwrap();
+    for action in [MigrationAction::UpdateMembers(update), finalize(), MigrationAction::Finish] {
+        bed.act_on_second(action).unwrap();
     }
     assert_eq!(phase(&bed), Some(Phase::RolledBack));
     let outcomes = bed.checked.model.migrations.get(MigrationNo(2)).unwrap().head.outcomes;
@@ -340,7 +340,7 @@ fn ended_evacuation_does_not_block_later_migration() {
     bed.act_on_second(stage((0, 3), &["d1"])).unwrap();
     bed.act_on_second(MigrationAction::Seal).unwrap();
     bed.set_state(3, PlaceState::Cordoned);
-    bed.act_on_second(START_ANYWAY).expect("a cordon does not block reserved capacity");
+    bed.act_on_second(FORCE_START).expect("a cordon does not block reserved capacity");
     let model = &bed.checked.model;
     let second = model.migrations.get(MigrationNo(2)).unwrap();
     assert!(model.migrations.vacated_destination(&model.topology, second).is_none());
@@ -374,7 +374,7 @@ fn wave_release_records_actor_and_reason() {
     let waves = vec![WaveSize::Devices(1), WaveSize::Rest];
     let canary = MigrationSpec { waves, ..spec(Mode::Handover, Ramp::default()) };
     bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1)], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     let step = MigrationStep {
         migration: MigrationNo(1),
         expected: None,
@@ -422,7 +422,7 @@ fn handover_does_not_switch_route_to_vacated_target() {
     let key = bed.checked.model.topology.routes().next().unwrap().key.clone();
     let with_route = MigrationSpec { routes: vec![key], ..spec(Mode::Handover, Ramp::default()) };
     bed.stage_with_spec(with_route, &[("d1", 0)], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.set_state(2, PlaceState::Draining);
     let complete = || MigrationAction::Complete { stragglers_max: 1 };
     assert!(matches!(bed.act(complete()), Err(Rejection::Closed { .. })));
@@ -453,7 +453,7 @@ fn source_capacity_stays_reserved_for_rollback() {
     ];
     bed.propose(Command::Topology(TopologyEdit { patches, ..Default::default() })).unwrap();
     bed.stage_with_spec(spec, &members.map(|name| (name, 0)), None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.try_assign("n-1", 0, None).unwrap();
     bed.try_assign("n-2", 0, None).unwrap();
     assert!(matches!(bed.try_assign("n-3", 0, None), Err(Rejection::Full { reserved: 3, .. })));
@@ -472,7 +472,7 @@ fn member_event_with_stale_epoch_is_ignored() {
     bed.stage(Mode::Handover, Ramp::default(), &["d0"], None);
     let row = |bed: &TestBed| bed.checked.model.device(&device("d0")).unwrap();
     let before = row(&bed).epoch;
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Arrived, &["d0"]);
     bed.act(MigrationAction::RollBack { at_once: false }).unwrap();
     let arrived = row(&bed);
@@ -511,8 +511,8 @@ fn report_does_not_undo_immediate_rollback() {
     bed.propose(Command::Assign(import)).unwrap();
     let members = vec![(device.clone(), WaveNo(0))];
     let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(1), members };
-    for verb in [MigrationAction::Stage(chunk), MigrationAction::Seal, START_ANYWAY] {
-        bed.act(verb).unwrap();
+    for action in [MigrationAction::Stage(chunk), MigrationAction::Seal, FORCE_START] {
+        bed.act(action).unwrap();
     }
     bed.record(MemberEvent::Instructed, &["imported"]);
     let registration =

@@ -4,10 +4,10 @@
 mod allocation;
 mod histories;
 mod identity;
-#[path = "../../../../tests/src/moves.rs"]
-mod intentions;
 mod learn;
 mod lifecycle;
+#[path = "../../../../tests/src/migration_steps.rs"]
+mod migration_steps;
 mod moves;
 mod plans;
 mod reconcile;

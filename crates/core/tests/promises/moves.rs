@@ -16,7 +16,7 @@ use berth_core::{
 };
 use proptest::prelude::*;
 
-use crate::intentions::{Intention, initial_devices, intention};
+use crate::migration_steps::{Intention, initial_devices, intention};
 use crate::strategies::{HUBS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult, effective_mappings};
 use run::{MigrationRun, cut_over};
@@ -115,7 +115,7 @@ impl ShadowModel {
         &self,
         before: &Model,
         migration: &Migration,
-        verb: &MigrationAction,
+        action: &MigrationAction,
     ) -> BTreeMap<DeviceId, Mapping> {
         let no = migration.head.no;
         let is_cut_over = migration.spec.mode == Mode::CutOver;
@@ -130,7 +130,7 @@ impl ShadowModel {
             };
             (device.clone(), Mapping { hub: Some(hub), origin, epoch: Epoch(row.epoch.0 + 1), ..row })
         };
-        match verb {
+        match action {
             MigrationAction::Start { .. } | MigrationAction::Release(_) if is_cut_over => {
                 let wave = WaveNo(migration.head.released);
                 let in_wave = active().filter(|(_, tracked, _)| tracked.wave == wave);
@@ -199,10 +199,10 @@ impl ShadowModel {
         before: &Model,
         after: &Model,
         no: MigrationNo,
-        verb: &MigrationAction,
+        action: &MigrationAction,
         outcome: &Outcome,
     ) {
-        match verb {
+        match action {
             MigrationAction::Stage(chunk) => {
                 for (device, wave) in &chunk.members {
                     let row = before.device(device).unwrap();
@@ -318,7 +318,7 @@ impl ShadowModel {
         if let (
             MigrationAction::UpdateMembers(update),
             Outcome::MigrationStepped { members, skipped: passed_over, .. },
-        ) = (verb, outcome)
+        ) = (action, outcome)
         {
             assert_eq!(update.members.len(), (*members + *passed_over) as usize, "each is counted once");
         }
@@ -532,8 +532,8 @@ fn hub_in_open_migration_cannot_be_moved_or_deleted() {
     let hub = |at: usize| HUBS[at].parse::<HubName>().unwrap();
     let spec = cut_over(Target::Stamp("alpha".parse().unwrap()));
     accept(&mut checked, Command::CreateMigration(Box::new(spec))).unwrap();
-    let verb =
-        |verb| Command::Migration(MigrationStep { migration: MigrationNo(1), expected: None, action: verb });
+    let step_command =
+        |action| Command::Migration(MigrationStep { migration: MigrationNo(1), expected: None, action });
     let device: DeviceId = "d0".parse().unwrap();
     let members = vec![(device, WaveNo(0))];
     let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(2), members };
@@ -547,7 +547,7 @@ fn hub_in_open_migration_cannot_be_moved_or_deleted() {
         complete,
         finalize,
     ] {
-        accept(&mut checked, verb(step)).unwrap();
+        accept(&mut checked, step_command(step)).unwrap();
     }
     // Empty the target, so that only the migration still uses it.
     let target = checked.model.topology.hub_named(&hub(2)).unwrap().no;
@@ -569,7 +569,7 @@ fn hub_in_open_migration_cannot_be_moved_or_deleted() {
         let rejection = accept(&mut checked, Command::Topology(edit.clone()));
         assert!(rejection.is_err(), "a hub with reservations was moved or deleted");
     }
-    accept(&mut checked, verb(MigrationAction::Finish)).unwrap();
+    accept(&mut checked, step_command(MigrationAction::Finish)).unwrap();
     assert!(checked.model.hub_reserved.is_empty() && checked.model.stamp_reserved.is_empty());
     accept(&mut checked, Command::Topology(moved)).unwrap();
 }

@@ -19,7 +19,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::intentions::{Intention, initial_devices, intention, resolve_intention, spec};
+use crate::migration_steps::{Intention, initial_devices, intention, resolve_intention, spec};
 use crate::strategies::{DEVICES, HUBS, SCOPES, START_TIME, anonymous, small_world};
 
 const UNKNOWN_DEVICES: [&str; 2] = ["unknown-1", "unknown-2"];

@@ -32,7 +32,7 @@ fn remove(device: &str) -> Command {
     Command::Remove(Remove { device: device.parse().unwrap(), precondition: Precondition::None })
 }
 
-/// Wraps `command` with a request ID created `after_ms` after `NOW_FIRST`.
+/// Wraps `command` with a request ID created `after_ms` after `START_TIME`.
 fn request(after_ms: u64, command: Command) -> Proposal {
     Proposal { request_id: Some(request_id(at(after_ms), 1)), ..anonymous(command) }
 }

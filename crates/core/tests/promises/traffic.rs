@@ -16,7 +16,7 @@ use berth_core::{
 };
 use proptest::prelude::*;
 
-use crate::intentions::initial_devices;
+use crate::migration_steps::initial_devices;
 use crate::strategies::{HUBS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult};
 
@@ -130,12 +130,12 @@ impl Simulation {
         let member = |id: &str, wave| (id.parse::<DeviceId>().unwrap(), WaveNo(wave));
         let members = vec![member("d0", 0), member("d3", 1)];
         let chunk = StageChunk { chunk: ChunkNo(0), source: hub(0), target: hub(2), members };
-        for verb in [
+        for action in [
             MigrationAction::Stage(chunk),
             MigrationAction::Seal,
             MigrationAction::Start { accepts_no_lever: mode == Mode::Handover },
         ] {
-            sim.act(verb).unwrap();
+            sim.act(action).unwrap();
         }
         sim
     }
@@ -154,12 +154,12 @@ impl Simulation {
     }
 
     /// Proposes an action. If it is accepted, checks that it was not premature.
-    fn act(&mut self, verb: MigrationAction) -> Result<(), Rejection> {
+    fn act(&mut self, action: MigrationAction) -> Result<(), Rejection> {
         let before = self.migration().clone();
         let result = self.propose(Command::Migration(MigrationStep {
             migration: MIGRATION,
             expected: None,
-            action: verb.clone(),
+            action: action.clone(),
         }));
         result?;
         let ttl_elapsed = |stage: TrafficStage| {
@@ -168,7 +168,7 @@ impl Simulation {
                 self.now.0 >= state.at.0 + u64::from(ttl) * 1_000
             })
         };
-        match &verb {
+        match &action {
             MigrationAction::Settle | MigrationAction::Complete { .. }
                 if before.head.phase == Phase::Moving && before.spec.mode == Mode::CutOver =>
             {
@@ -285,8 +285,8 @@ impl Simulation {
                 }
             }
             Event::Drive => {
-                if let NextStep::Propose(verb) = next_step(self.migration(), self.now) {
-                    self.act(verb).unwrap();
+                if let NextStep::Propose(action) = next_step(self.migration(), self.now) {
+                    self.act(action).unwrap();
                 } else if self.migration().head.released < 2 {
                     let _ = self.act(MigrationAction::Release(WaveNo(1)));
                 }
@@ -426,8 +426,8 @@ fn pending_step_blocks_completion_with_reason() {
     sim.run_step(false);
     sim.run_step(false);
     assert_eq!(sim.endpoints[0].weight, Some(500));
-    for verb in [complete(), MigrationAction::Settle] {
-        let message = sim.act(verb).unwrap_err().to_string();
+    for action in [complete(), MigrationAction::Settle] {
+        let message = sim.act(action).unwrap_err().to_string();
         assert!(message.contains("for 60 s more"), "{message}");
     }
     sim.handle(Event::Elapse(u64::from(TTL_SECONDS)));
@@ -448,8 +448,8 @@ fn handover_switches_endpoints_on_completion() {
     let event = TrafficEvent::Failed("ARM unavailable".to_owned());
     sim.act(MigrationAction::Traffic(TrafficUpdate { step: 2, event })).unwrap();
     assert_eq!(sim.migration().head.phase, Phase::Completing, "a completing migration does not pause");
-    while let NextStep::Propose(verb) = next_step(sim.migration(), sim.now) {
-        sim.act(verb).unwrap();
+    while let NextStep::Propose(action) = next_step(sim.migration(), sim.now) {
+        sim.act(action).unwrap();
     }
     assert_eq!(
         next_step(sim.migration(), sim.now),
@@ -566,7 +566,7 @@ fn invalid_traffic_events_are_rejected() {
     };
     let (empty, complete) =
         (EndpointSetting::default(), EndpointSetting { weight: Some(5), is_enabled: None });
-    for (verb, problem) in [
+    for (action, problem) in [
         (intend(empty, 60), "weight or status is unknown"),
         (intend(complete, TTL_SECONDS_MAX + 1), "time to live"),
         (
@@ -579,7 +579,7 @@ fn invalid_traffic_events_are_rejected() {
             "192 bytes",
         ),
     ] {
-        let message = sim.act(verb).unwrap_err().to_string();
+        let message = sim.act(action).unwrap_err().to_string();
         assert!(message.contains(problem), "{message}");
     }
     sim.act(intend(complete, TTL_SECONDS_MAX)).unwrap();

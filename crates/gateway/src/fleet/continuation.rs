@@ -17,7 +17,7 @@ const PREFIX: &str = "berth1.";
 /// A position in a query's results. The field names are part of the token format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct QueryCursor {
-    /// The hub whose rows come next.
+    /// The next hub to query.
     pub(super) hub: String,
     /// The hub's own continuation token, or `None` to start at its first row.
     pub(super) from: Option<String>,

@@ -55,11 +55,11 @@ pub fn migration_no(name: &str) -> Result<MigrationNo, String> {
 pub fn step_from(
     name: &str,
     expected_revision: u64,
-    verb: MigrationAction,
+    action: MigrationAction,
 ) -> Result<MigrationStep, ApiError> {
     let migration = migration_no(name).map_err(|problem| ApiError::invalid("name", problem))?;
     let expected = Some(Revision(expected_revision)).filter(|revision| revision.0 != 0);
-    Ok(MigrationStep { migration, expected, action: verb })
+    Ok(MigrationStep { migration, expected, action })
 }
 
 pub fn migration_spec_from(
@@ -389,7 +389,7 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
         returns_at_once: head.returns_at_once,
         leaves_stragglers: head.leaves_stragglers,
         history: migration.history.values().map(phase_change_message).collect(),
-        next_steps: next_steps(migration).iter().map(|verb| *verb as i32).collect(),
+        next_steps: next_steps(migration).iter().map(|action| *action as i32).collect(),
         revision: head.revision.0,
         traffic: traffic_messages(migration),
         without_lever: head.without_lever,
@@ -419,13 +419,13 @@ fn outcomes_message(outcomes: &OutcomeCounts) -> v1::MemberOutcomes {
 fn wave_message(wave: &Wave, size: &WaveSize, released: bool, mode: Mode) -> v1::MigrationWave {
     let state = wave.state;
     let sum = |count: fn(&PairCounts) -> u64| wave.pairs.values().map(count).fold(0, u64::saturating_add);
-    let let_go_at_target = sum(|triple| triple.finalized_at_target);
+    let at_target = sum(|counts| counts.finalized_at_target);
     v1::MigrationWave {
         size: Some(wave_size_message(size)),
         released,
         members: Some(member_counts(&wave.tally(), mode)),
-        let_go: sum(|triple| triple.finalized_at_source).saturating_add(let_go_at_target),
-        let_go_at_target,
+        let_go: sum(|counts| counts.finalized_at_source).saturating_add(at_target),
+        let_go_at_target: at_target,
         flips: state.flips.into(),
         flip_revision: if state.flips > 0 { state.flipped_revision.0 } else { 0 },
         flip_time: (state.flips > 0).then(|| time_message(state.flipped_at)),

@@ -64,7 +64,7 @@ pub(super) fn take_step(reader: &mut ByteReader<'_>) -> Result<MigrationStep, Co
         1 => Some(Revision(reader.varint()?)),
         _ => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(flags) }),
     };
-    let verb = match form {
+    let action = match form {
         FORM_STAGE => MigrationAction::Stage(take_stage(reader)?),
         FORM_UPDATE => MigrationAction::UpdateMembers(take_update(reader)?),
         FORM_MESSAGE => {
@@ -74,7 +74,7 @@ pub(super) fn take_step(reader: &mut ByteReader<'_>) -> Result<MigrationStep, Co
         }
         _ => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(form) }),
     };
-    Ok(MigrationStep { migration, expected, action: verb })
+    Ok(MigrationStep { migration, expected, action })
 }
 
 fn check_count(count: usize) -> Result<(), CodecError> {

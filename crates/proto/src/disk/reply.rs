@@ -89,13 +89,13 @@ pub(super) fn disk_outcome(outcome: &Outcome) -> DiskOutcome {
         Outcome::TopologyEdited { diff, over_capacity: over, .. } => {
             (over, Kind::TopologyEdited(DiskTopologyEdited { diff: diff.iter().map(disk_entry).collect() }))
         }
-        Outcome::MigrationStepped { migration, phase, members, skipped: passed_over, over_soft, .. } => (
+        Outcome::MigrationStepped { migration, phase, members, skipped, over_soft, .. } => (
             over_soft,
             Kind::MigrationStepped(DiskMigrationStepped {
                 migration: migration.0,
                 phase: u32::from(*phase as u8),
                 members: *members,
-                passed_over: *passed_over,
+                passed_over: *skipped,
             }),
         ),
     };

@@ -169,19 +169,19 @@ fn take_member(reader: &mut ByteReader<'_>) -> Result<Member, CodecError> {
     let flags = reader.u8()?;
     let came_online = flags & CAME_ONLINE != 0;
     // Unknown high bits make the origin invalid, so flags from a newer version are rejected.
-    let home =
+    let source_origin =
         Origin::from_byte((flags & !CAME_ONLINE) >> SOURCE_ORIGIN_SHIFT).ok_or_else(|| unknown(flags))?;
-    let (is_told, is_agreed) = (flags & INSTRUCTED != 0, flags & SETTLED != 0);
+    let (is_instructed, is_settled) = (flags & INSTRUCTED != 0, flags & SETTLED != 0);
     Ok(Member {
         migration,
         wave,
         source,
         target,
         flips_seen,
-        is_instructed: is_told,
-        is_settled: is_agreed,
+        is_instructed,
+        is_settled,
         came_online,
-        source_origin: home,
+        source_origin,
     })
 }
 

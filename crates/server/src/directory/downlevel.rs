@@ -30,8 +30,8 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
         Command::BatchAssign(batch) => check_batch(batch.iter().map(|assign| &assign.device)),
         Command::Migration(step) => match &step.action {
             MigrationAction::Stage(chunk) => check_batch(chunk.members.iter().map(|(device, _)| device)),
-            MigrationAction::UpdateMembers(notes) => {
-                check_batch(notes.members.iter().map(|(device, _)| device))
+            MigrationAction::UpdateMembers(update) => {
+                check_batch(update.members.iter().map(|(device, _)| device))
             }
             _ => Ok(()),
         },

@@ -128,10 +128,10 @@ impl Allocator {
                     }
                     return Ok(HubAllocation { hub, placed: false });
                 }
-                Ok(Allocation::Instruct { step, fallback: meanwhile }) => {
+                Ok(Allocation::Instruct { step, fallback }) => {
                     // Mark the member as instructed, then decide again: the migration may have been cancelled
                     // in between.
-                    let result = match (self.propose(request, Command::Migration(*step)).await, meanwhile) {
+                    let result = match (self.propose(request, Command::Migration(*step)).await, fallback) {
                         (Err(ApiError::DiskFull { .. }), Some(hub)) => {
                             return Ok(HubAllocation { hub, placed: false });
                         }

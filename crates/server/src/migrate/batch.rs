@@ -272,13 +272,14 @@ impl BatchRunner<'_> {
 
     /// Returns true if any member changed. After a failure, a later pass checks the members again.
     async fn commit(&self, event: MemberEvent, members: Vec<(DeviceId, Epoch)>) -> bool {
-        let (no, notes) = (self.migration.no, MemberUpdate { event, evidence: EvidenceSource::Dps, members });
+        let (no, update) =
+            (self.migration.no, MemberUpdate { event, evidence: EvidenceSource::Dps, members });
         match propose(
             &self.reconciler.directory,
             (ACTOR, "observed in DPS"),
             no,
             None,
-            MigrationAction::UpdateMembers(notes),
+            MigrationAction::UpdateMembers(update),
         )
         .await
         {

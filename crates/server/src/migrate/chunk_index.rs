@@ -70,7 +70,7 @@ pub(super) async fn maintain_index(directory: Directory, index: Arc<Mutex<ChunkI
     loop {
         let snapshot = directory.newest();
         let active: BTreeSet<MigrationNo> =
-            active_migrations(&snapshot).iter().map(|course| course.no).collect();
+            active_migrations(&snapshot).iter().map(|migration| migration.no).collect();
         index.lock().0.retain(|no, _| active.contains(no));
         let mut has_progress = false;
         for no in active {

@@ -53,14 +53,14 @@ pub(crate) async fn propose(
     (actor, reason): (&str, &str),
     migration: MigrationNo,
     expected: Option<Revision>,
-    verb: MigrationAction,
+    action: MigrationAction,
 ) -> Result<Result<Outcome, Rejection>, ApiError> {
     let proposal = Proposal {
         request_id: None,
         payload_hash: 0,
         actor: actor.to_owned(),
         reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
-        command: Command::Migration(MigrationStep { migration, expected, action: verb }),
+        command: Command::Migration(MigrationStep { migration, expected, action }),
     };
     directory.try_propose(proposal).await
 }

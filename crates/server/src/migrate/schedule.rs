@@ -205,7 +205,7 @@ mod tests {
             }
         }
 
-        /// Each leader gets through a fifth of the chunks before it fails.
+        /// Each leader processes a fifth of the chunks before it fails.
         #[test]
         fn short_lived_leaders_together_poll_all_chunks(term in 0..u64::MAX - 20, chunks in 1..500_u32) {
             let each = chunks.div_ceil(5);

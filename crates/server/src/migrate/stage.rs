@@ -173,7 +173,7 @@ impl Stager {
         let name = |no| snapshot.topology().hub(no).map(|hub| hub.name.clone());
         let Some(source_name) = name(source.hub) else {
             // The hub was deleted, so it has no devices.
-            self.buffered_count -= self.buffered.remove(&source).map_or(0, |gone| gone.len());
+            self.buffered_count -= self.buffered.remove(&source).map_or(0, |removed| removed.len());
             return Ok(());
         };
         let query = TargetQuery { spec: &self.spec, source };

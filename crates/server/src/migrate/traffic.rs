@@ -256,8 +256,8 @@ impl TrafficSwitcher {
             TrafficEvent::Failed(problem) => format!("Traffic Manager: {problem}"),
             _ => "observed in Traffic Manager".to_owned(),
         };
-        let verb = MigrationAction::Traffic(TrafficUpdate { step: switch.step, event });
-        match propose(&self.directory, (ACTOR, &reason), switch.no, None, verb).await {
+        let action = MigrationAction::Traffic(TrafficUpdate { step: switch.step, event });
+        match propose(&self.directory, (ACTOR, &reason), switch.no, None, action).await {
             Ok(Ok(_)) => Ok(()),
             // The migration was paused or rolled back. The next round sees the new state.
             Ok(Err(rejection)) => {

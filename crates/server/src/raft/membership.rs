@@ -73,26 +73,26 @@ impl<SM: RaftMachine> MembershipManager<SM> {
 
     /// Admits a node as a learner and returns the cluster ID and the node ID. Idempotent for the same data
     /// directory.
-    pub async fn admit(&self, applicant: JoiningNode) -> Result<(Uuid, u64), MembershipError> {
-        validate_node(&applicant.node)?;
+    pub async fn admit(&self, joiner: JoiningNode) -> Result<(Uuid, u64), MembershipError> {
+        validate_node(&joiner.node)?;
         let _guard = self.lock_changes().await?;
         self.check_leader()?;
         let cluster = self
             .view
             .cluster_id()
             .ok_or_else(|| MembershipError::Busy("the cluster is being formed".into()))?;
-        self.check_feature_level(&applicant)?;
+        self.check_feature_level(&joiner)?;
         let members = self.members();
         if let Some(unbound) = members.nodes.keys().find(|&&id| self.view.incarnation_of(id).is_none()) {
             // Founders have small IDs, and later nodes use the log index of their admission. Binding all
             // founders first prevents a collision.
             return Err(MembershipError::Busy(format!("initial member {unbound} is not registered yet")));
         }
-        let existing_id = self.view.node_of(applicant.incarnation);
+        let existing_id = self.view.node_of(joiner.incarnation);
         let same_name = members
             .nodes
             .iter()
-            .find(|(id, node)| node.name == applicant.node.name && Some(**id) != existing_id);
+            .find(|(id, node)| node.name == joiner.node.name && Some(**id) != existing_id);
         if let Some((&id, node)) = same_name {
             return Err(MembershipError::NameTaken { name: node.name.clone(), id });
         }
@@ -102,27 +102,27 @@ impl<SM: RaftMachine> MembershipManager<SM> {
         let id = match existing_id {
             Some(id) => id,
             None => {
-                let recorded = self.write_admission(None, applicant.incarnation, &applicant.node).await?;
+                let recorded = self.write_admission(None, joiner.incarnation, &joiner.node).await?;
                 // Entries of earlier leaders are now applied too, and may have raised the level.
-                self.check_feature_level(&applicant)?;
+                self.check_feature_level(&joiner)?;
                 recorded.index()
             }
         };
-        if members.nodes.get(&id) != Some(&applicant.node) {
+        if members.nodes.get(&id) != Some(&joiner.node) {
             let change = match members.nodes.contains_key(&id) {
                 // The node's addresses have changed.
-                true => ChangeMembers::SetNodes([(id, applicant.node)].into()),
-                false => ChangeMembers::AddNodes([(id, applicant.node)].into()),
+                true => ChangeMembers::SetNodes([(id, joiner.node)].into()),
+                false => ChangeMembers::AddNodes([(id, joiner.node)].into()),
             };
             self.change(change).await?;
         }
         Ok((cluster, id))
     }
 
-    fn check_feature_level(&self, applicant: &JoiningNode) -> Result<(), MembershipError> {
-        let levels = FeatureLevels { supported: applicant.feature_level, ..self.view.feature_levels() };
+    fn check_feature_level(&self, joiner: &JoiningNode) -> Result<(), MembershipError> {
+        let levels = FeatureLevels { supported: joiner.feature_level, ..self.view.feature_levels() };
         match levels.supported < levels.active {
-            true => Err(MembershipError::TooOld { name: applicant.node.name.clone(), levels }),
+            true => Err(MembershipError::TooOld { name: joiner.node.name.clone(), levels }),
             false => Ok(()),
         }
     }

@@ -234,8 +234,8 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
         let handles = self.handles()?;
         let request = request.into_inner();
-        let applicant = parse_applicant(&request)?;
-        match handles.membership.admit(applicant).await {
+        let joiner = parse_joining_node(&request)?;
+        match handles.membership.admit(joiner).await {
             Ok((cluster, node_id)) => {
                 Ok(Response::new(pb::JoinResponse { cluster: uuid_bytes(Some(cluster)), node_id }))
             }
@@ -424,7 +424,7 @@ fn decode_append(
         .ok()
 }
 
-fn parse_applicant(request: &pb::JoinRequest) -> Result<JoiningNode, Status> {
+fn parse_joining_node(request: &pb::JoinRequest) -> Result<JoiningNode, Status> {
     let incarnation: Uuid = read_uuid(&request.incarnation)
         .ok_or_else(|| Status::invalid_argument("the incarnation of the joining node is not a UUID"))?;
     Ok(JoiningNode {

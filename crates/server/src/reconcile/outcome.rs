@@ -148,7 +148,7 @@ impl QueryError {
     }
 
     pub fn overloaded() -> Self {
-        Self::new(FailureCause::Overloaded, "too many calls wait for Azure", RETRY_DELAY)
+        Self::new(FailureCause::Overloaded, "too many calls are waiting for Azure", RETRY_DELAY)
     }
 
     pub fn timed_out() -> Self {

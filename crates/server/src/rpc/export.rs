@@ -142,9 +142,9 @@ mod tests {
 
     #[test]
     fn export_fails_if_its_pin_has_expired() {
-        let home = tempfile::tempdir().unwrap();
-        let dir = Arc::new(DataDir::lock(home.path()).unwrap());
-        let log = LogStore::open(&home.path().join("log"), PurgeGate::closed()).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = Arc::new(DataDir::lock(temp_dir.path()).unwrap());
+        let log = LogStore::open(&temp_dir.path().join("log"), PurgeGate::closed()).unwrap();
         let (machine, _) = Machine::open(&dir, &log, MachineOptions::default()).unwrap();
         let snapshot = machine.handle().reader().snapshot();
         let pins = Pins::default();

@@ -35,15 +35,15 @@ const PAGE_SIZE_DEFAULT: u32 = 50;
 /// Low, because each migration includes its history and the response size is limited.
 const PAGE_SIZE_MAX: u32 = 100;
 
-/// Implements a handler that proposes one migration step. `$verb` builds the step's verb from the request.
+/// Implements a handler that proposes one migration step. `$to_action` builds the action from the request.
 macro_rules! step_handler {
-    ($self:ident, $request:ident -> $response:ident: $verb:expr) => {{
+    ($self:ident, $request:ident -> $response:ident: $to_action:expr) => {{
         let actor = request_actor(&$request);
         let request = $request.into_inner();
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
-        let verb = $verb(&request);
+        let action = $to_action(&request);
         let (header, migration) =
-            $self.propose_step(&write, &request.name, request.expected_revision, verb).await?;
+            $self.propose_step(&write, &request.name, request.expected_revision, action).await?;
         Ok(Response::new(v1::$response { header: Some(header), migration }))
     }};
 }
@@ -281,9 +281,9 @@ impl Api {
         write: &WriteContext,
         name: &str,
         expected: u64,
-        verb: MigrationAction,
+        action: MigrationAction,
     ) -> Result<(v1::ResponseHeader, Option<v1::Migration>), ApiError> {
-        let step = step_from(name, expected, verb)?;
+        let step = step_from(name, expected, action)?;
         self.write_migration(write, Command::Migration(step)).await
     }
 

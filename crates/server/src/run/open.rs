@@ -111,7 +111,7 @@ pub enum StartError {
 
 /// An opened data directory.
 pub(super) struct NodeStorage {
-    pub(super) keeper: SharedIdentity,
+    pub(super) identity_store: SharedIdentity,
     pub(super) log: LogStore,
     pub(super) machine: Machine,
     /// True if the pages were fetched from a peer.
@@ -131,12 +131,12 @@ pub(super) async fn open(
     options.bytes_per_second = options.bytes_per_second.or(config.checkpoint.bytes_per_second);
     let files = tokio::task::spawn_blocking(move || open_files(&data_dir, &name, incarnation, options)).await;
     let files = files.map_err(|e| StartError::Opening(e.to_string()))??;
-    let LocalStorage { keeper, log, machine, damage, fell_back } = files;
+    let LocalStorage { identity_store, log, machine, damage, fell_back } = files;
     let (machine, rebuilt) = match damage {
         None => (machine, false),
         Some(damage) => {
-            let (purged, keeper) = (log.purged(), Arc::clone(&keeper));
-            (restore_from_peer(machine, purged, keeper, deps, &damage, &config.data_dir).await?, true)
+            let (purged, identity_store) = (log.purged(), Arc::clone(&identity_store));
+            (restore_from_peer(machine, purged, identity_store, deps, &damage, &config.data_dir).await?, true)
         }
     };
     let applied = machine.handle().reader().position().borrow().applied;
@@ -144,11 +144,11 @@ pub(super) async fn open(
         // Do this on every start, because the previous run may have crashed right after it fetched the pages.
         log.truncate_diverged(applied).await.map_err(|e| StartError::Opening(e.to_string()))?;
     }
-    Ok(NodeStorage { keeper, log, machine, rebuilt, fell_back })
+    Ok(NodeStorage { identity_store, log, machine, rebuilt, fell_back })
 }
 
 struct LocalStorage {
-    keeper: SharedIdentity,
+    identity_store: SharedIdentity,
     log: LogStore,
     machine: Machine,
     /// Set if the pages are lost and the log alone cannot rebuild them.
@@ -164,8 +164,8 @@ fn open_files(
 ) -> Result<LocalStorage, StartError> {
     let dir = Arc::new(lock(data_dir)?);
     tracing::debug!(dir = %dir.path().display(), "opening the data directory");
-    let keeper = Arc::new(crate::raft::identity::IdentityStore::open(dir.path(), name, incarnation)?);
-    keeper.check_not_copied()?;
+    let identity_store = Arc::new(crate::raft::identity::IdentityStore::open(dir.path(), name, incarnation)?);
+    identity_store.check_not_copied()?;
     let log = LogStore::open(&dir.path().join("log"), PurgeGate::closed())?;
     tracing::debug!(last = index(log.last()), "opened the log");
     match Machine::open(&dir, &log, options.clone()) {
@@ -182,14 +182,14 @@ fn open_files(
                 "opened the pages"
             );
             let fell_back = report.fell_back.is_some();
-            Ok(LocalStorage { keeper, log, machine, damage: None, fell_back })
+            Ok(LocalStorage { identity_store, log, machine, damage: None, fell_back })
         }
         Err(error) if error.is_damage() => {
             let damage = error.to_string();
             // A complete log can be replayed. After a purge, only peers have the missing state.
             let is_log_complete =
                 log.purged().is_none() && !log.is_blank() && log.unreachable_from(None).is_none();
-            if !is_log_complete && keeper.identity().peers.is_empty() {
+            if !is_log_complete && identity_store.identity().peers.is_empty() {
                 // Leave the files in place: no replacement exists, and the error may be transient, such as a
                 // slow disk.
                 let (dir, cause) =
@@ -209,7 +209,7 @@ fn open_files(
             }
             let machine = Machine::open_for_rebuild(&dir, &log, options)?;
             let damage = (!is_log_complete).then_some(damage);
-            Ok(LocalStorage { keeper, log, machine, damage, fell_back: false })
+            Ok(LocalStorage { identity_store, log, machine, damage, fell_back: false })
         }
         Err(error) => Err(error.into()),
     }
@@ -239,7 +239,7 @@ fn index(position: Option<LogId>) -> u64 {
 async fn restore_from_peer(
     mut machine: Machine,
     purged: Option<LogId>,
-    keeper: SharedIdentity,
+    identity_store: SharedIdentity,
     deps: &Dependencies,
     damage: &str,
     data_dir: &std::path::Path,
@@ -251,7 +251,8 @@ async fn restore_from_peer(
         cause,
         location: "in quarantine",
     };
-    let links = crate::raft::network::PeerLinks::new(Arc::clone(&deps.dial), keeper, Arc::clone(&view), None);
+    let links =
+        crate::raft::network::PeerLinks::new(Arc::clone(&deps.dial), identity_store, Arc::clone(&view), None);
     let (meta, handle) = crate::raft::bootstrap::fetch_checkpoint(&links, &*view, purged)
         .await
         .map_err(|error| lost(error.to_string()))?;

@@ -15,7 +15,7 @@ use crate::raft::{Dial, MachineView, RaftNode};
 /// Follows the leader that Raft reports.
 pub(super) struct LeaderLink {
     pub(super) raft: Arc<RaftNode<Machine>>,
-    pub(super) keeper: SharedIdentity,
+    pub(super) identity_store: SharedIdentity,
     pub(super) view: Arc<dyn MachineView>,
     pub(super) dial: Arc<dyn Dial>,
     /// The peer address and channel for unary calls and for streams. Imports must not delay single writes.
@@ -29,7 +29,7 @@ impl Upstream for LeaderLink {
 
     fn route(&self, streaming: bool) -> Option<LeaderRoute> {
         let (leader_id, leader) = self.raft.leader().filter(|(id, _)| *id != self.raft.id())?;
-        let addr = self.keeper.peer_addr(leader_id).unwrap_or(leader.peer_addr);
+        let addr = self.identity_store.peer_addr(leader_id).unwrap_or(leader.peer_addr);
         let channel = match &mut *self.channels[usize::from(streaming)].lock() {
             Some((known, channel)) if *known == addr => channel.clone(),
             slot => {
@@ -39,7 +39,7 @@ impl Upstream for LeaderLink {
             }
         };
         let mut envelope = MetadataMap::new();
-        self.keeper.add_envelope(leader_id, self.view.as_ref(), &mut envelope);
+        self.identity_store.add_envelope(leader_id, self.view.as_ref(), &mut envelope);
         Some(LeaderRoute {
             leader_id,
             client_addr: leader.client_addr,

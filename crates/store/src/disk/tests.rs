@@ -37,8 +37,8 @@ struct TestNode {
 }
 
 impl TestNode {
-    fn new(home: &TempDir) -> Self {
-        let dir = Arc::new(DataDir::lock(home.path()).unwrap());
+    fn new(temp_dir: &TempDir) -> Self {
+        let dir = Arc::new(DataDir::lock(temp_dir.path()).unwrap());
         let opened = open(&dir, &options()).unwrap();
         assert_eq!((opened.generation, &opened.source), (0, &GenerationSource::New));
         let mut node = Self::from_opened(&dir, opened, Model::new());

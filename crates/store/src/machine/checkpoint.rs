@@ -226,9 +226,9 @@ fn read_migrations<M>(rows: &Root<M>) -> Result<Migrations, RowDamage> {
                 let state = disk::decode_wave_state(value).map_err(codec_error)?;
                 deferred.push(MigrationChange::Wave(no, wave, state));
             }
-            MigrationRow::Triple(wave, source, target) => {
-                let triple = disk::decode_pair_counts(value).map_err(codec_error)?;
-                deferred.push(MigrationChange::Pair(no, wave, source, target, triple));
+            MigrationRow::Pair(wave, source, target) => {
+                let counts = disk::decode_pair_counts(value).map_err(codec_error)?;
+                deferred.push(MigrationChange::Pair(no, wave, source, target, counts));
             }
             MigrationRow::History(index) => {
                 let change = disk::decode_phase_change(value).map_err(codec_error)?;
@@ -256,8 +256,8 @@ impl MemberCounts {
             })
             .flat_map(|(migration, index, wave)| {
                 let no = migration.head.no;
-                wave.pairs.iter().map(move |((source, target), triple)| {
-                    ((no, WaveNo(index), *source, *target), triple.active)
+                wave.pairs.iter().map(move |((source, target), counts)| {
+                    ((no, WaveNo(index), *source, *target), counts.active)
                 })
             })
             .filter(|(_, tally)| tally.total() > 0)
@@ -304,10 +304,10 @@ pub(crate) fn recount<M>(
         }
         if in_range { Ok(()) } else { Err(out_of_range()) }
     })?;
-    for (&(source, target), triple) in
+    for (&(source, target), counts) in
         migrations.open().flat_map(|migration| &migration.waves).flat_map(|wave| &wave.pairs)
     {
-        let (at_target, at_source) = triple.reserved();
+        let (at_target, at_source) = counts.reserved();
         if !(reserve(&mut counters, topology, target, source, at_target)
             && reserve(&mut counters, topology, source, target, at_source))
         {

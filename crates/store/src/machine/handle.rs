@@ -38,7 +38,7 @@ pub(super) struct MachineShared {
     /// The received snapshot that awaits installation, and its directory.
     staged: Mutex<Option<(PathBuf, VerifiedSnapshot)>>,
     /// A checkpoint must not be announced if an install began after its root was captured.
-    installs_begun: AtomicU64,
+    installs_started: AtomicU64,
     bytes_applied: AtomicU64,
     bytes_checkpointed: AtomicU64,
 }
@@ -68,7 +68,7 @@ impl MachineShared {
             checkpointed: watch::Sender::new(None),
             checkpoint: Mutex::new(None),
             staged: Mutex::new(None),
-            installs_begun: AtomicU64::new(0),
+            installs_started: AtomicU64::new(0),
             bytes_applied: AtomicU64::new(0),
             bytes_checkpointed: AtomicU64::new(0),
         }
@@ -79,13 +79,13 @@ impl MachineShared {
     }
 
     /// Records the start of an install. Hold the checkpoint writer's lock when calling this or acting on
-    /// [`MachineShared::installs_begun`].
+    /// [`MachineShared::installs_started`].
     pub(super) fn begin_install(&self) {
-        self.installs_begun.fetch_add(1, Ordering::Relaxed);
+        self.installs_started.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn installs_begun(&self) -> u64 {
-        self.installs_begun.load(Ordering::Relaxed)
+    pub(super) fn installs_started(&self) -> u64 {
+        self.installs_started.load(Ordering::Relaxed)
     }
 
     /// Notifies watchers that the root at `position` is published.

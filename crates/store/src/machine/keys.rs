@@ -96,7 +96,7 @@ pub(crate) enum MigrationRow<'a> {
     /// The flips of a wave.
     Wave(WaveNo),
     /// Member counts for one wave, source and target.
-    Triple(WaveNo, HubNo, HubNo),
+    Pair(WaveNo, HubNo, HubNo),
     /// A history entry, by sequence number.
     History(u32),
     /// One piece of a chunk of members.
@@ -111,7 +111,7 @@ pub(crate) fn migration(no: MigrationNo, row: MigrationRow<'_>) -> Vec<u8> {
         MigrationRow::Spec => 1u8,
         MigrationRow::Head => 2,
         MigrationRow::Wave(_) => 3,
-        MigrationRow::Triple(..) => 4,
+        MigrationRow::Pair(..) => 4,
         MigrationRow::History(_) => 5,
         MigrationRow::Chunk(..) => 6,
         MigrationRow::Outcome(_) => 7,
@@ -121,7 +121,7 @@ pub(crate) fn migration(no: MigrationNo, row: MigrationRow<'_>) -> Vec<u8> {
     match row {
         MigrationRow::Spec | MigrationRow::Head => {}
         MigrationRow::Wave(wave) => key.extend_from_slice(&wave.0.to_be_bytes()),
-        MigrationRow::Triple(wave, source, target) => {
+        MigrationRow::Pair(wave, source, target) => {
             key.extend_from_slice(&wave.0.to_be_bytes());
             key.extend_from_slice(&source.0.to_be_bytes());
             key.extend_from_slice(&target.0.to_be_bytes());
@@ -147,7 +147,7 @@ pub(crate) fn parse_migration(key: &[u8]) -> Option<(MigrationNo, MigrationRow<'
             let (wave, rest) = take_u16(rest)?;
             let (source, rest) = take_u32(rest)?;
             let (target, rest) = take_u32(rest)?;
-            (MigrationRow::Triple(WaveNo(wave), HubNo(source), HubNo(target)), rest)
+            (MigrationRow::Pair(WaveNo(wave), HubNo(source), HubNo(target)), rest)
         }
         5 => take_u32(rest).map(|(index, rest)| (MigrationRow::History(index), rest))?,
         6 => {

@@ -320,7 +320,7 @@ struct CheckpointInput {
     root: Arc<Root<MachineMeta>>,
     /// Payload bytes applied at the time of capture.
     bytes: u64,
-    installs_begun: u64,
+    installs_started: u64,
 }
 
 impl CheckpointInput {
@@ -328,13 +328,13 @@ impl CheckpointInput {
         Self {
             root: Arc::clone(shared.writer.lock().pages.root()),
             bytes: shared.bytes_applied(),
-            installs_begun: shared.installs_begun(),
+            installs_started: shared.installs_started(),
         }
     }
 
     /// Returns true if an install began after the capture. That snapshot is newer and is itself a checkpoint.
     fn is_superseded(&self, shared: &MachineShared) -> bool {
-        shared.installs_begun() != self.installs_begun
+        shared.installs_started() != self.installs_started
     }
 }
 

@@ -331,9 +331,9 @@ fn write_migration(
             let key = keys::migration(*no, MigrationRow::Wave(*wave));
             put(working, table, &key, &disk::encode_wave_state(state))?;
         }
-        MigrationChange::Pair(no, wave, source, target, triple) => {
-            let key = keys::migration(*no, MigrationRow::Triple(*wave, *source, *target));
-            put(working, table, &key, &disk::encode_pair_counts(triple))?;
+        MigrationChange::Pair(no, wave, source, target, counts) => {
+            let key = keys::migration(*no, MigrationRow::Pair(*wave, *source, *target));
+            put(working, table, &key, &disk::encode_pair_counts(counts))?;
         }
         MigrationChange::History(no, index, entry) => {
             let key = keys::migration(*no, MigrationRow::History(*index));
@@ -392,9 +392,9 @@ fn drop_migration(working: &mut WorkingSet<'_, MachineMeta>, meta: &MachineMeta,
     let Some(migration) = meta.migrations.get(no) else { return };
     let waves = (0u16..).zip(&migration.waves).map(|(index, wave)| (berth_core::WaveNo(index), wave));
     let wave_rows = waves.flat_map(|(index, wave)| {
-        let triples =
-            wave.pairs.keys().map(move |(source, target)| MigrationRow::Triple(index, *source, *target));
-        triples.chain([MigrationRow::Wave(index)])
+        let pairs =
+            wave.pairs.keys().map(move |(source, target)| MigrationRow::Pair(index, *source, *target));
+        pairs.chain([MigrationRow::Wave(index)])
     });
     let history = migration.history.keys().map(|index| MigrationRow::History(*index));
     for row in wave_rows.chain(history).chain([MigrationRow::Spec, MigrationRow::Head]) {

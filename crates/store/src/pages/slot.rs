@@ -113,7 +113,7 @@ impl PageDraft {
 
 /// A page version held by a reader. The common case updates no shared reference count.
 pub(crate) enum PageGuard {
-    /// The newest version, straight from its slot.
+    /// The newest version, read from its slot.
     Newest(Guard<Option<PageVersion>>),
     /// An older one, for an older root.
     Older(PageVersion),

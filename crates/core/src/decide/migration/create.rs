@@ -42,8 +42,12 @@ pub(in crate::decide) fn create(
     if let Some(place) = empty_source(view, spec) {
         // The cordon is all there is to do. The reason is replicated state, so rewording needs a feature level.
         head.phase = Phase::Completed;
-        let effect = if view.feature_level() >= 2 { "it no longer accepts new devices" } else { "it takes no newcomers now" };
-let reason = format!("there is no device on `{place}` to move; {effect}");
+        let effect = if view.feature_level() >= 2 {
+            "it no longer accepts new devices"
+        } else {
+            "it takes no newcomers now"
+        };
+        let reason = format!("there is no device on `{place}` to move; {effect}");
         history.push(history_entry(&mut head, (actor, &reason), revision, now));
     }
     let phase = head.phase;

@@ -5,7 +5,7 @@ use berth_core::migration::{
 };
 use berth_core::{Command, MemberEvent, MigrationAction, PlaceState, Timestamp};
 
-use super::{START_ANYWAY, TestBed, evacuation, spec};
+use super::{FORCE_START, TestBed, evacuation, spec};
 
 #[test]
 fn resume_resets_failure_count() {
@@ -14,7 +14,7 @@ fn resume_resets_failure_count() {
     let mut bed = TestBed::new();
     let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
     bed.stage(Mode::Handover, ramp, &["d1", "d2", "d3"], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     assert!(!matches!(bed.next(), NextStep::Abort(..)));
     bed.assign("d1", 1, None);
     assert!(
@@ -41,7 +41,7 @@ fn only_failures_in_released_waves_count() {
     bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1), ("d3", 1)], None);
     // Change one member before the start, and one in an unreleased wave.
     bed.assign("d2", 3, None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.assign("d3", 3, None);
     assert!(!matches!(bed.next(), NextStep::Abort(..)), "wave 0 has no failures");
     bed.assign("d1", 3, None);
@@ -58,7 +58,7 @@ fn member_is_late_only_after_time_limit() {
     let mut bed = TestBed::new();
     let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
     bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2", "d3"], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.now.0 += 200_000;
     assert!(!matches!(bed.next(), NextStep::Abort(..)), "no member is instructed yet");
     bed.record(MemberEvent::Instructed, &["d1"]);
@@ -81,7 +81,7 @@ fn settling_handover_can_be_paused() {
     let ramp = Ramp { abort: Some(rule), ready_parts: SHARE_PARTS / 4, ..Ramp::default() };
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2"], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d0", "d1"]);
     bed.record(MemberEvent::Arrived, &["d0"]);
     bed.act(MigrationAction::Settle).unwrap();
@@ -124,7 +124,7 @@ fn uninstructed_members_do_not_hide_late_member() {
     let rule = AbortRule { failed_parts: None, late: Some((0, 80)), rolls_back: false };
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1"]);
     bed.now.0 += 80_000;
     bed.record(MemberEvent::Instructed, &["d2", "d3"]);
@@ -141,7 +141,7 @@ fn cut_over_aborts_on_unconfirmed_members() {
     let rule = AbortRule { failed_parts: None, late: Some((SHARE_PARTS / 2, 80)), rolls_back: true };
     let mut bed = TestBed::new();
     bed.stage(Mode::CutOver, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1", "d2", "d3"]);
     bed.now.0 += 79_000;
     assert!(!matches!(bed.next(), NextStep::Abort(..)), "instructed only 79 s ago");
@@ -157,7 +157,7 @@ fn remarks_do_not_evict_resume_time() {
     let rule = AbortRule { failed_parts: None, late: Some((0, 3_600)), rolls_back: true };
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1"]);
     let instructed_at = bed.now;
     let remark = |bed: &mut TestBed| bed.act(MigrationAction::Remark).unwrap();
@@ -183,7 +183,7 @@ fn remark_does_not_restart_time_limit() {
     let mut bed = TestBed::new();
     bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
     assert!(bed.act(MigrationAction::Remark).is_err(), "the migration has not started");
-    bed.act(START_ANYWAY).unwrap();
+    bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1"]);
     let instructed_at = bed.now;
     bed.act(MigrationAction::Remark).unwrap();

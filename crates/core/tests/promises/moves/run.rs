@@ -7,7 +7,7 @@ use berth_core::{
 };
 
 use super::ShadowModel;
-use crate::intentions::{Intention, initial_devices, resolve_intention};
+use crate::migration_steps::{Intention, initial_devices, resolve_intention};
 use crate::strategies::{HUBS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult};
 
@@ -71,17 +71,17 @@ impl MigrationRun {
             evidence: EvidenceSource::Dps,
             members: instructed,
         };
-        let verb = |no, verb| {
-            Command::Migration(MigrationStep { migration: MigrationNo(no), expected: None, action: verb })
+        let step_command = |no, action| {
+            Command::Migration(MigrationStep { migration: MigrationNo(no), expected: None, action })
         };
         for command in [
             Command::CreateMigration(Box::new(handover)),
-            verb(1, MigrationAction::Stage(chunk.clone())),
-            verb(1, MigrationAction::Seal),
-            verb(1, MigrationAction::Start { accepts_no_lever: true }),
-            verb(1, MigrationAction::UpdateMembers(instructed)),
+            step_command(1, MigrationAction::Stage(chunk.clone())),
+            step_command(1, MigrationAction::Seal),
+            step_command(1, MigrationAction::Start { accepts_no_lever: true }),
+            step_command(1, MigrationAction::UpdateMembers(instructed)),
             Command::CreateMigration(Box::new(evacuation)),
-            verb(2, MigrationAction::Stage(chunk)),
+            step_command(2, MigrationAction::Stage(chunk)),
         ] {
             let step = run.propose(command);
             assert!(matches!(step, StepResult::Accepted(_)), "setup failed: {step:?}");

@@ -265,14 +265,14 @@ fn migrations(spec: MigrationSpec, phase: Phase, change: impl Fn(&mut MigrationH
     migrations
 }
 
-fn mapping(hub: HubNo, is_told: bool) -> Mapping {
+fn mapping(hub: HubNo, is_instructed: bool) -> Mapping {
     let member = Member {
         migration: NO,
         wave: WaveNo(1),
         source: A,
         target: B,
         flips_seen: 0,
-        is_instructed: is_told,
+        is_instructed,
         is_settled: false,
         came_online: false,
         source_origin: Origin::Placed,
@@ -407,13 +407,13 @@ fn migration_counts_add_up() {
             ];
         });
     let pointing = MemberTally::from_counts([1, 2, 3, 4, 5, 6, 7, 8]);
-    let triple = berth_core::migration::PairCounts {
+    let counts = berth_core::migration::PairCounts {
         active: pointing,
         finalized_at_source: 4,
         finalized_at_target: 5,
         failed: 0,
     };
-    migrations.apply(&MigrationChange::Pair(NO, WaveNo(0), A, B, triple));
+    migrations.apply(&MigrationChange::Pair(NO, WaveNo(0), A, B, counts));
     let at = Timestamp(1_700_000_000_123);
     let change = PhaseChange {
         phase: Phase::Planned,

@@ -172,7 +172,7 @@ fn event() -> impl Strategy<Value = MemberEvent> {
     (0u8..6).prop_map(|byte| MemberEvent::from_byte(byte).unwrap())
 }
 
-fn verb() -> impl Strategy<Value = MigrationAction> {
+fn migration_action() -> impl Strategy<Value = MigrationAction> {
     let stage = (any::<u32>(), hub(), hub(), vec((device(), wave()), 0..30)).prop_map(
         |(chunk, source, target, members)| {
             MigrationAction::Stage(StageChunk { chunk: ChunkNo(chunk), source, target, members })
@@ -210,10 +210,8 @@ fn verb() -> impl Strategy<Value = MigrationAction> {
 }
 
 pub(super) fn step() -> impl Strategy<Value = MigrationStep> {
-    (any::<u32>(), any::<Option<u64>>(), verb()).prop_map(|(migration, expected, verb)| MigrationStep {
-        migration: MigrationNo(migration),
-        expected: expected.map(Revision),
-        action: verb,
+    (any::<u32>(), any::<Option<u64>>(), migration_action()).prop_map(|(migration, expected, action)| {
+        MigrationStep { migration: MigrationNo(migration), expected: expected.map(Revision), action }
     })
 }
 
@@ -459,17 +457,13 @@ fn empty_chunk_has_one_piece() {
     assert!(decode_chunk(Vec::<Vec<u8>>::new()).is_err());
 }
 
-fn proposal(verb: MigrationAction) -> Proposal {
+fn proposal(action: MigrationAction) -> Proposal {
     Proposal {
         request_id: None,
         payload_hash: 0,
         actor: String::new(),
         reason: String::new(),
-        command: Command::Migration(MigrationStep {
-            migration: MigrationNo(1),
-            expected: None,
-            action: verb,
-        }),
+        command: Command::Migration(MigrationStep { migration: MigrationNo(1), expected: None, action }),
     }
 }
 

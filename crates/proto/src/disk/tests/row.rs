@@ -46,16 +46,21 @@ fn member() -> impl Strategy<Value = Member> {
     let hub = || (0u32..0xff_ffff).prop_map(HubNo);
     let flags = (any::<[bool; 3]>(), select(Origin::ALL));
     (any::<(u32, u16, u16)>(), hub(), hub(), flags).prop_map(
-        |((migration, wave, flips_seen), source, target, ([is_told, is_agreed, came_online], home))| Member {
+        |(
+            (migration, wave, flips_seen),
+            source,
+            target,
+            ([is_instructed, is_settled, came_online], source_origin),
+        )| Member {
             migration: MigrationNo(migration),
             wave: WaveNo(wave),
             source,
             target,
             flips_seen,
-            is_instructed: is_told,
-            is_settled: is_agreed,
+            is_instructed,
+            is_settled,
             came_online,
-            source_origin: home,
+            source_origin,
         },
     )
 }

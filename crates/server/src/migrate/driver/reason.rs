@@ -5,10 +5,10 @@ use berth_core::migration::{Migration, Mode, ROLLBACK_WINDOW_SECONDS};
 
 use crate::migrate::members::ACTOR;
 
-pub(super) fn step_reason(migration: &Migration, verb: &MigrationAction) -> String {
+pub(super) fn step_reason(migration: &Migration, action: &MigrationAction) -> String {
     let tally = migration.tally();
     let is_cut_over = migration.spec.mode == Mode::CutOver;
-    match verb {
+    match action {
         MigrationAction::BeginStaging => "automatic: staging all devices that match the selector".to_owned(),
         MigrationAction::Start { .. } => format!("automatic: {} members are staged", tally.total()),
         MigrationAction::Release(_) if is_cut_over => {

@@ -32,10 +32,10 @@ impl Driver {
             }
             Ok(members) => {
                 let evidence = EvidenceSource::Operator;
-                let notes = MemberUpdate { event: MemberEvent::Returned, evidence, members };
+                let update = MemberUpdate { event: MemberEvent::Returned, evidence, members };
                 let throttle = StepThrottle::start(self.directory.work());
                 let outcome =
-                    self.step(no, None, MigrationAction::UpdateMembers(notes), "immediate rollback").await;
+                    self.step(no, None, MigrationAction::UpdateMembers(update), "immediate rollback").await;
                 throttle.pause(self.directory.work()).await;
                 outcome
             }

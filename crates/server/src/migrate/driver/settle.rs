@@ -52,11 +52,16 @@ impl Driver {
                 }
             };
             if !members.is_empty() {
-                let notes =
+                let update =
                     MemberUpdate { event: MemberEvent::Settled, evidence: EvidenceSource::Operator, members };
                 let throttle = StepThrottle::start(self.directory.work());
                 outcome = self
-                    .step(no, None, MigrationAction::UpdateMembers(notes), "the members have no DPS instance")
+                    .step(
+                        no,
+                        None,
+                        MigrationAction::UpdateMembers(update),
+                        "the members have no DPS instance",
+                    )
                     .await;
                 throttle.pause(self.directory.work()).await;
                 if outcome == StepOutcome::Failed {

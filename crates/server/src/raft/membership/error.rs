@@ -31,8 +31,7 @@ pub enum MembershipError {
     NameTaken { name: String, id: u64 },
     #[error("invalid {field} of the joining node: {value:?}; expected 1 to 1,024 bytes")]
     InvalidField { field: &'static str, value: String },
-    #[error("cannot add the node at {peer_addr}: {problem}; check the address, or start the node with an empty \
-         data directory")]
+    #[error("cannot add the node at {peer_addr}: {problem}; check the peer address")]
     Ineligible { peer_addr: String, problem: &'static str },
     /// `berth cluster add` matches on the first two words of this message.
     #[error(
@@ -106,7 +105,7 @@ impl From<MembershipError> for ApiError {
             | MembershipError::NodeMismatch { .. }
             | MembershipError::InvalidField { .. }
             | MembershipError::Ineligible { .. }
-| MembershipError::Unreachable { .. }
+            | MembershipError::Unreachable { .. }
             | MembershipError::TooOld { .. }
             | MembershipError::Full
             | MembershipError::NotCaughtUp { .. }

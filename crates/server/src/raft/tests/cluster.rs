@@ -40,7 +40,7 @@ const TIMING: Timing = Timing {
 };
 
 /// The address and storage of a node, which survive restarts.
-pub struct NodeHome {
+pub struct TestStorage {
     pub name: String,
     pub dir: TempDir,
     pub disk: MemoryDisk,
@@ -48,7 +48,7 @@ pub struct NodeHome {
     pub incarnation: Uuid,
 }
 
-impl NodeHome {
+impl TestStorage {
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -145,36 +145,40 @@ const CANDIDATE: u64 = 3;
 
 /// Creates a client that calls `callee` as the third founder.
 async fn third_founder(
-    callee: (u64, &NodeHome),
+    callee: (u64, &TestStorage),
     faults: &LinkFaults,
-) -> (PeerClient, MemoryMachine, NodeHome) {
-    let home = NodeHome::new("n3");
+) -> (PeerClient, MemoryMachine, TestStorage) {
+    let storage = TestStorage::new("n3");
     let identity_store =
-        Arc::new(IdentityStore::open(home.dir.path(), &home.name, home.incarnation).unwrap());
+        Arc::new(IdentityStore::open(storage.dir.path(), &storage.name, storage.incarnation).unwrap());
     identity_store
         .update(|identity| {
             identity.node_id = Some(CANDIDATE);
             identity.cluster = Some(Uuid::from_u128(1));
         })
         .unwrap();
-    let log = LogStore::open(&home.log_dir(), PurgeGate::closed()).unwrap();
+    let log = LogStore::open(&storage.log_dir(), PurgeGate::closed()).unwrap();
     let machine = MemoryMachine::open(MemoryDisk::default(), log);
     let links =
-        Arc::new(PeerLinks::new(faults.dial(&home.name), identity_store, Arc::new(machine.clone()), None));
+        Arc::new(PeerLinks::new(faults.dial(&storage.name), identity_store, Arc::new(machine.clone()), None));
     let (id, callee) = callee;
     let node = BerthNode { peer_addr: callee.addr.clone(), ..BerthNode::default() };
-    (PeerNetwork(links).new_client(id, &node).await, machine, home)
+    (PeerNetwork(links).new_client(id, &node).await, machine, storage)
 }
 
-pub async fn send_empty_snapshot(receiver: (u64, &NodeHome), faults: &LinkFaults) -> Result<(), String> {
-    let (mut peer, mut machine, _home) = third_founder(receiver, faults).await;
+pub async fn send_empty_snapshot(receiver: (u64, &TestStorage), faults: &LinkFaults) -> Result<(), String> {
+    let (mut peer, mut machine, _storage) = third_founder(receiver, faults).await;
     let snapshot = machine.build_snapshot().await.unwrap();
     let vote = Vote::new_committed(9, CANDIDATE);
     let sent = peer.full_snapshot(vote, snapshot, std::future::pending(), RPCOption::new(WAIT_TIMEOUT)).await;
     sent.map(drop).map_err(|error| error.to_string())
 }
 
-pub async fn request_vote(voter: (u64, &NodeHome), last: LogId, faults: &LinkFaults) -> Result<bool, String> {
+pub async fn request_vote(
+    voter: (u64, &TestStorage),
+    last: LogId,
+    faults: &LinkFaults,
+) -> Result<bool, String> {
     let (mut peer, ..) = third_founder(voter, faults).await;
     let request = VoteRequest::new(Vote::new(last.committed_leader_id().term + 1, CANDIDATE), Some(last));
     let option = RPCOption::new(WAIT_TIMEOUT);
@@ -211,9 +215,9 @@ impl RaftTestNode {
     }
 }
 
-/// `homes` and `nodes` share their indexes. A stopped node is `None`.
+/// `storages` and `nodes` share their indexes. A stopped node is `None`.
 pub struct RaftCluster {
-    pub homes: Vec<NodeHome>,
+    pub storages: Vec<TestStorage>,
     pub nodes: Vec<Option<RaftTestNode>>,
     pub faults: LinkFaults,
 }
@@ -221,13 +225,15 @@ pub struct RaftCluster {
 impl RaftCluster {
     /// Bootstraps three nodes and waits until all are bound to their data directories.
     pub async fn bootstrap() -> Self {
-        let homes: Vec<NodeHome> = ["n1", "n2", "n3"].into_iter().map(NodeHome::new).collect();
+        let storages: Vec<TestStorage> = ["n1", "n2", "n3"].into_iter().map(TestStorage::new).collect();
         let faults = LinkFaults::default();
-        let list: Vec<_> = homes.iter().map(|home| (home.name.clone(), home.addr.clone())).collect();
-        let starting = homes.iter().map(|home| home.start(StartMode::Bootstrap(list.clone()), &faults));
+        let list: Vec<_> =
+            storages.iter().map(|storage| (storage.name.clone(), storage.addr.clone())).collect();
+        let starting =
+            storages.iter().map(|storage| storage.start(StartMode::Bootstrap(list.clone()), &faults));
         let nodes: Vec<_> = futures_util::future::join_all(starting).await;
         let nodes = nodes.into_iter().map(|node| Some(node.unwrap())).collect();
-        let cluster = Self { homes, nodes, faults };
+        let cluster = Self { storages, nodes, faults };
         cluster
             .until("all founders are bound", |cluster| {
                 cluster.live().all(|node| node.machine.state().nodes.len() == 3)
@@ -250,7 +256,7 @@ impl RaftCluster {
 
     /// Restarts a stopped node from its stored state.
     pub async fn restart(&mut self, index: usize) {
-        let node = self.homes[index].start(StartMode::Single, &self.faults).await.unwrap();
+        let node = self.storages[index].start(StartMode::Single, &self.faults).await.unwrap();
         self.nodes[index] = Some(node);
     }
 

@@ -6,7 +6,8 @@ use berth_store::raft::log_id;
 use bytes::Bytes;
 
 use super::cluster::{
-    NodeHome, RaftCluster, WAIT_TIMEOUT, free_address, request_vote, send_empty_snapshot, truncate_log, until,
+    RaftCluster, TestStorage, WAIT_TIMEOUT, free_address, request_vote, send_empty_snapshot, truncate_log,
+    until,
 };
 use super::links::LinkFaults;
 use super::machine::MemoryDisk;
@@ -36,7 +37,7 @@ async fn cluster_elects_writes_reads_and_transfers() {
 
     let rejected = cluster.node(follower).raft.propose(Bytes::from_static(b"x")).await.unwrap_err();
     let WriteError::NotLeader { leader: Some((_, hint)) } = &rejected else { panic!("{rejected:?}") };
-    assert_eq!(hint.client_addr, format!("{}.example:7000", cluster.homes[leader].name));
+    assert_eq!(hint.client_addr, format!("{}.example:7000", cluster.storages[leader].name));
 
     let successor = cluster.node(follower).raft.id();
     cluster.node(leader).raft.membership().transfer(successor).await.unwrap();
@@ -116,8 +117,8 @@ async fn node_behind_purged_log_recovers_from_snapshot() {
 
     // The node now loses its pages. Its log is partly purged, so it needs a peer's checkpoint.
     cluster.take(offline).crash().await;
-    cluster.homes[offline].disk = MemoryDisk::default();
-    let rejected = cluster.homes[offline].start(StartMode::Single, &cluster.faults).await;
+    cluster.storages[offline].disk = MemoryDisk::default();
+    let rejected = cluster.storages[offline].start(StartMode::Single, &cluster.faults).await;
     assert!(matches!(rejected, Err(RaftStartError::Fatal(_))), "must not start without pages");
 
     // A checkpoint that ends before the log starts would leave a gap, so the node tries the next peer.
@@ -129,10 +130,10 @@ async fn node_behind_purged_log_recovers_from_snapshot() {
         .await;
     let newest = cluster.node(third).raft.status().snapshot.unwrap();
     assert!(cluster.node(behind).raft.status().snapshot < Some(newest));
-    let fetched = cluster.homes[offline].fetch_pages(&cluster.faults, Some(newest)).await.unwrap();
+    let fetched = cluster.storages[offline].fetch_pages(&cluster.faults, Some(newest)).await.unwrap();
     assert_eq!(fetched.last_log_id, Some(newest));
     let beyond = log_id(u64::from(u32::MAX), newest.index() + 1);
-    let error = cluster.homes[offline].fetch_pages(&cluster.faults, Some(beyond)).await.unwrap_err();
+    let error = cluster.storages[offline].fetch_pages(&cluster.faults, Some(beyond)).await.unwrap_err();
     let FetchError::NoUsableCheckpoint(causes) = &error else { panic!("{error}") };
     let expected = format!("ends at log index {}", newest.index());
     assert!(causes.len() == 2 && causes.iter().any(|cause| cause.contains(&expected)), "{error}");
@@ -153,7 +154,7 @@ async fn truncated_follower_catches_up_without_election() {
     let term = cluster.node(leader).raft.status().term;
     let follower = cluster.follower().await;
     cluster.take(follower).crash().await;
-    truncate_log(&cluster.homes[follower].log_dir(), 700);
+    truncate_log(&cluster.storages[follower].log_dir(), 700);
     cluster.restart(follower).await;
     cluster.wait_for_commands(50).await;
     for n in 50..60 {
@@ -174,12 +175,12 @@ async fn node_joins_is_promoted_and_is_removed() {
     cluster.write("one").await;
     let follower = cluster.follower().await;
     // The first address is unused. The second is a follower, which forwards the request.
-    let home = NodeHome::new("n4");
-    let addrs = vec![NodeHome::new("unused").addr, cluster.homes[follower].addr.clone()];
-    let node = home.start(StartMode::Join(addrs), &cluster.faults).await.unwrap();
+    let storage = TestStorage::new("n4");
+    let addrs = vec![TestStorage::new("unused").addr, cluster.storages[follower].addr.clone()];
+    let node = storage.start(StartMode::Join(addrs), &cluster.faults).await.unwrap();
     let id = node.raft.id();
     assert!(id > 3, "IDs of joined nodes come from the log");
-    cluster.homes.push(home);
+    cluster.storages.push(storage);
     cluster.nodes.push(Some(node));
     cluster.wait_for_commands(1).await;
 
@@ -192,7 +193,7 @@ async fn node_joins_is_promoted_and_is_removed() {
     cluster.wait_for_commands(2).await;
 
     // A mismatched name or client address is rejected.
-    let (addr, raft) = (cluster.homes[3].addr.clone(), &cluster.node(leader).raft);
+    let (addr, raft) = (cluster.storages[3].addr.clone(), &cluster.node(leader).raft);
     let error = raft.add_learner(&addr, "n5", "").await.unwrap_err();
     assert!(matches!(error, MembershipError::NodeMismatch { field: "name", .. }), "{error}");
     let error = raft.add_learner(&addr, "n4", "elsewhere:1").await.unwrap_err();
@@ -200,9 +201,9 @@ async fn node_joins_is_promoted_and_is_removed() {
     assert_eq!(raft.add_learner(&addr, "n4", "n4.example:7000").await, Ok(id));
 
     // Another data directory cannot use the same name.
-    let duplicate = NodeHome::new("n4");
+    let duplicate = TestStorage::new("n4");
     let rejected =
-        duplicate.start(StartMode::Join(vec![cluster.homes[leader].addr.clone()]), &cluster.faults).await;
+        duplicate.start(StartMode::Join(vec![cluster.storages[leader].addr.clone()]), &cluster.faults).await;
     let Err(RaftStartError::Bootstrap(BootstrapError::NotAdmitted { cause, .. })) = rejected else {
         panic!("admitted")
     };
@@ -228,26 +229,26 @@ async fn moved_node_is_reached_at_new_address() {
     cluster.write("one").await;
     let moved = cluster.follower().await;
     cluster.take(moved).stop().await;
-    cluster.homes[moved].addr = free_address();
+    cluster.storages[moved].addr = free_address();
     cluster.restart(moved).await;
     cluster.write("two").await;
     let leader = cluster.leader().await;
-    cluster.node(leader).raft.add_learner(&cluster.homes[moved].addr, "", "").await.unwrap();
+    cluster.node(leader).raft.add_learner(&cluster.storages[moved].addr, "", "").await.unwrap();
     cluster.wait_for_commands(2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_node_cluster_accepts_joins() {
-    let home = NodeHome::new("solo");
+    let storage = TestStorage::new("solo");
     let faults = LinkFaults::default();
-    let solo = home.start(StartMode::Single, &faults).await.unwrap();
+    let solo = storage.start(StartMode::Single, &faults).await.unwrap();
     until("the node leads", || solo.raft.is_leader()).await;
     until("the cluster is initialized", || solo.machine.state().nodes.len() == 1).await;
     solo.write("alone").await;
     assert!(!solo.raft.lacks_quorum(), "a sole voter is a quorum");
     assert_eq!(solo.raft.membership().remove(1).await, Err(MembershipError::LastVoter(1)));
-    let second = NodeHome::new("second");
-    let joined = second.start(StartMode::Join(vec![home.addr.clone()]), &faults).await.unwrap();
+    let second = TestStorage::new("second");
+    let joined = second.start(StartMode::Join(vec![storage.addr.clone()]), &faults).await.unwrap();
     until("the new node has the command", || joined.commands() == ["alone"]).await;
     solo.stop().await;
     joined.crash().await;
@@ -255,9 +256,9 @@ async fn single_node_cluster_accepts_joins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn founder_restarts_after_crash_before_first_vote() {
-    let home = NodeHome::new("solo");
-    home.write_founding_entry(1).await;
-    let solo = home.start(StartMode::Single, &LinkFaults::default()).await.unwrap();
+    let storage = TestStorage::new("solo");
+    storage.write_founding_entry(1).await;
+    let solo = storage.start(StartMode::Single, &LinkFaults::default()).await.unwrap();
     until("the cluster is initialized", || solo.machine.state().nodes.len() == 1).await;
     solo.write("kept").await;
     solo.stop().await;
@@ -265,14 +266,14 @@ async fn founder_restarts_after_crash_before_first_vote() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn founder_restarts_with_unrecorded_participation() {
-    let home = NodeHome::new("solo");
+    let storage = TestStorage::new("solo");
     let faults = LinkFaults::default();
-    let solo = home.start(StartMode::Single, &faults).await.unwrap();
+    let solo = storage.start(StartMode::Single, &faults).await.unwrap();
     until("the cluster is initialized", || solo.machine.state().nodes.len() == 1).await;
     solo.write("kept").await;
     solo.crash().await;
-    home.clear_participation();
-    let solo = home.start(StartMode::Single, &faults).await.unwrap();
+    storage.clear_participation();
+    let solo = storage.start(StartMode::Single, &faults).await.unwrap();
     until("the node leads", || solo.raft.is_leader()).await;
     solo.write("more").await;
     assert_eq!(solo.commands(), ["kept", "more"]);
@@ -281,15 +282,16 @@ async fn founder_restarts_with_unrecorded_participation() {
     // The same holds for every founder of a three-node cluster.
     let mut cluster = RaftCluster::bootstrap().await;
     cluster.write("one").await;
-    let list: Vec<_> = cluster.homes.iter().map(|home| (home.name.clone(), home.addr.clone())).collect();
+    let list: Vec<_> =
+        cluster.storages.iter().map(|storage| (storage.name.clone(), storage.addr.clone())).collect();
     for index in 0..3 {
-        until("participation is recorded", || cluster.homes[index].has_participated()).await;
+        until("participation is recorded", || cluster.storages[index].has_participated()).await;
         cluster.take(index).crash().await;
-        cluster.homes[index].clear_participation();
+        cluster.storages[index].clear_participation();
     }
     for index in 0..3 {
         let node =
-            cluster.homes[index].start(StartMode::Bootstrap(list.clone()), &cluster.faults).await.unwrap();
+            cluster.storages[index].start(StartMode::Bootstrap(list.clone()), &cluster.faults).await.unwrap();
         cluster.nodes[index] = Some(node);
     }
     cluster.write("two").await;
@@ -300,24 +302,25 @@ async fn founder_restarts_with_unrecorded_participation() {
 async fn wiped_node_cannot_reuse_its_id() {
     let mut cluster = RaftCluster::bootstrap().await;
     cluster.write("one").await;
-    let list: Vec<_> = cluster.homes.iter().map(|home| (home.name.clone(), home.addr.clone())).collect();
+    let list: Vec<_> =
+        cluster.storages.iter().map(|storage| (storage.name.clone(), storage.addr.clone())).collect();
     // Avoid the first founder, which would wait for the others when isolated.
     let leader = cluster.leader().await;
     let wiped = if leader == 1 { 2 } else { 1 };
     cluster.take(wiped).crash().await;
-    cluster.homes[wiped].wipe();
+    cluster.storages[wiped].wipe();
 
     // The wiped node queries its peers and finds the existing cluster.
-    let rejected = cluster.homes[wiped].start(StartMode::Bootstrap(list.clone()), &cluster.faults).await;
+    let rejected = cluster.storages[wiped].start(StartMode::Bootstrap(list.clone()), &cluster.faults).await;
     assert!(matches!(rejected, Err(RaftStartError::Bootstrap(BootstrapError::ClusterExists { .. }))));
 
     // With its outgoing links cut, it starts. The leader's first call then reveals the incarnation mismatch.
-    cluster.homes[wiped].wipe();
-    let name = cluster.homes[wiped].name.clone();
-    for home in &cluster.homes {
-        cluster.faults.cut(&name, &home.addr);
+    cluster.storages[wiped].wipe();
+    let name = cluster.storages[wiped].name.clone();
+    for storage in &cluster.storages {
+        cluster.faults.cut(&name, &storage.addr);
     }
-    let node = cluster.homes[wiped].start(StartMode::Bootstrap(list), &cluster.faults).await.unwrap();
+    let node = cluster.storages[wiped].start(StartMode::Bootstrap(list), &cluster.faults).await.unwrap();
     let reason = tokio::time::timeout(super::cluster::WAIT_TIMEOUT, node.raft.wait_for_stop()).await.unwrap();
     assert!(
         matches!(reason, NodeStopReason::IdentityRejected(PeerRejection::ReceiverIncarnation { .. })),
@@ -331,19 +334,19 @@ async fn wiped_node_cannot_reuse_its_id() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_log_votes_only_in_first_election() {
-    let homes: Vec<NodeHome> = ["n1", "n2", "n3"].into_iter().map(NodeHome::new).collect();
-    let list: Vec<_> = homes.iter().map(|home| (home.name.clone(), home.addr.clone())).collect();
+    let storages: Vec<TestStorage> = ["n1", "n2", "n3"].into_iter().map(TestStorage::new).collect();
+    let list: Vec<_> = storages.iter().map(|storage| (storage.name.clone(), storage.addr.clone())).collect();
     let faults = LinkFaults::default();
     // No peer is running, so the node assumes that the cluster is new.
-    let wiped = homes[1].start(StartMode::Bootstrap(list), &faults).await.unwrap();
+    let wiped = storages[1].start(StartMode::Bootstrap(list), &faults).await.unwrap();
 
-    let rejected = request_vote((2, &homes[1]), log_id(1, 7), &faults).await.unwrap_err();
+    let rejected = request_vote((2, &storages[1]), log_id(1, 7), &faults).await.unwrap_err();
     assert!(rejected.contains("does not vote"), "{rejected}");
-    let granted = request_vote((2, &homes[1]), log_id(0, 0), &faults).await;
+    let granted = request_vote((2, &storages[1]), log_id(0, 0), &faults).await;
     assert_eq!(granted, Ok(true), "the first election needs this vote");
 
     // A snapshot that Raft ignores is discarded.
-    assert_eq!(send_empty_snapshot((2, &homes[1]), &faults).await, Ok(()));
+    assert_eq!(send_empty_snapshot((2, &storages[1]), &faults).await, Ok(()));
     assert_eq!(wiped.machine.staged(), 0);
     wiped.crash().await;
 }
@@ -352,10 +355,10 @@ async fn empty_log_votes_only_in_first_election() {
 async fn lost_log_prevents_start() {
     let mut cluster = RaftCluster::bootstrap().await;
     let lost = cluster.follower().await;
-    until("participation is recorded", || cluster.homes[lost].has_participated()).await;
+    until("participation is recorded", || cluster.storages[lost].has_participated()).await;
     cluster.take(lost).crash().await;
-    std::fs::remove_dir_all(cluster.homes[lost].log_dir()).unwrap();
-    let rejected = cluster.homes[lost].start(StartMode::Single, &cluster.faults).await;
+    std::fs::remove_dir_all(cluster.storages[lost].log_dir()).unwrap();
+    let rejected = cluster.storages[lost].start(StartMode::Single, &cluster.faults).await;
     let Err(error @ RaftStartError::LogLost(_)) = rejected else { panic!("started") };
     assert!(error.to_string().contains("--join"), "{error}");
 }
@@ -365,10 +368,10 @@ async fn isolated_leader_rejects_writes_and_reads() {
     let cluster = RaftCluster::bootstrap().await;
     cluster.write("one").await;
     let leader = cluster.leader().await;
-    let name = cluster.homes[leader].name.clone();
-    for home in &cluster.homes {
-        cluster.faults.cut(&name, &home.addr);
-        cluster.faults.cut(&home.name, &cluster.homes[leader].addr);
+    let name = cluster.storages[leader].name.clone();
+    for storage in &cluster.storages {
+        cluster.faults.cut(&name, &storage.addr);
+        cluster.faults.cut(&storage.name, &cluster.storages[leader].addr);
     }
     let old = cluster.node(leader);
     until("the others have a leader", || {
@@ -433,9 +436,9 @@ async fn membership_change_requires_responsive_quorum() {
     assert_eq!(cluster.node(successor).raft.status().term, term, "no election took place");
 
     // A crashed learner cannot be promoted.
-    let home = NodeHome::new("n4");
-    let addrs = vec![cluster.homes[successor].addr.clone()];
-    let learner = home.start(StartMode::Join(addrs), &cluster.faults).await.unwrap();
+    let storage = TestStorage::new("n4");
+    let addrs = vec![cluster.storages[successor].addr.clone()];
+    let learner = storage.start(StartMode::Join(addrs), &cluster.faults).await.unwrap();
     let learner_id = learner.raft.id();
     learner.crash().await;
     until("the learner is unresponsive", || {

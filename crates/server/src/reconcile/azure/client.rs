@@ -404,8 +404,8 @@ async fn first_page<T, R>(
         None => return Err(AuthorityError::InvalidResponse("the listing returned no page".to_owned())),
     };
     let rows: Vec<R> = page.items.iter().filter_map(read).collect();
-    let odd = page.odd.len() + page.items.len() - rows.len();
-    Ok(Listing { rows, malformed: odd, next: page.next.map(|next| Cursor(next.as_str().to_owned())) })
+    let malformed = page.odd.len() + page.items.len() - rows.len();
+    Ok(Listing { rows, malformed, next: page.next.map(|next| Cursor(next.as_str().to_owned())) })
 }
 
 fn registration_id(id: &RegistrationId) -> Result<id::RegistrationId, AuthorityError> {

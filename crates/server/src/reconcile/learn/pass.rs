@@ -20,7 +20,7 @@ pub struct EnrollmentPass<'a> {
     reconciler: &'a Reconciler,
     term: u64,
     scope: &'a Scope,
-    began_ms: u64,
+    started_ms: u64,
     coverage: ScanCoverage,
     /// Hashes of the device IDs seen so far.
     devices: HashSet<u64>,
@@ -41,7 +41,7 @@ impl<'a> EnrollmentPass<'a> {
             reconciler,
             term,
             scope,
-            began_ms: reconciler.clock.now_ms(),
+            started_ms: reconciler.clock.now_ms(),
             coverage,
             devices: HashSet::new(),
         }
@@ -79,7 +79,7 @@ impl<'a> EnrollmentPass<'a> {
     pub(crate) fn finish(&self) {
         let (no, now_ms) = (self.scope.no, self.reconciler.clock.now_ms());
         self.reconciler.with_term(self.term, |state| {
-            state.ids.retain(|(scope, _), (_, read_ms)| *scope != no || *read_ms >= self.began_ms);
+            state.ids.retain(|(scope, _), (_, read_ms)| *scope != no || *read_ms >= self.started_ms);
             state.scans.entry(no).or_default().completed = Some((self.coverage, now_ms));
         });
     }

@@ -152,7 +152,7 @@ impl BudgetError {
 #[derive(Debug, Default)]
 pub struct Budgets {
     buckets: BTreeMap<BudgetKey, Bucket>,
-    began_ms: u64,
+    started_ms: u64,
 }
 
 #[derive(Debug)]
@@ -163,7 +163,7 @@ struct Bucket {
 
 impl Budgets {
     pub fn new(now_ms: u64) -> Self {
-        Self { buckets: BTreeMap::new(), began_ms: now_ms }
+        Self { buckets: BTreeMap::new(), started_ms: now_ms }
     }
 
     /// Charges all buckets or none. Returns the operations left in the first.
@@ -262,8 +262,8 @@ impl Budgets {
     /// its fence opens.
     fn new_bucket(&self, key: BudgetKey, per_minute: u64) -> Bucket {
         let tokens = match key {
-            BudgetKey::Writes(_) => TokenBucket::empty(self.began_ms),
-            _ => TokenBucket::full(RefillRate::new(per_minute, START_MS, OPERATIONS_MAX), self.began_ms),
+            BudgetKey::Writes(_) => TokenBucket::empty(self.started_ms),
+            _ => TokenBucket::full(RefillRate::new(per_minute, START_MS, OPERATIONS_MAX), self.started_ms),
         };
         Bucket { tokens, throttled_until_ms: 0 }
     }

@@ -230,12 +230,12 @@ impl SweepRun {
     }
 
     fn count_page<T>(&self, target: SweepTarget, name: &str, page: &Listing<T>) {
-        let (rows, odd) = ((page.rows.len() + page.malformed) as u64, page.malformed as u64);
-        if odd > 0 {
-            self.reconciler.metrics.record_malformed_rows(odd);
+        let (rows, malformed) = ((page.rows.len() + page.malformed) as u64, page.malformed as u64);
+        if malformed > 0 {
+            self.reconciler.metrics.record_malformed_rows(malformed);
             tracing::warn!(
                 place = name,
-                odd,
+                odd = malformed,
                 "listing has malformed rows; their devices are verified individually"
             );
         }
@@ -243,7 +243,7 @@ impl SweepRun {
         self.update_report(|report| {
             report.pages += 1;
             report.rows += rows;
-            report.malformed_rows += odd;
+            report.malformed_rows += malformed;
         });
     }
 }

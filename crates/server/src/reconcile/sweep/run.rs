@@ -26,7 +26,7 @@ pub(super) struct SweepRun {
     pub(super) reconciler: Reconciler,
     pub(super) term: u64,
     pub(super) seed: u64,
-    pub(super) began_ms: u64,
+    pub(super) started_ms: u64,
     /// Hashes in memory, over all current listings.
     hash_count: AtomicUsize,
     verified: Mutex<HashSet<u64>>,
@@ -37,13 +37,13 @@ pub(super) struct SweepRun {
 impl Reconciler {
     /// Runs a sweep and finishes its report.
     pub(super) async fn run_sweep(&self, term: u64, options: SweepOptions) {
-        let (snapshot, began_ms) = (self.directory.newest(), self.clock.now_ms());
+        let (snapshot, started_ms) = (self.directory.newest(), self.clock.now_ms());
         let plan = self.sweep_plan(&snapshot, &options);
         let run = SweepRun {
             reconciler: self.clone(),
             term,
-            seed: hash(began_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
-            began_ms,
+            seed: hash(started_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
+            started_ms,
             hash_count: AtomicUsize::new(0),
             verified: Mutex::default(),
             expected: Mutex::new(

@@ -223,7 +223,7 @@ impl SweepRun {
     pub(super) async fn recheck(&self) -> Result<(), SweepError> {
         self.update_report(|report| report.phase = SweepPhase::Rechecking);
         let unchecked =
-            self.reconciler.with_term(self.term, |state| state.drifts.unchecked_since(self.began_ms));
+            self.reconciler.with_term(self.term, |state| state.drifts.unchecked_since(self.started_ms));
         let snapshot = self.reconciler.directory.newest();
         let mut suspects = Vec::new();
         for (device, aspect) in unchecked.ok_or(SweepError::Aborted)? {

@@ -60,7 +60,7 @@ struct SampleResult {
 
 impl SampleResult {
     /// Returns the reason to distrust the listing, if any.
-    fn objection(self) -> Option<String> {
+    fn distrust_reason(self) -> Option<String> {
         let Self { present, absent, unanswered } = self;
         let answered = present + absent;
         if unanswered > answered {
@@ -86,13 +86,15 @@ impl SweepRun {
             if !tally.is_suspicious() {
                 continue;
             }
-            let Some(objection) = self.sample(target, &tally).await?.objection() else { continue };
+            let Some(distrust_reason) = self.sample(target, &tally).await?.distrust_reason() else {
+                continue;
+            };
             listed.distrust(target);
             if let Some(plan) = plans.iter().find(|plan| plan.target == target) {
                 let (missing, expected) = (tally.missing, tally.expected);
                 self.skip_target(
                     plan,
-                    &format!("its listing lacks {missing} of {expected} devices, and {objection}"),
+                    &format!("its listing lacks {missing} of {expected} devices, and {distrust_reason}"),
                 );
                 self.reconciler.metrics.record_ignored_listing(&plan.name);
                 self.update_report(|report| report.distrusted += 1);
@@ -217,14 +219,14 @@ mod tests {
 
     #[test]
     fn sample_objects_if_devices_exist_or_reads_fail() {
-        let objection =
-            |present, absent, unanswered| SampleResult { present, absent, unanswered }.objection();
-        assert_eq!(objection(0, 32, 0), None);
-        assert_eq!(objection(7, 25, 0), None, "a query may lag");
-        assert_eq!(objection(8, 24, 0).unwrap(), "8 of 32 sampled devices exist");
-        assert_eq!(objection(32, 0, 0).unwrap(), "32 of 32 sampled devices exist");
-        assert_eq!(objection(0, 16, 16), None);
-        assert_eq!(objection(0, 15, 17).unwrap(), "17 of 32 sampled devices could not be read");
-        assert_eq!(objection(0, 0, 32).unwrap(), "32 of 32 sampled devices could not be read");
+        let distrust_reason =
+            |present, absent, unanswered| SampleResult { present, absent, unanswered }.distrust_reason();
+        assert_eq!(distrust_reason(0, 32, 0), None);
+        assert_eq!(distrust_reason(7, 25, 0), None, "a query may lag");
+        assert_eq!(distrust_reason(8, 24, 0).unwrap(), "8 of 32 sampled devices exist");
+        assert_eq!(distrust_reason(32, 0, 0).unwrap(), "32 of 32 sampled devices exist");
+        assert_eq!(distrust_reason(0, 16, 16), None);
+        assert_eq!(distrust_reason(0, 15, 17).unwrap(), "17 of 32 sampled devices could not be read");
+        assert_eq!(distrust_reason(0, 0, 32).unwrap(), "32 of 32 sampled devices could not be read");
     }
 }

@@ -219,9 +219,10 @@ impl Reconciler {
         event: MemberEvent,
         purpose: VerifyTrigger,
     ) -> QueryResult<Verification> {
-        let notes =
+        let update =
             MemberUpdate { event, evidence: purpose.evidence(), members: vec![(device.clone(), epoch)] };
-        let step = MigrationStep { migration, expected: None, action: MigrationAction::UpdateMembers(notes) };
+        let step =
+            MigrationStep { migration, expected: None, action: MigrationAction::UpdateMembers(update) };
         let outcome = self.propose("observed in Azure", Command::Migration(step)).await?;
         if !matches!(outcome, Ok(Outcome::MigrationStepped { members: 1.., .. })) {
             return Err(QueryError::superseded());

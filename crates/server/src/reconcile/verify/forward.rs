@@ -58,7 +58,7 @@ impl Reconciler {
         let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::Report(request)) };
         let response = self.forward(call).await?;
         let Some(peer::forward_response::Answer::Report(answer)) = response.answer else {
-            return Err(ApiError::NoQuorum { cause: "the leader gave no answer to the report".to_owned() });
+            return Err(ApiError::NoQuorum { cause: "the leader did not respond to the report".to_owned() });
         };
         if let (Some(leadership), Some(hint)) = (leadership, response.no_leave)
             && answer.finding() == ReportFinding::NotVerified

@@ -29,8 +29,8 @@ proptest! {
 
     #[test]
     fn reopen_restores_exactly_the_last_checkpoint(steps in steps()) {
-        let home = TempDir::new().unwrap();
-        let mut node = TestNode::new(&home);
+        let temp_dir = TempDir::new().unwrap();
+        let mut node = TestNode::new(&temp_dir);
         // The rows, metadata and generation of the last checkpoint.
         let mut durable = (Model::new(), Vec::new(), 0_u64);
         for (number, step) in steps.into_iter().enumerate() {
@@ -85,8 +85,8 @@ proptest! {
 
 #[test]
 fn checkpoint_writes_only_changed_pages() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     node.put_devices(0..FEW_PAGES * 10, 1);
     let first = node.checkpoint(b"one");
     assert!(first.pages_written > 20, "{first:?}");
@@ -100,8 +100,8 @@ fn checkpoint_writes_only_changed_pages() {
 
 #[test]
 fn pages_larger_than_a_sled_value_round_trip() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     for number in 0..20_u8 {
         node.put(TableId::Objects, &[number], &[number; 4_096]);
     }
@@ -112,8 +112,8 @@ fn pages_larger_than_a_sled_value_round_trip() {
 
 #[test]
 fn background_writer_completes_accepted_checkpoints() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     node.put_devices(0..1_000, 1);
     let TestNode { pages, checkpointer, dir, model } = node;
     let writer = CheckpointWriter::start(checkpointer).unwrap();

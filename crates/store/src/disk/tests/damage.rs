@@ -22,31 +22,31 @@ impl XorShift {
 
 /// A closed data directory with two intact generations, and the rows and number of each.
 struct TwoGenerations {
-    home: TempDir,
+    temp_dir: TempDir,
     first: (Model, u64),
     second: (Model, u64),
 }
 
 impl TwoGenerations {
     fn new() -> Self {
-        let home = TempDir::new().unwrap();
-        let mut node = TestNode::new(&home);
+        let temp_dir = TempDir::new().unwrap();
+        let mut node = TestNode::new(&temp_dir);
         node.put_devices(0..FEW_PAGES, 1);
         let first = node.checkpoint(b"first").generation;
         let first_model = node.model.clone();
         node.put_devices(0..FEW_PAGES / 2, 2);
         let second = node.checkpoint(b"second").generation;
-        Self { home, first: (first_model, first), second: (node.model.clone(), second) }
+        Self { temp_dir, first: (first_model, first), second: (node.model.clone(), second) }
     }
 
     fn options(&self) -> OpenOptions {
         expecting(self.second.1)
     }
 
-    /// Opens `home` and asserts that it holds one of the two generations. Returns `NoCheckpoint` if both were
+    /// Opens `temp_dir` and asserts that it holds one of the two generations. Returns `NoCheckpoint` if both were
     /// reported lost. A real node would then need a complete log.
-    fn open(&self, home: &Path) -> Result<(TestNode, GenerationSource), DiskError> {
-        let dir = Arc::new(DataDir::lock(home).unwrap());
+    fn open(&self, temp_dir: &Path) -> Result<(TestNode, GenerationSource), DiskError> {
+        let dir = Arc::new(DataDir::lock(temp_dir).unwrap());
         let opened = open(&dir, &self.options())?;
         let (source, meta) = (opened.source.clone(), opened.meta.clone());
         if opened.generation == 0 {
@@ -86,9 +86,9 @@ fn bit_flip_or_truncation_never_yields_wrong_contents() {
     let mut rng = XorShift(0x2545_F491_4F6C_DD1D);
     let (mut intact, mut fell_back, mut rejected) = (0, 0, 0);
     for number in 0..TRIES {
-        let home = TempDir::new().unwrap();
-        copy_dir(fixture.home.path(), home.path());
-        let files = non_empty_files(home.path());
+        let temp_dir = TempDir::new().unwrap();
+        copy_dir(fixture.temp_dir.path(), temp_dir.path());
+        let files = non_empty_files(temp_dir.path());
         // Pick files uniformly. One file holds most of the bytes, but the small ones matter too.
         let file = &files[rng.below(files.len() as u64) as usize];
         let mut bytes = fs::read(file).unwrap();
@@ -102,7 +102,7 @@ fn bit_flip_or_truncation_never_yields_wrong_contents() {
             format!("bit {bit} of {} flipped", file.display())
         };
         fs::write(file, bytes).unwrap();
-        match fixture.open(home.path()) {
+        match fixture.open(temp_dir.path()) {
             Ok((mut node, source)) => {
                 match source {
                     GenerationSource::Newest => intact += 1,
@@ -126,8 +126,8 @@ fn bit_flip_or_truncation_never_yields_wrong_contents() {
 }
 
 /// Corrupts one value of `generation` through sled's API, so sled's own checksums still match.
-fn corrupt_value(home: &Path, generation: u64, manifest: bool) {
-    let tree = raw_tree(&home.join("pages-1"));
+fn corrupt_value(temp_dir: &Path, generation: u64, manifest: bool) {
+    let tree = raw_tree(&temp_dir.join("pages-1"));
     let mut corrupted = 0;
     for item in tree.raw().iter() {
         let (bytes, value) = item.unwrap();
@@ -148,8 +148,8 @@ fn corrupt_value(home: &Path, generation: u64, manifest: bool) {
 fn damaged_newest_generation_falls_back_and_continues() {
     for manifest in [false, true] {
         let fixture = TwoGenerations::new();
-        corrupt_value(fixture.home.path(), fixture.second.1, manifest);
-        let (mut node, source) = fixture.open(fixture.home.path()).unwrap();
+        corrupt_value(fixture.temp_dir.path(), fixture.second.1, manifest);
+        let (mut node, source) = fixture.open(fixture.temp_dir.path()).unwrap();
         assert!(
             matches!(&source, GenerationSource::FellBack { reason } if reason.contains("generation 2")),
             "{source:?}"
@@ -168,20 +168,20 @@ fn damaged_newest_generation_falls_back_and_continues() {
 fn two_damaged_generations_fail_open_until_quarantined() {
     let fixture = TwoGenerations::new();
     for (_, generation) in [&fixture.first, &fixture.second] {
-        corrupt_value(fixture.home.path(), *generation, true);
+        corrupt_value(fixture.temp_dir.path(), *generation, true);
     }
-    let error = fixture.open(fixture.home.path()).err().unwrap();
+    let error = fixture.open(fixture.temp_dir.path()).err().unwrap();
     assert!(
         matches!(&error, DiskError::Damaged { reason, .. } if reason.contains("generation 1")),
         "{error}"
     );
-    let dir = Arc::new(DataDir::lock(fixture.home.path()).unwrap());
+    let dir = Arc::new(DataDir::lock(fixture.temp_dir.path()).unwrap());
     assert!(open(&dir, &options()).is_err(), "must also fail without an expected generation");
     let quarantined = dir.quarantine().unwrap().dir.unwrap();
     assert!(quarantined.join("db").exists());
     // A new quarantine replaces the old one, because each is a full copy of the data.
-    let (other, pages) = (TwoGenerations::new(), fixture.home.path().join("pages-1"));
-    fs::rename(other.home.path().join("pages-1"), &pages).unwrap();
+    let (other, pages) = (TwoGenerations::new(), fixture.temp_dir.path().join("pages-1"));
+    fs::rename(other.temp_dir.path().join("pages-1"), &pages).unwrap();
     let newer = dir.quarantine().unwrap().dir.unwrap();
     assert!(newer.join("db").exists() && newer != quarantined && !quarantined.exists());
     let empty = open(&dir, &fixture.options()).unwrap().source;
@@ -190,14 +190,14 @@ fn two_damaged_generations_fail_open_until_quarantined() {
         "the loss must be reported"
     );
     drop(dir);
-    let dir = Arc::new(DataDir::lock(fixture.home.path()).unwrap());
+    let dir = Arc::new(DataDir::lock(fixture.temp_dir.path()).unwrap());
     assert_eq!(open(&dir, &options()).unwrap().source, GenerationSource::New);
 }
 
 #[test]
 fn pages_of_incomplete_checkpoint_are_never_loaded() {
     let fixture = TwoGenerations::new();
-    let tree = raw_tree(&fixture.home.path().join("pages-1"));
+    let tree = raw_tree(&fixture.temp_dir.path().join("pages-1"));
     let old = tree
         .raw()
         .iter()
@@ -213,7 +213,7 @@ fn pages_of_incomplete_checkpoint_are_never_loaded() {
     tree.apply(batch).unwrap();
     tree.sync().unwrap();
     drop(tree);
-    let (mut node, source) = fixture.open(fixture.home.path()).unwrap();
+    let (mut node, source) = fixture.open(fixture.temp_dir.path()).unwrap();
     assert_eq!(source, GenerationSource::Newest);
     let third = node.checkpoint(b"third").generation;
     assert_eq!(third, fixture.second.1 + 2, "the incomplete generation's number is skipped");
@@ -224,26 +224,26 @@ fn pages_of_incomplete_checkpoint_are_never_loaded() {
 #[test]
 fn damaged_current_is_repaired_only_if_unambiguous() {
     let fixture = TwoGenerations::new();
-    let current = fixture.home.path().join("CURRENT");
+    let current = fixture.temp_dir.path().join("CURRENT");
     let text = fs::read_to_string(&current).unwrap();
     assert!(text.starts_with("berth pages 1\npages-1\ncrc32c "), "{text}");
     fs::write(&current, text.replace("pages-1", "pages-2")).unwrap();
-    let (node, source) = fixture.open(fixture.home.path()).unwrap();
+    let (node, source) = fixture.open(fixture.temp_dir.path()).unwrap();
     assert_eq!(source, GenerationSource::Newest);
     assert_eq!(fs::read_to_string(&current).unwrap(), text);
     drop(node);
     fs::write(&current, "").unwrap();
-    copy_dir(&fixture.home.path().join("pages-1"), &fixture.home.path().join("pages-2"));
-    assert!(fixture.open(fixture.home.path()).err().unwrap().is_damage());
+    copy_dir(&fixture.temp_dir.path().join("pages-1"), &fixture.temp_dir.path().join("pages-2"));
+    assert!(fixture.open(fixture.temp_dir.path()).err().unwrap().is_damage());
 }
 
 #[test]
 fn slow_disk_is_never_damage() {
     let fixture = TwoGenerations::new();
-    let dir = Arc::new(DataDir::lock(fixture.home.path()).unwrap());
+    let dir = Arc::new(DataDir::lock(fixture.temp_dir.path()).unwrap());
     let zero_timeout = OpenOptions { open_timeout: std::time::Duration::ZERO, ..fixture.options() };
     // While this handle holds sled's lock, no read can finish before its timeout.
-    let blocker = raw_tree(&fixture.home.path().join("pages-1"));
+    let blocker = raw_tree(&fixture.temp_dir.path().join("pages-1"));
     for start in 1..=4 {
         let slow = open(&dir, &zero_timeout).err().unwrap();
         assert!(matches!(slow, DiskError::OpenTooSlow { .. }) && !slow.is_damage(), "{slow}");
@@ -257,11 +257,11 @@ fn slow_disk_is_never_damage() {
 #[test]
 fn missing_current_or_missing_pages_is_damage() {
     let fixture = TwoGenerations::new();
-    let (current, pages) = (fixture.home.path().join("CURRENT"), fixture.home.path().join("pages-1"));
+    let (current, pages) = (fixture.temp_dir.path().join("CURRENT"), fixture.temp_dir.path().join("pages-1"));
     let text = fs::read(&current).unwrap();
     fs::remove_file(&current).unwrap();
-    assert!(fixture.open(fixture.home.path()).err().unwrap().is_damage());
-    let dir = Arc::new(DataDir::lock(fixture.home.path()).unwrap());
+    assert!(fixture.open(fixture.temp_dir.path()).err().unwrap().is_damage());
+    let dir = Arc::new(DataDir::lock(fixture.temp_dir.path()).unwrap());
     assert!(
         open(&dir, &options()).err().unwrap().is_damage(),
         "must also fail without an expected generation"
@@ -269,29 +269,29 @@ fn missing_current_or_missing_pages_is_damage() {
     drop(dir);
     fs::write(&current, text).unwrap();
     fs::remove_dir_all(pages).unwrap();
-    assert!(fixture.open(fixture.home.path()).err().unwrap().is_damage());
+    assert!(fixture.open(fixture.temp_dir.path()).err().unwrap().is_damage());
 }
 
 #[test]
 fn interrupted_creation_opens_as_new() {
-    let home = TempDir::new().unwrap();
-    drop(TestNode::new(&home));
-    fs::remove_file(home.path().join("CURRENT")).unwrap();
-    drop(TestNode::new(&home));
-    assert!(home.path().join("CURRENT").exists());
+    let temp_dir = TempDir::new().unwrap();
+    drop(TestNode::new(&temp_dir));
+    fs::remove_file(temp_dir.path().join("CURRENT")).unwrap();
+    drop(TestNode::new(&temp_dir));
+    assert!(temp_dir.path().join("CURRENT").exists());
 }
 
 #[test]
 fn data_from_another_release_is_rejected_unmodified() {
-    let assert_rejected = |home: &Path| {
-        let dir = Arc::new(DataDir::lock(home).unwrap());
+    let assert_rejected = |temp_dir: &Path| {
+        let dir = Arc::new(DataDir::lock(temp_dir).unwrap());
         let error = open(&dir, &options()).err().unwrap();
         assert!(matches!(error, DiskError::OtherRelease { .. }) && !error.is_damage(), "{error}");
         assert!(error.to_string().contains("start it with the release that wrote it"), "{error}");
         assert!(pages_dir(&dir).ends_with("pages-1"), "the pages must not be moved");
     };
     let fixture = TwoGenerations::new();
-    let tree = raw_tree(&fixture.home.path().join("pages-1"));
+    let tree = raw_tree(&fixture.temp_dir.path().join("pages-1"));
     let newest = PartKey { kind: ObjectKind::Manifest, generation: fixture.second.1, part: 0 };
     let value = tree.raw().get(newest.encode()).unwrap().unwrap();
     let mut manifest = seal::join(newest, &[value]).unwrap();
@@ -303,11 +303,11 @@ fn data_from_another_release_is_rejected_unmodified() {
     seal::seal(newest, &manifest, |key, value| drop(tree.raw().insert(key.encode(), value).unwrap()));
     tree.sync().unwrap();
     drop(tree);
-    assert_rejected(fixture.home.path());
+    assert_rejected(fixture.temp_dir.path());
 
     let fixture = TwoGenerations::new();
     let text = "berth pages 2\npages-1\nand more\n";
     let crc = crc32c::crc32c(text.as_bytes());
-    fs::write(fixture.home.path().join("CURRENT"), format!("{text}crc32c {crc:08x}\n")).unwrap();
-    assert_rejected(fixture.home.path());
+    fs::write(fixture.temp_dir.path().join("CURRENT"), format!("{text}crc32c {crc:08x}\n")).unwrap();
+    assert_rejected(fixture.temp_dir.path());
 }

@@ -21,14 +21,14 @@ use std::fs;
 
 #[test]
 fn r1_one_tree_holds_pages_and_manifest() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     for table in TableId::ALL {
         node.put(table, b"a key", b"a value");
     }
     node.checkpoint(b"applied 7");
     drop(node);
-    let tree = raw_tree(&home.path().join("pages-1"));
+    let tree = raw_tree(&temp_dir.path().join("pages-1"));
     assert_eq!(tree.raw().tree_names().len(), 1);
     let keys: Vec<PartKey> =
         tree.raw().iter().keys().map(|key| PartKey::decode(&key.unwrap()).unwrap()).collect();
@@ -68,14 +68,14 @@ fn r2_million_longest_ids_fit_4_kib_values() {
 
 #[test]
 fn r2_stored_values_are_sealed_and_at_most_4_kib() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     node.change(
         (0..20_000).map(|n: u32| (TableId::Devices, format!("{n:0>128}").into_bytes(), Some(vec![1; 300]))),
     );
     let completed = node.checkpoint(&[7; 10_000]);
     drop(node);
-    let tree = raw_tree(&home.path().join("pages-1"));
+    let tree = raw_tree(&temp_dir.path().join("pages-1"));
     let mut values = 0;
     for item in tree.raw().iter() {
         let (key, value) = item.unwrap();
@@ -84,13 +84,13 @@ fn r2_stored_values_are_sealed_and_at_most_4_kib() {
         values += 1;
     }
     assert!(values > completed.pages_written);
-    assert_eq!(fs::read_dir(home.path().join("pages-1").join("blobs")).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(temp_dir.path().join("pages-1").join("blobs")).unwrap().count(), 0);
 }
 
 #[test]
 fn r3_generation_older_than_expected_is_reported() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     node.put_devices(0..10, 1);
     assert_eq!(node.checkpoint(b"").generation, 1);
     let (opened, dir, model) = node.reopen(&expecting(2));
@@ -106,9 +106,9 @@ fn r3_generation_older_than_expected_is_reported() {
 
 #[test]
 fn r3_machine_checks_pages_against_watermark() {
-    let home = TempDir::new().unwrap();
-    let dir = Arc::new(DataDir::lock(&home.path().join("data")).unwrap());
-    let log = LogStore::open(&home.path().join("log"), PurgeGate::open()).unwrap();
+    let temp_dir = TempDir::new().unwrap();
+    let dir = Arc::new(DataDir::lock(&temp_dir.path().join("data")).unwrap());
+    let log = LogStore::open(&temp_dir.path().join("log"), PurgeGate::open()).unwrap();
     let open = || Machine::open(&dir, &log, MachineOptions::default());
     assert_eq!(open().unwrap().1.fell_back, None);
     log.record_checkpoint_blocking(Watermark { generation: 7, position: None }).unwrap();
@@ -122,8 +122,8 @@ fn r3_machine_checks_pages_against_watermark() {
 
 #[test]
 fn r3_failed_sync_is_fatal_and_keeps_previous_generation() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     node.put_devices(0..10, 1);
     node.checkpoint(b"before");
     let previous_model = node.model.clone();
@@ -145,28 +145,28 @@ fn r3_failed_sync_is_fatal_and_keeps_previous_generation() {
 
 #[test]
 fn r4_open_is_exclusive_and_removes_partial_files() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
-    let second = DataDir::lock(home.path());
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
+    let second = DataDir::lock(temp_dir.path());
     assert!(
-        matches!(&second, Err(DiskError::InUse { dir }) if dir.ends_with(home.path().file_name().unwrap()))
+        matches!(&second, Err(DiskError::InUse { dir }) if dir.ends_with(temp_dir.path().file_name().unwrap()))
     );
     node.put_devices(0..10, 1);
     node.checkpoint(b"");
     let TestNode { dir, checkpointer, pages, model } = node;
     drop((checkpointer, pages));
-    let partial = home.path().join("pages-1").join("snap.00000000000FFFFF.generating");
+    let partial = temp_dir.path().join("pages-1").join("snap.00000000000FFFFF.generating");
     fs::write(&partial, b"half of it").unwrap();
-    fs::write(home.path().join("CURRENT.next"), b"half").unwrap();
+    fs::write(temp_dir.path().join("CURRENT.next"), b"half").unwrap();
     let opened = open(&dir, &expecting(1)).unwrap();
-    assert!(!partial.exists() && !home.path().join("CURRENT.next").exists());
+    assert!(!partial.exists() && !temp_dir.path().join("CURRENT.next").exists());
     TestNode::from_opened(&dir, opened, model);
 }
 
 #[test]
 fn r5_scrub_detects_damage_and_triggers_rewrite() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     node.put_devices(0..5_000, 1);
     node.put(TableId::Objects, b"stamp", b"one");
     let generation = node.checkpoint(b"").generation;
@@ -187,8 +187,8 @@ fn r5_scrub_detects_damage_and_triggers_rewrite() {
 
 #[test]
 fn r7_large_change_rewrites_and_keeps_fallback() {
-    let home = TempDir::new().unwrap();
-    let mut node = rewriting_node(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = rewriting_node(&temp_dir);
     let mut previous_model = Model::new();
     for round in 1..5_u8 {
         previous_model = node.model.clone();
@@ -212,7 +212,7 @@ fn r7_large_change_rewrites_and_keeps_fallback() {
     let opened = open(&dir, &expecting(4)).unwrap();
     assert!(matches!(opened.source, GenerationSource::FellBack { .. }), "{:?}", opened.source);
     assert_eq!(opened.meta, [3]);
-    assert!(!newest.exists() && home.path().join("quarantine-1").exists());
+    assert!(!newest.exists() && temp_dir.path().join("quarantine-1").exists());
     let mut node = TestNode::from_opened(&dir, opened, previous_model);
     let next = node.checkpoint(b"next");
     assert_eq!(next.previous, 3);
@@ -222,8 +222,8 @@ fn r7_large_change_rewrites_and_keeps_fallback() {
 }
 
 /// Creates a node that applies the rewrite policy for large data sets, regardless of its size.
-fn rewriting_node(home: &TempDir) -> TestNode {
-    let mut node = TestNode::new(home);
+fn rewriting_node(temp_dir: &TempDir) -> TestNode {
+    let mut node = TestNode::new(temp_dir);
     (node.checkpointer.force_in_place, node.checkpointer.small_bytes) = (false, 0);
     node
 }
@@ -235,8 +235,8 @@ const HIGH_IN_PLACE_PERCENT: u64 = 1_000;
 
 #[test]
 fn r7_power_failure_recovers_from_fallback() {
-    let home = TempDir::new().unwrap();
-    let mut node = rewriting_node(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = rewriting_node(&temp_dir);
     node.checkpointer.in_place_percent = HIGH_IN_PLACE_PERCENT;
     node.put_devices(0..MANY_DEVICES, 1);
     assert_eq!(node.checkpoint(b"one").new_fallback, None);
@@ -264,8 +264,8 @@ fn r7_power_failure_recovers_from_fallback() {
 
 #[test]
 fn r7_rewrite_waits_for_snapshots_unless_urgent() {
-    let home = TempDir::new().unwrap();
-    let mut node = rewriting_node(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = rewriting_node(&temp_dir);
     node.checkpointer.in_place_percent = HIGH_IN_PLACE_PERCENT;
     node.put_devices(0..MANY_DEVICES, 1);
     node.checkpoint(b"one");
@@ -300,15 +300,15 @@ fn r7_rewrite_waits_for_snapshots_unless_urgent() {
 
 #[test]
 fn r7_damaged_current_is_resolved_by_expected_generation() {
-    let home = TempDir::new().unwrap();
-    let mut node = rewriting_node(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = rewriting_node(&temp_dir);
     node.put_devices(0..10, 1);
     node.checkpoint(b"one");
     node.put_devices(0..10, 2);
     assert_eq!(node.checkpoint(b"two").new_fallback, Some(1));
     let TestNode { dir, pages, checkpointer, model } = node;
     drop((pages, checkpointer));
-    fs::write(home.path().join("CURRENT"), b"rubbish").unwrap();
+    fs::write(temp_dir.path().join("CURRENT"), b"rubbish").unwrap();
     assert!(open(&dir, &options()).err().unwrap().is_damage(), "ambiguous without an expected generation");
     let opened = open(&dir, &expecting(2)).unwrap();
     assert_eq!((&opened.meta[..], &opened.source), (&b"two"[..], &GenerationSource::Newest));
@@ -319,8 +319,8 @@ fn r7_damaged_current_is_resolved_by_expected_generation() {
 fn r9_disk_use_is_at_most_four_times_live_bytes() {
     // Below about 20 MB, sled's timing-dependent overhead can exceed the bound.
     const DEVICES: u32 = 1_000_000;
-    let home = TempDir::new().unwrap();
-    let mut node = rewriting_node(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = rewriting_node(&temp_dir);
     let mut sizes = Vec::new();
     // Each round changes one device in `stride`.
     for (round, stride) in (1..).zip([1, 1, 300, 3, 300, 300, 20, 300]) {
@@ -333,8 +333,8 @@ fn r9_disk_use_is_at_most_four_times_live_bytes() {
 
 #[test]
 fn r10_low_space_defers_checkpoint_or_writes_in_place() {
-    let home = TempDir::new().unwrap();
-    let mut node = rewriting_node(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = rewriting_node(&temp_dir);
     node.put_devices(0..MANY_DEVICES, 1);
     let set_free_bytes = |dir: &DataDir, free_bytes| *dir.free_bytes.lock() = free_bytes;
     let root = Arc::clone(node.pages.root());
@@ -357,12 +357,12 @@ fn r10_low_space_defers_checkpoint_or_writes_in_place() {
 
 #[test]
 fn r10_free_space_is_measured_and_ballast_is_released() {
-    let home = TempDir::new().unwrap();
-    let dir = DataDir::lock(home.path()).unwrap();
+    let temp_dir = TempDir::new().unwrap();
+    let dir = DataDir::lock(temp_dir.path()).unwrap();
     let space = dir.free_space().unwrap();
     assert!(space.free_bytes > 0 && space.free_bytes <= space.total_bytes);
     assert!(space.is_low(space.free_bytes / 2 + 1));
-    let ballast = home.path().join("BALLAST");
+    let ballast = temp_dir.path().join("BALLAST");
     dir.create_ballast(3_000_000).unwrap();
     dir.create_ballast(3_000_000).unwrap();
     assert_eq!(fs::metadata(&ballast).unwrap().len(), 3_000_000);
@@ -374,8 +374,8 @@ fn r10_free_space_is_measured_and_ballast_is_released() {
 /// Lookups are served entirely from memory. sled is only for startup, checkpoints and snapshots.
 #[test]
 fn r8_lookups_work_after_page_store_is_deleted() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     node.put_devices(0..FEW_PAGES * 10, 1);
     let generation = node.checkpoint(b"").generation;
     let (opened, dir, model) = node.reopen(&expecting(generation));

@@ -17,11 +17,11 @@ fn copy_chunks(from: &DiskHandle, staging: &mut StagingDir) -> Vec<u8> {
 
 #[test]
 fn installed_snapshot_survives_restart() {
-    let (source_home, target_home) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = TestNode::new(&source_home);
+    let (source_temp, target_temp) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let mut source = TestNode::new(&source_temp);
     source.put_devices(0..50_000, 1);
     source.checkpoint(b"applied 7");
-    let mut target = TestNode::new(&target_home);
+    let mut target = TestNode::new(&target_temp);
     target.put_devices(0..10, 9);
     let before = target.checkpoint(b"applied 2").generation;
     let disk = target.checkpointer.disk();
@@ -56,14 +56,14 @@ fn installed_snapshot_survives_restart() {
 
 #[test]
 fn reader_pins_its_generation_across_checkpoints() {
-    let (source_home, target_home) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = TestNode::new(&source_home);
+    let (source_temp, target_temp) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let mut source = TestNode::new(&source_temp);
     source.put_devices(0..30_000, 1);
     source.checkpoint(b"then");
     let pinned_model = source.model.clone();
     let disk = source.checkpointer.disk();
     let mut reader = disk.snapshot(LONG_TIMEOUT).unwrap();
-    let target = TestNode::new(&target_home);
+    let target = TestNode::new(&target_temp);
     let mut staging = StagingDir::create(&target.dir, 0).unwrap();
     let mut round = 2;
     while let Some(chunk) = reader.next_chunk().unwrap() {
@@ -87,8 +87,8 @@ fn reader_pins_its_generation_across_checkpoints() {
 
 #[test]
 fn readers_are_bounded_in_number_and_time() {
-    let home = TempDir::new().unwrap();
-    let mut node = TestNode::new(&home);
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
     let disk = node.checkpointer.disk();
     assert!(matches!(disk.snapshot(LONG_TIMEOUT), Err(DiskError::NoCheckpoint)));
     node.put_devices(0..100, 1);
@@ -103,11 +103,11 @@ fn readers_are_bounded_in_number_and_time() {
 
 #[test]
 fn incomplete_or_corrupt_snapshot_is_rejected_and_removed() {
-    let (source_home, target_home) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = TestNode::new(&source_home);
+    let (source_temp, target_temp) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let mut source = TestNode::new(&source_temp);
     source.put_devices(0..50_000, 1);
     source.checkpoint(b"");
-    let target = TestNode::new(&target_home);
+    let target = TestNode::new(&target_temp);
     let before = pages_dir(&target.dir);
     let mut reader = source.checkpointer.disk().snapshot(LONG_TIMEOUT).unwrap();
     let first = reader.next_chunk().unwrap().unwrap();
@@ -135,11 +135,11 @@ fn incomplete_or_corrupt_snapshot_is_rejected_and_removed() {
 /// Reproduces each state that a crash during an install can leave.
 #[test]
 fn interrupted_install_leaves_old_or_new_pages() {
-    let (source_home, target_home) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = TestNode::new(&source_home);
+    let (source_temp, target_temp) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let mut source = TestNode::new(&source_temp);
     source.put_devices(0..5_000, 1);
     source.checkpoint(b"new");
-    let mut target = TestNode::new(&target_home);
+    let mut target = TestNode::new(&target_temp);
     target.put_devices(0..10, 9);
     target.checkpoint(b"old");
     let old = pages_dir(&target.dir);
@@ -169,7 +169,7 @@ fn interrupted_install_leaves_old_or_new_pages() {
     let manifest = copy_chunks(&source.checkpointer.disk(), &mut staging);
     let staged = staging.finish(&manifest, row_hash).unwrap();
     let new = staged.manifest().generation;
-    let backup = target_home.path().join("kept");
+    let backup = target_temp.path().join("kept");
     drop(target.checkpointer);
     copy_dir(&old, &backup);
     drop(staged.adopt(None, None).unwrap());

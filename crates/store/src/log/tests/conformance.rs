@@ -39,12 +39,12 @@ struct TestStoreBuilder;
 
 impl StoreBuilder<BerthConfig, LogStore, TestMachine, TempDir> for TestStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, TestMachine), StorageError<BerthConfig>> {
-        let home = tempfile::tempdir().unwrap();
-        let dir = Arc::new(DataDir::lock(&home.path().join("data")).unwrap());
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = Arc::new(DataDir::lock(&temp_dir.path().join("data")).unwrap());
         let log = LogStore::open(&dir.path().join("log"), PurgeGate::open()).unwrap();
         let (machine, _) = Machine::open(&dir, &log, MachineOptions::default()).unwrap();
         let handle = machine.handle();
-        Ok((home, log, TestMachine { machine, handle }))
+        Ok((temp_dir, log, TestMachine { machine, handle }))
     }
 }
 

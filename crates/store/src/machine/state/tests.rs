@@ -15,16 +15,16 @@ struct TestNode {
     machine: Machine,
     log: LogStore,
     dir: Arc<DataDir>,
-    _home: TempDir,
+    _temp_dir: TempDir,
 }
 
 impl TestNode {
     fn new() -> Self {
-        let home = TempDir::new().unwrap();
-        let dir = Arc::new(DataDir::lock(home.path()).unwrap());
+        let temp_dir = TempDir::new().unwrap();
+        let dir = Arc::new(DataDir::lock(temp_dir.path()).unwrap());
         let log = LogStore::open(&dir.path().join("log"), PurgeGate::closed()).unwrap();
         let (machine, _) = Machine::open(&dir, &log, MachineOptions::default()).unwrap();
-        Self { machine, log, dir, _home: home }
+        Self { machine, log, dir, _temp_dir: temp_dir }
     }
 
     /// Appends and applies blank entries up to `index`.
@@ -140,7 +140,7 @@ async fn checkpoint_with_unsupported_level_is_not_damage() {
     let mut node = TestNode::new();
     node.advance_to(3).await;
     node.checkpoint().await;
-    let TestNode { machine, log, dir, _home } = node;
+    let TestNode { machine, log, dir, _temp_dir } = node;
     let (root, mut stored) = {
         let writer = machine.shared.writer.lock();
         let root = Arc::clone(writer.pages.root());

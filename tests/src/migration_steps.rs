@@ -70,11 +70,11 @@ pub enum Intention {
     /// Applies a verb regardless of the phase.
     Step {
         migration_index: Index,
-        verb: VerbKind,
+        action: ActionKind,
         mistake: Mistake,
     },
     /// Records an event for some members.
-    Note {
+    UpdateMembers {
         migration_index: Index,
         device_indexes: Vec<Index>,
         event: MemberEvent,
@@ -85,7 +85,7 @@ pub enum Intention {
 
 /// A verb without the arguments that depend on the migration's state.
 #[derive(Debug, Clone, Copy)]
-pub enum VerbKind {
+pub enum ActionKind {
     Open,
     Seal,
     Start,
@@ -126,9 +126,9 @@ pub fn intention() -> impl Strategy<Value = Intention> {
             .prop_map(|(migration_index, device_indexes, target, mistake)| Intention::Stage { migration_index, device_indexes, target, mistake }),
         12 => (index(), vec(index(), 1..6), index())
             .prop_map(|(migration_index, device_indexes, target)| Intention::Advance { migration_index, device_indexes, target }),
-        3 => (index(), verb_kind(), mistake()).prop_map(|(migration_index, verb, mistake)| Intention::Step { migration_index, verb, mistake }),
+        3 => (index(), action_kind(), mistake()).prop_map(|(migration_index, action, mistake)| Intention::Step { migration_index, action, mistake }),
         5 => (index(), vec(index(), 1..6), event(), select(EvidenceSource::ALL), mistake())
-            .prop_map(|(migration_index, device_indexes, event, evidence, mistake)| Intention::Note { migration_index, device_indexes, event, evidence, mistake }),
+            .prop_map(|(migration_index, device_indexes, event, evidence, mistake)| Intention::UpdateMembers { migration_index, device_indexes, event, evidence, mistake }),
     ]
 }
 
@@ -240,22 +240,22 @@ fn population() -> impl Strategy<Value = Population> {
     prop_oneof![3 => Just(Population::Listed), 2 => selector.prop_map(Population::Selected)]
 }
 
-fn verb_kind() -> impl Strategy<Value = VerbKind> {
+fn action_kind() -> impl Strategy<Value = ActionKind> {
     prop_oneof![
-        Just(VerbKind::Open),
-        Just(VerbKind::Seal),
-        Just(VerbKind::Start),
-        Just(VerbKind::Release),
-        Just(VerbKind::Pause),
-        Just(VerbKind::Resume),
-        Just(VerbKind::Cancel),
-        any::<bool>().prop_map(VerbKind::RollBack),
-        Just(VerbKind::Settle),
-        any::<bool>().prop_map(VerbKind::Complete),
-        any::<bool>().prop_map(VerbKind::Fold),
-        Just(VerbKind::Finish),
-        Just(VerbKind::Forget),
-        Just(VerbKind::Remark),
+        Just(ActionKind::Open),
+        Just(ActionKind::Seal),
+        Just(ActionKind::Start),
+        Just(ActionKind::Release),
+        Just(ActionKind::Pause),
+        Just(ActionKind::Resume),
+        Just(ActionKind::Cancel),
+        any::<bool>().prop_map(ActionKind::RollBack),
+        Just(ActionKind::Settle),
+        any::<bool>().prop_map(ActionKind::Complete),
+        any::<bool>().prop_map(ActionKind::Fold),
+        Just(ActionKind::Finish),
+        Just(ActionKind::Forget),
+        Just(ActionKind::Remark),
     ]
 }
 
@@ -299,36 +299,36 @@ pub fn resolve_intention(view: &impl View, intention: &Intention) -> Command {
         }
         Intention::Advance { migration_index, device_indexes, target } => {
             let migration = pick_migration(view, migration_index, |m| !m.head.phase.is_terminal());
-            let verb = match migration {
+            let action = match migration {
                 Some(m) if m.head.phase == Phase::Planned => {
                     MigrationAction::Stage(stage(view, migration, device_indexes, target, m.head.chunks))
                 }
                 Some(m) => match (next_event(m), next_traffic_event(m)) {
                     (Some(event), _) => MigrationAction::UpdateMembers(event_for_all_devices(view, event)),
-                    (None, Some(note)) => MigrationAction::Traffic(note),
-                    (None, None) => build_verb(m, next_verb(m)),
+                    (None, Some(traffic_update)) => MigrationAction::Traffic(traffic_update),
+                    (None, None) => build_action(m, next_action(m)),
                 },
                 None => MigrationAction::Seal,
             };
-            step(migration, Mistake::None, verb)
+            step(migration, Mistake::None, action)
         }
-        Intention::Step { migration_index, verb, mistake } => {
+        Intention::Step { migration_index, action, mistake } => {
             let migration = pick_migration(view, migration_index, |_| true);
-            let verb = match migration {
-                Some(migration) => build_verb(migration, *verb),
+            let action = match migration {
+                Some(migration) => build_action(migration, *action),
                 None => MigrationAction::Start { accepts_no_lever: false },
             };
-            step(migration, *mistake, verb)
+            step(migration, *mistake, action)
         }
-        Intention::Note { migration_index, device_indexes, event, evidence, mistake } => {
+        Intention::UpdateMembers { migration_index, device_indexes, event, evidence, mistake } => {
             let migration = pick_migration(view, migration_index, |m| !m.head.phase.is_terminal());
             let epoch_offset = u64::from(*mistake == Mistake::Number);
             let members = devices(device_indexes).into_iter().map(|device| {
                 let epoch = view.device(&device).map_or(Epoch(7), |mapping| mapping.epoch);
                 (device, Epoch(epoch.0 + epoch_offset))
             });
-            let notes = MemberUpdate { event: *event, evidence: *evidence, members: members.collect() };
-            step(migration, *mistake, MigrationAction::UpdateMembers(notes))
+            let update = MemberUpdate { event: *event, evidence: *evidence, members: members.collect() };
+            step(migration, *mistake, MigrationAction::UpdateMembers(update))
         }
     }
 }
@@ -346,7 +346,7 @@ fn pick_migration<'v>(
     }
 }
 
-fn step(migration: Option<&Migration>, mistake: Mistake, verb: MigrationAction) -> Command {
+fn step(migration: Option<&Migration>, mistake: Mistake, action: MigrationAction) -> Command {
     let no = migration.map_or(MigrationNo(1), |m| m.head.no);
     let revision = migration.map_or(Revision(1), |m| m.head.revision);
     let expected = match mistake {
@@ -354,7 +354,7 @@ fn step(migration: Option<&Migration>, mistake: Mistake, verb: MigrationAction) 
         _ => Some(revision).filter(|revision| revision.0 % 2 == 0),
     };
     let migration = if mistake == Mistake::Unknown { MigrationNo(no.0 + 90) } else { no };
-    Command::Migration(MigrationStep { migration, expected, action: verb })
+    Command::Migration(MigrationStep { migration, expected, action })
 }
 
 fn devices(device_indexes: &[Index]) -> Vec<DeviceId> {
@@ -389,7 +389,7 @@ fn stage(
         .map(|(index, device)| (device.clone(), WaveNo(u16::try_from(index % waves).unwrap_or_default())));
     let members = members.collect();
     let source = source.and_then(|no| topology.hub(no)).map(|hub| hub.name.clone());
-    #[allow(clippy::expect_used, reason = "the names of the small world are legal")]
+    #[allow(clippy::expect_used, reason = "fixture names are valid")]
     let named = |name: Option<_>| name.or_else(|| fallback.clone()).expect("a legal name");
     StageChunk { chunk: ChunkNo(chunk), source: named(source), target: named(target), members }
 }
@@ -436,49 +436,49 @@ fn event_for_all_devices(view: &impl View, event: MemberEvent) -> MemberUpdate {
 }
 
 /// Picks a verb that suits the migration's phase.
-fn next_verb(migration: &Migration) -> VerbKind {
+fn next_action(migration: &Migration) -> ActionKind {
     let head = &migration.head;
     let one_in = |n: u64| head.revision.0.is_multiple_of(n);
     let abandons_rollback = head.phase == Phase::RollingBack && !head.leaves_stragglers && one_in(7);
     let finalize_or =
-        |last| if head.finalized_chunks < head.chunks { VerbKind::Fold(one_in(2)) } else { last };
+        |last| if head.finalized_chunks < head.chunks { ActionKind::Fold(one_in(2)) } else { last };
     match head.phase {
-        Phase::Moving | Phase::Settling if one_in(4) => VerbKind::RollBack(one_in(8)),
-        Phase::Planned | Phase::Staging => VerbKind::Seal,
+        Phase::Moving | Phase::Settling if one_in(4) => ActionKind::RollBack(one_in(8)),
+        Phase::Planned | Phase::Staging => ActionKind::Seal,
         // Covers a cancellation that must revert the enrollment updates of earlier migrations.
-        Phase::Staged if migration.tally().instructed() > 0 && one_in(2) => VerbKind::Cancel,
-        Phase::Staged => VerbKind::Start,
-        Phase::Moving if usize::from(head.released) < migration.waves.len() => VerbKind::Release,
-        Phase::Moving => VerbKind::Settle,
-        Phase::Paused => VerbKind::Resume,
-        Phase::Settling => VerbKind::Complete(!one_in(3) && !one_in(2)),
-        Phase::RollingBack if abandons_rollback => VerbKind::Complete(true),
-        Phase::Completing | Phase::RollingBack | Phase::Cancelling => finalize_or(VerbKind::Finish),
-        Phase::Completed | Phase::RolledBack | Phase::Cancelled => VerbKind::Forget,
+        Phase::Staged if migration.tally().instructed() > 0 && one_in(2) => ActionKind::Cancel,
+        Phase::Staged => ActionKind::Start,
+        Phase::Moving if usize::from(head.released) < migration.waves.len() => ActionKind::Release,
+        Phase::Moving => ActionKind::Settle,
+        Phase::Paused => ActionKind::Resume,
+        Phase::Settling => ActionKind::Complete(!one_in(3) && !one_in(2)),
+        Phase::RollingBack if abandons_rollback => ActionKind::Complete(true),
+        Phase::Completing | Phase::RollingBack | Phase::Cancelling => finalize_or(ActionKind::Finish),
+        Phase::Completed | Phase::RolledBack | Phase::Cancelled => ActionKind::Forget,
     }
 }
 
-fn build_verb(migration: &Migration, kind: VerbKind) -> MigrationAction {
+fn build_action(migration: &Migration, kind: ActionKind) -> MigrationAction {
     match kind {
-        VerbKind::Open => MigrationAction::BeginStaging,
-        VerbKind::Seal => MigrationAction::Seal,
-        VerbKind::Start => {
+        ActionKind::Open => MigrationAction::BeginStaging,
+        ActionKind::Seal => MigrationAction::Seal,
+        ActionKind::Start => {
             MigrationAction::Start { accepts_no_lever: !migration.head.revision.0.is_multiple_of(3) }
         }
-        VerbKind::Release => MigrationAction::Release(WaveNo(migration.head.released)),
-        VerbKind::Pause => MigrationAction::Pause,
-        VerbKind::Resume => MigrationAction::Resume,
-        VerbKind::Cancel => MigrationAction::Cancel,
-        VerbKind::RollBack(at_once) => MigrationAction::RollBack { at_once },
-        VerbKind::Settle => MigrationAction::Settle,
-        VerbKind::Complete(all) => {
+        ActionKind::Release => MigrationAction::Release(WaveNo(migration.head.released)),
+        ActionKind::Pause => MigrationAction::Pause,
+        ActionKind::Resume => MigrationAction::Resume,
+        ActionKind::Cancel => MigrationAction::Cancel,
+        ActionKind::RollBack(at_once) => MigrationAction::RollBack { at_once },
+        ActionKind::Settle => MigrationAction::Settle,
+        ActionKind::Complete(all) => {
             MigrationAction::Complete { stragglers_max: if all { u64::MAX } else { 0 } }
         }
-        VerbKind::Fold(leaves_stragglers) => {
+        ActionKind::Fold(leaves_stragglers) => {
             MigrationAction::Finalize { chunk: ChunkNo(migration.head.finalized_chunks), leaves_stragglers }
         }
-        VerbKind::Finish => MigrationAction::Finish,
-        VerbKind::Forget => MigrationAction::Forget,
-        VerbKind::Remark => MigrationAction::Remark,
+        ActionKind::Finish => MigrationAction::Finish,
+        ActionKind::Forget => MigrationAction::Forget,
+        ActionKind::Remark => MigrationAction::Remark,
     }
 }
