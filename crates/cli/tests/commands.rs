@@ -240,7 +240,7 @@ fn reconcile_commands_work_without_credentials() {
     assert!(table.out.contains("PROBLEM") && table.out.contains("NOT_VERIFIED"), "{}", table.out);
     assert_eq!(bed.json(&["reconcile", "drift", "--class", "wrong-hub"]), serde_json::json!([]));
     bed.assert_fails(3, &["reconcile", "drift", "--scope", "0ne9"], &["0ne9"]);
-    bed.assert_fails(3, &["reconcile", "resolve", "pump-1", "--adopt"], &["pump-1", "disagreement"]);
+    bed.assert_fails(3, &["reconcile", "resolve", "pump-1", "--adopt"], &["pump-1", "no drift"]);
     bed.assert_fails(3, &["reconcile", "resolve", "pump-1", "--dismiss"], &["pump-1"]);
     assert_eq!(bed.berth(&["reconcile", "resolve", "pump-1"]).code, 2);
     assert_eq!(bed.berth(&["reconcile", "drift", "--class", "big"]).code, 2);

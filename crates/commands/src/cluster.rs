@@ -136,10 +136,8 @@ pub async fn run(common: &GlobalArgs, args: ClusterArgs, screen: &mut Screen) ->
 /// Reports an unreachable new node as unavailable, because a retry can succeed once the node runs.
 fn add_failure(error: Error) -> Failure {
     let is_unreachable = match error.api_error() {
-        // Nodes identify this case only by its text. Older releases send the second form.
-        Some(ApiError::MembershipRefused { problem }) => {
-            problem.starts_with("cannot reach") || problem.starts_with("nobody answers")
-        }
+        // Nodes identify this case only by its text.
+        Some(ApiError::MembershipRefused { problem }) => problem.starts_with("nobody answers"),
         _ => false,
     };
     let failure = Failure::from(error);

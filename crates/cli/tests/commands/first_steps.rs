@@ -147,7 +147,11 @@ fn unavailable_errors_name_the_cause() {
         let args = [args.as_slice(), &["--consistency", &level, "--timeout", "500ms"]].concat();
         bed.assert_fails(4, &args, &[&fragment]);
     }
-    bed.assert_fails(4, &["cluster", "add", "--peer-address", closed_port], &["cannot reach 127.0.0.1:1"]);
+    bed.assert_fails(
+        4,
+        &["cluster", "add", "--peer-address", closed_port],
+        &["nobody answers at 127.0.0.1:1"],
+    );
 }
 
 #[test]

@@ -274,7 +274,7 @@ mod tests {
         migration.waves = vec![wave(true, 1, 0), wave(false, 9, 0)];
         assert_eq!(steps(&migration)[..2], ["berth migrate watch 17", "berth migrate release 17"]);
         migration.waves = vec![wave(true, 0, 1), wave(false, 9, 0)];
-        assert_eq!(steps(&migration)[0], "the first wave has arrived", "the canary is there");
+        assert_eq!(steps(&migration)[0], "berth migrate release 17", "the first wave has arrived");
 
         let mut migration = migration_in(Phase::Settling, &[Verb::Complete, Verb::RollBack]);
         migration.members = Some(v1::MemberCounts { arrived: 3, ..Default::default() });

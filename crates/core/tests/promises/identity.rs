@@ -28,7 +28,7 @@ fn device(id: &str) -> Assign {
     }
 }
 
-fn labelled(id: &str, value: &str) -> Assign {
+pub fn labelled(id: &str, value: &str) -> Assign {
     Assign { labels: Some(Labels::parse([("ring", value)]).unwrap()), ..device(id) }
 }
 

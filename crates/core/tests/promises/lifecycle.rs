@@ -536,3 +536,13 @@ fn report_does_not_undo_immediate_rollback() {
     let verdict = judge(topology, &case);
     assert!(matches!(&verdict, Verdict::Drift(drift) if drift.class == DriftClass::Pending), "{verdict:?}");
 }
+
+#[test]
+fn label_merge_leaves_member_in_its_migration() {
+    let mut bed = TestBed::new();
+    bed.stage(Mode::Handover, Ramp::default(), &["d1"], None);
+    let before = bed.checked.model.device(&device("d1")).unwrap();
+    let merge = Assign { hub: None, merge_labels: true, ..crate::identity::labelled("d1", "new") };
+    bed.propose(Command::Assign(merge)).unwrap();
+    assert_eq!(bed.checked.model.device(&device("d1")).unwrap(), before);
+}

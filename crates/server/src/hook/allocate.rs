@@ -183,7 +183,7 @@ impl Allocator {
 
     fn record_refusal(&self, refusal: &AllocationError, scope: Option<ScopeNo>) -> AllocateError {
         // Debug level, because the message names the device. The hook counts the outcome in its metrics.
-        tracing::debug!(%refusal, "no hub allocated to a registering device");
+        tracing::debug!(refused = %refusal, "no hub allocated to a registering device");
         if let (Some((device, drift)), Some(scope)) = (refusal.drift(), scope) {
             self.reconciler.record_allocation_drift(device, drift, scope);
         }

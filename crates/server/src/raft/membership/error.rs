@@ -33,9 +33,9 @@ pub enum MembershipError {
     InvalidField { field: &'static str, value: String },
     #[error("cannot add the node at {peer_addr}: {problem}; check the peer address")]
     Ineligible { peer_addr: String, problem: &'static str },
-    /// `berth cluster add` matches on the first two words of this message.
+    /// Released CLIs match on the first two words of this message.
     #[error(
-        "cannot reach {peer_addr} ({cause}); start the node with `--join` and check that the leader \
+        "nobody answers at {peer_addr} ({cause}); start the node with `--join` and check that the leader \
          can connect to it"
     )]
     Unreachable { peer_addr: String, cause: String },

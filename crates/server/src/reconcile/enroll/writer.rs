@@ -11,7 +11,7 @@ use berth_core::{DeviceId, Epoch, Hub, HubName, HubNo, Scope};
 
 use crate::fence::FenceError;
 use crate::reconcile::azure::authority::{EnrollmentRecord, SkippedWrites, WriteMethod};
-use crate::reconcile::outcome::{FailureCause, QueryError, QueryResult};
+use crate::reconcile::outcome::{FailureCause, QueryError, QueryResult, RETRY_DELAY};
 use crate::reconcile::reconciler::Reconciler;
 use crate::reconcile::verify::device::DeviceQuery;
 
@@ -62,8 +62,12 @@ impl Reconciler {
             let write = async {
                 // The first failure also fails the remaining batches.
                 failure.clone().map_or(Ok(()), Err)?;
-                gate.wait_for_spare(1).await?;
-                gate.charge(WriteMethod::Bulk.metric_label(), 1)?;
+                let defer = |error: QueryError| QueryError {
+                    retry_after: error.retry_after.max(RETRY_DELAY),
+                    ..error
+                };
+                gate.wait_for_spare(1).await.map_err(defer)?;
+                gate.charge(WriteMethod::Bulk.metric_label(), 1).map_err(defer)?;
                 self.write_batch(term, &scope, batch, WriteMethod::Bulk).await
             };
             match write.await {

@@ -117,7 +117,7 @@ async fn list_plan_matches_staging() {
     assert_eq!(by_class["PLAN_CONFLICT_CLASS_AT_TARGET"], (1, vec![(12_001, "at-target")]));
     assert_eq!(by_class["PLAN_CONFLICT_CLASS_REPEATED"], (1, vec![(12_002, "d3")]));
     assert_eq!(by_class["PLAN_CONFLICT_CLASS_NO_SCOPE"].0, 12_000);
-    assert_eq!(by_class["samples are limited to ten"].1.len(), 10, "some of them are named");
+    assert_eq!(by_class["PLAN_CONFLICT_CLASS_NO_SCOPE"].1.len(), 10, "samples are limited to ten");
 
     test.create(listed_cut_over()).await;
     let start = v1::StageMigrationStart {
