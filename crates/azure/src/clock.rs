@@ -18,9 +18,9 @@ pub trait ClientClock: Send + Sync + 'static {
     /// Sleeps for at least `duration`, between attempts or polls.
     fn pause(&self, duration: Duration) -> BoxFuture<'static, ()>;
 
-    /// Completes once [`Surroundings::elapsed`] has reached `deadline`.
+    /// Completes once [`ClientClock::elapsed`] has reached `deadline`.
     ///
-    /// This is separate from [`Surroundings::pause`], so that a test clock can skip sleeps without firing
+    /// This is separate from [`ClientClock::pause`], so that a test clock can skip sleeps without firing
     /// timeouts.
     fn until(&self, deadline: Duration) -> BoxFuture<'static, ()>;
 }
