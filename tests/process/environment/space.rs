@@ -101,7 +101,7 @@ async fn nearly_full_disk_refuses_writes_but_serves_lookups() {
         "10s",
     ];
     let output = tokio::task::block_in_place(|| berth(&args));
-    assert_fails("berth device assign", REFUSED, output.code, &output.err, &["bytes free", "free up space"]);
+    assert_fails("berth device assign", REFUSED, output.code, &output.err, &["bytes free", "make room"]);
     let removal = v1::RemoveRequest { device_id: "after-ballast".to_owned(), ..v1::RemoveRequest::default() };
     let removed = DeviceServiceClient::new(cluster.channel(0)).remove(removal).await;
     assert!(removed.is_ok(), "removals must succeed on a full disk: {removed:?}");
