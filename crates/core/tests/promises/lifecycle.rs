@@ -543,6 +543,6 @@ fn label_merge_leaves_member_in_its_migration() {
     bed.stage(Mode::Handover, Ramp::default(), &["d1"], None);
     let before = bed.checked.model.device(&device("d1")).unwrap();
     let merge = Assign { hub: None, merge_labels: true, ..crate::identity::labelled("d1", "new") };
-    bed.propose(Command::Assign(merge)).unwrap();
+    bed.checked.model.propose(&anonymous(Command::Assign(merge)), bed.now).unwrap();
     assert_eq!(bed.checked.model.device(&device("d1")).unwrap(), before);
 }
