@@ -1,0 +1,1 @@
+//! Backup files, and the folders and containers that store them.
