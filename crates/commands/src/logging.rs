@@ -16,12 +16,15 @@ const FILTER_DEFAULT: &str = "info,openraft=error,openraft::raft=off,openraft::c
     openraft_rt_tokio=error,chunked_wal=warn,raft_log=warn,sled=warn,h2=warn,hyper=warn";
 
 /// Crates that write logs. Any other target in a filter is probably a typo.
-const TARGETS: [&str; 18] = [
+const TARGETS: &[&str] = &[
     "berth",
     "berth_azure",
+    "berth_backup",
     "berth_client",
+    "berth_commands",
     "berth_emulator",
     "berth_gateway",
+    "berth_lab",
     "berth_server",
     "berth_store",
     "chunked_wal",
