@@ -76,6 +76,7 @@ fn generate_commands(fuzz: &mut Fuzzer, first: u32) -> Vec<Proposal> {
             status: None,
             labels: None,
             merge_labels: false,
+            provenance: None,
             scope: None,
             registration: None,
             precondition: Precondition::None,

@@ -38,6 +38,7 @@ pub fn initial_devices() -> Command {
             status: None,
             labels: None,
             merge_labels: false,
+            provenance: None,
             scope: None,
             registration: None,
             precondition: Precondition::None,

@@ -173,6 +173,7 @@ fn assign_from(
             status,
             labels,
             merge_labels: false,
+            provenance: None,
             scope,
             registration,
             precondition,

@@ -263,6 +263,7 @@ fn assign(device: &str) -> Assign {
         status: None,
         labels: None,
         merge_labels: false,
+        provenance: None,
         scope: None,
         registration: None,
         precondition: Precondition::None,

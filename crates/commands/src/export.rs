@@ -1,4 +1,4 @@
-//! `berth export`: writes all devices at one revision, reading several partitions concurrently.
+//! `berth export`: writes all devices at one revision, or the topology.
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -18,6 +18,8 @@ use crate::present;
 use crate::progress::Progress;
 use crate::screen::{Format, Screen};
 use crate::signals::Signals;
+use crate::text::has_extension;
+use crate::topology::export::TopologyExport;
 
 /// Number of concurrent streams.
 const PARTITIONS: u32 = 4;
@@ -34,6 +36,9 @@ pub struct ExportArgs {
     /// Output file; writes to stdout if omitted or -
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
+    /// Export the topology for `berth apply` instead of the devices: TOML, or JSON or YAML by file extension
+    #[arg(long, conflicts_with_all = ["format", "escape_formulas", "FilterArgs"])]
+    topology: bool,
     /// File format; defaults to the file extension (.json means jsonl), then --output, then csv
     #[arg(long)]
     format: Option<ExportFormat>,
@@ -81,8 +86,36 @@ pub async fn run(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> 
     }
 }
 
+async fn export_topology(client: &Client, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let topology = TopologyExport::read(client, args.read).await?;
+    let path = args.out.filter(|path| path != Path::new("-"));
+    let text = if path.as_ref().map_or(screen.format != Format::Table, |path| has_extension(path, &["json"])) {
+        serde_json::to_string(&topology).map_err(std::io::Error::other)? + "\n"
+    } else if path.as_ref().is_some_and(|path| has_extension(path, &["yaml", "yml"])) {
+        serde_yaml_ng::to_string(&topology).map_err(std::io::Error::other)?
+    } else {
+        topology.to_toml().map_err(std::io::Error::other)?
+    };
+    let Some(path) = path else {
+        screen.stdout().write_all(text.as_bytes())?;
+        return Ok(EXIT_DONE);
+    };
+    let mut file = AtomicFile::create(&path)?;
+    file.file.write_all(text.as_bytes()).map_err(|e| Failure::file("write", &path, &e))?;
+    file.finish()?;
+    let objects = topology.object_count();
+    screen.print_text(&format!("Exported {objects} topology objects to {}.", path.display()))?;
+    if screen.format != Format::Table {
+        screen.print_object(&json!({ "objects": objects, "file": path.display().to_string() }))?;
+    }
+    Ok(EXIT_DONE)
+}
+
 async fn export(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
+    if args.topology {
+        return export_topology(&client, args, screen).await;
+    }
     let filter = args.filter.into_filter();
     let request = v1::ExportRequest {
         consistency: Some(args.read.consistency),
@@ -194,7 +227,7 @@ struct ExportEncoder {
     separator: &'static [u8],
 }
 
-pub(crate) const CSV_HEADER: [&str; 10] = [
+pub(crate) const CSV_HEADER: [&str; 12] = [
     "device_id",
     "hub",
     "stamp",
@@ -205,6 +238,8 @@ pub(crate) const CSV_HEADER: [&str; 10] = [
     "scope",
     "registration_id",
     "labels",
+    "evidence_source",
+    "evidence_time",
 ];
 
 impl ExportEncoder {
@@ -249,6 +284,8 @@ impl ExportEncoder {
                 &device.scope,
                 &device.registration_id,
                 &labels_text(&device.labels),
+                device.evidence.map_or("", |evidence| present::source(evidence.source)),
+                &device.evidence.and_then(|evidence| evidence.time).map(|time| time.to_string()).unwrap_or_default(),
             ]),
         }
     }

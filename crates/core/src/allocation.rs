@@ -250,6 +250,7 @@ impl<V: View> Allocator<'_, V> {
             status: Some(Status::Enrolling),
             labels: None,
             merge_labels: false,
+            provenance: None,
             scope: Some(self.scope.name.clone()),
             registration: (!has_registration).then(|| request.registration.clone()),
             precondition: mapping.map_or(Precondition::Absent, |m| Precondition::Epoch(m.epoch)),

@@ -3,7 +3,7 @@
 use crate::migration::{MigrationSpec, TrafficUpdate};
 use crate::topology::edit::TopologyEdit;
 use crate::{
-    ChunkNo, DeviceId, Epoch, EvidenceSource, HubName, Labels, MigrationNo, Origin, RegistrationId,
+    ChunkNo, DeviceId, Epoch, Evidence, EvidenceSource, HubName, Labels, MigrationNo, Origin, RegistrationId,
     RequestId, Revision, ScopeName, Status, WaveNo,
 };
 
@@ -78,6 +78,19 @@ pub struct Assign {
     /// If an observer ([`EvidenceSource::is_observer`]) changes only the status, the mapping keeps its
     /// evidence.
     pub evidence: EvidenceSource,
+    /// Set for a row of Berth's own export. Overrides `origin` and `evidence`. Requires feature level 3.
+    pub provenance: Option<Provenance>,
+}
+
+/// How an exported device got its hub.
+///
+/// Such a device is already on that hub, so it can be created even if the hub is closed or full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Provenance {
+    pub origin: Origin,
+    pub evidence: Evidence,
+    /// The device had a scope, so a missing registration ID is unknown and must not be guessed.
+    pub had_scope: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

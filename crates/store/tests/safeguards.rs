@@ -276,6 +276,7 @@ async fn populate(replica: &mut Replica) {
         status: None,
         labels: None,
         merge_labels: false,
+        provenance: None,
         scope: None,
         registration: None,
         precondition: Precondition::None,

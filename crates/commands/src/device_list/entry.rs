@@ -7,6 +7,7 @@ use serde_json::value::RawValue;
 use super::{Options, Purpose, redact};
 
 /// One row, line or JSON record.
+#[allow(clippy::large_enum_variant, reason = "nearly every entry is a device")]
 pub(crate) enum Entry<'a> {
     Device(Device<'a>),
     Skipped(Skip),
@@ -28,6 +29,10 @@ pub(crate) struct Device<'a> {
     pub(crate) scope: Cow<'a, str>,
     pub(crate) registration_id: Cow<'a, str>,
     pub(crate) labels: Option<Vec<(String, String)>>,
+    /// The mapping's origin and evidence, as `berth export` writes them.
+    pub(crate) mapping_origin: Cow<'a, str>,
+    pub(crate) evidence_source: Cow<'a, str>,
+    pub(crate) evidence_time: Cow<'a, str>,
     /// Twin tags, not yet parsed.
     pub(crate) tags: Option<&'a RawValue>,
     pub(crate) is_edge: bool,

@@ -12,6 +12,9 @@ pub(super) enum Column {
     RegistrationId,
     Labels,
     Label(String),
+    Origin,
+    EvidenceSource,
+    EvidenceTime,
     ModuleId,
     ImportMode,
     /// Written by `berth export`, or not needed by this command.
@@ -132,7 +135,10 @@ fn column(name: &str) -> Column {
         "labels" => Column::Labels,
         "moduleid" => Column::ModuleId,
         "importmode" => Column::ImportMode,
-        "stamp" | "epoch" | "revision" | "origin" | "evidencesource" | "evidencetime" => Column::Unused,
+        "origin" => Column::Origin,
+        "evidencesource" => Column::EvidenceSource,
+        "evidencetime" => Column::EvidenceTime,
+        "stamp" | "epoch" | "revision" => Column::Unused,
         "" => Column::Unnamed,
         _ => Column::Unknown,
     }

@@ -30,6 +30,8 @@ enum Field {
     Status,
     Scope,
     Labels,
+    Origin,
+    Evidence,
     Tags,
     Twin,
     Identity,
@@ -68,7 +70,9 @@ impl Key {
             "iotEdge" | "iotedge" | "edgeenabled" => Field::IotEdge,
             "device_id" | "deviceid" => Field::DeviceId,
             "hub" | "hubname" | "iothub" => Field::Hub,
-            "stamp" | "epoch" | "revision" | "origin" | "evidence" | "move" => return Some(Self::Unused),
+            "origin" => Field::Origin,
+            "evidence" => Field::Evidence,
+            "stamp" | "epoch" | "revision" | "move" => return Some(Self::Unused),
             "labels" => Field::Labels,
             "scope" | "idscope" => Field::Scope,
             "registration_id" | "registrationid" => Field::RegistrationId,
@@ -101,6 +105,15 @@ pub(super) fn is_id_field(name: &str) -> bool {
 /// A string that borrows from the input unless it has escapes.
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+
+/// The `evidence` field of an export.
+#[derive(Deserialize)]
+struct Evidence<'a> {
+    #[serde(borrow)]
+    source: Cow<'a, str>,
+    #[serde(borrow)]
+    time: Cow<'a, str>,
+}
 
 /// The known fields of a JSON object, not yet parsed.
 #[derive(Default)]
@@ -253,7 +266,12 @@ pub(super) fn parse<'a>(
         tags: object.get(Field::Tags),
         is_edge: object.is_edge()?,
         has_parent: object.is_filled(Field::ParentScopes) || object.is_filled(Field::Parent),
+        ..Device::default()
     };
+    if let Some(Ok(Evidence { source, time })) = object.get(Field::Evidence).map(|json| serde_json::from_str(json.get())) {
+        device.mapping_origin = object.text(Field::Origin, "origin")?;
+        (device.evidence_source, device.evidence_time) = (source, time);
+    }
     // Azure PowerShell prints `deviceScope` as `Scope`.
     let has_edge_scope = device.scope.starts_with("ms-azure-iot-edge:");
     if has_edge_scope {

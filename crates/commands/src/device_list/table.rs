@@ -11,6 +11,8 @@ use super::{Device, Entry, LINE_BYTES_MAX, Options, Skip, Warnings, decode, dete
 use crate::text::{Input, count_lines};
 
 const BUFFER_BYTES: usize = 1 << 16;
+/// Exports of earlier versions end before the evidence columns.
+const EXPORT_COLUMNS_MIN: usize = 10;
 
 /// Feeds the CSV parser. Appends a final LF and ends the input inside an oversized row.
 struct Feed {
@@ -70,7 +72,7 @@ impl Table {
                 .iter()
                 .rposition(|column| *column != Column::Unnamed)
                 .map_or(0, |at| at + 1),
-            is_export: header.names == crate::export::CSV_HEADER,
+            is_export: header.names.iter().take(EXPORT_COLUMNS_MIN).eq(&crate::export::CSV_HEADER[..EXPORT_COLUMNS_MIN]),
             header,
         }
     }
@@ -152,6 +154,9 @@ impl Table {
                 Column::Status => device.status = text(),
                 Column::Scope => device.scope = text(),
                 Column::RegistrationId => device.registration_id = text(),
+                Column::Origin => device.mapping_origin = text(),
+                Column::EvidenceSource => device.evidence_source = text(),
+                Column::EvidenceTime => device.evidence_time = text(),
                 Column::ModuleId => module_id = text(),
                 Column::ImportMode => import_mode = text(),
                 Column::Labels => {

@@ -2,6 +2,7 @@
 
 use berth_client::v1;
 use berth_core::{DeviceId, HubName, Labels, RegistrationId, ScopeName};
+use berth_proto::convert::attach_provenance;
 
 use super::labels::{LabelTag, label_set, tag_labels};
 use crate::device_list::{Device, Entry, Origin, Skip, Warnings};
@@ -21,6 +22,7 @@ pub(super) struct Converter {
     pub(super) tags: Vec<LabelTag>,
     /// The hub that the cluster gives to rows without one.
     pub(super) default_hub: Option<String>,
+    pub(super) feature_level: u32,
     pub(super) warnings: Warnings,
 }
 
@@ -52,6 +54,7 @@ impl Converter {
             Labels::parse(labels.iter().map(|(key, value)| (key, value))).map_err(|e| e.to_string())?;
         }
         let labels = label_set(&mut device, &self.warnings);
+        let keeps_provenance = self.keeps_provenance(&device);
         let is_plain = device.hub.is_empty()
             && device.scope.is_empty()
             && device.registration_id.is_empty()
@@ -60,7 +63,7 @@ impl Converter {
         if is_plain {
             return Ok(ImportLine::Plain(device.id.into_owned()));
         }
-        let row = v1::DeviceAssignment {
+        let mut row = v1::DeviceAssignment {
             device_id: device.id.into_owned(),
             hub: device.hub.into_owned(),
             status: status.into(),
@@ -69,7 +72,28 @@ impl Converter {
             registration_id: device.registration_id.into_owned(),
             precondition: None,
         };
+        if keeps_provenance {
+            attach_provenance(&mut row, &device.mapping_origin, &device.evidence_source, &device.evidence_time)?;
+        }
         Ok(ImportLine::Row(Box::new(row)))
+    }
+
+    fn keeps_provenance(&self, device: &Device<'_>) -> bool {
+        // The evidence says nothing about a hub that `--hub` supplies.
+        let takes_default_hub = device.hub.is_empty() && self.default_hub.is_some();
+        if device.mapping_origin.is_empty() || takes_default_hub {
+            return false;
+        }
+        let cause = match (device.evidence_source.is_empty(), self.feature_level) {
+            (false, 3..) => return true,
+            (false, _) => "the cluster is below feature level 3",
+            (true, _) if matches!(&*device.mapping_origin, "PLACED" | "MIGRATED") => "the record has no evidence",
+            (true, _) => return false,
+        };
+        self.warnings.add("provenance", || {
+            format!("device `{}` loses its origin because {cause}; a sweep can undo its placement", device.id)
+        });
+        false
     }
 
     fn check_hub(&self, device: &Device<'_>) -> Result<(), String> {

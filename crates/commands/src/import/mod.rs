@@ -48,6 +48,7 @@ columns replace all labels of a device. Other columns are reported and ignored.
 JSON may come from `berth export` or `az`. Hub devices and ID lists need --hub. DPS enrollments
 and registrations need --scope. Keys in these files are never stored or printed.
 IoT Edge devices get the label iot-edge=true. Devices with a parent get iot-edge-child=true.
+Devices from `berth export` keep their origin and evidence, and can be created on closed or full hubs.
 The exit code is 1 if any line was refused.")]
 pub struct ImportArgs {
     /// Input file; - reads stdin
@@ -265,12 +266,13 @@ async fn import_interruptibly(
     let import_id = args.import_id.clone().unwrap_or_else(|| client.new_request_id());
     let (tracker, state) = (Arc::new(LineTracker::default()), Arc::new(Mutex::new(ImportState::default())));
     let warnings = Warnings::default();
-    let source = ImportSource::open(args, &warnings)?;
+    let mut source = ImportSource::open(args, &warnings)?;
     let start = start_message(args, &import_id, source.default_hub());
     let position = source.position.clone();
-    let reader = ChunkReader::new(source, args, Arc::clone(&tracker));
     check_hub(&client, args.hub.as_deref()).await?;
     let comparison = &Comparison::begin(&client, warnings.clone()).await?;
+    source.set_feature_level(client.status(v1::StatusRequest {}).await?.feature_level);
+    let reader = ChunkReader::new(source, args, Arc::clone(&tracker));
     let (sender, parsed) = mpsc::channel(CHUNKS_AHEAD);
     let (completed, chunks) = mpsc::channel(1);
     let comparing = Box::pin(comparison.run(&client, &start, parsed, completed));

@@ -99,9 +99,13 @@ impl ImportSource {
         Ok(Self {
             position,
             list,
-            converter: Converter { tags, default_hub, warnings: warnings.clone() },
+            converter: Converter { tags, default_hub, feature_level: 0, warnings: warnings.clone() },
             peeked,
         })
+    }
+
+    pub(super) fn set_feature_level(&mut self, level: u32) {
+        self.converter.feature_level = level;
     }
 
     /// The hub for rows that name none, or an empty string.

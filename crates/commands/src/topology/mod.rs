@@ -4,6 +4,7 @@
 //! The `calls` module supplies the RPCs.
 
 mod calls;
+pub(crate) mod export;
 mod flags;
 mod hub;
 mod route;

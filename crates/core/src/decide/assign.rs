@@ -115,6 +115,8 @@ struct AssignBatch<'v, V> {
     claims: BTreeMap<(ScopeNo, String), DeviceId>,
     /// Caches the previous item's hub, because most batches name few hubs.
     last_hub: Option<(HubName, HubNo)>,
+    /// Whether every device that joins a hub is recreated from an export. `None` until one joins.
+    only_recreates: Option<bool>,
 }
 
 impl<'v, V: View> AssignBatch<'v, V> {
@@ -133,6 +135,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
             sets_full: None,
             claims: BTreeMap::new(),
             last_hub: None,
+            only_recreates: None,
         }
     }
 
@@ -148,14 +151,17 @@ impl<'v, V: View> AssignBatch<'v, V> {
             None => current.as_ref().and_then(|m| m.hub),
         };
         let new_hub = hub.filter(|&hub| current.as_ref().and_then(|m| m.hub) != Some(hub));
-        if let Some(hub) = new_hub {
+        let provenance = assign.provenance.filter(|_| self.view.feature_level() >= 3);
+        let is_recreated = provenance.is_some() && current.is_none();
+        if let Some(hub) = new_hub.filter(|_| !is_recreated) {
             check_open(self.view, hub)?;
         }
         let status = resolve_status(assign.status, current.as_ref(), hub);
         if status == Status::Assigned && hub.is_none() {
             return Err(Rejection::HubRequired { device: assign.device.to_string() });
         }
-        let (scope, registration) = self.resolve_identity(assign, current.as_ref())?;
+        let may_guess = provenance.is_none_or(|provenance| !provenance.had_scope);
+        let (scope, registration) = self.resolve_identity(assign, current.as_ref(), may_guess)?;
         let labels = match (&assign.labels, &current) {
             (None, _) => current.as_ref().map_or(LabelSetNo::EMPTY, |m| m.labels),
             (Some(added), Some(current)) if assign.merge_labels => self.merge_labels(current, added)?,
@@ -170,18 +176,25 @@ impl<'v, V: View> AssignBatch<'v, V> {
             }
             Some(_) => ChangeKind::Unchanged,
         };
-        let new_evidence =
-            Evidence { source: assign.evidence, at: Timestamp::from_seconds(self.now.seconds()) };
+        let now = Timestamp::from_seconds(self.now.seconds());
+        let (new_origin, new_evidence) = match provenance {
+            // Evidence from the future would outrank every later response from DPS.
+            Some(kept) => (kept.origin, Evidence { at: kept.evidence.at.min(now), ..kept.evidence }),
+            None => (assign.origin, Evidence { source: assign.evidence, at: now }),
+        };
+        if new_hub.is_some() {
+            *self.only_recreates.get_or_insert(true) &= is_recreated;
+        }
         let (epoch, origin, evidence) = match (&current, kind) {
             // An observed status says nothing about the hub. Keep the evidence, or a stale DPS response could
             // later override an operator's assignment.
             (Some(m), ChangeKind::Moved) if m.hub == hub && assign.evidence.is_observer() => {
                 (m.epoch.next(), m.origin, m.evidence)
             }
-            (Some(m), ChangeKind::Moved) => (m.epoch.next(), assign.origin, new_evidence),
+            (Some(m), ChangeKind::Moved) => (m.epoch.next(), new_origin, new_evidence),
             (Some(m), _) => (m.epoch, m.origin, m.evidence),
             (None, _) if replica_diverges() => (Epoch(self.revision.0), Origin::Placed, new_evidence),
-            (None, _) => (Epoch(self.revision.0), assign.origin, new_evidence),
+            (None, _) => (Epoch(self.revision.0), new_origin, new_evidence),
         };
         if kind != ChangeKind::Unchanged {
             if let Some((current, old_hub)) = current.as_ref().and_then(|m| Some((m, m.hub?))) {
@@ -264,6 +277,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
         &self,
         assign: &Assign,
         current: Option<&Mapping>,
+        may_guess: bool,
     ) -> Result<(Option<ScopeNo>, Registration), Rejection> {
         let device = &assign.device;
         let current_scope = current.and_then(|m| m.scope);
@@ -293,7 +307,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
             Some(id) => Registration::new(device, id),
             None => match current.filter(|m| m.scope.is_some()) {
                 Some(m) => m.registration.clone(),
-                None if device.as_registration().is_some() => Registration::SameAsDevice,
+                None if may_guess && device.as_registration().is_some() => Registration::SameAsDevice,
                 None => Registration::None,
             },
         };
@@ -369,7 +383,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
 
     /// Checks capacity for the whole command and builds the delta.
     fn finish(self) -> Result<(Delta, Vec<SoftLimit>), Rejection> {
-        let over_soft = self.ledger.check_capacity(false)?;
+        let over_soft = self.ledger.check_capacity(self.only_recreates == Some(true))?;
         let mut delta = Delta {
             devices: self.devices,
             registrations: deletes_first(self.registrations),

@@ -37,6 +37,7 @@ pub fn adopt(device: &DeviceId, mapping: &Mapping, drift: &Drift) -> Option<Assi
         status: Some(status),
         labels: None,
         merge_labels: false,
+        provenance: None,
         scope: None,
         registration: None,
         precondition: Precondition::Epoch(mapping.epoch),

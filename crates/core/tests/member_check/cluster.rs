@@ -52,6 +52,7 @@ impl Cluster {
             status: Some(Status::Assigned),
             labels: None,
             merge_labels: false,
+            provenance: None,
             scope: SCOPE.parse().ok(),
             registration: None,
             precondition: Precondition::Absent,

@@ -190,6 +190,7 @@ pub(crate) fn import_device(
         status: None,
         labels: Some(Labels::parse([("ring", "1")]).unwrap()),
         merge_labels: false,
+        provenance: None,
         scope: scope.map(|name| name.parse().unwrap()),
         registration: registration.map(|id| id.parse().unwrap()),
         precondition: Precondition::None,

@@ -20,6 +20,7 @@ fn device(id: &str) -> Assign {
         status: None,
         labels: None,
         merge_labels: false,
+        provenance: None,
         scope: None,
         registration: None,
         precondition: Precondition::None,

@@ -69,6 +69,7 @@ fn import_drops_a_taken_guess_from_level_2() {
         status: None,
         labels: None,
         merge_labels: false,
+        provenance: None,
         scope: Some(SCOPES[0].parse().unwrap()),
         registration: None,
         precondition: Precondition::None,

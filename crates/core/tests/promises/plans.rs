@@ -42,6 +42,7 @@ fn model_after(intentions: &[Intention]) -> Model {
             labels: (id == "d3")
                 .then(|| Labels::parse([("iot-edge", "true"), ("iot-edge-child", "true")]).unwrap()),
             merge_labels: false,
+            provenance: None,
             scope: scope.map(|name| name.parse().unwrap()),
             registration: None,
             precondition: Precondition::None,

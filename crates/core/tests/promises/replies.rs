@@ -20,6 +20,7 @@ fn assign(device: &str, hub: &str) -> Command {
         status: None,
         labels: None,
         merge_labels: false,
+        provenance: None,
         scope: None,
         registration: None,
         precondition: Precondition::None,

@@ -48,6 +48,7 @@ fn assign(model: &mut Model, device: &str, hub: &str) -> Result<Outcome, Rejecti
         status: None,
         labels: None,
         merge_labels: false,
+        provenance: None,
         scope: None,
         registration: None,
         precondition: Precondition::None,

@@ -92,6 +92,7 @@ impl AssignReader {
             precondition: precondition_from(message.precondition.as_ref()),
             origin: self.origin,
             evidence: self.evidence,
+            provenance: None,
         })
     }
 
@@ -196,7 +197,7 @@ impl AssignReader {
 /// Marks the keys of a label set that is added to the current labels.
 const MERGE_PREFIX: &str = "+";
 
-fn is_merge(set: &v1::LabelSet) -> bool {
+pub(super) fn is_merge(set: &v1::LabelSet) -> bool {
     !set.labels.is_empty() && set.labels.keys().all(|key| key.starts_with(MERGE_PREFIX))
 }
 

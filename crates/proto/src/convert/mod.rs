@@ -7,6 +7,7 @@ mod device;
 mod enums;
 mod migration;
 mod packed;
+mod provenance;
 mod topology;
 
 use std::fmt::Display;
@@ -30,6 +31,7 @@ pub use migration::{
     migration_spec_message, move_message, plan_message, step_from,
 };
 pub use packed::{PackedIds, PackedIdsError, pack_ids};
+pub use provenance::{attach_provenance, take_provenance};
 pub use topology::{
     ExpectedPatch, change_message, cost_message, desired_edit, hub_message, hub_update, new_hub, new_route,
     new_scope, new_stamp, route_message, route_update, scope_message, scope_update, stamp_message,

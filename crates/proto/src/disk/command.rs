@@ -13,13 +13,13 @@
 //! A batch stores each distinct combination of hub, status, labels, scope, origin, evidence and precondition
 //! kind once, as a *shape*. An item is a shape index and a device ID, followed by a registration ID and an
 //! epoch if the shape requires them. So devices that share a shape cost two bytes each in addition to their
-//! IDs. A single assignment is a batch of one.
+//! IDs. An item from an export ends with its provenance. A single assignment is a batch of one.
 
 use std::collections::BTreeMap;
 
 use berth_core::{
-    Assign, BATCH_DEVICES_MAX, Command, DeviceId, Epoch, EvidenceSource, HubName, LABELS_MAX, Labels, Learn,
-    Origin, Precondition, Proposal, RegistrationId, Remove, RequestId, ScopeName, Status,
+    Assign, BATCH_DEVICES_MAX, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, LABELS_MAX, Labels, Learn,
+    Origin, Precondition, Proposal, Provenance, RegistrationId, Remove, RequestId, ScopeName, Status, Timestamp,
 };
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
@@ -49,6 +49,8 @@ const HAS_SCOPE: u8 = 1 << 3;
 const HAS_REGISTRATION: u8 = 1 << 4;
 /// Requires feature level 2.
 const MERGE_LABELS: u8 = 1 << 7;
+/// A flag in the shape's origin byte. Requires feature level 3.
+const HAS_PROVENANCE: u8 = 1 << 7;
 const CONDITION_SHIFT: u8 = 5;
 const CONDITION_NONE: u8 = 0;
 const CONDITION_ABSENT: u8 = 1;
@@ -152,6 +154,7 @@ struct Shape<'a> {
     status: Option<Status>,
     labels: Option<&'a Labels>,
     scope: Option<&'a ScopeName>,
+    has_provenance: bool,
     merge_labels: bool,
     has_registration: bool,
     condition: u8,
@@ -168,6 +171,7 @@ impl<'a> Shape<'a> {
             merge_labels: assign.merge_labels,
             scope: assign.scope.as_ref(),
             has_registration: assign.registration.is_some(),
+            has_provenance: assign.provenance.is_some(),
             condition: match assign.precondition {
                 Precondition::None => CONDITION_NONE,
                 Precondition::Absent => CONDITION_ABSENT,
@@ -189,7 +193,7 @@ impl<'a> Shape<'a> {
                 | flag(self.has_registration, HAS_REGISTRATION)
                 | self.condition << CONDITION_SHIFT,
         );
-        out.push(self.origin as u8);
+        out.push(self.origin as u8 | flag(self.has_provenance, HAS_PROVENANCE));
         out.push(self.evidence as u8);
         if let Some(hub) = self.hub {
             put_short_text(out, TYPE_NAME, hub.as_str())?;
@@ -236,6 +240,10 @@ fn put_assigns(out: &mut Vec<u8>, assigns: &[Assign]) -> Result<(), CodecError> 
         if let Precondition::Epoch(epoch) = assign.precondition {
             put_varint(&mut items, epoch.0);
         }
+        if let Some(Provenance { origin, evidence, had_scope }) = assign.provenance {
+            items.extend([origin as u8, evidence.source as u8, u8::from(had_scope)]);
+            items.extend(evidence.at.seconds().to_le_bytes());
+        }
     }
     put_varint(out, shapes.len() as u64);
     for shape in &shapes {
@@ -252,6 +260,7 @@ struct OwnedShape {
     status: Option<Status>,
     labels: Option<Labels>,
     scope: Option<ScopeName>,
+    has_provenance: bool,
     merge_labels: bool,
     has_registration: bool,
     condition: u8,
@@ -293,7 +302,8 @@ fn take_shape(reader: &mut ByteReader<'_>) -> Result<OwnedShape, CodecError> {
         merge_labels: flags & MERGE_LABELS != 0,
         has_registration: flags & HAS_REGISTRATION != 0,
         condition,
-        origin: Origin::from_byte(origin).ok_or_else(|| unknown(origin))?,
+        has_provenance: origin & HAS_PROVENANCE != 0,
+        origin: Origin::from_byte(origin & !HAS_PROVENANCE).ok_or_else(|| unknown(origin))?,
         evidence: EvidenceSource::from_byte(evidence).ok_or_else(|| unknown(evidence))?,
     })
 }
@@ -335,9 +345,21 @@ fn take_assigns(reader: &mut ByteReader<'_>) -> Result<Vec<Assign>, CodecError> 
             precondition,
             origin: shape.origin,
             evidence: shape.evidence,
+            provenance: shape.has_provenance.then(|| take_provenance(reader)).transpose()?,
         });
     }
     Ok(assigns)
+}
+
+fn take_provenance(reader: &mut ByteReader<'_>) -> Result<Provenance, CodecError> {
+    let [origin, source, had_scope] = reader.array()?;
+    let at = Timestamp::from_seconds(u32::from_le_bytes(reader.array()?));
+    match (Origin::from_byte(origin), EvidenceSource::from_byte(source), had_scope) {
+        (Some(origin), Some(source), 0 | 1) => {
+            Ok(Provenance { origin, evidence: Evidence { source, at }, had_scope: had_scope == 1 })
+        }
+        _ => Err(CodecError::invalid(TYPE_NAME, format_args!("unknown provenance {origin}, {source}, {had_scope}"))),
+    }
 }
 
 fn take_one_assign(reader: &mut ByteReader<'_>) -> Result<Assign, CodecError> {

@@ -85,14 +85,19 @@ fn precondition() -> impl Strategy<Value = Precondition> {
 
 fn assign() -> impl Strategy<Value = Assign> {
     let fields = (option::of(hub()), option::of(status()), option::of(labels()), option::of(scope()));
-    let kinds = (select(Origin::ALL), select(EvidenceSource::ALL));
+    let kinds = (select(Origin::ALL), select(EvidenceSource::ALL), any::<Option<(u32, bool)>>());
     (device(), fields, option::of(registration()), precondition(), kinds).prop_map(
-        |(device, (hub, status, labels, scope), registration, precondition, (origin, evidence))| Assign {
+        |(device, (hub, status, labels, scope), registration, precondition, (origin, evidence, exported))| Assign {
             device,
             hub,
             status,
             labels,
             merge_labels: false,
+            provenance: exported.map(|(seconds, had_scope)| berth_core::Provenance {
+                origin,
+                evidence: berth_core::Evidence { source: evidence, at: berth_core::Timestamp::from_seconds(seconds) },
+                had_scope,
+            }),
             scope,
             registration,
             precondition,
@@ -375,6 +380,7 @@ fn single_hub_batch_adds_two_bytes_per_device() {
             status: None,
             labels: None,
             merge_labels: false,
+            provenance: None,
             scope: None,
             registration: None,
             precondition: Precondition::None,
@@ -401,6 +407,7 @@ fn oversized_batch_fails_to_encode_and_decode() {
         status: None,
         labels: None,
         merge_labels: false,
+        provenance: None,
         scope: None,
         registration: None,
         precondition: Precondition::None,

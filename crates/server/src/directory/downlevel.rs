@@ -10,6 +10,12 @@ use berth_store::machine::Snapshot;
 /// At level 1, `decide` matches hub names exactly, and older nodes cannot decode a label merge or a device ID
 /// that contains `;`.
 pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Rejection> {
+    if let Command::BatchAssign(batch) = command
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 3)
+    {
+        // Older nodes cannot decode a provenance.
+        batch.iter_mut().for_each(|assign| assign.provenance = None);
+    }
     if snapshot.cluster().is_some_and(|cluster| cluster.feature_level >= 2) {
         return Ok(());
     }

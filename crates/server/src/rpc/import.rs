@@ -14,7 +14,7 @@ use berth_core::{
     Revision, ScopeName,
 };
 use berth_proto::convert::{
-    AssignReader, Envelope, PackedIds, Violations, parse_request_id, warning_message,
+    AssignReader, Envelope, PackedIds, Violations, parse_request_id, take_provenance, warning_message,
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1::import_request::Message;
@@ -342,7 +342,7 @@ impl ImportOptions {
     }
 
     /// Parses a chunk and checks its number. A resumed import can start at any number above 0.
-    fn parse(&self, expected_no: Option<u64>, chunk: &ImportChunk) -> Result<ParsedChunk, ApiError> {
+    fn parse(&self, expected_no: Option<u64>, mut chunk: ImportChunk) -> Result<ParsedChunk, ApiError> {
         if expected_no.is_some_and(|expected_no| expected_no != chunk.chunk_no) || chunk.chunk_no == 0 {
             let problem = match expected_no {
                 Some(expected_no) => format!(
@@ -362,11 +362,12 @@ impl ImportOptions {
         let mut parsed =
             ParsedChunk { no: chunk.chunk_no, rows: Vec::with_capacity(count), refused: Vec::new() };
         let require_absent = self.if_exists != IfExists::Update && self.if_exists != IfExists::Unspecified;
-        for (number, row) in (0u32..).zip(&chunk.rows) {
+        for (number, row) in (0u32..).zip(&mut chunk.rows) {
+            let provenance = take_provenance(row).map_err(|problem| ApiError::invalid("labels", problem));
             let assign = reader.read(String::new, row);
-            let error = reader.take_error().err();
-            match (assign, error) {
-                (Some(mut assign), None) => {
+            match (assign, reader.take_error().and(provenance)) {
+                (Some(mut assign), Ok(provenance)) => {
+                    assign.provenance = provenance;
                     if require_absent && assign.precondition == Precondition::None {
                         assign.precondition = Precondition::Absent;
                     }
@@ -374,7 +375,7 @@ impl ImportOptions {
                 }
                 (_, error) => {
                     let device = row.device_id.chars().take(128).collect();
-                    let error = error.unwrap_or_else(|| ApiError::invalid("row", "is malformed"));
+                    let error = error.err().unwrap_or_else(|| ApiError::invalid("row", "is malformed"));
                     parsed.refused.push(RefusedRow { number, device, error });
                 }
             }
@@ -433,11 +434,12 @@ async fn read_chunks(
             Ok(None) => return,
             Ok(Some(ImportRequest { message: Some(Message::Chunk(chunk)) })) => {
                 movement.record_request();
+                let next_no = chunk.chunk_no.checked_add(1);
                 let parsed = options
-                    .parse(expected_no, &chunk)
+                    .parse(expected_no, chunk)
                     .map(|chunk| (chunk, movement.permit()))
                     .map_err(Status::from);
-                expected_no = chunk.chunk_no.checked_add(1);
+                expected_no = next_no;
                 parsed
             }
             Ok(Some(_)) => {
@@ -528,7 +530,7 @@ mod tests {
             rows: vec![row("a"), row("bad id"), row("c")],
             packed_device_ids: berth_proto::convert::pack_ids(["d", "e e", "f"]),
         };
-        let parsed = options.parse(Some(3), &chunk).unwrap();
+        let parsed = options.parse(Some(3), chunk).unwrap();
         assert_eq!(parsed.rows.iter().map(|row| row.number).collect::<Vec<_>>(), [0, 2, 3, 5]);
         assert_eq!(parsed.refused.iter().map(|row| row.number).collect::<Vec<_>>(), [1, 4]);
         assert!(
@@ -547,7 +549,7 @@ mod tests {
         let packed = b"\x01a\x00\x01b\x01\xff\x01c\x09d";
         let chunk =
             ImportChunk { chunk_no: 1, rows: vec![row("r")], packed_device_ids: packed.as_slice().into() };
-        let parsed = options.parse(None, &chunk).unwrap();
+        let parsed = options.parse(None, chunk).unwrap();
         assert_eq!(parsed.rows.iter().map(|row| row.number).collect::<Vec<_>>(), [0, 1, 3, 5]);
         assert_eq!(parsed.refused.iter().map(|row| row.number).collect::<Vec<_>>(), [2, 4, 6]);
         let last = parsed.refused[2].error.to_string();
@@ -558,9 +560,9 @@ mod tests {
     fn chunk_numbers_must_be_consecutive() {
         let options = ImportOptions::from_start(String::new(), &start()).unwrap();
         let chunk = |chunk_no| ImportChunk { chunk_no, rows: vec![row("a")], ..ImportChunk::default() };
-        assert!(options.parse(None, &chunk(17)).is_ok());
-        assert!(options.parse(None, &chunk(0)).is_err());
-        let error = options.parse(Some(18), &chunk(20)).unwrap_err().to_string();
+        assert!(options.parse(None, chunk(17)).is_ok());
+        assert!(options.parse(None, chunk(0)).is_err());
+        let error = options.parse(Some(18), chunk(20)).unwrap_err().to_string();
         assert!(error.contains("got 20, expected 18"), "{error}");
     }
 
@@ -574,7 +576,7 @@ mod tests {
             let start = ImportStart { if_exists: if_exists as i32, ..start() };
             let options = ImportOptions::from_start(String::new(), &start).unwrap();
             let chunk = ImportChunk { chunk_no: 1, rows: vec![row("a")], ..ImportChunk::default() };
-            assert_eq!(options.parse(None, &chunk).unwrap().rows[0].assign.precondition, expected);
+            assert_eq!(options.parse(None, chunk).unwrap().rows[0].assign.precondition, expected);
         }
     }
 

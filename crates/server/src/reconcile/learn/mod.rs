@@ -202,6 +202,7 @@ fn learn_command(snapshot: &Snapshot, scope: &Scope, ids: &[(DeviceId, Registrat
             status: None,
             labels: None,
             merge_labels: false,
+            provenance: None,
             scope: None,
             registration: Some(id.clone()),
             precondition: Precondition::Epoch(mapping.epoch),

@@ -24,6 +24,7 @@ fn pending_repair(reconciler: &Reconciler, device: &DeviceId, epoch: Epoch) -> P
         status: Some(Status::Disabled),
         labels: None,
         merge_labels: false,
+        provenance: None,
         scope: None,
         registration: None,
         precondition: Precondition::Epoch(epoch),

@@ -137,6 +137,7 @@ mod tests {
             status: None,
             labels: None,
             merge_labels: false,
+            provenance: None,
             scope: None,
             registration: None,
             precondition: Precondition::None,

@@ -76,6 +76,7 @@ impl SweepTest {
             status: Some(Status::Enrolling),
             labels: None,
             merge_labels: false,
+            provenance: None,
             scope: Some(SCOPE.parse().unwrap()),
             registration: None,
             precondition: Precondition::Absent,

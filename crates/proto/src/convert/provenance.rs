@@ -1,0 +1,72 @@
+//! The reserved label that carries an exported device's origin and evidence in an import row.
+//!
+//! A new field in `DeviceAssignment` would break Rust programs that build the message with a struct literal.
+
+use berth_core::{Evidence, Origin, Provenance, Timestamp};
+
+use super::{evidence_from, origin_from};
+use crate::v1;
+
+const LABEL: &str = "@provenance";
+/// The key in a set that does not replace the device's labels.
+const MERGED_LABEL: &str = "+@provenance";
+
+/// Validates the values, as an export prints them, and adds them to `row`.
+pub fn attach_provenance(
+    row: &mut v1::DeviceAssignment,
+    origin: &str,
+    source: &str,
+    time: &str,
+) -> Result<(), String> {
+    parse(origin, source, time)?;
+    let is_merge = row.labels.as_ref().is_none_or(super::device::is_merge);
+    let key = if is_merge { MERGED_LABEL } else { LABEL };
+    row.labels.get_or_insert_default().labels.insert(key.to_owned(), format!("{origin},{source},{time}"));
+    Ok(())
+}
+
+/// Removes the reserved label from `row` and parses it.
+pub fn take_provenance(row: &mut v1::DeviceAssignment) -> Result<Option<Provenance>, String> {
+    let Some(v1::LabelSet { labels }) = &mut row.labels else { return Ok(None) };
+    let Some((key, text)) = labels.remove_entry(LABEL).or_else(|| labels.remove_entry(MERGED_LABEL)) else {
+        return Ok(None);
+    };
+    if key == MERGED_LABEL && labels.is_empty() {
+        row.labels = None;
+    }
+    let mut parts = text.splitn(3, ',');
+    let mut next = || parts.next().unwrap_or_default();
+    let (origin, evidence) = parse(next(), next(), next())?;
+    Ok(Some(Provenance { origin, evidence, had_scope: !row.scope.is_empty() }))
+}
+
+fn parse(origin: &str, source: &str, time: &str) -> Result<(Origin, Evidence), String> {
+    let origin = v1::Origin::from_str_name(&format!("ORIGIN_{}", origin.to_ascii_uppercase()))
+        .and_then(|origin| origin_from(origin.into()).ok()?)
+        .ok_or_else(|| format!("`{origin:.32}` is not an origin; use imported, placed, adopted or migrated"))?;
+    let source = v1::EvidenceSource::from_str_name(&format!("EVIDENCE_SOURCE_{}", source.to_ascii_uppercase()))
+        .and_then(|source| evidence_from(source.into()).ok()?)
+        .ok_or_else(|| format!("`{source:.32}` is not an evidence source; use import, dps, gateway, hook or operator"))?;
+    let parsed = time.parse::<prost_types::Timestamp>().ok();
+    let seconds = parsed
+        .and_then(|time| u32::try_from(time.seconds).ok())
+        .ok_or_else(|| format!("`{time:.40}` is not an evidence time; use the form 2026-01-31T09:00:00Z"))?;
+    Ok((origin, Evidence { source, at: Timestamp::from_seconds(seconds) }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn provenance_leaves_labels_unchanged() {
+        let set = |key: &str| Some(v1::LabelSet { labels: [(key.to_owned(), "v".to_owned())].into() });
+        for labels in [None, Some(v1::LabelSet::default()), set("k"), set("+k")] {
+            let mut row = v1::DeviceAssignment { labels: labels.clone(), ..Default::default() };
+            attach_provenance(&mut row, "PLACED", "operator", "1970-01-01T00:01:00Z").unwrap();
+            let provenance = take_provenance(&mut row).unwrap().unwrap();
+            assert_eq!((provenance.origin, provenance.evidence.at.seconds()), (Origin::Placed, 60));
+            assert_eq!(row.labels, labels);
+        }
+    }
+}
