@@ -49,7 +49,8 @@ pub(crate) struct Faults {
 }
 
 /// Operation names for faults and call counters.
-pub(crate) const OPERATIONS: [&str; 39] = [
+pub(crate) const OPERATIONS: [&str; 41] = [
+    "arm.dps.list",
     "arm.endpoint.delete",
     "arm.endpoint.get",
     "arm.endpoint.patch",
@@ -57,6 +58,7 @@ pub(crate) const OPERATIONS: [&str; 39] = [
     "arm.profile.get",
     "arm.profile.patch",
     "arm.profile.put",
+    "arm.subscription.list",
     "device.lookup",
     "device.poll",
     "device.register",

@@ -19,13 +19,14 @@ use tonic_reflection::server::{v1, v1alpha};
 pub const READ: &str = "berth.read";
 pub const WRITE: &str = "berth.write";
 /// The services that reflection lists.
-const PUBLIC_SERVICES: [&str; 6] = [
+const PUBLIC_SERVICES: [&str; 7] = [
     "berth.v1.LookupService",
     "berth.v1.DeviceService",
     "berth.v1.TopologyService",
     "berth.v1.ReconcileService",
     "berth.v1.MigrationService",
     "berth.v1.ClusterService",
+    "berth.v1.DoctorService",
 ];
 /// Maximum length of the service name in a health check.
 const NAME_BYTES_MAX: usize = 256;

@@ -26,6 +26,18 @@ pub const NAME_CHARS_MAX: usize = 128;
 /// caller.
 pub const RETRY_AFTER_TOLD_MAX: Duration = Duration::from_secs(3_600);
 
+// These prefixes identify a `ConnectStep` in an error message. `AzureError` is a stable API and cannot gain a field.
+pub(crate) const DNS_PREFIX: &str = "cannot resolve ";
+pub(crate) const TLS_PREFIX: &str = "TLS with ";
+
+/// A step in opening a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConnectStep {
+    Dns,
+    Tls,
+}
+
 /// The operation and host of a failed call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallTarget {
@@ -235,6 +247,15 @@ impl AzureError {
 
     pub fn is_missing(&self, resource: Missing) -> bool {
         matches!(self, Self::NotFound { missing, .. } if *missing == resource)
+    }
+
+    /// Returns the step at which connecting failed, if it was name resolution or the TLS handshake.
+    pub fn failed_connect_step(&self) -> Option<ConnectStep> {
+        match self {
+            Self::Connect { problem, .. } if problem.contains(DNS_PREFIX) => Some(ConnectStep::Dns),
+            Self::Connect { problem, .. } if problem.contains(TLS_PREFIX) => Some(ConnectStep::Tls),
+            _ => None,
+        }
     }
 
     /// Returns `true` if the error is transient.

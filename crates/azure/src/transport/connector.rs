@@ -22,6 +22,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::endpoints::{Endpoints, HttpScheme};
 use super::{CONNECT_TIMEOUT, HOSTS_MAX};
+use crate::error::{DNS_PREFIX, TLS_PREFIX};
 use crate::id::HostName;
 
 #[derive(Clone)]
@@ -172,7 +173,11 @@ impl ConnectorState {
 
     async fn connect(&self, host: &HostName) -> io::Result<MaybeTlsStream> {
         let (name, port) = self.endpoints.address(host);
-        let socket = TcpStream::connect((name.as_str(), port))
+        let addresses: Vec<_> = tokio::net::lookup_host((name.as_str(), port))
+            .await
+            .map_err(|error| io::Error::new(error.kind(), format!("{DNS_PREFIX}{name}:{port}: {error}")))?
+            .collect();
+        let socket = TcpStream::connect(addresses.as_slice())
             .await
             .map_err(|error| io::Error::new(error.kind(), format!("{name}:{port}: {error}")))?;
         socket.set_nodelay(true)?;
@@ -184,7 +189,7 @@ impl ConnectorState {
                 let tls = tls.map_err(|error| {
                     io::Error::new(
                         error.kind(),
-                        format!("TLS with {} at {name}:{port}: {error}", host.name()),
+                        format!("{TLS_PREFIX}{} at {name}:{port}: {error}", host.name()),
                     )
                 })?;
                 MaybeTlsStream::Tls { tls: Box::new(tls) }

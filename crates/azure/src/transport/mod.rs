@@ -45,6 +45,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Transport {
     pool: Pool<Connector, Full<Bytes>>,
     connector: Connector,
+    clock_offset_seconds: parking_lot::Mutex<Option<i64>>,
 }
 
 /// A body size limit in bytes, and the action when a body exceeds it.
@@ -106,7 +107,12 @@ impl Transport {
             .pool_max_idle_per_host(per_host_max)
             .http1_max_buf_size(HEAD_BYTES_MAX)
             .build(connector.clone());
-        Ok(Arc::new(Self { pool, connector }))
+        Ok(Arc::new(Self { pool, connector, clock_offset_seconds: Default::default() }))
+    }
+
+    /// Returns the system clock minus the `Date` header of the latest buffered response.
+    pub fn clock_offset_seconds(&self) -> Option<i64> {
+        *self.clock_offset_seconds.lock()
     }
 
     /// Returns the total number of connections opened so far.
@@ -139,6 +145,7 @@ impl Transport {
     ) -> Result<BufferedResponse, TransportError> {
         let _permit = request_permit;
         let (head, body) = self.send_streaming(request).await?.into_parts();
+        *self.clock_offset_seconds.lock() = clock_offset(&head.headers);
         let body = read_body(body, body_limit(head.status)).await?;
         Ok(BufferedResponse { status: head.status, headers: head.headers, body })
     }
@@ -196,6 +203,14 @@ impl Transport {
                 TransportError::Broken(message)
             }
         })
+    }
+}
+
+fn clock_offset(headers: &HeaderMap) -> Option<i64> {
+    let date = httpdate::parse_http_date(headers.get(http::header::DATE)?.to_str().ok()?).ok()?;
+    match date.elapsed() {
+        Ok(ahead) => i64::try_from(ahead.as_secs()).ok(),
+        Err(behind) => 0_i64.checked_sub_unsigned(behind.duration().as_secs()),
     }
 }
 

@@ -1,17 +1,24 @@
-//! The Traffic Manager API of Azure Resource Manager (ARM), limited to profiles and endpoints.
+//! Azure Resource Manager (ARM): Traffic Manager profiles and endpoints, and the list of DPS instances.
 
 use http::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::request::ApiRequest;
 use super::response::ApiResponse;
 use super::{ARM_HOSTS, EmulatorService};
-use crate::world::ArmApiError;
+use crate::world::{ArmApiError, World};
+
+/// The subscription that contains all DPS instances.
+const DPS_SUBSCRIPTION: &str = "00000000-0000-0000-0000-000000000000";
+/// Small, so that clients must follow `nextLink`.
+const DPS_PAGE_ITEMS: usize = 2;
+const LIST_SUBSCRIPTIONS: &str = "arm.subscription.list";
+const LIST_DPS: &str = "arm.dps.list";
 
 /// Case-insensitive path segments between the resource group and the profile name.
 const PROVIDER: [&str; 3] = ["providers", "microsoft.network", "trafficmanagerprofiles"];
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ArmOperation {
     subscription: String,
     group: String,
@@ -24,6 +31,12 @@ pub(super) struct ArmOperation {
 pub(super) fn route(request: &ApiRequest) -> Option<ArmOperation> {
     let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     let is = |text: &str, literal: &str| text.eq_ignore_ascii_case(literal);
+    let dps_path = format!("subscriptions/{DPS_SUBSCRIPTION}/providers/Microsoft.Devices/provisioningServices");
+    for (name, listed) in [(LIST_SUBSCRIPTIONS, "subscriptions"), (LIST_DPS, dps_path.as_str())] {
+        if request.method == Method::GET && is(&path.join("/"), listed) {
+            return Some(ArmOperation { name, ..ArmOperation::default() });
+        }
+    }
     let [a, subscription, b, group, c, d, e, profile, rest @ ..] = path.as_slice() else { return None };
     let provider = is(c, PROVIDER[0]) && is(d, PROVIDER[1]) && is(e, PROVIDER[2]);
     if !is(a, "subscriptions") || !is(b, "resourceGroups") || !provider {
@@ -62,6 +75,16 @@ pub(super) fn handle(
     execute(service, operation, request).unwrap_or_else(|error| ApiResponse::arm_error(&error))
 }
 
+fn dps_page(world: &World, url: &str, skip: usize) -> Value {
+    let instances = world.dps.iter().skip(skip).take(DPS_PAGE_ITEMS).map(|dps| {
+        let hubs: Vec<_> = dps.linked_hosts.iter().map(|host| json!({ "name": &**host })).collect();
+        json!({ "properties": { "idScope": dps.id_scope, "serviceOperationsHostName": dps.host, "iotHubs": hubs } })
+    });
+    let next = skip.saturating_add(DPS_PAGE_ITEMS);
+    let link = (next < world.dps.len()).then(|| format!("{url}&skip={next}"));
+    json!({ "value": instances.collect::<Vec<_>>(), "nextLink": link })
+}
+
 fn execute(
     service: &EmulatorService,
     operation: &ArmOperation,
@@ -86,6 +109,14 @@ fn execute(
             code,
             format!("The api-version '{version}' is missing or invalid."),
         ));
+    }
+    if operation.name == LIST_SUBSCRIPTIONS {
+        return Ok(ApiResponse::json(200, &json!({ "value": [{ "subscriptionId": DPS_SUBSCRIPTION }] })));
+    }
+    if operation.name == LIST_DPS {
+        let url = format!("https://{host}/{}?api-version={version}", request.path.join("/"));
+        let skip = request.parameter("skip").and_then(|text| text.parse().ok()).unwrap_or(0);
+        return Ok(ApiResponse::json(200, &service.with_world(|world, _| dps_page(world, &url, skip))));
     }
     let body = || request.object().map_err(|error| ArmApiError::new(400, "InvalidRequestContent", error.0));
     service.with_world(|world, _| {

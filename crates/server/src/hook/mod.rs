@@ -27,6 +27,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 
 pub use allocate::{AllocateError, Allocator, HubAllocation};
 pub use call::{HookCall, MalformedCall};
+pub(crate) use secret::load_secrets;
 
 use crate::edge::ConcurrencyLimit;
 use crate::metrics::HookMetrics;

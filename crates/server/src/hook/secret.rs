@@ -77,7 +77,7 @@ fn log_if_changed(last: &Mutex<Option<String>>, error: Option<CredentialError>) 
     *last = problem;
 }
 
-fn load_secrets(source: &KeySource) -> Result<Vec<Secret>, CredentialError> {
+pub(crate) fn load_secrets(source: &KeySource) -> Result<Vec<Secret>, CredentialError> {
     let text = source.read()?;
     let lines = text.expose().lines().map(str::trim).filter(|line| !line.is_empty());
     let mut secrets = Vec::with_capacity(SECRETS_MAX);

@@ -1,0 +1,243 @@
+//! Turns the results of test reads into causes and fixes.
+
+use berth_azure::{AzureError, ConnectStep, CredentialError, CredentialRef, Missing, SIGNATURE_LIFE};
+use berth_proto::v1::Check;
+
+use super::check::{Subject, resource_name};
+
+/// Largest tolerated difference from Azure's clock. The `Date` header has a resolution of one second.
+const CLOCK_OFFSET_SECONDS_MAX: u64 = 30;
+const CLOCK_FIX: &str = "synchronize the node's clock: `timedatectl set-ntp true`";
+/// IoT Hub's error code for a feature that the hub's tier lacks.
+const NOT_IN_TIER: u32 = 403_010;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServiceKind {
+    Dps,
+    Hub,
+    ResourceManager,
+}
+
+/// An Azure service and the credential that this node uses for it.
+pub struct Access<'a> {
+    pub subject: Subject,
+    pub service: ServiceKind,
+    pub host: &'a str,
+    pub credential: &'a CredentialRef,
+}
+
+/// The results of the test reads at one service.
+#[derive(Default)]
+pub struct Probes {
+    granted: Vec<&'static str>,
+    denied: Vec<(&'static str, AzureError)>,
+    /// An error that is unrelated to rights. It ends the probes.
+    pub failure: Option<AzureError>,
+}
+
+impl Probes {
+    /// Runs a read that needs `right`. Azure authorizes a read before it looks for the record, so "not found" proves
+    /// the right.
+    pub async fn run<T>(
+        &mut self,
+        right: &'static str,
+        read: impl Future<Output = Result<T, AzureError>>,
+    ) -> Option<T> {
+        if self.failure.is_some() {
+            return None;
+        }
+        match read.await {
+            Ok(value) => {
+                self.granted.push(right);
+                return Some(value);
+            }
+            Err(AzureError::NotFound {
+                missing: Missing::Device | Missing::Enrollment | Missing::Registration,
+                ..
+            }) => self.granted.push(right),
+            Err(error) if is_denial(&error) => self.denied.push((right, error)),
+            Err(error) => self.failure = Some(error),
+        }
+        None
+    }
+}
+
+fn is_denial(error: &AzureError) -> bool {
+    // IoT Hub also uses 403 for its daily quota (403002) and for its tiers.
+    matches!(error, AzureError::Unauthorized { .. } | AzureError::Forbidden { .. })
+        && !matches!(error.code(), Some(403_002 | NOT_IN_TIER))
+}
+
+impl Access<'_> {
+    /// `clock_offset` is this node's clock minus the service's, in seconds.
+    pub fn explain(&self, mut probes: Probes, clock_offset: Option<i64>) -> Vec<Check> {
+        let mut checks = Vec::from_iter(clock_offset.and_then(clock_skew));
+        checks.extend(self.denial(&probes, clock_offset.unwrap_or(0)));
+        checks.extend(probes.failure.as_ref().map(|error| self.failure(error)));
+        if probes.denied.is_empty() && probes.failure.is_none() {
+            probes.granted.dedup();
+            checks.push(self.subject.ok("ACCESS", &format!("verified {}", probes.granted.join(", "))));
+            checks.extend(self.untested_writes());
+        }
+        checks
+    }
+
+    pub fn unusable_credential(&self, error: &CredentialError) -> Check {
+        let check = if error.is_for_other_host() {
+            let fix = format!("{}; if the host is right, {}", self.host_fix(), self.credential_fix());
+            self.subject.problem("WRONG_HOST", &format!("the credential is not for {}", self.host), &fix)
+        } else {
+            self.subject.problem("UNUSABLE_CREDENTIAL", "cannot load the credential", &self.credential_fix())
+        };
+        Check { detail: error.to_string(), ..check }
+    }
+
+    /// Azure can return 401 for both a wrong key and a missing right. One accepted read proves that the key is right.
+    fn denial(&self, probes: &Probes, clock_offset: i64) -> Option<Check> {
+        let (_, error) = probes.denied.first()?;
+        let is_authenticated = !probes.granted.is_empty() || matches!(error, AzureError::Forbidden { .. });
+        let (kind, message, fix) = if is_authenticated {
+            let mut rights: Vec<_> = probes.denied.iter().map(|(right, _)| *right).collect();
+            rights.dedup();
+            ("MISSING_RIGHT", format!("the credential lacks {}", rights.join(", ")), self.rights_fix())
+        } else if !self.uses_key() {
+            let fix = format!("{}; if it has the role, {}", self.rights_fix(), self.credential_fix());
+            let message = "Azure rejects the token: it has no role, has expired, or is for another audience or tenant";
+            ("TOKEN_REJECTED", message.to_owned(), fix)
+        } else if clock_offset < 0 && clock_offset.unsigned_abs() >= SIGNATURE_LIFE.as_secs() {
+            let message = "the node's clock is so far behind that its signatures have expired";
+            ("CLOCK_SKEW", message.to_owned(), CLOCK_FIX.to_owned())
+        } else {
+            let fix = format!(
+                "{}; if the key is right, check the policy's rights, the IP filter and disableLocalAuth",
+                self.credential_fix()
+            );
+            ("WRONG_KEY", "Azure rejects the key or its policy name".to_owned(), fix)
+        };
+        // The error's own text blames the key, which may contradict this diagnosis.
+        let detail = error.told_by_azure().map(ToString::to_string).unwrap_or_default();
+        Some(Check { detail, ..self.subject.problem(kind, &message, &fix) })
+    }
+
+    fn failure(&self, error: &AzureError) -> Check {
+        let problem = |kind, message, fix: &str| self.subject.problem(kind, message, fix);
+        let check = match (error, error.failed_connect_step()) {
+            (AzureError::Credential { source, .. }, _) => return self.unusable_credential(source),
+            (_, Some(ConnectStep::Dns)) => problem(
+                "DNS",
+                "the host name does not resolve",
+                &format!("run `getent hosts {}` on the node; repair its DNS or {}", self.host, self.host_fix()),
+            ),
+            (_, Some(ConnectStep::Tls)) => problem(
+                "TLS",
+                "the TLS handshake failed",
+                "behind a TLS proxy or a private CA, add the CA certificate to azure.authority_file and restart the node; \
+                 otherwise check the host name and the node's clock",
+            ),
+            (AzureError::Connect { .. } | AzureError::Deadline { .. } | AzureError::Broken { .. }, _) => problem(
+                "UNREACHABLE",
+                "the service does not respond",
+                &format!("allow HTTPS from the node to {}, and check azure.addresses and azure.all_at", self.host),
+            ),
+            (AzureError::Forbidden { .. }, _) if error.code() == Some(NOT_IN_TIER) => self.subject.warning(
+                "BASIC_TIER",
+                "the hub's tier has no twins or direct methods, so nudges fail",
+                &format!("`az iot hub update --name {} --sku S1`", resource_name(self.host)),
+            ),
+            (AzureError::Throttled { .. } | AzureError::Forbidden { .. }, _) => problem(
+                "THROTTLED",
+                "Azure is throttling requests, so the rights are not verified",
+                "run `berth doctor` again in a minute; if this recurs, find the other users of the quota and compare \
+                 it with `berth reconcile budget`",
+            ),
+            (AzureError::Unavailable { .. }, _) => problem(
+                "UNAVAILABLE",
+                "the service reports an outage",
+                "check Resource Health in the Azure portal, then run `berth doctor` again",
+            ),
+            _ => problem("WRONG_HOST", "the host does not respond like this Azure service", &self.host_fix()),
+        };
+        Check { detail: error.to_string(), ..check }
+    }
+
+    fn untested_writes(&self) -> Option<Check> {
+        let (subject, message) = match self.service {
+            ServiceKind::Dps => ("all scopes", "a read cannot prove the right to update enrollments"),
+            // ServiceConnect covers both reads and nudges.
+            ServiceKind::Hub if self.uses_key() => return None,
+            ServiceKind::Hub => ("hubs with tokens", "a read cannot prove the right to nudge devices"),
+            ServiceKind::ResourceManager => ("Traffic Manager", "access to profiles was not tested"),
+        };
+        let fix = "migrate one test device before the first real migration; see `berth migrate plan --help`";
+        Some(Subject(subject.to_owned()).unverified("WRITE_ACCESS", message, fix))
+    }
+
+    fn uses_key(&self) -> bool {
+        self.service != ServiceKind::ResourceManager && matches!(self.credential, CredentialRef::Stored(_))
+    }
+
+    fn host_fix(&self) -> String {
+        match (self.service, self.subject.0.split_once(' ')) {
+            (ServiceKind::Dps, Some((_, scope))) => {
+                format!("correct the host: `berth scope update {scope} --service-host HOST`")
+            }
+            (ServiceKind::Hub, _) => {
+                "compare the hub's name with `az iot hub list --query '[].properties.hostName'`".to_owned()
+            }
+            _ => "correct azure.cloud".to_owned(),
+        }
+    }
+
+    fn credential_fix(&self) -> String {
+        let source = match self.credential {
+            CredentialRef::Stored(source) | CredentialRef::TokenFile(source) => source,
+            CredentialRef::Identity(identity) => {
+                return format!("check that the node's VM or pod has the {identity} and reaches its token endpoint");
+            }
+        };
+        let name = resource_name(self.host);
+        let token = |host| format!("az account get-access-token --resource https://{host} --query accessToken");
+        let key = |service| {
+            format!("az iot {service} connection-string show -n {name} --policy-name POLICY --query connectionString")
+        };
+        let command = match (self.service, self.uses_key()) {
+            (ServiceKind::Dps, true) => key("dps"),
+            (ServiceKind::Hub, true) => key("hub"),
+            (ServiceKind::Dps, false) => token("azure-devices-provisioning.net"),
+            (ServiceKind::Hub, false) => token("iothubs.azure.net"),
+            (ServiceKind::ResourceManager, _) => token(self.host),
+        };
+        format!("put the output of `{command} -o tsv` in {source}")
+    }
+
+    fn rights_fix(&self) -> String {
+        let name = resource_name(self.host);
+        let id = |service| format!("$(az iot {service} show -n {name} --query id -o tsv)");
+        let role = |role, scope: &str| {
+            format!("`az role assignment create --assignee PRINCIPAL_ID --role '{role}' --scope {scope}`")
+        };
+        match (self.service, self.uses_key()) {
+            (ServiceKind::Dps, true) => format!(
+                "`az iot dps policy update --dps-name {name} --policy-name POLICY --rights EnrollmentRead \
+                 EnrollmentWrite RegistrationStatusRead`"
+            ),
+            (ServiceKind::Hub, true) => format!(
+                "run `az iot hub policy create --hub-name {name} --name POLICY --permissions RegistryRead \
+                 ServiceConnect`, then {}",
+                self.credential_fix()
+            ),
+            (ServiceKind::Dps, false) => role("Device Provisioning Service Data Contributor", &id("dps")),
+            (ServiceKind::Hub, false) => role("IoT Hub Data Contributor", &id("hub")),
+            (ServiceKind::ResourceManager, _) => role("Reader", "DPS_RESOURCE_ID"),
+        }
+    }
+}
+
+fn clock_skew(offset: i64) -> Option<Check> {
+    let seconds = offset.unsigned_abs();
+    let message = format!("the node's clock is {} Azure's", if offset < 0 { "behind" } else { "ahead of" });
+    (seconds > CLOCK_OFFSET_SECONDS_MAX).then(|| Check {
+        detail: format!("the difference is {seconds} s"),
+        ..Subject("clock".to_owned()).problem("CLOCK_SKEW", &message, CLOCK_FIX)
+    })
+}

@@ -1,0 +1,150 @@
+//! Compares each scope's ID and linked hubs with Azure.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use berth_azure::AzureError;
+use berth_azure::resources::{DpsProperties, ResourcePage, Service};
+use berth_core::{HubName, Scope, Topology};
+use berth_proto::v1::Check;
+use serde::de::DeserializeOwned;
+
+use super::check::{Subject, resource_name};
+use super::probe::{Prober, SetupError};
+
+/// Limits Resource Manager reads to 120 per minute.
+const CALL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum pages of one listing.
+const PAGES_MAX: usize = 20;
+
+/// Searches the visible subscriptions until every scope's instance is in `found`. Returns the last error.
+pub async fn find_instances(
+    prober: &Prober,
+    scopes: &[&Scope],
+    found: &mut Vec<DpsProperties>,
+) -> Result<(), SetupError> {
+    if scopes.is_empty() {
+        return Ok(());
+    }
+    let reference = prober.config.arm_credential.as_ref().ok_or("azure.arm_credential is not set")?;
+    let (service, _) = prober.resource_manager(reference)?;
+    let mut result = Ok(());
+    for subscription in all_pages(&service, service.subscriptions().await).await? {
+        tokio::time::sleep(CALL_INTERVAL).await;
+        match all_pages(&service, service.dps_instances(&subscription.subscription_id).await).await {
+            Ok(instances) => found.extend(instances.into_iter().map(|instance| instance.properties)),
+            Err(error) if error.is_retryable() => return Err(error.into()),
+            Err(error) => result = Err(error.into()),
+        }
+        if scopes.iter().all(|scope| found.iter().any(|instance| has_host(instance, scope))) {
+            break;
+        }
+    }
+    result
+}
+
+async fn all_pages<T: DeserializeOwned>(
+    service: &Service,
+    first: Result<ResourcePage<T>, AzureError>,
+) -> Result<Vec<T>, AzureError> {
+    let (mut page, mut items) = (first?, Vec::new());
+    for _ in 1..PAGES_MAX {
+        let Some(path) = page.next_path() else { break };
+        items.append(&mut page.value);
+        tokio::time::sleep(CALL_INTERVAL).await;
+        page = service.list(path).await?;
+    }
+    items.append(&mut page.value);
+    Ok(items)
+}
+
+fn has_host(instance: &DpsProperties, scope: &Scope) -> bool {
+    let host = instance.service_operations_host_name.as_ref();
+    host.is_some_and(|host| host.as_str().eq_ignore_ascii_case(&scope.service_host))
+}
+
+/// The links of one scope in the topology.
+pub struct ScopeLinks<'a> {
+    topology: &'a Topology,
+    scope: &'a Scope,
+    subject: Subject,
+    linked: BTreeSet<HubName>,
+}
+
+impl<'a> ScopeLinks<'a> {
+    pub fn new(topology: &'a Topology, scope: &'a Scope) -> Self {
+        let linked = scope.linked_hubs.iter().filter_map(|no| Some(topology.hub(*no)?.name.clone())).collect();
+        Self { topology, scope, subject: Subject::new("scope", &scope.name), linked }
+    }
+
+    /// Compares the scope with Resource Manager's data. Returns `None` if no instance has its host or ID.
+    pub fn compare(&self, instances: &[DpsProperties]) -> Option<Vec<Check>> {
+        let name = self.scope.name.as_str();
+        let has_id = |instance: &&DpsProperties| instance.id_scope.iter().any(|id| id.eq_ignore_ascii_case(name));
+        let Some(instance) = instances.iter().find(has_id) else {
+            let id = instances.iter().find(|instance| has_host(instance, self.scope))?.id_scope.as_ref()?;
+            let host = &self.scope.service_host;
+            let fix = format!(
+                "run `berth scope create {id} --service-host {host} --credential-ref REFERENCE` and use that scope, \
+                 or `berth scope update {name} --service-host HOST`"
+            );
+            return Some(vec![self.subject.problem("WRONG_ID_SCOPE", &format!("{host} has ID scope {id}"), &fix)]);
+        };
+        let host = instance.service_operations_host_name.as_ref()?;
+        if !has_host(instance, self.scope) {
+            let fix = format!("`berth scope update {name} --service-host {host}`");
+            return Some(vec![self.subject.problem("WRONG_HOST", &format!("this ID scope belongs to {host}"), &fix)]);
+        }
+        let actual = self.canonical(instance.iot_hubs.iter().flatten().map(|hub| hub.name.as_str()));
+        let mut checks = Vec::from_iter(self.missing_in_topology("DPS links", &actual));
+        checks.extend(self.linked.difference(&actual).map(|hub| {
+            let (dps, hub_name) = (resource_name(host.as_str()), resource_name(hub.as_str()));
+            self.subject.problem(
+                "LINK_MISSING_IN_DPS",
+                &format!("the topology links {hub}, but DPS does not"),
+                &format!("`az iot dps linked-hub create --dps-name {dps} --hub-name {hub_name}`"),
+            )
+        }));
+        if checks.is_empty() {
+            checks.push(self.subject.ok("LINKS", "the ID scope and the linked hubs match DPS"));
+        }
+        Some(checks)
+    }
+
+    /// Compares the scope with the hubs that some enrollments name. `cause` explains the lack of better data.
+    pub fn compare_sample(&self, hubs: &[String], cause: &str) -> Vec<Check> {
+        let fix = format!(
+            "set azure.arm_credential to an identity with the Reader role on the DPS instance, or compare \
+             `berth scope get {}` with `az iot dps show -n {} --query 'properties.[idScope, iotHubs[].name]'`",
+            self.scope.name,
+            resource_name(&self.scope.service_host)
+        );
+        let message = "only Resource Manager can confirm the ID scope and the linked hubs";
+        let mut checks = vec![Check { detail: cause.to_owned(), ..self.subject.unverified("LINKS", message, &fix) }];
+        checks.extend(self.missing_in_topology("enrollments name", &self.canonical(hubs.iter().map(String::as_str))));
+        checks
+    }
+
+    fn canonical<'h>(&self, hosts: impl Iterator<Item = &'h str>) -> BTreeSet<HubName> {
+        let names = hosts.filter_map(|host| HubName::parse(host).ok());
+        names
+            .map(|name| match self.topology.resolve_hub(&name) {
+                Some(hub) => hub.name.clone(),
+                None => name.with_endpoint(berth_core::HubEndpoint::Classic),
+            })
+            .collect()
+    }
+
+    fn missing_in_topology(&self, source: &str, actual: &BTreeSet<HubName>) -> Option<Check> {
+        let missing: Vec<_> = actual.difference(&self.linked).map(HubName::as_str).collect();
+        if missing.is_empty() {
+            return None;
+        }
+        let unknown = actual.iter().filter(|hub| self.topology.resolve_hub(hub).is_none());
+        let mut commands: Vec<_> = unknown.map(|hub| format!("berth hub create {hub} --stamp STAMP")).collect();
+        let all: Vec<_> = self.linked.union(actual).map(HubName::as_str).collect();
+        commands.push(format!("berth scope update {} --linked-hub {}", self.scope.name, all.join(" --linked-hub ")));
+        let message = format!("{source} {}, which the topology does not link", missing.join(", "));
+        Some(self.subject.problem("LINK_MISSING_IN_TOPOLOGY", &message, &format!("`{}`", commands.join(" && "))))
+    }
+}
