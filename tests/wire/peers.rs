@@ -40,9 +40,10 @@ goldens! {
         to: 3,
         from_incarnation: uuid(2),
         to_incarnation: uuid(3),
+        restore_epoch: 0,
     } => "0a1000000000000000000000000000000001100218032210000000000000000000000000000000022a1000000000\
         000000000000000000000003";
-    hello_request: internal::HelloRequest { name: text("node-2"), incarnation: uuid(2) }
+    hello_request: internal::HelloRequest { name: text("node-2"), incarnation: uuid(2), ..Default::default() }
         => "0a066e6f64652d32121000000000000000000000000000000002";
     hello_response: internal::HelloResponse {
         name: text("node-1"),
@@ -69,7 +70,7 @@ goldens! {
         feature_level: 1,
     } => "0a066e6f64652d341210000000000000000000000000000000021a0d31302e302e302e343a37343031220d31302e\
         302e302e343a3734303028013001";
-    join_response: internal::JoinResponse { cluster: uuid(1), node_id: 4 }
+    join_response: internal::JoinResponse { cluster: uuid(1), node_id: 4, restore_epoch: 0 }
         => "0a10000000000000000000000000000000011004";
     vote_request: internal::VoteRequest {
         vote: Some(internal::VoteState { term: 5, node: 2, committed: false }),
@@ -120,6 +121,7 @@ goldens! {
     )) => "1a070a05080410ac02";
     read_index_response: internal::ReadIndexResponse { at: position(4, 300) } => "0a05080410ac02";
     checkpoint_meta: internal::CheckpointMeta {
+        azure_hold: 0,
         applied_term: 4,
         applied_index: 300,
         has_applied: true,

@@ -1,7 +1,8 @@
 //! Determines a node's ID and cluster at startup: from its data directory, by bootstrapping, or by joining.
 //!
 //! The *founders* are the initial members of a cluster. They are numbered from 1 in name order, and the first
-//! one initializes the cluster.
+//! one initializes the cluster. It does so only when every founder reports that it has no cluster. A founder that
+//! lost its data therefore finds the existing cluster, and joins it under a new ID.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,22 +10,28 @@ use std::time::Duration;
 use berth_proto::error::ApiError;
 use berth_proto::internal as pb;
 use berth_store::raft::{BerthNode, LogId, SnapshotHandle, SnapshotMeta};
+use futures_util::future::join_all;
+use tokio::time::Instant;
 use tonic::Code;
 use uuid::Uuid;
 
 use super::identity::{IdentityError, read_uuid, uuid_bytes};
 use super::machine::MachineView;
 use super::network::{PEERS_QUERIED_MAX, PeerLinks};
+use super::peer_service::FOUNDING_INDEX;
 use super::snapshot;
 
-/// Timeout for all founders to start.
+/// Timeout for all founders to start, and for the removal of a wiped founder.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(600);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// ID of the first founder, and of a single node.
 const SINGLE_ID: u64 = 1;
-/// Attempts between progress messages.
-const LOG_EVERY: u32 = 100;
+/// Interval between repeated progress messages.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Names and peer addresses by node ID.
+type Founders = BTreeMap<u64, (String, String)>;
 
 /// Selects how a node with an empty data directory gets its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,12 +46,6 @@ pub enum StartMode {
 
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// Bootstrapping would split an existing cluster.
-    #[error(
-        "node {name} at {addr} already belongs to cluster {cluster}; start with --join {addr} instead of \
-         --bootstrap"
-    )]
-    ClusterExists { name: String, addr: String, cluster: Uuid },
     #[error("--bootstrap {0}")]
     InvalidList(String),
     #[error("--bootstrap lists {addr} as node {listed}, but it is node {found}; correct the list")]
@@ -99,29 +100,29 @@ pub async fn resolve_node(
         return Ok(ResolvedNode { node_id, initial_members: None });
     }
     let cluster_id = identity.cluster.unwrap_or(cluster_id);
+    // An earlier join or bootstrap was interrupted. That cluster may already count this node as a member.
+    let keeps_id = match start {
+        StartMode::Single => true,
+        StartMode::Bootstrap(_) => identity.cluster.is_some(),
+        StartMode::Join(_) => false,
+    };
+    if let Some(node_id) = identity.node_id.filter(|id| keeps_id && *id != SINGLE_ID) {
+        enable_hello();
+        return Ok(ResolvedNode { node_id, initial_members: None });
+    }
     match start {
-        StartMode::Single => match identity.node_id {
-            // An earlier join was interrupted. That cluster may already count this node as a member.
-            Some(node_id) if node_id != SINGLE_ID => {
-                enable_hello();
-                Ok(ResolvedNode { node_id, initial_members: None })
-            }
-            _ => {
-                identity_store.update(|identity| {
-                    identity.node_id = Some(SINGLE_ID);
-                    identity.cluster = Some(cluster_id);
-                })?;
-                enable_hello();
-                Ok(ResolvedNode {
-                    node_id: SINGLE_ID,
-                    initial_members: Some([(SINGLE_ID, local.clone())].into()),
-                })
-            }
-        },
+        StartMode::Single => {
+            identity_store.update(|identity| {
+                identity.node_id = Some(SINGLE_ID);
+                identity.cluster = Some(cluster_id);
+            })?;
+            enable_hello();
+            Ok(ResolvedNode { node_id: SINGLE_ID, initial_members: Some([(SINGLE_ID, local.clone())].into()) })
+        }
         StartMode::Bootstrap(list) => bootstrap(links, list, local, cluster_id, enable_hello).await,
         StartMode::Join(addrs) => {
             enable_hello();
-            join(links, addrs, local).await
+            join(links, addrs, local, JoinKind::New).await
         }
     }
 }
@@ -164,79 +165,65 @@ async fn bootstrap(
     cluster_id: Uuid,
     enable_hello: impl FnOnce(),
 ) -> Result<ResolvedNode, BootstrapError> {
-    let founders = number_founders(list, local)?;
-    let node_id = founders
-        .iter()
-        .find_map(|(id, (name, _))| (*name == local.name).then_some(*id))
+    let mut others = number_founders(list)?;
+    let own_id = others.iter().find_map(|(id, (name, _))| (*name == local.name).then_some(*id));
+    let (node_id, (_, listed_addr)) = own_id
+        .and_then(|id| others.remove_entry(&id))
         .ok_or_else(|| BootstrapError::InvalidList(format!("does not list this node, {:?}", local.name)))?;
-
     let identity_store = links.identity_store();
-    // Check for an existing cluster before enabling `Hello`. Nodes that are still down are checked later by
-    // the first founder, which waits for all of them.
-    for (name, addr) in founders.values().filter(|(name, _)| *name != local.name) {
-        if let Ok(hello) = links.hello(addr).await {
-            check_founder(name, addr, identity_store.identity().cluster, &hello)?;
-        }
+
+    // Claim a founder's ID only if no cluster is visible. The first founder waits for that claim.
+    let mut hellos = query_founders(links, &others).await?;
+    if hellos.values().all(|hello| hello.cluster.is_empty()) {
+        identity_store.update(|identity| {
+            identity.node_id = Some(node_id);
+            identity.peers = others.iter().map(|(id, (_, addr))| (*id, addr.clone())).collect();
+        })?;
     }
-    identity_store.update(|identity| {
-        identity.node_id = Some(node_id);
-        identity.peers = founders
-            .iter()
-            .filter(|(id, _)| **id != node_id)
-            .map(|(id, (_, addr))| (*id, addr.clone()))
-            .collect();
-    })?;
-    identity_store.expect_founders(founders.keys().copied().filter(|id| *id != node_id).collect());
     enable_hello();
-    let lowest = founders.keys().next().copied();
-    if lowest != Some(node_id) {
+
+    let mut wait = StartupWait::new(links);
+    loop {
+        let has_cluster = |hello: &&pb::HelloResponse| read_uuid(&hello.cluster).is_some_and(|id| id != cluster_id);
+        let members: Vec<_> = hellos.values().filter(has_cluster).collect();
+        if !members.is_empty() {
+            // The first election may need this node's vote.
+            let is_new = members.iter().all(|hello| hello.last_log.is_none_or(|last| last.index == FOUNDING_INDEX));
+            if is_new && node_id != SINGLE_ID && identity_store.identity().node_id == Some(node_id) {
+                break;
+            }
+            let addrs: Vec<_> = others.into_values().map(|(_, addr)| addr).collect();
+            let local = BerthNode { peer_addr: listed_addr, ..local.clone() };
+            return join(links, &addrs, &local, JoinKind::Founder).await;
+        }
+        let is_missing = |id: &u64| hellos.get(id).is_none_or(|hello| hello.node_id.is_none());
+        let missing = others.iter().filter(|(id, _)| is_missing(id));
+        let missing: Vec<_> = missing.map(|(_, (name, addr))| format!("{name} at {addr}")).collect();
+        if missing.is_empty() {
+            break;
+        }
+        if wait.started.elapsed() >= BOOTSTRAP_TIMEOUT {
+            return Err(BootstrapError::FoundersMissing { missing });
+        }
+        wait.pause(&format!("bootstrap waits for {}", missing.join(", "))).await;
+        hellos = query_founders(links, &others).await?;
+    }
+
+    if node_id != SINGLE_ID {
+        identity_store.expect_founders(others.into_keys().collect());
         return Ok(ResolvedNode { node_id, initial_members: None });
     }
-
-    let mut nodes = BTreeMap::from([(node_id, local.clone())]);
-    let ready = tokio::time::timeout(BOOTSTRAP_TIMEOUT, async {
-        let mut attempt = 0u32;
-        while nodes.len() < founders.len() {
-            for (id, (name, addr)) in &founders {
-                if nodes.contains_key(id) {
-                    continue;
-                }
-                if let Ok(hello) = links.hello(addr).await {
-                    check_founder(name, addr, Some(cluster_id), &hello)?;
-                    let node = BerthNode {
-                        name: name.clone(),
-                        peer_addr: addr.clone(),
-                        client_addr: hello.client_addr.clone(),
-                    };
-                    nodes.insert(*id, node);
-                } else if attempt.is_multiple_of(LOG_EVERY) {
-                    tracing::info!(node = name, addr, "waiting for an initial member to start");
-                }
-            }
-            attempt = attempt.wrapping_add(1);
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-        Ok::<_, BootstrapError>(())
-    })
-    .await;
-    match ready {
-        Ok(result) => result?,
-        Err(_) => {
-            let missing = founders.into_iter().filter(|(id, _)| !nodes.contains_key(id));
-            return Err(BootstrapError::FoundersMissing {
-                missing: missing.map(|(_, (name, _))| name).collect(),
-            });
-        }
-    }
+    // Let the other founders finish their last round, so that they can vote.
+    tokio::time::sleep(RETRY_PAUSE).await;
     identity_store.update(|identity| identity.cluster = Some(cluster_id))?;
-    Ok(ResolvedNode { node_id, initial_members: Some(nodes) })
+    let others = others.into_iter().zip(hellos.into_values()).map(|((id, (name, peer_addr)), hello)| {
+        (id, BerthNode { name, peer_addr, client_addr: hello.client_addr })
+    });
+    Ok(ResolvedNode { node_id, initial_members: Some(others.chain([(node_id, local.clone())]).collect()) })
 }
 
 /// Assigns IDs to the founders in name order, starting at 1.
-fn number_founders(
-    list: &[(String, String)],
-    local: &BerthNode,
-) -> Result<BTreeMap<u64, (String, String)>, BootstrapError> {
+fn number_founders(list: &[(String, String)]) -> Result<Founders, BootstrapError> {
     let mut names: Vec<_> = list.to_vec();
     names.sort();
     if let Some(pair) = names.windows(2).find(|pair| pair[0].0 == pair[1].0) {
@@ -246,28 +233,59 @@ fn number_founders(
         let max = super::membership::NODES_MAX;
         return Err(BootstrapError::InvalidList(format!("lists {} nodes (maximum {max})", names.len())));
     }
-    let numbered = (1..).zip(names).map(|(id, (name, addr))| {
-        // This node's advertised address overrides the list.
-        let addr = if name == local.name { local.peer_addr.clone() } else { addr };
-        (id, (name, addr))
-    });
-    Ok(numbered.collect())
+    Ok((1..).zip(names).collect())
 }
 
-fn check_founder(
-    listed: &str,
-    addr: &str,
-    ours: Option<Uuid>,
-    hello: &pb::HelloResponse,
-) -> Result<(), BootstrapError> {
-    let (name, addr) = (hello.name.clone(), addr.to_owned());
-    if let Some(cluster) = read_uuid(&hello.cluster).filter(|&theirs| Some(theirs) != ours) {
-        return Err(BootstrapError::ClusterExists { name, addr, cluster });
+/// Returns the responses of the running founders.
+async fn query_founders(
+    links: &PeerLinks,
+    founders: &Founders,
+) -> Result<BTreeMap<u64, pb::HelloResponse>, BootstrapError> {
+    let responses = join_all(founders.values().map(|(_, addr)| links.hello(addr))).await;
+    let mut hellos = BTreeMap::new();
+    for ((id, (name, addr)), response) in founders.iter().zip(responses) {
+        let Ok(hello) = response else { continue };
+        if hello.name != *name {
+            return Err(BootstrapError::WrongName { addr: addr.clone(), listed: name.clone(), found: hello.name });
+        }
+        hellos.insert(*id, hello);
     }
-    if name != listed {
-        return Err(BootstrapError::WrongName { addr, listed: listed.to_owned(), found: name });
+    Ok(hellos)
+}
+
+/// Publishes and logs the reason why startup is waiting. Dropping it clears the reason.
+struct StartupWait<'a> {
+    links: &'a PeerLinks,
+    started: Instant,
+    logged: Instant,
+}
+
+impl<'a> StartupWait<'a> {
+    fn new(links: &'a PeerLinks) -> Self {
+        Self { links, started: Instant::now(), logged: Instant::now() }
     }
-    Ok(())
+
+    async fn pause(&mut self, reason: &str) {
+        if self.links.identity_store().set_startup_wait(Some(reason)) || self.logged.elapsed() >= LOG_INTERVAL {
+            tracing::info!("{reason}");
+            self.logged = Instant::now();
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+impl Drop for StartupWait<'_> {
+    fn drop(&mut self) {
+        self.links.identity_store().set_startup_wait(None);
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum JoinKind {
+    /// A refusal is final.
+    New,
+    /// The node retries after a refusal, because an operator must first remove its old membership entry.
+    Founder,
 }
 
 /// Tries `addrs` round-robin until one admits this node or the timeout expires.
@@ -275,6 +293,7 @@ async fn join(
     links: &PeerLinks,
     addrs: &[String],
     local: &BerthNode,
+    kind: JoinKind,
 ) -> Result<ResolvedNode, BootstrapError> {
     let identity_store = links.identity_store();
     let request = pb::JoinRequest {
@@ -287,7 +306,7 @@ async fn join(
     };
     let mut last_error = String::new();
     let attempts = async {
-        let mut attempt = 0u32;
+        let mut wait = StartupWait::new(links);
         loop {
             let mut foreign_errors = 0;
             for addr in addrs {
@@ -303,25 +322,25 @@ async fn join(
                     // Every node of a cluster would repeat a Berth error. An error from an unrelated server
                     // applies only to that address.
                     if !matches!(ApiError::from(&status), ApiError::Foreign { .. }) {
+                        if kind == JoinKind::Founder {
+                            break;
+                        }
                         return Err(not_admitted(addr, status.message().to_owned()));
                     }
                     foreign_errors += 1;
                 }
-                if attempt.is_multiple_of(LOG_EVERY) {
-                    tracing::info!(addr, why = status.message(), "waiting to be admitted");
-                }
             }
-            if foreign_errors == addrs.len() {
+            if kind == JoinKind::New && foreign_errors == addrs.len() {
                 return Err(not_admitted(&addrs.join(", "), format!("last error: {last_error}")));
             }
-            attempt = attempt.wrapping_add(1);
-            tokio::time::sleep(RETRY_PAUSE).await;
+            wait.pause(&format!("waiting to join the cluster through {last_error}")).await;
         }
     };
-    let (addr, response) = match tokio::time::timeout(JOIN_TIMEOUT, attempts).await {
+    let timeout = if kind == JoinKind::New { JOIN_TIMEOUT } else { BOOTSTRAP_TIMEOUT };
+    let (addr, response) = match tokio::time::timeout(timeout, attempts).await {
         Ok(response) => response?,
         Err(_) => {
-            let cause = format!("timed out after {} s; last error: {last_error}", JOIN_TIMEOUT.as_secs());
+            let cause = format!("timed out after {} s; last error: {last_error}", timeout.as_secs());
             return Err(not_admitted(&addrs.join(", "), cause));
         }
     };
@@ -330,6 +349,7 @@ async fn join(
     identity_store.update(|identity| {
         identity.node_id = Some(response.node_id);
         identity.cluster = Some(cluster);
+        identity.restore_epoch = response.restore_epoch;
     })?;
     Ok(ResolvedNode { node_id: response.node_id, initial_members: None })
 }

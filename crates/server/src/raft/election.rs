@@ -15,9 +15,10 @@ use tokio::time::Instant;
 use super::machine::RaftMachine;
 use super::network::PeerLinks;
 use super::timing::Timing;
+use super::vote_guard::{RETRY_PAUSE, VoteGuard};
 
 /// Starts a pre-vote whenever the election timeout expires. Runs until Raft stops.
-pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<PeerLinks>, timing: Timing) {
+pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<PeerLinks>, guard: Arc<VoteGuard>, timing: Timing) {
     let id = *raft.node_id();
     let mut metrics = raft.server_metrics();
     let mut last_campaign = None;
@@ -44,6 +45,11 @@ pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc
         // openraft ignores the trigger on a learner.
         let is_armed = state != ServerState::Leader && !is_sole_voter;
         if is_armed && remaining.is_zero() {
+            let last_log = raft.data_metrics().borrow_watched().last_log;
+            if !guard.allows_candidate(last_log) {
+                tokio::time::sleep(RETRY_PAUSE.mul_f64(1.0 + jitter)).await;
+                continue;
+            }
             if raft.trigger().elect(true).await.is_err() {
                 return;
             }

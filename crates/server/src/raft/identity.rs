@@ -9,8 +9,9 @@
 //! creation time, which copying does not preserve.
 
 mod file;
+mod restore;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,12 +27,15 @@ use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 use uuid::Uuid;
 
 use self::file::{io_error, read, write};
+pub use self::restore::{RestoredIdentity, read_identity, write_restored};
 use super::machine::MachineView;
 use crate::edge::REJECTION_KEY;
 
 const ENVELOPE_KEY: &str = "berth-peer-bin";
 /// The reason sent to a removed node.
 const REMOVED: &str = "removed";
+/// Carries the current restore epoch when a superseded node is rejected.
+const EPOCH_KEY: &str = "berth-current-epoch";
 const FILE_NAME: &str = "IDENTITY";
 /// The lock file is created with the directory and never replaced, so its creation time identifies the
 /// original.
@@ -39,7 +43,7 @@ const LOCK_NAME: &str = "LOCK";
 /// An operator creates this file to confirm that the directory was moved permanently.
 const MOVED_NAME: &str = "MOVED";
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// Random ID of the data directory.
     pub incarnation: Uuid,
@@ -52,6 +56,12 @@ pub struct Identity {
     pub created: Option<u64>,
     /// Last known peer addresses by node ID. The node uses them to recover lost state.
     pub peers: BTreeMap<u64, String>,
+    /// 0 if the cluster was never restored.
+    pub restore_epoch: u64,
+    /// The higher restore epoch that a peer reported. If set, the node refuses to start.
+    pub superseded_by: Option<u64>,
+    /// Peer addresses of the nodes that this node superseded.
+    pub former_peers: BTreeSet<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +89,8 @@ pub enum IdentityError {
         /// The marker file that overrides this check.
         moved: PathBuf,
     },
+    #[error("cannot start from {dir}: {rejection}")]
+    Rejected { dir: PathBuf, rejection: PeerRejection },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -104,6 +116,13 @@ pub enum PeerRejection {
     ReceiverIncarnation { known: Uuid, ours: Uuid },
     #[error("node {from} was removed from the cluster")]
     Removed { from: u64 },
+    #[error(
+        "this node is superseded: its cluster was restored or recovered at restore epoch {current}, and its data \
+         has epoch {ours}. Move its data directory aside, then start it with an empty one and --join"
+    )]
+    Superseded { ours: u64, current: u64 },
+    #[error("the peer is superseded: it has restore epoch {theirs}, but the cluster has {current}")]
+    PeerSuperseded { theirs: u64, current: u64 },
     /// This node has no cluster yet, and the caller is not an expected founder.
     #[error("this node belongs to no cluster and does not expect node {from}")]
     UnexpectedCaller { from: u64 },
@@ -123,8 +142,9 @@ pub struct IdentityStore {
     identity: Mutex<Identity>,
     /// Until this node has a cluster, it adopts the cluster ID of any of these callers.
     founders: Mutex<Vec<u64>>,
-    /// Set when a peer reports that this node was removed or is registered with another incarnation.
+    /// Set when a peer reports that this node is removed, superseded or registered with another incarnation.
     expulsion: watch::Sender<Option<PeerRejection>>,
+    startup_wait: watch::Sender<Option<String>>,
 }
 
 impl IdentityStore {
@@ -135,17 +155,13 @@ impl IdentityStore {
             Some(found) if found.name != name => {
                 return Err(IdentityError::WrongName { path, found: found.name, expected: name.to_owned() });
             }
+            Some(Identity { superseded_by: Some(current), restore_epoch: ours, .. }) => {
+                let rejection = PeerRejection::Superseded { ours, current };
+                return Err(IdentityError::Rejected { dir: dir.to_path_buf(), rejection });
+            }
             Some(found) => found,
             None => {
-                let new = Identity {
-                    incarnation,
-                    name: name.to_owned(),
-                    node_id: None,
-                    cluster: None,
-                    has_participated: false,
-                    created: None,
-                    peers: BTreeMap::new(),
-                };
+                let new = Identity { incarnation, name: name.to_owned(), ..Identity::default() };
                 write(&path, &new)?;
                 new
             }
@@ -155,6 +171,7 @@ impl IdentityStore {
             identity: Mutex::new(identity),
             founders: Mutex::default(),
             expulsion: watch::Sender::new(None),
+            startup_wait: watch::Sender::new(None),
         })
     }
 
@@ -183,10 +200,13 @@ impl IdentityStore {
         Ok(())
     }
 
-    /// Records an expulsion if a peer's error says that this node was removed.
+    /// Records an expulsion if a peer's error says that this node is removed or superseded.
     pub fn detect_removal(&self, status: &Status) {
-        let reason = status.metadata().get(REJECTION_KEY).and_then(|reason| reason.to_str().ok());
-        if let (Some(REMOVED), Some(from)) = (reason, self.identity.lock().node_id) {
+        let value = |key: &str| status.metadata().get(key).and_then(|value| value.to_str().ok());
+        let identity = self.identity();
+        if let Some(epoch) = value(EPOCH_KEY).and_then(|epoch| epoch.parse().ok()) {
+            let _ = self.check_epoch(identity.cluster, epoch);
+        } else if let (Some(REMOVED), Some(from)) = (value(REJECTION_KEY), identity.node_id) {
             self.expulsion.send_replace(Some(PeerRejection::Removed { from }));
         }
     }
@@ -206,6 +226,19 @@ impl IdentityStore {
     #[must_use]
     pub fn expulsion(&self) -> watch::Receiver<Option<PeerRejection>> {
         self.expulsion.subscribe()
+    }
+
+    /// Watches the reason why bootstrapping or joining has not finished.
+    #[must_use]
+    pub fn startup_wait(&self) -> watch::Receiver<Option<String>> {
+        self.startup_wait.subscribe()
+    }
+
+    /// Returns whether the reason changed.
+    pub(super) fn set_startup_wait(&self, reason: Option<&str>) -> bool {
+        self.startup_wait.send_if_modified(|current| {
+            std::mem::replace(current, reason.map(str::to_owned)).as_deref() != reason
+        })
     }
 
     /// Updates the identity and syncs it to disk. On error, the identity in memory is unchanged.
@@ -235,6 +268,7 @@ impl IdentityStore {
                 to,
                 from_incarnation: uuid_bytes(Some(identity.incarnation)),
                 to_incarnation: uuid_bytes(view.incarnation_of(to)),
+                restore_epoch: identity.restore_epoch,
             }
         };
         let value = BinaryMetadataValue::from_bytes(&envelope.encode_to_vec());
@@ -265,6 +299,8 @@ impl IdentityStore {
         if let Some(ours) = identity.cluster.filter(|&ours| ours != theirs) {
             return Err(PeerRejection::WrongCluster { ours, theirs });
         }
+        // Compare epochs first. A superseded caller has outdated incarnations, which must not stop this node.
+        self.check_epoch(Some(theirs), envelope.restore_epoch)?;
         if identity.node_id != Some(envelope.to) {
             return Err(PeerRejection::WrongNode { ours: identity.node_id, addressee: envelope.to });
         }
@@ -276,7 +312,7 @@ impl IdentityStore {
             return Err(PeerRejection::SenderIncarnation { from, known, theirs: sender });
         }
         if identity.cluster.is_none() {
-            if !self.founders.lock().contains(&from) {
+            if !self.founders.lock().contains(&from) || envelope.restore_epoch != 0 {
                 return Err(PeerRejection::UnexpectedCaller { from });
             }
             // Persist the cluster ID before accepting the call, so that it survives a crash.
@@ -313,6 +349,12 @@ pub fn rejection_status(rejection: &PeerRejection) -> Status {
         PeerRejection::SenderIncarnation { .. } => "sender",
         PeerRejection::ReceiverIncarnation { .. } => "receiver",
         PeerRejection::Removed { .. } => REMOVED,
+        PeerRejection::Superseded { .. } => "superseded",
+        PeerRejection::PeerSuperseded { current, .. } => {
+            status.metadata_mut().insert(EPOCH_KEY, (*current).into());
+            // This reason also stops releases that do not know restore epochs.
+            REMOVED
+        }
         PeerRejection::UnexpectedCaller { .. } => "unexpected",
     };
     status.metadata_mut().insert(REJECTION_KEY, tonic::metadata::MetadataValue::from_static(reason));
@@ -320,111 +362,4 @@ pub fn rejection_status(rejection: &PeerRejection) -> Status {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-    use xxhash_rust::xxh3::xxh3_64;
-
-    use super::file::{parse, render};
-    use super::*;
-
-    #[test]
-    fn identity_and_updates_survive_reopen() {
-        let dir = tempfile::tempdir().unwrap();
-        let incarnation = Uuid::from_u128(7);
-        let store = IdentityStore::open(dir.path(), "n1", incarnation).unwrap();
-        store
-            .update(|identity| {
-                identity.node_id = Some(4);
-                identity.cluster = Some(Uuid::from_u128(9));
-                identity.peers.insert(2, "host:7001".into());
-            })
-            .unwrap();
-        let reopened = IdentityStore::open(dir.path(), "n1", Uuid::from_u128(8)).unwrap();
-        assert_eq!(reopened.identity(), store.identity());
-        assert_eq!(reopened.identity().incarnation, incarnation, "the incarnation never changes");
-    }
-
-    #[test]
-    fn wrong_node_name_is_rejected() {
-        let dir = tempfile::tempdir().unwrap();
-        IdentityStore::open(dir.path(), "n1", Uuid::from_u128(7)).unwrap();
-        let Err(error) = IdentityStore::open(dir.path(), "n2", Uuid::from_u128(8)) else { panic!("opened") };
-        assert!(error.to_string().contains("\"n1\"") && error.to_string().contains("\"n2\""), "{error}");
-    }
-
-    #[test]
-    fn copied_directory_is_rejected_until_marked_moved() {
-        let dir = tempfile::tempdir().unwrap();
-        let (original, copy) = (dir.path().join("original"), dir.path().join("copy"));
-        fs::create_dir(&original).unwrap();
-        let open = |at: &Path| IdentityStore::open(at, "n1", Uuid::from_u128(7)).unwrap();
-        // The check passes while the creation time is unknown, as in directories of earlier releases.
-        open(&original).check_not_copied().unwrap();
-        fs::write(original.join(LOCK_NAME), "").unwrap();
-        if fs::metadata(original.join(LOCK_NAME)).unwrap().created().is_err() {
-            return;
-        }
-        open(&original).check_not_copied().unwrap();
-        open(&original).check_not_copied().unwrap();
-        fs::create_dir(&copy).unwrap();
-        fs::copy(original.join(FILE_NAME), copy.join(FILE_NAME)).unwrap();
-        // File times have a resolution of a few milliseconds. Copy until the time differs.
-        let created = |dir: &Path| fs::metadata(dir.join(LOCK_NAME)).and_then(|lock| lock.created()).ok();
-        while created(&copy).is_none_or(|copied| Some(copied) == created(&original)) {
-            let _ = fs::remove_file(copy.join(LOCK_NAME));
-            fs::copy(original.join(LOCK_NAME), copy.join(LOCK_NAME)).unwrap();
-        }
-        let error = open(&copy).check_not_copied().unwrap_err().to_string();
-        assert!(error.contains("is a copy") && error.contains("copy/MOVED"), "{error}");
-        fs::write(copy.join(MOVED_NAME), "").unwrap();
-        open(&copy).check_not_copied().unwrap();
-        open(&copy).check_not_copied().unwrap();
-        assert!(!copy.join(MOVED_NAME).exists(), "the marker is valid only once");
-        fs::rename(&original, dir.path().join("renamed")).unwrap();
-        open(&dir.path().join("renamed")).check_not_copied().unwrap();
-    }
-
-    /// Later releases must be able to read this file.
-    #[test]
-    fn file_format_is_stable() {
-        let identity = Identity {
-            incarnation: Uuid::from_u128(1),
-            name: "n1".into(),
-            node_id: Some(3),
-            cluster: Some(Uuid::from_u128(9)),
-            has_participated: true,
-            created: Some(5),
-            peers: BTreeMap::from([(2, "a:1".to_owned())]),
-        };
-        let text = "berth identity 1
-incarnation 00000000-0000-0000-0000-000000000001
-name n1
-node 3
-cluster 00000000-0000-0000-0000-000000000009
-settled yes
-made 5
-peer 2 a:1
-check 8f130672e2fd967b
-";
-        assert_eq!(render(&identity), text);
-    }
-
-    proptest! {
-        #[test]
-        fn bit_flip_is_detected(at in 0usize..400, bit in 0u8..8) {
-            let identity = Identity { incarnation: Uuid::from_u128(1), name: "n1".into(), node_id: Some(3), cluster: None, has_participated: true, created: Some(5), peers: BTreeMap::from([(2, "a:1".to_owned())]) };
-            let mut bytes = render(&identity).into_bytes();
-            prop_assert_eq!(parse(&bytes), Ok(identity));
-            let at = at % (bytes.len() - 1);
-            bytes[at] ^= 1 << bit;
-            prop_assert!(parse(&bytes).is_err());
-        }
-
-        #[test]
-        fn arbitrary_text_never_panics(text in ".{0,200}") {
-            let _ = parse(text.as_bytes());
-            let signed = format!("{text}\ncheck {:016x}\n", xxh3_64(format!("{text}\n").as_bytes()));
-            let _ = parse(signed.as_bytes());
-        }
-    }
-}
+mod tests;

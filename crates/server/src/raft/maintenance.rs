@@ -82,19 +82,6 @@ impl<SM: RaftMachine> MaintenanceTask<SM> {
         if self.links.view().applied().borrow().is_none() {
             return false;
         }
-        if let Some(known) = current.nodes.get(&current.id).filter(|known| **known != self.local) {
-            // This is not necessarily an error, because a host can have several names.
-            let (known_peer, known_client) = (&known.peer_addr, &known.client_addr);
-            let (peer, client) = (&self.local.peer_addr, &self.local.client_addr);
-            tracing::info!(
-                known_peer,
-                known_client,
-                peer,
-                client,
-                "this node is registered under different addresses; if it has moved, run `berth cluster \
-                 add --peer-address` with the new one"
-            );
-        }
         let others = current.nodes.iter().filter(|(id, _)| **id != current.id);
         let peers = others.map(|(id, node)| (*id, node.peer_addr.clone())).collect();
         let result = self.links.identity_store().update(|identity| {
@@ -158,8 +145,7 @@ impl<SM: RaftMachine> MaintenanceTask<SM> {
         let (incarnation, node) = if id == own_id {
             (Some(self.links.identity_store().identity().incarnation), self.local.clone())
         } else {
-            let hello =
-                self.links.hello(&node.peer_addr).await.ok().filter(|hello| hello.node_id == Some(id));
+            let hello = self.links.hello_member(id, &node.peer_addr).await;
             (hello.and_then(|hello| read_uuid(&hello.incarnation)), node.clone())
         };
         let Some(incarnation) = incarnation else { return false };

@@ -36,6 +36,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum wait for the previous change to finish.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Maximum length of a name or an address.
+pub(super) const FIELD_BYTES_MAX: usize = 1_024;
+
 /// A node that requests to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoiningNode {
@@ -117,6 +120,17 @@ impl<SM: RaftMachine> MembershipManager<SM> {
             self.change(change).await?;
         }
         Ok((cluster, id))
+    }
+
+    /// Replaces the addresses of a member. Unlike [`Self::admit`], this never adds a removed node.
+    pub(super) async fn set_addresses(&self, id: u64, node: BerthNode) -> Result<(), MembershipError> {
+        validate_node(&node)?;
+        let _guard = self.lock_changes().await?;
+        self.check_leader()?;
+        if !self.members().nodes.contains_key(&id) {
+            return Err(MembershipError::UnknownNode(id));
+        }
+        self.change(ChangeMembers::SetNodes([(id, node)].into())).await
     }
 
     fn check_feature_level(&self, joiner: &JoiningNode) -> Result<(), MembershipError> {
@@ -333,7 +347,7 @@ impl<SM: RaftMachine> MembershipManager<SM> {
     }
 
     /// Writes an entry and returns its position once this node has applied it.
-    async fn write(&self, payload: Payload) -> Result<LogId, MembershipError> {
+    pub(crate) async fn write(&self, payload: Payload) -> Result<LogId, MembershipError> {
         let written = with_timeout(self.raft.client_write(payload)).await?.map_err(write_error)?;
         if wait_for_applied(self.view.applied(), written.log_id).await {
             Ok(written.log_id)
@@ -404,7 +418,7 @@ fn validate_node(node: &BerthNode) -> Result<(), MembershipError> {
     let fields =
         [("name", &node.name), ("peer address", &node.peer_addr), ("client address", &node.client_addr)];
     for (field, value) in fields {
-        if value.is_empty() || value.len() > 1_024 || value.contains(['\n', '\r']) {
+        if value.is_empty() || value.len() > FIELD_BYTES_MAX || value.contains(['\n', '\r']) {
             let value = value.chars().take(80).collect();
             return Err(MembershipError::InvalidField { field, value });
         }

@@ -8,7 +8,7 @@ use berth_proto::error::ApiError;
 use berth_proto::internal as pb;
 use berth_proto::internal::peer_service_server::{PeerService, PeerServiceServer, SERVICE_NAME};
 use berth_store::machine::FIRST_LEVEL;
-use berth_store::raft::{BerthConfig, BerthNode, Snapshot};
+use berth_store::raft::{BerthConfig, BerthNode, LogId, Snapshot};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt};
 use hyper::body::Incoming;
@@ -25,12 +25,13 @@ use uuid::Uuid;
 
 use super::disk_space::LocalDiskSpace;
 use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
-use super::machine::RaftMachine;
+use super::machine::{Clock, RaftMachine};
 use super::membership::{JoiningNode, MembershipError, MembershipManager};
 use super::network::{PEER_MESSAGE_BYTES_MAX, PeerLinks};
 use super::quorum::current_role;
 use super::read_index::{ReadError, ReadIndex, Role};
 use super::status::current_leader;
+use super::vote_guard::VoteGuard;
 use super::{snapshot, wire};
 use crate::edge::{self, Account, FORWARDED_FOR, Handler, ProxyTarget};
 use crate::metrics::WorkMetrics;
@@ -41,7 +42,7 @@ const FETCHES_MAX: usize = 2;
 const FORWARDED_MAX: usize = 1_024;
 
 /// Index of the initial membership entry, the only entry of a cluster's first candidate.
-const FOUNDING_INDEX: u64 = 0;
+pub(super) const FOUNDING_INDEX: u64 = 0;
 
 /// Retry delay suggested for a rejected `Forward` call.
 const FORWARDED_RETRY: Duration = Duration::from_millis(200);
@@ -72,6 +73,9 @@ pub struct PeerPort<SM: RaftMachine> {
     /// Time of the last heartbeat from a leader.
     last_heartbeat: Mutex<Instant>,
     disk_space: Arc<LocalDiskSpace>,
+    clock: Arc<dyn Clock>,
+    /// The last log entry at startup. `Hello` reports it until Raft runs.
+    stored_last_log: Option<LogId>,
 }
 
 /// The components that exist once the node has an ID.
@@ -79,6 +83,7 @@ pub struct RaftHandles<SM: RaftMachine> {
     pub raft: Raft<BerthConfig, SM>,
     pub membership: MembershipManager<SM>,
     pub reads: ReadIndex,
+    pub guard: Arc<VoteGuard>,
 }
 
 impl<SM: RaftMachine> PeerPort<SM> {
@@ -90,6 +95,8 @@ impl<SM: RaftMachine> PeerPort<SM> {
         forwarded: Arc<OnceLock<ForwardHandlers>>,
         work: Arc<WorkMetrics>,
         disk_space: Arc<LocalDiskSpace>,
+        clock: Arc<dyn Clock>,
+        stored_last_log: Option<LogId>,
     ) -> Self {
         Self {
             links,
@@ -103,6 +110,8 @@ impl<SM: RaftMachine> PeerPort<SM> {
             work,
             last_heartbeat: Mutex::new(Instant::now()),
             disk_space,
+            clock,
+            stored_last_log,
         }
     }
 
@@ -188,7 +197,7 @@ impl<SM: RaftMachine> PeerPort<SM> {
 
     /// Like [`Self::check_peer`], but also checks that this node may vote.
     ///
-    /// A founder whose disk was replaced cannot tell that its cluster already exists while no peer responds.
+    /// A founder whose disk was replaced may reach only lagging peers and mistake its cluster for a new one.
     /// It has lost the entries that it acknowledged, so its vote could elect a leader that lacks committed
     /// entries. A node with an empty log therefore votes only in the first election, or if the candidate
     /// knows its incarnation.
@@ -202,6 +211,13 @@ impl<SM: RaftMachine> PeerPort<SM> {
                  vote until a leader has contacted it",
             ));
         }
+        // The target of a transfer has the leader's entire log.
+        let pb::VoteRequest { last, leadership_transfer, .. } = request.get_ref();
+        if !leadership_transfer && !handles.guard.allows_candidate(last.as_ref().map(wire::from_position)) {
+            return Err(Status::unavailable(
+                "this node has just started, and another voter may have a newer log than the candidate",
+            ));
+        }
         Ok(handles)
     }
 }
@@ -211,11 +227,18 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
     type AppendStreamStream = BoxStream<'static, Result<pb::AppendResponse, Status>>;
     type FetchSnapshotStream = BoxStream<'static, Result<pb::SnapshotPart, Status>>;
 
-    async fn hello(&self, _: Request<pb::HelloRequest>) -> Result<Response<pb::HelloResponse>, Status> {
+    async fn hello(&self, request: Request<pb::HelloRequest>) -> Result<Response<pb::HelloResponse>, Status> {
         if self.hello_enabled.get().is_none() {
             return Err(Status::unavailable("this node is starting; try again shortly"));
         }
         let identity = self.links.identity_store().identity();
+        let caller = request.into_inner();
+        let cluster = read_uuid(&caller.cluster);
+        // A superseded caller still gets the response, which contains the current epoch.
+        if self.links.identity_store().check_epoch(cluster, caller.restore_epoch).is_ok() && cluster == identity.cluster {
+            self.links.addresses().announce(caller.name, caller.peer_addr);
+        }
+        let last_log = self.handles.get().and_then(|handles| handles.raft.data_metrics().borrow_watched().last_log);
         let leader = self.handles.get().and_then(|handles| current_leader(&handles.raft)).map(|(id, _)| id);
         let (free_bytes, needed_bytes) = self.disk_space.get();
         Ok(Response::new(pb::HelloResponse {
@@ -228,6 +251,9 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
             free_bytes,
             needed_bytes,
             feature_level: self.links.view().feature_levels().supported,
+            restore_epoch: identity.restore_epoch,
+            last_log: last_log.or(self.stored_last_log).as_ref().map(wire::position),
+            clock_ms: self.clock.now_ms(),
         }))
     }
 
@@ -237,7 +263,8 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
         let joiner = parse_joining_node(&request)?;
         match handles.membership.admit(joiner).await {
             Ok((cluster, node_id)) => {
-                Ok(Response::new(pb::JoinResponse { cluster: uuid_bytes(Some(cluster)), node_id }))
+                let restore_epoch = self.links.identity_store().identity().restore_epoch;
+                Ok(Response::new(pb::JoinResponse { cluster: uuid_bytes(Some(cluster)), node_id, restore_epoch }))
             }
             Err(MembershipError::NotLeader { leader: Some((_, leader)) }) if !request.forwarded => {
                 let relayed = pb::JoinRequest { forwarded: true, ..request };
@@ -270,6 +297,10 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
     ) -> Result<Response<pb::AppendResponse>, Status> {
         let handles = self.check_peer(&request)?;
         let request = wire::from_append_request(request.into_inner()).map_err(invalid)?;
+        if !handles.guard.allows_leader(request.vote.leader_id.term) {
+            return Err(Status::unavailable("another voter has entries of a later term"));
+        }
+        self.links.health().record_leader_contact();
         *self.last_heartbeat.lock() = Instant::now();
         let response = handles.raft.append_entries(request).await.map_err(fatal)?;
         Ok(Response::new(wire::append_response(response)))
@@ -280,10 +311,12 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
         let handles = self.check_peer(&request)?;
-        // A malformed request ends the stream, because later requests depend on it.
+        self.links.health().record_leader_contact();
+        let guard = Arc::clone(&handles.guard);
+        // A malformed or refused request ends the stream, because later requests depend on it.
         let requests = request
             .into_inner()
-            .map(decode_append)
+            .map(move |request| decode_append(request).filter(|request| guard.allows_leader(request.vote.leader_id.term)))
             .take_while(|request| std::future::ready(request.is_some()))
             .filter_map(std::future::ready);
         let responses = handles.raft.stream_append(Box::pin(requests)).map(|result| match result {

@@ -108,7 +108,7 @@ pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc
 /// Returns the peer and its round trip, if it responded.
 async fn probe(links: &PeerLinks, peer: u64, addr: String) -> (u64, Option<Duration>) {
     let sent_at = Instant::now();
-    let responded = links.hello(&addr).await.is_ok_and(|hello| hello.node_id == Some(peer));
+    let responded = links.hello_member(peer, &addr).await.is_some();
     (peer, responded.then(|| sent_at.elapsed()))
 }
 

@@ -109,6 +109,11 @@ impl<SM: RaftMachine> RaftBarrier<SM> {
 
     async fn query_leader(&self, id: u64, leader: BerthNode) -> Result<(LogId, Role), ReadError> {
         match self.links.read_index(id, &leader).await {
+            // A node that has moved can reach the leader, but receives no entries until the leader finds it.
+            Ok(_) if !self.links.health().has_leader_contact() => {
+                let cause = "it has not connected to this node's peer address yet".to_owned();
+                Err(ReadError::LeaderUnreachable { leader, cause })
+            }
             // Another node confirmed the read. Do not report `Leader`, even if this node has since been
             // elected.
             Ok(log_id) => match current_role(&self.raft) {
@@ -135,7 +140,7 @@ fn read_error(error: RaftError<BerthConfig, LinearizableReadError<BerthConfig>>)
     match error {
         RaftError::Fatal(_) => ReadError::Stopped,
         RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => ReadError::NoLeader,
-        RaftError::APIError(error) => ReadError::NoQuorum(error.to_string()),
+        RaftError::APIError(_) => ReadError::NoQuorum("the leader cannot reach a majority".to_owned()),
     }
 }
 

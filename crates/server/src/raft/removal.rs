@@ -1,4 +1,4 @@
-//! Detects that this node was removed from the cluster.
+//! Detects that this node was removed from the cluster, and notifies superseded nodes.
 //!
 //! A removed node gets no notification. Its heartbeats stop, as in a partition. A node without heartbeats
 //! therefore requests a read index from its peers, and the leader rejects that request if the node is no
@@ -39,5 +39,20 @@ pub(super) async fn watch<SM: RaftMachine>(
             // `read_index` records a removal in the identity store. Other results are irrelevant.
             let _ = links.read_index(peer, &BerthNode { peer_addr, ..BerthNode::default() }).await;
         }
+    }
+}
+
+/// Probes the addresses that the cluster had before its restore. A superseded node stops when it receives the probe.
+///
+/// Old nodes may not know any current address. A majority of them would otherwise run as a second cluster.
+pub(super) fn notify_former_peers(links: &Arc<PeerLinks>) {
+    for addr in links.identity_store().identity().former_peers {
+        let links = Arc::clone(links);
+        tokio::spawn(async move {
+            loop {
+                let _ = links.hello(&addr).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        });
     }
 }

@@ -1,6 +1,6 @@
 //! The `IDENTITY` file: `key value` text lines, followed by a checksum.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -13,8 +13,8 @@ use super::{Identity, IdentityError};
 
 /// The number is the format version.
 const FIRST_LINE: &str = "berth identity 1";
-/// Read limit, enough for 64 peers with addresses of maximum length.
-const FILE_BYTES_MAX: u64 = 128 * 1024;
+/// Read limit, enough for 64 current and 64 former peers with addresses of maximum length.
+const FILE_BYTES_MAX: u64 = 256 * 1024;
 
 pub(super) fn read(path: &Path) -> Result<Option<Identity>, IdentityError> {
     use io::Read as _;
@@ -58,6 +58,16 @@ pub(super) fn render(identity: &Identity) -> String {
     for (id, addr) in &identity.peers {
         let _ = writeln!(text, "peer {id} {addr}");
     }
+    // These lines appear only after a restore, so older releases can read all other files.
+    if identity.restore_epoch != 0 {
+        let _ = writeln!(text, "restore-epoch {}", identity.restore_epoch);
+    }
+    if let Some(epoch) = identity.superseded_by {
+        let _ = writeln!(text, "superseded-by {epoch}");
+    }
+    for addr in &identity.former_peers {
+        let _ = writeln!(text, "former-peer {addr}");
+    }
     let checksum = xxh3_64(text.as_bytes());
     let _ = writeln!(text, "check {checksum:016x}");
     text
@@ -77,6 +87,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, String> {
     }
     let (mut incarnation, mut name, mut node_id, mut cluster) = (None, None, None, None);
     let (mut settled, mut created, mut peers) = (false, None, BTreeMap::new());
+    let (mut restore_epoch, mut superseded_by, mut former_peers) = (0, None, BTreeSet::new());
     for line in lines {
         let (key, value) = line.split_once(' ').ok_or_else(|| format!("the line {line:?} has no value"))?;
         let malformed = |_| format!("malformed line {line:?}");
@@ -87,6 +98,11 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, String> {
             "cluster" => cluster = Some(value.parse::<Uuid>().map_err(|_| malformed(()))?),
             "settled" if value == "yes" => settled = true,
             "made" => created = Some(value.parse().map_err(|_: std::num::ParseIntError| malformed(()))?),
+            "restore-epoch" => restore_epoch = value.parse::<u64>().map_err(|_| malformed(()))?,
+            "superseded-by" => superseded_by = Some(value.parse::<u64>().map_err(|_| malformed(()))?),
+            "former-peer" => {
+                former_peers.insert(value.to_owned());
+            }
             "peer" => {
                 let (id, addr) = value.split_once(' ').ok_or_else(|| malformed(()))?;
                 peers
@@ -103,6 +119,9 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, String> {
         has_participated: settled,
         created,
         peers,
+        restore_epoch,
+        superseded_by,
+        former_peers,
     })
 }
 

@@ -26,7 +26,7 @@ pub enum MembershipError {
     )]
     NodeMismatch { peer_addr: String, field: &'static str, expected: String, actual: String },
     #[error(
-        "node {id} already has the name {name:?} with another data directory: remove node {id} first, or choose another name"
+        "node {id} already has the name {name:?} with another data directory: remove node {id} first (`berth cluster remove {id}`), or choose another name"
     )]
     NameTaken { name: String, id: u64 },
     #[error("invalid {field} of the joining node: {value:?}; expected 1 to 1,024 bytes")]

@@ -74,13 +74,18 @@ impl TestStorage {
         identity_store.update(|identity| identity.has_participated = false).unwrap();
     }
 
-    /// Writes the state that a single founder has just before its first vote.
-    pub async fn write_founding_entry(&self, id: u64) {
+    /// Writes the identity of a founder that knows its cluster.
+    pub fn write_founder_identity(&self, id: u64) {
         let identity_store = IdentityStore::open(self.dir.path(), &self.name, self.incarnation).unwrap();
         let founding = |identity: &mut Identity| {
             (identity.node_id, identity.cluster) = (Some(id), Some(Uuid::from_u128(1)));
         };
         identity_store.update(founding).unwrap();
+    }
+
+    /// Writes the state that a single founder has just before its first vote.
+    pub async fn write_founding_entry(&self, id: u64) {
+        self.write_founder_identity(id);
         let node =
             BerthNode { name: self.name.clone(), peer_addr: self.addr.clone(), ..BerthNode::default() };
         let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, node)])).unwrap();

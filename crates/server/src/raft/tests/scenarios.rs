@@ -12,7 +12,7 @@ use super::cluster::{
 use super::links::LinkFaults;
 use super::machine::MemoryDisk;
 use crate::raft::bootstrap::{BootstrapError, FetchError};
-use crate::raft::identity::PeerRejection;
+use crate::raft::identity::{IdentityStore, PeerRejection};
 use crate::raft::membership::MembershipError;
 use crate::raft::node::{NodeStopReason, RaftStartError};
 use crate::raft::{ReadError, Role, StartMode, WriteError};
@@ -304,22 +304,19 @@ async fn wiped_node_cannot_reuse_its_id() {
     cluster.write("one").await;
     let list: Vec<_> =
         cluster.storages.iter().map(|storage| (storage.name.clone(), storage.addr.clone())).collect();
-    // Avoid the first founder, which would wait for the others when isolated.
+    // Avoid the first founder, which would initialize a cluster.
     let leader = cluster.leader().await;
     let wiped = if leader == 1 { 2 } else { 1 };
     cluster.take(wiped).crash().await;
     cluster.storages[wiped].wipe();
 
-    // The wiped node queries its peers and finds the existing cluster.
-    let rejected = cluster.storages[wiped].start(StartMode::Bootstrap(list.clone()), &cluster.faults).await;
-    assert!(matches!(rejected, Err(RaftStartError::Bootstrap(BootstrapError::ClusterExists { .. }))));
-
-    // With its outgoing links cut, it starts. The leader's first call then reveals the incarnation mismatch.
-    cluster.storages[wiped].wipe();
-    let name = cluster.storages[wiped].name.clone();
-    for storage in &cluster.storages {
-        cluster.faults.cut(&name, &storage.addr);
-    }
+    // Give the node its old ID. The leader's first call then reveals the incarnation mismatch.
+    let storage = &cluster.storages[wiped];
+    let cluster_id = cluster.node(leader).raft.links().identity_store().identity().cluster;
+    IdentityStore::open(storage.dir.path(), &storage.name, storage.incarnation)
+        .unwrap()
+        .update(|identity| (identity.node_id, identity.cluster) = (Some(wiped as u64 + 1), cluster_id))
+        .unwrap();
     let node = cluster.storages[wiped].start(StartMode::Bootstrap(list), &cluster.faults).await.unwrap();
     let reason = tokio::time::timeout(super::cluster::WAIT_TIMEOUT, node.raft.wait_for_stop()).await.unwrap();
     assert!(
@@ -328,7 +325,6 @@ async fn wiped_node_cannot_reuse_its_id() {
     );
     assert!(node.machine.state().applied.is_none(), "the node must apply nothing");
     node.crash().await;
-    cluster.faults.heal();
     cluster.write("two").await;
 }
 
@@ -337,7 +333,7 @@ async fn empty_log_votes_only_in_first_election() {
     let storages: Vec<TestStorage> = ["n1", "n2", "n3"].into_iter().map(TestStorage::new).collect();
     let list: Vec<_> = storages.iter().map(|storage| (storage.name.clone(), storage.addr.clone())).collect();
     let faults = LinkFaults::default();
-    // No peer is running, so the node assumes that the cluster is new.
+    storages[1].write_founder_identity(2);
     let wiped = storages[1].start(StartMode::Bootstrap(list), &faults).await.unwrap();
 
     let rejected = request_vote((2, &storages[1]), log_id(1, 7), &faults).await.unwrap_err();

@@ -1,0 +1,57 @@
+//! `Hello` calls, which identify the node at an address.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_proto::internal as pb;
+use tonic::Status;
+
+use super::{Client, Lane, PeerLinks, with_timeout};
+use crate::raft::dial::{Dial, TcpDial, lazy_channel};
+use crate::raft::identity::{read_uuid, rejection_status, uuid_bytes};
+
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Queries the node at a peer address from outside the cluster. The call has no effect on the node.
+pub async fn probe_peer(addr: &str) -> Result<pb::HelloResponse, Status> {
+    let dial: Arc<dyn Dial> = Arc::new(TcpDial);
+    let mut client = Client::new(lazy_channel(&dial, addr).map_err(Status::invalid_argument)?);
+    with_timeout(HELLO_TIMEOUT, client.hello(pb::HelloRequest::default())).await
+}
+
+impl PeerLinks {
+    /// Exchanges identities with the node at `addr`. Fails if either node is superseded.
+    pub async fn hello(&self, addr: &str) -> Result<pb::HelloResponse, Status> {
+        let identity = self.identity_store.identity();
+        let request = pb::HelloRequest {
+            name: identity.name,
+            incarnation: uuid_bytes(Some(identity.incarnation)),
+            cluster: uuid_bytes(identity.cluster),
+            restore_epoch: identity.restore_epoch,
+            peer_addr: self.addresses.advertised(),
+        };
+        let mut client = self.client(addr, Lane::Control).map_err(Status::invalid_argument)?;
+        let hello = with_timeout(HELLO_TIMEOUT, client.hello(request)).await?;
+        self.identity_store
+            .check_epoch(read_uuid(&hello.cluster), hello.restore_epoch)
+            .map_err(|rejection| rejection_status(&rejection))?;
+        Ok(hello)
+    }
+
+    /// Queries member `id` at its registered address, or at its new address if it has moved.
+    pub async fn hello_member(&self, id: u64, registered: &str) -> Option<pb::HelloResponse> {
+        let moved = self.addresses.moved(id);
+        self.hello_member_at(id, moved.as_deref().unwrap_or(registered)).await
+    }
+
+    /// Returns `None` unless the node at `addr` is member `id` with its registered data directory.
+    pub(in crate::raft) async fn hello_member_at(&self, id: u64, addr: &str) -> Option<pb::HelloResponse> {
+        let hello = self.hello(addr).await.ok()?;
+        // A founder has no cluster ID before the first election.
+        let cluster = read_uuid(&hello.cluster);
+        let is_member = hello.node_id == Some(id)
+            && (cluster.is_none() || cluster == self.identity_store.identity().cluster)
+            && self.view.incarnation_of(id).is_none_or(|known| Some(known) == read_uuid(&hello.incarnation));
+        is_member.then_some(hello)
+    }
+}
