@@ -1,5 +1,5 @@
 //! Cluster measurements that need control of the processes, which `berth bench` lacks: failover time, the
-//! write gap of a leadership transfer, memory and disk use, and startup time.
+//! write gap of a leadership transfer, memory and disk use, startup time and the cost of backups.
 //!
 //! ```text
 //! cargo bench -p berth-tests --bench figures                        # all
@@ -14,6 +14,9 @@
     clippy::print_stdout,
     reason = "a benchmark prints its results and panics on failure"
 )]
+
+#[path = "figures/backup.rs"]
+mod backup;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,6 +48,9 @@ fn main() {
         }
         if is_selected("transfer") {
             transfer().await;
+        }
+        if is_selected("backup") {
+            backup::measure().await;
         }
         if is_selected("devices") {
             devices().await;

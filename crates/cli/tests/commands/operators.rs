@@ -42,7 +42,7 @@ fn aliases_match_their_commands() {
 fn unknown_commands_get_safe_hints() {
     let bed = TestBed::new();
     for (line, hint) in
-        [("start", "berth server"), ("backup", "berth export"), ("device remvoe a", "'remove'")]
+        [("start", "berth server"), ("snapshot", "berth backup"), ("device remvoe a", "'remove'")]
     {
         run(&bed, line).assert_exit(2, &[hint]);
     }

@@ -13,8 +13,8 @@ use super::load::{as_damage, walk_pages};
 use super::manifest::Manifest;
 use super::stats::DiskStats;
 use super::tree::{PageTree, run_with_watchdog};
-use super::{DiskError, seal};
-use crate::pages::{PAGE_BYTES_MAX, TableId, page_digest};
+use super::{DiskError, SnapshotCheck, seal};
+use crate::pages::{PAGE_BYTES_MAX, TableId};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -170,25 +170,14 @@ impl DiskHandle {
         let (started, mut bytes) = (Instant::now(), 0_u64);
         let damaged =
             |reason: String| DiskError::Damaged { dir: self.shared.dir.path().to_path_buf(), reason };
-        let (mut digest, mut pages, mut rows) = (0_u128, 0, 0);
+        let mut check = SnapshotCheck::default();
         while let Some(chunk) = reader.next_chunk()? {
-            for (table, number, page) in decode_chunk(&chunk)? {
-                let (page_rows, page_digest) = page_digest(table, page)
-                    .map_err(|e| damaged(format!("page {number} of table {table:?}: {e}")))?;
-                digest = digest.wrapping_add(page_digest);
-                rows += page_rows;
-                pages += 1;
-            }
+            check.add_chunk(&chunk).map_err(damaged)?;
             bytes += chunk.len() as u64;
             throttle(started, bytes, bytes_per_second);
         }
-        let manifest = reader.manifest();
-        if rows != manifest.row_counts.iter().sum::<u64>() || digest != manifest.digest {
-            return Err(damaged(format!(
-                "the rows of generation {} do not match its manifest",
-                manifest.generation
-            )));
-        }
+        let (manifest, pages, rows) = (reader.manifest(), check.pages, check.rows);
+        check.finish(manifest).map_err(damaged)?;
         Ok(ScrubReport { generation: manifest.generation, pages, rows })
     }
 

@@ -1,0 +1,43 @@
+//! Downloads a backup.
+
+use std::sync::Arc;
+
+use berth_proto::v1;
+use berth_proto::v1::cluster_service_client::ClusterServiceClient;
+use tonic::Streaming;
+
+use crate::call::{CallError, CallKind, Client};
+use crate::error::{AttemptError, Error};
+use crate::node::Node;
+
+impl Client {
+    /// Streams a backup file from any one node.
+    pub async fn backup(&self, request: v1::BackupRequest) -> Result<BackupStream, Error> {
+        let call = |channel, mut message: tonic::Request<v1::BackupRequest>| async move {
+            // The timeout applies only to opening the stream.
+            message.metadata_mut().remove("grpc-timeout");
+            ClusterServiceClient::new(channel).backup(message).await
+        };
+        let (responses, node) = self.run(CallKind::Read, &request, call).await.map_err(CallError::into_error)?;
+        Ok(BackupStream { node, responses })
+    }
+}
+
+/// The parts of a backup file.
+#[derive(Debug)]
+pub struct BackupStream {
+    node: Arc<Node>,
+    responses: Streaming<v1::BackupResponse>,
+}
+
+impl BackupStream {
+    /// Returns the next part. Stop after the part that has a `summary`.
+    ///
+    /// Fails with [`Error::Refused`] if the stream breaks, and with [`Error::Protocol`] if it has ended.
+    pub async fn next_part(&mut self) -> Result<v1::BackupResponse, Error> {
+        let part = self.responses.message().await;
+        part.map_err(|status| AttemptError::from_status(&status, &self.node).into_error())?.ok_or_else(|| {
+            Error::Protocol { problem: format!("the backup from {} ended before it was complete", self.node.address) }
+        })
+    }
+}
