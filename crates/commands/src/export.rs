@@ -10,6 +10,7 @@ use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::sync::mpsc;
 
+use crate::atomic_file::AtomicFile;
 use crate::device::FilterArgs;
 use crate::device_list::labels_text;
 use crate::failure::{EXIT_DONE, Failure};
@@ -101,7 +102,7 @@ async fn export_topology(client: &Client, args: ExportArgs, screen: &mut Screen)
         return Ok(EXIT_DONE);
     };
     let mut file = AtomicFile::create(&path)?;
-    file.file.write_all(text.as_bytes()).map_err(|e| Failure::file("write", &path, &e))?;
+    file.write(text.as_bytes())?;
     file.finish()?;
     let objects = topology.object_count();
     screen.print_text(&format!("Exported {objects} topology objects to {}.", path.display()))?;
@@ -304,57 +305,11 @@ impl ExportEncoder {
 
     fn flush_to(&mut self, file: Option<&mut AtomicFile>, screen: &mut Screen) -> Result<(), Failure> {
         match file {
-            Some(file) => {
-                file.file.write_all(&self.bytes).map_err(|e| Failure::file("write", &file.path, &e))?;
-            }
+            Some(file) => file.write(&self.bytes)?,
             None => screen.stdout().write_all(&self.bytes)?,
         }
         self.bytes.clear();
         Ok(())
-    }
-}
-
-/// A temporary file that `finish` renames into place, so that readers never see a partial export. Dropping it
-/// earlier removes it.
-struct AtomicFile {
-    file: std::fs::File,
-    path: PathBuf,
-    /// The final path. `None` if no rename is pending.
-    destination: Option<PathBuf>,
-}
-
-impl AtomicFile {
-    /// Follows symbolic links. Writes directly to a target that is not a regular file, such as a pipe.
-    fn create(target: &Path) -> Result<Self, Failure> {
-        let destination = target.canonicalize().unwrap_or_else(|_| target.to_path_buf());
-        if std::fs::metadata(&destination).is_ok_and(|metadata| !metadata.is_file()) {
-            let file = std::fs::OpenOptions::new().write(true).open(&destination);
-            let file = file.map_err(|e| Failure::file("write to", target, &e))?;
-            return Ok(Self { file, path: destination, destination: None });
-        }
-        let mut name = destination.as_os_str().to_owned();
-        name.push(".unfinished");
-        let path = PathBuf::from(name);
-        let file = std::fs::File::create(&path).map_err(|e| Failure::file("create", &path, &e))?;
-        Ok(Self { file, path, destination: Some(destination) })
-    }
-
-    fn finish(mut self) -> Result<(), Failure> {
-        let Some(destination) = &self.destination else { return Ok(()) };
-        self.file.sync_all().map_err(|e| Failure::file("write", &self.path, &e))?;
-        std::fs::rename(&self.path, destination)
-            .map_err(|e| Failure::file("move the export to", destination, &e))?;
-        self.destination = None;
-        Ok(())
-    }
-}
-
-impl Drop for AtomicFile {
-    fn drop(&mut self) {
-        if self.destination.is_some() {
-            // The caller reports the original error.
-            let _ = std::fs::remove_file(&self.path);
-        }
     }
 }
 
@@ -370,7 +325,7 @@ mod tests {
         std::os::unix::fs::symlink(&file, &link).unwrap();
         let write = |target: &Path| {
             let mut export = AtomicFile::create(target).unwrap();
-            export.file.write_all(b"new").unwrap();
+            export.write(b"new").unwrap();
             export
         };
         drop(write(&link));

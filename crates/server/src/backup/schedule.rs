@@ -1,0 +1,155 @@
+//! Scheduled backups. The target holds the schedule's only state, so a new leader lists it and continues.
+
+use std::io::{self, Write};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use berth_azure::EndpointError;
+use berth_backup::file::Header;
+use berth_backup::target::{AzureAccess, BackupName, Target, Upload};
+use berth_proto::convert::Consistency;
+use berth_store::machine::Machine;
+use tokio::time::sleep;
+
+use super::source::{BackupSource, PendingBackup};
+use super::state::ScheduleState;
+use crate::config::{BackupConfig, Config};
+use crate::directory::Directory;
+use crate::raft::{Clock, RaftNode};
+use crate::reconcile::while_leading;
+
+const LIST_INTERVAL: Duration = Duration::from_secs(60);
+const DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+/// A backup dated further ahead came from a wrong clock. It must not postpone the next one.
+const CLOCK_SKEW_MAX_MS: u64 = 60_000;
+
+pub struct Scheduler {
+    config: BackupConfig,
+    access: AzureAccess,
+    source: BackupSource,
+    directory: Directory,
+    clock: Arc<dyn Clock>,
+    pub(crate) state: ScheduleState,
+}
+
+impl Scheduler {
+    /// Returns `None` if no target is configured.
+    pub fn new(
+        node: &Config,
+        source: BackupSource,
+        directory: Directory,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Option<Self>, EndpointError> {
+        let Some(config) = node.backup.clone() else { return Ok(None) };
+        let (cloud, endpoints) = (node.azure.cloud, node.azure.endpoints()?);
+        let access = AzureAccess { credential: config.credential.clone(), cloud, endpoints };
+        let state = ScheduleState::new(config.to.to_string(), config.interval);
+        Ok(Some(Self { config, access, source, directory, clock, state }))
+    }
+
+    /// Never returns.
+    pub async fn run(self, raft: Arc<RaftNode<Machine>>) {
+        tokio::join!(while_leading(&raft, &self.directory, |_| self.lead()), self.follow(&raft));
+    }
+
+    /// Lists the target on a follower. This keeps the age current, and finds a bad credential before a failover.
+    async fn follow(&self, raft: &RaftNode<Machine>) {
+        // Short delays at first show a new cluster's first backup promptly.
+        let mut delay = DELAY_MIN;
+        loop {
+            if raft.leading_term().is_none() {
+                self.state.record(&self.refresh_age().await);
+            }
+            sleep(delay).await;
+            delay = (delay * 2).min(LIST_INTERVAL).min(self.config.interval);
+        }
+    }
+
+    async fn lead(&self) {
+        let mut retry_delay = DELAY_MIN;
+        loop {
+            let result = self.back_up_if_due().await;
+            self.state.record(&result);
+            if let Err(error) = result {
+                tracing::warn!(to = %self.config.to, %error, ?retry_delay, "the scheduled backup failed");
+                sleep(retry_delay).await;
+                retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX).min(self.config.interval);
+            } else {
+                retry_delay = DELAY_MIN;
+                sleep(self.state.until_due().min(LIST_INTERVAL)).await;
+            }
+        }
+    }
+
+    async fn back_up_if_due(&self) -> io::Result<()> {
+        self.refresh_age().await?;
+        if !self.state.until_due().is_zero() {
+            return Ok(());
+        }
+        let pending = self.source.open(Consistency::Linearizable).await.map_err(io::Error::other)?;
+        // The end of the term drops this future and its token, which stops the upload.
+        let token = Arc::new(());
+        let (term, config, created_ms) = (Arc::downgrade(&token), self.config.clone(), pending.header().created_ms);
+        self.with_target(move |target| store_backup(target, pending, &config, term)).await?;
+        self.state.set_age(Some(Duration::from_millis(self.clock.now_ms().saturating_sub(created_ms))));
+        Ok(())
+    }
+
+    async fn refresh_age(&self) -> io::Result<()> {
+        let identity = self.directory.newest().cluster().map(|cluster| (cluster.id.to_string(), cluster.restore_epoch));
+        let Some((cluster_id, restore_epoch)) = identity else { return Ok(()) };
+        let backups = self.with_target(Target::backups).await?;
+        let now_ms = self.clock.now_ms();
+        let own = backups.iter().filter(|name| name.cluster_id == cluster_id && name.restore_epoch == restore_epoch);
+        let newest_ms = own.map(|name| name.created_ms).filter(|ms| *ms <= now_ms + CLOCK_SKEW_MAX_MS).max();
+        self.state.set_age(newest_ms.map(|ms| Duration::from_millis(now_ms.saturating_sub(ms))));
+        Ok(())
+    }
+
+    /// Opens the target for each use, so that a rotated key takes effect.
+    async fn with_target<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Target) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (location, access) = (self.config.to.clone(), self.access.clone());
+        tokio::task::spawn_blocking(move || work(&Target::open(&location, &access)?)).await?
+    }
+}
+
+/// Uploads and commits one backup. A target that forbids deletion still gets its backups.
+fn store_backup(target: &Target, pending: PendingBackup, config: &BackupConfig, term: Weak<()>) -> io::Result<()> {
+    let Header { cluster_id, restore_epoch, revision, created_ms, .. } = pending.header().clone();
+    let name = BackupName { cluster_id, restore_epoch, revision, created_ms };
+    if let Err(error) = target.delete_incomplete(&name) {
+        tracing::warn!(to = %config.to, %error, "cannot delete incomplete backups");
+    }
+    let mut writer = LeaderUpload { upload: target.create(&name)?, term };
+    let written = pending.write(&config.recipients, &mut writer).map_err(io::Error::other)?;
+    writer.upload.finish()?;
+    target.commit(&name, &written.sha256)?;
+    tracing::info!(to = %config.to, %name, bytes = written.bytes, "the scheduled backup is complete");
+    if let Err(error) = target.delete_expired(&name, config.keep.as_secs() * 1_000) {
+        tracing::warn!(to = %config.to, %error, "cannot delete expired backups");
+    }
+    Ok(())
+}
+
+/// An upload that fails once the leader's term has ended.
+struct LeaderUpload {
+    upload: Box<dyn Upload>,
+    term: Weak<()>,
+}
+
+impl Write for LeaderUpload {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.term.strong_count() {
+            0 => Err(io::Error::other("this node is no longer the leader")),
+            _ => self.upload.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.upload.flush()
+    }
+}

@@ -1,0 +1,99 @@
+//! The state of scheduled backups, for the status call and the metrics.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use berth_proto::v1;
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+
+/// Time to finish a backup, and for followers to see it, before it counts as overdue.
+const GRACE: Duration = Duration::from_secs(900);
+
+#[derive(Debug, Clone)]
+pub struct ScheduleState {
+    target: String,
+    interval: Duration,
+    started: Instant,
+    observed: Arc<Mutex<Observed>>,
+}
+
+#[derive(Debug, Default)]
+struct Observed {
+    /// The age of the newest backup, and when it was measured.
+    newest: Option<(Duration, Instant)>,
+    error: Option<String>,
+    failures: u64,
+}
+
+impl ScheduleState {
+    pub(crate) fn new(target: String, interval: Duration) -> Self {
+        Self { target, interval, started: Instant::now(), observed: Arc::default() }
+    }
+
+    pub(super) fn set_age(&self, age: Option<Duration>) {
+        self.observed.lock().newest = age.map(|age| (age, Instant::now()));
+    }
+
+    pub(super) fn record(&self, result: &std::io::Result<()>) {
+        let mut observed = self.observed.lock();
+        observed.error = result.as_ref().err().map(ToString::to_string);
+        observed.failures += u64::from(result.is_err());
+    }
+
+    fn age(&self) -> Option<Duration> {
+        self.observed.lock().newest.map(|(age, measured)| age + measured.elapsed())
+    }
+
+    pub(super) fn until_due(&self) -> Duration {
+        self.age().map_or(Duration::ZERO, |age| self.interval.saturating_sub(age))
+    }
+
+    pub(crate) fn status(&self) -> v1::BackupStatus {
+        v1::BackupStatus {
+            target: self.target.clone(),
+            interval_seconds: self.interval.as_secs(),
+            age_seconds: self.age().map(|age| age.as_secs()),
+        }
+    }
+
+    pub(crate) fn condition(&self) -> Option<v1::Condition> {
+        let overdue_for = self.age().map_or(self.started.elapsed(), |age| age.saturating_sub(self.interval));
+        let (kind, problem, fix) = match &self.observed.lock().error {
+            Some(error) => (
+                "BACKUP_FAILING",
+                format!("Scheduled backups to {} fail: {error}.", self.target),
+                "Check the target and the [backup] settings. The node retries automatically.",
+            ),
+            None if overdue_for > GRACE => (
+                "BACKUP_OVERDUE",
+                format!("The scheduled backup to {} is overdue.", self.target),
+                "Read the leader's status and log. All nodes must use the same target.",
+            ),
+            None => return None,
+        };
+        Some(v1::Condition { kind: kind.into(), subject: String::new(), critical: false, problem, fix: fix.into() })
+    }
+}
+
+impl Collector for ScheduleState {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "Age of the newest complete scheduled backup; infinite if none is known";
+        let metric = encoder.encode_descriptor("berth_backup_age_seconds", help, None, MetricType::Gauge)?;
+        match self.age() {
+            Some(age) => ConstGauge::new(age.as_secs().cast_signed()).encode(metric)?,
+            None => ConstGauge::new(f64::INFINITY).encode(metric)?,
+        }
+        let help = "Interval of scheduled backups";
+        let metric = encoder.encode_descriptor("berth_backup_interval_seconds", help, None, MetricType::Gauge)?;
+        ConstGauge::new(self.interval.as_secs().cast_signed()).encode(metric)?;
+        let help = "Failed attempts to list the backup target or to write a scheduled backup";
+        let metric = encoder.encode_descriptor("berth_backup_failures", help, None, MetricType::Counter)?;
+        ConstCounter::new(self.observed.lock().failures).encode(metric)
+    }
+}
