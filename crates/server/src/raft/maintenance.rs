@@ -122,9 +122,16 @@ impl<SM: RaftMachine> MaintenanceTask<SM> {
         let known = self.links.view().feature_levels().supported;
         // Start at the highest level. All founders run the same build, and there is no older state to stay
         // compatible with.
-        self.write(Payload::genesis(&genesis)).await
-            && (known == FIRST_LEVEL
-                || self.write(Payload::raise_level(&RaiseLevel { stamp_ms, feature_level: known })).await)
+        if !self.write(Payload::genesis(&genesis)).await {
+            return false;
+        }
+        // Retry here, because the caller skips this function once the genesis entry is applied.
+        let raise = Payload::raise_level(&RaiseLevel { stamp_ms, feature_level: known });
+        let deadline = tokio::time::Instant::now() + GENESIS_TIMEOUT;
+        while known > FIRST_LEVEL && !self.write(raise.clone()).await && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        true
     }
 
     /// Returns whether the entry was committed and applied.
