@@ -9,10 +9,12 @@
 //! - A [`PurgeGate`], which retains the entries needed to recover from the fallback checkpoint.
 //! - A [`Watermark`], which records the last durable checkpoint outside the page store to detect its loss.
 
+mod offline;
 mod record;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod torn;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -76,6 +78,7 @@ pub struct LogStore {
     gate: PurgeGate,
     /// The first write error. All later writes fail because of it.
     first_error: Arc<OnceLock<(io::ErrorKind, String)>>,
+    sync_observer: record::SyncObserver,
 }
 
 /// Limits how far the log can be purged.
@@ -96,11 +99,17 @@ impl LogStore {
     pub fn open(dir: &Path, gate: PurgeGate) -> Result<Self, LogError> {
         create_durably(dir).map_err(|source| io_error("create", dir, source))?;
         evict_os_cache(dir).map_err(|source| io_error("sync", dir, source))?;
-        let log = RaftLog::<RecordTypes>::open(Arc::new(config(dir)))
+        let log = torn::replay_with_repair(dir, || RaftLog::<RecordTypes>::open(Arc::new(config(dir))))
             .map_err(|error| classify_error(dir, "open", error))?;
         validate(&log).map_err(|detail| LogError::Damaged { dir: dir.to_path_buf(), detail })?;
         sync_all(dir).map_err(|source| io_error("sync", dir, source))?;
-        Ok(Self { log: Arc::new(RwLock::new(log)), gate, first_error: Arc::default() })
+        Ok(Self { log: Arc::new(RwLock::new(log)), gate, first_error: Arc::default(), sync_observer: Arc::default() })
+    }
+
+    /// Reports the time from each append to its sync. `observer` runs on the flush thread and must not block.
+    /// Only the first call has an effect.
+    pub fn observe_syncs(&self, observer: impl Fn(Duration) + Send + Sync + 'static) {
+        self.sync_observer.get_or_init(|| Box::new(observer));
     }
 
     /// Returns true if the log has no vote and no entry. On a cluster member, this means that the files were
@@ -157,12 +166,12 @@ impl LogStore {
         &self.gate
     }
 
-    /// Records that a checkpoint is durable, and waits until the record is synced.
+    /// Records that a checkpoint is durable. The call appends the record, and the future waits for its sync.
     ///
     /// Call this only after the checkpoint is synced: the next start treats an older page store as data loss.
     /// After an error the log accepts no more writes, and the node must stop.
-    pub async fn record_checkpoint(&self, watermark: Watermark) -> io::Result<()> {
-        self.write_durably(|log| log.save_user_data(Some(watermark)).map(drop)).await
+    pub fn record_checkpoint(&self, watermark: Watermark) -> impl Future<Output = io::Result<()>> {
+        self.write_durably(move |log| log.save_user_data(Some(watermark)).map(drop))
     }
 
     /// Blocking version of [`Self::record_checkpoint`]. Do not call it on an async worker.

@@ -169,6 +169,7 @@ impl Checkpointer {
         }
         let started = Instant::now();
         let is_rewrite = self.should_rewrite(root)?;
+        tracing::debug!("writing {} pages", if is_rewrite { "all" } else { "the changed" });
         self.poisoned = true;
         let completed = if is_rewrite { self.rewrite(root, meta) } else { self.write_in_place(root, meta) };
         let completed = completed.inspect_err(|error| {

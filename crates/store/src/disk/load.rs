@@ -133,10 +133,10 @@ fn find_active(dir: &DataDir, options: &OpenOptions) -> Result<Option<ActiveDir>
     let damaged = |reason: String| DiskError::Damaged { dir: dir.path().to_path_buf(), reason };
     let (current_missing, problem) = match dir.read_current()? {
         CurrentFile::Valid { active: pages, fallback } => {
-            if !pages.exists() {
+            let fallback = fallback.filter(|fallback| fallback.exists());
+            if !pages.exists() && fallback.is_none() {
                 return Err(damaged(format!("{} is missing", pages.display())));
             }
-            let fallback = fallback.filter(|fallback| fallback.exists());
             return Ok(Some(ActiveDir { pages, fallback, current_missing: false, repair_current: false }));
         }
         CurrentFile::Damaged => (false, "damaged"),
@@ -188,16 +188,17 @@ fn read_pages(dir: &DataDir, pages: &Path, options: &OpenOptions) -> Result<Open
     read.map_err(|error| as_damage(dir.path(), error))
 }
 
-/// Loads the active directory, or the fallback if the active one has no intact generation.
+/// Loads the active directory, or the fallback if the active one is missing or has no intact generation.
 fn read_active(dir: &DataDir, active: &ActiveDir, options: &OpenOptions) -> Result<OpenedTree, DiskError> {
-    let newest = read_pages(dir, &active.pages, options);
-    let Some(fallback) = &active.fallback else { return newest };
-    let reason = match newest {
+    let Some(fallback) = &active.fallback else { return read_pages(dir, &active.pages, options) };
+    let exists = active.pages.try_exists().map_err(|e| DiskError::io("find", &active.pages, e))?;
+    let reason = match read_pages(dir, &active.pages, options) {
         // A directory that has a fallback held a complete generation when it was activated.
         Ok(opened) if opened.loaded.as_ref().is_some_and(|loaded| loaded.manifest.generation > 0) => {
             return Ok(OpenedTree { fallback: Some(fallback.clone()), ..opened });
         }
         Ok(_) => "its newest generations are missing".to_owned(),
+        Err(_) if !exists => "the directory is missing".to_owned(),
         Err(error) if error.is_damage() => error.to_string(),
         Err(error) => return Err(error),
     };
@@ -210,7 +211,9 @@ fn read_active(dir: &DataDir, active: &ActiveDir, options: &OpenOptions) -> Resu
     let reason = format!("{}: {reason}", active.pages.display());
     let reason = older.newest_damage.as_ref().map_or(reason.clone(), |older| format!("{reason}; {older}"));
     dir.write_current(fallback, None)?;
-    dir.quarantine_one(&active.pages)?;
+    if exists {
+        dir.quarantine_one(&active.pages)?;
+    }
     Ok(OpenedTree { newest_damage: Some(reason), ..older })
 }
 
@@ -414,7 +417,7 @@ pub(crate) fn read_received(
 }
 
 /// Checks the page counts, row counts and digest against the manifest.
-fn verify(contents: &LoadedTables, found: &[u32; TableId::COUNT], manifest: &Manifest) -> Result<(), String> {
+pub(super) fn verify(contents: &LoadedTables, found: &[u32; TableId::COUNT], manifest: &Manifest) -> Result<(), String> {
     for ((table, &expected), &found) in TableId::ALL.into_iter().zip(&manifest.page_counts).zip(found) {
         // A table that never had a row counts one page, but that page was never written.
         if found != expected && (found, expected) != (0, 1) {

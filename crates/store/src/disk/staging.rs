@@ -8,7 +8,7 @@ use super::load::{GenerationSource, LoadedGeneration, OpenedStore, read_received
 use super::manifest::Manifest;
 use super::snapshot::{DiskHandle, decode_chunk};
 use super::tree::PageTree;
-use crate::pages::{PageView, RowHash, TableId};
+use crate::pages::{LoadedTables, PageView, RowHash, TableId};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -134,6 +134,10 @@ impl VerifiedSnapshot {
 
     pub fn manifest(&self) -> &Manifest {
         &self.loaded.manifest
+    }
+
+    pub(crate) fn contents(&self) -> &LoadedTables {
+        &self.loaded.contents
     }
 
     /// Activates the snapshot with one atomic rename, then removes the old directories.

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LeaderBoundedStreamError, LogState, RaftLogStorage};
@@ -78,8 +79,8 @@ impl RaftLogStorage<BerthConfig> for LogStore {
             callback.io_completed(Ok(()));
             IOFlushed::noop()
         };
-        let result =
-            log.append(entries).and_then(|_| log.flush(SYNCED, Some(FlushCallback::Append(callback))));
+        let callback = FlushCallback::Append(callback, Instant::now(), Arc::clone(&self.sync_observer));
+        let result = log.append(entries).and_then(|_| log.flush(SYNCED, Some(callback)));
         drop(log);
         self.map_to_first_error(result)
     }
@@ -100,13 +101,13 @@ impl RaftLogStorage<BerthConfig> for LogStore {
 }
 
 impl LogStore {
-    /// Runs `write` and waits until it is synced.
-    pub(super) async fn write_durably(
+    /// Runs `write` immediately. The future waits until it is synced.
+    pub(super) fn write_durably(
         &self,
         write: impl FnOnce(&mut RaftLog<RecordTypes>) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let synced = self.start_durable_write(write)?;
-        self.map_to_first_error(synced.await.unwrap_or_else(|closed| Err(io::Error::other(closed))))
+    ) -> impl Future<Output = io::Result<()>> {
+        let synced = self.start_durable_write(write);
+        async move { self.map_to_first_error(synced?.await.unwrap_or_else(|closed| Err(io::Error::other(closed)))) }
     }
 
     /// Runs `write` and starts a sync. The receiver yields the result of the sync.

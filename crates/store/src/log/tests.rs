@@ -181,6 +181,29 @@ fn zeroed_tail_is_dropped() {
 }
 
 #[test]
+fn record_torn_at_sector_boundary_is_dropped() {
+    let source = tempfile::tempdir().unwrap();
+    let offsets = write_and_measure(source.path(), 100);
+    let original = only_file(source.path());
+    let whole = std::fs::read(&original).unwrap();
+    for boundary in (torn::SECTOR_BYTES..whole.len()).step_by(torn::SECTOR_BYTES) {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, mut bytes) = (dir.path().join(original.file_name().unwrap()), whole.clone());
+        bytes[boundary..].fill(0);
+
+        let mut damaged = bytes.clone();
+        damaged[offsets[1] as usize - 1] ^= 1;
+        std::fs::write(&file, &damaged).unwrap();
+        assert!(matches!(LogStore::open(dir.path(), PurgeGate::closed()), Err(LogError::Damaged { .. })));
+        assert_eq!(std::fs::read(&file).unwrap(), damaged, "a damaged log must not be altered");
+
+        std::fs::write(&file, &bytes).unwrap();
+        let complete = offsets[1..].iter().filter(|end| **end <= boundary as u64).count() as u64;
+        assert_eq!(open(dir.path()).last(), Some(log_id(1, complete - 1)), "zeros from byte {boundary}");
+    }
+}
+
+#[test]
 fn flipped_bit_is_damage_and_never_truncates() {
     let dir = tempfile::tempdir().unwrap();
     write_and_measure(dir.path(), 4);

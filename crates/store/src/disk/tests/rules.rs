@@ -186,6 +186,25 @@ fn r5_scrub_detects_damage_and_triggers_rewrite() {
 }
 
 #[test]
+fn r7_missing_active_directory_loads_fallback() {
+    let temp_dir = TempDir::new().unwrap();
+    let mut node = TestNode::new(&temp_dir);
+    node.checkpointer.force_in_place = false;
+    node.put_devices(0..10, 1);
+    node.checkpoint(b"");
+    let (dir, fallback_model) = (Arc::clone(&node.dir), node.model.clone());
+    node.put_devices(0..10, 2);
+    assert_eq!(node.checkpoint(b"").new_fallback, Some(1));
+    drop(node);
+    fs::remove_dir_all(temp_dir.path().join("pages-2")).unwrap();
+    let opened = open(&dir, &expecting(2)).unwrap();
+    assert!(matches!(&opened.source, GenerationSource::FellBack { reason } if reason.contains("is missing")));
+    let mut node = TestNode::from_opened(&dir, opened, fallback_model);
+    let generation = node.checkpoint(b"").generation;
+    assert_eq!(node.reopen(&expecting(generation)).0.unwrap().source, GenerationSource::Newest);
+}
+
+#[test]
 fn r7_large_change_rewrites_and_keeps_fallback() {
     let temp_dir = TempDir::new().unwrap();
     let mut node = rewriting_node(&temp_dir);
