@@ -1,0 +1,242 @@
+# Each test lists every alert that has fired so far. The clusters `good` and `new` must stay silent throughout.
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+tests:
+  - name: lost quorum or all nodes down, but not a failover
+    interval: 1m
+    input_series:
+      - { series: 'up{cluster="bad", job="berth"}', values: 1x5 }
+      - { series: 'up{cluster="good", job="berth"}', values: 1x5 }
+      - { series: 'up{cluster="dead", job="berth"}', values: 0x5 }
+      - { series: 'berth_serving{cluster="bad", of="writes"}', values: 0x5 }
+      - { series: 'berth_serving{cluster="good", of="writes"}', values: 1x4 0 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[5m]))
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="BerthNoWrites", cluster="bad"}', value: 1 }
+          - { labels: '{alertname="BerthNoWrites", cluster="dead"}', value: 1 }
+
+  - name: a lasting outage, but not a restart
+    interval: 1m
+    input_series:
+      - { series: 'up{cluster="bad", job="berth-gateway"}', values: 0x11 }
+      - { series: 'up{cluster="good", job="berth-gateway"}', values: 1x5 0x5 }
+      - { series: 'berth_peer_reachable{cluster="cut"}', values: 0x11 }
+      - { series: 'berth_peer_reachable{cluster="good"}', values: 1x11 }
+      - { series: 'berth_serving{cluster="waiting", of="reads"}', values: 0x11 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[11m]))
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="BerthNodeDown", cluster="bad"}', value: 1 }
+          - { labels: '{alertname="BerthNodeDown", cluster="cut"}', value: 1 }
+          - { labels: '{alertname="BerthNodeDown", cluster="waiting"}', value: 1 }
+
+  - name: little space or steady growth, but not one import
+    interval: 1m
+    input_series:
+      - { series: 'berth_disk_free_bytes{cluster="bad"}', values: 99x90 }
+      - { series: 'berth_disk_free_bytes{cluster="good"}', values: 900x20 300x70 }
+      - { series: 'berth_disk_needed_bytes{cluster="bad"}', values: 50x90 }
+      - { series: 'berth_disk_needed_bytes{cluster="good"}', values: 50x90 }
+      - { series: 'berth_disk_free_bytes{cluster="growing"}', values: 900-4x90 }
+      - { series: 'berth_disk_needed_bytes{cluster="growing"}', values: 50x90 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[90m]))
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{alertname="BerthDiskFull", cluster="bad"}', value: 1 }
+          - { labels: '{alertname="BerthDiskFull", cluster="growing"}', value: 1 }
+
+  - name: 5% of syncs are slow, but not 0.5%
+    interval: 1m
+    input_series:
+      - { series: 'berth_log_sync_seconds_bucket{cluster="bad", le="0.05"}', values: 0+950x15 }
+      - { series: 'berth_log_sync_seconds_bucket{cluster="good", le="0.05"}', values: 0+995x15 }
+      - { series: 'berth_log_sync_seconds_bucket{cluster="bad", le="0.1"}', values: 0+1000x15 }
+      - { series: 'berth_log_sync_seconds_bucket{cluster="good", le="0.1"}', values: 0+1000x15 }
+      - { series: 'berth_log_sync_seconds_bucket{cluster="bad", le="+Inf"}', values: 0+1000x15 }
+      - { series: 'berth_log_sync_seconds_bucket{cluster="good", le="+Inf"}', values: 0+1000x15 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="BerthSlowDisk", cluster="bad"}', value: 1 }
+
+  - name: four terms, but not a rolling upgrade
+    interval: 1m
+    input_series:
+      - { series: 'berth_raft_term{cluster="bad"}', values: 7 8 9 10 11 11 }
+      - { series: 'berth_raft_term{cluster="good"}', values: 7 0 8 9 10 10 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[5m]))
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="BerthElections", cluster="bad"}', value: 1 }
+
+  - name: most nodes see an offset, but not just one
+    interval: 1m
+    input_series:
+      - { series: 'berth_peer_clock_offset_seconds{cluster="bad", peer="n3", instance="n1"}', values: -600x6 }
+      - { series: 'berth_peer_clock_offset_seconds{cluster="good", peer="n3", instance="n1"}', values: 600x6 }
+      - { series: 'berth_peer_clock_offset_seconds{cluster="bad", peer="n3", instance="n2"}', values: -600x6 }
+      - { series: 'berth_peer_clock_offset_seconds{cluster="good", peer="n3", instance="n2"}', values: 0.1x6 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[6m]))
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="BerthClockSkew", cluster="bad"}', value: 1 }
+
+  - name: 2% unavailable, but not unknown devices
+    interval: 1m
+    input_series:
+      - { series: 'rpc_server_call_duration_seconds_count{cluster="bad", job="berth", rpc_response_status_code="UNAVAILABLE"}', values: 0+20x10 }
+      - { series: 'rpc_server_call_duration_seconds_count{cluster="good", job="berth", rpc_response_status_code="UNAVAILABLE"}', values: 0+5x10 }
+      - { series: 'rpc_server_call_duration_seconds_count{cluster="bad", job="berth", rpc_response_status_code="NOT_FOUND"}', values: 0+980x10 }
+      - { series: 'rpc_server_call_duration_seconds_count{cluster="good", job="berth", rpc_response_status_code="NOT_FOUND"}', values: 0+995x10 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="BerthErrors", cluster="bad"}', value: 1 }
+
+  - name: lasting overload, but not one burst
+    interval: 1m
+    input_series:
+      - { series: 'berth_rpc_shed_total{cluster="bad"}', values: 0+5x15 }
+      - { series: 'berth_rpc_shed_total{cluster="good"}', values: 0 0 900x13 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="BerthShedding", cluster="bad"}', value: 1 }
+
+  - name: a repair before the first scrape, or lost entries
+    interval: 1m
+    input_series:
+      - { series: 'berth_store_rebuilt_total{cluster="bad"}', values: 1 1 }
+      - { series: 'berth_store_rebuilt_total{cluster="good"}', values: 0 0 }
+      - { series: 'berth_store_fell_back_total{cluster="bad"}', values: 0 0 }
+      - { series: 'berth_store_fell_back_total{cluster="good"}', values: 0 0 }
+      - { series: 'berth_store_scrubs_damaged_total{cluster="bad"}', values: 0 0 }
+      - { series: 'berth_store_scrubs_damaged_total{cluster="good"}', values: 0 0 }
+      - { series: 'berth_condition{cluster="lost", kind="ENTRIES_LOST"}', values: 1 1 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[1m]))
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="BerthDamage", cluster="bad"}', value: 1 }
+          - { labels: '{alertname="BerthDamage", cluster="lost"}', value: 1 }
+
+  - name: two missed backups, but not one
+    interval: 1m
+    input_series:
+      - { series: 'berth_backup_age_seconds{cluster="bad"}', values: 7300+60x20 }
+      - { series: 'berth_backup_age_seconds{cluster="good"}', values: 3700+60x20 }
+      - { series: 'berth_backup_interval_seconds{cluster="bad"}', values: 3600x20 }
+      - { series: 'berth_backup_interval_seconds{cluster="good"}', values: 3600x20 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="BerthBackupOverdue", cluster="bad"}', value: 1 }
+
+  - name: reservations count
+    interval: 1m
+    input_series:
+      - { series: 'berth_place_devices{cluster="bad"}', values: 80x6 }
+      - { series: 'berth_place_devices{cluster="good"}', values: 80x6 }
+      - { series: 'berth_place_reserved{cluster="bad"}', values: 11x6 }
+      - { series: 'berth_place_reserved{cluster="good"}', values: 10x6 }
+      - { series: 'berth_place_capacity{cluster="bad"}', values: 100x6 }
+      - { series: 'berth_place_capacity{cluster="good"}', values: 100x6 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[6m]))
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="BerthPlaceFull", cluster="bad"}', value: 1 }
+
+  - name: steady growth, but not one import
+    interval: 5m
+    input_series:
+      - { series: 'berth_place_devices{cluster="bad"}', values: 0+1x84 }
+      - { series: 'berth_place_devices{cluster="good"}', values: 0x3 800x80 }
+      - { series: 'berth_place_capacity{cluster="bad"}', values: 1000x84 }
+      - { series: 'berth_place_capacity{cluster="good"}', values: 1000x84 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[7h]))
+        eval_time: 7h
+        exp_samples:
+          - { labels: '{alertname="BerthPlaceFull", cluster="bad"}', value: 1 }
+
+  - name: paused or idle, but not slow or new
+    interval: 1m
+    input_series:
+      - { series: 'berth_migration_members{cluster="bad", phase="MOVING", member="settled"}', values: 5x70 }
+      - { series: 'berth_migration_members{cluster="good", phase="MOVING", member="settled"}', values: 5x40 6x30 }
+      - { series: 'berth_migration_members{cluster="new", phase="MOVING", member="settled"}', values: _x30 0x40 }
+      - { series: 'berth_migration_members{cluster="paused", phase="PAUSED"}', values: 5x70 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[70m]))
+        eval_time: 70m
+        exp_samples:
+          - { labels: '{alertname="BerthMigrationStuck", cluster="bad"}', value: 1 }
+          - { labels: '{alertname="BerthMigrationStuck", cluster="paused"}', value: 1 }
+
+  - name: classes add up
+    interval: 1m
+    input_series:
+      - { series: 'berth_reconcile_drift{cluster="bad", class="PENDING"}', values: 6x61 }
+      - { series: 'berth_reconcile_drift{cluster="good", class="PENDING"}', values: 4x61 }
+      - { series: 'berth_reconcile_drift{cluster="bad", class="MOVED"}', values: 6x61 }
+      - { series: 'berth_reconcile_drift{cluster="good", class="MOVED"}', values: 4x61 }
+      - { series: 'berth_store_devices{cluster="bad"}', values: 10000x61 }
+      - { series: 'berth_store_devices{cluster="good"}', values: 10000x61 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[61m]))
+        eval_time: 61m
+        exp_samples:
+          - { labels: '{alertname="BerthDrift", cluster="bad"}', value: 1 }
+
+  - name: an old sweep or none, but not a former leader
+    interval: 1m
+    input_series:
+      - { series: 'berth_reconcile_sweep_age_seconds{cluster="bad", of="all", instance="n1"}', values: 300000x1 }
+      - { series: 'berth_reconcile_sweep_age_seconds{cluster="good", of="all", instance="n1"}', values: 300000x1 }
+      - { series: 'berth_reconcile_sweep_age_seconds{cluster="good", of="all", instance="n2"}', values: 60 stale }
+      - { series: 'process_start_time_seconds{cluster="never", job="berth"}', values: -300000x1 }
+      - { series: 'process_start_time_seconds{cluster="good", job="berth"}', values: -300000x1 }
+      - { series: 'process_start_time_seconds{cluster="new", job="berth"}', values: 0x1 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[1m]))
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="BerthSweepOverdue", cluster="bad"}', value: 1 }
+          - { labels: '{alertname="BerthSweepOverdue", cluster="never"}', value: 1 }
+
+  - name: 2% refused, but not 0.5%
+    interval: 1m
+    input_series:
+      - { series: 'berth_hook_allocations_total{cluster="bad", outcome="no_room"}', values: 0+20x15 }
+      - { series: 'berth_hook_allocations_total{cluster="good", outcome="no_room"}', values: 0+5x15 }
+      - { series: 'berth_hook_allocations_total{cluster="bad", outcome="held"}', values: 0+980x15 }
+      - { series: 'berth_hook_allocations_total{cluster="good", outcome="held"}', values: 0+995x15 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="BerthRegistrationsFail", cluster="bad"}', value: 1 }
+
+  - name: 29 days or expired, but not 31 days
+    interval: 1m
+    input_series:
+      - { series: 'berth_certificate_expiry_seconds{cluster="bad"}', values: 2505600x1 }
+      - { series: 'berth_certificate_expiry_seconds{cluster="good"}', values: 2678400x1 }
+      - { series: 'berth_certificate_expiry_seconds{cluster="expired"}', values: -5x1 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[1m]))
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="BerthCertificateExpires", cluster="bad"}', value: 1 }
+          - { labels: '{alertname="BerthCertificateExpires", cluster="expired"}', value: 1 }
