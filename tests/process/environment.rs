@@ -2,7 +2,7 @@
 //! one clear error and the right exit code, and lose no acknowledged write.
 
 mod commands;
-mod mount;
+pub mod mount;
 mod refusals;
 mod space;
 

@@ -135,13 +135,13 @@ impl Client {
         self.session.observe(response.header());
     }
 
-    /// Advances the session if the error details carry a read token.
-    pub(crate) fn observe_error(&self, details: &[u8]) {
-        self.session.observe(header_from_details(details).as_ref());
+    /// Returns the error that replaces a response that [`Client::accept_response`] rejected.
+    pub(crate) fn rejection(&self, header: Option<&v1::ResponseHeader>) -> ApiError {
+        self.check_restore_epoch(header).err().unwrap_or_else(foreign_cluster_error)
     }
 
-    /// Records a response in the session. Returns false if it came from a foreign cluster and must be
-    /// ignored.
+    /// Records a response in the session. Returns false if it came from a foreign cluster or a superseded
+    /// node, and must be ignored.
     pub(crate) fn accept_response(&self, header: Option<&v1::ResponseHeader>, node: &Arc<Node>) -> bool {
         let Some(header) = header.filter(|header| !header.token.is_empty()) else { return true };
         let position = ReadPosition::from_header(header);
@@ -151,8 +151,8 @@ impl Client {
         }
         // The cluster may have been recreated. Switch if most nodes belong to the new one, or if the old one
         // has stopped responding.
-        let should_switch = self.nodes.has_majority_in(position.cluster)
-            || self.session.own_cluster_timed_out(Instant::now());
+        let should_switch = self.check_restore_epoch(Some(header)).is_ok()
+            && (self.nodes.has_majority_in(position.cluster) || self.session.own_cluster_timed_out(Instant::now()));
         if should_switch {
             self.session.switch_cluster(position, &header.token);
         } else {
@@ -212,7 +212,7 @@ impl Client {
             if remaining.is_zero() {
                 return Err(Error::Refused {
                     code: Code::Unavailable,
-                    reason: Box::new(foreign_cluster_error()),
+                    reason: Box::new(self.rejection(response.header())),
                 });
             }
             retry_client = Some(self.with_deadline(remaining));
@@ -227,6 +227,7 @@ impl Client {
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
+        let call = |channel, request| self.unless_superseded(call(channel, request));
         // Without a request ID, the call never fails with an unknown outcome.
         let (response, node) =
             self.run(CallKind::Write(""), &request, call).await.map_err(CallError::into_error)?;
@@ -243,6 +244,7 @@ impl Client {
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
+        let call = |channel, request| self.unknown_if_superseded(call(channel, request));
         let (response, node) = self.write_at(request, call).await?;
         self.accept_response(response.header(), &node);
         Ok(response)
@@ -288,6 +290,7 @@ impl Client {
         F: Fn(Channel, tonic::Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
+        let call = |channel, request| self.unknown_if_superseded(call(channel, request));
         let (response, node) =
             self.run(CallKind::Admin, &request, call).await.map_err(CallError::into_error)?;
         self.accept_response(response.header(), &node);
@@ -422,7 +425,7 @@ impl Client {
                 (RetryClass::Unknown, CallKind::Write(id)) => is_unknown |= !id.is_empty(),
                 _ => {}
             }
-            last = Some(attempt);
+            last = Some(attempt.or_earlier(last));
 
             let is_pinned = matches!(kind, CallKind::ReadAt(_) | CallKind::OnceAt(_));
             tried_in_round += 1;
@@ -529,7 +532,7 @@ pub(crate) fn header_from_details(details: &[u8]) -> Option<v1::ResponseHeader> 
 }
 
 /// The error that replaces a response from a foreign cluster.
-pub(crate) fn foreign_cluster_error() -> ApiError {
+fn foreign_cluster_error() -> ApiError {
     ApiError::NotServing { state: "it belongs to another cluster than most of the nodes".to_owned() }
 }
 

@@ -161,6 +161,10 @@ impl AttemptError {
             ApiError::Foreign { code, .. } => {
                 ApiError::Foreign { code, message: describe_transport_error(status, node) }
             }
+            // Older versions report any difference of restore epochs with this error.
+            ApiError::TokenBeforeRestore { asked, actual } if asked > actual => {
+                crate::restore::superseded_error(actual, asked)
+            }
             decoded => decoded,
         };
         let not_connected = was_not_connected(status);
@@ -191,6 +195,17 @@ impl AttemptError {
         let timed_out = !not_connected
             && matches!(reason, ApiError::Foreign { code: Code::DeadlineExceeded | Code::Cancelled, .. });
         Self { code: status.code(), reason, retry, unreachable, timed_out }
+    }
+
+    /// Returns the error to report. A node's reason for an outage is more useful than a later timeout or
+    /// a failed connection to another node.
+    pub(crate) fn or_earlier(self, earlier: Option<Self>) -> Self {
+        let is_vague = self.unreachable || matches!(self.reason, ApiError::DeadlineExceeded { .. });
+        earlier.filter(|earlier| is_vague && earlier.explains_outage()).unwrap_or(self)
+    }
+
+    pub(crate) fn explains_outage(&self) -> bool {
+        matches!(self.reason, ApiError::NoQuorum { .. } | ApiError::NotServing { .. } | ApiError::NotLeader { .. })
     }
 
     pub(crate) fn into_error(self) -> Error {

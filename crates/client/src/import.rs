@@ -107,6 +107,7 @@ impl Client {
         let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
         let mut stuck_since = Instant::now();
         let mut attempts = 0_u32;
+        let mut earlier = None;
         loop {
             let chunks_before = state.totals.chunks;
             let node = self.nodes.leader();
@@ -156,6 +157,10 @@ impl Client {
             }
             if attempts >= options.attempts_max || stuck_since.elapsed() >= self.deadline() {
                 if state.maybe_written == 0 && state.totals.chunks == 0 {
+                    let attempt = attempt.or_earlier(earlier);
+                    if attempt.explains_outage() {
+                        return Err(attempt.into_error());
+                    }
                     let (tried, last) = (self.addresses(), attempt.reason.to_string());
                     return Err(Error::Unavailable { attempts, tried, last });
                 }
@@ -165,6 +170,7 @@ impl Client {
                 );
                 return Err(Error::OutcomeUnknown { request_id: start.import_id, last });
             }
+            earlier = Some(AttemptError::from_status(&status, &node).or_earlier(earlier));
             let hint = match &attempt.reason {
                 ApiError::NotLeader { leader: Some(leader) } => self
                     .nodes
@@ -256,6 +262,9 @@ impl ImportState {
                 response = responses.message() => match response {
                     Err(status) => return Err(interruption(status)),
                     Ok(Some(ack)) => {
+                        if let Err(superseded) = client.check_restore_epoch(ack.header.as_ref()) {
+                            return Err(interruption(superseded.into()));
+                        }
                         self.record_ack(&ack)?;
                         client.observe(&ack);
                         on_ack(&ack);

@@ -1,5 +1,7 @@
 //! `berth cluster`: status, membership changes and replica digests.
 
+mod status;
+
 use berth_client::{ApiError, Client, Error, v1};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -7,7 +9,6 @@ use serde_json::{Value, json};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use crate::options::GlobalArgs;
 use crate::parse;
-use crate::present;
 use crate::screen::{Column, Format, Screen};
 
 /// Flags of `berth cluster`.
@@ -88,7 +89,7 @@ struct DigestArgs {
 pub async fn run(common: &GlobalArgs, args: ClusterArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     match args.command {
-        ClusterCommand::Status => status(&client, screen).await,
+        ClusterCommand::Status => status::run(&client, screen).await,
         ClusterCommand::Add(add) => {
             let request = v1::AddLearnerRequest {
                 reason: add.reason,
@@ -162,111 +163,6 @@ async fn node_id(client: &Client, node: &str) -> Result<u64, Failure> {
     found.map(|node| node.id).ok_or_else(|| Failure {
         code: crate::failure::EXIT_NOT_FOUND,
         message: format!("no node is named `{node}`; `berth cluster status` lists the nodes"),
-    })
-}
-
-async fn status(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
-    let status = client.status(v1::StatusRequest {}).await?;
-    let nodes: Vec<Value> = status.nodes.iter().map(node).collect();
-    let disk = status.disk.unwrap_or_default();
-    if screen.format != Format::Table {
-        screen.print_object(&json!({
-            "cluster_id": status.cluster_id,
-            "node_id": status.node_id,
-            "leader_id": status.leader_id,
-            "term": status.term,
-            "last_log_index": status.last_log_index,
-            "committed_index": status.committed_index,
-            "applied_index": status.applied_index,
-            "checkpoint_index": status.checkpoint_index,
-            "devices": status.devices,
-            "nodes": nodes,
-            "disk": {
-                "pages_bytes": disk.pages_bytes,
-                "log_bytes": disk.log_bytes,
-                "free_bytes": disk.free_bytes,
-                "live_bytes": disk.live_bytes,
-            },
-            "version": status.version,
-            "feature_level": status.feature_level,
-            "known_feature_level": status.known_feature_level,
-            "serving_reads": status.serving_reads,
-            "serving_writes": status.serving_writes,
-            "restore_epoch": status.restore_epoch,
-            "uptime_ms": status.uptime.as_ref().map(present::millis),
-            "header": present::header(status.header.as_ref()),
-        }))?;
-        return Ok(EXIT_DONE);
-    }
-    let leader = match status.leader_id {
-        0 => "no leader".to_owned(),
-        leader => format!("node {leader} is the leader"),
-    };
-    screen.print_text(&format!(
-        "Cluster {}: {} devices at revision {}, {leader} in term {}.",
-        status.cluster_id,
-        status.devices,
-        present::revision(status.header.as_ref()),
-        status.term
-    ))?;
-    screen.print_text(&format!(
-        "Reported by node {}, version {}: last log index {}, committed {}, applied {}, checkpoint {}; \
-         reads {}, writes {}.",
-        status.node_id,
-        status.version,
-        status.last_log_index,
-        status.committed_index,
-        status.applied_index,
-        status.checkpoint_index,
-        availability(status.serving_reads),
-        availability(status.serving_writes),
-    ))?;
-    if (1..status.known_feature_level).contains(&status.feature_level) {
-        screen.print_text(&format!(
-            "The cluster stays at feature level {} until all nodes support a newer one; this node \
-             supports {}.",
-            status.feature_level, status.known_feature_level
-        ))?;
-    }
-    let mib = |bytes: u64| bytes >> 20;
-    screen.print_text(&format!(
-        "Disk: pages {} MiB ({} MiB live), log {} MiB, {} MiB free.",
-        mib(disk.pages_bytes),
-        mib(disk.live_bytes),
-        mib(disk.log_bytes),
-        mib(disk.free_bytes)
-    ))?;
-    screen.print_text("")?;
-    let columns = [
-        Column("NODE", "/id"),
-        Column("NAME", "/name"),
-        Column("ROLE", "/role"),
-        Column("VOTER", "/voter"),
-        Column("CLIENT ADDRESS", "/client_address"),
-        Column("PEER ADDRESS", "/peer_address"),
-        Column("MATCHED", "/matched_index"),
-        Column("LAG", "/lag"),
-        Column("LAST CONTACT (MS)", "/last_contact_ms"),
-    ];
-    screen.print_list(&columns, &nodes)?;
-    Ok(EXIT_DONE)
-}
-
-fn availability(is_available: bool) -> &'static str {
-    if is_available { "available" } else { "unavailable" }
-}
-
-fn node(node: &v1::Node) -> Value {
-    json!({
-        "id": node.id,
-        "name": node.name,
-        "peer_address": node.peer_address,
-        "client_address": node.client_address,
-        "role": present::role(node.role),
-        "voter": node.voter,
-        "matched_index": node.matched_index,
-        "lag": node.lag,
-        "last_contact_ms": node.last_contact.as_ref().map(present::millis),
     })
 }
 

@@ -75,6 +75,13 @@ impl From<berth_client::Error> for Failure {
                 "no node is available at {tried} ({last}); start one with `berth server`, or set \
                  --endpoints or BERTH_ENDPOINTS"
             ),
+            (error, None) if matches!(error.api_error(), Some(ApiError::NoQuorum { .. })) => {
+                format!("{error}; `berth cluster status` shows the unreachable nodes")
+            }
+            // The client follows redirects, so this error means that it could not reach the leader.
+            (error, None) if matches!(error.api_error(), Some(ApiError::NotLeader { .. })) => format!(
+                "no leader is reachable, so the cluster may have no quorum ({error}); run `berth cluster status`"
+            ),
             (error, None) => error.to_string(),
         };
         // A server message can contain line breaks.

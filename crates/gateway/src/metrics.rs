@@ -1,7 +1,7 @@
 //! Gateway metrics, served as OpenMetrics text at `/metrics`. No label carries a device ID.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use berth_client::{Resolver, ResolverStats};
@@ -20,6 +20,7 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::route::Operation;
+use crate::tls::Certificate;
 
 /// Histogram buckets in seconds. They reach 100 s because direct methods can be slow.
 const DURATION_BUCKETS: [f64; 14] =
@@ -36,6 +37,8 @@ pub(crate) struct Metrics {
     shed: Family<Labels<1>, Counter>,
     key_reads: Family<Labels<1>, Counter>,
     pub(crate) connections: Gauge,
+    certificate: OnceLock<Arc<Certificate>>,
+    expiry: Family<Labels<1>, Gauge>,
 }
 
 /// Measures a call and holds its permit until the last byte of the response is sent.
@@ -60,6 +63,9 @@ impl Metrics {
         let mut registry = Registry::default();
         let root = registry.sub_registry_with_prefix("berth");
         root.register("build", "Build information", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
+        let (certificate, expiry) = (OnceLock::new(), Family::default());
+        let help = "Time until the TLS certificate expires; negative after that";
+        root.register_with_unit("certificate_expiry", help, Unit::Seconds, Family::clone(&expiry));
         let berth = root.sub_registry_with_prefix("gateway");
         let calls: Family<_, _, fn() -> Histogram> =
             Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS));
@@ -78,7 +84,7 @@ impl Metrics {
         let help = "Attempts to load the Microsoft Entra ID token signing keys";
         berth.register("token_key_reads", help, Family::clone(&key_reads));
         let registry = Mutex::new(registry);
-        Arc::new(Self { registry, calls, in_flight, hub_requests, followed, shed, key_reads, connections })
+        Arc::new(Self { registry, calls, in_flight, hub_requests, followed, shed, key_reads, connections, certificate, expiry })
     }
 
     /// Creates metrics with a sample in every family, for the reference page. The encoder omits empty families.
@@ -88,6 +94,7 @@ impl Metrics {
         metrics.record_hub_request(Operation::GetTwin, "example");
         metrics.record_followed(Operation::GetTwin);
         metrics.record_shed("example");
+        metrics.expiry.get_or_create(&[("of", "example")]).set(0);
         metrics.record_key_refresh(true);
         metrics.registry.lock().register_collector(Box::new(ResolverCollector(None)));
         metrics
@@ -120,6 +127,11 @@ impl Metrics {
         self.registry.lock().register_collector(Box::new(ResolverCollector(Some(resolver))));
     }
 
+    /// Exports the expiry of the certificate and of its renewals.
+    pub(crate) fn register_certificate(&self, certificate: &Arc<Certificate>) {
+        self.certificate.get_or_init(|| Arc::clone(certificate));
+    }
+
     /// Counts a call rejected at a concurrency limit.
     pub(crate) fn record_shed(&self, limit: &'static str) {
         self.shed.get_or_create(&[("limit", limit)]).inc();
@@ -132,6 +144,9 @@ impl Metrics {
 
     /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> Result<String, fmt::Error> {
+        if let Some(seconds) = self.certificate.get().and_then(|certificate| certificate.seconds_left()) {
+            self.expiry.get_or_create(&[("of", "gateway")]).set(seconds);
+        }
         let mut text = String::new();
         encode(&mut text, &self.registry.lock())?;
         Ok(text)

@@ -77,6 +77,9 @@ impl Gateway {
     pub async fn start(config: Config) -> Result<Self, StartError> {
         let certificate = config.tls.as_ref().map(Certificate::read).transpose()?;
         let metrics = Metrics::new();
+        if let Some(certificate) = &certificate {
+            metrics.register_certificate(certificate);
+        }
         let entra = config
             .entra
             .as_ref()

@@ -47,6 +47,8 @@ pub(crate) struct Certificate {
 struct LoadedCertificate {
     server: Arc<ServerConfig>,
     digest: u64,
+    /// Expiry of the leaf certificate in Unix seconds.
+    not_after: Option<i64>,
 }
 
 impl Certificate {
@@ -57,6 +59,11 @@ impl Certificate {
 
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
         TlsAcceptor::from(Arc::clone(&self.current.load().server))
+    }
+
+    /// Returns the remaining validity of the current certificate. It is negative after the expiry.
+    pub(crate) fn seconds_left(&self) -> Option<i64> {
+        Some(self.current.load().not_after? - x509_parser::time::ASN1Time::now().timestamp())
     }
 
     /// Checks the files periodically. Never returns.
@@ -109,6 +116,8 @@ fn load(config: &TlsConfig) -> Result<LoadedCertificate, TlsError> {
     let chain = chain.ok_or_else(|| missing_pem(&config.certificate_file, "certificate"))?;
     let private =
         PrivateKeyDer::from_pem_slice(&key).map_err(|_| missing_pem(&config.key_file, "private key"))?;
+    let leaf = chain.first().and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok());
+    let not_after = leaf.map(|(_, leaf)| leaf.validity().not_after.timestamp());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut server = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -116,7 +125,7 @@ fn load(config: &TlsConfig) -> Result<LoadedCertificate, TlsError> {
         .with_single_cert(chain, private)?;
     server.alpn_protocols = vec![b"http/1.1".to_vec()];
     let digest = xxh3_64(&certificate) ^ xxh3_64(&key).rotate_left(1);
-    Ok(LoadedCertificate { server: Arc::new(server), digest })
+    Ok(LoadedCertificate { server: Arc::new(server), digest, not_after })
 }
 
 #[cfg(test)]

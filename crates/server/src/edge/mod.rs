@@ -220,11 +220,7 @@ where
 /// Raft's calls skip the client layers. A vote that is refused under load could cost the cluster its leader, and Raft
 /// sets its own deadlines.
 pub async fn serve_peers(listener: TcpListener, handler: Handler) {
-    let limits = ListenerLimits {
-        connections: ConcurrencyLimit::new(PEER_CONNECTIONS_MAX),
-        per_address: PEER_CONNECTIONS_PER_ADDRESS,
-        budget: Budget::new(PEER_BUFFER_BYTES),
-    };
+    let limits = peer_limits();
     let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), ConnectionKind::Peers);
     // The listener needs no drain, because a node hands over leadership before it stops.
     accept::accept(listener, limits, std::future::pending(), serve).await;
@@ -242,6 +238,25 @@ pub(crate) async fn call_metered(
     charge.resize(charge.bytes(), WaitsFor::Server)?;
     let Ok(response) = service(request.map(receive::full_body)).await;
     Ok(response.map(|body| send::meter(body, method, account, None)))
+}
+
+/// Answers every call on `listener` with `status` until `stop`.
+pub(crate) async fn refuse_clients(
+    listener: TcpListener,
+    status: impl Fn() -> Status + Send + Sync + 'static,
+    stop: impl Future<Output = ()>,
+) {
+    let handler: Handler = Arc::new(move |_, _| std::future::ready(Ok(errors::response(status()))).boxed());
+    let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);
+    accept::accept(listener, peer_limits(), stop, serve).await;
+}
+
+fn peer_limits() -> ListenerLimits {
+    ListenerLimits {
+        connections: ConcurrencyLimit::new(PEER_CONNECTIONS_MAX),
+        per_address: PEER_CONNECTIONS_PER_ADDRESS,
+        budget: Budget::new(PEER_BUFFER_BYTES),
+    }
 }
 
 /// Answers every gRPC call on an HTTP/2 connection with `status`.

@@ -12,6 +12,9 @@ const CURRENT_NEXT: &str = "CURRENT.next";
 /// First line of `CURRENT`. The number is the format version.
 const CURRENT_HEADER: &str = "berth pages 1";
 const BALLAST: &str = "BALLAST";
+const RESERVE: &str = "RESERVE";
+/// Space that lets a node reopen its page store and log on a full disk.
+const RESERVE_BYTES: u64 = 8 << 20;
 /// The length of this file is the number of consecutive timeouts while opening the pages.
 const SLOW: &str = "SLOW";
 const PAGES: &str = "pages-";
@@ -131,6 +134,28 @@ impl DataDir {
             remove_file(&path)?;
         }
         written.map_err(|e| DiskError::io("write", &path, e))
+    }
+
+    /// Allocates the reserve. Unlike the ballast, it is kept while the node runs, so other programs cannot take
+    /// the space. The file's length stays 0, and nothing is written.
+    pub fn create_reserve(&self) -> Result<(), DiskError> {
+        let path = self.path.join(RESERVE);
+        let file = OpenOptions::new().create(true).append(true).open(&path);
+        let flags = rustix::fs::FallocateFlags::KEEP_SIZE;
+        file.and_then(|file| Ok(rustix::fs::fallocate(file, flags, 0, RESERVE_BYTES)?))
+            .map_err(|e| DiskError::io("allocate", &path, e))
+    }
+
+    /// Releases the reserve and the ballast if the disk is too full to start. Returns true in that case.
+    pub fn make_room_to_start(&self) -> Result<bool, DiskError> {
+        let is_full = self.free_space().is_ok_and(|space| space.free_bytes < RESERVE_BYTES);
+        if is_full {
+            remove_file(&self.path.join(RESERVE))?;
+            self.drop_ballast()?;
+            // Journaling file systems reuse the blocks only after a commit.
+            sync_dir(&self.path)?;
+        }
+        Ok(is_full)
     }
 
     pub fn has_ballast(&self, bytes: u64) -> bool {

@@ -7,6 +7,7 @@
 //! | `pages-<n>/` | A sled database with the pages and manifests of one or two checkpoints |
 //! | `quarantine-<n>/` | The most recently damaged pages, kept for inspection |
 //! | `SLOW` | One byte for each consecutive start that timed out while reading the pages |
+//! | `RESERVE` | Allocated space, released when a node starts on a full disk |
 //! | `BALLAST` | Optional reserved space, released when the disk is full |
 //!
 //! Other modules own `IDENTITY` and `log/`.
@@ -73,6 +74,8 @@ mod data_dir;
 mod keys;
 mod load;
 mod manifest;
+mod offline;
+mod replace;
 mod seal;
 mod snapshot;
 mod staging;
@@ -84,6 +87,9 @@ pub use checkpoint::{CheckpointOutcome, Checkpointer};
 pub use data_dir::{DataDir, QuarantineOutcome};
 pub use load::{GenerationSource, OpenOptions, OpenedStore, open};
 pub use manifest::{META_BYTES_MAX, Manifest, ManifestError};
+pub use offline::SnapshotCheck;
+pub(crate) use offline::{ChunkLoader, write_initial};
+pub use replace::Replacement;
 pub use snapshot::{
     ChunkDamage, DiskHandle, RewriteUrgency, SNAPSHOT_CHUNK_BYTES, SNAPSHOTS_MAX, ScrubReport, SnapshotReader,
 };

@@ -6,6 +6,8 @@
 //! record, therefore starts with a separately checksummed header. A bad header is always damage, never a torn
 //! tail.
 
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 use std::io::{self, Read, Write};
 
 use codeq::{Decode, Encode};
@@ -50,10 +52,12 @@ pub struct Watermark {
     pub position: Option<LogId>,
 }
 
+pub(super) type SyncObserver = Arc<OnceLock<Box<dyn Fn(Duration) + Send + Sync>>>;
+
 /// Receives the result of a flush.
 pub(super) enum FlushCallback {
     /// Notifies openraft that an append has finished.
-    Append(IOFlushed<BerthConfig>),
+    Append(IOFlushed<BerthConfig>, Instant, SyncObserver),
     /// Wakes a caller that waits for the sync.
     Waiter(oneshot::Sender<io::Result<()>>),
 }
@@ -82,7 +86,12 @@ impl raft_log::Callback for FlushCallback {
     /// Runs on the flush thread, so it only forwards the result.
     fn send(self, result: io::Result<()>) {
         match self {
-            Self::Append(callback) => callback.io_completed(result),
+            Self::Append(callback, started, observer) => {
+                callback.io_completed(result);
+                if let Some(observe) = observer.get() {
+                    observe(started.elapsed());
+                }
+            }
             // The caller may have stopped waiting.
             Self::Waiter(waiter) => drop(waiter.send(result)),
         }

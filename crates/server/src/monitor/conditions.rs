@@ -1,0 +1,150 @@
+//! The rules that turn figures into conditions. The thresholds match deploy/monitoring/alerts.yaml.
+
+use std::time::Duration;
+
+use berth_core::migration::{Migration, Phase};
+use berth_proto::v1::{Condition, PlaceFill};
+use berth_store::machine::AzureHold;
+
+use crate::metrics::NodeHealth;
+
+const CLOCK_OFFSET_MAX_MS: u64 = 2_000;
+const FILL_PERCENT_MAX: u64 = 90;
+/// Maximum number of `PLACE_FULL` conditions for hubs, and for stamps.
+const FULL_PLACES_MAX: usize = 20;
+
+fn warning(kind: &str, subject: &str, problem: String, fix: &str) -> Condition {
+    Condition { kind: kind.to_owned(), subject: subject.to_owned(), critical: false, problem, fix: fix.to_owned() }
+}
+
+/// Returns the number of voters that match `predicate`, and the number of all voters.
+fn count_voters(nodes: &[NodeHealth], predicate: impl Fn(&NodeHealth) -> bool) -> (usize, usize) {
+    let voters = nodes.iter().filter(|node| node.is_voter);
+    (voters.clone().filter(|node| predicate(node)).count(), voters.count())
+}
+
+pub(super) fn no_quorum(nodes: &[NodeHealth]) -> Option<Condition> {
+    let (reachable, voters) = count_voters(nodes, |node| node.unreachable_for.is_none());
+    let needed = voters / 2 + 1;
+    (voters > 0 && reachable < needed).then(|| {
+        let problem = format!("no quorum: this node reaches {reachable} of {voters} voters and needs {needed}");
+        let fix = "start the missing voters or repair the network; if their data is lost, see `berth recover --help`";
+        Condition { critical: true, ..warning("NO_QUORUM", "", problem, fix) }
+    })
+}
+
+pub(super) fn not_ready(node: &NodeHealth, age: Duration) -> Condition {
+    let problem = format!("no quorum has confirmed the state of node {} for {} s", node.name, age.as_secs());
+    let fix = "wait if the node is catching up; otherwise check its link to the leader and the voters' disks";
+    Condition { critical: true, ..warning("NODE_NOT_READY", &node.name, problem, fix) }
+}
+
+pub(super) fn unreachable(node: &NodeHealth, has_quorum: bool) -> Option<Condition> {
+    let (name, seconds) = (&node.name, node.unreachable_for?.as_secs_f64().round());
+    let problem = format!("node {name} at {} has not responded for {seconds} s", node.peer_addr);
+    let mut fix = format!("start {name} or repair the network");
+    if has_quorum {
+        fix += &format!("; if its data is lost, run `berth cluster remove {name}` and add a new node");
+    }
+    Some(warning("NODE_UNREACHABLE", name, problem, &fix))
+}
+
+/// Returns true if the leader refuses writes because its own disk is full, or no majority has space.
+pub(super) fn lacks_space(nodes: &[NodeHealth], leader: Option<u64>) -> bool {
+    let is_full = |node: &NodeHealth| node.space.is_some_and(|(free, needed)| free < needed);
+    let (full, voters) = count_voters(nodes, is_full);
+    (full > 0 && 2 * full >= voters) || nodes.iter().any(|node| Some(node.id) == leader && is_full(node))
+}
+
+pub(super) fn low_disk(node: &NodeHealth, writes_fail: bool) -> Option<Condition> {
+    let (free, needed) = node.space.filter(|(free, needed)| free / 2 < *needed)?;
+    let kind = if free < needed { "DISK_FULL" } else { "DISK_LOW" };
+    let problem =
+        format!("node {} has {} MiB of free disk space; writes need {} MiB", node.name, free >> 20, needed >> 20);
+    let fix = "enlarge the volume, or delete files outside the data directory";
+    Some(Condition { critical: writes_fail && free < needed, ..warning(kind, &node.name, problem, fix) })
+}
+
+pub(super) fn entries_lost(node: &NodeHealth) -> Condition {
+    let problem = format!("node {} lost log entries that it had acknowledged", node.name);
+    let fix = "check that its disk honors fsync and was not restored from a copy, then replace the node";
+    warning("ENTRIES_LOST", &node.name, problem, fix)
+}
+
+pub(super) fn clock_skew(node: &NodeHealth, local_name: &str) -> Option<Condition> {
+    let offset = node.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS)?;
+    let seconds = (offset.unsigned_abs() + 500) / 1_000;
+    let direction = if offset > 0 { "ahead of" } else { "behind" };
+    let problem = format!("the clock of node {} is {seconds} s {direction} the clock of {local_name}", node.name);
+    Some(warning("CLOCK_SKEW", &node.name, problem, "check the time synchronization (NTP) of both machines"))
+}
+
+pub(super) fn full_places(places: &[PlaceFill]) -> impl Iterator<Item = Condition> {
+    let kinds = places.chunk_by(|a, b| a.kind == b.kind);
+    kinds.flat_map(|places| places.iter().take(FULL_PLACES_MAX)).filter_map(|place| {
+        let PlaceFill { kind, name, devices, reserved, capacity } = place;
+        let capacity = (*capacity)?;
+        ((devices + reserved) * 100 > capacity.saturating_mul(FILL_PERCENT_MAX)).then(|| {
+            let problem =
+                format!("{kind} {name} has {devices} devices and {reserved} reservations; its capacity is {capacity}");
+            let fix = format!(
+                "move devices with `berth migrate create --{kind} {name} --percent 20 --to TARGET`, or raise its \
+                 hard capacity if Azure's limits allow"
+            );
+            warning("PLACE_FULL", name, problem, &fix)
+        })
+    })
+}
+
+pub(super) fn paused(migration: &Migration) -> Option<Condition> {
+    (migration.head.phase == Phase::Paused).then(|| {
+        let no = migration.head.no.0;
+        let fix = format!("read the reason in `berth migrate status {no}`, then resume it or roll it back");
+        warning("MIGRATION_PAUSED", &no.to_string(), format!("migration {no} is paused"), &fix)
+    })
+}
+
+pub(super) fn azure_hold(hold: AzureHold) -> Condition {
+    let (problem, fix) = match hold {
+        AzureHold::UntilSweep => (
+            "writes to Azure are on hold after a restore, until a sweep completes",
+            "run `berth reconcile sweep --watch`, or skip the sweep with `berth reconcile resume`",
+        ),
+        AzureHold::Permanent => (
+            "writes to Azure are on hold because this cluster is a copy of another",
+            "the hold is permanent; to replace the original, restore its backup without --as-new-cluster",
+        ),
+    };
+    warning("AZURE_HOLD", "", problem.to_owned(), fix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn learners_do_not_count_toward_a_quorum() {
+        let up = |is_voter| NodeHealth { is_voter, ..NodeHealth::default() };
+        let down = |is_voter| NodeHealth { unreachable_for: Some(Duration::ZERO), ..up(is_voter) };
+        assert!(no_quorum(&[up(true), down(true), up(false)]).is_some());
+        assert!(no_quorum(&[up(true), up(true), down(true), down(false)]).is_none());
+    }
+
+    #[test]
+    fn full_disk_stops_writes_on_leader_or_majority() {
+        let node = |id, free| NodeHealth { id, is_voter: true, space: Some((free, 10)), ..NodeHealth::default() };
+        let one_full = [node(1, 9), node(2, 10), node(3, 20)];
+        assert!(lacks_space(&one_full, Some(1)) && !lacks_space(&one_full, Some(2)));
+        assert!(lacks_space(&[node(1, 9), node(2, 9), node(3, 20)], Some(3)));
+        let kinds = one_full.map(|node| low_disk(&node, false).unwrap_or_default().kind);
+        assert_eq!(kinds, ["DISK_FULL", "DISK_LOW", ""]);
+    }
+
+    #[test]
+    fn skew_is_reported_in_both_directions() {
+        let skew = |ms| clock_skew(&NodeHealth { clock_offset_ms: Some(ms), ..NodeHealth::default() }, "n1");
+        assert!(skew(2_000).is_none());
+        assert!(skew(599_999).unwrap().problem.contains("600 s ahead of"));
+        assert!(skew(-3_000).unwrap().problem.contains("3 s behind"));
+    }
+}

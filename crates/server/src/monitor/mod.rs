@@ -1,0 +1,134 @@
+//! Observes the cluster's health for the status call, the log and the metrics.
+//!
+//! An [`Observation`] holds figures and *conditions*: problems with their fixes. It needs no leader and no
+//! quorum, because every node polls its peers itself.
+
+mod conditions;
+mod fleet;
+mod journal;
+mod peers;
+pub(crate) mod startup;
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use berth_store::machine::{Machine, MachineHandle};
+use parking_lot::Mutex;
+
+use crate::backup::state::ScheduleState;
+use crate::directory::{Directory, UNCONFIRMED_MAX};
+use crate::metrics::{MonitorMetrics, Observation};
+use crate::raft::{Clock, RaftNode};
+use journal::Journal;
+use peers::Peers;
+
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
+/// A leader whose term is shorter than this can go uncounted.
+const LEADER_INTERVAL: Duration = Duration::from_millis(50);
+
+pub struct Monitor {
+    raft: Arc<RaftNode<Machine>>,
+    machine: MachineHandle,
+    directory: Directory,
+    peers: Peers,
+    /// Set if backups are scheduled.
+    pub(crate) backups: OnceLock<ScheduleState>,
+    started: Instant,
+    /// The number of leader changes and the time of the last one.
+    leader_changes: Mutex<(u64, Option<Instant>)>,
+}
+
+impl Monitor {
+    pub(crate) fn new(raft: Arc<RaftNode<Machine>>, machine: MachineHandle, directory: Directory) -> Arc<Self> {
+        Arc::new(Self {
+            raft,
+            machine,
+            directory,
+            peers: Peers::default(),
+            backups: OnceLock::new(),
+            started: Instant::now(),
+            leader_changes: Mutex::default(),
+        })
+    }
+
+    /// Polls the peers, logs changes and updates the metrics. Never returns.
+    pub(crate) async fn run(self: Arc<Self>, clock: Arc<dyn Clock>, metrics: MonitorMetrics) {
+        let report = async {
+            let mut journal = Journal::default();
+            loop {
+                let next = tokio::time::sleep(OBSERVE_INTERVAL);
+                self.peers.poll(&self.raft, &*clock).await;
+                let observation = self.observe();
+                journal.log_conditions(&observation.conditions);
+                if observation.has_quorum {
+                    journal.log_migrations(self.directory.newest().migrations());
+                }
+                metrics.publish(observation);
+                next.await;
+            }
+        };
+        tokio::join!(report, self.watch_leader());
+    }
+
+    async fn watch_leader(&self) {
+        let mut previous: Option<String> = None;
+        loop {
+            if let Some((_, leader)) = self.raft.leader()
+                && previous.as_ref() != Some(&leader.name)
+            {
+                let term = self.raft.status().term;
+                if previous.is_some() {
+                    tracing::info!(leader = leader.name, previous, term, "the leader changed");
+                    let mut changes = self.leader_changes.lock();
+                    *changes = (changes.0 + 1, Some(Instant::now()));
+                }
+                previous = Some(leader.name);
+            }
+            tokio::time::sleep(LEADER_INTERVAL).await;
+        }
+    }
+
+    /// Combines the local state with the last poll of the peers.
+    pub(crate) fn observe(&self) -> Observation {
+        let (status, snapshot) = (self.raft.status(), self.directory.newest());
+        let disk = self.machine.free_space().ok();
+        let space = disk.as_ref().map(|disk| (disk.free_bytes, disk.needed_bytes(snapshot.live_bytes())));
+        let nodes = self.peers.health(&status, space);
+        let places = fleet::fullest_places(&snapshot);
+        let can_commit = self.directory.check_writes().is_ok();
+        let confirmed = self.raft.fresh_as_of();
+        let unconfirmed_for = confirmed.unwrap_or(self.started).elapsed();
+        let lacks_space = conditions::lacks_space(&nodes, status.leader);
+
+        let quorum = conditions::no_quorum(&nodes).filter(|_| !can_commit).or_else(|| {
+            let local = nodes.iter().find(|node| node.is_local)?;
+            (unconfirmed_for > UNCONFIRMED_MAX).then(|| conditions::not_ready(local, unconfirmed_for))
+        });
+        let has_quorum = quorum.is_none() && confirmed.is_some();
+        let mut found = Vec::from_iter(quorum);
+        found.extend(nodes.iter().filter_map(|node| conditions::unreachable(node, has_quorum)));
+        found.extend(nodes.iter().filter_map(|node| conditions::low_disk(node, lacks_space)));
+        found.extend(nodes.iter().filter_map(|node| conditions::clock_skew(node, &self.directory.node().name)));
+        let reversions = self.raft.links().log_reversions();
+        found.extend(nodes.iter().filter(|node| reversions.contains_key(&node.id)).map(conditions::entries_lost));
+        found.extend(conditions::full_places(&places));
+        found.extend(snapshot.migrations().open().filter_map(conditions::paused));
+        found.extend(snapshot.meta().azure_hold.map(conditions::azure_hold));
+        found.extend(self.backups.get().and_then(ScheduleState::condition));
+        found.sort_by_key(|condition| !condition.critical);
+
+        let (leader_changes, changed_at) = *self.leader_changes.lock();
+        Observation {
+            serving_reads: has_quorum && self.directory.serving().check().is_ok(),
+            serving_writes: can_commit && !lacks_space,
+            has_quorum,
+            leader_changes,
+            since_leader_change: changed_at.map(|at| at.elapsed()),
+            disk,
+            nodes,
+            places,
+            migrations: snapshot.migrations().open().map(fleet::summarize).collect(),
+            conditions: found,
+        }
+    }
+}

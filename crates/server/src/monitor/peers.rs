@@ -1,0 +1,91 @@
+//! Polls the other members, including learners, for their reachability, clock and disk space.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use berth_store::machine::Machine;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+
+use crate::metrics::NodeHealth;
+use crate::raft::{Clock, MemberStatus, NodeStatus, RaftNode};
+
+/// Consecutive failed polls after which a peer is unreachable. A timer would blame the peers when this node stalls.
+const FAILURES_MAX: u32 = 3;
+/// Slower responses do not update the clock offset, whose error is half of the round trip.
+const ROUND_TRIP_MAX_MS: u64 = 1_000;
+
+#[derive(Default)]
+pub(super) struct Peers(Mutex<BTreeMap<u64, Contact>>);
+
+#[derive(Clone, Copy)]
+struct Contact {
+    /// Time of the last response, or else of the first poll.
+    at: Instant,
+    failures: u32,
+    clock_offset_ms: Option<i64>,
+    space: Option<(u64, u64)>,
+}
+
+impl Peers {
+    pub(super) async fn poll(&self, raft: &RaftNode<Machine>, clock: &dyn Clock) {
+        let members = raft.status().members;
+        let polls = members.iter().filter(|member| member.id != raft.id()).map(|member| async move {
+            let sent_ms = clock.now_ms();
+            let hello = raft.links().hello_member(member.id, &member.node.peer_addr).await;
+            let new = Contact { at: Instant::now(), failures: 0, clock_offset_ms: None, space: None };
+            let last = self.0.lock().get(&member.id).copied().unwrap_or(new);
+            let contact = match hello {
+                Some(hello) => Contact {
+                    clock_offset_ms: clock_offset(sent_ms, hello.clock_ms, clock.now_ms()).or(last.clock_offset_ms),
+                    space: (hello.needed_bytes > 0).then_some((hello.free_bytes, hello.needed_bytes)),
+                    ..new
+                },
+                None => Contact { failures: last.failures.saturating_add(1), ..last },
+            };
+            (member.id, contact)
+        });
+        let contacts = join_all(polls).await;
+        *self.0.lock() = contacts.into_iter().collect();
+    }
+
+    pub(super) fn health(&self, status: &NodeStatus, local_space: Option<(u64, u64)>) -> Vec<NodeHealth> {
+        let contacts = self.0.lock();
+        let health = |member: &MemberStatus| {
+            let (is_local, contact) = (member.id == status.id, contacts.get(&member.id));
+            let lost = contact.filter(|contact| contact.failures >= FAILURES_MAX);
+            let current = contact.filter(|_| lost.is_none());
+            NodeHealth {
+                id: member.id,
+                name: member.node.name.clone(),
+                peer_addr: member.node.peer_addr.clone(),
+                is_local,
+                is_voter: member.voter,
+                unreachable_for: lost.map(|contact| contact.at.elapsed()),
+                clock_offset_ms: current.and_then(|contact| contact.clock_offset_ms),
+                space: if is_local { local_space } else { current.and_then(|contact| contact.space) },
+            }
+        };
+        status.members.iter().map(health).collect()
+    }
+}
+
+/// Assumes that the peer read its clock in the middle of the call. Older versions report 0.
+fn clock_offset(sent_ms: u64, peer_ms: u64, received_ms: u64) -> Option<i64> {
+    let round_trip = received_ms.checked_sub(sent_ms).filter(|ms| *ms <= ROUND_TRIP_MAX_MS && peer_ms > 0)?;
+    i64::try_from(i128::from(peer_ms) - i128::from(sent_ms + round_trip / 2)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offset_excludes_latency_and_unreliable_samples() {
+        assert_eq!(clock_offset(10_000, 10_100, 10_200), Some(0));
+        assert_eq!(clock_offset(10_000, 5_100, 10_200), Some(-5_000));
+        assert_eq!(clock_offset(10_000, 0, 10_200), None, "an older version");
+        assert_eq!(clock_offset(10_000, 10_001, 20_000), None, "this node stalled");
+        assert_eq!(clock_offset(10_000, 10_001, 9_000), None, "the local clock went back");
+    }
+}
