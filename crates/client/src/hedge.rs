@@ -6,13 +6,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_proto::convert::ACTOR_KEY;
+use berth_proto::error::ApiError;
 use futures_util::future::{Either, select};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::breaker::PendingCall;
-use crate::call::{Client, foreign_cluster_error, header_from_details};
+use crate::call::{Client, header_from_details};
 use crate::error::{AttemptError, RetryClass};
 use crate::node::Node;
 use crate::trace;
@@ -148,10 +149,14 @@ impl Client {
     /// Classifies a failure and updates the node's health.
     fn record_failure(&self, status: &Status, node: &Arc<Node>, pending: PendingCall) -> AttemptError {
         let mut attempt = AttemptError::from_status(status, node);
-        if !self.accept_response(header_from_details(status.details()).as_ref(), node) {
+        if let ApiError::TokenBeforeRestore { asked, actual } = attempt.reason {
+            self.session.observe_restore(asked, actual);
+        }
+        let header = header_from_details(status.details());
+        if !self.accept_response(header.as_ref(), node) {
             attempt = AttemptError {
                 code: Code::Unavailable,
-                reason: foreign_cluster_error(),
+                reason: self.rejection(header.as_ref()),
                 retry: RetryClass::OtherNode,
                 ..attempt
             };

@@ -122,6 +122,7 @@ impl_has_header!(
     StartSweepResponse,
     GetSweepResponse,
     CancelSweepResponse,
+    ResumeAzureWritesResponse,
     GetBudgetResponse,
     GrantOperationsResponse,
     StatusResponse,

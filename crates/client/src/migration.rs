@@ -109,7 +109,7 @@ impl Client {
             };
             match response {
                 Ok(Some(response)) => {
-                    self.observe(&response);
+                    self.observe_stream(response.header.as_ref(), &node)?;
                     on_response(&response);
                     last = Some(response);
                 }
@@ -145,7 +145,7 @@ impl Client {
                 let request = tonic::Request::from_parts(metadata, extensions, messages);
                 let service = MigrationServiceClient::new(channel);
                 let mut service = service.max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
-                async move { service.plan_migration(request).await }
+                self.unless_superseded(async move { service.plan_migration(request).await })
             };
             nodes_left -= 1;
             match client.run(CallKind::OnceAt(&node), &start, call).await.map_err(CallError::into_error) {

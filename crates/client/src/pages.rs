@@ -40,6 +40,7 @@ macro_rules! pages {
                 let call = |channel, request| async move {
                     $service::new(channel).max_decoding_message_size(PAGE_BYTES_MAX).$call(request).await
                 };
+                let call = |channel, request| self.client.unless_superseded(call(channel, request));
                 let (page, node): (v1::$response, _) =
                     self.client.run(kind, &self.request, call).await.map_err(CallError::into_error)?;
                 self.client.observe(&page);

@@ -64,6 +64,17 @@ impl Client {
         self.call_leader(request, call).await
     }
 
+    /// Ends the hold on Azure writes that follows a restore. Retries are safe.
+    pub async fn resume_azure_writes(
+        &self,
+        request: v1::ResumeAzureWritesRequest,
+    ) -> Result<v1::ResumeAzureWritesResponse, Error> {
+        let call = |channel, request| async move {
+            ReconcileServiceClient::new(channel).resume_azure_writes(request).await
+        };
+        self.call_leader(request, call).await
+    }
+
     /// Returns the Azure budgets.
     pub async fn budget(&self, request: v1::GetBudgetRequest) -> Result<v1::GetBudgetResponse, Error> {
         let call =

@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_proto::token::ReadToken;
 use berth_proto::v1;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -15,6 +16,8 @@ const CLUSTER_SWITCH_DELAY: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     newest: Mutex<Option<SessionState>>,
+    /// Number of times that the restore epoch rose.
+    pub(crate) restores: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
@@ -35,7 +38,7 @@ impl SessionState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct ReadPosition {
     pub(crate) cluster: Uuid,
-    /// Number of restores from a backup. Revisions can go back at a restore.
+    /// Unix time of the last restore, or 0.
     pub(crate) restore_epoch: u32,
     pub(crate) revision: u64,
 }
@@ -52,6 +55,15 @@ impl ReadPosition {
         }
     }
 
+    pub(crate) fn is_superseded_by(&self, other: &Self) -> bool {
+        self.cluster == other.cluster && self.restore_epoch < other.restore_epoch
+    }
+
+    fn token(self) -> impl AsRef<[u8]> {
+        let Self { cluster, restore_epoch, revision } = self;
+        ReadToken { cluster, restore_epoch, revision: berth_core::Revision(revision) }.encode()
+    }
+
     /// Returns false for positions of different clusters, which are not comparable.
     pub(crate) fn is_before(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self < other
@@ -66,15 +78,32 @@ impl Session {
         }
     }
 
-    /// Advances the session. Returns false if the position belongs to a foreign cluster.
+    /// Advances the session. Returns false if the position belongs to a foreign cluster or a superseded node.
     pub(crate) fn observe_position(&self, position: ReadPosition, token: &[u8]) -> bool {
         let mut newest = self.newest.lock();
+        let superseded = newest.as_ref().map(|newest| newest.position).filter(|old| old.is_superseded_by(&position));
         match newest.as_mut() {
+            Some(newest) if position.is_superseded_by(&newest.position) => return false,
             Some(newest) if newest.position.cluster != position.cluster => return false,
             Some(newest) if newest.position >= position => newest.foreign_since = None,
             _ => *newest = Some(SessionState::new(position, token)),
         }
+        drop(newest);
+        if let Some(old) = superseded {
+            let (from, to) = (old.restore_epoch, position.restore_epoch);
+            tracing::warn!(from, to, "the cluster has a new restore epoch; recent writes may be lost");
+            self.restores.send_modify(|count| *count += 1);
+        }
         true
+    }
+
+    /// Advances the session after a node rejected a token of restore epoch `from`.
+    pub(crate) fn observe_restore(&self, from: u64, to: u64) {
+        let current = self.position().filter(|position| u64::from(position.restore_epoch) == from);
+        if let (Some(current), Ok(restore_epoch)) = (current, u32::try_from(to)) {
+            let position = ReadPosition { restore_epoch, revision: 1, ..current };
+            self.observe_position(position, position.token().as_ref());
+        }
     }
 
     /// Records a foreign response. Returns true if the session's own cluster has not responded for
@@ -92,11 +121,9 @@ impl Session {
 
     /// Resumes the session of an earlier process.
     pub(crate) fn resume(&self, position: ReadPosition) {
-        let ReadPosition { cluster, restore_epoch, revision } = position;
-        let token = ReadToken { cluster, restore_epoch, revision: berth_core::Revision(revision) };
         let mut newest = self.newest.lock();
         if newest.as_ref().is_none_or(|newest| newest.position.is_before(&position)) {
-            *newest = Some(SessionState::new(position, &token.encode()));
+            *newest = Some(SessionState::new(position, position.token().as_ref()));
         }
     }
 

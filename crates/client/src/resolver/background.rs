@@ -30,6 +30,7 @@ pub(super) async fn run(shared: Weak<ResolverState>, cache: Arc<LastKnownCache>)
             discover_at = Instant::now() + jittered(DISCOVERY_INTERVAL);
         }
         shared.dps.renew(&client).await;
+        shared.sync_cache();
         drop((shared, client));
         let include_additions = save_at <= Instant::now();
         if include_additions {

@@ -78,6 +78,7 @@ impl ResolverState {
                 return Some(result);
             }
         }
+        self.sync_cache();
         if last_resort >= Source::LastKnown
             && let Some(cached) = self.cache.get(device_id)
         {
@@ -116,6 +117,7 @@ impl ResolverState {
             }
         }
         if last_resort >= Source::LastKnown {
+            self.sync_cache();
             let cached = device_ids.iter().map(|id| self.cache.get(id.as_ref()).map(Ok));
             if let Some(cached) = cached.collect() {
                 return Ok(cached);

@@ -198,7 +198,13 @@ impl ResolverState {
         if !response.header().is_some_and(|header| ReadPosition::from_header(header).is_before(&position)) {
             return Ok(response);
         }
-        let response = call(client(), at_least(token)).await?;
+        let response = match call(client(), at_least(token)).await {
+            // The session has advanced to the new restore epoch.
+            Err(error) if matches!(error.api_error(), Some(ApiError::TokenBeforeRestore { .. })) => {
+                call(client(), self.client.token().and_then(at_least)).await?
+            }
+            response => response?,
+        };
         let age = response::age_bound(response.header());
         if age > age_max {
             let (asked, actual) =
@@ -207,6 +213,11 @@ impl ResolverState {
             return Err(Error::Refused { code: Code::Unavailable, reason });
         }
         Ok(response)
+    }
+
+    /// Clears the cache if any call of the client has revealed a restore.
+    pub(super) fn sync_cache(&self) {
+        self.record_results(Instant::now(), None, []);
     }
 
     /// Caches results that were read at `read_at` or later.

@@ -48,6 +48,7 @@ pub struct MockDirectory {
     pub reports: AtomicU64,
     /// The cluster ID in read tokens.
     pub cluster: AtomicU64,
+    pub restore_epoch: AtomicU64,
 }
 
 impl MockDirectory {
@@ -57,7 +58,8 @@ impl MockDirectory {
 
     fn token(&self, revision: u64) -> ReadToken {
         let cluster = uuid::Uuid::from_u128(self.cluster.load(Ordering::SeqCst).into());
-        ReadToken { cluster, restore_epoch: 0, revision: Revision(revision) }
+        let restore_epoch = self.restore_epoch.load(Ordering::SeqCst).try_into().unwrap();
+        ReadToken { cluster, restore_epoch, revision: Revision(revision) }
     }
 
     /// Assigns a device to a hub. `None` removes the device.
@@ -361,6 +363,12 @@ macro_rules! impl_cluster_service {
     ($($name:ident($request:ident) -> $response:ident),+ $(,)?) => {
         #[tonic::async_trait]
         impl ClusterService for MockNode {
+            type BackupStream = tonic::codegen::BoxStream<v1::BackupResponse>;
+
+            async fn backup(&self, _: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+                Err(Status::unimplemented("not mocked"))
+            }
+
             async fn status(
                 &self,
                 _: Request<v1::StatusRequest>,

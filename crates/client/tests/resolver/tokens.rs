@@ -87,3 +87,38 @@ async fn not_found_advances_session() {
     bed.directory.set_quorum(false);
     resolver.resolve("d-1").await.unwrap_err();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_clears_last_known_cache() {
+    let mut bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    let client = bed.client(Options { deadline: Duration::from_secs(1), ..fast_options() });
+    let resolver = Resolver::new(client.clone(), fast_fallback()).unwrap();
+    resolver.resolve("d-1").await.unwrap();
+    // The revision and the low 16 bits of the epoch stay the same, and the resolver makes no call itself.
+    bed.directory.restore_epoch.store(0x6b00_0000, Ordering::SeqCst);
+    client.lookup("d-1", None).await.unwrap();
+    assert_eq!(*client.restores().borrow(), 1);
+    bed.links[0].cut().await;
+    resolver.resolve("d-1").await.unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cache_file_keeps_restore_epoch() {
+    let (restored, superseded) = (TestBed::start(1).await, TestBed::start(1).await);
+    restored.directory.restore_epoch.store(1_800_000_000, Ordering::SeqCst);
+    restored.directory.put("d-1", Some("hub-1"));
+    superseded.directory.put("d-1", Some("hub-2"));
+    let dir = tempfile::tempdir().unwrap();
+    let (path, mut options) = (dir.path().join("cache"), fast_fallback());
+    options.last_known.file = Some(berth_client::LastKnownFile { path: path.clone(), key: None });
+    restored.resolver(options.clone()).resolve("d-1").await.unwrap();
+    let saved = async {
+        while !path.exists() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), saved).await.unwrap();
+    let found = superseded.resolver(options).resolve("d-1").await.unwrap();
+    assert_eq!((found.hub.as_str(), found.source), ("hub-1", Source::LastKnown));
+}

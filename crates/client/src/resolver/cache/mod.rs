@@ -61,6 +61,12 @@ struct Incarnation {
     restore_epoch: u32,
 }
 
+impl Incarnation {
+    fn supersedes(self, position: ReadPosition) -> bool {
+        self.cluster == position.cluster && self.restore_epoch > position.restore_epoch
+    }
+}
+
 /// Hub details, shared by all entries on that hub.
 #[derive(Debug, PartialEq, Eq)]
 struct CachedHub {
@@ -209,6 +215,7 @@ impl LastKnownCache {
             let device_id = result.map_or_else(|no_hub| &no_hub.device_id, |found| &found.device_id);
             let mut shard = self.shard_for(device_id).lock();
             match result {
+                _ if read_at.is_some_and(|position| shard.incarnation.supersedes(position)) => {}
                 Ok(found) => shard.record_found(found, read, self.devices_max),
                 Err(no_hub) => shard.record_no_hub(no_hub, read),
             }
@@ -217,19 +224,24 @@ impl LastKnownCache {
 
     /// Records the newest revision. Clears the cache if the cluster incarnation has changed.
     fn record_position(&self, position: ReadPosition) {
-        let fingerprint =
-            position.cluster.as_u64_pair().1 ^ position.revision ^ u64::from(position.restore_epoch) << 48;
-        if self.fingerprint.swap(fingerprint, Ordering::Relaxed) == fingerprint {
+        // An odd factor spreads the epoch over all bits and loses none.
+        let epoch = u64::from(position.restore_epoch).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let fingerprint = position.cluster.as_u64_pair().1 ^ position.revision ^ epoch;
+        if self.fingerprint.load(Ordering::Acquire) == fingerprint {
             return;
         }
         let incarnation = Incarnation { cluster: position.cluster, restore_epoch: position.restore_epoch };
         let Some((first, others)) = self.shards.split_first() else { return };
         let mut first = first.lock();
+        if first.incarnation.supersedes(position) {
+            return;
+        }
         if first.incarnation != incarnation {
             first.set_incarnation(incarnation);
             others.iter().for_each(|shard| shard.lock().set_incarnation(incarnation));
         }
         first.revision = first.revision.max(position.revision);
+        self.fingerprint.store(fingerprint, Ordering::Release);
     }
 
     /// Returns the newest recorded position. A new process resumes its session from it.

@@ -1,0 +1,76 @@
+//! Keeps the client on the newest restore of its cluster.
+//!
+//! A node that still runs with the data from before a restore is *superseded*. Its responses must not be used.
+
+use berth_proto::error::ApiError;
+use berth_proto::v1;
+use tokio::sync::watch;
+use tonic::{Response, Status};
+
+use crate::call::Client;
+use crate::message::HasHeader;
+use crate::session::ReadPosition;
+
+impl Client {
+    /// Watches the number of times that this client has found its cluster restored or recovered.
+    ///
+    /// A restore can lose acknowledged writes. When the number changes, discard your own cached mappings and read
+    /// tokens. The client and its resolvers discard theirs.
+    pub fn restores(&self) -> watch::Receiver<u64> {
+        self.session.restores.subscribe()
+    }
+
+    /// Fails if the header comes from a superseded node.
+    pub(crate) fn check_restore_epoch(&self, header: Option<&v1::ResponseHeader>) -> Result<(), ApiError> {
+        match header.map(ReadPosition::from_header).zip(self.session.position()) {
+            Some((read, newest)) if read.is_superseded_by(&newest) => {
+                Err(superseded_error(read.restore_epoch.into(), newest.restore_epoch.into()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Turns the response of a superseded node into an error that is retried on another node.
+    pub(crate) async fn unless_superseded<R: HasHeader>(
+        &self,
+        call: impl Future<Output = Result<Response<R>, Status>>,
+    ) -> Result<Response<R>, Status> {
+        let response = call.await?;
+        self.check_restore_epoch(response.get_ref().header())?;
+        Ok(response)
+    }
+
+    /// Like [`Client::unless_superseded`], for a write. The restored data may include it, so its outcome is unknown.
+    pub(crate) async fn unknown_if_superseded<R: HasHeader>(
+        &self,
+        call: impl Future<Output = Result<Response<R>, Status>>,
+    ) -> Result<Response<R>, Status> {
+        let response = call.await?;
+        self.check_restore_epoch(response.get_ref().header()).map_err(|error| ApiError::OutcomeUnknown {
+            request_id: None,
+            cause: error.to_string(),
+            timed_out: false,
+        })?;
+        Ok(response)
+    }
+
+    /// Advances the session to a message of a stream. Fails if `node` is superseded.
+    pub(crate) fn observe_stream(
+        &self,
+        header: Option<&v1::ResponseHeader>,
+        node: &std::sync::Arc<crate::node::Node>,
+    ) -> Result<(), crate::Error> {
+        self.session.observe(header);
+        self.check_restore_epoch(header).map_err(|reason| {
+            node.back_off();
+            self.nodes.forget_leader(node);
+            crate::Error::Refused { code: tonic::Code::Unavailable, reason: Box::new(reason) }
+        })
+    }
+}
+
+pub(crate) fn superseded_error(node_epoch: u64, newest_epoch: u64) -> ApiError {
+    ApiError::NotServing {
+        state: format!("a restore superseded it (restore epoch {node_epoch}, now {newest_epoch})"),
+    }
+}
