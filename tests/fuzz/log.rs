@@ -122,6 +122,8 @@ fn mutated_frames_round_trip() {
             }
             Frame::Genesis(genesis) => Ok(Payload::genesis(genesis)),
             Frame::Admit(admit) => Payload::admit(admit),
+            Frame::ReleaseHold { stamp_ms } => Ok(Payload::release_hold(*stamp_ms)),
+            Frame::ResetClock { stamp_ms } => Ok(Payload::reset_clock(*stamp_ms)),
             Frame::RaiseLevel(rise) => Ok(Payload::raise_level(rise)),
         };
         assert_eq!(round_trip.expect("a decoded frame encodes").frame().as_ref(), Ok(&frame));

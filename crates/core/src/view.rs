@@ -18,7 +18,8 @@ pub const REPLIES_MAX: u64 = 262_144;
 /// - Level 2: learned registration IDs ([`crate::Learn`]), imports whose guessed registration ID is taken,
 ///   hub name aliases, `;` in device IDs, abort rules for cut-overs, Traffic Manager steps for handovers, and
 ///   pausing a settling handover.
-pub const FEATURE_LEVEL: u32 = 2;
+/// - Level 3: [`crate::Provenance`] in imports, the Azure hold after a restore, and resets of the log's clock.
+pub const FEATURE_LEVEL: u32 = 3;
 
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future
 /// would make all current IDs look expired.

@@ -10,13 +10,16 @@
 //!
 //! In addition, write budgets start empty in each term. Writers read first and send the exact ETag, so a
 //! retry detects a completed write.
+//!
+//! The fence also enforces the [`AzureHold`] of a restored cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_store::machine::Machine;
+use berth_store::machine::{AzureHold, Machine};
 use parking_lot::Mutex;
 
+use crate::directory::Directory;
 use crate::raft::{Clock, RaftNode};
 
 /// Maximum age of the last quorum acknowledgement when a write starts.
@@ -53,12 +56,14 @@ pub enum FenceError {
     /// A write by the previous leader may still be in flight.
     #[error("the leader is new and must wait another {} ms before it writes to Azure", .0.as_millis())]
     TooEarly(Duration),
+    #[error("{0}")]
+    OnHold(AzureHold),
 }
 
 impl FenceError {
     pub fn retry_after(self) -> Duration {
         match self {
-            Self::TermOver | Self::QuorumStale | Self::Superseded => RETRY_DELAY,
+            Self::TermOver | Self::QuorumStale | Self::Superseded | Self::OnHold(_) => RETRY_DELAY,
             Self::TooEarly(wait) => wait,
         }
     }
@@ -66,14 +71,15 @@ impl FenceError {
 
 /// Every write to Azure must get a permit here immediately before it starts.
 pub struct Fence {
+    directory: Directory,
     raft: Arc<RaftNode<Machine>>,
     clock: Arc<dyn Clock>,
     tracker: Mutex<TermTracker>,
 }
 
 impl Fence {
-    pub fn new(raft: Arc<RaftNode<Machine>>, clock: Arc<dyn Clock>) -> Self {
-        Self { raft, clock, tracker: Mutex::default() }
+    pub fn new(directory: Directory, raft: Arc<RaftNode<Machine>>, clock: Arc<dyn Clock>) -> Self {
+        Self { directory, raft, clock, tracker: Mutex::default() }
     }
 
     /// Polls the leadership forever and calls `on_elected` when it finds that this node leads a new term.
@@ -88,12 +94,18 @@ impl Fence {
 
     /// Returns a permit for a write in `term`.
     pub fn permit(&self, term: u64) -> Result<WritePermit, FenceError> {
+        if let Some(hold) = self.directory.azure_hold() {
+            return Err(FenceError::OnHold(hold));
+        }
         let status = self.status();
         self.tracker.lock().permit(term, status, self.clock.monotonic())
     }
 
-    /// Returns the rest of the new leader's delay in `term`, if any.
+    /// Returns the rest of the new leader's delay in `term`, if any. During a hold, returns a retry delay.
     pub fn remaining_delay(&self, term: u64) -> Option<Duration> {
+        if self.directory.azure_hold().is_some() {
+            return Some(RETRY_DELAY);
+        }
         let status = self.status();
         self.tracker.lock().remaining_delay(term, status, self.clock.monotonic())
     }

@@ -27,6 +27,8 @@ const KIND_COMMANDS: u8 = 1;
 const KIND_GENESIS: u8 = 2;
 const KIND_ADMIT: u8 = 3;
 const KIND_RAISE_LEVEL: u8 = 4;
+const KIND_RELEASE_HOLD: u8 = 5;
+const KIND_RESET_CLOCK: u8 = 6;
 
 /// An encoded frame. Cheap to clone.
 ///
@@ -40,13 +42,17 @@ pub struct Payload(Arc<[u8]>);
 pub enum Frame<'a> {
     /// Encoded commands, in the order to apply them.
     Commands {
-        /// The leader's clock in Unix milliseconds. It is never lower than in the previous frame.
+        /// The leader's clock in Unix milliseconds. A lower value does not set the log's clock back.
         stamp_ms: u64,
         commands: Vec<&'a [u8]>,
     },
     Genesis(Genesis),
     Admit(Admit),
     RaiseLevel(RaiseLevel),
+    /// Ends the Azure hold, unless it is permanent. Requires feature level 3.
+    ReleaseHold { stamp_ms: u64 },
+    /// Sets the log's clock back to `stamp_ms`. Requires feature level 3.
+    ResetClock { stamp_ms: u64 },
 }
 
 /// Initializes a cluster. This is the first normal entry in the log.
@@ -158,6 +164,24 @@ impl Payload {
         Self(out.into())
     }
 
+    #[must_use]
+    pub fn release_hold(stamp_ms: u64) -> Self {
+        Self::header_only(KIND_RELEASE_HOLD, stamp_ms)
+    }
+
+    #[must_use]
+    pub fn reset_clock(stamp_ms: u64) -> Self {
+        Self::header_only(KIND_RESET_CLOCK, stamp_ms)
+    }
+
+    fn header_only(kind: u8, stamp_ms: u64) -> Self {
+        Self([FRAME_FORMAT, kind].into_iter().chain(stamp_ms.to_le_bytes()).collect())
+    }
+
+    pub(crate) fn is_clock_reset(&self) -> bool {
+        self.0.get(1) == Some(&KIND_RESET_CLOCK)
+    }
+
     /// Copies up to [`PAYLOAD_BYTES_MAX`] bytes from a peer or from disk, and rejects longer input.
     ///
     /// The bytes are not decoded, because a follower stores whatever the leader wrote. [`Self::frame`]
@@ -199,6 +223,8 @@ impl fmt::Display for Payload {
             Some(&KIND_GENESIS) => "genesis",
             Some(&KIND_ADMIT) => "admit",
             Some(&KIND_RAISE_LEVEL) => "rise",
+            Some(&KIND_RELEASE_HOLD) => "release-hold",
+            Some(&KIND_RESET_CLOCK) => "reset-clock",
             _ => "unknown",
         };
         write!(f, "{kind}({} bytes)", self.0.len())
@@ -256,6 +282,8 @@ fn decode(bytes: &[u8]) -> Result<Frame<'_>, PayloadError> {
             stamp_ms,
             feature_level: u32::from_le_bytes(cursor.array("feature level")?),
         }),
+        KIND_RELEASE_HOLD => Frame::ReleaseHold { stamp_ms },
+        KIND_RESET_CLOCK => Frame::ResetClock { stamp_ms },
         kind => return Err(PayloadError::UnknownKind { kind }),
     };
     match bytes.len() - cursor.offset {
@@ -323,6 +351,17 @@ mod tests {
             let payload = Payload::commands(7, &[Bytes::from_static(b"one"), Bytes::from_static(b"two")]).unwrap();
             let cut = cut % payload.as_slice().len();
             prop_assert!(Payload::from_slice(&payload.as_slice()[..cut]).unwrap().frame().is_err());
+        }
+    }
+
+    #[test]
+    fn level_3_frames_keep_their_encoding() {
+        for (kind, payload, frame) in [
+            (5, Payload::release_hold(258), Frame::ReleaseHold { stamp_ms: 258 }),
+            (6, Payload::reset_clock(258), Frame::ResetClock { stamp_ms: 258 }),
+        ] {
+            assert_eq!(payload.as_slice(), [1, kind, 2, 1, 0, 0, 0, 0, 0, 0]);
+            assert_eq!(payload.frame(), Ok(frame));
         }
     }
 

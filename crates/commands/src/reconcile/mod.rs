@@ -38,6 +38,18 @@ to both Berth and Azure.")]
     Resolve(ResolveArgs),
     /// Show the budgets for Azure API calls
     Budget(BudgetArgs),
+    /// End the hold on Azure writes after a restore, without waiting for a sweep
+    #[command(after_help = "\
+Until a sweep completes, the directory lacks the moves since the backup. Migrations, the allocation hook and
+scopes with `--repair enforce` can then send devices back to their former hubs.")]
+    Resume(ResumeArgs),
+}
+
+#[derive(Debug, Args)]
+struct ResumeArgs {
+    /// Reason to write to the leader's log
+    #[arg(long)]
+    reason: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -131,7 +143,19 @@ pub async fn run(common: &GlobalArgs, args: ReconcileArgs, screen: &mut Screen) 
         ReconcileCommand::Drift(args) => drift(common, args, screen).await,
         ReconcileCommand::Resolve(args) => resolve(common, args, screen).await,
         ReconcileCommand::Budget(args) => budget(common, args, screen).await,
+        ReconcileCommand::Resume(args) => resume(common, args, screen).await,
     }
+}
+
+async fn resume(common: &GlobalArgs, args: ResumeArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let request = v1::ResumeAzureWritesRequest { reason: args.reason.unwrap_or_default() };
+    let was_on_hold = common.client()?.resume_azure_writes(request).await?.was_on_hold;
+    match screen.format {
+        Format::Table if was_on_hold => screen.print_text("Writes to Azure and the allocation hook resumed.")?,
+        Format::Table => screen.print_text("Writes to Azure are not on hold.")?,
+        _ => screen.print_object(&json!({ "was_on_hold": was_on_hold }))?,
+    }
+    Ok(EXIT_DONE)
 }
 
 async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {

@@ -109,6 +109,9 @@ impl Allocator {
             if let Some(scope) = fresh.snapshot.topology().scope_named(&request.scope) {
                 self.reconciler.record_hook_call(scope.no);
             }
+            if let Some(hold) = fresh.snapshot.meta().azure_hold {
+                return Err(ApiError::NotServing { state: hold.to_string() }.into());
+            }
             if !is_verified && self.reconciler.learn_from_hook(&fresh.snapshot, request).await {
                 is_verified = true;
                 continue;

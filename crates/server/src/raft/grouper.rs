@@ -71,8 +71,7 @@ pub trait Replicate: Send + Sync + 'static {
     fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, EntryResults), WriteError>>;
 }
 
-/// Returns the highest applied timestamp, in Unix milliseconds.
-pub type AppliedTimestamp = Arc<dyn Fn() -> u64 + Send + Sync>;
+
 
 struct Submission {
     bytes: Bytes,
@@ -104,13 +103,12 @@ impl Grouper {
     pub fn start<R: Replicate>(
         replicate: R,
         clock: Arc<dyn Clock>,
-        applied_stamp_ms: AppliedTimestamp,
         work: Arc<WorkMetrics>,
     ) -> Self {
         let (queue, submissions) = mpsc::channel(IN_FLIGHT_COMMANDS_MAX);
         let pending = VecDeque::new();
         let task =
-            GroupingTask { replicate, clock, applied_stamp_ms, work, stamp_ms: 0, pending, pending_bytes: 0 };
+            GroupingTask { replicate, clock, work, pending, pending_bytes: 0 };
         tokio::spawn(task.run(submissions));
         Self { queue, load: Arc::default() }
     }
@@ -161,10 +159,7 @@ impl Drop for WritePermit {
 struct GroupingTask<R> {
     replicate: R,
     clock: Arc<dyn Clock>,
-    applied_stamp_ms: AppliedTimestamp,
     work: Arc<WorkMetrics>,
-    /// Timestamp of the previous entry. Timestamps never decrease.
-    stamp_ms: u64,
     pending: VecDeque<Submission>,
     pending_bytes: usize,
 }
@@ -267,10 +262,9 @@ impl<R: Replicate> GroupingTask<R> {
     }
 
     fn encode_group(&mut self, group: &[Submission]) -> Result<Payload, WriteError> {
-        self.stamp_ms = self.stamp_ms.max(self.clock.now_ms()).max((self.applied_stamp_ms)());
         let commands: Vec<Bytes> = group.iter().map(|submission| submission.bytes.clone()).collect();
         // `next_entry` enforces the size limits, so a failure here is a bug.
-        Payload::commands(self.stamp_ms, &commands)
+        Payload::commands(self.clock.now_ms(), &commands)
             .map_err(|_| WriteError::TooLarge(commands.iter().map(Bytes::len).sum()))
     }
 }

@@ -17,10 +17,16 @@
 //! | `verify` | Compares one device with Azure and repairs its mapping |
 //! | `enroll` | Updates enrollments and nudges devices |
 //! | `sweep` | Compares all devices |
+//! | `doctor` | Tests the credentials of all nodes, within the leader's budgets |
+//! | `hold` | Ends the Azure hold after a restore |
+//! | `clock` | Resets the log's clock after a jump |
 
 mod azure;
+mod clock;
+mod doctor;
 mod enroll;
 mod gate;
+mod hold;
 mod leader;
 mod learn;
 mod outcome;
@@ -35,6 +41,7 @@ pub use azure::authority::{
 };
 pub use azure::client::AzureAuthority;
 pub use azure::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
+pub use doctor::Doctor;
 pub use enroll::enforce::Enforcement;
 pub use enroll::nudge::NudgeRequest;
 pub use enroll::sample::{EnrollmentObstacle, SampledEnrollments};

@@ -158,7 +158,11 @@ impl QueryError {
 
 impl From<FenceError> for QueryError {
     fn from(error: FenceError) -> Self {
-        Self::new(FailureCause::Unavailable, error, error.retry_after())
+        let cause = match error {
+            FenceError::OnHold(_) => FailureCause::Permanent,
+            _ => FailureCause::Unavailable,
+        };
+        Self::new(cause, error, error.retry_after())
     }
 }
 

@@ -92,6 +92,14 @@ impl ReconcileService for Api {
         Ok(Response::new(self.handle_cancel_sweep(actor, &request.into_inner()).await?))
     }
 
+    async fn resume_azure_writes(
+        &self,
+        request: Request<v1::ResumeAzureWritesRequest>,
+    ) -> Result<Response<v1::ResumeAzureWritesResponse>, Status> {
+        let actor = request_actor(&request);
+        Ok(Response::new(self.handle_resume_azure_writes(actor, &request.into_inner()).await?))
+    }
+
     async fn get_budget(
         &self,
         request: Request<v1::GetBudgetRequest>,

@@ -6,6 +6,7 @@ use berth_proto::convert::{drift_message, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::planned_place::Place;
+use berth_store::machine::AzureHold;
 
 use super::Api;
 use super::common::WriteContext;
@@ -76,6 +77,25 @@ impl Api {
         tracing::info!(who = write.actor(), reason = write.reason(), number, "sweep cancelled");
         let sweep = report.as_ref().map(sweep_message);
         Ok(v1::CancelSweepResponse { header: Some(self.header(&fresh)), sweep })
+    }
+
+    pub(super) async fn handle_resume_azure_writes(
+        &self,
+        actor: String,
+        request: &v1::ResumeAzureWritesRequest,
+    ) -> Result<v1::ResumeAzureWritesResponse, ApiError> {
+        let write = WriteContext::parse(actor, "", &request.reason, false)?;
+        let fresh = self.leader_read().await?;
+        let hold = fresh.snapshot.meta().azure_hold;
+        match hold {
+            None => {}
+            Some(AzureHold::UntilSweep) => self.reconciler.release_hold(write.actor(), write.reason()).await?,
+            Some(hold @ AzureHold::Permanent) => {
+                let problem = format!("{hold}; to manage Azure, restore the original backup without that flag");
+                return Err(ApiError::invalid("cluster", problem));
+            }
+        }
+        Ok(v1::ResumeAzureWritesResponse { header: Some(self.header(&fresh)), was_on_hold: hold.is_some() })
     }
 
     pub(super) async fn handle_get_sweep(&self) -> Result<v1::GetSweepResponse, ApiError> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use berth_core::migration::{Migration, NextStep, next_step, next_step_ignoring_abort};
 use berth_core::{MigrationAction, MigrationNo, Rejection, Revision, Timestamp};
-use berth_store::machine::{Machine, Snapshot};
+use berth_store::machine::{AzureHold, Machine, Snapshot};
 
 use self::reason::step_reason;
 use self::select::SelectorScan;
@@ -235,6 +235,9 @@ fn due_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> NextS
     if migrations.vacated_destination(topology, migration).is_some() {
         return NextStep::Propose(MigrationAction::Pause);
     }
+    if let Some(hold) = snapshot.meta().azure_hold {
+        return step_during_hold(snapshot, hold, migration, now);
+    }
     match next_step(migration, now) {
         NextStep::Abort(MigrationAction::RollBack { .. }, breach)
             if migrations.has_vacated_source(topology, migration) =>
@@ -244,6 +247,20 @@ fn due_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> NextS
                 false => next_step_ignoring_abort(migration, now),
             }
         }
+        next => next,
+    }
+}
+
+/// Ignores abort rules, because members cannot move and the counts are out of date. A migration from the backup
+/// also releases no wave and does not complete. A newer one, such as an evacuation, proceeds.
+fn step_during_hold(snapshot: &Snapshot, hold: AzureHold, migration: &Migration, now: Timestamp) -> NextStep {
+    // The restore epoch is the Unix time of the restore.
+    let restored_at = snapshot.cluster().map_or(0, |cluster| u64::from(cluster.restore_epoch));
+    let is_restored = migration.history.values().next().is_some_and(|created| created.at.0 / 1_000 <= restored_at);
+    match next_step_ignoring_abort(migration, now) {
+        NextStep::Propose(
+            MigrationAction::Start { .. } | MigrationAction::Release(_) | MigrationAction::Complete { .. },
+        ) if is_restored && hold == AzureHold::UntilSweep => NextStep::Wait,
         next => next,
     }
 }

@@ -54,7 +54,7 @@ fn result_for(command: &[u8]) -> CommandResult {
 fn start(permits: usize) -> (Grouper, MockReplicator) {
     let replicator = MockReplicator { entries: Arc::default(), permits: Arc::new(Semaphore::new(permits)) };
     let work = Arc::clone(&Metrics::new(UNIX_EPOCH).work);
-    let grouper = Grouper::start(replicator.clone(), Arc::new(FixedClock(5)), Arc::new(|| 9), work);
+    let grouper = Grouper::start(replicator.clone(), Arc::new(FixedClock(5)), work);
     (grouper, replicator)
 }
 
@@ -86,7 +86,7 @@ async fn queued_commands_share_entry_and_get_own_results() {
     }
     let entries = replicator.entries.lock().clone();
     assert!(entries.len() <= 5, "601 commands took {} entries", entries.len());
-    assert!(entries.iter().all(|(stamp_ms, _)| *stamp_ms == 9), "timestamps must not decrease");
+    assert!(entries.iter().all(|(stamp_ms, _)| *stamp_ms == 5), "entries carry the leader's clock");
     wait_until(|| grouper.in_flight() == (0, 0)).await;
 }
 

@@ -111,7 +111,7 @@ impl RaftStateMachine<BerthConfig> for MemoryMachine {
                             let id = admit.node_id.unwrap_or(entry.log_id.index());
                             state.nodes.entry(id).or_insert(admit.incarnation);
                         }
-                        Frame::RaiseLevel(_) => {}
+                        Frame::RaiseLevel(_) | Frame::ReleaseHold { .. } | Frame::ResetClock { .. } => {}
                     },
                 }
             }

@@ -222,7 +222,8 @@ impl SweepRun {
                 // Another caller took the budget first, or the term has ended. The wait above handles both.
                 Err(error) if !error.is_from_azure => {}
                 Err(error) => {
-                    let delay = backoff.next_delay(&error.cause, self.reconciler.clock.now_ms());
+                    let now_ms = crate::reconcile::millis(self.reconciler.clock.monotonic());
+                    let delay = backoff.next_delay(&error.cause, now_ms);
                     self.sleep(delay.ok_or(SweepError::Skipped(error.problem))?).await?;
                 }
             }

@@ -82,13 +82,11 @@ impl Reconciler {
 
     async fn run_term_sweeps(&self, term: u64, interval: Option<Duration>) {
         let first_ms = first_sweep_delay_ms(term, self.directory.node().id);
-        let mut due_ms = self.clock.now_ms() + first_ms;
+        let mut due_ms = millis(self.clock.monotonic()) + first_ms;
         loop {
             self.scan_for_migrations(term);
             if let Some(interval_ms) = interval.map(millis) {
-                let now_ms = self.clock.now_ms();
-                // The clock may have gone back.
-                due_ms = due_ms.min(now_ms.saturating_add(first_ms.max(interval_ms)));
+                let now_ms = millis(self.clock.monotonic());
                 if now_ms >= due_ms {
                     due_ms = now_ms.saturating_add(interval_ms);
                     // This fails if an operator has just requested a sweep, which then replaces this one.

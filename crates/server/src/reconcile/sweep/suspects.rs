@@ -102,6 +102,7 @@ impl SweepRun {
         drift: &Drift,
     ) -> Result<(), SweepError> {
         let scope = mapping.scope.and_then(|no| snapshot.topology().scope(no));
+        let scope = scope.filter(|_| snapshot.meta().azure_hold.is_none());
         let Some(scope) = scope.filter(|scope| scope.repair == RepairRule::Enforce && drift.is_enforceable())
         else {
             return Ok(());

@@ -144,8 +144,11 @@ impl Reconciler {
         registration: &ObservedRegistration,
         identity: Option<ObservedIdentity>,
     ) -> Verdict {
+        // A restored directory is too old to enforce.
+        let hold = query.snapshot.meta().azure_hold;
+        let adopting = hold.map(|_| Scope { repair: berth_core::RepairRule::Adopt, ..Scope::clone(&query.scope) });
         let case = JudgeInput {
-            scope: &query.scope,
+            scope: adopting.as_ref().unwrap_or(&query.scope),
             device: &query.device,
             mapping: Some(&query.mapping),
             move_kind: query.snapshot.migrations().move_kind(&query.mapping),

@@ -34,6 +34,10 @@ impl Api {
         if pending.is_empty() {
             return;
         }
+        if let Some(hold) = self.reconciler.directory.azure_hold() {
+            pending.iter_mut().for_each(|member| member.hindrance = hold.to_string());
+            return;
+        }
         let device_ids = pending.iter().map(|member| member.device_id.clone()).collect();
         let epochs = pending.iter().map(|member| member.epoch).collect();
         let request = peer::ReadHindrances { device_ids, epochs };
