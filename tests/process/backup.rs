@@ -18,7 +18,8 @@ const FORMATS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/formats");
 
 /// Starts a cluster with two hubs and ten devices. It takes no periodic checkpoints.
 pub async fn start(nodes: usize) -> (Cluster, Caller) {
-    let options = ClusterOptions { checkpoint_seconds: 3_600, checkpoint_mib_per_second: 0, ..Default::default() };
+    let options =
+        ClusterOptions { checkpoint_seconds: 3_600, checkpoint_mib_per_second: 0, ..Default::default() };
     let cluster = Cluster::start(binary(), nodes, options);
     cluster.wait_all_ready().await;
     let caller = Caller::new(&cluster.endpoints());
@@ -136,14 +137,20 @@ async fn restore_keeps_the_directory_and_epochs_never_fall() {
     let (n1, dir) = (at(&cluster, 0), data_dir(&cluster, 0));
     succeed(&format!("migrate create device-0001 device-0002 --to-hub hub-1.example.net --cut-over {n1}"));
     succeed(&format!("migrate start 1 {n1}"));
-    eventually(|| async { (list(&cluster, "migrate")[0]["phase"] == "SETTLING").then_some(()) }).await.unwrap();
+    eventually(|| async { (list(&cluster, "migrate")[0]["phase"] == "SETTLING").then_some(()) })
+        .await
+        .unwrap();
     // The second backup must not reuse the first one's checkpoint.
     let follower = at(&cluster, (cluster.leader().await + 1) % 3);
     for device in [20, 21] {
         let revision = write(&cluster, &caller, &[(device, 0)]).await;
-        assert!(succeed(&format!("backup --out {dir}.berth {follower}"))["revision"].as_u64() >= Some(revision));
+        assert!(
+            succeed(&format!("backup --out {dir}.berth {follower}"))["revision"].as_u64() >= Some(revision)
+        );
     }
-    let contents = |cluster: &Cluster| Value::from_iter(["device", "migrate", "hub", "stamp"].map(|kind| list(cluster, kind)));
+    let contents = |cluster: &Cluster| {
+        Value::from_iter(["device", "migrate", "hub", "stamp"].map(|kind| list(cluster, kind)))
+    };
     let saved = contents(&cluster);
 
     let mut restore_epoch = 0;
@@ -187,12 +194,15 @@ async fn damaged_backup_or_unsafe_restore_is_refused() {
         let flip = |at: usize| [&intact[..at], &[intact[at] ^ (1 << (at % 8))], &intact[at + 1..]].concat();
         for at in (0..intact.len()).step_by(stride) {
             for damaged in [&flip(at), &intact[..at]] {
-                let error = berth_backup::file::read(damaged, &keys).err().expect("damage was missed").to_string();
+                let error =
+                    berth_backup::file::read(damaged, &keys).err().expect("damage was missed").to_string();
                 assert!(error.contains(" byte "), "at {at}: {error}");
             }
         }
         let last = intact.len() - 1;
-        for (damaged, cause) in [(flip(last), "damaged"), (intact[..last].to_vec(), "truncated"), (intact.repeat(2), "damaged")] {
+        for (damaged, cause) in
+            [(flip(last), "damaged"), (intact[..last].to_vec(), "truncated"), (intact.repeat(2), "damaged")]
+        {
             fs::write(&file, damaged).unwrap();
             refuse(&format!("backup verify {file} --identity {key}"), cause);
             refuse(&format!("{restore} --identity {key} --as-new-cluster"), cause);
@@ -236,9 +246,14 @@ async fn killed_backup_and_restore_can_be_repeated() {
 async fn format_1_restores_with_all_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = format!("{FORMATS}/backup-1.berth");
-    let output = berth(&["restore", &fixture, "--as-new-cluster", "--data-dir", dir.path().to_str().unwrap()]);
+    let output =
+        berth(&["restore", &fixture, "--as-new-cluster", "--data-dir", dir.path().to_str().unwrap()]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    let cluster = Cluster::start(binary(), 1, ClusterOptions { data_dirs: vec![dir.path().into()], ..Default::default() });
+    let cluster = Cluster::start(
+        binary(),
+        1,
+        ClusterOptions { data_dirs: vec![dir.path().into()], ..Default::default() },
+    );
     cluster.wait_all_ready().await;
     for kind in ["device", "migrate", "hub", "stamp", "scope", "route"] {
         let old = fs::read_to_string(format!("{FORMATS}/1/{kind}.jsonl")).unwrap();

@@ -38,3 +38,8 @@ pub async fn write(cluster: &Cluster, caller: &Caller, items: &[(u32, u32)]) -> 
     });
     done.await.unwrap_or_else(|| panic!("no node accepted the write\n{}", cluster.logs()))
 }
+
+/// Returns how often a test repeats its scenario: `BERTH_ROUNDS`, or else 2.
+pub fn rounds() -> u32 {
+    std::env::var("BERTH_ROUNDS").map_or(2, |rounds| rounds.parse().unwrap())
+}

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
 
-use berth_emulator::{Clock, Command, Config, Emulator, RunningEmulator, SteppedClock, SystemRandomness, WallClock};
+use berth_emulator::{
+    Clock, Command, Config, Emulator, RunningEmulator, SteppedClock, SystemRandomness, WallClock,
+};
 use berth_tests::process::{Cluster, ClusterOptions, eventually};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -113,7 +115,10 @@ impl Subscription {
     async fn fail_next(&self, name: &str, status: u16, code: u32) {
         let message = format!("SharedAccessKey={KEY}");
         let fault = json!({ "operation": "hub", "host": hub(name), "status": status, "code": code, "message": message });
-        self.emulator.command(Command::FailNext { fault: serde_json::from_value(fault).unwrap() }).await.unwrap();
+        self.emulator
+            .command(Command::FailNext { fault: serde_json::from_value(fault).unwrap() })
+            .await
+            .unwrap();
     }
 
     fn assert_only_reads(&self) {
@@ -130,7 +135,10 @@ fn berth(cluster: &Cluster, args: &str) -> (i32, String) {
     let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     eprint!("{err}");
     for text in (0..cluster.nodes().len()).map(|index| cluster.log(index)).chain([out.clone(), err]) {
-        assert!(![&KEY[..20], &WRONG_KEY[..20], TOKEN, "sig="].iter().any(|secret| text.contains(secret)), "{text}");
+        assert!(
+            ![&KEY[..20], &WRONG_KEY[..20], TOKEN, "sig="].iter().any(|secret| text.contains(secret)),
+            "{text}"
+        );
     }
     (output.status.code().unwrap(), out)
 }
@@ -159,8 +167,13 @@ impl Report {
     /// Returns `KIND subject` for each check with this status. Omits conditions that depend on the test machine.
     fn with_status(&self, status: &str) -> BTreeSet<String> {
         let checks = self.checks.iter().filter(|check| check["status"] == status);
-        let checks = checks.filter(|check| check["kind"] != "DISK_LOW" && check["kind"] != "FREQUENT_ELECTIONS");
-        checks.map(|check| format!("{} {}", check["kind"], check["subject"]).replace('"', "").replace(&hub(""), "")).collect()
+        let checks =
+            checks.filter(|check| check["kind"] != "DISK_LOW" && check["kind"] != "FREQUENT_ELECTIONS");
+        checks
+            .map(|check| {
+                format!("{} {}", check["kind"], check["subject"]).replace('"', "").replace(&hub(""), "")
+            })
+            .collect()
     }
 
     #[track_caller]
@@ -176,7 +189,8 @@ impl Report {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_fault_gets_its_own_diagnosis() {
-    let names = ["good", "key", "right", "file", "swapped", "busy", "down", "gone", "closed", "tls", "unused"];
+    let names =
+        ["good", "key", "right", "file", "swapped", "busy", "down", "gone", "closed", "tls", "unused"];
     let azure = Subscription::start(&names, WallClock::new()).await;
     let untrusted = Subscription::start(&["tls"], WallClock::new()).await;
     azure.write_key(&hub("key"), "owner", WRONG_KEY);
@@ -192,7 +206,11 @@ async fn each_fault_gets_its_own_diagnosis() {
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let (closed_at, untrusted_at) = (closed.local_addr().unwrap(), untrusted.emulator.https_address());
     let settings = azure.arm_setting()
-        + &format!("addresses = {{ '{}' = '{closed_at}', '{}' = '{untrusted_at}' }}", hub("closed"), hub("tls"));
+        + &format!(
+            "addresses = {{ '{}' = '{closed_at}', '{}' = '{untrusted_at}' }}",
+            hub("closed"),
+            hub("tls")
+        );
     let scopes = [azure.scope(1, 1, &["key"]), azure.scope(9, 2, &[]), azure.scope(2, 3, &[])];
     let cluster = azure.cluster(1, &settings, &scopes).await;
     change(&cluster, &format!("hub delete {}", hub("unused")));
@@ -239,7 +257,8 @@ async fn every_node_tests_its_own_credentials() {
     let mut cluster = azure.cluster(3, &settings, &[azure.scope(1, 1, &["a"])]).await;
     // An election on a loaded machine can interrupt a run.
     let complete_run = async |cluster: &Cluster| {
-        let is_complete = |report: &Report| report.find("NOT_CHECKED").or(report.find("NODE_UNREACHABLE")).is_none();
+        let is_complete =
+            |report: &Report| report.find("NOT_CHECKED").or(report.find("NODE_UNREACHABLE")).is_none();
         eventually(|| async { Some(Report::run(cluster, "60s")).filter(is_complete) }).await.unwrap()
     };
     let report = complete_run(&cluster).await;
@@ -249,7 +268,8 @@ async fn every_node_tests_its_own_credentials() {
 
     cluster.kill(2);
     let shows_dead_node = |report: &Report| {
-        report.find("NODE_UNREACHABLE").is_some() && report.with_status("INCOMPLETE").contains("NOT_CHECKED node n3")
+        report.find("NODE_UNREACHABLE").is_some()
+            && report.with_status("INCOMPLETE").contains("NOT_CHECKED node n3")
     };
     let report = eventually(|| async { Some(Report::run(&cluster, "60s")).filter(shows_dead_node) }).await;
     assert_eq!(report.unwrap().code, 1);

@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use berth_client::{ApiError, Client, Options, Resolver, ResolverOptions, at_least, bounded, linearizable, local};
+use berth_client::{
+    ApiError, Client, Options, Resolver, ResolverOptions, at_least, bounded, linearizable, local,
+};
 use berth_emulator::Command;
 use berth_proto::{ReadToken, v1};
 use berth_tests::azure::{Azure, HOOK_CODE, SCOPE, device};
@@ -100,7 +102,8 @@ async fn client_follows_restore_and_ignores_superseded_node() {
         run(&old, &format!("device assign {device} --hub {}", HUBS[1]));
     }
     let endpoints = [&old, &new].map(|cluster| cluster.endpoints()[0].to_string());
-    let client = Client::connect(&endpoints, Options { deadline: WAIT_TIMEOUT, ..Options::default() }).unwrap();
+    let client =
+        Client::connect(&endpoints, Options { deadline: WAIT_TIMEOUT, ..Options::default() }).unwrap();
     client.lookup("d", None).await.unwrap();
     let token = client.token().unwrap();
     let printed = run(&old, "lookup d").to_string();
@@ -116,7 +119,9 @@ async fn client_follows_restore_and_ignores_superseded_node() {
     new.spawn(0);
     new.wait_all_ready().await;
     let error = client.lookup("d", at_least(&token)).await.unwrap_err();
-    let Some(ApiError::TokenBeforeRestore { asked: 0, actual }) = error.api_error() else { panic!("{error}") };
+    let Some(ApiError::TokenBeforeRestore { asked: 0, actual }) = error.api_error() else {
+        panic!("{error}")
+    };
     let (code, output) = try_run(&new, &format!("lookup d --consistency at-least:{printed}"));
     assert!(code == 1 && output.contains(&format!("restore epoch 0, now {actual}")), "{code} {output}");
     let released = eventually(|| async { new.log(0).contains("the Azure hold ended").then_some(()) });
@@ -127,7 +132,9 @@ async fn client_follows_restore_and_ignores_superseded_node() {
     old.spawn(0);
     old.wait_all_ready().await;
     let hasty = client.with_deadline(Duration::from_millis(200));
-    for level in [linearizable(), bounded(Duration::from_secs(60)), local(), client.token().and_then(at_least)] {
+    for level in
+        [linearizable(), bounded(Duration::from_secs(60)), local(), client.token().and_then(at_least)]
+    {
         assert!(hasty.lookup("d", level).await.unwrap_err().is_unavailable());
     }
     assert!(hasty.lookup("unknown", None).await.unwrap_err().is_unavailable());
@@ -190,7 +197,8 @@ async fn assert_on_hold(cluster: &Cluster, node: usize) {
 /// Requests a hub for the first device, and returns the HTTP response.
 async fn call_hook(cluster: &Cluster, node: usize) -> String {
     let id = json!({ "registrationId": device(0) });
-    let body = json!({ "individualEnrollment": id, "deviceRuntimeContext": id, "linkedHubs": HUBS }).to_string();
+    let body =
+        json!({ "individualEnrollment": id, "deviceRuntimeContext": id, "linkedHubs": HUBS }).to_string();
     let request = format!(
         "POST /hooks/dps/allocate?scope={SCOPE}&code={HOOK_CODE} HTTP/1.1\r\nhost: berth\r\nconnection: close\r\n\
          content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",

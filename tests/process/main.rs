@@ -4,16 +4,25 @@
 //! |---|---|
 //! | `crash` | Repeated kills under load |
 //! | `targeted_kills` | Kills during a checkpoint, startup or snapshot install |
+//! | `power_loss` | Loss of unsynced writes on all nodes at once |
 //! | `faults` | Pauses and graceful restarts under load |
 //! | `network` | Partitions and slow links |
 //! | `damage` | Corrupt files |
+//! | `backup`, `recover` | Backups, restores and the loss of a majority |
 //! | `moves` | Leader kills during cut-overs |
 //! | `handover` | Leader kills during migrations against the Azure emulator |
+//! | `hold` | The Azure hold and the client library after a restore |
+//! | `clock_jump` | Clocks that jump ahead and return |
 //! | `membership` | Adding, promoting and removing nodes |
+//! | `returning` | Reverted disks, empty volumes, new addresses and superseded nodes |
 //! | `forwarding` | Calls through a follower |
+//! | `monitoring` | Problems in the status, the log and the metrics |
 //! | `limits` | Overload from one client |
 //! | `restarts` | Rolling restarts during lookups through the client library |
 //! | `environment` | Ports in use, full disks and invalid files |
+//! | `doctor` | `berth doctor` against a misconfigured Azure emulator |
+//! | `scheduled_backups` | Backups to a folder under leader kills, and to Azurite |
+//! | `rebuild` | Rebuilding a cluster from its exports |
 //! | `getting_started` | The commands in docs/getting-started.md |
 //!
 //! `BERTH_KILLS` sets the number of kills, `BERTH_SEED` repeats the random choices of an earlier run, and
@@ -21,17 +30,27 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and measurements")]
 
+mod backup;
+mod clock_jump;
 mod common;
 mod crash;
 mod damage;
+mod doctor;
 mod environment;
 mod faults;
 mod forwarding;
 mod getting_started;
 mod handover;
+mod hold;
 mod limits;
 mod membership;
+mod monitoring;
 mod moves;
 mod network;
+mod power_loss;
+mod rebuild;
+mod recover;
 mod restarts;
+mod returning;
+mod scheduled_backups;
 mod targeted_kills;

@@ -125,13 +125,15 @@ async fn fill_and_migration_progress_are_reported() {
     assert_eq!(status["migrations"][0]["members"]["staged"], 1);
 
     run(&cluster, "migrate rollback 1");
-    wait_for("the end", || cluster.log(0).contains("ROLLED_BACK") && cluster.metric(0, staged).is_none()).await;
+    wait_for("the end", || cluster.log(0).contains("ROLLED_BACK") && cluster.metric(0, staged).is_none())
+        .await;
 }
 
 #[tokio::test]
 async fn node_restarts_on_a_full_disk_and_reports_it() {
     let Some(tmpfs) = Tmpfs::mount(100) else { return };
-    let options = ClusterOptions { data_dirs: vec![tmpfs.data_dir()], checkpoint_seconds: 600, ..Default::default() };
+    let options =
+        ClusterOptions { data_dirs: vec![tmpfs.data_dir()], checkpoint_seconds: 600, ..Default::default() };
     let mut cluster = Cluster::start(binary(), 1, options);
     cluster.wait_all_ready().await;
     create_fleet(&cluster);

@@ -14,7 +14,10 @@ const HUBS: [&str; 2] = ["h1.azure-devices.net", "h2.azure-devices.net"];
 /// Runs a command that must succeed, and returns its JSON output.
 pub fn json_output(cluster: &Cluster, command: &str) -> Value {
     let output = berth(&arguments(cluster, command));
-    serde_json::from_str(&output.out).ok().filter(|_| output.code == Some(0)).unwrap_or_else(|| panic!("{command}: {}{}", output.out, output.err))
+    serde_json::from_str(&output.out)
+        .ok()
+        .filter(|_| output.code == Some(0))
+        .unwrap_or_else(|| panic!("{command}: {}{}", output.out, output.err))
 }
 
 fn arguments(cluster: &Cluster, command: &str) -> Vec<String> {
@@ -31,7 +34,8 @@ async fn start(azure: &Azure) -> Cluster {
 
 /// Lists all objects and devices, without their revisions and epochs.
 fn contents(cluster: &Cluster) -> Vec<Value> {
-    let lists = ["stamp", "hub", "scope", "route", "device"].map(|kind| json_output(cluster, &format!("{kind} list")));
+    let lists = ["stamp", "hub", "scope", "route", "device"]
+        .map(|kind| json_output(cluster, &format!("{kind} list")));
     let mut rows: Vec<_> = lists.iter().flat_map(|list| list.as_array().unwrap().clone()).collect();
     for row in &mut rows {
         row.as_object_mut().unwrap().retain(|key, _| key != "revision" && key != "epoch");
@@ -61,11 +65,17 @@ fn populate(cluster: &Cluster, azure: &Azure, dir: &str) {
         "routes": [{"key": "tenant.example", "stamp": "s"}],
     }));
     // `twin` has no registration ID, because `TWIN` holds it.
-    let rows = format!("TWIN,{first},,,\ntwin,{first},,,\nhubless,,,,\nold,{first},migrated,hook,2020-01-01T00:00:00Z");
-    fs::write(format!("{dir}/in.csv"), format!("device_id,hub,origin,evidence_source,evidence_time\n{rows}")).unwrap();
+    let rows = format!(
+        "TWIN,{first},,,\ntwin,{first},,,\nhubless,,,,\nold,{first},migrated,hook,2020-01-01T00:00:00Z"
+    );
+    fs::write(format!("{dir}/in.csv"), format!("device_id,hub,origin,evidence_source,evidence_time\n{rows}"))
+        .unwrap();
     json_output(cluster, &format!("import {dir}/in.csv --scope 0ne00000002"));
     assert_eq!(json_output(cluster, "device get old")["evidence"]["time"], "2020-01-01T00:00:00Z");
-    json_output(cluster, &format!("device assign {} --hub {second} --scope {SCOPE} --label ring=1", device(1)));
+    json_output(
+        cluster,
+        &format!("device assign {} --hub {second} --scope {SCOPE} --label ring=1", device(1)),
+    );
     apply(json!({"hubs": [{"name": first, "capacity": {"hard": 1}}, {"name": second, "state": "cordoned"}]}));
 }
 
@@ -89,7 +99,11 @@ async fn exports_rebuild_cluster_and_sweep_keeps_placement() {
         assert_eq!(contents(&rebuilt), expected, "{topology} and {devices}");
         if devices == "csv" {
             // Make room, so that only the evidence keeps the sweep from moving the device back.
-            fs::write(format!("{dir}/open.json"), json!({"hubs": [{"name": HUBS[0], "capacity": {"hard": 9}}]}).to_string()).unwrap();
+            fs::write(
+                format!("{dir}/open.json"),
+                json!({"hubs": [{"name": HUBS[0], "capacity": {"hard": 9}}]}).to_string(),
+            )
+            .unwrap();
             json_output(&rebuilt, &format!("apply -f {dir}/open.json"));
             json_output(&rebuilt, &format!("reconcile sweep --scope {SCOPE} --watch"));
             assert_eq!(json_output(&rebuilt, &format!("device get {}", device(1)))["hub"], HUBS[1]);

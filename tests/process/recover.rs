@@ -40,7 +40,8 @@ async fn each_survivor_keeps_every_stored_write() {
         // With one node down, every acknowledged write is on the survivor's disk.
         cluster.kill((0..3).find(|index| ![leader, survivor].contains(index)).unwrap());
         let acknowledged = Arc::new(AtomicU32::new(0));
-        let writer = tokio::spawn(write_forever(Caller::new(&cluster.endpoints()), leader, Arc::clone(&acknowledged)));
+        let writer =
+            tokio::spawn(write_forever(Caller::new(&cluster.endpoints()), leader, Arc::clone(&acknowledged)));
         eventually(|| async { (acknowledged.load(Ordering::SeqCst) > 40).then_some(()) }).await.unwrap();
         (0..3).for_each(|offset| cluster.kill((leader + offset) % 3));
         writer.abort();
@@ -51,7 +52,8 @@ async fn each_survivor_keeps_every_stored_write() {
         cluster.spawn(survivor);
         cluster.wait_ready(survivor, Health::Read).await;
         let devices: Vec<u32> = (0..acknowledged.load(Ordering::SeqCst)).collect();
-        let (_, found) = eventually(|| caller.look_up(survivor, &devices, read_at::linearizable())).await.unwrap();
+        let (_, found) =
+            eventually(|| caller.look_up(survivor, &devices, read_at::linearizable())).await.unwrap();
         let lost = found.iter().position(|mapping| mapping.as_ref().is_none_or(|mapping| mapping.hub != 1));
         assert_eq!(lost, None, "round {round}, {} writes", devices.len());
         write(&cluster, &caller, &[(0, 0)]).await;

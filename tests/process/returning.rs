@@ -47,7 +47,8 @@ async fn restart(cluster: &mut Cluster, node: usize) {
 }
 
 async fn wait_for_registered_addresses(cluster: &Cluster) {
-    let expected: Vec<_> = cluster.nodes().iter().map(|node| (node.peer.to_string(), node.client.to_string())).collect();
+    let expected: Vec<_> =
+        cluster.nodes().iter().map(|node| (node.peer.to_string(), node.client.to_string())).collect();
     let registered = eventually(|| async {
         let voters = cluster.status(0).await?.nodes.into_iter().filter(|node| node.voter);
         let actual: Vec<_> = voters.map(|node| (node.peer_address, node.client_address)).collect();
@@ -121,7 +122,8 @@ async fn leader_reports_and_repairs_shorter_log() {
         cluster.spawn(follower);
         assert_has_device(&cluster, follower, device).await;
         if cluster.status(leader).await.unwrap().term == term {
-            return wait_for_log(&cluster, leader, &format!("log of node {} became shorter", follower + 1)).await;
+            return wait_for_log(&cluster, leader, &format!("log of node {} became shorter", follower + 1))
+                .await;
         }
     }
     panic!("the leader changed in every attempt");

@@ -37,7 +37,8 @@ fn open(url: &str, credential: &str) -> Target {
 }
 
 async fn wait_for(target: &Target, condition: impl Fn(&[BackupName]) -> bool) -> Vec<BackupName> {
-    let list = || async { Some(block_in_place(|| target.backups().unwrap())).filter(|names| condition(names)) };
+    let list =
+        || async { Some(block_in_place(|| target.backups().unwrap())).filter(|names| condition(names)) };
     eventually(list).await.expect("the expected backups did not appear")
 }
 
@@ -49,7 +50,9 @@ fn run(code: i32, command: &str) -> String {
 }
 
 fn has_upload(folder: &Path) -> bool {
-    fs::read_dir(folder).unwrap().any(|entry| entry.unwrap().path().to_string_lossy().ends_with(".berth.partial"))
+    fs::read_dir(folder)
+        .unwrap()
+        .any(|entry| entry.unwrap().path().to_string_lossy().ends_with(".berth.partial"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,7 +83,8 @@ async fn leader_kills_leave_only_complete_backups() {
     for node in 0..3 {
         eventually(|| async { cluster.metric(node, "berth_backup_age_seconds") }).await.unwrap();
     }
-    let is_clean = || async { (files_below(&folder).len() == 2 * target.backups().unwrap().len()).then_some(()) };
+    let is_clean =
+        || async { (files_below(&folder).len() == 2 * target.backups().unwrap().len()).then_some(()) };
     eventually(is_clean).await.expect("partial uploads remain");
     drop(cluster);
 
@@ -128,7 +132,8 @@ fn create_container(address: &str, key: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Azurite; run .ci/blob"]
 async fn encrypted_blob_backup_is_verified_and_restored() {
-    let [address, key] = ["BERTH_AZURITE_ADDRESS", "BERTH_AZURITE_KEY"].map(|name| std::env::var(name).unwrap());
+    let [address, key] =
+        ["BERTH_AZURITE_ADDRESS", "BERTH_AZURITE_KEY"].map(|name| std::env::var(name).unwrap());
     let sas = create_container(&address, &key);
     let temp = tempfile::tempdir().unwrap();
     let (dir, url) = (temp.path().to_str().unwrap(), "az://berth/backups/nightly");
@@ -138,7 +143,8 @@ async fn encrypted_blob_backup_is_verified_and_restored() {
         ("sas", format!("SharedAccessSignature={sas}")),
         ("bad-sas", format!("SharedAccessSignature={}", sas.replace("2999", "2998"))),
     ] {
-        fs::write(format!("{dir}/{file}"), format!("BlobEndpoint=http://{address}/berth;{secret}\n")).unwrap();
+        fs::write(format!("{dir}/{file}"), format!("BlobEndpoint=http://{address}/berth;{secret}\n"))
+            .unwrap();
     }
     let [pair, _] = ["right", "wrong"].map(|file| {
         let pair = berth_backup::keys::KeyPair::generate();
@@ -146,7 +152,10 @@ async fn encrypted_blob_backup_is_verified_and_restored() {
         pair
     });
     let credential = format!("file:{dir}/key");
-    let settings = format!("to = '{url}'\nkeep = '1s'\ncredential = '{credential}'\nrecipients = ['{}']", pair.recipient);
+    let settings = format!(
+        "to = '{url}'\nkeep = '1s'\ncredential = '{credential}'\nrecipients = ['{}']",
+        pair.recipient
+    );
     let mut cluster = start(1, &settings).await;
     let target = open(url, &credential);
     wait_for(&target, |names| !names.is_empty()).await;
@@ -166,7 +175,12 @@ async fn encrypted_blob_backup_is_verified_and_restored() {
         (1, "az://berth/absent", "sas", "right", "create the container"),
         (1, "az://berth/backups/absent", "sas", "right", "no complete backup"),
     ] {
-        let text = run(code, &format!("backup verify {location} --credential file:{dir}/{credential} --identity {dir}/{identity}"));
+        let text = run(
+            code,
+            &format!(
+                "backup verify {location} --credential file:{dir}/{credential} --identity {dir}/{identity}"
+            ),
+        );
         assert!(text.contains(expected), "{text}");
         output += &text;
     }
@@ -175,12 +189,19 @@ async fn encrypted_blob_backup_is_verified_and_restored() {
 
     let data = cluster.nodes()[0].data_dir.display().to_string();
     fs::remove_dir_all(&data).unwrap();
-    run(0, &format!("restore {url} --credential {credential} --identity {dir}/right --data-dir {data} --node-name n1"));
+    run(
+        0,
+        &format!(
+            "restore {url} --credential {credential} --identity {dir}/right --data-dir {data} --node-name n1"
+        ),
+    );
     cluster.spawn(0);
     cluster.wait_all_ready().await;
     assert_eq!(json_output(&cluster, "cluster status")["devices"], 1_000);
     wait_for(&target, |names| names.iter().any(|name| name.restore_epoch > 0)).await;
-    block_in_place(|| assert_blocks_round_trip(&open("az://berth/backups", &format!("file:{dir}/sas")), &newest));
+    block_in_place(|| {
+        assert_blocks_round_trip(&open("az://berth/backups", &format!("file:{dir}/sas")), &newest)
+    });
 }
 
 /// Uploads an object of several blocks. The commit reads it back.
@@ -190,6 +211,8 @@ fn assert_blocks_round_trip(target: &Target, name: &BackupName) {
     let mut upload = target.create(name).unwrap();
     upload.write_all(&bytes).unwrap();
     upload.finish().unwrap();
-    target.commit(name, &digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>()).unwrap();
+    target
+        .commit(name, &digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+        .unwrap();
     assert_eq!(target.backups().unwrap(), std::slice::from_ref(name));
 }

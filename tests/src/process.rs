@@ -3,6 +3,7 @@
 //! Each cluster has its own loopback address (127.x.y.z), so its fixed ports do not conflict with other tests
 //! or outgoing connections. Dropping a cluster kills its processes, also during a panic.
 
+mod addresses;
 mod data;
 mod network;
 mod watch;
@@ -98,11 +99,8 @@ impl Cluster {
     /// Starts `count` nodes that bootstrap one cluster. `binary` is `berth`, or wraps it.
     pub fn start(binary: impl AsRef<Path>, count: usize, options: ClusterOptions) -> Self {
         let mut cluster = Self::new(binary, count, options);
-        let list: Vec<String> =
-            cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.peer)).collect();
-        let start = format!("bootstrap = \"{}\"", list.join(","));
         for index in 0..count {
-            cluster.configure(index, &start);
+            cluster.update_bootstrap_list(index);
             cluster.spawn(index);
         }
         cluster

@@ -3,6 +3,7 @@
 //! - [`dps::Service`] manages enrollments and registration states. [`dps::Device`] registers as a device.
 //! - [`hub::Service`] covers identities, twins, queries and direct methods.
 //! - [`traffic_manager::Service`] reads and updates Traffic Manager endpoints.
+//! - [`resources::Service`] lists DPS instances with their linked hubs.
 //! - A [`Client`] holds the shared connection pool ([`Transport`]) and clock ([`ClientClock`]).
 //! - A [`CredentialLoader`] loads a [`Credential`] from a file, an environment variable or a Microsoft Entra
 //!   identity.
@@ -44,7 +45,9 @@ mod error;
 pub mod hub;
 pub mod id;
 mod json;
+pub mod resources;
 mod secret;
+pub mod storage;
 mod timestamp;
 pub mod traffic_manager;
 mod transport;
@@ -63,8 +66,8 @@ pub use credential::{
     Token, TokenSource,
 };
 pub use error::{
-    AzureError, CallTarget, Conflicting, ErrorDetails, MESSAGE_CHARS_MAX, Missing, NAME_CHARS_MAX,
-    RETRY_AFTER_TOLD_MAX,
+    AzureError, CallTarget, Conflicting, ConnectStep, ErrorDetails, MESSAGE_CHARS_MAX, Missing,
+    NAME_CHARS_MAX, RETRY_AFTER_TOLD_MAX,
 };
 pub use json::Unknown;
 pub use secret::{

@@ -61,7 +61,8 @@ impl Service {
     }
 
     pub async fn dps_instances(&self, subscription: &str) -> Result<ResourcePage<DpsResource>, AzureError> {
-        let segments = ["subscriptions", subscription, "providers", "Microsoft.Devices", "provisioningServices"];
+        let segments =
+            ["subscriptions", subscription, "providers", "Microsoft.Devices", "provisioningServices"];
         self.list(path(&segments, DPS_API_VERSION)).await
     }
 

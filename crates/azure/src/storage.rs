@@ -9,8 +9,8 @@ use http_body_util::Full;
 use crate::id::HostName;
 use crate::transport::BodyLimit;
 use crate::{
-    BODY_BYTES_MAX, ClientClock, Cloud, Credential, CredentialError, CredentialLoader, CredentialRef, Endpoints, Secret,
-    System, Transport,
+    BODY_BYTES_MAX, ClientClock, Cloud, Credential, CredentialError, CredentialLoader, CredentialRef,
+    Endpoints, Secret, System, Transport,
 };
 
 /// The token scope, which is the same in every cloud.

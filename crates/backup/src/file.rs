@@ -33,7 +33,9 @@ const READ_BYTES_PER_SECOND: u64 = 64 << 20;
 pub enum BackupError {
     #[error("no backup signature at byte 0: the file is not a Berth backup, or its start is damaged")]
     NotABackup,
-    #[error("the backup is damaged at or after byte {offset}: {problem}; use another copy or an earlier backup")]
+    #[error(
+        "the backup is damaged at or after byte {offset}: {problem}; use another copy or an earlier backup"
+    )]
     Damaged { offset: u64, problem: String },
     #[error("the backup is truncated at byte {offset}; copy it again or use an earlier backup")]
     Truncated { offset: u64 },
@@ -119,7 +121,11 @@ pub fn write(
     Ok(Written { header, bytes: out.bytes, sha256: out.sha256() })
 }
 
-fn write_plain(header: &Header, mut snapshot: SnapshotReader, out: &mut dyn Write) -> Result<(), BackupError> {
+fn write_plain(
+    header: &Header,
+    mut snapshot: SnapshotReader,
+    out: &mut dyn Write,
+) -> Result<(), BackupError> {
     let mut records = RecordWriter::new(out)?;
     records.write(&serde_json::to_vec(header).map_err(io::Error::from)?)?;
     records.write(&snapshot.manifest().encode())?;
@@ -141,7 +147,11 @@ pub fn read(mut input: impl Read, keys: &Keys) -> Result<Backup, BackupError> {
     let mut prefix = Vec::new();
     input.by_ref().take(AGE_HEADER_BYTES_MAX).read_to_end(&mut prefix)?;
     let mut input = prefix.as_slice().chain(input);
-    if prefix.starts_with(AGE_SIGNATURE) { read_encrypted(&prefix, &mut input, keys) } else { read_plain(&mut input) }
+    if prefix.starts_with(AGE_SIGNATURE) {
+        read_encrypted(&prefix, &mut input, keys)
+    } else {
+        read_plain(&mut input)
+    }
 }
 
 fn read_encrypted(prefix: &[u8], input: &mut dyn Read, keys: &Keys) -> Result<Backup, BackupError> {
@@ -154,7 +164,10 @@ fn read_encrypted(prefix: &[u8], input: &mut dyn Read, keys: &Keys) -> Result<Ba
     match decrypted {
         Ok(mut plain) => read_plain(&mut plain),
         Err(age::DecryptError::NoMatchingKeys) => Err(BackupError::WrongKey),
-        Err(_) => Err(BackupError::Damaged { offset: 0, problem: "invalid or truncated encryption header".to_owned() }),
+        Err(_) => Err(BackupError::Damaged {
+            offset: 0,
+            problem: "invalid or truncated encryption header".to_owned(),
+        }),
     }
 }
 
@@ -162,7 +175,9 @@ fn read_plain(input: &mut dyn Read) -> Result<Backup, BackupError> {
     let mut records = RecordReader::new(input)?;
     let header = read_header(&mut records)?;
     let manifest = Manifest::decode(&records.read()?).map_err(|error| match error {
-        ManifestError::UnknownFormat { .. } | ManifestError::UnknownTables { .. } => BackupError::Newer(error.to_string()),
+        ManifestError::UnknownFormat { .. } | ManifestError::UnknownTables { .. } => {
+            BackupError::Newer(error.to_string())
+        }
         _ => records.damaged(error),
     })?;
     let mut loader = ImageLoader::new(manifest);
@@ -181,7 +196,8 @@ fn read_plain(input: &mut dyn Read) -> Result<Backup, BackupError> {
 }
 
 fn read_header(records: &mut RecordReader<'_>) -> Result<Header, BackupError> {
-    let fields: serde_json::Value = serde_json::from_slice(&records.read()?).map_err(|e| records.damaged(e))?;
+    let fields: serde_json::Value =
+        serde_json::from_slice(&records.read()?).map_err(|e| records.damaged(e))?;
     let level = u64::from(MachineOptions::default().feature_level);
     for (field, supported) in [("format", FORMAT), ("feature_level", level)] {
         if let Some(found) = fields[field].as_u64().filter(|found| *found > supported) {

@@ -40,10 +40,16 @@ impl Recipients {
         for (position, text) in (1..).zip(texts) {
             match text.trim().parse() {
                 Ok(key) => keys.classic.push(key),
-                Err(_) => keys.post_quantum.push(text.trim().parse().map_err(|_| KeyError::Recipient { position })?),
+                Err(_) => {
+                    keys.post_quantum.push(text.trim().parse().map_err(|_| KeyError::Recipient { position })?)
+                }
             }
         }
-        if keys.classic.is_empty() || keys.post_quantum.is_empty() { Ok(keys) } else { Err(KeyError::MixedRecipients) }
+        if keys.classic.is_empty() || keys.post_quantum.is_empty() {
+            Ok(keys)
+        } else {
+            Err(KeyError::MixedRecipients)
+        }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn age::Recipient> {
@@ -63,7 +69,9 @@ pub struct Keys(pub(crate) Vec<Box<dyn age::Identity + Send + Sync>>);
 impl Keys {
     /// Parses an age identity file: one key per line, with blank lines and `#` comments.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
-        let lines = (1..).zip(text.lines().map(str::trim)).filter(|(_, text)| !text.is_empty() && !text.starts_with('#'));
+        let lines = (1..)
+            .zip(text.lines().map(str::trim))
+            .filter(|(_, text)| !text.is_empty() && !text.starts_with('#'));
         let keys = lines.map(|(line, text)| parse_secret(text).ok_or(KeyError::SecretKey { line }));
         let keys: Vec<_> = keys.collect::<Result<_, _>>()?;
         if keys.is_empty() { Err(KeyError::NoKey) } else { Ok(Self(keys)) }

@@ -1,1 +1,6 @@
 //! Backup files, and the folders and containers that store them.
+
+pub mod file;
+pub mod keys;
+mod record;
+pub mod target;

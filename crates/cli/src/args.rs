@@ -12,7 +12,7 @@ use berth_lab::{bench, demo, emulator};
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::{gateway, server, shell, usage};
+use crate::{backup, gateway, recover, restore, server, shell, usage};
 
 /// The parsed command line.
 #[derive(Debug, Parser)]
@@ -180,6 +180,14 @@ pub(crate) enum Command {
     Cluster(cluster::ClusterArgs),
     /// Show the nodes and their health; short for `cluster status`
     Status,
+    /// Check the cluster, the Azure credentials and the linked hubs, without changing anything
+    Doctor(berth_commands::doctor::DoctorArgs),
+    /// Back up the whole directory to a file, or verify a backup
+    Backup(backup::BackupArgs),
+    /// Create a node's data directory from a backup
+    Restore(restore::RestoreArgs),
+    /// Make a surviving node the only member after a majority is lost
+    Recover(recover::RecoverArgs),
     /// Run benchmarks
     #[cfg(feature = "lab")]
     Bench(bench::BenchArgs),

@@ -70,8 +70,13 @@ impl SourceArgs {
         let keys = self.identity.as_deref().map(read_keys).transpose()?.unwrap_or_default();
         let (name, input): (String, Box<dyn Read + Send>) = match self.source.as_str() {
             "-" => ("stdin".to_owned(), Box::new(io::stdin())),
-            url if target::is_location(url) => target::open_backup(url, self.credential.as_deref()).await.map_err(refused)?,
-            path => (path.to_owned(), Box::new(File::open(path).map_err(|e| Failure::file("open", path.as_ref(), &e))?)),
+            url if target::is_location(url) => {
+                target::open_backup(url, self.credential.as_deref()).await.map_err(refused)?
+            }
+            path => (
+                path.to_owned(),
+                Box::new(File::open(path).map_err(|e| Failure::file("open", path.as_ref(), &e))?),
+            ),
         };
         let backup = blocking(move || file::read(input, &keys)).await?;
         let backup = backup.map_err(|error| refused(format!("cannot read {name}: {error}")))?;
@@ -107,8 +112,10 @@ pub(crate) async fn run(common: &GlobalArgs, args: BackupArgs, screen: &mut Scre
 
 async fn create(common: &GlobalArgs, args: BackupArgs, screen: &mut Screen) -> Result<u8, Failure> {
     // Check locally, so that a secret key passed by mistake is not sent.
-    let encrypted = !Recipients::parse(&args.recipient).map_err(|e| Failure::usage(e.to_string()))?.is_empty();
-    let default_name = || format!("backup-{}.berth", format_time(SystemClock.now_ms()).replace(['-', ':'], "")).into();
+    let encrypted =
+        !Recipients::parse(&args.recipient).map_err(|e| Failure::usage(e.to_string()))?.is_empty();
+    let default_name =
+        || format!("backup-{}.berth", format_time(SystemClock.now_ms()).replace(['-', ':'], "")).into();
     let path = args.out.unwrap_or_else(default_name);
     let file = (path != Path::new("-")).then(|| AtomicFile::create_private(&path)).transpose()?;
     if file.is_none() && io::stdout().is_terminal() {
@@ -125,8 +132,12 @@ async fn create(common: &GlobalArgs, args: BackupArgs, screen: &mut Screen) -> R
     let v1::BackupSummary { cluster_id, revision, devices, size_bytes, sha256 } =
         download(stream, |bytes| file.write(bytes)).await?;
     file.finish()?;
-    let (path, encryption) = (path.display().to_string(), if encrypted { "encrypted" } else { "not encrypted" });
-    let text = format!("Backed up {} at revision {revision} to {path} ({size_bytes} bytes, {encryption}).", count(devices, "device"));
+    let (path, encryption) =
+        (path.display().to_string(), if encrypted { "encrypted" } else { "not encrypted" });
+    let text = format!(
+        "Backed up {} at revision {revision} to {path} ({size_bytes} bytes, {encryption}).",
+        count(devices, "device")
+    );
     let object = json!({
         "file": path, "cluster_id": cluster_id, "revision": revision, "devices": devices,
         "bytes": size_bytes, "sha256": sha256, "encrypted": encrypted,
@@ -158,9 +169,12 @@ fn create_key(path: &Path, screen: &mut Screen) -> Result<u8, Failure> {
         return Err(Failure::usage("a secret key is never printed; pass --out FILE"));
     }
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    let written = file.and_then(|mut file| file.write_all(identity_file.as_bytes()).and_then(|()| file.sync_all()));
+    let written =
+        file.and_then(|mut file| file.write_all(identity_file.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => refused(format!("{name} exists, and backups may need it; choose another file")),
+        io::ErrorKind::AlreadyExists => {
+            refused(format!("{name} exists, and backups may need it; choose another file"))
+        }
         _ => Failure::file("write", path, &error),
     })?;
     let lines = [
@@ -218,6 +232,8 @@ pub(crate) fn refused(error: impl ToString) -> Failure {
     Failure::refused(error.to_string())
 }
 
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
     tokio::task::spawn_blocking(work).await.map_err(refused)
 }

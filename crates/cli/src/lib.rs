@@ -4,7 +4,11 @@
 //! defined in [`berth_commands::failure`].
 
 mod args;
+mod backup;
 mod gateway;
+mod rebuild;
+mod recover;
+mod restore;
 mod server;
 mod shell;
 mod usage;
@@ -127,7 +131,11 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         Command::Route(args) => topology::run(&common, args, screen).await,
         Command::Capacity(args) => placement::capacity(&common, args, screen).await,
         Command::Suggest(args) => placement::suggest(&common, args, screen).await,
+        Command::Backup(args) => backup::run(&common, args, screen).await,
+        Command::Restore(args) => restore::run(args, screen).await,
+        Command::Recover(args) => recover::run(args, screen).await,
         Command::Cluster(args) => cluster::run(&common, args, screen).await,
+        Command::Doctor(args) => berth_commands::doctor::run(&common, args, screen).await,
         Command::Status => cluster::run(&common, cluster::ClusterArgs::STATUS, screen).await,
         #[cfg(feature = "lab")]
         Command::Bench(args) => bench::run(&common, args, screen).await,

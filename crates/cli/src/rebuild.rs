@@ -39,11 +39,14 @@ pub(crate) async fn find_live_peers(image: &Image) -> Result<Vec<LivePeer>, Fail
         }
         None
     };
-    let probes: Vec<_> = image.meta().membership.nodes().map(|(id, node)| (*id, tokio::spawn(probe(node.clone())))).collect();
+    let probes: Vec<_> =
+        image.meta().membership.nodes().map(|(id, node)| (*id, tokio::spawn(probe(node.clone())))).collect();
     let (cluster, mut peers) = (image.cluster(), Vec::new());
     for (id, probe) in probes {
         let Some((node, hello)) = probe.await.map_err(refused)? else { continue };
-        if read_uuid(&hello.cluster) != Some(cluster.id) || hello.restore_epoch < u64::from(cluster.restore_epoch) {
+        if read_uuid(&hello.cluster) != Some(cluster.id)
+            || hello.restore_epoch < u64::from(cluster.restore_epoch)
+        {
             continue;
         }
         if hello.restore_epoch > u64::from(cluster.restore_epoch) {
@@ -53,7 +56,11 @@ pub(crate) async fn find_live_peers(image: &Image) -> Result<Vec<LivePeer>, Fail
                 node.peer_addr
             )));
         }
-        peers.push(LivePeer { id, name: node.name, last_log: hello.last_log.map(|last| log_id(last.term, last.index)) });
+        peers.push(LivePeer {
+            id,
+            name: node.name,
+            last_log: hello.last_log.map(|last| log_id(last.term, last.index)),
+        });
     }
     Ok(peers)
 }
@@ -83,31 +90,59 @@ pub(crate) struct NewNode {
 
 impl NewNode {
     /// Writes the data directory. Returns the result and the next steps, as text and as JSON.
-    pub(crate) async fn write(self, image: Image, files: Replacement, dir: &Path) -> Result<(Vec<String>, Value), Failure> {
+    pub(crate) async fn write(
+        self,
+        image: Image,
+        files: Replacement,
+        dir: &Path,
+    ) -> Result<(Vec<String>, Value), Failure> {
         let dir = dir.display().to_string();
         blocking(move || self.write_blocking(image, files, &dir)).await?
     }
 
-    fn write_blocking(self, image: Image, files: Replacement, dir: &str) -> Result<(Vec<String>, Value), Failure> {
+    fn write_blocking(
+        self,
+        image: Image,
+        files: Replacement,
+        dir: &str,
+    ) -> Result<(Vec<String>, Value), Failure> {
         let Self { name, is_new_cluster, started_ms, known_epoch, mut former_peers } = self;
         // A copy must never contact the original's nodes.
-        let members: Vec<_> = image.meta().membership.nodes().map(|(_, node)| node).filter(|_| !is_new_cluster).collect();
+        let members: Vec<_> =
+            image.meta().membership.nodes().map(|(_, node)| node).filter(|_| !is_new_cluster).collect();
         former_peers.extend(members.iter().map(|node| node.peer_addr.clone()));
         let node = new_record(&name, members.into_iter().find(|node| node.name == name));
         let is_copy = is_new_cluster || image.meta().azure_hold == Some(AzureHold::Permanent);
-        let options = RestoreOptions { node, new_cluster: is_new_cluster.then(Uuid::now_v7), known_epoch, now_ms: started_ms };
+        let options = RestoreOptions {
+            node,
+            new_cluster: is_new_cluster.then(Uuid::now_v7),
+            known_epoch,
+            now_ms: started_ms,
+        };
         let restored = image.restore(&files.staging(), &options).map_err(refused)?;
         let (cluster, restore_epoch) = (restored.cluster.id, u64::from(restored.cluster.restore_epoch));
         let (node_id, incarnation) = (restored.node_id, options.node.incarnation);
-        let identity = RestoredIdentity { name: name.clone(), node_id, incarnation, cluster, restore_epoch, former_peers };
+        let identity = RestoredIdentity {
+            name: name.clone(),
+            node_id,
+            incarnation,
+            cluster,
+            restore_epoch,
+            former_peers,
+        };
         write_restored(&files.staging(), identity).map_err(refused)?;
         // The restore epoch is a Unix second. Let it pass, so that the next restore gets a higher one.
         let remaining_ms = ((restore_epoch + 1) * 1_000).saturating_sub(SystemClock.now_ms());
         std::thread::sleep(Duration::from_millis(remaining_ms.min(1_000)));
         let kept = files.commit().map_err(refused)?.map(|path| path.display().to_string());
 
-        let mut lines = vec![format!("Wrote {dir}: {name} is the only node of cluster {cluster}, restore epoch {restore_epoch}.")];
-        lines.extend(kept.iter().map(|kept| format!("The old files are in {kept}. Delete them once the cluster is healthy.")));
+        let mut lines = vec![format!(
+            "Wrote {dir}: {name} is the only node of cluster {cluster}, restore epoch {restore_epoch}."
+        )];
+        lines
+            .extend(kept.iter().map(|kept| {
+                format!("The old files are in {kept}. Delete them once the cluster is healthy.")
+            }));
         lines.extend(next_steps(dir, &name, is_copy));
         let object = json!({
             "data_dir": dir, "node_name": name, "node_id": node_id, "cluster_id": cluster.to_string(),
@@ -135,7 +170,9 @@ fn next_steps(dir: &str, name: &str, is_copy: bool) -> [String; 5] {
         hold.to_owned(),
         "Next:".to_owned(),
         format!("  1. Run `berth server --data-dir {dir} --node-name {name}` with your usual settings."),
-        format!("  2. Start the other nodes with empty data directories and --join set to the peer address of {name}."),
+        format!(
+            "  2. Start the other nodes with empty data directories and --join set to the peer address of {name}."
+        ),
         "  3. Run `berth cluster promote NAME` for each of them.".to_owned(),
     ]
 }

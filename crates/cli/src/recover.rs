@@ -35,14 +35,20 @@ pub(crate) async fn run(args: RecoverArgs, screen: &mut Screen) -> Result<u8, Fa
     let (files, identity) = open(dir)?;
     let current = Arc::clone(files.current());
     let (image, log_damage) = blocking(move || Image::from_node(&current)).await?.map_err(|error| {
-        refused(format!("cannot recover from {}; use another node or `berth restore`. Cause: {error}", dir.display()))
+        refused(format!(
+            "cannot recover from {}; use another node or `berth restore`. Cause: {error}",
+            dir.display()
+        ))
     })?;
     let peers = find_live_peers(&image).await?;
     let silent = check_peers(&image, &identity, &peers)?;
     let expected = if silent.is_empty() { NONE.to_owned() } else { silent.join(",") };
     let (mut lines, mut object) = describe(&image, log_damage.as_deref(), &identity, &peers, &silent);
     if args.lost.is_empty() {
-        lines.push(format!("This is only a plan. To make {} the only node, repeat with --lost {expected}.", identity.name));
+        lines.push(format!(
+            "This is only a plan. To make {} the only node, repeat with --lost {expected}.",
+            identity.name
+        ));
         return print(screen, &lines, &object);
     }
     if args.lost.iter().map(|name| name.trim()).collect::<BTreeSet<_>>() != expected.split(',').collect() {
@@ -75,7 +81,9 @@ fn open(dir: &Path) -> Result<(Replacement, Identity), Failure> {
         read()?;
     }
     let files = Replacement::begin(dir).map_err(|error| match error {
-        DiskError::InUse { .. } => refused(format!("{} is in use; stop the node, then repeat the command", dir.display())),
+        DiskError::InUse { .. } => {
+            refused(format!("{} is in use; stop the node, then repeat the command", dir.display()))
+        }
         error => refused(error),
     })?;
     Ok((files, read()?))
@@ -92,7 +100,9 @@ fn check_peers(image: &Image, identity: &Identity, peers: &[LivePeer]) -> Result
             names(peers)
         )));
     }
-    if let Some(peer) = peers.iter().max_by_key(|peer| peer.last_log).filter(|peer| peer.last_log > meta.applied) {
+    if let Some(peer) =
+        peers.iter().max_by_key(|peer| peer.last_log).filter(|peer| peer.last_log > meta.applied)
+    {
         return Err(refused(format!(
             "{0} has a newer log than {name}; stop {0} and run `berth recover` there",
             peer.name
@@ -103,26 +113,42 @@ fn check_peers(image: &Image, identity: &Identity, peers: &[LivePeer]) -> Result
     Ok(silent.filter_map(|id| Some(membership.get_node(&id)?.name.clone())).collect())
 }
 
-fn describe(image: &Image, log_damage: Option<&str>, identity: &Identity, peers: &[LivePeer], silent: &[String]) -> (Vec<String>, Value) {
+fn describe(
+    image: &Image,
+    log_damage: Option<&str>,
+    identity: &Identity,
+    peers: &[LivePeer],
+    silent: &[String],
+) -> (Vec<String>, Value) {
     let (name, meta) = (&identity.name, image.meta());
     let (term, index) = meta.applied.map_or((0, 0), |id| (id.committed_leader_id().term, id.index));
     let (devices, last_write) = (count(image.device_count(), "device"), format_time_and_age(meta.log_time.0));
     let mut lines = vec![
         format!("{name}: {devices}, log ends at term {term}, index {index}, last write at {last_write}."),
         match log_damage {
-            None => format!("Kept: everything that {name} stored, including writes that were not acknowledged yet."),
-            Some(damage) => format!("Warning: the log is damaged ({damage}). Only the last checkpoint is kept."),
+            None => format!(
+                "Kept: everything that {name} stored, including writes that were not acknowledged yet."
+            ),
+            Some(damage) => {
+                format!("Warning: the log is damaged ({damage}). Only the last checkpoint is kept.")
+            }
         },
         match silent {
             [] => format!("No voter is missing. Recover only if the disk of {name} went back in time."),
-            _ => format!("Not responding: {}. Later writes that {name} did not receive are lost.", silent.join(", ")),
+            _ => format!(
+                "Not responding: {}. Later writes that {name} did not receive are lost.",
+                silent.join(", ")
+            ),
         },
     ];
     for peer in peers.iter().filter(|peer| peer.last_log.is_none()) {
-        lines.push(format!("Warning: {} reports no log position. Compare its plan with this one.", peer.name));
+        lines
+            .push(format!("Warning: {} reports no log position. Compare its plan with this one.", peer.name));
     }
     if let Some(epoch) = identity.superseded_by {
-        lines.push(format!("Warning: restore epoch {epoch} superseded {name}. Recovery discards that cluster's writes."));
+        lines.push(format!(
+            "Warning: restore epoch {epoch} superseded {name}. Recovery discards that cluster's writes."
+        ));
     }
     let object = json!({
         "node_name": name, "devices": image.device_count(), "revision": meta.revision.0,

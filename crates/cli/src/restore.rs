@@ -47,10 +47,16 @@ pub(crate) async fn run(args: RestoreArgs, screen: &mut Screen) -> Result<u8, Fa
     check_empty(&args.data_dir)?;
 
     let (summary, description) = describe(&source, &backup);
-    let node = NewNode { name: args.node_name, is_new_cluster: args.as_new_cluster, started_ms, ..NewNode::default() };
+    let node = NewNode {
+        name: args.node_name,
+        is_new_cluster: args.as_new_cluster,
+        started_ms,
+        ..NewNode::default()
+    };
     let (result, mut object) = node.write(backup.image, files, &args.data_dir).await?;
     object["backup"] = description;
-    let missing = "Later writes are missing. Repeat any topology changes and cut-overs since then.".to_owned();
+    let missing =
+        "Later writes are missing. Repeat any topology changes and cut-overs since then.".to_owned();
     print(screen, &[vec![summary, missing], result].concat(), &object)
 }
 
@@ -59,7 +65,8 @@ fn check_empty(dir: &Path) -> Result<(), Failure> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries.map_err(|error| Failure::file("list", dir, &error))?,
     };
-    match entries.flatten().map(|entry| entry.file_name()).find(|name| name != "LOCK" && name != "lost+found") {
+    match entries.flatten().map(|entry| entry.file_name()).find(|name| name != "LOCK" && name != "lost+found")
+    {
         None => Ok(()),
         Some(name) => Err(refused(format!(
             "{} is not empty: it contains {}. Move its contents away or choose another --data-dir. If it has a \

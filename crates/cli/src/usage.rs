@@ -60,10 +60,10 @@ fn hint(parent: &str, typed: &str) -> Option<&'static str> {
             "`berth status` shows the nodes and their health; `berth device list` lists devices"
         }
         ("berth" | "cluster", "backup" | "snapshot" | "dump") => {
-            "`berth export --out FILE` saves all devices, but not the topology or migrations"
+            "`berth backup --out FILE` saves the whole directory; `berth export` writes a device list"
         }
         ("berth" | "cluster", "restore" | "load") => {
-            "`berth apply -f FILE` loads a topology; `berth import FILE` loads devices"
+            "`berth restore` loads a backup, `berth apply -f` a topology, and `berth import` devices"
         }
         ("berth", "watch") => {
             "`berth migrate watch` follows a migration; `berth reconcile sweep --watch` runs a sweep"

@@ -18,7 +18,8 @@ impl Client {
             message.metadata_mut().remove("grpc-timeout");
             ClusterServiceClient::new(channel).backup(message).await
         };
-        let (responses, node) = self.run(CallKind::Read, &request, call).await.map_err(CallError::into_error)?;
+        let (responses, node) =
+            self.run(CallKind::Read, &request, call).await.map_err(CallError::into_error)?;
         Ok(BackupStream { node, responses })
     }
 }
@@ -37,7 +38,9 @@ impl BackupStream {
     pub async fn next_part(&mut self) -> Result<v1::BackupResponse, Error> {
         let part = self.responses.message().await;
         part.map_err(|status| AttemptError::from_status(&status, &self.node).into_error())?.ok_or_else(|| {
-            Error::Protocol { problem: format!("the backup from {} ended before it was complete", self.node.address) }
+            Error::Protocol {
+                problem: format!("the backup from {} ended before it was complete", self.node.address),
+            }
         })
     }
 }

@@ -152,7 +152,8 @@ impl Client {
         // The cluster may have been recreated. Switch if most nodes belong to the new one, or if the old one
         // has stopped responding.
         let should_switch = self.check_restore_epoch(Some(header)).is_ok()
-            && (self.nodes.has_majority_in(position.cluster) || self.session.own_cluster_timed_out(Instant::now()));
+            && (self.nodes.has_majority_in(position.cluster)
+                || self.session.own_cluster_timed_out(Instant::now()));
         if should_switch {
             self.session.switch_cluster(position, &header.token);
         } else {

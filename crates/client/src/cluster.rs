@@ -2,6 +2,7 @@
 
 use berth_proto::v1;
 use berth_proto::v1::cluster_service_client::ClusterServiceClient;
+use berth_proto::v1::doctor_service_client::DoctorServiceClient;
 
 use crate::call::{CallError, CallKind, Client, calls};
 use crate::error::{EndpointError, Error};
@@ -52,6 +53,25 @@ impl Client {
         let (response, _) =
             self.run(CallKind::ReadAt(&node), &request, call).await.map_err(CallError::into_error)?;
         Ok(response)
+    }
+
+    /// Runs the read-only Azure checks of `berth doctor`. Use a deadline above the request's time limit.
+    pub async fn diagnose(&self, request: v1::DiagnoseRequest) -> Result<v1::DiagnoseResponse, Error> {
+        // The call outlasts the attempt timeout, so first find a node that responds.
+        let status =
+            |channel, request| async move { ClusterServiceClient::new(channel).status(request).await };
+        let (_, node) =
+            self.run(CallKind::Read, &v1::StatusRequest {}, status).await.map_err(CallError::into_error)?;
+        let call =
+            |channel, request| async move { DoctorServiceClient::new(channel).diagnose(request).await };
+        let result =
+            match self.run(CallKind::OnceAt(&node), &request, call).await.map_err(CallError::into_error) {
+                Err(error) if matches!(error.api_error(), Some(crate::ApiError::NotLeader { .. })) => {
+                    self.run(CallKind::Admin, &request, call).await.map_err(CallError::into_error)
+                }
+                result => result,
+            };
+        result.map(|(response, _)| response)
     }
 
     fn node_at(&self, endpoint: &str) -> Result<std::sync::Arc<crate::node::Node>, Error> {

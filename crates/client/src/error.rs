@@ -205,7 +205,10 @@ impl AttemptError {
     }
 
     pub(crate) fn explains_outage(&self) -> bool {
-        matches!(self.reason, ApiError::NoQuorum { .. } | ApiError::NotServing { .. } | ApiError::NotLeader { .. })
+        matches!(
+            self.reason,
+            ApiError::NoQuorum { .. } | ApiError::NotServing { .. } | ApiError::NotLeader { .. }
+        )
     }
 
     pub(crate) fn into_error(self) -> Error {

@@ -19,6 +19,7 @@
 #![warn(missing_docs)]
 
 mod backoff;
+mod backup;
 mod breaker;
 mod budget;
 mod call;
@@ -38,6 +39,7 @@ mod pages;
 mod reconcile;
 mod request_id;
 mod resolver;
+mod restore;
 mod session;
 mod topology;
 mod trace;
@@ -45,6 +47,7 @@ mod trace;
 pub use berth_azure::KeySource;
 pub use berth_proto::v1;
 
+pub use backup::BackupStream;
 pub use berth_proto::error::ApiError;
 pub use call::Client;
 pub use device::ExportStream;

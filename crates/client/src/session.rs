@@ -81,7 +81,8 @@ impl Session {
     /// Advances the session. Returns false if the position belongs to a foreign cluster or a superseded node.
     pub(crate) fn observe_position(&self, position: ReadPosition, token: &[u8]) -> bool {
         let mut newest = self.newest.lock();
-        let superseded = newest.as_ref().map(|newest| newest.position).filter(|old| old.is_superseded_by(&position));
+        let superseded =
+            newest.as_ref().map(|newest| newest.position).filter(|old| old.is_superseded_by(&position));
         match newest.as_mut() {
             Some(newest) if position.is_superseded_by(&newest.position) => return false,
             Some(newest) if newest.position.cluster != position.cluster => return false,

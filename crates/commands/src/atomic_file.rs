@@ -41,7 +41,9 @@ impl AtomicFile {
         // Some file systems have no locks. That is no reason to fail.
         if let Err(TryLockError::WouldBlock) = file.try_lock() {
             let target = target.display();
-            return Err(Failure::refused(format!("another command is writing {target}; wait, or choose another file")));
+            return Err(Failure::refused(format!(
+                "another command is writing {target}; wait, or choose another file"
+            )));
         }
         file.set_len(0).map_err(|e| Failure::file("write", &path, &e))?;
         Ok(Self { file, path, destination: Some(destination) })
@@ -54,7 +56,8 @@ impl AtomicFile {
     pub fn finish(mut self) -> Result<(), Failure> {
         let Some(destination) = &self.destination else { return Ok(()) };
         self.file.sync_all().map_err(|e| Failure::file("write", &self.path, &e))?;
-        fs::rename(&self.path, destination).map_err(|e| Failure::file("move the output to", destination, &e))?;
+        fs::rename(&self.path, destination)
+            .map_err(|e| Failure::file("move the output to", destination, &e))?;
         self.destination = None;
         // A folder without read permission cannot be synced.
         let Ok(folder) = File::open(self.path.with_file_name(".")) else { return Ok(()) };

@@ -114,8 +114,15 @@ fn print_checks(checks: &[Check], similar_max: usize, screen: &mut Screen) -> io
     let mut print = |label: &str, text: &str| screen.print_text(&format!("{label:10}  {text}"));
     for similar in checks.chunk_by(|a, b| (a.status, &a.kind) == (b.status, &b.kind)).rev() {
         for check in similar.iter().take(similar_max) {
-            let nodes = if check.nodes.is_empty() { String::new() } else { format!(" on {}", check.nodes.join(", ")) };
-            print(status_name(check), &format!("{}{nodes}: {} [{}]", check.subject, check.message, check.kind))?;
+            let nodes = if check.nodes.is_empty() {
+                String::new()
+            } else {
+                format!(" on {}", check.nodes.join(", "))
+            };
+            print(
+                status_name(check),
+                &format!("{}{nodes}: {} [{}]", check.subject, check.message, check.kind),
+            )?;
             let action = if check.status() == CheckStatus::Unverified { "Next" } else { "Fix" };
             for (label, text) in [("Cause", &check.detail), (action, &check.fix)] {
                 if !text.is_empty() {

@@ -90,7 +90,8 @@ pub async fn run(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> 
 async fn export_topology(client: &Client, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let topology = TopologyExport::read(client, args.read).await?;
     let path = args.out.filter(|path| path != Path::new("-"));
-    let text = if path.as_ref().map_or(screen.format != Format::Table, |path| has_extension(path, &["json"])) {
+    let text = if path.as_ref().map_or(screen.format != Format::Table, |path| has_extension(path, &["json"]))
+    {
         serde_json::to_string(&topology).map_err(std::io::Error::other)? + "\n"
     } else if path.as_ref().is_some_and(|path| has_extension(path, &["yaml", "yml"])) {
         serde_yaml_ng::to_string(&topology).map_err(std::io::Error::other)?
@@ -286,7 +287,11 @@ impl ExportEncoder {
                 &device.registration_id,
                 &labels_text(&device.labels),
                 device.evidence.map_or("", |evidence| present::source(evidence.source)),
-                &device.evidence.and_then(|evidence| evidence.time).map(|time| time.to_string()).unwrap_or_default(),
+                &device
+                    .evidence
+                    .and_then(|evidence| evidence.time)
+                    .map(|time| time.to_string())
+                    .unwrap_or_default(),
             ]),
         }
     }

@@ -3,10 +3,12 @@
 //! The `berth` crate builds the command tree from this crate and `berth-lab`. This API is internal and unstable.
 
 pub mod apply;
+pub mod atomic_file;
 pub mod cluster;
 mod connect_notice;
 pub mod device;
 mod device_list;
+pub mod doctor;
 pub mod export;
 pub mod failure;
 pub mod import;

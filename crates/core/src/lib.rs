@@ -30,7 +30,7 @@ mod view;
 
 pub use command::{
     Assign, BATCH_DEVICES_MAX, Command, Learn, MemberEvent, MemberUpdate, MigrationAction, MigrationStep,
-    Precondition, Proposal, Remove, StageChunk,
+    Precondition, Proposal, Provenance, Remove, StageChunk,
 };
 pub use decide::{decide, misplaced_secret};
 pub use delta::{Decision, Delta};

@@ -84,7 +84,18 @@ impl Metrics {
         let help = "Attempts to load the Microsoft Entra ID token signing keys";
         berth.register("token_key_reads", help, Family::clone(&key_reads));
         let registry = Mutex::new(registry);
-        Arc::new(Self { registry, calls, in_flight, hub_requests, followed, shed, key_reads, connections, certificate, expiry })
+        Arc::new(Self {
+            registry,
+            calls,
+            in_flight,
+            hub_requests,
+            followed,
+            shed,
+            key_reads,
+            connections,
+            certificate,
+            expiry,
+        })
     }
 
     /// Creates metrics with a sample in every family, for the reference page. The encoder omits empty families.

@@ -6,6 +6,7 @@
 mod downlevel;
 mod pins;
 mod serving;
+mod token;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +20,7 @@ use berth_proto::ReadToken;
 use berth_proto::convert::Consistency;
 use berth_proto::disk;
 use berth_proto::error::{ApiError, LeaderHint, rejection_reason};
-use berth_store::machine::{DirectoryReader, Machine, MachinePosition, Snapshot, ViewQuery};
+use berth_store::machine::{AzureHold, DirectoryReader, Machine, MachinePosition, Snapshot, ViewQuery};
 use tonic::Code;
 
 pub use pins::{PINS_MAX, PinnedSnapshot, Pins};
@@ -28,8 +29,6 @@ pub use serving::{GateState, ReadGate};
 use crate::metrics::WorkMetrics;
 use crate::raft::{Clock, RaftNode, ReadError, Role, WriteError, leader_hint};
 
-/// Maximum wait for this replica to reach a read token. After that, the client should try another node.
-const TOKEN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum wait for a write's outcome, even if the caller's deadline is longer. Raft also gives up by then.
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -144,6 +143,10 @@ impl Directory {
         self.inner.reader.snapshot()
     }
 
+    pub fn azure_hold(&self) -> Option<AzureHold> {
+        self.newest().meta().azure_hold
+    }
+
     /// The last leader known to this node.
     pub fn leader(&self) -> Option<LeaderHint> {
         self.inner.raft.leader().map(|(node_id, node)| leader_hint(node_id, &node))
@@ -210,34 +213,6 @@ impl Directory {
             self.inner.serving.on_barrier(installs);
             let snapshot = self.inner.reader.snapshot();
             Ok(FreshSnapshot { snapshot, age_bound: point.sent_at.elapsed(), role: point.role })
-        }
-    }
-
-    async fn wait_for_token(&self, token: ReadToken) -> Result<FreshSnapshot, ApiError> {
-        let cluster = self.inner.reader.snapshot().cluster();
-        let Some(cluster) = cluster else {
-            return Err(ApiError::NotServing { state: "it has not joined a cluster yet".to_owned() });
-        };
-        if cluster.id != token.cluster {
-            return Err(ApiError::WrongCluster {
-                asked: token.cluster.to_string(),
-                actual: cluster.id.to_string(),
-            });
-        }
-        if cluster.restore_epoch != token.restore_epoch {
-            let (asked, actual) = (token.restore_epoch.into(), cluster.restore_epoch.into());
-            return Err(ApiError::TokenBeforeRestore { asked, actual });
-        }
-        let mut position = self.inner.reader.position();
-        let reached =
-            tokio::time::timeout(TOKEN_WAIT_MAX, position.wait_for(|p| p.revision >= token.revision)).await;
-        match reached {
-            Ok(Ok(_)) => Ok(self.read_local()),
-            Ok(Err(_)) => Err(stopping()),
-            Err(_) => Err(ApiError::ReplicaBehind {
-                asked: format!("revision {}", token.revision),
-                actual: format!("revision {}", self.inner.reader.position().borrow().revision),
-            }),
         }
     }
 

@@ -3,6 +3,7 @@
 //! [`run::Node`] opens a data directory, joins its cluster, and serves clients, peers and probes until
 //! shutdown. Its inputs are [`config::Config`] and [`run::Dependencies`].
 
+pub mod backup;
 pub mod config;
 pub mod directory;
 pub mod edge;
@@ -12,6 +13,7 @@ pub mod hook;
 pub mod http;
 pub mod metrics;
 mod migrate;
+pub mod monitor;
 pub mod notify;
 pub mod raft;
 pub mod reconcile;

@@ -8,9 +8,11 @@
 //!   openraft.
 //! - [`network`] is the peer client and [`peer_service`] is the server. [`identity`] checks each caller.
 //! - `probe` measures the links; `election` uses the result to time elections.
+//! - `vote_guard` restricts votes after a restart. `discovery` finds members that have moved.
 
 pub mod bootstrap;
 pub mod dial;
+mod discovery;
 pub mod disk_space;
 mod election;
 pub(crate) mod feature_upgrade;
@@ -30,6 +32,7 @@ mod removal;
 mod snapshot;
 pub mod status;
 pub mod timing;
+mod vote_guard;
 mod wire;
 
 #[cfg(test)]

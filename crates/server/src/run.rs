@@ -26,7 +26,10 @@ use tokio::task::JoinSet;
 
 pub use machine::MachineAdaptor;
 pub use open::{Dependencies, Entropy, StartError};
+pub(crate) use tasks::checkpoint_all;
 
+use crate::backup::schedule::Scheduler;
+use crate::backup::source::BackupSource;
 use crate::config::Config;
 use crate::directory::{Directory, DirectoryParts, NodeName, SpaceGate};
 use crate::fence::Fence;
@@ -34,9 +37,11 @@ use crate::health::{self, Health, Readiness};
 use crate::hook::Hook;
 use crate::metrics::Metrics;
 use crate::migrate::{ArmClient, Driver, MemberMover, TrafficSwitcher};
+use crate::monitor::Monitor;
+use crate::monitor::startup::StartupReporter;
 use crate::raft::node::NodeStopReason;
 use crate::raft::{ForwardHandlers, MachineView, RaftNode, RaftNodeOptions, Timing};
-use crate::reconcile::{Authority, AzureAuthority, Quotas, Reconciler};
+use crate::reconcile::{Authority, AzureAuthority, Doctor, Quotas, Reconciler};
 use crate::rpc::{Api, ClusterApi};
 use crate::{edge, http};
 
@@ -139,15 +144,23 @@ impl Node {
             snapshot_bytes_per_second: config.checkpoint.bytes_per_second,
             work: Arc::clone(&metrics.work),
         };
-        let raft = RaftNode::start(
+        let sync_metrics = metrics.monitor.clone();
+        storage.log.observe_syncs(move |duration| sync_metrics.record_log_sync(duration));
+        let start = RaftNode::start(
             options,
             Arc::clone(&storage.identity_store),
             storage.log.clone(),
             storage.machine,
             Arc::clone(&view),
-        )
-        .await?;
-        let raft = Arc::new(raft);
+        );
+        let reporter = StartupReporter {
+            reason: storage.identity_store.startup_wait(),
+            health: &health,
+            metrics: &metrics.monitor,
+            listeners: &mut listeners,
+        };
+        let (raft, client_listener) = reporter.run(client_port, start).await?;
+        let raft = Arc::new(raft?);
 
         let space = SpaceGate::default();
         let directory = Directory::new(DirectoryParts {
@@ -158,7 +171,18 @@ impl Node {
             space: space.clone(),
             work: Arc::clone(&metrics.work),
         });
+        let backups =
+            BackupSource::new(directory.clone(), Arc::clone(&raft), machine.clone(), Arc::clone(&deps.clock));
         let mut tasks = JoinSet::new();
+        let monitor = Monitor::new(Arc::clone(&raft), machine.clone(), directory.clone());
+        tasks.spawn(Arc::clone(&monitor).run(Arc::clone(&deps.clock), metrics.monitor.clone()));
+        if let Some(scheduler) =
+            Scheduler::new(&config, backups.clone(), directory.clone(), Arc::clone(&deps.clock))?
+        {
+            metrics.register_collector(scheduler.state.clone());
+            monitor.backups.get_or_init(|| scheduler.state.clone());
+            tasks.spawn(scheduler.run(Arc::clone(&raft)));
+        }
         let corruption = watch::Sender::new(None);
         let background = tasks::BackgroundTasks {
             fell_back: storage.fell_back,
@@ -174,7 +198,7 @@ impl Node {
             corruption: corruption.clone(),
             space,
         };
-        let fence = Arc::new(Fence::new(Arc::clone(&raft), Arc::clone(&deps.clock)));
+        let fence = Arc::new(Fence::new(directory.clone(), Arc::clone(&raft), Arc::clone(&deps.clock)));
         let reconciler = Reconciler::new(
             directory.clone(),
             Arc::clone(&raft),
@@ -187,6 +211,8 @@ impl Node {
         background.register_sampler(&metrics, &reconciler);
         background.spawn(&mut tasks);
         tasks.spawn(reconciler.clone().watch_terms());
+        tasks.spawn(reconciler.clone().watch_hold());
+        tasks.spawn(reconciler.clone().watch_log_clock());
         tasks.spawn(reconciler.clone().run_sweeps(config.azure.sweep_every));
         let clock = Arc::clone(&deps.clock);
         let margin = config.azure.traffic_margin;
@@ -195,7 +221,8 @@ impl Node {
         let has_arm_credential = arm.is_some();
         tasks.spawn(TrafficSwitcher::new(directory.clone(), Arc::clone(&raft), fence, arm, clock).run());
 
-        let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), has_arm_credential));
+        let doctor = Doctor::new(reconciler.clone(), &config.azure)?;
+        let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), doctor, has_arm_credential));
         hook.serve(api.allocator());
         let cluster = ClusterApi::new(
             Api::clone(&api),
@@ -203,6 +230,8 @@ impl Node {
             Arc::clone(&raft),
             machine.clone(),
             storage.log,
+            monitor,
+            backups,
         );
         let routes = routes(&api, cluster, &health)?;
         let link: Arc<dyn edge::Upstream> = Arc::new(upstream::LeaderLink {
@@ -218,7 +247,7 @@ impl Node {
             internal: api.forward_handler(),
             public: clients.proxy_target(),
         });
-        listeners.spawn(clients.serve(client_port.listen()?, wait_for_stop(stopping)));
+        listeners.spawn(clients.serve(client_listener, wait_for_stop(stopping)));
         Ok(Self {
             raft,
             machine,
@@ -309,6 +338,7 @@ fn routes(api: &Api, cluster: ClusterApi, health: &Health) -> Result<edge::Servi
         .with(api.device_service())
         .with(api.topology_service())
         .with(api.reconcile_service())
+        .with(api.doctor_service())
         .with(api.migration_service())
         .with(cluster.service())
         .with(health.service())

@@ -103,7 +103,12 @@ impl LogStore {
             .map_err(|error| classify_error(dir, "open", error))?;
         validate(&log).map_err(|detail| LogError::Damaged { dir: dir.to_path_buf(), detail })?;
         sync_all(dir).map_err(|source| io_error("sync", dir, source))?;
-        Ok(Self { log: Arc::new(RwLock::new(log)), gate, first_error: Arc::default(), sync_observer: Arc::default() })
+        Ok(Self {
+            log: Arc::new(RwLock::new(log)),
+            gate,
+            first_error: Arc::default(),
+            sync_observer: Arc::default(),
+        })
     }
 
     /// Reports the time from each append to its sync. `observer` runs on the flush thread and must not block.

@@ -50,9 +50,13 @@ pub enum Frame<'a> {
     Admit(Admit),
     RaiseLevel(RaiseLevel),
     /// Ends the Azure hold, unless it is permanent. Requires feature level 3.
-    ReleaseHold { stamp_ms: u64 },
+    ReleaseHold {
+        stamp_ms: u64,
+    },
     /// Sets the log's clock back to `stamp_ms`. Requires feature level 3.
-    ResetClock { stamp_ms: u64 },
+    ResetClock {
+        stamp_ms: u64,
+    },
 }
 
 /// Initializes a cluster. This is the first normal entry in the log.

@@ -16,7 +16,8 @@ const BASELINE: Duration = Duration::from_secs(2);
 
 pub async fn measure() {
     let devices = std::env::var("BERTH_DEVICES").map_or(1_000_000, |count| count.parse().unwrap());
-    let mut cluster = Cluster::start(binary(), 1, ClusterOptions { checkpoint_seconds: 3_600, ..production_options() });
+    let mut cluster =
+        Cluster::start(binary(), 1, ClusterOptions { checkpoint_seconds: 3_600, ..production_options() });
     cluster.wait_all_ready().await;
     let caller = Caller::new(&cluster.endpoints());
     caller.create_hubs(2).await;
@@ -35,7 +36,11 @@ pub async fn measure() {
         let without = load_during(&cluster, tokio::spawn(tokio::time::sleep(BASELINE))).await;
         loads.push((load_during(&cluster, berth(&backup)).await, without));
     }
-    let figures = [("lookup p99 in ms", "at most 1.1"), ("writes per second", "at least 0.9"), ("peak MiB", "at most 1.05")];
+    let figures = [
+        ("lookup p99 in ms", "at most 1.1"),
+        ("writes per second", "at least 0.9"),
+        ("peak MiB", "at most 1.05"),
+    ];
     for (index, (name, target)) in figures.into_iter().enumerate() {
         let pairs = loads.iter().map(|(during, without)| (during[index], without[index]));
         report(&format!("{name}, during a backup / without"), target, pairs);
@@ -48,7 +53,8 @@ pub async fn measure() {
         cluster.kill(0);
         std::fs::remove_dir_all(&dir).unwrap();
         let verify = seconds(async { berth(&format!("backup verify {dir}.berth")).await.unwrap() }).await;
-        let restore = seconds(async { berth(&format!("restore {dir}.berth --data-dir {dir}")).await.unwrap() }).await;
+        let restore =
+            seconds(async { berth(&format!("restore {dir}.berth --data-dir {dir}")).await.unwrap() }).await;
         verifications.push((verify, start));
         restores.push((restore + seconds(start_and_look_up(&mut cluster)).await, start));
     }
@@ -66,7 +72,10 @@ fn berth(line: &str) -> JoinHandle<()> {
 }
 
 async fn write(caller: &Caller, device: u32, hub: u32) -> bool {
-    matches!(caller.write(0, &uuid::Uuid::now_v7().to_string(), &[(device, hub)]).await, WriteAttempt::Done(_))
+    matches!(
+        caller.write(0, &uuid::Uuid::now_v7().to_string(), &[(device, hub)]).await,
+        WriteAttempt::Done(_)
+    )
 }
 
 /// Writes and looks up until `task` ends. Returns the lookups' p99 in ms, writes per second and peak memory in MiB.

@@ -42,7 +42,13 @@ fn start_gateway(host: IpAddr, dir: &Path) -> KillOnDrop {
          [policies.service]\npermissions = ['RegistryRead']\nprimary_key = 'file:policy.key'\n"
     );
     fs::write(dir.join("gateway.toml"), config).unwrap();
-    KillOnDrop(Command::new(binary()).args(["gateway", "--config", "gateway.toml"]).current_dir(dir).spawn().unwrap())
+    KillOnDrop(
+        Command::new(binary())
+            .args(["gateway", "--config", "gateway.toml"])
+            .current_dir(dir)
+            .spawn()
+            .unwrap(),
+    )
 }
 
 /// Uses the example configuration with other addresses and shorter intervals.
@@ -69,8 +75,12 @@ fn dashboard_queries() -> Vec<String> {
 }
 
 fn metric_names() -> BTreeSet<&'static str> {
-    let words = [ALERTS, DASHBOARD].into_iter().flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
-    words.filter(|word| ["berth_", "rpc_server_", "process_"].iter().any(|prefix| word.starts_with(prefix))).collect()
+    let words = [ALERTS, DASHBOARD]
+        .into_iter()
+        .flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
+    words
+        .filter(|word| ["berth_", "rpc_server_", "process_"].iter().any(|prefix| word.starts_with(prefix)))
+        .collect()
 }
 
 #[tokio::test]
@@ -89,13 +99,15 @@ async fn dashboard_and_rules_work_in_prometheus() {
     wait_for("the gateway", || !curl(&["-k", &format!("https://{host}:7443/twins/d1")]).is_null()).await;
 
     let api = format!("http://{host}:7490/api/v1");
-    let alerts = ["BerthPlaceFull", "BerthCertificateExpires"].map(|name| format!("ALERTS{{alertname='{name}'}}"));
+    let alerts =
+        ["BerthPlaceFull", "BerthCertificateExpires"].map(|name| format!("ALERTS{{alertname='{name}'}}"));
     for query in metric_names().into_iter().map(str::to_owned).chain(dashboard_queries()).chain(alerts) {
         let has_data = || {
             let response = curl(&["--data-urlencode", &format!("query={query}"), &format!("{api}/query")]);
             assert_ne!(response["status"], "error", "{query}: {response}");
             let series = response["data"]["result"].as_array();
-            let has_data = series.is_some_and(|series| series.iter().any(|series| series["value"][1] != "NaN"));
+            let has_data =
+                series.is_some_and(|series| series.iter().any(|series| series["value"][1] != "NaN"));
             if !has_data {
                 // A quantile needs calls between two scrapes.
                 run(&cluster, "device assign d3 --hub b.example.net");

@@ -14,7 +14,8 @@ impl Cluster {
 
     /// Configures a node with a `bootstrap` list of all current addresses.
     pub fn update_bootstrap_list(&self, index: usize) {
-        let list: Vec<String> = self.nodes.iter().map(|node| format!("{}={}", node.name, node.peer)).collect();
+        let list: Vec<String> =
+            self.nodes.iter().map(|node| format!("{}={}", node.name, node.peer)).collect();
         self.configure(index, &format!("bootstrap = \"{}\"", list.join(",")));
     }
 }

@@ -13,6 +13,16 @@ use crate::id::HostName;
 use crate::secret::CredentialError;
 use crate::transport::Endpoints;
 
+const OTHER_HOST: &str = "is for host";
+const UNTRUSTED_HOST: &str = "tokens are sent only to";
+
+impl CredentialError {
+    /// Returns `true` if a [`CredentialLoader`] refused the credential because of the host.
+    pub fn is_for_other_host(&self) -> bool {
+        self.problem.starts_with(OTHER_HOST) || self.problem.starts_with(UNTRUSTED_HOST)
+    }
+}
+
 /// Loads credentials. Loading reads files and the environment, but sends no request.
 pub struct CredentialLoader {
     cloud: Cloud,
@@ -41,7 +51,7 @@ impl CredentialLoader {
         let is_trusted = host.as_str().ends_with(suffix) || self.endpoints.has_address(host);
         if !is_trusted && !matches!(reference, CredentialRef::Stored(_)) {
             let problem = format!(
-                "tokens are sent only to *{suffix}; correct the service host, set azure.cloud, or list the host in \
+                "{UNTRUSTED_HOST} *{suffix}; correct the service host, set azure.cloud, or list the host in \
                  azure.addresses"
             );
             return Err(CredentialError::new(host, problem));
@@ -73,7 +83,10 @@ impl CredentialLoader {
             CredentialRef::Stored(source) => {
                 let credential = Credential::connection_string(source.clone())?;
                 if let Some(named) = credential.host().filter(|named| !named.same_resource(host)) {
-                    return Err(CredentialError::new(source, format!("is for host {named}, not for {host}")));
+                    return Err(CredentialError::new(
+                        source,
+                        format!("{OTHER_HOST} {named}, not for {host}"),
+                    ));
                 }
                 return Ok(credential);
             }
@@ -83,7 +96,7 @@ impl CredentialLoader {
         Ok(self.bearer(reference, scope))
     }
 
-    fn bearer(&self, reference: &CredentialRef, scope: &'static str) -> Arc<Credential> {
+    pub(crate) fn bearer(&self, reference: &CredentialRef, scope: &'static str) -> Arc<Credential> {
         let mut shared = self.shared.lock();
         shared.retain(|(.., credential)| credential.strong_count() > 0);
         let found = shared.iter().find(|entry| entry.0 == *reference && entry.1 == scope);

@@ -12,9 +12,12 @@ use berth_azure::storage::{AccountTransport, StorageTokens, endpoint_suffix};
 use berth_azure::{Cloud, CredentialRef, Endpoints, Transport};
 use http_body_util::BodyExt;
 use object_store::azure::{
-    AzureAccessKey, AzureCredential, AzureCredentialProvider, MicrosoftAzure, MicrosoftAzureBuilder, split_sas,
+    AzureAccessKey, AzureCredential, AzureCredentialProvider, MicrosoftAzure, MicrosoftAzureBuilder,
+    split_sas,
 };
-use object_store::client::{HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService};
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+};
 use object_store::{ClientOptions, CredentialProvider, RetryConfig, StaticCredentialProvider};
 
 /// The Azure CLI reads the same variable.
@@ -37,10 +40,14 @@ impl AzureAccess {
         let (endpoint, credentials): (_, AzureCredentialProvider) = match &self.credential {
             CredentialRef::Stored(source) => {
                 let text = source.read().map_err(|error| {
-                    io::Error::other(format!("{error}; supply the account's connection string, or choose another credential"))
+                    io::Error::other(format!(
+                        "{error}; supply the account's connection string, or choose another credential"
+                    ))
                 })?;
                 let (endpoint, credential) = parse_connection_string(text.expose(), account, suffix)
-                    .map_err(|problem| io::Error::other(format!("the connection string in {source} {problem}")))?;
+                    .map_err(|problem| {
+                        io::Error::other(format!("the connection string in {source} {problem}"))
+                    })?;
                 (endpoint, Arc::new(StaticCredentialProvider::new(credential)))
             }
             reference => {
@@ -59,16 +66,23 @@ impl AzureAccess {
     }
 
     fn transport(&self, endpoint: &str) -> io::Result<AccountTransport> {
-        let invalid = || io::Error::other("BlobEndpoint must be an https URL without a query; only loopback may use http");
-        let uri = endpoint.parse::<http::Uri>().ok().filter(|uri| uri.query().is_none()).ok_or_else(invalid)?;
+        let invalid = || {
+            io::Error::other("BlobEndpoint must be an https URL without a query; only loopback may use http")
+        };
+        let uri =
+            endpoint.parse::<http::Uri>().ok().filter(|uri| uri.query().is_none()).ok_or_else(invalid)?;
         let host = uri.authority().and_then(|host| HostName::new(host.as_str()).ok()).ok_or_else(invalid)?;
-        let is_loopback = |name: &str| name == "localhost" || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        let is_loopback =
+            |name: &str| name == "localhost" || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
         let endpoints = match uri.scheme_str() {
             Some("https") => self.endpoints.clone(),
-            Some("http") if uri.host().is_some_and(is_loopback) => Endpoints::public().plain_at(host.clone(), host.clone()),
+            Some("http") if uri.host().is_some_and(is_loopback) => {
+                Endpoints::public().plain_at(host.clone(), host.clone())
+            }
             _ => return Err(invalid()),
         };
-        let transport = AccountTransport { transport: Transport::new(endpoints).map_err(io::Error::other)?, host };
+        let transport =
+            AccountTransport { transport: Transport::new(endpoints).map_err(io::Error::other)?, host };
         if transport.is_plain() && !matches!(self.credential, CredentialRef::Stored(_)) {
             return Err(io::Error::other("tokens are sent only over TLS; turn off azure.plain_http"));
         }
@@ -77,7 +91,11 @@ impl AzureAccess {
 }
 
 /// Returns the endpoint and the credential. Errors quote nothing from `text`.
-fn parse_connection_string(text: &str, account: &str, suffix: &str) -> Result<(String, AzureCredential), &'static str> {
+fn parse_connection_string(
+    text: &str,
+    account: &str,
+    suffix: &str,
+) -> Result<(String, AzureCredential), &'static str> {
     let field = |name: &str| {
         let mut fields = text.split(';').filter_map(|field| field.trim().split_once('='));
         fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
@@ -91,12 +109,16 @@ fn parse_connection_string(text: &str, account: &str, suffix: &str) -> Result<(S
         return Err("is for a different account than the URL");
     }
     let credential = match (field("AccountKey"), field("SharedAccessSignature")) {
-        (Some(key), _) => {
-            AzureCredential::AccessKey(AzureAccessKey::try_new(key).map_err(|_| "has an AccountKey that is not Base64")?)
+        (Some(key), _) => AzureCredential::AccessKey(
+            AzureAccessKey::try_new(key).map_err(|_| "has an AccountKey that is not Base64")?,
+        ),
+        (None, Some(sas)) => {
+            AzureCredential::SASToken(split_sas(sas).map_err(|_| "has a malformed SharedAccessSignature")?)
         }
-        (None, Some(sas)) => AzureCredential::SASToken(split_sas(sas).map_err(|_| "has a malformed SharedAccessSignature")?),
         (None, None) => {
-            return Err("has no AccountKey or SharedAccessSignature; get one with `az storage account show-connection-string -o tsv`");
+            return Err(
+                "has no AccountKey or SharedAccessSignature; get one with `az storage account show-connection-string -o tsv`",
+            );
         }
     };
     Ok((endpoint, credential))
@@ -111,7 +133,8 @@ impl CredentialProvider for TokenProvider {
 
     async fn get_credential(&self) -> object_store::Result<Arc<AzureCredential>> {
         let token = self.0.token().await;
-        let token = token.map_err(|error| object_store::Error::Generic { store: "Azure", source: error.into() })?;
+        let token =
+            token.map_err(|error| object_store::Error::Generic { store: "Azure", source: error.into() })?;
         Ok(Arc::new(AzureCredential::BearerToken(token.expose().to_owned())))
     }
 }
@@ -131,7 +154,9 @@ impl HttpService for Connector {
         let (head, body) = request.into_parts();
         let request = http::Request::from_parts(head, body.collect().await?.to_bytes());
         let response = tokio::time::timeout(REQUEST_TIMEOUT, self.0.send(request)).await;
-        match response.unwrap_or_else(|_| Err(format!("{} did not respond within {REQUEST_TIMEOUT:?}", self.0.host))) {
+        match response
+            .unwrap_or_else(|_| Err(format!("{} did not respond within {REQUEST_TIMEOUT:?}", self.0.host)))
+        {
             Ok(response) => Ok(response.map(Into::into)),
             // This kind is always retried. Every request of a target is safe to repeat.
             Err(problem) => Err(HttpError::new_boxed(HttpErrorKind::Request, problem.into())),

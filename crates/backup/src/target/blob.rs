@@ -62,8 +62,14 @@ fn io_error(error: object_store::Error) -> io::Error {
 
 impl Store for BlobStore {
     fn list(&self) -> io::Result<BTreeSet<String>> {
-        let listing = self.call(|client, path| async move { client.list_with_delimiter(Some(&path)).await })?;
-        Ok(listing.objects.iter().filter_map(|object| object.location.filename()).map(str::to_owned).collect())
+        let listing =
+            self.call(|client, path| async move { client.list_with_delimiter(Some(&path)).await })?;
+        Ok(listing
+            .objects
+            .iter()
+            .filter_map(|object| object.location.filename())
+            .map(str::to_owned)
+            .collect())
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn Upload>> {
@@ -122,8 +128,10 @@ struct BlobReader {
 impl Read for BlobReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.block.is_empty() && !self.unfetched.is_empty() {
-            let range = self.unfetched.start..self.unfetched.end.min(self.unfetched.start + BLOCK_BYTES as u64);
-            self.block = self.blob.call(|client, path| async move { client.get_range(&path, range).await })?;
+            let range =
+                self.unfetched.start..self.unfetched.end.min(self.unfetched.start + BLOCK_BYTES as u64);
+            self.block =
+                self.blob.call(|client, path| async move { client.get_range(&path, range).await })?;
             self.unfetched.start += self.block.len() as u64;
         }
         (&mut self.block).reader().read(buffer)

@@ -13,7 +13,10 @@ impl Location {
     /// Parses a path, a `file://` URL or an `az://` URL. Errors omit the input, which may contain a secret.
     pub fn parse(text: &str) -> Result<Self, String> {
         if ["?", "AccountKey=", "sig="].iter().any(|mark| text.contains(mark)) {
-            return Err("a backup location must not contain a query or a key; use a credential for the key or SAS".to_owned());
+            return Err(
+                "a backup location must not contain a query or a key; use a credential for the key or SAS"
+                    .to_owned(),
+            );
         }
         let location = match text.split_once("://") {
             None => Self::folder(text),
@@ -48,10 +51,16 @@ impl Location {
     pub(super) fn split_object(&self) -> Option<(Self, String)> {
         match self {
             Self::Folder(path) if path.is_dir() => None,
-            Self::Folder(path) => Some((Self::Folder(path.parent()?.into()), path.file_name()?.to_str()?.to_owned())),
+            Self::Folder(path) => {
+                Some((Self::Folder(path.parent()?.into()), path.file_name()?.to_str()?.to_owned()))
+            }
             Self::Blob { account, container, path } => {
                 let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
-                let parent = Self::Blob { account: account.clone(), container: container.clone(), path: parent.into() };
+                let parent = Self::Blob {
+                    account: account.clone(),
+                    container: container.clone(),
+                    path: parent.into(),
+                };
                 (!name.is_empty()).then(|| (parent, name.to_owned()))
             }
         }
@@ -62,7 +71,9 @@ impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Folder(path) => write!(f, "file://{}", path.display()),
-            Self::Blob { account, container, path } if path.is_empty() => write!(f, "az://{account}/{container}"),
+            Self::Blob { account, container, path } if path.is_empty() => {
+                write!(f, "az://{account}/{container}")
+            }
             Self::Blob { account, container, path } => write!(f, "az://{account}/{container}/{path}"),
         }
     }

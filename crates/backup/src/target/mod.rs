@@ -68,7 +68,9 @@ impl Target {
     pub fn commit(&self, name: &BackupName, sha256: &str) -> io::Result<()> {
         let stored = checksum(self.0.open(&name.to_string())?)?;
         if stored != sha256 {
-            return Err(io::Error::other(format!("the stored copy of {name} has SHA-256 {stored}, not {sha256}")));
+            return Err(io::Error::other(format!(
+                "the stored copy of {name} has SHA-256 {stored}, not {sha256}"
+            )));
         }
         let mut marker = self.0.create(&format!("{name}{MARKER_SUFFIX}"))?;
         // The format of `sha256sum --check`.
@@ -80,14 +82,16 @@ impl Target {
     pub fn delete_incomplete(&self, next: &BackupName) -> io::Result<()> {
         let objects = self.0.list()?;
         let is_abandoned = |name: BackupName| name.precedes(next) && !is_complete(&objects, &name);
-        let mut abandoned = objects.iter().filter(|object| BackupName::of_object(object).is_some_and(is_abandoned));
+        let mut abandoned =
+            objects.iter().filter(|object| BackupName::of_object(object).is_some_and(is_abandoned));
         abandoned.try_for_each(|object| self.0.delete(object))
     }
 
     /// Deletes the cluster's oldest backups, if they were taken more than `keep_ms` before `newest`.
     pub fn delete_expired(&self, newest: &BackupName, keep_ms: u64) -> io::Result<()> {
         let cutoff_ms = newest.created_ms.saturating_sub(keep_ms);
-        let expired = self.backups()?.into_iter().filter(|name| name.precedes(newest) && name.created_ms < cutoff_ms);
+        let expired =
+            self.backups()?.into_iter().filter(|name| name.precedes(newest) && name.created_ms < cutoff_ms);
         expired.take(EXPIRED_MAX).try_for_each(|name| {
             self.0.delete(&format!("{name}{MARKER_SUFFIX}"))?;
             self.0.delete(&name.to_string())
@@ -101,7 +105,9 @@ impl Target {
         let newest: Vec<_> = by_cluster.filter_map(<[_]>::last).map(ToString::to_string).collect();
         if newest.len() > 1 {
             let names = newest.join(", ");
-            return Err(io::Error::other(format!("it has backups of several clusters; append one of {names}")));
+            return Err(io::Error::other(format!(
+                "it has backups of several clusters; append one of {names}"
+            )));
         }
         Ok(backups.pop())
     }
@@ -140,7 +146,8 @@ pub async fn open_backup(
     let credential = CredentialRef::parse(credential.unwrap_or(DEFAULT_CREDENTIAL)).map_err(TargetError)?;
     let access = AzureAccess { credential, cloud: Cloud::Public, endpoints: Endpoints::public() };
     let task = tokio::task::spawn_blocking(move || {
-        find_backup(&location, &access).map_err(|error| TargetError(format!("cannot read {location}: {error}")))
+        find_backup(&location, &access)
+            .map_err(|error| TargetError(format!("cannot read {location}: {error}")))
     });
     task.await.map_err(|error| TargetError(error.to_string()))?
 }

@@ -62,7 +62,9 @@ fn newest_backup_has_highest_revision_despite_wrong_clock() {
 #[test]
 fn invalid_location_is_rejected_without_echo() {
     assert_eq!(Location::parse("az://a/c/p/").unwrap().to_string(), "az://a/c/p");
-    for text in ["", "az://hunter2", "az://a/c?sig=hunter2", "az://a:hunter2@b/c", "s3://hunter2/b", "file://hunter2"] {
+    for text in
+        ["", "az://hunter2", "az://a/c?sig=hunter2", "az://a:hunter2@b/c", "s3://hunter2/b", "file://hunter2"]
+    {
         assert!(!Location::parse(text).unwrap_err().contains("hunter2"));
     }
 }

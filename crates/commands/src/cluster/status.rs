@@ -66,7 +66,9 @@ fn to_json(status: &v1::StatusResponse) -> Value {
 
 fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result<()> {
     let leader = match status.leader_id {
-        _ if status.conditions.iter().any(|condition| condition.kind == "NO_QUORUM") => "no quorum".to_owned(),
+        _ if status.conditions.iter().any(|condition| condition.kind == "NO_QUORUM") => {
+            "no quorum".to_owned()
+        }
         0 => "no leader".to_owned(),
         leader => format!("node {leader} is the leader"),
     };
@@ -97,12 +99,15 @@ fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result
         ))?;
     }
     if let Some(v1::BackupStatus { target, interval_seconds, age_seconds }) = &status.backup {
-        let newest = age_seconds.map_or("none is known".to_owned(), |age| format!("the newest is {age} s old"));
+        let newest =
+            age_seconds.map_or("none is known".to_owned(), |age| format!("the newest is {age} s old"));
         screen.print_text(&format!("Backups: every {interval_seconds} s to {target}; {newest}."))?;
     }
     if let Some(age) = &status.since_leader_change {
         let (seconds, changes) = (age.seconds, status.leader_changes);
-        screen.print_text(&format!("The leader changed {seconds} s ago (changes since this node started: {changes})."))?;
+        screen.print_text(&format!(
+            "The leader changed {seconds} s ago (changes since this node started: {changes})."
+        ))?;
     }
     let disk = status.disk.unwrap_or_default();
     let mib = |bytes: u64| bytes >> 20;
@@ -161,7 +166,12 @@ fn print_fleet(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result<(
     print_table(&columns, &status.migrations, migration, screen)
 }
 
-fn print_table<T>(columns: &[Column], items: &[T], row: fn(&T) -> Value, screen: &mut Screen) -> io::Result<()> {
+fn print_table<T>(
+    columns: &[Column],
+    items: &[T],
+    row: fn(&T) -> Value,
+    screen: &mut Screen,
+) -> io::Result<()> {
     if items.is_empty() {
         return Ok(());
     }

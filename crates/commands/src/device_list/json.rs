@@ -268,7 +268,9 @@ pub(super) fn parse<'a>(
         has_parent: object.is_filled(Field::ParentScopes) || object.is_filled(Field::Parent),
         ..Device::default()
     };
-    if let Some(Ok(Evidence { source, time })) = object.get(Field::Evidence).map(|json| serde_json::from_str(json.get())) {
+    if let Some(Ok(Evidence { source, time })) =
+        object.get(Field::Evidence).map(|json| serde_json::from_str(json.get()))
+    {
         device.mapping_origin = object.text(Field::Origin, "origin")?;
         (device.evidence_source, device.evidence_time) = (source, time);
     }

@@ -72,7 +72,11 @@ impl Table {
                 .iter()
                 .rposition(|column| *column != Column::Unnamed)
                 .map_or(0, |at| at + 1),
-            is_export: header.names.iter().take(EXPORT_COLUMNS_MIN).eq(&crate::export::CSV_HEADER[..EXPORT_COLUMNS_MIN]),
+            is_export: header
+                .names
+                .iter()
+                .take(EXPORT_COLUMNS_MIN)
+                .eq(&crate::export::CSV_HEADER[..EXPORT_COLUMNS_MIN]),
             header,
         }
     }

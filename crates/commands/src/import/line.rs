@@ -73,7 +73,12 @@ impl Converter {
             precondition: None,
         };
         if keeps_provenance {
-            attach_provenance(&mut row, &device.mapping_origin, &device.evidence_source, &device.evidence_time)?;
+            attach_provenance(
+                &mut row,
+                &device.mapping_origin,
+                &device.evidence_source,
+                &device.evidence_time,
+            )?;
         }
         Ok(ImportLine::Row(Box::new(row)))
     }
@@ -87,7 +92,9 @@ impl Converter {
         let cause = match (device.evidence_source.is_empty(), self.feature_level) {
             (false, 3..) => return true,
             (false, _) => "the cluster is below feature level 3",
-            (true, _) if matches!(&*device.mapping_origin, "PLACED" | "MIGRATED") => "the record has no evidence",
+            (true, _) if matches!(&*device.mapping_origin, "PLACED" | "MIGRATED") => {
+                "the record has no evidence"
+            }
             (true, _) => return false,
         };
         self.warnings.add("provenance", || {

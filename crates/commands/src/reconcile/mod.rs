@@ -151,7 +151,9 @@ async fn resume(common: &GlobalArgs, args: ResumeArgs, screen: &mut Screen) -> R
     let request = v1::ResumeAzureWritesRequest { reason: args.reason.unwrap_or_default() };
     let was_on_hold = common.client()?.resume_azure_writes(request).await?.was_on_hold;
     match screen.format {
-        Format::Table if was_on_hold => screen.print_text("Writes to Azure and the allocation hook resumed.")?,
+        Format::Table if was_on_hold => {
+            screen.print_text("Writes to Azure and the allocation hook resumed.")?
+        }
         Format::Table => screen.print_text("Writes to Azure are not on hold.")?,
         _ => screen.print_object(&json!({ "was_on_hold": was_on_hold }))?,
     }

@@ -23,7 +23,8 @@ pub(super) fn check(view: &impl View, proposal: &Proposal, now: Timestamp) -> Op
     }
     let is_ahead = |time: Timestamp, of: Timestamp| time.0 > of.0.saturating_add(REQUEST_ID_AHEAD_MS_MAX);
     // After a clock reset, the expiry cutoff can be in the future. Accept IDs just past it, or none would be valid.
-    let cutoff = view.replies_evicted_until().filter(|&until| view.feature_level() >= 3 && is_ahead(until, now));
+    let cutoff =
+        view.replies_evicted_until().filter(|&until| view.feature_level() >= 3 && is_ahead(until, now));
     let now = cutoff.unwrap_or(now);
     if is_ahead(made, now) {
         return Some(Decision::Rejected(Rejection::RequestIdAhead { request_id: id.to_string(), made, now }));

@@ -31,7 +31,8 @@ pub(super) struct ArmOperation {
 pub(super) fn route(request: &ApiRequest) -> Option<ArmOperation> {
     let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     let is = |text: &str, literal: &str| text.eq_ignore_ascii_case(literal);
-    let dps_path = format!("subscriptions/{DPS_SUBSCRIPTION}/providers/Microsoft.Devices/provisioningServices");
+    let dps_path =
+        format!("subscriptions/{DPS_SUBSCRIPTION}/providers/Microsoft.Devices/provisioningServices");
     for (name, listed) in [(LIST_SUBSCRIPTIONS, "subscriptions"), (LIST_DPS, dps_path.as_str())] {
         if request.method == Method::GET && is(&path.join("/"), listed) {
             return Some(ArmOperation { name, ..ArmOperation::default() });

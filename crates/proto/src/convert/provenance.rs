@@ -43,10 +43,17 @@ pub fn take_provenance(row: &mut v1::DeviceAssignment) -> Result<Option<Provenan
 fn parse(origin: &str, source: &str, time: &str) -> Result<(Origin, Evidence), String> {
     let origin = v1::Origin::from_str_name(&format!("ORIGIN_{}", origin.to_ascii_uppercase()))
         .and_then(|origin| origin_from(origin.into()).ok()?)
-        .ok_or_else(|| format!("`{origin:.32}` is not an origin; use imported, placed, adopted or migrated"))?;
-    let source = v1::EvidenceSource::from_str_name(&format!("EVIDENCE_SOURCE_{}", source.to_ascii_uppercase()))
-        .and_then(|source| evidence_from(source.into()).ok()?)
-        .ok_or_else(|| format!("`{source:.32}` is not an evidence source; use import, dps, gateway, hook or operator"))?;
+        .ok_or_else(|| {
+            format!("`{origin:.32}` is not an origin; use imported, placed, adopted or migrated")
+        })?;
+    let source =
+        v1::EvidenceSource::from_str_name(&format!("EVIDENCE_SOURCE_{}", source.to_ascii_uppercase()))
+            .and_then(|source| evidence_from(source.into()).ok()?)
+            .ok_or_else(|| {
+                format!(
+                    "`{source:.32}` is not an evidence source; use import, dps, gateway, hook or operator"
+                )
+            })?;
     let parsed = time.parse::<prost_types::Timestamp>().ok();
     let seconds = parsed
         .and_then(|time| u32::try_from(time.seconds).ok())

@@ -18,8 +18,9 @@
 use std::collections::BTreeMap;
 
 use berth_core::{
-    Assign, BATCH_DEVICES_MAX, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, LABELS_MAX, Labels, Learn,
-    Origin, Precondition, Proposal, Provenance, RegistrationId, Remove, RequestId, ScopeName, Status, Timestamp,
+    Assign, BATCH_DEVICES_MAX, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, LABELS_MAX,
+    Labels, Learn, Origin, Precondition, Proposal, Provenance, RegistrationId, Remove, RequestId, ScopeName,
+    Status, Timestamp,
 };
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
@@ -358,7 +359,10 @@ fn take_provenance(reader: &mut ByteReader<'_>) -> Result<Provenance, CodecError
         (Some(origin), Some(source), 0 | 1) => {
             Ok(Provenance { origin, evidence: Evidence { source, at }, had_scope: had_scope == 1 })
         }
-        _ => Err(CodecError::invalid(TYPE_NAME, format_args!("unknown provenance {origin}, {source}, {had_scope}"))),
+        _ => Err(CodecError::invalid(
+            TYPE_NAME,
+            format_args!("unknown provenance {origin}, {source}, {had_scope}"),
+        )),
     }
 }
 

@@ -87,22 +87,27 @@ fn assign() -> impl Strategy<Value = Assign> {
     let fields = (option::of(hub()), option::of(status()), option::of(labels()), option::of(scope()));
     let kinds = (select(Origin::ALL), select(EvidenceSource::ALL), any::<Option<(u32, bool)>>());
     (device(), fields, option::of(registration()), precondition(), kinds).prop_map(
-        |(device, (hub, status, labels, scope), registration, precondition, (origin, evidence, exported))| Assign {
-            device,
-            hub,
-            status,
-            labels,
-            merge_labels: false,
-            provenance: exported.map(|(seconds, had_scope)| berth_core::Provenance {
+        |(device, (hub, status, labels, scope), registration, precondition, (origin, evidence, exported))| {
+            Assign {
+                device,
+                hub,
+                status,
+                labels,
+                merge_labels: false,
+                provenance: exported.map(|(seconds, had_scope)| berth_core::Provenance {
+                    origin,
+                    evidence: berth_core::Evidence {
+                        source: evidence,
+                        at: berth_core::Timestamp::from_seconds(seconds),
+                    },
+                    had_scope,
+                }),
+                scope,
+                registration,
+                precondition,
                 origin,
-                evidence: berth_core::Evidence { source: evidence, at: berth_core::Timestamp::from_seconds(seconds) },
-                had_scope,
-            }),
-            scope,
-            registration,
-            precondition,
-            origin,
-            evidence,
+                evidence,
+            }
         },
     )
 }

@@ -225,6 +225,17 @@ pub enum ApiError {
         /// The restore epoch of the cluster.
         actual: u64,
     },
+    /// A quorum confirmed a revision below that of the read token.
+    #[error(
+        "the directory went back: the token has revision {asked}, but the newest is {actual}; if the nodes' \
+         disks were rolled back, stop all nodes and run `berth recover` on one of them"
+    )]
+    DirectoryWentBack {
+        /// The revision of the token.
+        asked: u64,
+        /// The revision of the cluster.
+        actual: u64,
+    },
     /// The revision that a page or snapshot token refers to is no longer pinned.
     #[error("the snapshot at revision {revision} is no longer held; start again from the first page")]
     SnapshotExpired { revision: u64 },

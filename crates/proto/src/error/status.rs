@@ -173,6 +173,7 @@ fn classify(error: &ApiError) -> (Code, ErrorReason) {
         ApiError::DeadlineExceeded { .. } => (Code::DeadlineExceeded, ErrorReason::DeadlineExceeded),
         ApiError::WrongCluster { .. } => (Code::FailedPrecondition, ErrorReason::WrongCluster),
         ApiError::TokenBeforeRestore { .. } => (Code::FailedPrecondition, ErrorReason::TokenBeforeRestore),
+        ApiError::DirectoryWentBack { .. } => (Code::FailedPrecondition, ErrorReason::DirectoryWentBack),
         ApiError::SnapshotExpired { .. } => (Code::FailedPrecondition, ErrorReason::SnapshotExpired),
         ApiError::SnapshotElsewhere { .. } => (Code::FailedPrecondition, ErrorReason::SnapshotElsewhere),
         ApiError::Internal { .. } => (Code::Internal, ErrorReason::Internal),
@@ -250,7 +251,9 @@ fn to_metadata(error: &ApiError) -> ErrorMetadata {
         }
         ApiError::DeadlineExceeded { waiting_for } => metadata.set("waiting_for", waiting_for),
         ApiError::WrongCluster { asked, actual } => metadata.set("asked", asked).set("actual", actual),
-        ApiError::TokenBeforeRestore { asked, actual } => metadata.set("asked", asked).set("actual", actual),
+        ApiError::TokenBeforeRestore { asked, actual } | ApiError::DirectoryWentBack { asked, actual } => {
+            metadata.set("asked", asked).set("actual", actual)
+        }
         ApiError::SnapshotExpired { revision } => metadata.set("revision", revision),
         ApiError::Internal { correlation_id } | ApiError::DataLoss { correlation_id } => {
             metadata.set("correlation_id", correlation_id)
@@ -427,6 +430,10 @@ fn from_metadata(
             ApiError::WrongCluster { asked: metadata.text("asked")?, actual: metadata.text("actual")? }
         }
         ErrorReason::TokenBeforeRestore => ApiError::TokenBeforeRestore {
+            asked: metadata.number("asked")?,
+            actual: metadata.number("actual")?,
+        },
+        ErrorReason::DirectoryWentBack => ApiError::DirectoryWentBack {
             asked: metadata.number("asked")?,
             actual: metadata.number("actual")?,
         },

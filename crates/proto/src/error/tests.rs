@@ -211,6 +211,7 @@ fn errors() -> Vec<ApiError> {
         ApiError::DeadlineExceeded { waiting_for: text("waiting for the read index") },
         ApiError::WrongCluster { asked: text("a"), actual: text("b") },
         ApiError::TokenBeforeRestore { asked: 0, actual: 1 },
+        ApiError::DirectoryWentBack { asked: 9, actual: 7 },
         ApiError::SnapshotExpired { revision: 77 },
         ApiError::SnapshotElsewhere { node_id: 3 },
         ApiError::Internal { correlation_id: text("c0ffee") },

@@ -90,18 +90,22 @@ impl Scheduler {
         let pending = self.source.open(Consistency::Linearizable).await.map_err(io::Error::other)?;
         // The end of the term drops this future and its token, which stops the upload.
         let token = Arc::new(());
-        let (term, config, created_ms) = (Arc::downgrade(&token), self.config.clone(), pending.header().created_ms);
+        let (term, config, created_ms) =
+            (Arc::downgrade(&token), self.config.clone(), pending.header().created_ms);
         self.with_target(move |target| store_backup(target, pending, &config, term)).await?;
         self.state.set_age(Some(Duration::from_millis(self.clock.now_ms().saturating_sub(created_ms))));
         Ok(())
     }
 
     async fn refresh_age(&self) -> io::Result<()> {
-        let identity = self.directory.newest().cluster().map(|cluster| (cluster.id.to_string(), cluster.restore_epoch));
+        let identity =
+            self.directory.newest().cluster().map(|cluster| (cluster.id.to_string(), cluster.restore_epoch));
         let Some((cluster_id, restore_epoch)) = identity else { return Ok(()) };
         let backups = self.with_target(Target::backups).await?;
         let now_ms = self.clock.now_ms();
-        let own = backups.iter().filter(|name| name.cluster_id == cluster_id && name.restore_epoch == restore_epoch);
+        let own = backups
+            .iter()
+            .filter(|name| name.cluster_id == cluster_id && name.restore_epoch == restore_epoch);
         let newest_ms = own.map(|name| name.created_ms).filter(|ms| *ms <= now_ms + CLOCK_SKEW_MAX_MS).max();
         self.state.set_age(newest_ms.map(|ms| Duration::from_millis(now_ms.saturating_sub(ms))));
         Ok(())
@@ -118,7 +122,12 @@ impl Scheduler {
 }
 
 /// Uploads and commits one backup. A target that forbids deletion still gets its backups.
-fn store_backup(target: &Target, pending: PendingBackup, config: &BackupConfig, term: Weak<()>) -> io::Result<()> {
+fn store_backup(
+    target: &Target,
+    pending: PendingBackup,
+    config: &BackupConfig,
+    term: Weak<()>,
+) -> io::Result<()> {
     let Header { cluster_id, restore_epoch, revision, created_ms, .. } = pending.header().clone();
     let name = BackupName { cluster_id, restore_epoch, revision, created_ms };
     if let Err(error) = target.delete_incomplete(&name) {

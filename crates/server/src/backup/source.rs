@@ -43,7 +43,12 @@ pub struct PendingBackup {
 }
 
 impl BackupSource {
-    pub fn new(directory: Directory, raft: Arc<RaftNode<Machine>>, machine: MachineHandle, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(
+        directory: Directory,
+        raft: Arc<RaftNode<Machine>>,
+        machine: MachineHandle,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
         Self { directory, raft, machine, clock, slot: Arc::new(Semaphore::new(1)) }
     }
 
@@ -71,10 +76,14 @@ impl BackupSource {
 
     /// Waits for a checkpoint of all applied entries and pins it.
     pub async fn prepare(&self, reservation: Reservation) -> Result<PendingBackup, ApiError> {
-        let snapshot = tokio::time::timeout(CHECKPOINT_TIMEOUT, self.pin_checkpoint()).await.map_err(|_| {
-            ApiError::NotServing { state: "its checkpoint timed out, so its disk may be full or slow".to_owned() }
-        })??;
-        let header = Header::new(snapshot.manifest(), reservation.created_ms).map_err(|error| data_loss(&error))?;
+        let snapshot =
+            tokio::time::timeout(CHECKPOINT_TIMEOUT, self.pin_checkpoint()).await.map_err(|_| {
+                ApiError::NotServing {
+                    state: "its checkpoint timed out, so its disk may be full or slow".to_owned(),
+                }
+            })??;
+        let header =
+            Header::new(snapshot.manifest(), reservation.created_ms).map_err(|error| data_loss(&error))?;
         Ok(PendingBackup { header, snapshot, _reservation: reservation })
     }
 

@@ -77,7 +77,13 @@ impl ScheduleState {
             ),
             None => return None,
         };
-        Some(v1::Condition { kind: kind.into(), subject: String::new(), critical: false, problem, fix: fix.into() })
+        Some(v1::Condition {
+            kind: kind.into(),
+            subject: String::new(),
+            critical: false,
+            problem,
+            fix: fix.into(),
+        })
     }
 }
 
@@ -90,7 +96,8 @@ impl Collector for ScheduleState {
             None => ConstGauge::new(f64::INFINITY).encode(metric)?,
         }
         let help = "Interval of scheduled backups";
-        let metric = encoder.encode_descriptor("berth_backup_interval_seconds", help, None, MetricType::Gauge)?;
+        let metric =
+            encoder.encode_descriptor("berth_backup_interval_seconds", help, None, MetricType::Gauge)?;
         ConstGauge::new(self.interval.as_secs().cast_signed()).encode(metric)?;
         let help = "Failed attempts to list the backup target or to write a scheduled backup";
         let metric = encoder.encode_descriptor("berth_backup_failures", help, None, MetricType::Counter)?;

@@ -3,6 +3,7 @@
 //! Precedence, highest first: flags, `BERTH_*` environment variables, the file, defaults.
 
 mod azure;
+mod backup;
 mod settings;
 mod syntax;
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 pub use crate::raft::StartMode;
 pub use azure::{AzureConfig, AzureSettings};
+pub use backup::{BackupConfig, BackupSettings};
 pub use settings::{
     CheckpointSettings, LimitSettings, RaftSettings, Settings, StoreSettings, from_file, from_toml,
 };
@@ -49,6 +51,8 @@ pub struct Config {
     /// Interval between integrity checks of memory and disk. `None` disables them.
     pub scrub_interval: Option<Duration>,
     pub azure: AzureConfig,
+    /// `None` disables scheduled backups.
+    pub backup: Option<BackupConfig>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::azure::AzureSettings;
+use super::backup::BackupSettings;
 use super::{CheckpointConfig, Config, ConfigError, Limits, RaftTimers, StartMode, invalid_value, syntax};
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -39,6 +40,7 @@ pub struct Settings {
     pub store: StoreSettings,
     #[serde(default)]
     pub azure: AzureSettings,
+    pub backup: Option<BackupSettings>,
 }
 
 /// Table `[raft]`.
@@ -165,6 +167,7 @@ impl Settings {
                 scrub_hours: self.store.scrub_hours.or(fallback.store.scrub_hours),
             },
             azure: self.azure.or(fallback.azure),
+            backup: self.backup.or(fallback.backup),
         }
     }
 
@@ -237,6 +240,7 @@ impl Settings {
                 hours => Some(Duration::from_secs(hours * 3_600)),
             },
             azure: self.azure.resolve()?,
+            backup: self.backup.unwrap_or_default().resolve()?,
         };
         config.validate()
     }

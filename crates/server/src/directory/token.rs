@@ -31,7 +31,8 @@ impl Directory {
 
     async fn catch_up(&self, token: ReadToken) -> Result<FreshSnapshot, ApiError> {
         let mut positions = self.positions();
-        let reached = async { positions.wait_for(|position| position.revision >= token.revision).await.is_ok() };
+        let reached =
+            async { positions.wait_for(|position| position.revision >= token.revision).await.is_ok() };
         // A barrier includes every acknowledged write, so it reaches the token unless writes were lost.
         let went_back = async {
             sleep(BARRIER_DELAY).await;
@@ -48,7 +49,10 @@ impl Directory {
             return Err(ApiError::NotServing { state: "it has not joined a cluster yet".to_owned() });
         };
         if cluster.id != token.cluster {
-            return Err(ApiError::WrongCluster { asked: token.cluster.to_string(), actual: cluster.id.to_string() });
+            return Err(ApiError::WrongCluster {
+                asked: token.cluster.to_string(),
+                actual: cluster.id.to_string(),
+            });
         }
         let (asked, actual) = (u64::from(token.restore_epoch), u64::from(cluster.restore_epoch));
         match asked.cmp(&actual) {

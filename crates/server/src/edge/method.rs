@@ -197,7 +197,7 @@ impl MethodTable {
             class,
             streams,
             client_streams,
-            leader_only: mutates(class, method) || service == "ReconcileService",
+            leader_only: mutates(class, method) || ["ReconcileService", "DoctorService"].contains(&service),
             is_upload: client_streams && !server_streams,
             hot: service == HOT_SERVICE,
             mutates: mutates(class, method),
@@ -214,8 +214,10 @@ fn classify(service: &str, method: &str) -> CallClass {
         // These may wait for Azure and must not hold a lookup permit while they do.
         ("LookupService", "Report") | ("ReconcileService", "ReconcileDevice") => CallClass::Writes,
         ("LookupService", _) => CallClass::Lookups,
+        ("DoctorService", _) => CallClass::Admin,
         ("DeviceService", "List" | "Import" | "Export") => CallClass::Bulk,
         ("MigrationService", "PlanMigration" | "StageMigration" | "ListMembers") => CallClass::Bulk,
+        ("ClusterService", "Backup") => CallClass::Bulk,
         ("ClusterService", _) => CallClass::Admin,
         ("DeviceService" | "TopologyService" | "ReconcileService" | "MigrationService", read)
             if ["Get", "List", "Suggest", "Watch"].iter().any(|verb| read.starts_with(verb)) =>
@@ -237,10 +239,11 @@ fn mutates(class: CallClass, method: &str) -> bool {
     match class {
         // These are safe to repeat, so the client does not need to know their outcome.
         CallClass::Writes => {
-            !["Report", "ReconcileDevice", "CancelSweep", "GrantOperations"].contains(&method)
+            !["Report", "ReconcileDevice", "CancelSweep", "ResumeAzureWrites", "GrantOperations"]
+                .contains(&method)
         }
         // A new admin method counts as a write until it is listed here.
-        CallClass::Admin => !["Status", "Digest"].contains(&method),
+        CallClass::Admin => !["Diagnose", "Status", "Digest"].contains(&method),
         _ => ["Import", "StageMigration"].contains(&method),
     }
 }

@@ -6,6 +6,7 @@
 
 mod histogram;
 mod hook;
+mod monitor;
 mod node;
 mod process;
 mod reconcile;
@@ -23,6 +24,7 @@ use prometheus_client::registry::Registry;
 
 pub use histogram::Histogram;
 pub use hook::HookMetrics;
+pub use monitor::{MonitorMetrics, NodeHealth, Observation};
 pub use node::{RaftMetrics, ScrubMetrics, StoreMetrics, gauge_value};
 pub use process::{cpu_seconds, resident_bytes};
 pub use reconcile::ReconcileMetrics;
@@ -38,6 +40,7 @@ pub struct Metrics {
     pub work: Arc<WorkMetrics>,
     pub reconcile: Arc<ReconcileMetrics>,
     pub hook: Arc<HookMetrics>,
+    pub monitor: MonitorMetrics,
     pub raft: RaftMetrics,
     pub store: StoreMetrics,
 }
@@ -53,10 +56,12 @@ impl Metrics {
         let work = Arc::new(WorkMetrics::register(berth));
         let reconcile = Arc::new(ReconcileMetrics::register(berth));
         let hook = Arc::new(HookMetrics::register(berth));
+        let monitor = MonitorMetrics::new();
+        berth.register_collector(Box::new(monitor.clone()));
         let raft = RaftMetrics::register(berth);
         let store = StoreMetrics::register(berth);
         let (registry, sampler) = (Mutex::new(registry), RwLock::new(None));
-        Arc::new(Self { registry, sampler, work, reconcile, hook, raft, store })
+        Arc::new(Self { registry, sampler, work, reconcile, hook, monitor, raft, store })
     }
 
     /// Adds a sample to each labelled family of this module.
@@ -69,6 +74,8 @@ impl Metrics {
         self.reconcile.sample(0);
         self.reconcile.set_drift(&std::collections::BTreeMap::new());
         self.hook.record_call("example");
+        self.register_collector(crate::backup::state::ScheduleState::new(String::new(), Default::default()));
+        self.monitor.add_example_samples();
         self.raft.set_peer_lag([(1, 0)]);
     }
 

@@ -76,7 +76,10 @@ impl MonitorMetrics {
         self.publish(Observation {
             has_quorum: true,
             disk: Some(FreeSpace { free_bytes: 0, total_bytes: 0 }),
-            nodes: vec![NodeHealth { is_local: true, space: Some((0, 0)), ..NodeHealth::default() }, NodeHealth { clock_offset_ms: Some(0), ..NodeHealth::default() }],
+            nodes: vec![
+                NodeHealth { is_local: true, space: Some((0, 0)), ..NodeHealth::default() },
+                NodeHealth { clock_offset_ms: Some(0), ..NodeHealth::default() },
+            ],
             places: vec![v1::PlaceFill { capacity: Some(0), ..Default::default() }],
             migrations: vec![v1::MigrationSummary { members, ..Default::default() }],
             conditions: vec![v1::Condition::default()],
@@ -88,7 +91,12 @@ impl MonitorMetrics {
 impl Collector for MonitorMetrics {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Time from appending entries to the Raft log until they are synced.";
-        self.log_syncs.encode(out.encode_descriptor("log_sync_seconds", help, None, MetricType::Histogram)?)?;
+        self.log_syncs.encode(out.encode_descriptor(
+            "log_sync_seconds",
+            help,
+            None,
+            MetricType::Histogram,
+        )?)?;
         let latest = self.latest.lock();
         encode_node(&mut out, &latest)?;
         encode_peers(&mut out, &latest)?;
@@ -123,7 +131,12 @@ fn encode_node(out: &mut DescriptorEncoder<'_>, latest: &Observation) -> fmt::Re
 fn encode_peers(out: &mut DescriptorEncoder<'_>, latest: &Observation) -> fmt::Result {
     let peers = latest.nodes.iter().filter(|node| !node.is_local).map(|node| ([("peer", &*node.name)], node));
     let reachable = peers.clone().map(|(labels, node)| (labels, i64::from(node.unreachable_for.is_none())));
-    gauge(out, "peer_reachable", "0 if the peer has not responded for three seconds, otherwise 1.", reachable)?;
+    gauge(
+        out,
+        "peer_reachable",
+        "0 if the peer has not responded for three seconds, otherwise 1.",
+        reachable,
+    )?;
     #[allow(clippy::cast_precision_loss, reason = "offsets are far below 2^53 ms")]
     let offsets = peers.filter_map(|(labels, node)| Some((labels, node.clock_offset_ms? as f64 / 1e3)));
     gauge(out, "peer_clock_offset_seconds", "The peer's clock minus this node's clock.", offsets)

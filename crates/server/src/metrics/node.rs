@@ -130,7 +130,11 @@ impl StoreMetrics {
         );
         let help = "Startups that used the previous checkpoint because the last one was corrupt";
         registry.register("fell_back", help, store.fell_back.clone());
-        registry.register("rebuilt", "Rebuilds of damaged pages from the log or a peer", store.rebuilt.clone());
+        registry.register(
+            "rebuilt",
+            "Rebuilds of damaged pages from the log or a peer",
+            store.rebuilt.clone(),
+        );
         let help = "Completed integrity checks (scrubs) of memory and the last checkpoint";
         registry.register("scrubs", help, store.scrubs.completed.clone());
         let help = "Scrubs that found corruption in memory or on disk";

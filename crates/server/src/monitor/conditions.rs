@@ -14,7 +14,13 @@ const FILL_PERCENT_MAX: u64 = 90;
 const FULL_PLACES_MAX: usize = 20;
 
 fn warning(kind: &str, subject: &str, problem: String, fix: &str) -> Condition {
-    Condition { kind: kind.to_owned(), subject: subject.to_owned(), critical: false, problem, fix: fix.to_owned() }
+    Condition {
+        kind: kind.to_owned(),
+        subject: subject.to_owned(),
+        critical: false,
+        problem,
+        fix: fix.to_owned(),
+    }
 }
 
 /// Returns the number of voters that match `predicate`, and the number of all voters.
@@ -59,8 +65,12 @@ pub(super) fn lacks_space(nodes: &[NodeHealth], leader: Option<u64>) -> bool {
 pub(super) fn low_disk(node: &NodeHealth, writes_fail: bool) -> Option<Condition> {
     let (free, needed) = node.space.filter(|(free, needed)| free / 2 < *needed)?;
     let kind = if free < needed { "DISK_FULL" } else { "DISK_LOW" };
-    let problem =
-        format!("node {} has {} MiB of free disk space; writes need {} MiB", node.name, free >> 20, needed >> 20);
+    let problem = format!(
+        "node {} has {} MiB of free disk space; writes need {} MiB",
+        node.name,
+        free >> 20,
+        needed >> 20
+    );
     let fix = "enlarge the volume, or delete files outside the data directory";
     Some(Condition { critical: writes_fail && free < needed, ..warning(kind, &node.name, problem, fix) })
 }
@@ -75,7 +85,8 @@ pub(super) fn clock_skew(node: &NodeHealth, local_name: &str) -> Option<Conditio
     let offset = node.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS)?;
     let seconds = (offset.unsigned_abs() + 500) / 1_000;
     let direction = if offset > 0 { "ahead of" } else { "behind" };
-    let problem = format!("the clock of node {} is {seconds} s {direction} the clock of {local_name}", node.name);
+    let problem =
+        format!("the clock of node {} is {seconds} s {direction} the clock of {local_name}", node.name);
     Some(warning("CLOCK_SKEW", &node.name, problem, "check the time synchronization (NTP) of both machines"))
 }
 
@@ -132,7 +143,8 @@ mod tests {
 
     #[test]
     fn full_disk_stops_writes_on_leader_or_majority() {
-        let node = |id, free| NodeHealth { id, is_voter: true, space: Some((free, 10)), ..NodeHealth::default() };
+        let node =
+            |id, free| NodeHealth { id, is_voter: true, space: Some((free, 10)), ..NodeHealth::default() };
         let one_full = [node(1, 9), node(2, 10), node(3, 20)];
         assert!(lacks_space(&one_full, Some(1)) && !lacks_space(&one_full, Some(2)));
         assert!(lacks_space(&[node(1, 9), node(2, 9), node(3, 20)], Some(3)));

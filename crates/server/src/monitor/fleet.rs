@@ -14,17 +14,22 @@ const PLACES_MAX: usize = 500;
 /// Returns the fullest hubs, followed by the fullest stamps.
 pub(super) fn fullest_places(snapshot: &Snapshot) -> Vec<v1::PlaceFill> {
     let topology = snapshot.topology();
-    let hubs = topology
-        .hubs()
-        .map(|hub| (hub.name.as_str(), snapshot.hub_seats(hub.no), hub.capacity.hard.or(Some(HUB_DEVICES_MAX))));
-    let stamps =
-        topology.stamps().map(|stamp| (stamp.name.as_str(), snapshot.stamp_seats(stamp.no), stamp.capacity.hard));
+    let hubs = topology.hubs().map(|hub| {
+        (hub.name.as_str(), snapshot.hub_seats(hub.no), hub.capacity.hard.or(Some(HUB_DEVICES_MAX)))
+    });
+    let stamps = topology
+        .stamps()
+        .map(|stamp| (stamp.name.as_str(), snapshot.stamp_seats(stamp.no), stamp.capacity.hard));
     fullest("hub", hubs.collect()).chain(fullest("stamp", stamps.collect())).collect()
 }
 
-fn fullest(kind: &'static str, mut places: Vec<(&str, Seats, Option<u64>)>) -> impl Iterator<Item = v1::PlaceFill> {
+fn fullest(
+    kind: &'static str,
+    mut places: Vec<(&str, Seats, Option<u64>)>,
+) -> impl Iterator<Item = v1::PlaceFill> {
     places.sort_by_key(|(_, seats, capacity)| {
-        let millionths = capacity.map_or(0, |capacity| seats.taken().saturating_mul(1_000_000) / capacity.max(1));
+        let millionths =
+            capacity.map_or(0, |capacity| seats.taken().saturating_mul(1_000_000) / capacity.max(1));
         Reverse((millionths, seats.taken()))
     });
     places.into_iter().take(PLACES_MAX).map(move |(name, seats, capacity)| v1::PlaceFill {
@@ -38,7 +43,8 @@ fn fullest(kind: &'static str, mut places: Vec<(&str, Seats, Option<u64>)>) -> i
 
 pub(super) fn summarize(migration: &Migration) -> v1::MigrationSummary {
     let states = ["staged", "instructed", "arrived", "settled", "ended"].map(str::to_owned);
-    let counts = migration.tally().by_phase(migration.spec.mode).into_iter().chain([migration.head.outcomes.total()]);
+    let counts =
+        migration.tally().by_phase(migration.spec.mode).into_iter().chain([migration.head.outcomes.total()]);
     v1::MigrationSummary {
         id: migration.head.no.0.into(),
         phase: migration.head.phase.name().to_owned(),

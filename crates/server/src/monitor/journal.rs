@@ -55,7 +55,8 @@ impl Journal {
                 *last == current || (last.phase == current.phase && at.elapsed() < PROGRESS_INTERVAL)
             });
             if recent.is_none() {
-                let counts: Vec<_> = current.members.iter().map(|(state, n)| format!("{n} {state}")).collect();
+                let counts: Vec<_> =
+                    current.members.iter().map(|(state, n)| format!("{n} {state}")).collect();
                 let members = counts.join(", ");
                 tracing::info!(migration = current.id, phase = current.phase, members, "migration progress");
             }

@@ -39,7 +39,11 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    pub(crate) fn new(raft: Arc<RaftNode<Machine>>, machine: MachineHandle, directory: Directory) -> Arc<Self> {
+    pub(crate) fn new(
+        raft: Arc<RaftNode<Machine>>,
+        machine: MachineHandle,
+        directory: Directory,
+    ) -> Arc<Self> {
         Arc::new(Self {
             raft,
             machine,
@@ -108,9 +112,13 @@ impl Monitor {
         let mut found = Vec::from_iter(quorum);
         found.extend(nodes.iter().filter_map(|node| conditions::unreachable(node, has_quorum)));
         found.extend(nodes.iter().filter_map(|node| conditions::low_disk(node, lacks_space)));
-        found.extend(nodes.iter().filter_map(|node| conditions::clock_skew(node, &self.directory.node().name)));
+        found.extend(
+            nodes.iter().filter_map(|node| conditions::clock_skew(node, &self.directory.node().name)),
+        );
         let reversions = self.raft.links().log_reversions();
-        found.extend(nodes.iter().filter(|node| reversions.contains_key(&node.id)).map(conditions::entries_lost));
+        found.extend(
+            nodes.iter().filter(|node| reversions.contains_key(&node.id)).map(conditions::entries_lost),
+        );
         found.extend(conditions::full_places(&places));
         found.extend(snapshot.migrations().open().filter_map(conditions::paused));
         found.extend(snapshot.meta().azure_hold.map(conditions::azure_hold));

@@ -37,7 +37,8 @@ impl Peers {
             let last = self.0.lock().get(&member.id).copied().unwrap_or(new);
             let contact = match hello {
                 Some(hello) => Contact {
-                    clock_offset_ms: clock_offset(sent_ms, hello.clock_ms, clock.now_ms()).or(last.clock_offset_ms),
+                    clock_offset_ms: clock_offset(sent_ms, hello.clock_ms, clock.now_ms())
+                        .or(last.clock_offset_ms),
                     space: (hello.needed_bytes > 0).then_some((hello.free_bytes, hello.needed_bytes)),
                     ..new
                 },

@@ -42,7 +42,8 @@ impl StartupReporter<'_> {
                 return Ok((started, port.listen()?));
             }
         }
-        let (temporary, listener) = duplicate(port.listen()?).map_err(|source| ListenError::Io { addr, source })?;
+        let (temporary, listener) =
+            duplicate(port.listen()?).map_err(|source| ListenError::Io { addr, source })?;
         let (_stop_on_return, stop) = oneshot::channel::<()>();
         let reason = self.reason.clone();
         let refusal = move || ApiError::NotServing { state: describe(&reason) }.into();
@@ -58,7 +59,8 @@ impl StartupReporter<'_> {
 
     fn report(&self) {
         self.health.set_read(Readiness::NotReady(describe(&self.reason)));
-        let waiting = |problem| Condition { kind: "BOOTSTRAP_WAITING".to_owned(), problem, ..Condition::default() };
+        let waiting =
+            |problem| Condition { kind: "BOOTSTRAP_WAITING".to_owned(), problem, ..Condition::default() };
         let conditions = Vec::from_iter(self.reason.borrow().clone().map(waiting));
         self.metrics.publish(Observation { conditions, ..Observation::default() });
     }

@@ -117,7 +117,10 @@ pub async fn resolve_node(
                 identity.cluster = Some(cluster_id);
             })?;
             enable_hello();
-            Ok(ResolvedNode { node_id: SINGLE_ID, initial_members: Some([(SINGLE_ID, local.clone())].into()) })
+            Ok(ResolvedNode {
+                node_id: SINGLE_ID,
+                initial_members: Some([(SINGLE_ID, local.clone())].into()),
+            })
         }
         StartMode::Bootstrap(list) => bootstrap(links, list, local, cluster_id, enable_hello).await,
         StartMode::Join(addrs) => {
@@ -184,11 +187,13 @@ async fn bootstrap(
 
     let mut wait = StartupWait::new(links);
     loop {
-        let has_cluster = |hello: &&pb::HelloResponse| read_uuid(&hello.cluster).is_some_and(|id| id != cluster_id);
+        let has_cluster =
+            |hello: &&pb::HelloResponse| read_uuid(&hello.cluster).is_some_and(|id| id != cluster_id);
         let members: Vec<_> = hellos.values().filter(has_cluster).collect();
         if !members.is_empty() {
             // The first election may need this node's vote.
-            let is_new = members.iter().all(|hello| hello.last_log.is_none_or(|last| last.index == FOUNDING_INDEX));
+            let is_new =
+                members.iter().all(|hello| hello.last_log.is_none_or(|last| last.index == FOUNDING_INDEX));
             if is_new && node_id != SINGLE_ID && identity_store.identity().node_id == Some(node_id) {
                 break;
             }
@@ -246,7 +251,11 @@ async fn query_founders(
     for ((id, (name, addr)), response) in founders.iter().zip(responses) {
         let Ok(hello) = response else { continue };
         if hello.name != *name {
-            return Err(BootstrapError::WrongName { addr: addr.clone(), listed: name.clone(), found: hello.name });
+            return Err(BootstrapError::WrongName {
+                addr: addr.clone(),
+                listed: name.clone(),
+                found: hello.name,
+            });
         }
         hellos.insert(*id, hello);
     }
@@ -266,7 +275,8 @@ impl<'a> StartupWait<'a> {
     }
 
     async fn pause(&mut self, reason: &str) {
-        if self.links.identity_store().set_startup_wait(Some(reason)) || self.logged.elapsed() >= LOG_INTERVAL {
+        if self.links.identity_store().set_startup_wait(Some(reason)) || self.logged.elapsed() >= LOG_INTERVAL
+        {
             tracing::info!("{reason}");
             self.logged = Instant::now();
         }

@@ -94,7 +94,9 @@ impl<SM: RaftMachine> Discovery<SM> {
         if is_leader && found != *registered {
             match self.membership.set_addresses(id, found).await {
                 Ok(()) => tracing::info!(peer, client, "registered the new addresses of node {name}"),
-                Err(error) => tracing::debug!(%error, "cannot register the addresses of node {name}; will retry"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot register the addresses of node {name}; will retry")
+                }
             }
         }
     }

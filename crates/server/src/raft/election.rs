@@ -18,7 +18,12 @@ use super::timing::Timing;
 use super::vote_guard::{RETRY_PAUSE, VoteGuard};
 
 /// Starts a pre-vote whenever the election timeout expires. Runs until Raft stops.
-pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<PeerLinks>, guard: Arc<VoteGuard>, timing: Timing) {
+pub(super) async fn run<SM: RaftMachine>(
+    raft: Raft<BerthConfig, SM>,
+    links: Arc<PeerLinks>,
+    guard: Arc<VoteGuard>,
+    timing: Timing,
+) {
     let id = *raft.node_id();
     let mut metrics = raft.server_metrics();
     let mut last_campaign = None;

@@ -71,8 +71,6 @@ pub trait Replicate: Send + Sync + 'static {
     fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, EntryResults), WriteError>>;
 }
 
-
-
 struct Submission {
     bytes: Bytes,
     queued_at: Instant,
@@ -100,15 +98,10 @@ struct WritePermit {
 
 impl Grouper {
     /// Spawns the grouping task on the current runtime. The task ends when the last handle is dropped.
-    pub fn start<R: Replicate>(
-        replicate: R,
-        clock: Arc<dyn Clock>,
-        work: Arc<WorkMetrics>,
-    ) -> Self {
+    pub fn start<R: Replicate>(replicate: R, clock: Arc<dyn Clock>, work: Arc<WorkMetrics>) -> Self {
         let (queue, submissions) = mpsc::channel(IN_FLIGHT_COMMANDS_MAX);
         let pending = VecDeque::new();
-        let task =
-            GroupingTask { replicate, clock, work, pending, pending_bytes: 0 };
+        let task = GroupingTask { replicate, clock, work, pending, pending_bytes: 0 };
         tokio::spawn(task.run(submissions));
         Self { queue, load: Arc::default() }
     }

@@ -128,7 +128,10 @@ impl<SM: RaftMachine> MaintenanceTask<SM> {
         // Retry here, because the caller skips this function once the genesis entry is applied.
         let raise = Payload::raise_level(&RaiseLevel { stamp_ms, feature_level: known });
         let deadline = tokio::time::Instant::now() + GENESIS_TIMEOUT;
-        while known > FIRST_LEVEL && !self.write(raise.clone()).await && tokio::time::Instant::now() < deadline {
+        while known > FIRST_LEVEL
+            && !self.write(raise.clone()).await
+            && tokio::time::Instant::now() < deadline
+        {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         true

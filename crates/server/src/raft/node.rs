@@ -18,6 +18,7 @@ use uuid::Uuid;
 
 use super::bootstrap::{BootstrapError, ResolvedNode, StartMode, resolve_node};
 use super::dial::Dial;
+use super::discovery::Discovery;
 use super::disk_space::{LocalDiskSpace, VoterDiskSpace};
 use super::feature_upgrade;
 use super::grouper::{CommittedCommand, Grouper, WriteError};
@@ -32,6 +33,7 @@ use super::quorum::{RaftBarrier, RaftReplicate, current_role};
 use super::read_index::{ReadError, ReadIndex, ReadPoint, Role};
 use super::status::{Leadership, MemberStatus, NodeStatus, current_leader};
 use super::timing::Timing;
+use super::vote_guard::VoteGuard;
 use super::{election, probe, removal};
 use crate::edge;
 use crate::metrics::WorkMetrics;
@@ -89,7 +91,7 @@ pub enum RaftStartError {
 /// The reason why a running node must stop.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeStopReason {
-    /// The node ID is bound to another data directory.
+    /// The node is superseded, or its ID is bound to another data directory.
     #[error("the cluster refuses this data directory: {0}")]
     IdentityRejected(PeerRejection),
     #[error(
@@ -177,6 +179,11 @@ impl<SM: RaftMachine> RaftNode<SM> {
         self.id
     }
 
+    #[must_use]
+    pub fn links(&self) -> &Arc<PeerLinks> {
+        &self.links
+    }
+
     /// Replicates one encoded command, grouped with concurrent ones.
     pub async fn propose(&self, command: Bytes) -> Result<CommittedCommand, WriteError> {
         self.grouper.propose(command).await
@@ -255,6 +262,17 @@ impl<SM: RaftMachine> RaftNode<SM> {
     ) -> Option<Result<pb::ForwardResponse, tonic::Status>> {
         let (leader, node) = self.leader().filter(|(leader, _)| *leader != self.id)?;
         Some(self.links.forward(leader, &node, call).await)
+    }
+
+    /// Sends a call to another member.
+    pub async fn call_peer(
+        &self,
+        peer: u64,
+        node: &BerthNode,
+        call: pb::ForwardRequest,
+        timeout: Duration,
+    ) -> Result<pb::ForwardResponse, tonic::Status> {
+        self.links.call(peer, node, call, timeout).await
     }
 
     #[must_use]
@@ -498,6 +516,8 @@ async fn assemble<SM: RaftMachine>(
         Arc::clone(&forwarded),
         Arc::clone(&work),
         Arc::clone(&disk_space),
+        Arc::clone(&clock),
+        log.last(),
     ));
     tokio::spawn(edge::serve_peers(listener, port.service()));
 
@@ -510,7 +530,9 @@ async fn assemble<SM: RaftMachine>(
     let membership = MembershipManager::new(raft.clone(), Arc::clone(&view), Arc::clone(&clock));
     let barrier = RaftBarrier { raft: raft.clone(), links: Arc::clone(&links), id: node_id };
     let reads = ReadIndex::start(barrier, view.applied(), Arc::clone(&work));
+    let guard = VoteGuard::start(&raft, Arc::clone(&links), reads.clone()).await;
     port.enable_raft(RaftHandles {
+        guard: Arc::clone(&guard),
         raft: raft.clone(),
         membership: membership.clone(),
         reads: reads.clone(),
@@ -518,6 +540,14 @@ async fn assemble<SM: RaftMachine>(
     if let Some(founders) = initial_members {
         raft.initialize(founders).await.map_err(|error| RaftStartError::Fatal(error.to_string()))?;
     }
+    let discovery = Discovery {
+        raft: raft.clone(),
+        links: Arc::clone(&links),
+        membership: membership.clone(),
+        start,
+        local: node.clone(),
+    };
+    tokio::spawn(discovery.run());
     let maintenance = MaintenanceTask {
         raft: raft.clone(),
         links: Arc::clone(&links),
@@ -528,7 +558,8 @@ async fn assemble<SM: RaftMachine>(
     };
     tokio::spawn(maintenance.run());
     tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing));
-    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), timing));
+    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), guard, timing));
+    removal::notify_former_peers(&links);
     tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port));
     tokio::spawn(feature_upgrade::watch(
         raft.clone(),
@@ -536,12 +567,9 @@ async fn assemble<SM: RaftMachine>(
         membership.clone(),
         Arc::clone(&clock),
     ));
-    let timestamp_view = Arc::clone(&view);
-    let applied_stamp_ms = Arc::new(move || timestamp_view.stamp_ms());
     let grouper = Grouper::start(
         RaftReplicate { id: node_id, raft: raft.clone(), silence_max: silence_max(&timing) },
         clock,
-        applied_stamp_ms,
         work,
     );
     Ok(RaftParts { id: node_id, raft, membership, grouper, reads, links, forwarded, disk_space })

@@ -235,10 +235,13 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
         let caller = request.into_inner();
         let cluster = read_uuid(&caller.cluster);
         // A superseded caller still gets the response, which contains the current epoch.
-        if self.links.identity_store().check_epoch(cluster, caller.restore_epoch).is_ok() && cluster == identity.cluster {
+        if self.links.identity_store().check_epoch(cluster, caller.restore_epoch).is_ok()
+            && cluster == identity.cluster
+        {
             self.links.addresses().announce(caller.name, caller.peer_addr);
         }
-        let last_log = self.handles.get().and_then(|handles| handles.raft.data_metrics().borrow_watched().last_log);
+        let last_log =
+            self.handles.get().and_then(|handles| handles.raft.data_metrics().borrow_watched().last_log);
         let leader = self.handles.get().and_then(|handles| current_leader(&handles.raft)).map(|(id, _)| id);
         let (free_bytes, needed_bytes) = self.disk_space.get();
         Ok(Response::new(pb::HelloResponse {
@@ -264,7 +267,11 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
         match handles.membership.admit(joiner).await {
             Ok((cluster, node_id)) => {
                 let restore_epoch = self.links.identity_store().identity().restore_epoch;
-                Ok(Response::new(pb::JoinResponse { cluster: uuid_bytes(Some(cluster)), node_id, restore_epoch }))
+                Ok(Response::new(pb::JoinResponse {
+                    cluster: uuid_bytes(Some(cluster)),
+                    node_id,
+                    restore_epoch,
+                }))
             }
             Err(MembershipError::NotLeader { leader: Some((_, leader)) }) if !request.forwarded => {
                 let relayed = pb::JoinRequest { forwarded: true, ..request };
@@ -316,7 +323,9 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
         // A malformed or refused request ends the stream, because later requests depend on it.
         let requests = request
             .into_inner()
-            .map(move |request| decode_append(request).filter(|request| guard.allows_leader(request.vote.leader_id.term)))
+            .map(move |request| {
+                decode_append(request).filter(|request| guard.allows_leader(request.vote.leader_id.term))
+            })
             .take_while(|request| std::future::ready(request.is_some()))
             .filter_map(std::future::ready);
         let responses = handles.raft.stream_append(Box::pin(requests)).map(|result| match result {

@@ -58,7 +58,8 @@ impl VoteGuard {
         });
         // An error means that Raft has stopped.
         let voters: BTreeMap<u64, String> = voters.await.unwrap_or_default();
-        let reports = voters.keys().map(|voter| (*voter, Report { at: Instant::now(), log: VoterLog::Unknown }));
+        let reports =
+            voters.keys().map(|voter| (*voter, Report { at: Instant::now(), log: VoterLog::Unknown }));
         let guard = Arc::new(Self { reports: Mutex::new(reports.collect()), reads });
         let shared = Arc::clone(&guard);
         tokio::spawn(async move {
@@ -74,12 +75,18 @@ impl VoteGuard {
 
     /// Returns false if a voter has entries of a later term. This node may have forgotten its vote in that term.
     pub(super) fn allows_leader(&self, term: u64) -> bool {
-        self.all_reports(|log| !matches!(log, VoterLog::EndsAt(Some(last)) if last.committed_leader_id().term > term))
+        self.all_reports(
+            |log| !matches!(log, VoterLog::EndsAt(Some(last)) if last.committed_leader_id().term > term),
+        )
     }
 
     fn all_reports(&self, accepts: impl Fn(VoterLog) -> bool) -> bool {
         !self.is_active()
-            || self.reports.lock().values().all(|report| report.at.elapsed() >= SILENCE_MAX || accepts(report.log))
+            || self
+                .reports
+                .lock()
+                .values()
+                .all(|report| report.at.elapsed() >= SILENCE_MAX || accepts(report.log))
     }
 
     fn is_active(&self) -> bool {
@@ -92,7 +99,8 @@ impl VoteGuard {
             let is_awaited = self.reports.lock().get_mut(&voter).is_some_and(|report| {
                 if let Some(hello) = hello {
                     // Entries that arrive after the first report cannot have been lost by this node.
-                    let log = report.log.min(VoterLog::EndsAt(hello.last_log.as_ref().map(wire::from_position)));
+                    let log =
+                        report.log.min(VoterLog::EndsAt(hello.last_log.as_ref().map(wire::from_position)));
                     *report = Report { at: Instant::now(), log };
                 }
                 report.log == VoterLog::Unknown && report.at.elapsed() < SILENCE_MAX

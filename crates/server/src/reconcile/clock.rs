@@ -53,9 +53,12 @@ impl Reconciler {
         let status = self.raft.status();
         let checks = status.members.iter().filter(|member| member.voter).map(|member| async {
             member.id == status.id
-                || self.raft.links().hello_member(member.id, &member.node.peer_addr).await.into_iter().any(|hello| {
-                    hello.node_id == Some(member.id) && hello.clock_ms.abs_diff(self.clock.now_ms()) <= AGREEMENT_MS
-                })
+                || self.raft.links().hello_member(member.id, &member.node.peer_addr).await.into_iter().any(
+                    |hello| {
+                        hello.node_id == Some(member.id)
+                            && hello.clock_ms.abs_diff(self.clock.now_ms()) <= AGREEMENT_MS
+                    },
+                )
         });
         let votes = join_all(checks).await;
         votes.iter().filter(|agrees| **agrees).count() > votes.len() / 2

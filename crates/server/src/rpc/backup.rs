@@ -28,8 +28,8 @@ pub type BackupStream = ReceiverStream<Result<BackupResponse, Status>>;
 type Sender = mpsc::Sender<Result<BackupResponse, Status>>;
 
 pub(super) async fn start(source: BackupSource, request: BackupRequest) -> Result<BackupStream, ApiError> {
-    let recipients =
-        Recipients::parse(&request.recipients).map_err(|error| ApiError::invalid("recipients", error.to_string()))?;
+    let recipients = Recipients::parse(&request.recipients)
+        .map_err(|error| ApiError::invalid("recipients", error.to_string()))?;
     let reservation = source.reserve(Consistency::from_message(request.consistency.as_ref())?).await?;
     let (sender, receiver) = mpsc::channel(MESSAGES_AHEAD_MAX);
     tokio::spawn(async move {
@@ -55,8 +55,13 @@ async fn keep_alive(sender: &Sender) {
 }
 
 /// Sends the file's bytes and returns the last message.
-async fn send_file(pending: PendingBackup, recipients: Recipients, sender: Sender) -> Result<BackupResponse, ApiError> {
-    let written = tokio::task::spawn_blocking(move || pending.write(&recipients, MessageWriter(sender))).await;
+async fn send_file(
+    pending: PendingBackup,
+    recipients: Recipients,
+    sender: Sender,
+) -> Result<BackupResponse, ApiError> {
+    let written =
+        tokio::task::spawn_blocking(move || pending.write(&recipients, MessageWriter(sender))).await;
     let written = written.unwrap_or_else(|error| Err(io::Error::from(error).into()));
     let Written { header, bytes, sha256 } = written.map_err(|error| match &error {
         BackupError::Checkpoint(_) => data_loss(&error),

@@ -13,8 +13,13 @@ use berth_store::raft::LogId;
 use tonic::{Request, Response, Status};
 
 use super::Api;
+use crate::backup::source::BackupSource;
 use crate::directory::{Directory, FreshSnapshot, data_loss};
+use crate::monitor::Monitor;
 use crate::raft::RaftNode;
+
+/// Number of hubs, and of stamps, in a status response.
+const FULLEST_MAX: usize = 3;
 
 #[derive(Clone)]
 pub struct ClusterApi {
@@ -23,6 +28,8 @@ pub struct ClusterApi {
     raft: Arc<RaftNode<Machine>>,
     machine: MachineHandle,
     log: LogStore,
+    monitor: Arc<Monitor>,
+    backups: BackupSource,
     started: Instant,
 }
 
@@ -33,8 +40,10 @@ impl ClusterApi {
         raft: Arc<RaftNode<Machine>>,
         machine: MachineHandle,
         log: LogStore,
+        monitor: Arc<Monitor>,
+        backups: BackupSource,
     ) -> Self {
-        Self { api, directory, raft, machine, log, started: Instant::now() }
+        Self { api, directory, raft, machine, log, monitor, backups, started: Instant::now() }
     }
 
     pub fn service(self) -> ClusterServiceServer<Self> {
@@ -53,7 +62,11 @@ impl ClusterApi {
         let cluster = snapshot.cluster();
         let last = status.last_index.unwrap_or(0);
         let (disk, levels) = (self.machine.disk_stats(), self.machine.feature_levels());
+        let observed = self.monitor.observe();
+        let places = observed.places.chunk_by(|a, b| a.kind == b.kind);
         let nodes = status.members.iter().map(|member| {
+            let health = observed.nodes.iter().find(|node| node.id == member.id);
+            let unreachable_for = health.and_then(|node| node.unreachable_for);
             let role = match (status.leader == Some(member.id), member.voter) {
                 (true, _) => v1::NodeRole::Leader,
                 (false, true) => v1::NodeRole::Follower,
@@ -72,7 +85,10 @@ impl ClusterApi {
                 voter: member.voter,
                 matched_index,
                 lag: matched_index.map(|matched| last.saturating_sub(matched)),
-                last_contact: member.response_age.map(duration_message),
+                last_contact: unreachable_for.or(member.response_age).map(duration_message),
+                unreachable: unreachable_for.is_some(),
+                clock_offset_ms: health.and_then(|node| node.clock_offset_ms),
+                free_bytes: health.and_then(|node| node.space).map(|(free, _)| free),
             }
         });
         let index = |position: Option<LogId>| position.map_or(0, |id| id.index());
@@ -97,8 +113,14 @@ impl ClusterApi {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: levels.active,
             known_feature_level: levels.supported,
-            serving_reads: self.directory.serving().check().is_ok(),
-            serving_writes: self.directory.check_writes().is_ok(),
+            serving_reads: observed.serving_reads,
+            serving_writes: observed.serving_writes,
+            conditions: observed.conditions,
+            leader_changes: observed.leader_changes,
+            since_leader_change: observed.since_leader_change.map(duration_message),
+            fullest: places.flat_map(|places| places.iter().take(FULLEST_MAX).cloned()).collect(),
+            migrations: observed.migrations,
+            backup: self.monitor.backups.get().map(|state| state.status()),
             restore_epoch: cluster.map_or(0, |cluster| cluster.restore_epoch.into()),
             uptime: Some(duration_message(self.started.elapsed())),
         }
@@ -132,6 +154,15 @@ impl ClusterApi {
 
 #[tonic::async_trait]
 impl ClusterService for ClusterApi {
+    type BackupStream = super::backup::BackupStream;
+
+    async fn backup(
+        &self,
+        request: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        Ok(Response::new(super::backup::start(self.backups.clone(), request.into_inner()).await?))
+    }
+
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
         Ok(Response::new(self.local_status()))
     }

@@ -1,9 +1,11 @@
 //! The public gRPC services. A handler validates the request, calls the directory and converts the result.
 //! The rules themselves are in `berth-core`.
 
+mod backup;
 mod cluster;
 mod common;
 mod device;
+mod doctor;
 mod export;
 mod import;
 mod list;
@@ -39,7 +41,7 @@ use crate::directory::Directory;
 use crate::edge::REQUEST_BYTES_MAX;
 use crate::hook::Allocator;
 use crate::raft::peer_service::ForwardHandler;
-use crate::reconcile::Reconciler;
+use crate::reconcile::{Doctor, Reconciler};
 use replies::LocalReplies;
 
 /// Request size limit for a single lookup: an ID, a token and headroom for future fields.
@@ -54,6 +56,7 @@ const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub struct Api {
     directory: Directory,
     reconciler: Reconciler,
+    doctor: Arc<Doctor>,
     /// Traffic Manager steps require a Resource Manager credential.
     has_arm_credential: bool,
     resolved_drift: LocalReplies<v1::ResolveDriftResponse>,
@@ -61,10 +64,16 @@ pub struct Api {
 }
 
 impl Api {
-    pub fn new(directory: Directory, reconciler: Reconciler, has_arm_credential: bool) -> Self {
+    pub fn new(
+        directory: Directory,
+        reconciler: Reconciler,
+        doctor: Doctor,
+        has_arm_credential: bool,
+    ) -> Self {
         Self {
             directory,
             reconciler,
+            doctor: Arc::new(doctor),
             has_arm_credential,
             resolved_drift: LocalReplies::default(),
             started_sweeps: LocalReplies::default(),
@@ -125,6 +134,9 @@ impl Api {
             }
             Some(peer::forward_request::Call::ReadHindrances(request)) => {
                 peer::forward_response::Answer::HindrancesRead(self.read_block_reasons(&request)?)
+            }
+            Some(peer::forward_request::Call::Probe(request)) => {
+                peer::forward_response::Answer::Probe(Box::pin(self.doctor.probe(request)).await?)
             }
             None => return Err(ApiError::invalid("call", "is not supported by this version")),
         };

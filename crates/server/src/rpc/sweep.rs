@@ -89,9 +89,12 @@ impl Api {
         let hold = fresh.snapshot.meta().azure_hold;
         match hold {
             None => {}
-            Some(AzureHold::UntilSweep) => self.reconciler.release_hold(write.actor(), write.reason()).await?,
+            Some(AzureHold::UntilSweep) => {
+                self.reconciler.release_hold(write.actor(), write.reason()).await?
+            }
             Some(hold @ AzureHold::Permanent) => {
-                let problem = format!("{hold}; to manage Azure, restore the original backup without that flag");
+                let problem =
+                    format!("{hold}; to manage Azure, restore the original backup without that flag");
                 return Err(ApiError::invalid("cluster", problem));
             }
         }

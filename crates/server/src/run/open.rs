@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_store::disk::{DataDir, DiskError};
+use berth_store::disk::{DataDir, DiskError, Replacement};
 use berth_store::log::{LogError, LogStore, PurgeGate};
 use berth_store::machine::{InstallError, Machine, MachineOptions, OpenError};
 use berth_store::raft::{BerthNode, LogId};
@@ -86,8 +86,7 @@ pub enum StartError {
     /// The checkpoint is damaged, and neither the log nor a peer can replace it.
     #[error(
         "DATA_LOSS: the pages of `{dir}` are damaged ({damage}) and {cause}. The damaged files are kept \
-         {location}. This node does not start empty. Restore its data directory from a backup, \
-         or rebuild the directory from an export"
+         {location}. This node does not start empty. If no other node has the data, use `berth restore`"
     )]
     PagesLost {
         dir: String,
@@ -101,6 +100,10 @@ pub enum StartError {
     Machine(#[from] OpenError),
     #[error(transparent)]
     Raft(#[from] RaftStartError),
+    #[error(
+        "`berth restore` or `berth recover` was interrupted in {0}; repeat that command, then start the node"
+    )]
+    UnfinishedRestore(String),
     #[error("opening the data directory failed: {0}")]
     Opening(String),
     #[error("invalid settings in [azure]: {0}")]
@@ -114,7 +117,7 @@ pub(super) struct NodeStorage {
     pub(super) identity_store: SharedIdentity,
     pub(super) log: LogStore,
     pub(super) machine: Machine,
-    /// True if the pages were fetched from a peer.
+    /// True if the pages were rebuilt from the log or fetched from a peer.
     pub(super) rebuilt: bool,
     /// True if the latest checkpoint was damaged and the previous one was used.
     pub(super) fell_back: bool,
@@ -131,12 +134,12 @@ pub(super) async fn open(
     options.bytes_per_second = options.bytes_per_second.or(config.checkpoint.bytes_per_second);
     let files = tokio::task::spawn_blocking(move || open_files(&data_dir, &name, incarnation, options)).await;
     let files = files.map_err(|e| StartError::Opening(e.to_string()))??;
-    let LocalStorage { identity_store, log, machine, damage, fell_back } = files;
-    let (machine, rebuilt) = match damage {
-        None => (machine, false),
+    let LocalStorage { identity_store, log, machine, damage, rebuilt, fell_back } = files;
+    let machine = match damage {
+        None => machine,
         Some(damage) => {
             let (purged, identity_store) = (log.purged(), Arc::clone(&identity_store));
-            (restore_from_peer(machine, purged, identity_store, deps, &damage, &config.data_dir).await?, true)
+            restore_from_peer(machine, purged, identity_store, deps, &damage, &config.data_dir).await?
         }
     };
     let applied = machine.handle().reader().position().borrow().applied;
@@ -153,6 +156,7 @@ struct LocalStorage {
     machine: Machine,
     /// Set if the pages are lost and the log alone cannot rebuild them.
     damage: Option<String>,
+    rebuilt: bool,
     fell_back: bool,
 }
 
@@ -163,7 +167,13 @@ fn open_files(
     options: MachineOptions,
 ) -> Result<LocalStorage, StartError> {
     let dir = Arc::new(lock(data_dir)?);
+    if Replacement::is_unfinished(dir.path()) {
+        return Err(StartError::UnfinishedRestore(data_dir.display().to_string()));
+    }
     tracing::debug!(dir = %dir.path().display(), "opening the data directory");
+    if dir.make_room_to_start()? {
+        tracing::warn!("the disk is full; released any reserved space in order to start");
+    }
     let identity_store = Arc::new(crate::raft::identity::IdentityStore::open(dir.path(), name, incarnation)?);
     identity_store.check_not_copied()?;
     let log = LogStore::open(&dir.path().join("log"), PurgeGate::closed())?;
@@ -182,7 +192,7 @@ fn open_files(
                 "opened the pages"
             );
             let fell_back = report.fell_back.is_some();
-            Ok(LocalStorage { identity_store, log, machine, damage: None, fell_back })
+            Ok(LocalStorage { identity_store, log, machine, damage: None, rebuilt: false, fell_back })
         }
         Err(error) if error.is_damage() => {
             let damage = error.to_string();
@@ -209,7 +219,7 @@ fn open_files(
             }
             let machine = Machine::open_for_rebuild(&dir, &log, options)?;
             let damage = (!is_log_complete).then_some(damage);
-            Ok(LocalStorage { identity_store, log, machine, damage, fell_back: false })
+            Ok(LocalStorage { identity_store, log, machine, damage, rebuilt: true, fell_back: false })
         }
         Err(error) => Err(error.into()),
     }

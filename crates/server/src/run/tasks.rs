@@ -251,7 +251,7 @@ async fn take_checkpoints(
 /// stopped.
 ///
 /// Raft silently drops a request while the previous checkpoint is running, and for a moment afterwards.
-pub(super) async fn checkpoint_all<Fut, E>(machine: &MachineHandle, request: impl Fn() -> Fut) -> bool
+pub(crate) async fn checkpoint_all<Fut, E>(machine: &MachineHandle, request: impl Fn() -> Fut) -> bool
 where
     Fut: Future<Output = Result<(), E>>,
 {
@@ -283,6 +283,7 @@ async fn watch_disk(
     let mut has_ballast = machine.has_ballast(ballast_bytes)
         || !update_ballast(machine.clone(), MachineHandle::drop_ballast).await;
     let mut last_ballast_attempt = None::<Instant>;
+    let mut needs_reserve = true;
     loop {
         ticks.tick().await;
         let live_bytes = directory.newest().live_bytes();
@@ -296,6 +297,10 @@ async fn watch_disk(
         let (free_bytes, needed_bytes) = (free.free_bytes, free.needed_bytes(live_bytes));
         let is_low = free.is_low(live_bytes);
         raft.set_disk_space(free_bytes, needed_bytes);
+        // One attempt is enough, because some file systems cannot allocate space in advance.
+        if free_bytes / 2 >= needed_bytes && std::mem::take(&mut needs_reserve) {
+            update_ballast(machine.clone(), MachineHandle::create_reserve).await;
+        }
         if !raft.is_leader() {
             (cluster_space, last_poll) = (VoterDiskSpace::default(), None);
         } else if last_poll.is_none_or(|at| at.elapsed() >= PEER_SPACE_INTERVAL) {
@@ -341,7 +346,7 @@ async fn watch_disk(
     }
 }
 
-/// Creates or deletes the ballast file on the blocking pool. Returns true on success.
+/// Changes the ballast or the reserve on the blocking pool. Returns true on success.
 async fn update_ballast(
     machine: MachineHandle,
     work: impl FnOnce(&MachineHandle) -> Result<(), berth_store::disk::DiskError> + Send + 'static,
@@ -350,7 +355,7 @@ async fn update_ballast(
     match done {
         Ok(Ok(())) => true,
         Ok(Err(error)) => {
-            tracing::warn!(%error, "cannot create or delete the ballast file");
+            tracing::warn!(%error, "cannot reserve or release disk space");
             false
         }
         Err(_) => false,

@@ -417,7 +417,11 @@ pub(crate) fn read_received(
 }
 
 /// Checks the page counts, row counts and digest against the manifest.
-pub(super) fn verify(contents: &LoadedTables, found: &[u32; TableId::COUNT], manifest: &Manifest) -> Result<(), String> {
+pub(super) fn verify(
+    contents: &LoadedTables,
+    found: &[u32; TableId::COUNT],
+    manifest: &Manifest,
+) -> Result<(), String> {
     for ((table, &expected), &found) in TableId::ALL.into_iter().zip(&manifest.page_counts).zip(found) {
         // A table that never had a row counts one page, but that page was never written.
         if found != expected && (found, expected) != (0, 1) {

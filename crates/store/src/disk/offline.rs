@@ -78,7 +78,8 @@ pub(crate) fn write_initial<M: Send + Sync>(
     let fallback = StagingDir::with_generation(dir, GENERATION - 1)?;
     let active = StagingDir::with_generation(dir, GENERATION)?;
     let (active, fallback) = std::thread::scope(|scope| {
-        let fallback = scope.spawn(|| write_closed(fallback, root, &Manifest::from_root(GENERATION - 1, root, meta)));
+        let fallback =
+            scope.spawn(|| write_closed(fallback, root, &Manifest::from_root(GENERATION - 1, root, meta)));
         let active = write_closed(active, root, &Manifest::from_root(GENERATION, root, meta));
         (active, fallback.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
@@ -86,9 +87,14 @@ pub(crate) fn write_initial<M: Send + Sync>(
     Ok(GENERATION)
 }
 
-fn write_closed<M>(mut staging: StagingDir, root: &Root<M>, manifest: &Manifest) -> Result<PathBuf, DiskError> {
+fn write_closed<M>(
+    mut staging: StagingDir,
+    root: &Root<M>,
+    manifest: &Manifest,
+) -> Result<PathBuf, DiskError> {
     let pages = TableId::ALL.into_iter().flat_map(|table| {
-        (0..root.page_count(table)).filter_map(move |number| Some((table, number, root.rows_in_page(table, number)?)))
+        (0..root.page_count(table))
+            .filter_map(move |number| Some((table, number, root.rows_in_page(table, number)?)))
     });
     staging.put_pages(pages, &mut TreeIndex::default(), None)?;
     let (tree, _) = staging.persist(manifest)?;

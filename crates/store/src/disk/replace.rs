@@ -127,7 +127,8 @@ fn node_files(dir: &Path) -> Result<Vec<OsString>, DiskError> {
     let names = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
     let mut names: Vec<OsString> = names.map_err(|e| DiskError::io("list", dir, e))?;
     names.retain(|name| {
-        name.to_str().is_some_and(|name| matches!(name, "IDENTITY" | "CURRENT" | "log") || name.starts_with("pages-"))
+        name.to_str()
+            .is_some_and(|name| matches!(name, "IDENTITY" | "CURRENT" | "log") || name.starts_with("pages-"))
     });
     Ok(names)
 }

@@ -6,9 +6,9 @@
 //! record, therefore starts with a separately checksummed header. A bad header is always damage, never a torn
 //! tail.
 
+use std::io::{self, Read, Write};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use std::io::{self, Read, Write};
 
 use codeq::{Decode, Encode};
 use openraft::storage::IOFlushed;

@@ -107,7 +107,9 @@ impl LogStore {
         write: impl FnOnce(&mut RaftLog<RecordTypes>) -> io::Result<()>,
     ) -> impl Future<Output = io::Result<()>> {
         let synced = self.start_durable_write(write);
-        async move { self.map_to_first_error(synced?.await.unwrap_or_else(|closed| Err(io::Error::other(closed)))) }
+        async move {
+            self.map_to_first_error(synced?.await.unwrap_or_else(|closed| Err(io::Error::other(closed))))
+        }
     }
 
     /// Runs `write` and starts a sync. The receiver yields the result of the sync.

@@ -12,6 +12,7 @@ use berth_proto::{disk, internal};
 use prost::Message;
 use uuid::Uuid;
 
+use super::hold::AzureHold;
 use super::keys::{self, MigrationRow, ObjectRow};
 use super::labels::LabelSets;
 use super::level::FIRST_LEVEL;
@@ -43,6 +44,7 @@ pub(crate) fn encode_meta(meta: &MachineMeta) -> Vec<u8> {
         revision: meta.revision.0,
         cluster_id: meta.cluster.map_or_else(Vec::new, |cluster| cluster.id.as_bytes().to_vec()).into(),
         restore_epoch: meta.cluster.map_or(0, |cluster| cluster.restore_epoch),
+        azure_hold: AzureHold::encode(meta.azure_hold),
         stamped_ms: meta.log_time.0,
         next_stamp,
         next_hub,
@@ -106,6 +108,7 @@ pub(crate) fn decode_meta<M>(
         membership,
         revision: Revision(stored.revision),
         cluster,
+        azure_hold: AzureHold::decode(stored.azure_hold).map_err(invalid)?,
         log_time: Timestamp(stored.stamped_ms),
         topology: Arc::new(topology),
         migrations: Arc::new(migrations),

@@ -192,6 +192,11 @@ impl MachineHandle {
         self.shared.dir.free_space()
     }
 
+    /// See [`DataDir::create_reserve`].
+    pub fn create_reserve(&self) -> Result<(), DiskError> {
+        self.shared.dir.create_reserve()
+    }
+
     /// See [`DataDir::create_ballast`].
     pub fn create_ballast(&self, bytes: u64) -> Result<(), DiskError> {
         self.shared.dir.create_ballast(bytes)

@@ -8,6 +8,7 @@ use berth_core::{HubNo, LabelSetNo, Revision, ScopeNo, Seats, StampNo, Timestamp
 use uuid::Uuid;
 
 use super::counts::CounterArray;
+use super::hold::AzureHold;
 use super::labels::LabelSets;
 use crate::raft::{LogId, StoredMembership};
 
@@ -43,7 +44,9 @@ pub struct MachineMeta {
     pub revision: Revision,
     /// `None` until the genesis entry is applied.
     pub cluster: Option<ClusterIdentity>,
-    /// The highest leader timestamp in any applied entry.
+    /// Set by a restore.
+    pub azure_hold: Option<AzureHold>,
+    /// The highest leader timestamp that was applied since the last clock reset.
     pub log_time: Timestamp,
     pub topology: Arc<Topology>,
     /// Excludes the member lists, which are only in rows.

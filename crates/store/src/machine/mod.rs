@@ -1,22 +1,29 @@
 //! The replicated state machine. It applies log entries and publishes each result as an immutable root.
 
 mod checkpoint;
+mod clock;
 mod counts;
 mod handle;
+mod hold;
+mod image;
 mod keys;
 mod labels;
 mod level;
 mod meta;
 mod reader;
+mod restore;
 mod state;
 mod view;
 mod writer;
 
 pub use checkpoint::CheckpointError;
 pub use handle::{MachineHandle, SnapshotDownload};
+pub use hold::AzureHold;
+pub use image::{CheckpointSummary, Image, ImageLoader};
 pub use level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 pub use meta::{ClusterIdentity, MachineMeta, NodeRecord};
 pub use reader::{DirectoryReader, MachinePosition, RecountError, Snapshot, ViewQuery};
+pub use restore::{RestoreError, RestoreOptions, Restored};
 pub use state::{CheckpointBuilder, InstallError, Machine, MachineOptions, OpenError, OpenReport};
 pub use view::RowDamage;
 pub use writer::ApplyError;

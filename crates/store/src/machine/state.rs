@@ -219,6 +219,15 @@ impl Machine {
         let SnapshotHandle::Received { dir } = handle else { return Err(InstallError::NotReceived) };
         let staged = self.shared.take_staged(dir).ok_or(InstallError::NotReceived)?;
         FeatureLevels::from_checkpoint(&staged.manifest().meta, self.options.feature_level).check()?;
+        // Validate first, because activation deletes the old pages.
+        let decoded =
+            decode_meta(&staged.manifest().meta, &staged.contents().rows(), self.options.replies_max)?;
+        if decoded.applied != meta.last_log_id {
+            return Err(InstallError::PositionMismatch {
+                announced: meta.last_log_id,
+                found: decoded.applied,
+            });
+        }
         let old = {
             let mut checkpoints = self.checkpoints.lock();
             self.shared.begin_install();
@@ -226,13 +235,6 @@ impl Machine {
         };
         let old = old.and_then(CheckpointWriter::stop);
         let opened = staged.adopt(old, self.options.bytes_per_second)?;
-        let decoded = load_meta(&opened, self.options.replies_max)?;
-        if decoded.applied != meta.last_log_id {
-            return Err(InstallError::PositionMismatch {
-                announced: meta.last_log_id,
-                found: decoded.applied,
-            });
-        }
         let OpenedStore { contents, generation, checkpointer, .. } = opened;
         *self.checkpoints.lock() = Some(CheckpointWriter::start(checkpointer)?);
         self.shared.writer.lock().pages.adopt(contents, decoded.clone());
@@ -320,21 +322,22 @@ struct CheckpointInput {
     root: Arc<Root<MachineMeta>>,
     /// Payload bytes applied at the time of capture.
     bytes: u64,
-    installs_started: u64,
+    installs_finished: u64,
 }
 
 impl CheckpointInput {
     fn capture(shared: &MachineShared) -> Self {
         Self {
+            // Read this before the root, so that the root includes every counted install.
+            installs_finished: shared.installs(),
             root: Arc::clone(shared.writer.lock().pages.root()),
             bytes: shared.bytes_applied(),
-            installs_started: shared.installs_started(),
         }
     }
 
-    /// Returns true if an install began after the capture. That snapshot is newer and is itself a checkpoint.
+    /// Returns true if an install replaces the captured root. That snapshot is newer and is itself a checkpoint.
     fn is_superseded(&self, shared: &MachineShared) -> bool {
-        shared.installs_started() != self.installs_started
+        shared.installs_started() != self.installs_finished
     }
 }
 
@@ -392,22 +395,14 @@ impl CheckpointBuilder {
                 return Err(io::Error::other(error));
             }
         };
-        if input.is_superseded(&self.shared) {
-            return self.newest().await.map(Ok);
-        }
         let fallback =
             self.shared.checkpoint().filter(|fallback| Some(fallback.generation) == completed.new_fallback);
         let watermark = Watermark { generation: completed.generation, position: meta.last_log_id };
-        self.log.record_checkpoint(watermark).await?;
-        let is_superseded = {
-            let _install_guard = self.checkpoints.lock();
-            let is_superseded = input.is_superseded(&self.shared);
-            if !is_superseded {
-                self.shared.notify_checkpoint(meta.clone(), completed.generation, input.bytes);
-            }
-            is_superseded
-        };
-        if is_superseded {
+        if let Some(synced) = self.run_unless_superseded(&input, || self.log.record_checkpoint(watermark)) {
+            synced.await?;
+        }
+        let announce = || self.shared.notify_checkpoint(meta.clone(), completed.generation, input.bytes);
+        if self.run_unless_superseded(&input, announce).is_none() {
             return self.newest().await.map(Ok);
         }
         // Allow purging only up to the fallback, because a power failure can destroy the entire active
@@ -425,6 +420,12 @@ impl CheckpointBuilder {
             "completed a checkpoint"
         );
         Ok(Ok(Snapshot { meta, snapshot: SnapshotHandle::Checkpoint { generation } }))
+    }
+
+    /// No install can begin between the check and the end of `action`.
+    fn run_unless_superseded<T>(&self, input: &CheckpointInput, action: impl FnOnce() -> T) -> Option<T> {
+        let _install_guard = self.checkpoints.lock();
+        (!input.is_superseded(&self.shared)).then(action)
     }
 
     /// Returns the newest checkpoint. If there is none, waits for the running install to provide the first.

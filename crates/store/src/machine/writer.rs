@@ -7,6 +7,8 @@ use berth_core::migration::MigrationChange;
 use berth_core::{ChunkNo, Decision, Delta, MigrationNo, Revision, Timestamp, TopologyChange, decide};
 use berth_proto::disk;
 
+use super::clock;
+use super::hold::AzureHold;
 use super::keys::{self, MigrationRow, ObjectRow};
 use super::level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 use super::meta::{ClusterIdentity, MachineMeta, NodeRecord};
@@ -72,6 +74,10 @@ impl EntryApplier {
                 }
                 responses.push(apply_entry(&mut working, &mut meta, entry, self.supported_level)?);
                 rest = later;
+                // A clock reset scans the published rows.
+                if rest.first().is_some_and(is_clock_reset) {
+                    break;
+                }
             }
             working.publish(meta.clone());
         }
@@ -92,6 +98,10 @@ fn first_genesis(entry: &Entry, meta: &MachineMeta) -> Result<Option<Genesis>, A
         },
         _ => Ok(None),
     }
+}
+
+fn is_clock_reset(entry: &Entry) -> bool {
+    matches!(&entry.payload, EntryPayload::Normal(payload) if payload.is_clock_reset())
 }
 
 fn init_cluster(meta: &mut MachineMeta, genesis: &Genesis) {
@@ -125,6 +135,10 @@ fn apply_entry(
                     }
                 }
                 Frame::Genesis(_) => {}
+                Frame::ReleaseHold { .. } => {
+                    meta.azure_hold.take_if(|hold| *hold == AzureHold::UntilSweep);
+                }
+                Frame::ResetClock { stamp_ms } => clock::reset(working, meta, Timestamp(stamp_ms))?,
                 Frame::Admit(admit) => admit_node(working, meta, index, &admit)?,
                 Frame::RaiseLevel(raise) => {
                     raise_level(meta, &raise, supported_level)
@@ -157,6 +171,7 @@ fn apply_proposal(
     meta: &mut MachineMeta,
     proposal: &berth_core::Proposal,
 ) -> Result<CommandResult, ApplyError> {
+    clock::requeue_future_replies(working, meta)?;
     let revision = meta.revision.next();
     let row_view = RowView::new(working, meta);
     let decision = decide(&row_view, proposal, revision, meta.log_time);
@@ -198,7 +213,7 @@ fn admit_node(
     Ok(())
 }
 
-fn put(
+pub(super) fn put(
     working: &mut WorkingSet<'_, MachineMeta>,
     table: TableId,
     key: &[u8],
@@ -208,7 +223,7 @@ fn put(
     working.put(table, hash, key, value).map(|_| ())
 }
 
-fn remove(working: &mut WorkingSet<'_, MachineMeta>, table: TableId, key: &[u8]) -> bool {
+pub(super) fn remove(working: &mut WorkingSet<'_, MachineMeta>, table: TableId, key: &[u8]) -> bool {
     let hash = working.hash_of(table, key);
     working.remove(table, hash, key)
 }
@@ -312,7 +327,7 @@ fn update_counters(meta: &mut MachineMeta, delta: &Delta) -> Result<(), ApplyErr
     Ok(())
 }
 
-fn write_migration(
+pub(super) fn write_migration(
     working: &mut WorkingSet<'_, MachineMeta>,
     meta: &mut MachineMeta,
     change: &MigrationChange,

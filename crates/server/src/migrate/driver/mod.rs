@@ -256,7 +256,8 @@ fn due_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> NextS
 fn step_during_hold(snapshot: &Snapshot, hold: AzureHold, migration: &Migration, now: Timestamp) -> NextStep {
     // The restore epoch is the Unix time of the restore.
     let restored_at = snapshot.cluster().map_or(0, |cluster| u64::from(cluster.restore_epoch));
-    let is_restored = migration.history.values().next().is_some_and(|created| created.at.0 / 1_000 <= restored_at);
+    let is_restored =
+        migration.history.values().next().is_some_and(|created| created.at.0 / 1_000 <= restored_at);
     match next_step_ignoring_abort(migration, now) {
         NextStep::Propose(
             MigrationAction::Start { .. } | MigrationAction::Release(_) | MigrationAction::Complete { .. },

@@ -34,7 +34,9 @@ impl LogReversions {
 
     /// Records that `peer` lacks the entry `missing`. `before` is its progress when the request was sent.
     pub(super) fn record_conflict(&self, peer: u64, term: u64, missing: LogId, before: Progress) {
-        let Some(acked) = before.acked.filter(|acked| before.term == term && missing <= *acked) else { return };
+        let Some(acked) = before.acked.filter(|acked| before.term == term && missing <= *acked) else {
+            return;
+        };
         // A heartbeat and the entry stream can both report the same reversion.
         match self.0.lock().get_mut(&peer).filter(|progress| progress.reversions == before.reversions) {
             Some(progress) => (progress.acked, progress.reversions) = (None, before.reversions + 1),
@@ -50,6 +52,10 @@ impl LogReversions {
 
     pub(super) fn counts(&self) -> BTreeMap<u64, u64> {
         let peers = self.0.lock();
-        peers.iter().map(|(peer, progress)| (*peer, progress.reversions)).filter(|(_, count)| *count > 0).collect()
+        peers
+            .iter()
+            .map(|(peer, progress)| (*peer, progress.reversions))
+            .filter(|(_, count)| *count > 0)
+            .collect()
     }
 }

@@ -102,7 +102,8 @@ impl Access<'_> {
             ("MISSING_RIGHT", format!("the credential lacks {}", rights.join(", ")), self.rights_fix())
         } else if !self.uses_key() {
             let fix = format!("{}; if it has the role, {}", self.rights_fix(), self.credential_fix());
-            let message = "Azure rejects the token: it has no role, has expired, or is for another audience or tenant";
+            let message =
+                "Azure rejects the token: it has no role, has expired, or is for another audience or tenant";
             ("TOKEN_REJECTED", message.to_owned(), fix)
         } else if clock_offset < 0 && clock_offset.unsigned_abs() >= SIGNATURE_LIFE.as_secs() {
             let message = "the node's clock is so far behind that its signatures have expired";
@@ -126,7 +127,11 @@ impl Access<'_> {
             (_, Some(ConnectStep::Dns)) => problem(
                 "DNS",
                 "the host name does not resolve",
-                &format!("run `getent hosts {}` on the node; repair its DNS or {}", self.host, self.host_fix()),
+                &format!(
+                    "run `getent hosts {}` on the node; repair its DNS or {}",
+                    self.host,
+                    self.host_fix()
+                ),
             ),
             (_, Some(ConnectStep::Tls)) => problem(
                 "TLS",
@@ -134,11 +139,16 @@ impl Access<'_> {
                 "behind a TLS proxy or a private CA, add the CA certificate to azure.authority_file and restart the node; \
                  otherwise check the host name and the node's clock",
             ),
-            (AzureError::Connect { .. } | AzureError::Deadline { .. } | AzureError::Broken { .. }, _) => problem(
-                "UNREACHABLE",
-                "the service does not respond",
-                &format!("allow HTTPS from the node to {}, and check azure.addresses and azure.all_at", self.host),
-            ),
+            (AzureError::Connect { .. } | AzureError::Deadline { .. } | AzureError::Broken { .. }, _) => {
+                problem(
+                    "UNREACHABLE",
+                    "the service does not respond",
+                    &format!(
+                        "allow HTTPS from the node to {}, and check azure.addresses and azure.all_at",
+                        self.host
+                    ),
+                )
+            }
             (AzureError::Forbidden { .. }, _) if error.code() == Some(NOT_IN_TIER) => self.subject.warning(
                 "BASIC_TIER",
                 "the hub's tier has no twins or direct methods, so nudges fail",
@@ -192,13 +202,18 @@ impl Access<'_> {
         let source = match self.credential {
             CredentialRef::Stored(source) | CredentialRef::TokenFile(source) => source,
             CredentialRef::Identity(identity) => {
-                return format!("check that the node's VM or pod has the {identity} and reaches its token endpoint");
+                return format!(
+                    "check that the node's VM or pod has the {identity} and reaches its token endpoint"
+                );
             }
         };
         let name = resource_name(self.host);
-        let token = |host| format!("az account get-access-token --resource https://{host} --query accessToken");
+        let token =
+            |host| format!("az account get-access-token --resource https://{host} --query accessToken");
         let key = |service| {
-            format!("az iot {service} connection-string show -n {name} --policy-name POLICY --query connectionString")
+            format!(
+                "az iot {service} connection-string show -n {name} --policy-name POLICY --query connectionString"
+            )
         };
         let command = match (self.service, self.uses_key()) {
             (ServiceKind::Dps, true) => key("dps"),

@@ -73,14 +73,16 @@ pub struct ScopeLinks<'a> {
 
 impl<'a> ScopeLinks<'a> {
     pub fn new(topology: &'a Topology, scope: &'a Scope) -> Self {
-        let linked = scope.linked_hubs.iter().filter_map(|no| Some(topology.hub(*no)?.name.clone())).collect();
+        let linked =
+            scope.linked_hubs.iter().filter_map(|no| Some(topology.hub(*no)?.name.clone())).collect();
         Self { topology, scope, subject: Subject::new("scope", &scope.name), linked }
     }
 
     /// Compares the scope with Resource Manager's data. Returns `None` if no instance has its host or ID.
     pub fn compare(&self, instances: &[DpsProperties]) -> Option<Vec<Check>> {
         let name = self.scope.name.as_str();
-        let has_id = |instance: &&DpsProperties| instance.id_scope.iter().any(|id| id.eq_ignore_ascii_case(name));
+        let has_id =
+            |instance: &&DpsProperties| instance.id_scope.iter().any(|id| id.eq_ignore_ascii_case(name));
         let Some(instance) = instances.iter().find(has_id) else {
             let id = instances.iter().find(|instance| has_host(instance, self.scope))?.id_scope.as_ref()?;
             let host = &self.scope.service_host;
@@ -88,12 +90,20 @@ impl<'a> ScopeLinks<'a> {
                 "run `berth scope create {id} --service-host {host} --credential-ref REFERENCE` and use that scope, \
                  or `berth scope update {name} --service-host HOST`"
             );
-            return Some(vec![self.subject.problem("WRONG_ID_SCOPE", &format!("{host} has ID scope {id}"), &fix)]);
+            return Some(vec![self.subject.problem(
+                "WRONG_ID_SCOPE",
+                &format!("{host} has ID scope {id}"),
+                &fix,
+            )]);
         };
         let host = instance.service_operations_host_name.as_ref()?;
         if !has_host(instance, self.scope) {
             let fix = format!("`berth scope update {name} --service-host {host}`");
-            return Some(vec![self.subject.problem("WRONG_HOST", &format!("this ID scope belongs to {host}"), &fix)]);
+            return Some(vec![self.subject.problem(
+                "WRONG_HOST",
+                &format!("this ID scope belongs to {host}"),
+                &fix,
+            )]);
         }
         let actual = self.canonical(instance.iot_hubs.iter().flatten().map(|hub| hub.name.as_str()));
         let mut checks = Vec::from_iter(self.missing_in_topology("DPS links", &actual));
@@ -120,8 +130,11 @@ impl<'a> ScopeLinks<'a> {
             resource_name(&self.scope.service_host)
         );
         let message = "only Resource Manager can confirm the ID scope and the linked hubs";
-        let mut checks = vec![Check { detail: cause.to_owned(), ..self.subject.unverified("LINKS", message, &fix) }];
-        checks.extend(self.missing_in_topology("enrollments name", &self.canonical(hubs.iter().map(String::as_str))));
+        let mut checks =
+            vec![Check { detail: cause.to_owned(), ..self.subject.unverified("LINKS", message, &fix) }];
+        checks.extend(
+            self.missing_in_topology("enrollments name", &self.canonical(hubs.iter().map(String::as_str))),
+        );
         checks
     }
 
@@ -141,10 +154,19 @@ impl<'a> ScopeLinks<'a> {
             return None;
         }
         let unknown = actual.iter().filter(|hub| self.topology.resolve_hub(hub).is_none());
-        let mut commands: Vec<_> = unknown.map(|hub| format!("berth hub create {hub} --stamp STAMP")).collect();
+        let mut commands: Vec<_> =
+            unknown.map(|hub| format!("berth hub create {hub} --stamp STAMP")).collect();
         let all: Vec<_> = self.linked.union(actual).map(HubName::as_str).collect();
-        commands.push(format!("berth scope update {} --linked-hub {}", self.scope.name, all.join(" --linked-hub ")));
+        commands.push(format!(
+            "berth scope update {} --linked-hub {}",
+            self.scope.name,
+            all.join(" --linked-hub ")
+        ));
         let message = format!("{source} {}, which the topology does not link", missing.join(", "));
-        Some(self.subject.problem("LINK_MISSING_IN_TOPOLOGY", &message, &format!("`{}`", commands.join(" && "))))
+        Some(self.subject.problem(
+            "LINK_MISSING_IN_TOPOLOGY",
+            &message,
+            &format!("`{}`", commands.join(" && ")),
+        ))
     }
 }

@@ -68,7 +68,8 @@ impl Doctor {
         let not_leader = || ApiError::NotLeader { leader: directory.leader() };
         let term = self.reconciler.leading_term().ok_or_else(not_leader)?;
         let Ok(_running) = timeout_at(deadline, self.running.lock()).await else {
-            let check = Subject("Azure".to_owned()).incomplete("another diagnosis is running", "try again later");
+            let check =
+                Subject("Azure".to_owned()).incomplete("another diagnosis is running", "try again later");
             return Ok(vec![check]);
         };
         let snapshot = directory.barrier().await?.snapshot;
@@ -111,9 +112,9 @@ impl Diagnosis<'_> {
     /// Checks each node's settings, and selects the nodes that respond for the other probes.
     async fn check_nodes(&mut self) -> Vec<Check> {
         let members = self.doctor.reconciler.raft.status().members;
-        let probes = members.iter().map(|node| {
-            timeout_at(self.deadline, self.call(node, Target::Settings(peer::Empty {})))
-        });
+        let probes = members
+            .iter()
+            .map(|node| timeout_at(self.deadline, self.call(node, Target::Settings(peer::Empty {}))));
         let results = join_all(probes).await;
         let mut checks = Vec::new();
         for (node, result) in members.into_iter().zip(results) {
@@ -136,8 +137,10 @@ impl Diagnosis<'_> {
     async fn check_scopes(&self) -> Vec<Check> {
         let (scopes, hostless): (Vec<_>, Vec<_>) = self.topology.scopes().partition(|scope| has_dps(scope));
         let mut instances = Vec::new();
-        let search = timeout_at(self.deadline, links::find_instances(&self.doctor.prober, &scopes, &mut instances));
-        let (search, results) = tokio::join!(search, join_all(scopes.iter().map(|scope| self.probe_scope(scope))));
+        let search =
+            timeout_at(self.deadline, links::find_instances(&self.doctor.prober, &scopes, &mut instances));
+        let (search, results) =
+            tokio::join!(search, join_all(scopes.iter().map(|scope| self.probe_scope(scope))));
         let mut checks = Vec::new();
         for (scope, result) in scopes.iter().zip(results) {
             let (links, sample) = (ScopeLinks::new(self.topology, scope), &result.enrollment_hubs);
@@ -152,7 +155,10 @@ impl Diagnosis<'_> {
             Subject::new("scope", &scope.name).warning(
                 "NO_SERVICE_HOST",
                 "the scope has no service host, so Berth never calls its DPS",
-                &format!("`berth scope update {} --service-host HOST --credential-ref file:PATH`", scope.name),
+                &format!(
+                    "`berth scope update {} --service-host HOST --credential-ref file:PATH`",
+                    scope.name
+                ),
             )
         }));
         checks
@@ -160,7 +166,8 @@ impl Diagnosis<'_> {
 
     async fn check_hubs(&self) -> Vec<Check> {
         let checks = join_all(self.topology.hubs().map(|hub| self.probe_hub(hub))).await.concat();
-        let is_configured = |check: &Check| ![MISSING_CREDENTIAL, "HUB_OFFLINE"].contains(&check.kind.as_str());
+        let is_configured =
+            |check: &Check| ![MISSING_CREDENTIAL, "HUB_OFFLINE"].contains(&check.kind.as_str());
         if self.nodes.is_empty() || self.topology.scopes().any(has_dps) || checks.iter().any(is_configured) {
             return checks;
         }

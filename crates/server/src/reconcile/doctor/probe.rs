@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use berth_azure::id::{DeviceId, HostName, RegistrationId};
 use berth_azure::{
-    AzureError, Client, CredentialLoader, CredentialRef, EndpointError, Endpoints, Query, System, Transport, dps,
-    hub, resources,
+    AzureError, Client, CredentialLoader, CredentialRef, EndpointError, Endpoints, Query, System, Transport,
+    dps, hub, resources,
 };
 use berth_core::{HubName, Scope, Topology};
 use berth_proto::convert::duration_message;
@@ -55,7 +55,11 @@ impl Prober {
         };
         let Ok(reference) = CredentialRef::parse(&scope.credential_ref) else {
             let fix = update("--credential-ref file:PATH");
-            return Ok(single(subject.problem(MISSING_CREDENTIAL, "no valid credential reference is set", &fix)));
+            return Ok(single(subject.problem(
+                MISSING_CREDENTIAL,
+                "no valid credential reference is set",
+                &fix,
+            )));
         };
         let access = Access { subject, service: ServiceKind::Dps, host: host.name(), credential: &reference };
         let credential = match self.credentials.dps(&reference, &host) {
@@ -75,7 +79,8 @@ impl Prober {
     pub async fn probe_hub(&self, name: &HubName) -> Result<ProbeResult, SetupError> {
         let subject = Subject::new("hub", name);
         let Some((key, reference)) = self.hub_credential(name) else {
-            let fix = format!("add `\"{name}\" = \"file:PATH\"` to [azure.hub_credentials] and restart the node");
+            let fix =
+                format!("add `\"{name}\" = \"file:PATH\"` to [azure.hub_credentials] and restart the node");
             return Ok(single(subject.problem(MISSING_CREDENTIAL, "no credential is configured", &fix)));
         };
         let host = HostName::new(key.as_str())?;
@@ -98,7 +103,8 @@ impl Prober {
         let mut result = match &self.config.arm_credential {
             None => single(not_set(&subject)),
             Some(credential) => {
-                let ((service, transport), mut probes) = (self.resource_manager(credential)?, Probes::default());
+                let ((service, transport), mut probes) =
+                    (self.resource_manager(credential)?, Probes::default());
                 probes.run("access to Resource Manager", service.subscriptions()).await;
                 let host = self.config.cloud.arm_host();
                 let access = Access { subject, service: ServiceKind::ResourceManager, host, credential };

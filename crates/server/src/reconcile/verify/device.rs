@@ -146,7 +146,8 @@ impl Reconciler {
     ) -> Verdict {
         // A restored directory is too old to enforce.
         let hold = query.snapshot.meta().azure_hold;
-        let adopting = hold.map(|_| Scope { repair: berth_core::RepairRule::Adopt, ..Scope::clone(&query.scope) });
+        let adopting =
+            hold.map(|_| Scope { repair: berth_core::RepairRule::Adopt, ..Scope::clone(&query.scope) });
         let case = JudgeInput {
             scope: adopting.as_ref().unwrap_or(&query.scope),
             device: &query.device,

@@ -85,6 +85,58 @@ async fn first_checkpoint_yields_to_concurrent_install() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn checkpoint_does_not_overwrite_watermark_of_install() {
+    let mut node = TestNode::new();
+    node.advance_to(2).await;
+    node.checkpoint().await;
+    node.advance_to(4).await;
+    let mut builder = node.machine.get_snapshot_builder().await;
+    let mut building = Box::pin(async move { builder.build_snapshot().await });
+    {
+        let _stalled_writer = node.dir.free_bytes.lock();
+        assert!(building.as_mut().now_or_never().is_none());
+    }
+    let installed = Watermark { generation: 1_001, position: Some(log_id(1, 9)) };
+    let building = tokio::task::block_in_place(|| {
+        let mut install_guard = node.machine.checkpoints.lock();
+        install_guard.take().unwrap().stop();
+        node.log.record_checkpoint_blocking(installed).unwrap();
+        // A builder that checks without the lock sees no install yet, and writes its watermark last.
+        let building = tokio::spawn(building);
+        std::thread::sleep(Duration::from_millis(200));
+        node.machine.shared.begin_install();
+        building
+    });
+    building.await.unwrap().unwrap();
+    assert_eq!(node.log.watermark(), Some(installed));
+}
+
+/// A checkpoint that has waited for disk space can capture its root at any time.
+#[test]
+fn root_captured_during_install_is_superseded() {
+    let node = TestNode::new();
+    let shared = &node.machine.shared;
+    shared.begin_install();
+    assert!(CheckpointInput::capture(shared).is_superseded(shared));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_snapshot_keeps_old_pages() {
+    let (mut target, mut source) = (TestNode::new(), TestNode::new());
+    source.advance_to(9).await;
+    source.checkpoint().await;
+    target.advance_to(2).await;
+    target.checkpoint().await;
+    let (mut meta, handle) = target.receive(&source);
+    meta.last_log_id = Some(log_id(1, 8));
+    let error = tokio::task::block_in_place(|| target.machine.adopt(&meta, &handle)).unwrap_err();
+    assert!(matches!(error, InstallError::PositionMismatch { .. }), "{error}");
+    drop(target.machine);
+    let (_, report) = Machine::open(&target.dir, &target.log, MachineOptions::default()).unwrap();
+    assert_eq!(report.position, Some(log_id(1, 2)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_is_retained_back_to_fallback() {
     let mut node = TestNode::new();
     let purgeable = |node: &TestNode| node.log.gate().clamp(log_id(1, 1_000));
