@@ -112,7 +112,7 @@ async fn client_follows_restore_and_ignores_superseded_node() {
     let mut ahead = ReadToken::decode(&token).unwrap();
     ahead.revision.0 += 1;
     let error = client.lookup("d", at_least(ahead.encode())).await.unwrap_err();
-    assert!(matches!(error.api_error(), Some(ApiError::DirectoryWentBack { .. })), "{error}");
+    assert_eq!(error.api_error().map(ApiError::reason), Some("DIRECTORY_WENT_BACK"), "{error}");
 
     old.kill(0);
     restore_from(&new, &file, "");

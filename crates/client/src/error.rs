@@ -158,7 +158,7 @@ pub(crate) struct AttemptError {
 impl AttemptError {
     pub(crate) fn from_status(status: &Status, node: &Node) -> Self {
         let reason = match ApiError::from(status) {
-            ApiError::Foreign { code, .. } => {
+            ApiError::Foreign { code, .. } if status.details().is_empty() => {
                 ApiError::Foreign { code, message: describe_transport_error(status, node) }
             }
             // Older versions report any difference of restore epochs with this error.

@@ -225,17 +225,6 @@ pub enum ApiError {
         /// The restore epoch of the cluster.
         actual: u64,
     },
-    /// A quorum confirmed a revision below that of the read token.
-    #[error(
-        "the directory went back: the token has revision {asked}, but the newest is {actual}; if the nodes' \
-         disks were rolled back, stop all nodes and run `berth recover` on one of them"
-    )]
-    DirectoryWentBack {
-        /// The revision of the token.
-        asked: u64,
-        /// The revision of the cluster.
-        actual: u64,
-    },
     /// The revision that a page or snapshot token refers to is no longer pinned.
     #[error("the snapshot at revision {revision} is no longer held; start again from the first page")]
     SnapshotExpired { revision: u64 },
@@ -253,7 +242,8 @@ pub enum ApiError {
     /// Stored data is corrupt. The node logs the details under the correlation ID.
     #[error("data is damaged on this node; give the operator the correlation ID {correlation_id}")]
     DataLoss { correlation_id: String },
-    /// A status without recognized Berth details, for example from a proxy or the transport.
+    /// A status without recognized Berth details, for example from a proxy or the transport. Also holds
+    /// the reasons that have no variant; see [`Self::with_reason`].
     #[error("{message} ({code:?})")]
     Foreign { code: Code, message: String },
 }

@@ -20,6 +20,7 @@ const REPORTED_VIOLATIONS_MAX: usize = 16;
 
 /// Metadata key of the read token.
 const TOKEN_KEY: &str = "token";
+const FIRST_REASON_WITHOUT_VARIANT: ErrorReason = ErrorReason::DirectoryWentBack;
 
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
@@ -92,15 +93,25 @@ pub fn from_status_bytes(bytes: &[u8]) -> Option<ApiError> {
 }
 
 impl ApiError {
+    /// Creates an error for a reason that has no variant. The reason becomes the prefix of the message.
+    ///
+    /// New reasons get no variant, because that would break programs that match this enum exhaustively.
+    pub fn with_reason(code: Code, reason: ErrorReason, message: impl std::fmt::Display) -> Self {
+        Self::Foreign { code, message: format!("{}: {message}", reason_text(reason)) }
+    }
+
     /// Converts the error to a status that carries the read token `read_at`.
     ///
     /// The token keeps reads monotonic: a caller that saw "no hub" must not see an older hub afterwards.
     pub fn into_status(self, read_at: Option<ReadToken>) -> Status {
-        let message = truncate_message(self.to_string());
-        if let Self::Foreign { code, .. } = self {
+        let (code, reason) = classify(&self);
+        let message = truncate_message(match &self {
+            Self::Foreign { message, .. } if reason != ErrorReason::Unspecified => message.clone(),
+            _ => self.to_string(),
+        });
+        if reason == ErrorReason::Unspecified {
             return Status::new(code, message);
         }
-        let (code, reason) = classify(&self);
         let metadata = to_metadata(&self);
         let mut entries = metadata.to_map();
         entries.extend(read_at.map(|token| (TOKEN_KEY.to_owned(), token.to_text())));
@@ -173,12 +184,19 @@ fn classify(error: &ApiError) -> (Code, ErrorReason) {
         ApiError::DeadlineExceeded { .. } => (Code::DeadlineExceeded, ErrorReason::DeadlineExceeded),
         ApiError::WrongCluster { .. } => (Code::FailedPrecondition, ErrorReason::WrongCluster),
         ApiError::TokenBeforeRestore { .. } => (Code::FailedPrecondition, ErrorReason::TokenBeforeRestore),
-        ApiError::DirectoryWentBack { .. } => (Code::FailedPrecondition, ErrorReason::DirectoryWentBack),
         ApiError::SnapshotExpired { .. } => (Code::FailedPrecondition, ErrorReason::SnapshotExpired),
         ApiError::SnapshotElsewhere { .. } => (Code::FailedPrecondition, ErrorReason::SnapshotElsewhere),
         ApiError::Internal { .. } => (Code::Internal, ErrorReason::Internal),
         ApiError::DataLoss { .. } => (Code::DataLoss, ErrorReason::DataLoss),
-        ApiError::Foreign { code, .. } => (*code, ErrorReason::Unspecified),
+        ApiError::Foreign { code, message } => {
+            let reason = message.split_once(": ").and_then(|(prefix, _)| parse_reason(prefix));
+            (
+                *code,
+                reason
+                    .filter(|reason| *reason >= FIRST_REASON_WITHOUT_VARIANT)
+                    .unwrap_or(ErrorReason::Unspecified),
+            )
+        }
     }
 }
 
@@ -251,9 +269,7 @@ fn to_metadata(error: &ApiError) -> ErrorMetadata {
         }
         ApiError::DeadlineExceeded { waiting_for } => metadata.set("waiting_for", waiting_for),
         ApiError::WrongCluster { asked, actual } => metadata.set("asked", asked).set("actual", actual),
-        ApiError::TokenBeforeRestore { asked, actual } | ApiError::DirectoryWentBack { asked, actual } => {
-            metadata.set("asked", asked).set("actual", actual)
-        }
+        ApiError::TokenBeforeRestore { asked, actual } => metadata.set("asked", asked).set("actual", actual),
         ApiError::SnapshotExpired { revision } => metadata.set("revision", revision),
         ApiError::Internal { correlation_id } | ApiError::DataLoss { correlation_id } => {
             metadata.set("correlation_id", correlation_id)
@@ -430,10 +446,6 @@ fn from_metadata(
             ApiError::WrongCluster { asked: metadata.text("asked")?, actual: metadata.text("actual")? }
         }
         ErrorReason::TokenBeforeRestore => ApiError::TokenBeforeRestore {
-            asked: metadata.number("asked")?,
-            actual: metadata.number("actual")?,
-        },
-        ErrorReason::DirectoryWentBack => ApiError::DirectoryWentBack {
             asked: metadata.number("asked")?,
             actual: metadata.number("actual")?,
         },

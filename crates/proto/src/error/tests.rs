@@ -211,7 +211,6 @@ fn errors() -> Vec<ApiError> {
         ApiError::DeadlineExceeded { waiting_for: text("waiting for the read index") },
         ApiError::WrongCluster { asked: text("a"), actual: text("b") },
         ApiError::TokenBeforeRestore { asked: 0, actual: 1 },
-        ApiError::DirectoryWentBack { asked: 9, actual: 7 },
         ApiError::SnapshotExpired { revision: 77 },
         ApiError::SnapshotElsewhere { node_id: 3 },
         ApiError::Internal { correlation_id: text("c0ffee") },
@@ -369,4 +368,13 @@ fn missing_metadata_falls_back_to_status_fields() {
         retry_after: Duration::from_millis(100),
     };
     assert_eq!(ApiError::from(status), expected);
+}
+
+#[test]
+fn reason_without_variant_round_trips() {
+    let error =
+        ApiError::with_reason(Code::FailedPrecondition, crate::v1::ErrorReason::DirectoryWentBack, "text");
+    let status = Status::from(error.clone());
+    assert_eq!(status.get_details_error_info().unwrap().reason, "DIRECTORY_WENT_BACK");
+    assert_eq!(ApiError::from(status), error);
 }

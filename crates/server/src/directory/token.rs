@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use berth_proto::ReadToken;
 use berth_proto::error::ApiError;
+use berth_proto::v1::ErrorReason;
 use tokio::time::{sleep, timeout};
+use tonic::Code;
 
 use super::{Directory, FreshSnapshot, stopping};
 
@@ -40,7 +42,7 @@ impl Directory {
         };
         tokio::select! {
             is_reached = reached => if is_reached { Ok(self.read_local()) } else { Err(stopping()) },
-            Some(newest) = went_back => Err(ApiError::DirectoryWentBack { asked: token.revision.0, actual: newest.0 }),
+            Some(newest) = went_back => Err(went_back_error(token.revision.0, newest.0)),
         }
     }
 
@@ -63,4 +65,12 @@ impl Directory {
             }),
         }
     }
+}
+
+fn went_back_error(requested: u64, newest: u64) -> ApiError {
+    let message = format!(
+        "the token has revision {requested}, but the newest is {newest}; if the nodes' disks were rolled back, \
+         stop all nodes and run `berth recover` on one of them"
+    );
+    ApiError::with_reason(Code::FailedPrecondition, ErrorReason::DirectoryWentBack, message)
 }

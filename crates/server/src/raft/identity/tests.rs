@@ -1,4 +1,3 @@
-
 use proptest::prelude::*;
 use xxhash_rust::xxh3::xxh3_64;
 
