@@ -71,9 +71,9 @@ fn assert_preserved(old: &Value, new: &Value, path: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn format_1_opens_with_all_its_data() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats/1");
+/// Opens a copy of a fixture and compares its contents. Returns the copy.
+async fn open_and_compare(format: &str) -> tempfile::TempDir {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats").join(format);
     let dir = tempfile::tempdir().unwrap();
     copy_dir(&fixture.join("data"), dir.path());
     fs::write(dir.path().join("MOVED"), "").unwrap();
@@ -89,7 +89,21 @@ async fn format_1_opens_with_all_its_data() {
         node.shutdown().await;
     }
     assert!(!dir.path().join("quarantine-1").exists(), "the old checkpoint was treated as damaged");
+    dir
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn format_3_opens_with_all_its_data() {
+    let dir = open_and_compare("3").await;
+    let node = start(dir.path()).await;
+    let error = berth(&node, "reconcile resume --reason test").unwrap_err();
+    assert!(error.contains("copy"), "the permanent Azure hold was lost: {error}");
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn format_1_opens_with_all_its_data() {
+    let dir = open_and_compare("1").await;
     let node = start(dir.path()).await;
     berth(&node, "migrate rollback 3").unwrap();
     assert!(berth(&node, "lookup meter-000005").unwrap().contains(r#""hub":"test-1.azure-devices.net""#));
