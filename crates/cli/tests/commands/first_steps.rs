@@ -142,10 +142,10 @@ fn unavailable_errors_name_the_cause() {
     let (cluster, revision) = token.as_str().unwrap().split_at(42);
     let ahead = u64::from_str_radix(revision, 16).unwrap() + 50;
     let level = format!("at-least:{cluster}{ahead:016x}");
-    let fragment = format!("no node has reached revision {ahead} yet");
+    let fragment = format!("DIRECTORY_WENT_BACK: the token has revision {ahead}");
     for args in [vec!["lookup", "a"], vec!["lookup", "a", "b"], vec!["device", "get", "a"]] {
-        let args = [args.as_slice(), &["--consistency", &level, "--timeout", "500ms"]].concat();
-        bed.assert_fails(4, &args, &[&fragment]);
+        let args = [args.as_slice(), &["--consistency", &level]].concat();
+        bed.assert_fails(1, &args, &[&fragment]);
     }
     bed.assert_fails(
         4,
