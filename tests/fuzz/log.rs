@@ -52,6 +52,11 @@ pub fn genesis() -> Payload {
     Payload::genesis(&Genesis { stamp_ms: 1, cluster_id: Uuid::from_u128(1), hash_key: [7; 16] })
 }
 
+/// Returns the entry that gives a machine the feature level of [`Model`].
+pub fn raise_level() -> Payload {
+    Payload::raise_level(&RaiseLevel { stamp_ms: 1, feature_level: berth_core::FEATURE_LEVEL })
+}
+
 impl TestMachine {
     /// Creates a machine and applies the genesis entry.
     pub fn new() -> Self {
@@ -194,6 +199,7 @@ fn decodable_entries_apply_and_match_model() {
     let mut fuzz = Fuzzer::new("applying", 4);
     let corpus = proposal_corpus(&mut fuzz);
     let mut node = TestMachine::new();
+    node.apply(vec![raise_level()]).unwrap();
     let mut model = Model::with_replies_max(REPLIES_MAX);
     let mut log_time = Timestamp(1);
     let mut history = Vec::new().into_iter();

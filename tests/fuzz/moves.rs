@@ -20,7 +20,7 @@ use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 
 use crate::Fuzzer;
 use crate::commands::REPLIES_MAX;
-use crate::log::TestMachine;
+use crate::log::{TestMachine, raise_level};
 
 /// Number of commands per round.
 const STEPS: u32 = 200;
@@ -31,6 +31,7 @@ fn migrations_in_store_match_model() {
     let (mut accepted, mut migrations) = (0, 0);
     for _ in 0..fuzz.rounds {
         let mut node = TestMachine::new();
+        node.apply(vec![raise_level()]).unwrap();
         let mut model = Model::with_replies_max(REPLIES_MAX);
         let mut commands = vec![Command::Topology(small_world()), initial_devices()].into_iter();
         for step in 0..STEPS {

@@ -13,7 +13,7 @@ use rand::RngExt;
 
 use crate::Fuzzer;
 use crate::commands::REPLIES_MAX;
-use crate::log::{TestMachine, genesis};
+use crate::log::{TestMachine, genesis, raise_level};
 use crate::migrations::model_with_migrations;
 use crate::moves::effective_mappings;
 
@@ -94,7 +94,8 @@ fn state_is_identical_after_restart_or_snapshot() {
     let mut fuzz = Fuzzer::new("restarts and snapshots", 4);
     let (mut node, mut reference) = (TestMachine::new(), TestMachine::new());
     let (mut model, mut log_time) = (Model::with_replies_max(REPLIES_MAX), START_TIME);
-    let (mut log, mut pending) = (vec![genesis()], Vec::new().into_iter());
+    let (mut log, mut pending) = (vec![genesis(), raise_level()], Vec::new().into_iter());
+    reference.apply(vec![raise_level()]).unwrap();
     let (mut checkpoints, mut restarts, mut installs) = (0, 0, 0);
     for round in 0..fuzz.rounds {
         if pending.len() == 0 {
