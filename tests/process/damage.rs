@@ -65,6 +65,7 @@ async fn start_damaged(cluster: &mut Cluster, expected: &[Option<ObservedMapping
             cluster.status(0).await.is_some() && cluster.status(1).await.is_some(),
             "{case}: another node was affected"
         );
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     };
     if serves {
         let caller = Caller::new(&cluster.endpoints());
