@@ -14,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::DEVICES;
 use crate::azure;
 use crate::history::{Device, Hub, NO_HUB, ObservedMapping};
-use crate::process::eventually;
+use crate::process::{admin_channel, eventually};
 
 /// Short, so that a paused node does not block its callers.
 const CALL_TIMEOUT: Duration = Duration::from_millis(900);
@@ -76,7 +76,7 @@ impl Caller {
     pub fn new(endpoints: &[SocketAddr]) -> Self {
         let channel = |addr: &SocketAddr| {
             let endpoint = Endpoint::from_shared(format!("http://{addr}")).expect("an address is a URI");
-            endpoint.timeout(CALL_TIMEOUT).connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true).connect_lazy()
+            admin_channel(&endpoint.timeout(CALL_TIMEOUT).connect_timeout(CONNECT_TIMEOUT), *addr)
         };
         Self { endpoints: endpoints.to_vec(), channels: endpoints.iter().map(channel).collect() }
     }

@@ -12,7 +12,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::{Cluster, WAIT_TIMEOUT};
+use super::{Cluster, WAIT_TIMEOUT, admin_channel};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// Short, because the node may be paused.
@@ -64,7 +64,7 @@ impl Cluster {
     fn channel_with_timeout(&self, index: usize, timeout: Duration) -> Channel {
         let uri = format!("http://{}", self.nodes()[index].client);
         let endpoint = Endpoint::from_shared(uri).expect("an address is a URI");
-        endpoint.timeout(timeout).connect_timeout(timeout).connect_lazy()
+        admin_channel(&endpoint.timeout(timeout).connect_timeout(timeout), self.nodes()[index].client)
     }
 
     pub async fn is_healthy(&self, index: usize, health: Health) -> bool {
