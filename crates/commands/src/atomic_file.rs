@@ -49,6 +49,11 @@ impl AtomicFile {
         Ok(Self { file, path, destination: Some(destination) })
     }
 
+    /// Returns the path of the temporary file.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.file.write_all(bytes).map_err(|e| Failure::file("write", &self.path, &e))
     }
