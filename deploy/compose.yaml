@@ -1,17 +1,34 @@
 # A three-node cluster on one machine, for evaluation. In production, give each node its own machine and disk.
 #
 #   (build the image `berth` first: see deploy/Dockerfile)
+#   berth certs create deploy/certs --client admin,gateway
+#   cp deploy/access.toml deploy/certs/node/
+#   chmod -R g+rX deploy/certs/node
+#   echo "CERTS_GID=$(id -g)" > deploy/.env          (with rootless Docker, use 0)
 #   docker compose -p berth -f deploy/compose.yaml up -d
-#   berth --endpoints 127.0.0.1:7410,127.0.0.1:7420,127.0.0.1:7430 cluster status
+#   berth --tls deploy/certs/admin --endpoints 127.0.0.1:7410,127.0.0.1:7420,127.0.0.1:7430 cluster status
 #
-# Berth has no authentication, so ports are published only on loopback and peers use a private network.
+# Probes and metrics need no credentials: curl http://127.0.0.1:7412/readyz
+x-tls: &tls
+  # Mount the whole folder. A mount of a single file misses its replacement.
+  type: bind
+  source: ./certs/node
+  target: /etc/berth/tls
+  read_only: true
+  bind: { create_host_path: false }
+
 x-node: &node
   image: berth
   restart: unless-stopped
   # Allows time to transfer leadership and write a final checkpoint.
   stop_grace_period: 60s
-  # File descriptors for client connections, the log and the page store.
-  ulimits: { nofile: 65536 }
+  # The image's user reads the key through its group.
+  group_add: ["${CERTS_GID:?run the commands at the top of compose.yaml}"]
+  ulimits:
+    # File descriptors for client connections, the log and the page store.
+    nofile: 65536
+    # A core dump would contain keys and tokens.
+    core: 0
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -22,7 +39,8 @@ services:
     <<: *node
     command: &command
       - server
-      - --insecure
+      - --tls=/etc/berth/tls
+      - --access=/etc/berth/tls/access.toml
       - --listen=0.0.0.0:7400
       - --peer-listen=0.0.0.0:7401
       - --http-listen=0.0.0.0:7402
@@ -32,7 +50,7 @@ services:
       BERTH_ADVERTISE: 127.0.0.1:7410
       BERTH_PEER_ADVERTISE: n1:7401
     ports: ["127.0.0.1:7410:7400", "127.0.0.1:7412:7402"]
-    volumes: ["n1:/var/lib/berth"]
+    volumes: ["n1:/var/lib/berth", *tls]
   n2:
     <<: *node
     command: *command
@@ -41,7 +59,7 @@ services:
       BERTH_ADVERTISE: 127.0.0.1:7420
       BERTH_PEER_ADVERTISE: n2:7401
     ports: ["127.0.0.1:7420:7400", "127.0.0.1:7422:7402"]
-    volumes: ["n2:/var/lib/berth"]
+    volumes: ["n2:/var/lib/berth", *tls]
   n3:
     <<: *node
     command: *command
@@ -50,7 +68,7 @@ services:
       BERTH_ADVERTISE: 127.0.0.1:7430
       BERTH_PEER_ADVERTISE: n3:7401
     ports: ["127.0.0.1:7430:7400", "127.0.0.1:7432:7402"]
-    volumes: ["n3:/var/lib/berth"]
+    volumes: ["n3:/var/lib/berth", *tls]
 
 networks:
   berth:
