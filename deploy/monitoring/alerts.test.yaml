@@ -129,6 +129,17 @@ tests:
           - { labels: '{alertname="BerthDamage", cluster="bad"}', value: 1 }
           - { labels: '{alertname="BerthDamage", cluster="lost"}', value: 1 }
 
+  - name: new audit losses, but not old ones
+    interval: 1m
+    input_series:
+      - { series: 'berth_audit_lost_total{cluster="bad", kind="change"}', values: 0 0 1 1 }
+      - { series: 'berth_audit_lost_total{cluster="good", kind="change"}', values: 7 7 0 0 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[3m]))
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="BerthAuditLost", cluster="bad"}', value: 1 }
+
   - name: two missed backups, but not one
     interval: 1m
     input_series:

@@ -100,6 +100,13 @@ groups:
           summary: "{{ $labels.instance }} has found damaged or lost data."
           description: "Run `berth cluster digest --recount`, and check the disk."
 
+      - alert: BerthAuditLost
+        expr: increase(berth_audit_lost_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has lost audit lines of kind {{ $labels.kind }}."
+          description: "Search the node's log for `audit lines were lost`, and check the disk of `audit_file`."
+
       - alert: BerthBackupOverdue
         expr: min by (cluster) (berth_backup_age_seconds) > 2 * max by (cluster) (berth_backup_interval_seconds)
         for: 15m

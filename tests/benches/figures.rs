@@ -67,7 +67,7 @@ fn production_options() -> ClusterOptions {
         checkpoint_seconds: 300,
         checkpoint_log_mib: 64,
         checkpoint_mib_per_second: 0,
-        environment: vec![("BERTH_LOG".to_owned(), "warn".to_owned())],
+        environment: vec![("BERTH_LOG".to_owned(), "warn,berth::audit=off".to_owned())],
         ..ClusterOptions::default()
     }
 }

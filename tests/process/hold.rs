@@ -196,11 +196,15 @@ async fn assert_on_hold(cluster: &Cluster, node: usize) {
 
 /// Requests a hub for the first device, and returns the HTTP response.
 async fn call_hook(cluster: &Cluster, node: usize) -> String {
-    let id = json!({ "registrationId": device(0) });
+    call_hook_for(cluster, node, &device(0), HOOK_CODE).await
+}
+
+pub async fn call_hook_for(cluster: &Cluster, node: usize, registration: &str, code: &str) -> String {
+    let id = json!({ "registrationId": registration });
     let body =
         json!({ "individualEnrollment": id, "deviceRuntimeContext": id, "linkedHubs": HUBS }).to_string();
     let request = format!(
-        "POST /hooks/dps/allocate?scope={SCOPE}&code={HOOK_CODE} HTTP/1.1\r\nhost: berth\r\nconnection: close\r\n\
+        "POST /hooks/dps/allocate?scope={SCOPE}&code={code} HTTP/1.1\r\nhost: berth\r\nconnection: close\r\n\
          content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );

@@ -21,7 +21,7 @@ use crate::crash::{ACCEPTED_MIN, finish_and_verify};
 use disk::Disk;
 
 const NODES: Range<usize> = 0..3;
-const LOG_FILTER: &str = "warn,openraft=error,berth_server=info,berth_store=debug";
+const LOG_FILTER: &str = "warn,openraft=error,berth::audit=off,berth_server=info,berth_store=debug";
 // The log messages at the start and the end of a checkpoint.
 const REWRITE: &str = "writing all pages";
 const IN_PLACE: &str = "writing the changed pages";

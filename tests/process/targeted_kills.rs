@@ -15,7 +15,7 @@ use crate::crash::{ACCEPTED_MIN, LOOKUPS_MIN, finish_and_verify, kill_count};
 
 /// The default filter, plus debug logs for the targeted steps.
 const LOG_FILTER: &str = "info,openraft=error,openraft_rt_tokio=error,chunked_wal=warn,raft_log=warn,sled=warn,h2=warn,\
-                      hyper=warn,berth_store::machine=debug,berth_server::run=debug";
+                      hyper=warn,berth::audit=off,berth_store::machine=debug,berth_server::run=debug";
 /// Minimum hits of each kind.
 const KILLS_MIN: u32 = 4;
 /// Each kind needs `BERTH_KILLS` divided by this many hits.

@@ -7,6 +7,7 @@
 #![allow(clippy::print_stdout, reason = "tests print their measurements")]
 
 mod azure;
+mod credentials;
 mod scanner;
 mod scenario;
 
@@ -134,12 +135,7 @@ async fn secrets_never_reach_responses_logs_or_disk() {
     let mut bytes = 0;
     let mut search = |location: &str, text: &[u8]| {
         bytes += text.len();
-        if let Some(index) = scanner.find(text) {
-            let context =
-                String::from_utf8_lossy(&text[index.saturating_sub(200)..text.len().min(index + 60)])
-                    .into_owned();
-            panic!("{location} leaks a secret: …{context}…");
-        }
+        scanner.assert_clean(location, text);
     };
     assert!(responses.len() > 60, "only {} responses", responses.len());
     for (label, response) in &responses {

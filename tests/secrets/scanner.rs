@@ -109,6 +109,13 @@ impl SecretScanner {
         self.texts.find(text).or_else(|| self.numbers.find(text))
     }
 
+    pub fn assert_clean(&self, location: &str, text: &[u8]) {
+        if let Some(index) = self.find(text) {
+            let context = String::from_utf8_lossy(&text[index.saturating_sub(200)..text.len().min(index + 60)]);
+            panic!("{location} leaks a secret: …{context}…");
+        }
+    }
+
     /// Asserts that the scanner finds every sufficiently long encoding of `secret`.
     pub fn assert_detects(&self, secret: &str) {
         let long = |encodings: Vec<Vec<u8>>, min| {

@@ -1,5 +1,7 @@
 //! Structured logs on stderr: text on a terminal, JSON otherwise.
 
+use std::io::{self, Write};
+
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::{FmtSpan, Writer};
@@ -18,6 +20,7 @@ const FILTER_DEFAULT: &str = "info,openraft=error,openraft::raft=off,openraft::c
 /// Crates that write logs. Any other target in a filter is probably a typo.
 const TARGETS: &[&str] = &[
     "berth",
+    "berth_auth",
     "berth_azure",
     "berth_backup",
     "berth_client",
@@ -44,11 +47,11 @@ const TARGETS: &[&str] = &[
 pub fn start() -> Result<(), String> {
     let text = std::env::var(FILTER_VARIABLE).unwrap_or_default();
     let (directives, unknown) = normalize(&text);
-    let filter = EnvFilter::try_new(directives)
+    let filter = EnvFilter::try_new(keep_audit(directives))
         .map_err(|e| format!("{FILTER_VARIABLE} is `{text}`, which is not a log filter: {e}; try `info`"))?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| SingleLine(io::stderr()))
         .with_span_events(FmtSpan::NONE);
     // An in-process test may have installed a subscriber already.
     let _ = if stderr_is_terminal() { log.try_init() } else { log.json().try_init() };
@@ -60,6 +63,28 @@ pub fn start() -> Result<(), String> {
         );
     }
     Ok(())
+}
+
+/// Enables audit lines at every level, unless the filter names their target.
+fn keep_audit(directives: String) -> String {
+    if directives.contains("berth::audit") { directives } else { directives + ",berth::audit=info" }
+}
+
+/// Escapes line breaks inside a record, so that a caller's text cannot forge another record.
+///
+/// The subscriber passes each record in one write.
+struct SingleLine<W>(W);
+
+impl<W: Write> Write for SingleLine<W> {
+    fn write(&mut self, record: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(record.strip_suffix(b"\n").unwrap_or(record));
+        let line = text.replace('\n', "\\n").replace('\r', "\\r") + "\n";
+        self.0.write_all(line.as_bytes()).map(|()| record.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// Returns the filter to use and the unknown targets in `text`.
@@ -107,6 +132,17 @@ mod tests {
         }
         assert_eq!(normalize(" Warning, h2=off").0, "warn,h2=off");
         assert_eq!(normalize(" ,").0, FILTER_DEFAULT);
+    }
+
+    #[test]
+    fn text_record_stays_on_one_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let writer = std::sync::Mutex::new(SingleLine(file.reopen().unwrap()));
+        let text = "a\r\nb";
+        let subscriber = tracing_subscriber::fmt().with_writer(writer).finish();
+        tracing::subscriber::with_default(subscriber, || tracing::info!(%text, "{text}"));
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        assert_eq!((log.lines().count(), log.matches(r"a\r\nb").count()), (1, 2), "{log}");
     }
 
     #[test]

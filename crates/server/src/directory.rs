@@ -407,7 +407,8 @@ fn device_count(command: &Command) -> u64 {
 
 /// Returns the outcome of an accepted request, if the snapshot's reply table still has it.
 pub(crate) fn recorded_outcome(snapshot: &Snapshot, id: RequestId) -> Result<Option<Outcome>, ApiError> {
-    snapshot.view(ReplyQuery(id)).map_err(|damage| data_loss(&damage))
+    let outcome = snapshot.view(ReplyQuery(id)).map_err(|damage| data_loss(&damage))?;
+    Ok(outcome.inspect(|_| crate::audit::note_repeat()))
 }
 
 struct ReplyQuery(RequestId);

@@ -74,6 +74,8 @@ pub type CommandResult = Result<Outcome, Rejection>;
 #[derive(Clone, Debug, Default)]
 pub struct EntryResults {
     pub results: Vec<CommandResult>,
+    /// Ascending indexes of the commands that were retries and got the outcome of an earlier attempt.
+    pub repeats: Vec<usize>,
 }
 
 /// Locates a snapshot on disk. It holds no pages.

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::source::{BackupSource, PendingBackup};
 use super::state::ScheduleState;
+use crate::audit::{AuditLog, AuditResult};
 use crate::config::{BackupConfig, Config};
 use crate::directory::Directory;
 use crate::raft::{Clock, RaftNode};
@@ -30,6 +31,7 @@ pub struct Scheduler {
     source: BackupSource,
     directory: Directory,
     clock: Arc<dyn Clock>,
+    audit: AuditLog,
     pub(crate) state: ScheduleState,
 }
 
@@ -40,12 +42,13 @@ impl Scheduler {
         source: BackupSource,
         directory: Directory,
         clock: Arc<dyn Clock>,
+        audit: AuditLog,
     ) -> Result<Option<Self>, EndpointError> {
         let Some(config) = node.backup.clone() else { return Ok(None) };
         let (cloud, endpoints) = (node.azure.cloud, node.azure.endpoints()?);
         let access = AzureAccess { credential: config.credential.clone(), cloud, endpoints };
         let state = ScheduleState::new(config.to.to_string(), config.interval);
-        Ok(Some(Self { config, access, source, directory, clock, state }))
+        Ok(Some(Self { config, access, source, directory, clock, audit, state }))
     }
 
     /// Never returns.
@@ -92,7 +95,8 @@ impl Scheduler {
         let token = Arc::new(());
         let (term, config, created_ms) =
             (Arc::downgrade(&token), self.config.clone(), pending.header().created_ms);
-        self.with_target(move |target| store_backup(target, pending, &config, term)).await?;
+        let audit = self.audit.clone();
+        self.with_target(move |target| store_backup(target, pending, &config, term, &audit)).await?;
         self.state.set_age(Some(Duration::from_millis(self.clock.now_ms().saturating_sub(created_ms))));
         Ok(())
     }
@@ -127,6 +131,7 @@ fn store_backup(
     pending: PendingBackup,
     config: &BackupConfig,
     term: Weak<()>,
+    audit: &AuditLog,
 ) -> io::Result<()> {
     let Header { cluster_id, restore_epoch, revision, created_ms, .. } = pending.header().clone();
     let name = BackupName { cluster_id, restore_epoch, revision, created_ms };
@@ -136,7 +141,10 @@ fn store_backup(
     let mut writer = LeaderUpload { upload: target.create(&name)?, term };
     let written = pending.write(&config.recipients, &mut writer).map_err(io::Error::other)?;
     writer.upload.finish()?;
+    let details = serde_json::json!({ "to": config.to.to_string(), "name": name.to_string() });
+    let record = audit.begin("backup.create", "directory".to_owned(), details).with_revision(revision);
     target.commit(&name, &written.sha256)?;
+    record.finish(AuditResult::Ok);
     tracing::info!(to = %config.to, %name, bytes = written.bytes, "the scheduled backup is complete");
     if let Err(error) = target.delete_expired(&name, config.keep.as_secs() * 1_000) {
         tracing::warn!(to = %config.to, %error, "cannot delete expired backups");

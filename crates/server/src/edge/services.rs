@@ -17,14 +17,21 @@ use tower::Service;
 use tower::util::BoxCloneSyncService;
 
 use super::call::Call;
-use super::errors;
+use super::{audit, errors};
+use crate::audit::AuditLog;
 
 type BoxedService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 type BoxedFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// Services by name.
 #[derive(Debug, Clone, Default)]
-pub struct Services(Arc<Vec<(&'static str, BoxedService)>>);
+pub struct Services(Arc<ServiceTable>);
+
+#[derive(Debug, Clone, Default)]
+struct ServiceTable {
+    services: Vec<(&'static str, BoxedService)>,
+    audit: AuditLog,
+}
 
 /// Calls the lookup service directly and all other services through the table.
 #[derive(Debug, Clone)]
@@ -51,13 +58,20 @@ impl Services {
             + 'static,
         S::Future: Send + 'static,
     {
-        Arc::make_mut(&mut self.0).push((S::NAME, BoxCloneSyncService::new(service)));
+        Arc::make_mut(&mut self.0).services.push((S::NAME, BoxCloneSyncService::new(service)));
+        self
+    }
+
+    /// Sets the log for the calls that change or export data.
+    #[must_use]
+    pub fn with_audit(mut self, audit: AuditLog) -> Self {
+        Arc::make_mut(&mut self.0).audit = audit;
         self
     }
 
     fn find(&self, path: &str) -> Option<&BoxedService> {
         let (name, _) = path.strip_prefix('/')?.split_once('/')?;
-        self.0.iter().find(|(registered, _)| *registered == name).map(|(_, service)| service)
+        self.0.services.iter().find(|(registered, _)| *registered == name).map(|(_, service)| service)
     }
 }
 
@@ -102,7 +116,8 @@ where
         if call.method.hot {
             DispatchFuture::Hot { inner: self.hot.call(call.request) }
         } else {
-            DispatchFuture::Rest { inner: self.rest.call(call.request) }
+            let service = |request| self.rest.clone().call(request);
+            DispatchFuture::Rest { inner: audit::run(&self.rest.0.audit, call, service) }
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use berth_proto::error::rejection_reason;
 use berth_store::payload::{COMMAND_BYTES_MAX, FRAME_BYTES_MAX, FRAME_COMMANDS_MAX};
 use berth_store::raft::{BerthNode, CommandResult, EntryResults, LogId, Payload};
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot};
 
 use super::machine::Clock;
+use crate::audit::{AuditLog, AuditResult, AuditedCall, PendingRecord};
 use crate::metrics::WorkMetrics;
 
 /// Maximum commands queued or replicating. Further commands are rejected.
@@ -74,6 +76,8 @@ pub trait Replicate: Send + Sync + 'static {
 struct Submission {
     bytes: Bytes,
     queued_at: Instant,
+    /// The call that proposed the command, if any.
+    call: Option<Arc<AuditedCall>>,
     reply: oneshot::Sender<Result<CommittedCommand, WriteError>>,
     _permit: WritePermit,
 }
@@ -98,10 +102,10 @@ struct WritePermit {
 
 impl Grouper {
     /// Spawns the grouping task on the current runtime. The task ends when the last handle is dropped.
-    pub fn start<R: Replicate>(replicate: R, clock: Arc<dyn Clock>, work: Arc<WorkMetrics>) -> Self {
+    pub fn start<R: Replicate>(replicate: R, clock: Arc<dyn Clock>, work: Arc<WorkMetrics>, audit: AuditLog) -> Self {
         let (queue, submissions) = mpsc::channel(IN_FLIGHT_COMMANDS_MAX);
         let pending = VecDeque::new();
-        let task = GroupingTask { replicate, clock, work, pending, pending_bytes: 0 };
+        let task = GroupingTask { replicate, clock, work, audit, pending, pending_bytes: 0 };
         tokio::spawn(task.run(submissions));
         Self { queue, load: Arc::default() }
     }
@@ -115,7 +119,8 @@ impl Grouper {
         }
         let permit = WritePermit::try_acquire(&self.load, command.len()).ok_or(WriteError::Overloaded)?;
         let (reply, receiver) = oneshot::channel();
-        let submission = Submission { bytes: command, queued_at: Instant::now(), reply, _permit: permit };
+        let call = AuditedCall::current();
+        let submission = Submission { bytes: command, queued_at: Instant::now(), call, reply, _permit: permit };
         self.queue.try_send(submission).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => WriteError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => WriteError::Stopped,
@@ -153,6 +158,7 @@ struct GroupingTask<R> {
     replicate: R,
     clock: Arc<dyn Clock>,
     work: Arc<WorkMetrics>,
+    audit: AuditLog,
     pending: VecDeque<Submission>,
     pending_bytes: usize,
 }
@@ -238,6 +244,8 @@ impl<R: Replicate> GroupingTask<R> {
         if !group.is_empty() {
             self.work.record_group(group.len() as u64);
         }
+        let begin = |sent: &Submission| self.audit.begin_command(sent.call.as_deref(), sent.bytes.clone());
+        let records: Vec<_> = group.iter().map(begin).collect();
         let sending = (!group.is_empty())
             .then(|| self.encode_group(&group).map(|payload| self.replicate.replicate(payload)));
         async move {
@@ -250,6 +258,7 @@ impl<R: Replicate> GroupingTask<R> {
                     })
                 }
             };
+            audit_results(records, outcome.as_ref().map(|(_, applied)| applied));
             send_results(group, outcome);
         }
     }
@@ -259,6 +268,22 @@ impl<R: Replicate> GroupingTask<R> {
         // `next_entry` enforces the size limits, so a failure here is a bug.
         Payload::commands(self.clock.now_ms(), &commands)
             .map_err(|_| WriteError::TooLarge(commands.iter().map(Bytes::len).sum()))
+    }
+}
+
+/// Completes the audit records of an entry, even if its callers have disconnected.
+fn audit_results(records: Vec<PendingRecord>, outcome: Result<&EntryResults, &WriteError>) {
+    for (index, record) in records.into_iter().enumerate() {
+        let is_repeat = outcome.is_ok_and(|applied| applied.repeats.binary_search(&index).is_ok());
+        match outcome.map(|applied| applied.results.get(index)) {
+            Ok(Some(Ok(outcome))) if is_repeat => record.with_outcome(outcome).finish(AuditResult::Repeated),
+            Ok(Some(Ok(outcome))) => record.with_outcome(outcome).finish(AuditResult::Ok),
+            Ok(Some(Err(rejection))) => record.finish(AuditResult::failed(rejection_reason(rejection), rejection)),
+            Ok(None) | Err(WriteError::Unknown(_)) => record.finish(AuditResult::Unknown),
+            Err(error @ WriteError::NotLeader { .. }) => record.finish(AuditResult::failed("NOT_LEADER", error)),
+            Err(error @ WriteError::NoQuorum) => record.finish(AuditResult::failed("NO_QUORUM", error)),
+            Err(error) => record.finish(AuditResult::failed("NOT_SERVING", error)),
+        }
     }
 }
 

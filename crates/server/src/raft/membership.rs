@@ -16,7 +16,9 @@ use uuid::Uuid;
 use super::machine::{Clock, MachineView, RaftMachine};
 use super::read_index::wait_for_applied;
 use super::status::{NodeStatus, current_leader};
+use crate::audit::AuditLog;
 
+mod audit;
 mod error;
 mod limits;
 
@@ -55,6 +57,7 @@ pub struct MembershipManager<SM: RaftMachine> {
     view: Arc<dyn MachineView>,
     clock: Arc<dyn Clock>,
     change_lock: Arc<Mutex<()>>,
+    audit: AuditLog,
 }
 
 impl<SM: RaftMachine> Clone for MembershipManager<SM> {
@@ -64,14 +67,15 @@ impl<SM: RaftMachine> Clone for MembershipManager<SM> {
             view: Arc::clone(&self.view),
             clock: Arc::clone(&self.clock),
             change_lock: Arc::clone(&self.change_lock),
+            audit: self.audit.clone(),
         }
     }
 }
 
 impl<SM: RaftMachine> MembershipManager<SM> {
     #[must_use]
-    pub fn new(raft: Raft<BerthConfig, SM>, view: Arc<dyn MachineView>, clock: Arc<dyn Clock>) -> Self {
-        Self { raft, view, clock, change_lock: Arc::default() }
+    pub fn new(raft: Raft<BerthConfig, SM>, view: Arc<dyn MachineView>, clock: Arc<dyn Clock>, audit: AuditLog) -> Self {
+        Self { raft, view, clock, change_lock: Arc::default(), audit }
     }
 
     /// Admits a node as a learner and returns the cluster ID and the node ID. Idempotent for the same data
@@ -231,11 +235,12 @@ impl<SM: RaftMachine> MembershipManager<SM> {
         checks.0.and(checks.1).and(checks.2)?;
         let term = self.status().term;
         self.check_leader()?;
+        let record = audit::begin_node_change(&self.audit, "cluster.transfer", to, &members.nodes);
         self.raft.trigger().transfer_leader(to).await.map_err(|_| MembershipError::Stopped)?;
         tokio::spawn(recover_failed_transfer(self.raft.clone(), term));
         let result =
             self.raft.wait(Some(TRANSFER_TIMEOUT)).current_leader(to, "leadership is transferred").await;
-        result.map(drop).map_err(|_| MembershipError::TransferTimeout(to))
+        record.observe(result.map(drop).map_err(|_| MembershipError::TransferTimeout(to)))
     }
 
     /// Fails unless the node responds to a new heartbeat.
@@ -348,7 +353,12 @@ impl<SM: RaftMachine> MembershipManager<SM> {
 
     /// Writes an entry and returns its position once this node has applied it.
     pub(crate) async fn write(&self, payload: Payload) -> Result<LogId, MembershipError> {
-        let written = with_timeout(self.raft.client_write(payload)).await?.map_err(write_error)?;
+        let record = audit::begin_entry(&self.audit, &payload);
+        let written = with_timeout(self.raft.client_write(payload)).await?.map_err(write_error);
+        let written = match record {
+            Some(record) => record.observe(written)?,
+            None => written?,
+        };
         if wait_for_applied(self.view.applied(), written.log_id).await {
             Ok(written.log_id)
         } else {
@@ -368,16 +378,19 @@ impl<SM: RaftMachine> MembershipManager<SM> {
     }
 
     async fn change(&self, change: ChangeMembers<u64, BerthNode>) -> Result<(), MembershipError> {
-        let raft = self.raft.clone();
+        let manager = self.clone();
         let before = self.membership_log_id().await;
+        let record = audit::begin_change(&self.audit, &change, &self.members().nodes);
         // A change has two steps: joint, then final. A separate task runs both even if the caller stops
         // waiting.
-        let task = tokio::spawn(async move { raft.change_membership(change, false).await });
-        let changed =
-            with_timeout(task).await?.map_err(|error| MembershipError::Unknown(error.to_string()))?;
-        let Err(error) = changed else { return Ok(()) };
-        let is_untouched = before.is_some() && before == self.membership_log_id().await;
-        Err(change_error(write_error(error), is_untouched))
+        let task = tokio::spawn(async move {
+            let Err(error) = manager.raft.change_membership(change, false).await else {
+                return record.observe(Ok(()));
+            };
+            let is_untouched = before.is_some() && before == manager.membership_log_id().await;
+            record.observe(Err(change_error(write_error(error), is_untouched)))
+        });
+        with_timeout(task).await?.map_err(|error| MembershipError::Unknown(error.to_string()))?
     }
 
     /// Returns the position of the latest membership entry, committed or not. The outer `None` means that

@@ -184,7 +184,7 @@ impl Reconciler {
     ) -> QueryResult<Result<Outcome, Rejection>> {
         let (actor, reason) = (ACTOR.to_owned(), reason.to_owned());
         let proposal = Proposal { request_id: None, payload_hash: 0, actor, reason, command };
-        self.directory.try_propose(proposal).await.map_err(QueryError::temporary)
+        crate::audit::side_effect(self.directory.try_propose(proposal)).await.map_err(QueryError::temporary)
     }
 
     /// Joins the query in flight for `key`, or starts `run`. Waits for the result until `deadline`.
@@ -207,7 +207,7 @@ impl Reconciler {
                 receiver
             }
             FlightRole::Started(owner, receiver) => {
-                let (device, query) = (device.clone(), run(self.clone()));
+                let (device, query) = (device.clone(), crate::audit::side_effect(run(self.clone())));
                 // The query has its own task, so that it finishes and fills the cache even if all callers give up.
                 self.spawn(async move {
                     let verification = query.await.unwrap_or_else(Verification::from);

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use crate::audit;
 use crate::backup::source::{BackupSource, PendingBackup};
 use crate::directory::data_loss;
 
@@ -32,7 +33,8 @@ pub(super) async fn start(source: BackupSource, request: BackupRequest) -> Resul
         .map_err(|error| ApiError::invalid("recipients", error.to_string()))?;
     let reservation = source.reserve(Consistency::from_message(request.consistency.as_ref())?).await?;
     let (sender, receiver) = mpsc::channel(MESSAGES_AHEAD_MAX);
-    tokio::spawn(async move {
+    audit::note_object("directory", serde_json::json!({ "encrypted": !request.recipients.is_empty() }));
+    tokio::spawn(audit::inherit(async move {
         let pending = tokio::select! {
             pending = source.prepare(reservation) => pending,
             () = keep_alive(&sender) => return,
@@ -43,7 +45,7 @@ pub(super) async fn start(source: BackupSource, request: BackupRequest) -> Resul
         };
         // This fails only if the client is gone.
         let _ = sender.send_timeout(last.map_err(Status::from), SEND_TIMEOUT).await;
-    });
+    }));
     Ok(ReceiverStream::new(receiver))
 }
 
@@ -60,6 +62,7 @@ async fn send_file(
     recipients: Recipients,
     sender: Sender,
 ) -> Result<BackupResponse, ApiError> {
+    audit::note_revision(pending.header().revision);
     let written =
         tokio::task::spawn_blocking(move || pending.write(&recipients, MessageWriter(sender))).await;
     let written = written.unwrap_or_else(|error| Err(io::Error::from(error).into()));

@@ -1,15 +1,17 @@
 //! Helpers shared by the handlers: response headers, the write path and internal errors.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::{Command, Outcome, Proposal, RequestId, Revision};
-use berth_proto::convert::{ACTOR_KEY, Envelope, duration_message};
+use berth_proto::convert::{Envelope, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1::{NodeRole, ResponseHeader};
 use berth_store::machine::Snapshot;
 use tonic::{Request, Status};
 
 use super::Api;
+use crate::audit::{self, AuditedCall};
 use crate::directory::FreshSnapshot;
 use crate::raft::Role;
 
@@ -28,6 +30,7 @@ impl WriteContext {
         reason: &str,
         validate_only: bool,
     ) -> Result<Self, ApiError> {
+        audit::note_request(request_id, reason, validate_only);
         Ok(Self { envelope: Envelope::from_fields(request_id, reason)?, actor, validate_only })
     }
 
@@ -64,13 +67,9 @@ impl WriteContext {
     }
 }
 
-/// Returns the actor named in the request metadata, or else the caller's IP address.
+/// Returns the name to store with the changes of a request.
 pub(super) fn request_actor<T>(request: &Request<T>) -> String {
-    let name = request.metadata().get(ACTOR_KEY).and_then(|name| name.to_str().ok());
-    match name.filter(|name| !name.is_empty()) {
-        Some(name) => Envelope::actor(name),
-        None => request.remote_addr().map(|a| Envelope::actor(&a.ip().to_string())).unwrap_or_default(),
-    }
+    request.extensions().get::<Arc<AuditedCall>>().map(|call| call.stored_actor()).unwrap_or_default()
 }
 
 impl Api {

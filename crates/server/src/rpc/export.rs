@@ -12,6 +12,7 @@ use tonic::Status;
 use super::Api;
 use super::list::parse_token;
 use super::scan::{self, ScanCursor, ScanFilter};
+use crate::audit;
 use crate::directory::{Pins, data_loss};
 
 /// Gives messages of about 100 KB. The scan also caps them at 2 MiB.
@@ -51,6 +52,8 @@ impl Api {
             }
         };
         let (pin, snapshot_token) = pin_and_token;
+        audit::note_object("devices", audit_details(&request, partitions));
+        audit::note_revision(fresh.snapshot.revision().0);
         let (sender, receiver) = mpsc::channel(MESSAGES_AHEAD_MAX);
         let part = ExportPartition {
             header: self.header(&fresh),
@@ -77,6 +80,20 @@ impl Api {
         };
         Ok((pinned.pin, token.encode()))
     }
+}
+
+fn audit_details(request: &ExportRequest, partitions: u32) -> serde_json::Value {
+    let filter = request.filter.as_ref().map(|filter| {
+        let statuses: std::collections::BTreeSet<_> = filter.statuses().map(|status| status.as_str_name()).collect();
+        serde_json::json!({
+            "hub": filter.hub,
+            "stamp": filter.stamp,
+            "scope": filter.scope,
+            "labels": filter.labels,
+            "statuses": statuses,
+        })
+    });
+    serde_json::json!({ "filter": filter, "partition": request.partition, "partitions": partitions })
 }
 
 /// Returns the storage pages of a partition. Every page is in exactly one partition.

@@ -35,6 +35,7 @@ use self::capacity::OverCapacity;
 use super::Api;
 use super::common::unexpected_outcome;
 use super::device::check_batch_size;
+use crate::audit;
 use crate::directory::{FreshSnapshot, data_loss, recorded_outcome};
 use crate::edge::{DecodePermit, StreamActivity};
 
@@ -114,7 +115,7 @@ impl Api {
         // client disconnects.
         tokio::spawn(read_chunks(options.clone(), messages, chunks, movement.clone()));
         let api = self.clone();
-        tokio::spawn(async move { api.write_chunks(options, parsed, responses).await });
+        tokio::spawn(audit::inherit(async move { api.write_chunks(options, parsed, responses).await }));
         Ok(ReceiverStream::new(receiver).inspect(move |_| movement.record_response()).boxed())
     }
 
@@ -305,6 +306,7 @@ fn remove_rejected(
 
 impl ImportOptions {
     fn from_start(actor: String, start: &ImportStart) -> Result<Self, ApiError> {
+        audit::note_request(&start.import_id, &start.reason, start.validate_only);
         let mut violations = Violations::default();
         let import = violations.check("start.import_id", parse_request_id(&start.import_id));
         let on_error = violations.check("start.on_error", parse_enum(start.on_error, OnError::try_from));

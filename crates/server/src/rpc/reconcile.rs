@@ -23,6 +23,7 @@ use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::names::{self, find_mapping};
 use super::topology::pages::{page, page_size};
 use super::{Api, parse_device_id};
+use crate::audit;
 use crate::directory::FreshSnapshot;
 use crate::raft::Role;
 use crate::reconcile::{BudgetStatus, DriftAspect, DriftEntry, DriftKey, Enforcement, Finding, GRANT_TTL};
@@ -132,6 +133,7 @@ impl Api {
         request: &v1::ReconcileDeviceRequest,
     ) -> Result<v1::ReconcileDeviceResponse, ApiError> {
         let device = parse_device_id(&request.device_id)?;
+        audit::note_object(format!("devices/{device}"), serde_json::Value::Null);
         let fresh = self.leader_read().await?;
         let result = match find_mapping(&fresh.snapshot, &device)? {
             Some(mapping) => self.reconciler.verify_now(&device, mapping.epoch).await,
@@ -231,6 +233,7 @@ impl Api {
         let device = parse_device_id(&request.device_id)?;
         let resolution = parse_enum("drift resolution", request.how);
         let resolution = resolution.map_err(|problem| ApiError::invalid("how", problem))?;
+        audit::note_object(format!("devices/{device}"), serde_json::json!({ "how": request.how().as_str_name() }));
         let fresh = self.leader_read().await?;
         match resolution {
             DriftResolution::Unspecified => {

@@ -12,6 +12,8 @@ use berth_proto::error::ApiError;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
+use crate::audit;
+
 /// Maximum number of remembered requests per method.
 const REPLIES_MAX: usize = 256;
 
@@ -40,8 +42,16 @@ impl<R: Clone> LocalReplies<R> {
             return call.await;
         };
         let (reply, own) = (self.entry(id), arguments.clone());
-        let (first, response) =
-            reply.get_or_try_init(|| async { call.await.map(|response| (own, response)) }).await?;
+        let mut is_repeat = true;
+        let attempt = || {
+            is_repeat = false;
+            async { call.await.map(|response| (own, response)) }
+        };
+        let (first, response) = reply.get_or_try_init(attempt).await?;
+        if is_repeat {
+            audit::note_request(request_id, "", false);
+            audit::note_repeat();
+        }
         if *first != arguments {
             return Err(Rejection::RequestIdReused { request_id: id.to_string() }.into());
         }

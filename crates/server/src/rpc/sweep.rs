@@ -29,6 +29,7 @@ impl Api {
         let fresh = self.leader_read().await?;
         let scope = optional_scope(&fresh.snapshot, &request.scope)?;
         let hub = optional_hub(&fresh.snapshot, &request.hub)?;
+        crate::audit::note_object("sweep", serde_json::json!({ "scope": request.scope, "hub": request.hub }));
         let order = SweepOptions { scope, hub, request_id: write.request_id() };
         let plan = self.reconciler.sweep_plan(&fresh.snapshot, &order);
         let duration_ms = plan.iter().map(SweepPlan::duration_ms).max().unwrap_or_default();

@@ -131,7 +131,10 @@ fn apply_entry(
                     for (command, bytes) in commands.into_iter().enumerate() {
                         let proposal = disk::decode_proposal(bytes)
                             .map_err(|source| ApplyError::Command { index, command, source })?;
-                        applied.results.push(apply_proposal(working, meta, &proposal)?);
+                        let revision = meta.revision;
+                        let result = apply_proposal(working, meta, &proposal)?;
+                        applied.repeats.extend((result.is_ok() && meta.revision == revision).then_some(command));
+                        applied.results.push(result);
                     }
                 }
                 Frame::Genesis(_) => {}

@@ -33,7 +33,7 @@ impl Replicate for MockReplicator {
         let permits = Arc::clone(&self.permits);
         Box::pin(async move {
             permits.acquire().await.unwrap().forget();
-            Ok((log_id(1, index), EntryResults { results }))
+            Ok((log_id(1, index), EntryResults { results, repeats: Vec::new() }))
         })
     }
 }
@@ -54,7 +54,7 @@ fn result_for(command: &[u8]) -> CommandResult {
 fn start(permits: usize) -> (Grouper, MockReplicator) {
     let replicator = MockReplicator { entries: Arc::default(), permits: Arc::new(Semaphore::new(permits)) };
     let work = Arc::clone(&Metrics::new(UNIX_EPOCH).work);
-    let grouper = Grouper::start(replicator.clone(), Arc::new(FixedClock(5)), work);
+    let grouper = Grouper::start(replicator.clone(), Arc::new(FixedClock(5)), work, Default::default());
     (grouper, replicator)
 }
 

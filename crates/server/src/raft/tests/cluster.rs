@@ -131,11 +131,13 @@ impl TestStorage {
                 client_addr: format!("{}.example:7000", self.name),
             },
             listener: bind(&self.addr).await,
+            security: Default::default(),
             timing: TIMING,
             dial: faults.dial(&self.name),
             clock: Arc::new(SystemClock),
             seed: ClusterSeed { cluster_id: Uuid::now_v7(), hash_key: [7; 16] },
             snapshot_bytes_per_second: None,
+            audit: Default::default(),
             work: Arc::clone(&Metrics::new(UNIX_EPOCH).work),
         };
         let raft =

@@ -117,7 +117,7 @@ impl RaftStateMachine<BerthConfig> for MemoryMachine {
             }
             self.applied.send_replace(Some(entry.log_id));
             if let Some(responder) = responder {
-                responder.send(EntryResults { results });
+                responder.send(EntryResults { results, repeats: Vec::new() });
             }
         }
         Ok(())

@@ -24,6 +24,7 @@ use tonic::{Status, Streaming};
 use super::plan::FinishPlan;
 use super::preflight::{StartPreflight, obstacle_error};
 use super::{find_migration, parse_migration_name, unknown_migration};
+use crate::audit;
 use crate::directory::{Directory, data_loss};
 use crate::edge::StreamActivity;
 use crate::migrate::{Stager, StagingError, StagingOrder};
@@ -121,7 +122,7 @@ impl Api {
             errors: Vec::new(),
         };
         let (responses, receiver) = mpsc::channel(RESPONSE_BUFFER);
-        tokio::spawn(staging.run(messages, responses, movement.clone()));
+        tokio::spawn(audit::inherit(staging.run(messages, responses, movement.clone())));
         Ok(ReceiverStream::new(receiver).inspect(move |_| movement.record_response()).boxed())
     }
 
