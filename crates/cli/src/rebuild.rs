@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use berth_auth::tls::{DEFAULT_NODE_NAME, Tls};
 use berth_commands::failure::Failure;
+use berth_commands::options::GlobalArgs;
+use berth_proto::internal::HelloResponse;
 use berth_server::raft::identity::{RestoredIdentity, read_uuid, write_restored};
 use berth_server::raft::network::probe_peer;
 use berth_server::raft::{Clock, SystemClock};
@@ -12,6 +15,7 @@ use berth_store::disk::Replacement;
 use berth_store::machine::{AzureHold, Image, NodeRecord, RestoreOptions};
 use berth_store::raft::{BerthNode, LogId, log_id};
 use serde_json::{Value, json};
+use tonic::Code;
 use uuid::Uuid;
 
 use crate::backup::{blocking, refused};
@@ -29,21 +33,39 @@ pub(crate) struct LivePeer {
     pub(crate) last_log: Option<LogId>,
 }
 
-/// Probes the image's members. Fails if one already runs a later restore of the cluster.
-pub(crate) async fn find_live_peers(image: &Image) -> Result<Vec<LivePeer>, Failure> {
-    let probe = |node: BerthNode| async move {
-        for _ in 0..PROBE_ATTEMPTS {
-            if let Ok(hello) = probe_peer(&node.peer_addr).await {
-                return Some((node, hello));
-            }
+/// Returns `None` if the node does not respond. A node that refuses the probe is running, so that is an error.
+async fn probe(node: BerthNode, tls: Option<Tls>) -> Result<Option<(BerthNode, HelloResponse)>, Failure> {
+    let mut refusal = None;
+    for _ in 0..PROBE_ATTEMPTS {
+        match probe_peer(&node.peer_addr, tls.clone()).await {
+            Ok(hello) => return Ok(Some((node, hello))),
+            Err(status) if status.code() == Code::Unauthenticated => refusal = Some(status),
+            Err(_) => {}
         }
-        None
-    };
+    }
+    let Some(refusal) = refusal else { return Ok(None) };
+    Err(refused(format!(
+        "a node is running at {}, the address of {}, but cannot be queried. Set --tls to a node's folder, or stop that \
+         node. Cause: {}",
+        node.peer_addr,
+        node.name,
+        refusal.message()
+    )))
+}
+
+/// Loads the folder in --tls.
+pub(crate) fn load_tls(common: &GlobalArgs) -> Result<Option<Tls>, Failure> {
+    let name = common.tls_name.as_deref().unwrap_or(DEFAULT_NODE_NAME);
+    common.tls.as_deref().map(|dir| Tls::client(Some(dir), name)).transpose().map_err(refused)
+}
+
+/// Probes the image's members. Fails if one already runs a later restore of the cluster.
+pub(crate) async fn find_live_peers(image: &Image, tls: Option<Tls>) -> Result<Vec<LivePeer>, Failure> {
     let probes: Vec<_> =
-        image.meta().membership.nodes().map(|(id, node)| (*id, tokio::spawn(probe(node.clone())))).collect();
+        image.meta().membership.nodes().map(|(id, node)| (*id, tokio::spawn(probe(node.clone(), tls.clone())))).collect();
     let (cluster, mut peers) = (image.cluster(), Vec::new());
     for (id, probe) in probes {
-        let Some((node, hello)) = probe.await.map_err(refused)? else { continue };
+        let Some((node, hello)) = probe.await.map_err(refused)?? else { continue };
         if read_uuid(&hello.cluster) != Some(cluster.id)
             || hello.restore_epoch < u64::from(cluster.restore_epoch)
         {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_commands::failure::Failure;
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_server::raft::identity::{Identity, read_identity};
 use berth_server::raft::{Clock, SystemClock};
@@ -14,7 +15,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::backup::{blocking, count, format_time, format_time_and_age, print, refused};
-use crate::rebuild::{LivePeer, NewNode, find_live_peers, is_quorum, names};
+use crate::rebuild::{LivePeer, NewNode, find_live_peers, is_quorum, load_tls, names};
 
 /// The value of `--lost` for a cluster with one voter, whose disk went back in time.
 const NONE: &str = "none";
@@ -30,8 +31,9 @@ pub(crate) struct RecoverArgs {
     lost: Vec<String>,
 }
 
-pub(crate) async fn run(args: RecoverArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub(crate) async fn run(common: &GlobalArgs, args: RecoverArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let (started_ms, dir) = (SystemClock.now_ms(), &args.data_dir);
+    let tls = load_tls(common)?;
     let (files, identity) = open(dir)?;
     let current = Arc::clone(files.current());
     let (image, log_damage) = blocking(move || Image::from_node(&current)).await?.map_err(|error| {
@@ -40,7 +42,7 @@ pub(crate) async fn run(args: RecoverArgs, screen: &mut Screen) -> Result<u8, Fa
             dir.display()
         ))
     })?;
-    let peers = find_live_peers(&image).await?;
+    let peers = find_live_peers(&image, tls).await?;
     let silent = check_peers(&image, &identity, &peers)?;
     let expected = if silent.is_empty() { NONE.to_owned() } else { silent.join(",") };
     let (mut lines, mut object) = describe(&image, log_damage.as_deref(), &identity, &peers, &silent);

@@ -3,8 +3,10 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use berth_auth::tls::Tls;
 use berth_backup::file::Backup;
 use berth_commands::failure::Failure;
+use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_server::config::{Config, Settings};
 use berth_server::raft::{Clock, SystemClock};
@@ -12,7 +14,7 @@ use berth_store::disk::Replacement;
 use clap::Args;
 
 use crate::backup::{SourceArgs, describe, format_time, print, refused};
-use crate::rebuild::{NewNode, find_live_peers, is_quorum, names};
+use crate::rebuild::{NewNode, find_live_peers, is_quorum, load_tls, names};
 
 /// Flags of `berth restore`.
 #[derive(Debug, Args)]
@@ -30,7 +32,7 @@ pub(crate) struct RestoreArgs {
     as_new_cluster: bool,
 }
 
-pub(crate) async fn run(args: RestoreArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub(crate) async fn run(common: &GlobalArgs, args: RestoreArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let started_ms = SystemClock.now_ms();
     let settings = Settings { node_name: Some(args.node_name.clone()), ..Settings::default() };
     Config::from_settings([settings]).map_err(|error| Failure::usage(error.to_string()))?;
@@ -38,10 +40,11 @@ pub(crate) async fn run(args: RestoreArgs, screen: &mut Screen) -> Result<u8, Fa
     if !Replacement::is_unfinished(&args.data_dir) {
         check_empty(&args.data_dir)?;
     }
+    let tls = load_tls(common)?;
     let (source, backup) = args.source.load().await?;
     if !args.as_new_cluster {
         check_clock(&backup)?;
-        check_cluster_is_down(&backup, screen).await?;
+        check_cluster_is_down(&backup, tls, screen).await?;
     }
     let files = Replacement::begin(&args.data_dir).map_err(refused)?;
     check_empty(&args.data_dir)?;
@@ -90,8 +93,8 @@ fn check_clock(backup: &Backup) -> Result<(), Failure> {
     )))
 }
 
-async fn check_cluster_is_down(backup: &Backup, screen: &mut Screen) -> Result<(), Failure> {
-    let peers = find_live_peers(&backup.image).await?;
+async fn check_cluster_is_down(backup: &Backup, tls: Option<Tls>, screen: &mut Screen) -> Result<(), Failure> {
+    let peers = find_live_peers(&backup.image, tls).await?;
     if is_quorum(&backup.image, &peers.iter().map(|peer| peer.id).collect()) {
         return Err(refused(format!(
             "a majority of the backup's cluster is running ({}). Stop its nodes to replace it, or make a copy for \

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use berth_auth::tls::{Protocol, Tls};
 use http::{Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
@@ -18,7 +19,6 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::tls::Certificate;
 use crate::write_timeout::WriteTimeout;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) struct Listener {
     pub(crate) socket: TcpListener,
     /// `None` serves plain HTTP.
-    pub(crate) certificate: Option<Arc<Certificate>>,
+    pub(crate) certificate: Option<Tls>,
     /// Further connections are closed immediately.
     pub(crate) connections_max: usize,
     pub(crate) connections: Gauge,
@@ -127,7 +127,7 @@ impl Listener {
 
 async fn serve_connection<A, F, B>(
     stream: TcpStream,
-    certificate: Option<Arc<Certificate>>,
+    certificate: Option<Tls>,
     timeouts: ConnectionTimeouts,
     handler: A,
     stop: watch::Receiver<bool>,
@@ -145,8 +145,8 @@ where
     let Some(certificate) = certificate else {
         return serve_http(TokioIo::new(stream), timeouts, handler, stop).await;
     };
-    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, certificate.acceptor().accept(stream)).await;
-    let stream =
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, certificate.accept(stream, Protocol::Http1)).await;
+    let (stream, _) =
         handshake.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out"))??;
     serve_http(TokioIo::new(stream), timeouts, handler, stop).await
 }

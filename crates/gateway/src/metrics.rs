@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use berth_auth::tls::{Tls, Validity};
 use berth_client::{Resolver, ResolverStats};
 use http::StatusCode;
 use parking_lot::Mutex;
@@ -20,7 +21,6 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::route::Operation;
-use crate::tls::Certificate;
 
 /// Histogram buckets in seconds. They reach 100 s because direct methods can be slow.
 const DURATION_BUCKETS: [f64; 14] =
@@ -37,7 +37,7 @@ pub(crate) struct Metrics {
     shed: Family<Labels<1>, Counter>,
     key_reads: Family<Labels<1>, Counter>,
     pub(crate) connections: Gauge,
-    certificate: OnceLock<Arc<Certificate>>,
+    certificate: OnceLock<Tls>,
     expiry: Family<Labels<1>, Gauge>,
 }
 
@@ -139,8 +139,8 @@ impl Metrics {
     }
 
     /// Exports the expiry of the certificate and of its renewals.
-    pub(crate) fn register_certificate(&self, certificate: &Arc<Certificate>) {
-        self.certificate.get_or_init(|| Arc::clone(certificate));
+    pub(crate) fn register_certificate(&self, certificate: &Tls) {
+        self.certificate.get_or_init(|| certificate.clone());
     }
 
     /// Counts a call rejected at a concurrency limit.
@@ -155,7 +155,7 @@ impl Metrics {
 
     /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> Result<String, fmt::Error> {
-        if let Some(seconds) = self.certificate.get().and_then(|certificate| certificate.seconds_left()) {
+        if let Some(seconds) = self.certificate.get().and_then(Tls::validity).map(Validity::seconds_left) {
             self.expiry.get_or_create(&[("of", "gateway")]).set(seconds);
         }
         let mut text = String::new();

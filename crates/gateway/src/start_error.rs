@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use berth_azure::{CredentialError, EndpointError};
 use berth_client::ResolverError;
 
-use crate::tls::TlsError;
+use crate::config::TlsError;
 
 /// An error from [`Gateway::start`](crate::Gateway::start).
 #[derive(Debug, thiserror::Error)]

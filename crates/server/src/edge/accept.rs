@@ -49,8 +49,8 @@ pub enum ListenError {
 pub struct ListenerShutdown(watch::Receiver<bool>);
 
 #[derive(Debug)]
-pub struct AcceptedConnection {
-    pub stream: TcpStream,
+pub struct AcceptedConnection<S = TcpStream> {
+    pub stream: S,
     pub stopping: ListenerShutdown,
     /// The connection's address and resource usage.
     pub account: Arc<Account>,

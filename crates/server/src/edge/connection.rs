@@ -5,16 +5,16 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::TcpStream;
 
 use super::Handler;
 use super::accept::AcceptedConnection;
 use super::intake::Intake;
 use super::protocol::Http2Settings;
+use super::stream::MaybeTls;
 
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Timeout for the preface, so that a silent client cannot hold a connection slot.
@@ -22,11 +22,15 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The response to HTTP/1 requests.
 const WRONG_PROTOCOL: &[u8] =
     b"HTTP/1.1 426 Upgrade Required\r\nconnection: close\r\ncontent-type: text/plain\r\n\r\n\
-    This port speaks gRPC over HTTP/2 without TLS. Metrics and probes are on the node's HTTP listener.\n";
+    This port speaks gRPC over HTTP/2. Metrics and probes are on the node's HTTP listener.\n";
 /// Clients must reconnect after this long, so that load spreads to new nodes.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
 /// Time that calls in flight get to finish after the maximum age.
 const AGE_GRACE: Duration = Duration::from_secs(600);
+/// Time that an unauthorized connection gets to finish its calls.
+const UNAUTHORIZED_GRACE: Duration = Duration::from_secs(5);
+/// A connection ends this long before its client's certificate expires, so that the client presents a renewed one.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(5);
 
 /// Selects the HTTP/2 settings and the maximum age. Peer connections have no maximum age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,8 +39,22 @@ pub enum ConnectionKind {
     Peers,
 }
 
+/// Limits on a connection's life, in addition to the maximum age.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Lifetime {
+    /// The connection closes after this long unless a call has been authorized.
+    pub(super) unauthorized: Option<Duration>,
+    /// Expiry of the client's certificate in Unix seconds.
+    pub(super) not_after: Option<i64>,
+}
+
 /// Serves a connection until it closes.
-pub(super) async fn serve(accepted: AcceptedConnection, handler: Handler, kind: ConnectionKind) {
+pub(super) async fn serve(
+    accepted: AcceptedConnection<MaybeTls>,
+    handler: Handler,
+    kind: ConnectionKind,
+    lifetime: Lifetime,
+) {
     let AcceptedConnection { mut stream, mut stopping, account, intake } = accepted;
     let peer = account.remote();
     let preface = tokio::select! {
@@ -53,16 +71,18 @@ pub(super) async fn serve(accepted: AcceptedConnection, handler: Handler, kind: 
         ConnectionKind::Peers => Http2Settings::PEERS,
     };
     let io = TokioIo::new(PrefacedStream { pending: PREFACE, stream, intake: Arc::clone(&intake) });
+    let call_account = Arc::clone(&account);
     let service = hyper::service::service_fn(move |request| {
-        let (queued, response) = (intake.enqueue(), handler(request, Arc::clone(&account)));
+        let (queued, response) = (intake.enqueue(), handler(request, Arc::clone(&call_account)));
         async move {
             drop(queued);
             response.await
         }
     });
     let mut connection = pin!(settings.hyper().serve_connection(io, service));
-    let mut timer = pin!(age_timer(kind, peer.port()));
-    let mut is_draining = false;
+    let mut timer = pin!(age_timer(kind, peer.port(), lifetime.not_after));
+    let mut authorization = pin!(tokio::time::sleep(lifetime.unauthorized.unwrap_or_default()));
+    let (mut is_draining, mut needs_authorization) = (false, lifetime.unauthorized.is_some());
     loop {
         tokio::select! {
             result = &mut connection => {
@@ -75,6 +95,17 @@ pub(super) async fn serve(accepted: AcceptedConnection, handler: Handler, kind: 
                 is_draining = true;
                 connection.as_mut().graceful_shutdown();
             }
+            () = &mut authorization, if needs_authorization => {
+                if account.is_authorized() {
+                    needs_authorization = false;
+                } else if is_draining {
+                    return tracing::debug!(%peer, "closed an unauthorized connection");
+                } else {
+                    is_draining = true;
+                    connection.as_mut().graceful_shutdown();
+                    authorization.set(tokio::time::sleep(UNAUTHORIZED_GRACE));
+                }
+            }
             age = &mut timer => match age {
                 AgeEvent::MaxAge => connection.as_mut().graceful_shutdown(),
                 AgeEvent::GraceExpired => return tracing::debug!(%peer, "closed an old connection with calls in flight"),
@@ -84,7 +115,7 @@ pub(super) async fn serve(accepted: AcceptedConnection, handler: Handler, kind: 
 }
 
 /// Reads the preface. A request that looks like HTTP/1 gets an explanatory response.
-async fn expect_preface(stream: &mut TcpStream) -> io::Result<()> {
+async fn expect_preface(stream: &mut MaybeTls) -> io::Result<()> {
     let mut buffer = [0_u8; PREFACE.len()];
     let mut read = 0;
     while let Some(free) = buffer.get_mut(read..).filter(|free| !free.is_empty()) {
@@ -113,10 +144,16 @@ enum AgeEvent {
 }
 
 /// Returns a timer that fires twice: at the maximum age, and at the end of the grace period.
-fn age_timer(kind: ConnectionKind, port: u16) -> AgeTimer {
+fn age_timer(kind: ConnectionKind, port: u16, not_after: Option<i64>) -> AgeTimer {
     // Add ±10% jitter, derived from the client's port, so that connections do not expire together.
     let age = AGE_MAX.mul_f64(0.9 + 0.2 * f64::from(port % 1_000) / 1_000.0);
-    let sleep = (kind == ConnectionKind::Clients).then(|| Box::pin(tokio::time::sleep(age)));
+    let validity = not_after.map(|not_after| {
+        let end = UNIX_EPOCH + Duration::from_secs(not_after.unsigned_abs());
+        let left = end.duration_since(SystemTime::now()).unwrap_or_default();
+        left.checked_sub(EXPIRY_MARGIN).unwrap_or(left)
+    });
+    let age = (kind == ConnectionKind::Clients).then_some(age).into_iter().chain(validity).min();
+    let sleep = age.map(|age| Box::pin(tokio::time::sleep(age)));
     AgeTimer { sleep, in_grace: false }
 }
 
@@ -148,7 +185,7 @@ impl Future for AgeTimer {
 /// A socket that replays the consumed preface and pauses reads while [`Intake`] is full.
 struct PrefacedStream {
     pending: &'static [u8],
-    stream: TcpStream,
+    stream: MaybeTls,
     intake: Arc<Intake>,
 }
 

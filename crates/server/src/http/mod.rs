@@ -3,23 +3,27 @@
 
 use std::convert::Infallible;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::extract::{DefaultBodyLimit, Extension, Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use berth_auth::tls::Protocol;
 use berth_proto::error::ApiError;
+use berth_proto::v1::ErrorReason;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpListener;
 use tower::Service;
 
+use crate::audit::{AuditLog, CallInfo};
 use crate::edge::accept::{AcceptedConnection, accept};
-use crate::edge::{self, Budget, ConcurrencyLimit, ListenerLimits, WaitsFor};
+use crate::edge::{self, Acceptor, Budget, ConcurrencyLimit, Listener, ListenerLimits, MaybeTls, WaitsFor};
 use crate::health::{Health, Readiness};
 use crate::hook::{self, Hook};
 use crate::metrics::Metrics;
@@ -47,46 +51,77 @@ pub struct HttpContext {
     pub client_addr: String,
 }
 
-/// Serves `/metrics`, `/healthz`, `/readyz` and the allocation hook on `listener` until `stop`.
-pub async fn serve(listener: TcpListener, context: HttpContext, stop: impl Future<Output = ()>) {
-    let state =
-        format!("this is the HTTP port for metrics and probes; clients must use {}", context.client_addr);
+/// The routes of a listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HttpRoutes {
+    All,
+    /// `/metrics`, `/healthz` and `/readyz`.
+    Monitoring,
+    /// The allocation hook.
+    Hook,
+}
+
+/// Describes a request's connection to the hook's route.
+#[derive(Clone)]
+struct HookCaller {
+    is_allowed: bool,
+    address: SocketAddr,
+    audit: AuditLog,
+}
+
+/// Serves `routes` on `listener` until `stop`.
+pub async fn serve(listener: Listener, routes: HttpRoutes, context: HttpContext, stop: impl Future<Output = ()>) {
+    let state = match routes {
+        // This port may be public, so it does not reveal internal addresses.
+        HttpRoutes::Hook => "this port serves only the allocation hook".to_owned(),
+        _ => format!("this is the HTTP port for metrics and probes; clients must use {}", context.client_addr),
+    };
     let wrong_port = ApiError::NotServing { state };
-    let routes = Router::new()
-        .route("/metrics", get(show_metrics))
-        .route("/healthz", get(healthz))
-        .route("/readyz", get(readyz))
-        .route(hook::PATH, post(allocate))
-        .fallback(not_found)
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .with_state(context);
+    let routes = router(routes).layer(DefaultBodyLimit::max(BODY_BYTES_MAX)).with_state(context);
     let limits = ListenerLimits {
         connections: ConcurrencyLimit::new(CONNECTIONS_MAX),
         per_address: CONNECTIONS_PER_ADDRESS,
         budget: Budget::new(CONNECTIONS_MAX * BUFFER_BYTES_MAX),
     };
-    accept(listener, limits, stop, |accepted| detect_protocol(accepted, routes.clone(), wrong_port.clone()))
-        .await;
+    let Listener { socket, acceptor } = listener;
+    let serve = |accepted| detect_protocol(Arc::clone(&acceptor), accepted, routes.clone(), wrong_port.clone());
+    accept(socket, limits, stop, serve).await;
 }
 
-/// Serves HTTP/1, and answers gRPC clients with `wrong_port`.
-async fn detect_protocol(mut accepted: AcceptedConnection, routes: Router, wrong_port: ApiError) {
-    let mut start = [0; 3];
-    let peeked = tokio::select! {
-        peeked = tokio::time::timeout(HEADER_TIMEOUT, accepted.stream.peek(&mut start)) => peeked,
-        () = accepted.stopping.wait() => return,
-    };
-    match peeked {
-        Ok(Ok(_)) if &start == b"PRI" => edge::refuse_grpc(accepted, wrong_port.into()).await,
-        Ok(Ok(_)) => serve_connection(accepted, routes).await,
-        _ => {}
+fn router(routes: HttpRoutes) -> Router<HttpContext> {
+    let not_found = |hint: &'static str| move || async move { (StatusCode::NOT_FOUND, format!("not found; {hint}\n")) };
+    let monitoring = Router::new()
+        .route("/metrics", get(show_metrics))
+        .route("/healthz", get(healthz))
+        .route("/readyz", get(readyz))
+        .fallback(not_found("try /metrics, /healthz or /readyz"));
+    match routes {
+        HttpRoutes::All => monitoring.route(hook::PATH, post(allocate)),
+        HttpRoutes::Monitoring => monitoring.route(hook::PATH, post(not_found("use the address in `hook_listen`"))),
+        HttpRoutes::Hook => Router::new()
+            .route(hook::PATH, post(allocate))
+            .fallback(not_found("this port serves only the allocation hook")),
     }
 }
 
-async fn serve_connection(accepted: AcceptedConnection, routes: Router) {
+/// Serves HTTP/1, and answers gRPC clients with `wrong_port`.
+async fn detect_protocol(acceptor: Arc<Acceptor>, accepted: AcceptedConnection, routes: Router, wrong_port: ApiError) {
+    let Some((accepted, _)) = acceptor.establish(accepted, Protocol::Http1).await else { return };
+    if accepted.stream.is_http2().await {
+        return edge::refuse_grpc(accepted, wrong_port.into()).await;
+    }
+    let is_allowed = !acceptor.security.requires_tls
+        || matches!(accepted.stream, MaybeTls::Tls(_))
+        || accepted.account.remote().ip().to_canonical().is_loopback();
+    let caller = HookCaller { is_allowed, address: accepted.account.remote(), audit: acceptor.security.audit.clone() };
+    serve_connection(accepted, routes, caller).await;
+}
+
+async fn serve_connection(accepted: AcceptedConnection<MaybeTls>, routes: Router, caller: HookCaller) {
     let AcceptedConnection { stream, mut stopping, account, .. } = accepted;
     let peer = account.remote();
-    let service = hyper::service::service_fn(move |request| {
+    let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(caller.clone());
         account.record_call(tokio::time::Instant::now());
         let active = account.charge(BUFFER_BYTES_MAX, WaitsFor::Server);
         // Routes are always ready.
@@ -150,15 +185,22 @@ async fn readyz(State(context): State<HttpContext>) -> Response {
     }
 }
 
-async fn allocate(State(context): State<HttpContext>, request: Request) -> Response {
+async fn allocate(State(context): State<HttpContext>, Extension(caller): Extension<HookCaller>, request: Request) -> Response {
+    let call = CallInfo::new(None, caller.address, hook::PATH, request.headers());
+    let record_refusal = move |reason, message: &str| {
+        caller.audit.refusal(call, &ApiError::with_reason(tonic::Code::Unauthenticated, reason, message).into());
+    };
+    if !caller.is_allowed {
+        record_refusal(ErrorReason::TlsRequired, "the allocation hook takes TLS only");
+        return (StatusCode::FORBIDDEN, "the allocation hook takes TLS only; use https://\n").into_response();
+    }
     let mut response = context.hook.handle(request).await;
+    if response.status() == StatusCode::UNAUTHORIZED {
+        record_refusal(ErrorReason::Unauthenticated, "the hook secret is missing or wrong");
+    }
     // A proxy may open a connection for each call. Close it, so that probes and scrapers can still connect.
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     response
-}
-
-async fn not_found() -> Response {
-    (StatusCode::NOT_FOUND, "not found; try /metrics, /healthz or /readyz\n").into_response()
 }
 
 #[cfg(test)]

@@ -1,16 +1,23 @@
 //! Opens peer connections. Tests inject a dialer that can cut or delay links.
 
 use std::io;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use berth_auth::tls::{HandshakeError, Tls};
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 /// Timeout for name resolution and the TCP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Additional time for the TLS handshake and a fallback to a plain connection.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Minimum interval between warnings about failed authentication.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between HTTP/2 pings on a quiet connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The connection closes if a ping gets no response within this time.
@@ -27,6 +34,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerIo for T {}
 pub trait Dial: Send + Sync + 'static {
     /// Connects to `addr`, a `host:port`.
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>>;
+
+    /// Returns the time limit for [`Self::dial`].
+    fn timeout(&self) -> Duration {
+        CONNECT_TIMEOUT
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,23 +55,64 @@ impl Dial for TcpDial {
     }
 }
 
+/// Adds mutual TLS to another dialer.
+#[derive(Clone)]
+pub struct TlsDial {
+    pub inner: Arc<dyn Dial>,
+    pub tls: Tls,
+    /// Falls back to a plain connection if the peer has no TLS, but not if its certificate is wrong.
+    pub allows_plain: bool,
+}
+
+impl Dial for TlsDial {
+    fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
+        let Self { inner, tls, allows_plain } = self.clone();
+        Box::pin(async move {
+            let stream = tokio::time::timeout(inner.timeout(), inner.dial(addr.clone())).await??;
+            match tls.connect(tls.node_name(), stream).await {
+                Ok(stream) => Ok(Box::new(stream) as Box<dyn PeerIo>),
+                Err(HandshakeError::NotTls | HandshakeError::Closed) if allows_plain => inner.dial(addr).await,
+                Err(error) => {
+                    warn_unauthenticated(&addr, &error.to_string());
+                    Err(error.into())
+                }
+            }
+        })
+    }
+
+    fn timeout(&self) -> Duration {
+        self.inner.timeout() + HANDSHAKE_TIMEOUT
+    }
+}
+
+/// Logs a TLS problem with a peer, which would otherwise only appear to be unreachable.
+pub(super) fn warn_unauthenticated(peer: &str, error: &str) {
+    static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut last = LAST_WARNING.lock();
+    if last.is_none_or(|last| last.elapsed() >= WARN_INTERVAL) {
+        *last = Some(Instant::now());
+        tracing::warn!(peer, error, "cannot authenticate with a peer");
+    }
+}
+
 /// Returns a channel that connects on first use and reconnects automatically. Fails unless `addr` is a
 /// `host:port`.
-pub fn lazy_channel(dial: &std::sync::Arc<dyn Dial>, addr: &str) -> Result<Channel, String> {
+pub fn lazy_channel(dial: &Arc<dyn Dial>, addr: &str) -> Result<Channel, String> {
+    let timeout = dial.timeout();
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|error| format!("{addr:?} is not an address of the form host:port: {error}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(timeout)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    let (dial, addr) = (std::sync::Arc::clone(dial), addr.to_owned());
+    let (dial, addr) = (Arc::clone(dial), addr.to_owned());
     let connector = tower::service_fn(move |_: http::Uri| {
         let connecting = dial.dial(addr.clone());
         async move {
             // tonic's connect timeout does not apply to a custom connector.
-            match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
+            match tokio::time::timeout(timeout, connecting).await {
                 Ok(connected) => connected.map(TokioIo::new),
                 Err(_) => Err(io::ErrorKind::TimedOut.into()),
             }

@@ -3,20 +3,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_auth::tls::Tls;
 use berth_proto::internal as pb;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{Client, Lane, PeerLinks, with_timeout};
-use crate::raft::dial::{Dial, TcpDial, lazy_channel};
+use crate::raft::dial::{Dial, TcpDial, TlsDial, lazy_channel, warn_unauthenticated};
 use crate::raft::identity::{read_uuid, rejection_status, uuid_bytes};
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Queries the node at a peer address from outside the cluster. The call has no effect on the node.
-pub async fn probe_peer(addr: &str) -> Result<pb::HelloResponse, Status> {
-    let dial: Arc<dyn Dial> = Arc::new(TcpDial);
+///
+/// Fails with `UNAUTHENTICATED` if a node runs there but cannot be queried with `tls`.
+pub async fn probe_peer(addr: &str, tls: Option<Tls>) -> Result<pb::HelloResponse, Status> {
+    // Every running node responds to a plain call, whatever the state of the certificates.
+    match (probe_with(Arc::new(TcpDial), addr).await, tls) {
+        (Err(status), Some(tls)) if status.code() == Code::Unauthenticated => {
+            let dial = TlsDial { inner: Arc::new(TcpDial), tls, allows_plain: false };
+            probe_with(Arc::new(dial), addr).await.map_err(|status| Status::unauthenticated(status.message()))
+        }
+        (result, _) => result,
+    }
+}
+
+async fn probe_with(dial: Arc<dyn Dial>, addr: &str) -> Result<pb::HelloResponse, Status> {
     let mut client = Client::new(lazy_channel(&dial, addr).map_err(Status::invalid_argument)?);
-    with_timeout(HELLO_TIMEOUT, client.hello(pb::HelloRequest::default())).await
+    with_timeout(2 * dial.timeout(), client.hello(pb::HelloRequest::default())).await
 }
 
 impl PeerLinks {
@@ -31,7 +44,11 @@ impl PeerLinks {
             peer_addr: self.addresses.advertised(),
         };
         let mut client = self.client(addr, Lane::Control).map_err(Status::invalid_argument)?;
-        let hello = with_timeout(HELLO_TIMEOUT, client.hello(request)).await?;
+        let hello = with_timeout(HELLO_TIMEOUT, client.hello(request)).await.inspect_err(|status| {
+            if status.code() == Code::Unauthenticated {
+                warn_unauthenticated(addr, status.message());
+            }
+        })?;
         self.identity_store
             .check_epoch(read_uuid(&hello.cluster), hello.restore_epoch)
             .map_err(|rejection| rejection_status(&rejection))?;

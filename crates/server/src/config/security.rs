@@ -1,0 +1,48 @@
+//! Settings for TLS, the role file and the audit log.
+
+use std::path::PathBuf;
+
+use super::{Config, ConfigError, invalid_value};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SecurityConfig {
+    /// Folder with the authorities, the node's certificate and its key.
+    pub tls: Option<PathBuf>,
+    /// The DNS name that identifies node certificates.
+    pub tls_name: String,
+    /// Folder with the certificate and key for the HTTP and hook listeners. Defaults to `tls`.
+    pub http_tls: Option<PathBuf>,
+    /// The role file.
+    pub access: Option<PathBuf>,
+    /// `None` writes audit records to the node's log.
+    pub audit_file: Option<PathBuf>,
+}
+
+impl Config {
+    /// Returns true if the client and peer listeners refuse plain connections.
+    pub fn requires_tls(&self) -> bool {
+        self.security.tls.is_some() && !self.insecure
+    }
+
+    pub(super) fn check_security(&self) -> Result<(), ConfigError> {
+        let SecurityConfig { tls, tls_name, http_tls, .. } = &self.security;
+        if berth_auth::tls::check_node_name(tls_name).is_err() {
+            return Err(invalid_value("tls_name", tls_name, "expected a DNS name, such as node.berth.internal"));
+        }
+        let grpc_allowed = self.insecure || tls.is_some();
+        let http_allowed = grpc_allowed || http_tls.is_some();
+        for (setting, addr, allowed) in [
+            ("listen", Some(self.listen), grpc_allowed),
+            ("peer_listen", Some(self.peer_listen), grpc_allowed),
+            ("http_listen", Some(self.http_listen), http_allowed),
+            ("hook_listen", self.hook_listen, http_allowed),
+        ] {
+            if let Some(addr) = addr.filter(|addr| !allowed && !addr.ip().is_loopback()) {
+                let problem = "a non-loopback address requires TLS; run `berth certs create certs` and set --tls \
+                 certs/node, or on a trusted network set `insecure = true` (or --insecure)";
+                return Err(invalid_value(setting, addr, problem));
+            }
+        }
+        Ok(())
+    }
+}
