@@ -120,12 +120,13 @@ impl Authorizer {
         let claims = entra.validate(token)?;
         let is_permitted = self.policies.iter().map(|policy| &policy.config).any(|policy| {
             policy.permissions.contains(&permission)
-                && policy.callers.iter().any(|caller| claims.matches(caller))
+                && policy.callers.iter().any(|caller| caller.matches(&claims))
         });
         if is_permitted {
             return Ok(());
         }
-        let message = format!("no policy gives permission {permission:?} to this caller ({claims})");
+        let caller = entra::describe_caller(&claims);
+        let message = format!("no policy gives permission {permission:?} to this caller ({caller})");
         // IoT Hub uses this code for tokens, and `IotHubUnauthorizedAccess` for signatures.
         Err(GatewayError::new(HubErrorCode::IotHubUnauthorized, message))
     }

@@ -1,28 +1,23 @@
 //! Gateway authentication with Microsoft Entra ID access tokens.
 
-// This test uses only part of the shared module.
-#[allow(dead_code)]
-#[path = "../../../crates/gateway/src/entra/issuer.rs"]
-mod issuer;
-
 use std::sync::Arc;
 
 use berth_azure::hub::{self, DeviceStatus, Identity};
 use berth_azure::id::HostName;
 use berth_azure::{Credential, Endpoints, HUB_SCOPE, IfMatch, KeySource, StoredToken, System, Transport};
 use berth_gateway::config::{EntraSettings, TlsSettings};
+use berth_tests::issuer::{MockIssuer, SigningKey, TENANT, entra_claims as claims};
 
 use super::{GatewayTest, HOST, device};
 use crate::test_bed::HUBS;
-use issuer::{Issuer, Publisher, TENANT, claims};
 
 const READER: &str = "aaaaaaaa-0000-0000-0000-000000000001";
 const UNAUTHORIZED: &str = "aaaaaaaa-0000-0000-0000-000000000002";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn access_token_grants_only_the_callers_policy() {
-    let issuer = Issuer::new("k1");
-    let publisher = Publisher::start(&[&issuer]).await;
+    let issuer = SigningKey::rsa("k1");
+    let publisher = MockIssuer::with_keys(&[&issuer]).await;
     let certified = rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap();
     let files = tempfile::tempdir().unwrap();
     let (certificate_file, key_file) = (files.path().join("cert.pem"), files.path().join("key.pem"));
@@ -32,7 +27,7 @@ async fn access_token_grants_only_the_callers_policy() {
         settings.tls = TlsSettings { certificate_file: Some(certificate_file), key_file: Some(key_file) };
         settings.entra = EntraSettings {
             tenant: Some(TENANT.to_owned()),
-            keys_url: Some(publisher.url.clone()),
+            keys_url: Some(publisher.keys_url.clone()),
             ..EntraSettings::default()
         };
         let reader = settings.policies.as_mut().unwrap().get_mut("reader").unwrap();
@@ -66,7 +61,7 @@ async fn access_token_grants_only_the_callers_policy() {
         let details = error.told_by_azure().unwrap();
         assert_eq!((details.status, details.name.as_deref()), (401, Some("IotHubUnauthorized")), "{error}");
     }
-    let forged = app("forged", Issuer::new("k1").token(&claims(READER)));
+    let forged = app("forged", SigningKey::rsa("k1").token(&claims(READER)));
     let error = forged.identity(&id).await.unwrap_err();
     assert_eq!(error.told_by_azure().unwrap().name.as_deref(), Some("IotHubUnauthorized"), "{error}");
     let metrics = test.gateway.metrics().unwrap();

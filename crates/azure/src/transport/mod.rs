@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 pub use endpoints::{EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints, OVERRIDES_MAX, PEM_BYTES_MAX};
 
 use crate::id::HostName;
-use crate::secret::reserve_zeroizing;
+use crate::secret::{Secret, reserve_zeroizing};
 use connector::Connector;
 
 /// Default connection limit per host. Azure's throttles take effect well before it does.
@@ -158,8 +158,23 @@ impl Transport {
         path: &str,
         bytes_max: usize,
     ) -> Result<Vec<u8>, String> {
+        self.read_document(host, path, None, bytes_max).await
+    }
+
+    /// Like [`Self::read_public`], with an optional bearer token. The token is never sent over plain HTTP.
+    pub async fn read_document(
+        &self,
+        host: &HostName,
+        path: &str,
+        token: Option<&Secret>,
+        bytes_max: usize,
+    ) -> Result<Vec<u8>, String> {
         let scheme = if self.is_plain(host) { "http" } else { "https" };
-        let request = Request::get(format!("{scheme}://{host}{path}")).body(Full::default());
+        let mut request = Request::get(format!("{scheme}://{host}{path}"));
+        if let Some(token) = token.filter(|_| !self.is_plain(host)) {
+            request = request.header(http::header::AUTHORIZATION, format!("Bearer {}", token.expose()));
+        }
+        let request = request.body(Full::default());
         let request = request.map_err(|error| format!("invalid HTTP request: {error}"))?;
         let body_limit = |status| match status {
             StatusCode::OK => BodyLimit::Reject(bytes_max),

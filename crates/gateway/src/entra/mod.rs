@@ -1,161 +1,99 @@
-//! Validates Microsoft Entra ID access tokens and identifies their callers. Tokens do not carry Azure role
-//! assignments, so the gateway's policies do the authorization.
-
-mod keys;
-mod verifier;
+//! Validates Microsoft Entra ID access tokens with the shared verifier, and reports failures as IoT Hub does.
+//! Tokens do not carry Azure role assignments, so the gateway's policies do the authorization.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use jsonwebtoken::errors::{Error, ErrorKind};
-use jsonwebtoken::{Algorithm, Validation, decode, decode_header};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+pub(crate) use berth_auth::token::bearer;
+use berth_auth::token::{
+    Claims, IssuerUrl, KEY_RETRY_INTERVAL, KeyFetcher, KeyLocation, TokenError, TokenVerifier, VerifierConfig, entra,
+};
+use berth_azure::Endpoints;
 
-use crate::config::{AzureConfig, Caller, EntraConfig};
+use crate::config::{AzureConfig, EntraConfig, JwksLocation};
 use crate::error::{GatewayError, HubErrorCode};
 use crate::metrics::Metrics;
 use crate::start_error::StartError;
-use keys::KeyCache;
 
-/// A token with the maximum of 200 groups is about 12 kB.
-const TOKEN_BYTES_MAX: usize = 16 * 1_024;
-/// Clock skew tolerated for `exp` and `nbf`.
-const SKEW_S: u64 = 60;
+/// Microsoft publishes new keys well before it uses them.
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone)]
-pub(crate) struct TokenValidator {
-    keys: Arc<KeyCache>,
-    validation: Validation,
-}
-
-/// The claims that identify a caller.
-#[derive(Debug, Deserialize)]
-pub(crate) struct Claims {
-    oid: Option<String>,
-    /// The application ID in v1 tokens.
-    appid: Option<String>,
-    /// The application ID in v2 tokens.
-    azp: Option<String>,
-    /// Delegated scopes. Absent in app-only tokens.
-    scp: Option<IgnoredAny>,
-    #[serde(default)]
-    groups: Vec<String>,
-    #[serde(default)]
-    roles: Vec<String>,
-}
-
-/// Extracts the bearer token from an `Authorization` header.
-pub(crate) fn bearer(header: &str) -> Option<&str> {
-    let (scheme, token) = header.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
-}
+pub(crate) struct TokenValidator(TokenVerifier);
 
 impl TokenValidator {
+    /// Loads a key file immediately. A URL is first fetched by [`TokenValidator::refresh_loop`].
     pub(crate) fn new(
         config: &EntraConfig,
         metrics: Arc<Metrics>,
         azure: &AzureConfig,
     ) -> Result<Self, StartError> {
-        // The provider is process-wide. Another gateway may have installed it already.
-        let _ = verifier::RING.install_default();
-        let mut validation = Validation::new(Algorithm::RS256);
-        validation.leeway = SKEW_S;
-        validation.validate_nbf = true;
-        validation.set_issuer(&config.issuers);
-        validation.set_audience(&config.audiences);
-        validation.set_required_spec_claims(&["exp", "iss", "aud"]);
-        Ok(Self { keys: Arc::new(KeyCache::new(&config.keys, metrics, azure)?), validation })
+        let EntraConfig { issuers, audiences, keys } = config.clone();
+        let location = match keys {
+            JwksLocation::File(path) => KeyLocation::File(path),
+            JwksLocation::Url { host, path, is_plain } => KeyLocation::Url(IssuerUrl { host, path, is_plain }),
+        };
+        let (authority, all_at) = (azure.authority_file.as_deref(), azure.all_at.as_ref());
+        // `plain_http` applies only to hubs. Forged keys would let an attacker impersonate any caller.
+        let endpoints = Endpoints::configured(authority, all_at, &azure.addresses, false)?;
+        let verifier = TokenVerifier::new(
+            VerifierConfig { issuers, audiences, is_entra: true, refresh_interval_min: REFRESH_INTERVAL_MIN },
+            KeyFetcher { location, endpoints, ca_file: None },
+            move |is_ok| metrics.record_key_refresh(is_ok),
+        );
+        verifier.load_key_file()?;
+        Ok(Self(verifier))
     }
 
     pub(crate) async fn refresh_loop(self) {
-        self.keys.refresh_loop().await;
+        loop {
+            self.0.refresh_if_due();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
     }
 
     /// Fetches the token's signing key if it is not cached.
     pub(crate) async fn prefetch_key(&self, token: &str) {
-        if let Some(id) = key_id(token) {
-            self.keys.ensure_key(&id).await;
-        }
+        self.0.prefetch_key(token).await;
     }
 
     /// Checks the signature, issuer, audience and lifetime.
     pub(crate) fn validate(&self, token: &str) -> Result<Claims, GatewayError> {
-        let unauthorized = |problem: &str| GatewayError::new(HubErrorCode::IotHubUnauthorized, problem);
-        if token.len() > TOKEN_BYTES_MAX {
-            return Err(unauthorized(&format!("the access token is longer than {TOKEN_BYTES_MAX} bytes")));
-        }
-        let id = key_id(token).ok_or_else(|| {
-            unauthorized("the access token is not a signed JSON Web Token with a key ID (`kid`)")
-        })?;
-        let key = self.keys.get(&id).ok_or_else(|| match self.keys.is_stale() {
-            // Use 429, not 503. The listener treats a 503 as proof that the caller is authenticated.
-            true => GatewayError::new(
-                HubErrorCode::ThrottlingException,
-                "cannot verify the access token: the Microsoft Entra ID signing keys are unavailable",
-            )
-            .with_retry_after(keys::RETRY_INTERVAL),
-            false => unauthorized("the access token is signed with an unknown key"),
-        })?;
-        let claims: Claims = decode(token, &key, &self.validation)
-            .map_err(|error| unauthorized(describe_error(&error)))?
-            .claims;
-        // Reject ID tokens, which can have the same audience.
-        match claims.application() {
-            Some(_) => Ok(claims),
-            None => {
-                Err(unauthorized("the token names no application (`appid` or `azp`); use an access token"))
-            }
-        }
+        self.0.verify(token).map_err(|error| to_gateway_error(&error))
     }
 }
 
-/// Reads the key ID from the unverified token header.
-fn key_id(token: &str) -> Option<String> {
-    if token.len() > TOKEN_BYTES_MAX {
-        return None;
-    }
-    decode_header(token).ok()?.kid
-}
-
-fn describe_error(error: &Error) -> &'static str {
-    match error.kind() {
-        ErrorKind::ExpiredSignature => "the access token has expired; get a new one",
-        ErrorKind::ImmatureSignature => "the access token is not valid yet; check the clocks",
-        ErrorKind::InvalidAudience => "the access token has the wrong audience; see entra.audiences",
-        ErrorKind::InvalidIssuer => "the access token is from another tenant; see entra.tenant",
-        ErrorKind::InvalidAlgorithm => "the access token is not signed with RS256",
-        ErrorKind::InvalidSignature => "the access token has an invalid signature",
+fn to_gateway_error(error: &TokenError) -> GatewayError {
+    let unauthorized = |problem: &str| GatewayError::new(HubErrorCode::IotHubUnauthorized, problem);
+    unauthorized(match error {
+        // Use 429, not 503. The listener treats a 503 as proof that the caller is authenticated.
+        TokenError::KeysUnavailable => {
+            let problem = "cannot verify the access token: the Microsoft Entra ID signing keys are unavailable";
+            return GatewayError::new(HubErrorCode::ThrottlingException, problem).with_retry_after(KEY_RETRY_INTERVAL);
+        }
+        TokenError::TooLong(max) => return unauthorized(&format!("the access token is longer than {max} bytes")),
+        TokenError::NoApplication => return unauthorized(&error.to_string()),
+        TokenError::NoKeyId => "the access token is not a signed JSON Web Token with a key ID (`kid`)",
+        TokenError::UnknownKey => "the access token is signed with an unknown key",
+        TokenError::Expired => "the access token has expired; get a new one",
+        TokenError::NotYetValid => "the access token is not valid yet; check the clocks",
+        TokenError::WrongAudience { .. } => "the access token has the wrong audience; see entra.audiences",
+        TokenError::WrongIssuer(_) => "the access token is from another tenant; see entra.tenant",
+        TokenError::WrongAlgorithm => "the access token is not signed with RS256",
+        TokenError::InvalidSignature => "the access token has an invalid signature",
         _ => "the access token has a missing or invalid claim",
-    }
+    })
 }
 
-impl Claims {
-    fn application(&self) -> Option<&str> {
-        self.appid.as_deref().or(self.azp.as_deref())
-    }
-
-    pub(crate) fn matches(&self, caller: &Caller) -> bool {
-        match caller {
-            // Delegated tokens carry the application ID too. Users must not inherit the application's
-            // permissions.
-            Caller::Application(id) => self.scp.is_none() && self.application() == Some(id),
-            Caller::Object(id) => self.oid.as_ref() == Some(id),
-            Caller::Group(id) => self.groups.contains(id),
-            Caller::Role(name) => self.roles.contains(name),
-        }
-    }
-}
-
-impl std::fmt::Display for Claims {
-    /// Shows the IDs that a policy would need to list.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (application, object) =
-            (self.application().unwrap_or("none"), self.oid.as_deref().unwrap_or("none"));
-        write!(f, "application {application}, object {object}")
-    }
+/// Returns the IDs that a policy would need to list.
+pub(crate) fn describe_caller(claims: &Claims) -> String {
+    let application = entra::application(claims).unwrap_or("none");
+    format!("application {application}, object {}", claims.text("oid").unwrap_or("none"))
 }
 
 #[cfg(test)]
-pub(crate) mod issuer;
+#[allow(dead_code, reason = "these tests use only part of the shared mock")]
+#[path = "../../../auth/src/token/mock.rs"]
+mod mock;
 #[cfg(test)]
 mod tests;

@@ -1,21 +1,20 @@
-use std::time::{Duration, Instant};
-
+use berth_auth::token::{SKEW_S, TOKEN_BYTES_MAX};
 use http::header::AUTHORIZATION;
 use serde_json::{Value, json};
 
-use super::issuer::{Issuer, Publisher, TENANT, claims, now_s, signing_input};
+use super::mock::{MockIssuer, SigningKey, TENANT, entra_claims as claims, now_s, signing_input};
 use super::*;
-use crate::config::{EntraSettings, Permission, PolicyConfig};
+use crate::config::{Caller, EntraSettings, Permission, PolicyConfig};
 use crate::policy::Authorizer;
 
 const APP: &str = "aaaaaaaa-0000-0000-0000-000000000001";
 const READER: &str = "aaaaaaaa-0000-0000-0000-000000000002";
 const GROUP: &str = "aaaaaaaa-0000-0000-0000-000000000003";
 
-async fn new_validator(publisher: &Publisher) -> TokenValidator {
+async fn new_validator(publisher: &MockIssuer) -> TokenValidator {
     let settings = EntraSettings {
         tenant: Some(TENANT.to_owned()),
-        keys_url: Some(publisher.url.clone()),
+        keys_url: Some(publisher.keys_url.clone()),
         ..EntraSettings::default()
     };
     let config = settings.resolve().unwrap().unwrap();
@@ -36,11 +35,11 @@ fn claims_with(name: &str, value: Value) -> Value {
 
 #[tokio::test]
 async fn valid_token_passes_and_invalid_tokens_get_reasons() {
-    let (issuer, impostor) = (Issuer::new("k1"), Issuer::new("k1"));
-    let publisher = Publisher::start(&[&issuer]).await;
+    let (issuer, impostor) = (SigningKey::rsa("k1"), SigningKey::rsa("k1"));
+    let publisher = MockIssuer::with_keys(&[&issuer]).await;
     let entra = new_validator(&publisher).await;
     let token = issuer.token(&claims(APP));
-    assert!(validate(&entra, &token).await.unwrap().matches(&Caller::Application(APP.to_owned())));
+    assert!(Caller::Application(APP.to_owned()).matches(&validate(&entra, &token).await.unwrap()));
     let v2_issuer = json!(format!("https://login.microsoftonline.com/{TENANT}/v2.0"));
     validate(&entra, &issuer.token(&claims_with("iss", v2_issuer))).await.unwrap();
     // Within the skew.
@@ -72,6 +71,8 @@ async fn valid_token_passes_and_invalid_tokens_get_reasons() {
         (format!("{}.", signing_input(&header("none"), &claims(APP))), "key ID"),
         (format!("{hmac_input}.{tag}"), "not signed with RS256"),
         (issuer.token_with(&header("PS256"), &claims(APP)), "not signed with RS256"),
+        (SigningKey::p256("k1").token(&claims(APP)), "not signed with RS256"),
+        (SigningKey::p256("k2").token(&claims(APP)), "unknown key"),
         ("a.b.c".to_owned(), "key ID"),
         (String::new(), "key ID"),
         (issuer.token(&claims_with("x", json!("x".repeat(TOKEN_BYTES_MAX)))), "longer than"),
@@ -88,62 +89,16 @@ async fn valid_token_passes_and_invalid_tokens_get_reasons() {
 }
 
 #[tokio::test]
-async fn key_rotation_is_picked_up_with_rate_limit() {
-    let (first, next) = (Issuer::new("k1"), Issuer::new("k2"));
-    let publisher = Publisher::start(&[&first]).await;
-    let entra = new_validator(&publisher).await;
-    // Concurrent callers share the first fetch.
-    let token = first.token(&claims(APP));
-    let results = futures_util::future::join_all((0..20).map(|_| validate(&entra, &token))).await;
-    assert!(results.iter().all(Result::is_ok));
-    assert_eq!(publisher.request_count(), 1);
-    publisher.publish(&[&next]);
-    let expire_rate_limit = async || {
-        let long_ago = Instant::now().checked_sub(Duration::from_secs(61)).unwrap();
-        *entra.keys.last_refresh.lock().await = Some(long_ago);
-    };
-    for _ in 0..5 {
-        let (code, message) = validate(&entra, &next.token(&claims(APP))).await.unwrap_err();
-        assert!(code == HubErrorCode::IotHubUnauthorized && message.contains("unknown key"), "{message}");
-    }
-    assert_eq!(publisher.request_count(), 1, "refreshes are rate-limited");
-    expire_rate_limit().await;
-    // A cancelled caller does not cancel the refresh.
-    let token = next.token(&claims(APP));
-    assert!(futures_util::FutureExt::now_or_never(entra.prefetch_key(&token)).is_none());
-    validate(&entra, &token).await.unwrap();
-    assert_eq!(publisher.request_count(), 2);
-    assert!(validate(&entra, &first.token(&claims(APP))).await.is_err(), "its key was withdrawn");
-}
-
-#[tokio::test]
-async fn failed_refresh_keeps_cached_keys() {
-    let (issuer, next) = (Issuer::new("k1"), Issuer::new("k2"));
-    let publisher = Publisher::start(&[&issuer]).await;
+async fn unavailable_keys_throttle_the_caller() {
+    let publisher = MockIssuer::start().await;
     publisher.respond_with(503, String::new());
-    let entra = new_validator(&publisher).await;
-    let token = issuer.token(&claims(APP));
-    // No keys are cached yet.
-    assert_eq!(validate(&entra, &token).await.unwrap_err().0, HubErrorCode::ThrottlingException);
-    publisher.publish(&[&issuer]);
-    *entra.keys.last_refresh.lock().await = None;
-    validate(&entra, &token).await.unwrap();
-    let too_long = format!("{{\"keys\":[]}}{}", " ".repeat(300_000));
-    for (status, body) in [(500, "{}"), (200, "no JSON"), (200, r#"{"keys":[]}"#), (200, too_long.as_str())] {
-        publisher.respond_with(status, body.to_owned());
-        *entra.keys.last_refresh.lock().await = None;
-        assert_eq!(
-            validate(&entra, &next.token(&claims(APP))).await.unwrap_err().0,
-            HubErrorCode::ThrottlingException
-        );
-        validate(&entra, &token).await.unwrap();
-    }
-    assert_eq!(publisher.request_count(), 6);
+    let result = validate(&new_validator(&publisher).await, &publisher.token(&claims(APP))).await;
+    assert_eq!(result.unwrap_err().0, HubErrorCode::ThrottlingException);
 }
 
 #[tokio::test]
 async fn keys_load_from_file() {
-    let issuer = Issuer::new("k1");
+    let issuer = SigningKey::rsa("k1");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keys.json");
     let settings = EntraSettings {
@@ -162,8 +117,8 @@ async fn keys_load_from_file() {
 
 #[tokio::test]
 async fn token_caller_gets_permissions_of_matching_policies() {
-    let issuer = Issuer::new("k1");
-    let publisher = Publisher::start(&[&issuer]).await;
+    let issuer = SigningKey::rsa("k1");
+    let publisher = MockIssuer::with_keys(&[&issuer]).await;
     let policy = |name: &str, permissions: &[Permission], callers: &[Caller]| PolicyConfig {
         name: name.to_owned(),
         permissions: permissions.to_vec(),
