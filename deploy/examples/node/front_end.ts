@@ -5,8 +5,13 @@
 //         --grpcLib=@grpc/grpc-js --includeDirs=../../../proto --outDir=generated berth/v1/lookup_service.proto
 //     npx tsc
 //     BERTH_ENDPOINTS=127.0.0.1:7400 BERTH_PROTO=../../../proto node build/front_end.js meter-000001 meter-000002
+//
+// For TLS, set BERTH_TLS to a folder with ca.crt. To authenticate, add tls.crt and tls.key to the folder, or set
+// BERTH_TOKEN_FILE or BERTH_TOKEN.
 
 import { lookup } from 'node:dns/promises';
+import { existsSync, readFileSync } from 'node:fs';
+import { join } from 'node:path';
 import * as grpc from '@grpc/grpc-js';
 import * as protoLoader from '@grpc/proto-loader';
 import type { LookupResponse__Output } from './generated/berth/v1/LookupResponse';
@@ -58,6 +63,38 @@ async function channelTarget(endpoints: string[]): Promise<string> {
   return `ipv6:${addresses.map((a) => `[${a.family === 4 ? '::ffff:' : ''}${a.address}]:${a.port}`).join(',')}`;
 }
 
+/** Returns the bearer token, or an empty string if none is configured. */
+function readToken(): string {
+  const path = process.env.BERTH_TOKEN_FILE;
+  const token = (path ? readFileSync(path, 'utf8') : (process.env.BERTH_TOKEN ?? '')).trim();
+  if (path && !token) throw new Error(`the token file ${path} is empty`);
+  if (/[^!-~]/.test(token)) throw new Error('the token must be one line of ASCII text without spaces');
+  return token;
+}
+
+/** Reads the token for each call, so that another program can renew the file. */
+function addToken(_call: unknown, callback: (error: Error | null, metadata: grpc.Metadata) => void): void {
+  const metadata = new grpc.Metadata();
+  metadata.set('authorization', `Bearer ${readToken()}`);
+  callback(null, metadata);
+}
+
+/** Returns TLS credentials and their channel options if BERTH_TLS is set, and plain credentials otherwise. */
+function channelSecurity(): [grpc.ChannelCredentials, grpc.ChannelOptions] {
+  const folder = process.env.BERTH_TLS;
+  if (!folder) {
+    if (readToken()) throw new Error('a token requires TLS; set BERTH_TLS');
+    return [grpc.credentials.createInsecure(), {}];
+  }
+  const identity = existsSync(join(folder, 'tls.crt')) ? ['tls.key', 'tls.crt'] : [];
+  const [authority, key, certificate] = ['ca.crt', ...identity].map((file) => readFileSync(join(folder, file)));
+  const tls = grpc.credentials.createSsl(authority, key, certificate);
+  const credentials = readToken() ? tls.compose(grpc.credentials.createFromMetadataGenerator(addToken)) : tls;
+  // Every node's certificate has this name, regardless of the node's address.
+  const name = process.env.BERTH_TLS_NAME || 'node.berth.internal';
+  return [credentials, { 'grpc.ssl_target_name_override': name, 'grpc.default_authority': name }];
+}
+
 /** Asks the directory with each call, and keeps nothing: a device may have moved since. */
 export class Devices {
   private readonly lookups;
@@ -71,8 +108,9 @@ export class Devices {
       // Without a name of its own a call would carry the whole list as its host, which no server takes.
       'grpc.default_authority': 'berth',
     };
+    const [credentials, tlsOptions] = channelSecurity();
     this.lookups = channelTarget(endpoints).then(
-      (target) => new berth.v1.LookupService(target, grpc.credentials.createInsecure(), channelOptions),
+      (target) => new berth.v1.LookupService(target, credentials, { ...channelOptions, ...tlsOptions }),
     );
   }
 

@@ -3,12 +3,16 @@
     pip install -r requirements.txt
     python -m grpc_tools.protoc -I ../../../proto --python_out=. --grpc_python_out=. ../../../proto/berth/v1/*.proto
     BERTH_ENDPOINTS=127.0.0.1:7400 python front_end.py meter-000001 meter-000002
+
+For TLS, set BERTH_TLS to a folder with ca.crt. To authenticate, add tls.crt and tls.key to the folder, or set
+BERTH_TOKEN_FILE or BERTH_TOKEN.
 """
 
 import json
 import os
 import socket
 import sys
+from pathlib import Path
 
 import grpc
 from berth.v1 import lookup_service_pb2 as lookup
@@ -60,13 +64,46 @@ def channel_target(endpoints):
     return "ipv6:" + ",".join(f"[{ip if ':' in ip else '::ffff:' + ip}]:{port}" for ip, port in addresses)
 
 
+def read_token() -> str:
+    """Returns the bearer token, or an empty string if none is configured."""
+    path = os.environ.get("BERTH_TOKEN_FILE")
+    token = (Path(path).read_text(encoding="utf-8-sig") if path else os.environ.get("BERTH_TOKEN", "")).strip()
+    if path and not token:
+        raise ValueError(f"the token file {path} is empty")
+    if not all("!" <= character <= "~" for character in token):
+        raise ValueError("the token must be one line of ASCII text without spaces")
+    return token
+
+
+def add_token(_context: grpc.AuthMetadataContext, callback: grpc.AuthMetadataPluginCallback) -> None:
+    """Reads the token for each call, so that another program can renew the file."""
+    callback((("authorization", f"Bearer {read_token()}"),), None)
+
+
+def open_channel(target: str, options: list[tuple[str, str]]) -> grpc.Channel:
+    """Opens a TLS channel if BERTH_TLS is set, and a plain channel otherwise."""
+    if not os.environ.get("BERTH_TLS"):
+        if read_token():
+            raise ValueError("a token requires TLS; set BERTH_TLS")
+        return grpc.insecure_channel(target, options=options)
+    folder = Path(os.environ["BERTH_TLS"])
+    identity = ["tls.key", "tls.crt"] if (folder / "tls.crt").exists() else []
+    credentials = grpc.ssl_channel_credentials(*[(folder / file).read_bytes() for file in ["ca.crt", *identity]])
+    if read_token():
+        credentials = grpc.composite_channel_credentials(credentials, grpc.metadata_call_credentials(add_token))
+    # Every node's certificate has this name, regardless of the node's address.
+    name = os.environ.get("BERTH_TLS_NAME") or "node.berth.internal"
+    names = {"grpc.ssl_target_name_override": name, "grpc.default_authority": name}
+    return grpc.secure_channel(target, credentials, options=list((dict(options) | names).items()))
+
+
 class Devices:
     """Asks the directory with each call, and keeps nothing: a device may have moved since."""
 
     def __init__(self, endpoints):
         # Without a name of its own a call would carry the whole list as its host, which no server takes.
         options = [("grpc.service_config", json.dumps(SERVICE_CONFIG)), ("grpc.default_authority", "berth")]
-        channel = grpc.insecure_channel(channel_target(endpoints), options=options)
+        channel = open_channel(channel_target(endpoints), options)
         self._lookups = services.LookupServiceStub(channel)
 
     def hub_of(self, device_id):
@@ -98,5 +135,5 @@ if __name__ == "__main__":
             print(device, devices.with_device(device, lambda hub: hub))
     except grpc.RpcError as error:
         sys.exit(f"{error.code().name}: {error.details()}")
-    except ValueError as error:
+    except (OSError, ValueError) as error:
         sys.exit(str(error))
