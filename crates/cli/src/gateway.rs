@@ -4,11 +4,12 @@ mod token;
 
 use std::path::PathBuf;
 
+use berth_client::KeySource;
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
-use berth_gateway::config::TlsSettings;
+use berth_gateway::config::{DirectorySettings, TlsSettings};
 use berth_gateway::{Config, Gateway, Settings};
 use berth_server::config::from_file;
 use berth_server::notify::Notifier;
@@ -18,7 +19,8 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Set access policies and hub credentials in the configuration file (see deploy/gateway.toml).
-Use --endpoints to select the Berth cluster.")]
+--endpoints, --tls and --token-file apply to the connection to the Berth cluster.
+--certificate-file and --key-file apply to connections from applications.")]
 pub(crate) struct GatewayArgs {
     /// TOML configuration file
     #[arg(long, global = true, value_name = "FILE")]
@@ -63,6 +65,14 @@ impl GatewayArgs {
             listen: self.listen.clone(),
             http_listen: self.http_listen.clone(),
             endpoints: common.endpoints_given.then(|| common.endpoints.clone()),
+            directory: DirectorySettings {
+                tls: common.tls.clone(),
+                tls_name: common.tls_name.clone(),
+                token: common.token.as_ref().map(|source| match source {
+                    KeySource::File(path) => format!("file:{}", path.display()),
+                    KeySource::Environment(name) => format!("env:{name}"),
+                }),
+            },
             hosts: self.hosts.clone(),
             insecure: self.insecure.then_some(true),
             tls: TlsSettings {

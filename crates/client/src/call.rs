@@ -8,14 +8,15 @@ use std::time::Duration;
 use berth_proto::error::{ApiError, token_from_details};
 use berth_proto::v1;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 use tracing::Instrument as _;
 
 use crate::backoff::Backoff;
 use crate::budget::RetryBudget;
+use crate::channel::Channel;
 use crate::counters::ClientCounters;
-use crate::error::{AttemptError, Error, RetryClass};
+use crate::credentials::Credentials;
+use crate::error::{AttemptError, ConnectFailures, Error, RetryClass};
 use crate::message::{HasHeader, Mutation};
 use crate::node::{Node, NodePool};
 use crate::options::Options;
@@ -91,9 +92,14 @@ impl Client {
     ///
     /// Fails with [`Error::Endpoint`] if the list is empty or an endpoint is invalid.
     pub fn connect<A: AsRef<str>>(endpoints: &[A], options: Options) -> Result<Self, Error> {
+        Self::connect_with(endpoints, options, Credentials::default())
+    }
+
+    /// Like [`Client::connect`], with TLS or a token. The credentials also apply to discovered nodes.
+    pub fn connect_with<A: AsRef<str>>(endpoints: &[A], options: Options, credentials: Credentials) -> Result<Self, Error> {
         let deadline = options.deadline.min(DEADLINE_MAX);
         Ok(Self {
-            nodes: Arc::new(NodePool::new(endpoints, options)?),
+            nodes: Arc::new(NodePool::new(endpoints, options, credentials)?),
             session: Arc::default(),
             request_ids: Arc::default(),
             budget: Arc::default(),
@@ -353,6 +359,7 @@ impl Client {
         let mut attempts_max = reachable_max.min(UNREACHABLE_ATTEMPTS_MAX);
         let (mut tried_in_round, mut hints, mut is_unknown) = (0, 0, false);
         let mut last = None;
+        let mut connect_failures = ConnectFailures::default();
         // A write may scan millions of devices, so its attempt timeout doubles after each timeout.
         let mut attempt_timeout = options.attempt_timeout;
         let mut attempts = 0;
@@ -426,6 +433,7 @@ impl Client {
                 (RetryClass::Unknown, CallKind::Write(id)) => is_unknown |= !id.is_empty(),
                 _ => {}
             }
+            connect_failures.record(&attempt);
             last = Some(attempt.or_earlier(last));
 
             let is_pinned = matches!(kind, CallKind::ReadAt(_) | CallKind::OnceAt(_));
@@ -447,7 +455,8 @@ impl Client {
             let all_wrong_cluster =
                 matches!(&last, Some(AttemptError { reason: ApiError::WrongCluster { .. }, .. }))
                     && (is_pinned || tried_in_round >= self.nodes.count());
-            if attempts >= attempts_max || all_wrong_cluster {
+            let candidates = if is_pinned { 1 } else { self.nodes.count() };
+            if attempts >= attempts_max || all_wrong_cluster || connect_failures.is_final(candidates) {
                 break;
             }
             // Try the next node without a delay, unless no node has a quorum.
@@ -492,7 +501,7 @@ impl Client {
             last.as_ref().map_or_else(|| "no time left".to_owned(), |attempt| attempt.reason.to_string());
         match (kind, last) {
             (CallKind::Write(id), _) if is_unknown => CallError::outcome_unknown(id, cause),
-            (_, Some(attempt)) if !matches!(attempt.reason, ApiError::Foreign { .. }) => {
+            (_, Some(attempt)) if attempt.is_tls_failure() || attempt.explains_outage() || !matches!(attempt.reason, ApiError::Foreign { .. }) => {
                 CallError::Final(attempt)
             }
             _ => {

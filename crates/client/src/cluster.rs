@@ -1,6 +1,7 @@
 //! Cluster status and membership calls.
 
 use berth_proto::v1;
+use berth_proto::v1::access_service_client::AccessServiceClient;
 use berth_proto::v1::cluster_service_client::ClusterServiceClient;
 use berth_proto::v1::doctor_service_client::DoctorServiceClient;
 
@@ -21,6 +22,12 @@ calls! {
     transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
     read /// Returns the digest of any one replica.
     digest(DigestRequest) -> DigestResponse;
+}
+
+calls! {
+    AccessServiceClient;
+    read /// Returns the name and roles that any one node gives to this client.
+    who_am_i(WhoAmIRequest) -> WhoAmIResponse;
 }
 
 impl Client {

@@ -113,7 +113,7 @@ impl ExportStream {
                 let problem = format!("the export from {} ended before it was complete", self.node.address);
                 Err(Error::Protocol { problem })
             }
-            Err(status) => Err(AttemptError::from_status(&status, &self.node).into_error()),
+            Err(status) => Err(AttemptError::from_status(&status, &self.node.address).into_error()),
         }
     }
 

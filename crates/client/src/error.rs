@@ -3,7 +3,8 @@
 use berth_proto::error::ApiError;
 use tonic::{Code, Status};
 
-use crate::node::Node;
+/// Starts the message of a TLS failure. A new error variant would break exhaustive matches.
+const TLS_FAILURE_PREFIX: &str = "cannot connect securely to ";
 
 /// An error from a client call.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -11,7 +12,7 @@ pub enum Error {
     /// An endpoint is invalid.
     #[error(transparent)]
     Endpoint(#[from] EndpointError),
-    /// A node returned an error.
+    /// A node returned an error, or the client rejected the node's certificate.
     #[error("{reason}")]
     Refused {
         /// The gRPC status code.
@@ -66,6 +67,15 @@ impl Error {
         matches!(self, Self::Refused { code: Code::NotFound, .. })
     }
 
+    /// Returns true if a node refused the caller's credentials or roles, or if no secure connection was possible.
+    pub fn is_access_denied(&self) -> bool {
+        matches!(self, Self::Refused { code: Code::Unauthenticated | Code::PermissionDenied, .. })
+    }
+
+    pub(crate) fn is_tls_failure(&self) -> bool {
+        self.api_error().is_some_and(is_tls_failure)
+    }
+
     /// Returns true if the cluster is temporarily unable to serve the call.
     pub fn is_unavailable(&self) -> bool {
         match self {
@@ -86,6 +96,8 @@ impl Error {
     pub(crate) fn is_outage(&self) -> bool {
         match self {
             Self::Unavailable { .. } | Self::OutcomeUnknown { .. } => true,
+            // No trusted node has refused the caller. For example, the nodes' certificate may have expired.
+            Self::Refused { .. } if self.is_tls_failure() => true,
             Self::Refused { reason, .. } => match &**reason {
                 ApiError::NotLeader { .. }
                 | ApiError::NoQuorum { .. }
@@ -114,6 +126,8 @@ impl Error {
     pub(crate) fn is_timeout(&self) -> bool {
         match self {
             Self::Unavailable { .. } => true,
+            // No trusted node has refused the caller. For example, the nodes' certificate may have expired.
+            Self::Refused { .. } if self.is_tls_failure() => true,
             Self::Refused { reason, .. } => matches!(**reason, ApiError::DeadlineExceeded { .. }),
             _ => false,
         }
@@ -156,10 +170,15 @@ pub(crate) struct AttemptError {
 }
 
 impl AttemptError {
-    pub(crate) fn from_status(status: &Status, node: &Node) -> Self {
+    pub(crate) fn from_status(status: &Status, address: &str) -> Self {
+        if let Some(cause) = causes(status).find(|cause| cause.is::<TlsFailure>()) {
+            let code = Code::Unauthenticated;
+            let reason = ApiError::Foreign { code, message: format!("{TLS_FAILURE_PREFIX}{address}: {cause}") };
+            return Self { code, reason, retry: RetryClass::OtherNode, unreachable: true, timed_out: false };
+        }
         let reason = match ApiError::from(status) {
             ApiError::Foreign { code, .. } if status.details().is_empty() => {
-                ApiError::Foreign { code, message: describe_transport_error(status, node) }
+                ApiError::Foreign { code, message: describe_transport_error(status, address) }
             }
             // Older versions report any difference of restore epochs with this error.
             ApiError::TokenBeforeRestore { asked, actual } if asked > actual => {
@@ -167,7 +186,8 @@ impl AttemptError {
             }
             decoded => decoded,
         };
-        let not_connected = was_not_connected(status);
+        // Without a connection, the request was never sent.
+        let not_connected = causes(status).any(|cause| cause.is::<tonic::ConnectError>());
         let (retry, unreachable) = match &reason {
             // These errors are specific to one node. For example, a node without a quorum may be partitioned
             // from a healthy majority.
@@ -183,6 +203,7 @@ impl AttemptError {
                 berth_core::Rejection::RequestIdExpired { .. } | berth_core::Rejection::RequestIdAhead { .. },
             ) => (RetryClass::RequestId, false),
             ApiError::Foreign { .. } if not_connected => (RetryClass::OtherNode, true),
+            _ if is_issuer_unavailable(&reason) => (RetryClass::OtherNode, false),
             // A transport error: the connection broke or the attempt timed out.
             ApiError::Foreign {
                 code:
@@ -198,17 +219,21 @@ impl AttemptError {
     }
 
     /// Returns the error to report. A node's reason for an outage is more useful than a later timeout or
-    /// a failed connection to another node.
+    /// a failed connection to another node. A TLS failure is more useful than other transport errors.
     pub(crate) fn or_earlier(self, earlier: Option<Self>) -> Self {
         let is_vague = self.unreachable || matches!(self.reason, ApiError::DeadlineExceeded { .. });
-        earlier.filter(|earlier| is_vague && earlier.explains_outage()).unwrap_or(self)
+        earlier.filter(|earlier| (is_vague && earlier.explains_outage()) || (self.unreachable && earlier.is_tls_failure())).unwrap_or(self)
+    }
+
+    pub(crate) fn is_tls_failure(&self) -> bool {
+        is_tls_failure(&self.reason)
     }
 
     pub(crate) fn explains_outage(&self) -> bool {
         matches!(
             self.reason,
             ApiError::NoQuorum { .. } | ApiError::NotServing { .. } | ApiError::NotLeader { .. }
-        )
+        ) || is_issuer_unavailable(&self.reason)
     }
 
     pub(crate) fn into_error(self) -> Error {
@@ -216,30 +241,50 @@ impl AttemptError {
     }
 }
 
-/// Returns true if no connection was established, so the request was never sent.
-fn was_not_connected(status: &Status) -> bool {
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
+/// A connection failed because of a certificate or a TLS setting. An immediate retry cannot succeed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct TlsFailure(pub(crate) String);
+
+fn is_tls_failure(reason: &ApiError) -> bool {
+    matches!(reason, ApiError::Foreign { message, .. } if message.starts_with(TLS_FAILURE_PREFIX))
+}
+
+/// Returns true if the node could not fetch the keys that verify the token. The call did not run.
+fn is_issuer_unavailable(reason: &ApiError) -> bool {
+    reason.reason() == "ISSUER_UNAVAILABLE"
+}
+
+/// Ends a call early if TLS fails and no other node accepts a connection.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectFailures {
+    attempts: usize,
+    has_tls_failure: bool,
+    has_connected: bool,
+}
+
+impl ConnectFailures {
+    pub(crate) fn record(&mut self, attempt: &AttemptError) {
+        self.attempts += 1;
+        self.has_tls_failure |= attempt.is_tls_failure();
+        self.has_connected |= !attempt.unreachable || attempt.retry != RetryClass::OtherNode;
     }
-    false
+
+    pub(crate) fn is_final(&self, nodes: usize) -> bool {
+        self.has_tls_failure && !self.has_connected && self.attempts >= nodes
+    }
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(std::error::Error::source(status), |error| (*error).source())
 }
 
 /// Formats a transport error with its root cause, such as "connection refused".
-fn describe_transport_error(status: &Status, node: &Node) -> String {
-    let mut root_cause = None;
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        root_cause = Some(error.to_string());
-        source = error.source();
-    }
-    match root_cause {
+fn describe_transport_error(status: &Status, address: &str) -> String {
+    match causes(status).last().map(ToString::to_string) {
         Some(cause) if cause != status.message() => {
-            format!("{} at {}: {cause}", status.message(), node.address)
+            format!("{} at {address}: {cause}", status.message())
         }
-        _ => format!("{} at {}", status.message(), node.address),
+        _ => format!("{} at {address}", status.message()),
     }
 }

@@ -9,11 +9,11 @@ use berth_proto::convert::ACTOR_KEY;
 use berth_proto::error::ApiError;
 use futures_util::future::{Either, select};
 use tokio::time::{Instant, sleep_until, timeout};
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::breaker::PendingCall;
 use crate::call::{Client, header_from_details};
+use crate::channel::Channel;
 use crate::error::{AttemptError, RetryClass};
 use crate::node::Node;
 use crate::trace;
@@ -148,7 +148,7 @@ impl Client {
 
     /// Classifies a failure and updates the node's health.
     fn record_failure(&self, status: &Status, node: &Arc<Node>, pending: PendingCall) -> AttemptError {
-        let mut attempt = AttemptError::from_status(status, node);
+        let mut attempt = AttemptError::from_status(status, &node.address);
         if let ApiError::TokenBeforeRestore { asked, actual } = attempt.reason {
             self.session.observe_restore(asked, actual);
         }

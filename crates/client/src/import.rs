@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use crate::backoff::Backoff;
 use crate::call::Client;
-use crate::error::{AttemptError, Error, RetryClass};
+use crate::error::{AttemptError, ConnectFailures, Error, RetryClass};
 use crate::node::Node;
 
 /// Recommended maximum rows per chunk: enough to amortize a disk sync, and few enough for one log entry.
@@ -108,6 +108,7 @@ impl Client {
         let mut stuck_since = Instant::now();
         let mut attempts = 0_u32;
         let mut earlier = None;
+        let mut connect_failures = ConnectFailures::default();
         loop {
             let chunks_before = state.totals.chunks;
             let node = self.nodes.leader();
@@ -129,9 +130,10 @@ impl Client {
             if state.totals.chunks > chunks_before {
                 (stuck_since, attempts) = (Instant::now(), 0);
                 backoff.reset();
+                connect_failures = ConnectFailures::default();
             }
             attempts += 1;
-            let attempt = AttemptError::from_status(&status, &node);
+            let attempt = AttemptError::from_status(&status, &node.address);
             tracing::debug!(address = %node.address, error = %attempt.reason, "import stream failed");
             if attempt.unreachable {
                 node.back_off();
@@ -155,10 +157,11 @@ impl Client {
                 (stuck_since, attempts) = (Instant::now(), 0);
                 continue;
             }
-            if attempts >= options.attempts_max || stuck_since.elapsed() >= self.deadline() {
+            connect_failures.record(&attempt);
+            if connect_failures.is_final(self.nodes.count()) || attempts >= options.attempts_max || stuck_since.elapsed() >= self.deadline() {
                 if state.maybe_written == 0 && state.totals.chunks == 0 {
                     let attempt = attempt.or_earlier(earlier);
-                    if attempt.explains_outage() {
+                    if attempt.explains_outage() || attempt.is_tls_failure() {
                         return Err(attempt.into_error());
                     }
                     let (tried, last) = (self.addresses(), attempt.reason.to_string());
@@ -170,7 +173,7 @@ impl Client {
                 );
                 return Err(Error::OutcomeUnknown { request_id: start.import_id, last });
             }
-            earlier = Some(AttemptError::from_status(&status, &node).or_earlier(earlier));
+            earlier = Some(AttemptError::from_status(&status, &node.address).or_earlier(earlier));
             let hint = match &attempt.reason {
                 ApiError::NotLeader { leader: Some(leader) } => self
                     .nodes
@@ -260,6 +263,10 @@ impl ImportState {
                     }
                 },
                 response = responses.message() => match response {
+                    // The credential expired during the stream. The next stream presents the renewed one.
+                    Err(status) if status.code() == tonic::Code::Unauthenticated => {
+                        return Err(interruption(tonic::Status::unavailable(status.message())));
+                    }
                     Err(status) => return Err(interruption(status)),
                     Ok(Some(ack)) => {
                         if let Err(superseded) = client.check_restore_epoch(ack.header.as_ref()) {

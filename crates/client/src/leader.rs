@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
 use crate::call::Client;
-use crate::node::{Node, endpoint};
+use crate::node::Node;
 
 /// Minimum time between probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ impl Client {
         if self.nodes.probes.try_start() {
             let nodes = Arc::clone(&self.nodes);
             let probe = async move {
-                let channel = endpoint(&address, nodes.options()).ok()?.connect_lazy();
+                let channel = nodes.dialer.channel(&address).ok()?;
                 let mut cluster = ClusterServiceClient::new(channel);
                 let status = cluster.status(v1::StatusRequest::default()).await.ok()?.into_inner();
                 if status.cluster_id == cluster_id && status.node_id == status.leader_id {

@@ -23,8 +23,10 @@ mod backup;
 mod breaker;
 mod budget;
 mod call;
+mod channel;
 mod cluster;
 mod counters;
+mod credentials;
 mod device;
 mod error;
 mod hedge;
@@ -44,12 +46,14 @@ mod session;
 mod topology;
 mod trace;
 
-pub use berth_azure::KeySource;
+pub use berth_azure::{CredentialError, KeySource};
 pub use berth_proto::v1;
 
 pub use backup::BackupStream;
 pub use berth_proto::error::ApiError;
 pub use call::Client;
+pub use channel::Channel;
+pub use credentials::Credentials;
 pub use device::ExportStream;
 pub use error::{EndpointError, Error};
 pub use import::{CHUNK_ROWS_MAX, CHUNKS_IN_FLIGHT_MAX, ImportTotals};

@@ -159,7 +159,7 @@ impl LookupStream {
                 }
                 Ok(response)
             }
-            Err(status) => Err(AttemptError::from_status(&status, &self.node).into_error()),
+            Err(status) => Err(AttemptError::from_status(&status, &self.node.address).into_error()),
         }
     }
 }

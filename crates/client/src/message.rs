@@ -17,6 +17,12 @@ pub trait HasHeader {
     fn header(&self) -> Option<&v1::ResponseHeader>;
 }
 
+impl HasHeader for v1::WhoAmIResponse {
+    fn header(&self) -> Option<&v1::ResponseHeader> {
+        None
+    }
+}
+
 macro_rules! impl_mutation {
     ($($request:ident),+ $(,)?) => {$(
         impl Mutation for v1::$request {

@@ -153,7 +153,7 @@ impl Client {
                     self.observe(&response);
                     return Ok(response);
                 }
-                Err(error) if nodes_left == 0 || !error.is_unavailable() => return Err(error),
+                Err(error) if nodes_left == 0 || !(error.is_unavailable() || error.is_tls_failure()) => return Err(error),
                 Err(_) => {}
             }
         }
@@ -161,11 +161,12 @@ impl Client {
 
     /// Updates the node's health after a stream failure and converts the status.
     fn handle_stream_error(&self, status: &tonic::Status, node: &Arc<Node>) -> Error {
-        let attempt = AttemptError::from_status(status, node);
+        let attempt = AttemptError::from_status(status, &node.address);
         if attempt.unreachable {
             node.back_off();
         }
-        if attempt.retry == RetryClass::Final {
+        // If the credential expired during the stream, a new stream can present the renewed one.
+        if attempt.retry == RetryClass::Final && attempt.code != Code::Unauthenticated {
             return attempt.into_error();
         }
         self.nodes.forget_leader(node);
@@ -181,7 +182,7 @@ struct StagingStream {
 
 /// Sends only the start message, so that a redirect to the leader happens before any chunk is consumed.
 async fn open_staging(
-    channel: tonic::transport::Channel,
+    channel: crate::Channel,
     start: tonic::Request<v1::StageMigrationStart>,
 ) -> Result<tonic::Response<StagingStream>, tonic::Status> {
     let (requests, queue) = mpsc::channel(STAGE_CHUNKS_AHEAD_MAX);

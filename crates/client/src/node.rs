@@ -7,10 +7,11 @@ use std::time::Duration;
 use berth_proto::error::ApiError;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
 use uuid::Uuid;
 
 use crate::breaker::{Admission, Breaker, PendingCall};
+use crate::channel::{Channel, Dialer};
+use crate::credentials::Credentials;
 use crate::error::{AttemptError, EndpointError};
 use crate::leader::ProbeLimiter;
 use crate::options::Options;
@@ -21,13 +22,6 @@ const NODES_MAX: usize = 32;
 const LOST_HEDGES_MAX: u32 = 3;
 /// Keeps the quorum breaker's cooldown short. Callers are waiting, and an election takes about a second.
 const QUORUM_DOUBLINGS_MAX: u32 = 1;
-/// Pings detect half-open idle connections.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Flow-control window of one stream. It fits a batch response.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// Flow-control window of one connection: four such streams.
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Node {
@@ -66,6 +60,7 @@ impl Drop for ChannelGuard<'_> {
 #[derive(Debug)]
 pub(crate) struct NodePool {
     options: Options,
+    pub(crate) dialer: Dialer,
     known: RwLock<Vec<Arc<Node>>>,
     leader: RwLock<Option<Arc<Node>>>,
     pub(crate) probes: ProbeLimiter,
@@ -73,9 +68,8 @@ pub(crate) struct NodePool {
 }
 
 impl Node {
-    fn new(address: &str, options: &Options, is_discovered: bool) -> Result<Self, EndpointError> {
-        let endpoint = endpoint(address, options)?;
-        let channels = (0..options.connections.max(1)).map(|_| endpoint.connect_lazy()).collect();
+    fn new(address: &str, dialer: &Dialer, options: &Options, is_discovered: bool) -> Result<Self, EndpointError> {
+        let channels = (0..options.connections.max(1)).map(|_| dialer.channel(address)).collect::<Result<_, _>>()?;
         Ok(Self {
             address: address.to_owned(),
             channels,
@@ -87,6 +81,11 @@ impl Node {
             is_discovered,
             cluster: Mutex::default(),
         })
+    }
+
+    /// Ignores the scheme, because the cluster reports addresses without one.
+    fn has_address(&self, address: &str) -> bool {
+        self.address.rsplit("://").next() == address.rsplit("://").next()
     }
 
     /// Returns the next connection in round-robin order.
@@ -173,12 +172,13 @@ impl Node {
 
 impl NodePool {
     /// Validates the addresses without connecting.
-    pub(crate) fn new<A: AsRef<str>>(addresses: &[A], options: Options) -> Result<Self, EndpointError> {
+    pub(crate) fn new<A: AsRef<str>>(addresses: &[A], options: Options, credentials: Credentials) -> Result<Self, EndpointError> {
+        let dialer = Dialer::new(addresses, credentials, options.connect_timeout)?;
         let mut known: Vec<Arc<Node>> = Vec::new();
         for address in addresses {
             let address = address.as_ref().trim();
-            if !known.iter().any(|node| node.address == address) {
-                known.push(Arc::new(Node::new(address, &options, false)?));
+            if !known.iter().any(|node| node.has_address(address)) {
+                known.push(Arc::new(Node::new(address, &dialer, &options, false)?));
             }
         }
         if known.is_empty() || known.len() > NODES_MAX {
@@ -189,6 +189,7 @@ impl NodePool {
         let cursor = AtomicUsize::new(rand::random_range(0..known.len()));
         Ok(Self {
             options,
+            dialer,
             known: RwLock::new(known),
             leader: RwLock::new(None),
             probes: ProbeLimiter::default(),
@@ -278,13 +279,13 @@ impl NodePool {
 
     /// Returns `None` if the address is invalid or the pool is full.
     pub(crate) fn get_or_add(&self, address: &str) -> Option<Arc<Node>> {
-        if let Some(node) = self.known.read().iter().find(|node| node.address == address) {
+        if let Some(node) = self.known.read().iter().find(|node| node.has_address(address)) {
             return Some(Arc::clone(node));
         }
-        let node = Arc::new(Node::new(address, &self.options, true).ok()?);
+        let node = Arc::new(Node::new(address, &self.dialer, &self.options, true).ok()?);
         let mut known = self.known.write();
         // Another task may have added it in the meantime.
-        if let Some(node) = known.iter().find(|node| node.address == address) {
+        if let Some(node) = known.iter().find(|node| node.has_address(address)) {
             return Some(Arc::clone(node));
         }
         if known.len() >= NODES_MAX {
@@ -310,38 +311,16 @@ impl NodePool {
     }
 }
 
-pub(crate) fn endpoint(address: &str, options: &Options) -> Result<Endpoint, EndpointError> {
-    let invalid = |problem: &str| EndpointError { value: address.to_owned(), problem: problem.to_owned() };
-    let authority = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
-    if authority.contains("://") {
-        return Err(invalid("has a scheme other than http"));
-    }
-    let (host, port) = authority.rsplit_once(':').ok_or_else(|| invalid("has no port"))?;
-    if host.is_empty() {
-        return Err(invalid("has no host"));
-    }
-    if port.parse::<u16>().is_err() {
-        return Err(invalid("has no port number from 0 to 65535"));
-    }
-    let endpoint =
-        Endpoint::from_shared(format!("http://{authority}")).map_err(|_| invalid("is not an address"))?;
-    Ok(endpoint
-        .connect_timeout(options.connect_timeout)
-        .tcp_nodelay(true)
-        .tcp_keepalive(Some(KEEP_ALIVE_INTERVAL))
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn pool(addresses: &[&str]) -> Result<NodePool, EndpointError> {
+        NodePool::new(addresses, Options::default(), Credentials::default())
+    }
+
     fn problem(address: &str) -> String {
-        NodePool::new(&[address], Options::default()).unwrap_err().to_string()
+        pool(&[address]).unwrap_err().to_string()
     }
 
     #[test]
@@ -349,13 +328,14 @@ mod tests {
         assert!(problem("nonsense").contains("`nonsense` has no port"));
         assert!(problem("host:port").contains("`host:port` has no port number"));
         assert!(problem(":80").contains("has no host"));
-        assert!(problem("https://host:1").contains("scheme other than http"));
-        assert!(NodePool::new::<&str>(&[], Options::default()).is_err());
+        assert!(problem("ftp://host:1").contains("scheme other than http"));
+        assert!(pool(&["http://a:1", "https://b:1"]).unwrap_err().problem.contains("the client uses TLS"));
+        assert!(pool(&[]).is_err());
     }
 
     #[tokio::test]
     async fn selection_prefers_healthy_nodes() {
-        let nodes = NodePool::new(&["127.0.0.1:1", "127.0.0.1:2"], Options::default()).unwrap();
+        let nodes = pool(&["127.0.0.1:1", "127.0.0.1:2"]).unwrap();
         nodes.get_or_add("127.0.0.1:1").unwrap().back_off();
         assert!((0..8).all(|_| nodes.any().address == "127.0.0.1:2"));
         nodes.get_or_add("127.0.0.1:2").unwrap().back_off();
@@ -365,7 +345,7 @@ mod tests {
 
     #[tokio::test]
     async fn node_gets_one_probe_after_cooldown() {
-        let nodes = NodePool::new(&["127.0.0.1:1", "127.0.0.1:2"], Options::default()).unwrap();
+        let nodes = pool(&["127.0.0.1:1", "127.0.0.1:2"]).unwrap();
         let failed = nodes.get_or_add("127.0.0.1:1").unwrap();
         failed.back_off();
         failed.breaker.end_cooldown();
@@ -377,7 +357,7 @@ mod tests {
 
     #[tokio::test]
     async fn sequential_calls_use_one_connection() {
-        let nodes = NodePool::new(&["127.0.0.1:1"], Options::default()).unwrap();
+        let nodes = pool(&["127.0.0.1:1"]).unwrap();
         let node = nodes.any();
         (0..4).for_each(|_| drop(node.connection()));
         assert_eq!(node.cursor.load(Ordering::Relaxed), 0);
@@ -390,7 +370,7 @@ mod tests {
 
     #[tokio::test]
     async fn node_losing_hedges_is_backed_off() {
-        let nodes = NodePool::new(&["127.0.0.1:1", "127.0.0.1:2"], Options::default()).unwrap();
+        let nodes = pool(&["127.0.0.1:1", "127.0.0.1:2"]).unwrap();
         let slow = nodes.get_or_add("127.0.0.1:1").unwrap();
         (1..LOST_HEDGES_MAX).for_each(|_| slow.record_lost_hedge());
         assert!(!slow.is_backed_off(Instant::now()));
@@ -405,7 +385,7 @@ mod tests {
 
     #[tokio::test]
     async fn discovery_never_removes_configured_nodes() {
-        let nodes = NodePool::new(&["127.0.0.1:1"], Options::default()).unwrap();
+        let nodes = pool(&["127.0.0.1:1"]).unwrap();
         nodes.update_members(["127.0.0.1:2", "", "127.0.0.1:3"].into_iter());
         assert_eq!(nodes.addresses(), "127.0.0.1:1, 127.0.0.1:2, 127.0.0.1:3");
         nodes.update_members(["127.0.0.1:3", "127.0.0.1:4"].into_iter());
@@ -418,7 +398,7 @@ mod tests {
     async fn majority_of_configured_nodes_selects_cluster() {
         let (ours, foreign) = (Uuid::from_u128(1), Uuid::from_u128(2));
         let nodes =
-            NodePool::new(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"], Options::default()).unwrap();
+            pool(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]).unwrap();
         let respond = |nodes: &NodePool, port: u16, cluster| {
             nodes.get_or_add(&format!("127.0.0.1:{port}")).unwrap().set_cluster(cluster);
         };
@@ -431,7 +411,7 @@ mod tests {
         respond(&nodes, 2, ours);
         assert!(nodes.has_majority_in(ours));
         // If the only configured address is reassigned, the discovered nodes outvote it.
-        let nodes = NodePool::new(&["127.0.0.1:1"], Options::default()).unwrap();
+        let nodes = pool(&["127.0.0.1:1"]).unwrap();
         (1..4).for_each(|port| respond(&nodes, port, ours));
         respond(&nodes, 1, foreign);
         assert!(nodes.has_majority_in(ours));
@@ -439,7 +419,7 @@ mod tests {
 
     #[tokio::test]
     async fn unlisted_leader_is_added() {
-        let nodes = NodePool::new(&["127.0.0.1:1"], Options::default()).unwrap();
+        let nodes = pool(&["127.0.0.1:1"]).unwrap();
         let leader = nodes.get_or_add("127.0.0.1:9").unwrap();
         nodes.set_leader(&leader);
         assert_eq!(nodes.leader().address, "127.0.0.1:9");

@@ -1,5 +1,6 @@
 //! `berth cluster`: status, membership changes and replica digests.
 
+mod security;
 mod status;
 
 use berth_client::{ApiError, Client, Error, v1};
@@ -192,7 +193,7 @@ async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Resul
                 })),
             }),
             Err(error) => {
-                code = EXIT_UNAVAILABLE;
+                code = if error.is_access_denied() { EXIT_REFUSED } else { EXIT_UNAVAILABLE };
                 json!({ "id": node.id, "name": node.name, "error": error.to_string() })
             }
         });

@@ -14,7 +14,7 @@ pub(crate) fn spawn(endpoints: Vec<String>, timeout: Duration, stderr: StderrHan
     tokio::spawn(async move {
         tokio::time::sleep(NOTICE_DELAY).await;
         for endpoint in &endpoints {
-            let address = endpoint.strip_prefix("http://").unwrap_or(endpoint).trim_end_matches('/');
+            let address = endpoint.rsplit("://").next().unwrap_or(endpoint).trim_end_matches('/');
             let connection = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
             if connection.is_ok_and(|connection| connection.is_ok()) {
                 return;

@@ -39,8 +39,9 @@ pub async fn run(common: &GlobalArgs, args: DoctorArgs, screen: &mut Screen) -> 
                 screen.print_note(&format!("Checking for up to {} s...", args.time_limit.as_secs()));
             }
             let client = client.with_deadline(args.time_limit.saturating_add(common.timeout));
-            [cluster_checks(&status), azure_checks(&client, &status, args.time_limit).await].concat()
+            [cluster_checks(&status), azure_checks(&client, &status, args.time_limit).await?].concat()
         }
+        Err(error) if error.is_access_denied() => return Err(error.into()),
         Err(error) => vec![incomplete("cluster", &error, "start `berth server`, or correct --endpoints")],
     };
     checks.sort_by_key(|check| check.status);
@@ -86,14 +87,15 @@ fn cluster_checks(status: &v1::StatusResponse) -> Vec<Check> {
     checks.collect()
 }
 
-async fn azure_checks(client: &Client, status: &v1::StatusResponse, time_limit: Duration) -> Vec<Check> {
+async fn azure_checks(client: &Client, status: &v1::StatusResponse, time_limit: Duration) -> Result<Vec<Check>, Failure> {
     let fix = "the checks need a leader that runs this version; see `berth cluster status`";
     if status.leader_id == 0 || status.conditions.iter().any(|condition| condition.kind == "NO_QUORUM") {
-        return vec![incomplete("Azure", &"the cluster has no leader", fix)];
+        return Ok(vec![incomplete("Azure", &"the cluster has no leader", fix)]);
     }
     match client.diagnose(v1::DiagnoseRequest { time_limit: Some(duration_message(time_limit)) }).await {
-        Ok(response) => response.checks,
-        Err(error) => vec![incomplete("Azure", &error, fix)],
+        Ok(response) => Ok(response.checks),
+        Err(error) if error.is_access_denied() => Err(error.into()),
+        Err(error) => Ok(vec![incomplete("Azure", &error, fix)]),
     }
 }
 

@@ -50,6 +50,12 @@ impl From<io::Error> for Failure {
     }
 }
 
+impl From<berth_client::CredentialError> for Failure {
+    fn from(error: berth_client::CredentialError) -> Self {
+        Self::refused(error.to_string())
+    }
+}
+
 /// Prefix of request fields that come from a topology file.
 const TOPOLOGY_FILE_PREFIX: &str = "desired.";
 
@@ -82,7 +88,11 @@ impl From<berth_client::Error> for Failure {
             (error, None) if matches!(error.api_error(), Some(ApiError::NotLeader { .. })) => format!(
                 "no leader is reachable, so the cluster may have no quorum ({error}); run `berth cluster status`"
             ),
-            (error, None) => error.to_string(),
+            (error, None) => match error.api_error() {
+                // The status code would only repeat the message's prefix.
+                Some(ApiError::Foreign { message, .. }) if error.is_access_denied() => message.clone(),
+                _ => error.to_string(),
+            },
         };
         // A server message can contain line breaks.
         let message = message.split_whitespace().collect::<Vec<_>>().join(" ");

@@ -1,8 +1,9 @@
 //! Connection, output and read options that several commands share.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use berth_client::{Client, Error, v1};
+use berth_client::{Client, Credentials, Error, KeySource, v1};
 use berth_proto::token::ReadToken;
 use clap::Args;
 
@@ -12,6 +13,8 @@ use crate::{connect_notice, parse, present};
 
 /// Help heading of the global options.
 const HEADING: &str = "Connection and output";
+/// Holds a bearer token. It has no flag, because other users can read a command line.
+const TOKEN_VARIABLE: &str = "BERTH_TOKEN";
 
 /// Global options.
 #[derive(Debug, Clone, Args)]
@@ -31,6 +34,18 @@ pub struct GlobalArgs {
     /// True if a flag or variable set the endpoints. Otherwise a configuration file may set them.
     #[arg(skip)]
     pub endpoints_given: bool,
+    /// TLS folder with ca.crt, tls.crt and tls.key; a client needs only ca.crt
+    #[arg(long, global = true, help_heading = HEADING, hide_env = true, env = "BERTH_TLS", value_name = "DIR")]
+    pub tls: Option<PathBuf>,
+    /// DNS name in the nodes' certificates [default: node.berth.internal]
+    #[arg(long, global = true, help_heading = HEADING, hide_env = true, env = "BERTH_TLS_NAME", value_name = "NAME")]
+    pub tls_name: Option<String>,
+    /// File with a bearer token; overrides the token in BERTH_TOKEN
+    #[arg(long, global = true, help_heading = HEADING, hide_env = true, env = "BERTH_TOKEN_FILE", value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// The token from --token-file or BERTH_TOKEN. Set by [`Self::select_token`].
+    #[arg(skip)]
+    pub token: Option<KeySource>,
     /// Output format: table, json (or --json) or jsonl (one value per line)
     #[arg(
         long,
@@ -72,12 +87,36 @@ pub struct GlobalArgs {
 }
 
 impl GlobalArgs {
-    pub fn client(&self) -> Result<Client, Error> {
+    pub fn client(&self) -> Result<Client, Failure> {
         let actor = self.actor.clone().unwrap_or_else(user);
         let options = berth_client::Options { deadline: self.timeout, actor, ..Default::default() };
-        let client = Client::connect(&self.endpoints, options)?;
+        let client = Client::connect_with(&self.endpoints, options, self.credentials()?)?;
         connect_notice::spawn(self.endpoints.clone(), self.timeout, self.stderr.clone());
         Ok(client)
+    }
+
+    /// Chooses the token's source after parsing.
+    pub fn select_token(&mut self) {
+        let is_set = std::env::var_os(TOKEN_VARIABLE).is_some_and(|token| !token.is_empty());
+        let variable = is_set.then(|| KeySource::Environment(TOKEN_VARIABLE.to_owned()));
+        self.token = self.token_file.clone().map(KeySource::File).or(variable);
+    }
+
+    pub fn credentials(&self) -> Result<Credentials, Failure> {
+        let mut credentials = Credentials::default();
+        if let Some(folder) = &self.tls {
+            credentials = credentials.with_tls(folder, self.tls_name.as_deref())?;
+        }
+        if let Some(source) = &self.token {
+            credentials = credentials.with_token(source.clone())?;
+        }
+        Ok(credentials)
+    }
+
+    /// Returns the options for a plain cluster that the command itself has started.
+    #[must_use]
+    pub fn for_own_cluster(&self, endpoints: Vec<String>) -> Self {
+        Self { endpoints, tls: None, token: None, ..self.clone() }
     }
 }
 

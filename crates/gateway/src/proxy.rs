@@ -18,6 +18,8 @@ use crate::metrics::Metrics;
 
 /// `Retry-After` when the directory is unavailable. It outlasts an election.
 pub(crate) const DIRECTORY_RETRY_AFTER: Duration = Duration::from_secs(2);
+/// Minimum time between warnings about refused directory calls.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The transport's limit on the number of hosts.
 const HUBS_MAX: usize = berth_azure::HOSTS_MAX;
 
@@ -81,8 +83,22 @@ pub(crate) fn relay_response(response: Response<RelayedBody>) -> Response<Payloa
     Response::from_parts(head, Payload::Relayed { prefix: None, rest })
 }
 
+fn warn_access_denied(error: &Error) {
+    static LAST_WARNING: parking_lot::Mutex<Option<Instant>> = parking_lot::Mutex::new(None);
+    let mut last = LAST_WARNING.lock();
+    if last.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+        *last = Some(Instant::now());
+        tracing::warn!(%error, "no access to the directory");
+    }
+}
+
 pub(crate) fn directory_unavailable(error: &Error) -> GatewayError {
     tracing::debug!(%error, "directory call failed");
-    let message = "device directory unavailable; the call did not run";
+    let message = if error.is_access_denied() {
+        warn_access_denied(error);
+        "the gateway has no access to the device directory; the call did not run; see the gateway's log"
+    } else {
+        "device directory unavailable; the call did not run"
+    };
     GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(DIRECTORY_RETRY_AFTER)
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use berth_auth::tls::Tls;
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source, v1};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::net::TcpListener;
@@ -20,12 +21,13 @@ use crate::policy::Authorizer;
 use crate::probes::{ProbeHandler, Readiness};
 use crate::proxy::Proxy;
 use crate::start_error::StartError;
-use crate::tls::Certificate;
 
 /// Connection limit of the metrics and probe listener.
 const PROBE_CONNECTIONS_MAX: usize = 64;
 /// Delay between attempts to reach the directory at startup.
 const DIRECTORY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The same delay after a refusal. It is longer, because each refusal adds a line to the audit log.
+const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks for hubs that have no credential.
 const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -75,7 +77,7 @@ impl Drop for AbortOnDrop {
 impl Gateway {
     /// Loads the keys and certificate, and starts serving. Use [`Gateway::ready`] to wait for the directory.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        let certificate = config.tls.as_ref().map(Certificate::read).transpose()?;
+        let certificate = config.tls.as_ref().map(|tls| Tls::server(&tls.certificate_file, &tls.key_file)).transpose()?;
         let metrics = Metrics::new();
         if let Some(certificate) = &certificate {
             metrics.register_certificate(certificate);
@@ -87,7 +89,7 @@ impl Gateway {
         let entra = entra.transpose()?;
         let policies = Authorizer::new(config.hosts, &config.policies, entra.clone())?;
         let hubs = HubClients::new(&config.azure, &config.limits)?;
-        let client = Client::connect(&config.endpoints, Options::default()).map_err(Box::new)?;
+        let client = Client::connect_with(&config.endpoints, Options::default(), config.directory.load_credentials()?).map_err(Box::new)?;
         let resolver = Resolver::new(client.clone(), ResolverOptions::default())?;
         let strict_resolver = resolver.with_last_resort(Source::Linearizable);
         metrics.register_resolver(resolver.clone());
@@ -121,7 +123,7 @@ impl Gateway {
         );
         let renewal = AbortOnDrop::spawn(async move {
             if let Some(certificate) = certificate {
-                certificate.refresh_loop().await;
+                certificate.reload_loop().await;
             }
         });
         let keys = AbortOnDrop::spawn(async move {
@@ -172,7 +174,8 @@ async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartErr
 async fn wait_for_directory(client: Client, readiness: watch::Sender<Readiness>) {
     while let Err(error) = client.status(v1::StatusRequest {}).await {
         tracing::warn!(%error, "waiting for the directory");
-        tokio::time::sleep(DIRECTORY_RETRY_INTERVAL).await;
+        let delay = if error.is_access_denied() { REFUSAL_RETRY_INTERVAL } else { DIRECTORY_RETRY_INTERVAL };
+        tokio::time::sleep(delay).await;
     }
     readiness.send_if_modified(|readiness| {
         let is_first = *readiness == Readiness::Starting;

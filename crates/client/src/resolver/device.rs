@@ -188,6 +188,9 @@ impl Resolver {
             }
             Err(error) if error.is_outage() => return self.invalidate_caches(at, kind),
             Err(error) => {
+                if error.is_access_denied() {
+                    tracing::warn!(%error, "cannot report a hub failure");
+                }
                 let next = match response::decode_error(&at.device_id, error) {
                     ResolveError::NoHub(no_hub) => Some(Err(no_hub)),
                     ResolveError::Failed(_) => None,

@@ -1,16 +1,18 @@
 //! Gateway configuration, read once at startup. Precedence: flags, `BERTH_GATEWAY_*` environment variables,
 //! the file, defaults.
 
+mod directory;
 mod entra;
 mod settings;
 mod validated;
 
-pub use crate::tls::{TlsConfig, TlsError};
+pub use berth_auth::tls::TlsError;
+pub use directory::DirectorySettings;
 pub use entra::EntraSettings;
 pub use settings::{AzureSettings, LimitSettings, PolicySettings, Settings, TlsSettings};
 pub use validated::{
     AzureConfig, Caller, Config, ConfigError, EntraConfig, GatewayLimits, JwksLocation, Permission,
-    PolicyConfig,
+    PolicyConfig, TlsConfig,
 };
 
 impl Config {

@@ -10,9 +10,9 @@ use berth_azure::id::HostName;
 use berth_azure::{Cloud, CredentialRef, KeySource, OVERRIDES_MAX};
 use serde::Deserialize;
 
+use super::directory::DirectorySettings;
 use super::entra::{EntraSettings, parse_callers};
-use super::validated::{AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig};
-use crate::tls::TlsConfig;
+use super::validated::{AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig, TlsConfig};
 
 /// Matches the limit of an IoT hub.
 const POLICIES_MAX: usize = 10;
@@ -27,6 +27,8 @@ pub struct Settings {
     pub listen: Option<String>,
     pub http_listen: Option<String>,
     pub endpoints: Option<Vec<String>>,
+    #[serde(default)]
+    pub directory: DirectorySettings,
     pub hosts: Option<Vec<String>>,
     pub insecure: Option<bool>,
     pub timeout_seconds: Option<u64>,
@@ -91,6 +93,7 @@ impl Settings {
             listen: self.listen.or(fallback.listen),
             http_listen: self.http_listen.or(fallback.http_listen),
             endpoints: self.endpoints.or(fallback.endpoints),
+            directory: self.directory.or(fallback.directory),
             hosts: self.hosts.or(fallback.hosts),
             insecure: self.insecure.or(fallback.insecure),
             timeout_seconds: self.timeout_seconds.or(fallback.timeout_seconds),
@@ -153,6 +156,7 @@ impl Settings {
             listen,
             http_listen,
             endpoints,
+            directory: self.directory,
             hosts,
             tls,
             policies,

@@ -5,11 +5,18 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use berth_auth::token::entra::EntraSelector as Caller;
 use berth_azure::id::HostName;
 use berth_azure::{Cloud, CredentialRef, KeySource};
 use serde::Deserialize;
 
-use crate::tls::TlsConfig;
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsConfig {
+    /// PEM file with the certificate and its intermediates.
+    pub certificate_file: PathBuf,
+    /// PEM file with its private key.
+    pub key_file: PathBuf,
+}
 
 /// The validated gateway configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +27,7 @@ pub struct Config {
     pub http_listen: SocketAddr,
     /// Client addresses of directory nodes.
     pub endpoints: Vec<String>,
+    pub directory: super::DirectorySettings,
     /// Host names of the gateway. A caller's signature must be for one of them.
     pub hosts: Vec<HostName>,
     /// `None` serves plain HTTP.
@@ -84,19 +92,6 @@ pub enum Permission {
     RegistryWrite,
     /// Twins, queries and direct methods.
     ServiceConnect,
-}
-
-/// Selects callers by the claims in their access tokens.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Caller {
-    /// An application acting as itself, by application ID.
-    Application(String),
-    /// A user, a managed identity or a service principal, by its object ID.
-    Object(String),
-    /// Any member of a group, by the group's object ID.
-    Group(String),
-    /// Any caller with this app role.
-    Role(String),
 }
 
 /// Defines which access tokens the gateway accepts.

@@ -214,7 +214,7 @@ async fn prepare(
     cluster.create_scope(v1::CreateScopeRequest { reason: reason(), scope, ..Default::default() }).await?;
     let file = dir.join("fleet.csv");
     write_fleet_file(&file, args.devices)?;
-    let common = GlobalArgs { endpoints: nodes.addresses(), ..common.clone() };
+    let common = common.for_own_cluster(nodes.addresses());
     import_file(&common, &ImportArgs::from_csv(file), &AckIntervals::default(), screen).await.map(drop)
 }
 

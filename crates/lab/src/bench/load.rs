@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use berth_commands::failure::{EXIT_UNAVAILABLE, Failure};
+use berth_commands::failure::{EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
-use tonic::transport::Channel;
+use tonic::Code;
+use berth_client::Channel;
 
 use super::raw;
 use super::work::{RequestScratch, Workload};
@@ -62,7 +63,10 @@ impl LoadGenerator {
             self.channels.first().ok_or_else(|| Failure::usage("at least one connection is required"))?;
         let response =
             raw::call(channel, &self.work.path, message.clone()).await.map_err(|status| Failure {
-                code: EXIT_UNAVAILABLE,
+                code: match status.code() {
+                    Code::Unauthenticated | Code::PermissionDenied => EXIT_REFUSED,
+                    _ => EXIT_UNAVAILABLE,
+                },
                 message: format!("the first call failed: {}", status.message()),
             })?;
         match self.work.check(&response) {

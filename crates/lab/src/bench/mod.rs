@@ -21,7 +21,7 @@ mod work;
 use std::time::Duration;
 
 use berth_client::{Client, v1};
-use berth_commands::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
+use berth_commands::failure::{EXIT_DONE, EXIT_MISSED, EXIT_REFUSED, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::parse;
 use berth_commands::screen::Screen;
@@ -38,6 +38,8 @@ const WARM_UP: Duration = Duration::from_secs(1);
 const DEVICES_MAX: u64 = 10_000_000;
 /// Maximum concurrent calls over all connections.
 const IN_FLIGHT_MAX: usize = 16_384;
+/// Target for the lookup rate with TLS, relative to plain connections.
+const TLS_RATIO_MIN: f64 = 0.85;
 
 /// Flags of `berth bench`.
 #[derive(Debug, Args)]
@@ -104,6 +106,9 @@ struct LookupBench {
     /// Compare with a minimal gRPC echo service
     #[arg(long, value_name = "WHAT", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "messages")]
     compare_echo: Option<EchoMode>,
+    /// Compare --tls and the token with plain, anonymous connections; the nodes need --tls and --insecure
+    #[arg(long, conflicts_with = "compare_echo")]
+    compare_plain: bool,
 }
 
 #[derive(Debug, Args)]
@@ -181,9 +186,12 @@ async fn lookup(
         load.devices,
         batch.unwrap_or(1),
     )?;
+    if args.compare_plain && common.tls.is_none() {
+        return Err(Failure::usage("--compare-plain compares TLS with plain connections; set --tls"));
+    }
     let client = common.client()?;
     prepare::devices(&client, load.devices, screen).await?;
-    let channels = raw::connect(&common.endpoints, load.connections).await?;
+    let channels = raw::connect_with(&common.endpoints, load.connections, &common.credentials()?).await?;
     let consistency = args.consistency.clone();
     let work = match batch {
         None => work::Workload::lookup(load.devices, consistency),
@@ -193,30 +201,16 @@ async fn lookup(
     // The sample checks that the cluster responds, and gives the echo service its response.
     let sample = generator.sample().await?;
     let method = if batch.is_some() { EchoMethod::BatchLookup } else { EchoMethod::Lookup };
-    let echo = if let Some(echoed) = args.compare_echo {
-        let echo = echo::EchoProcess::start(echoed, method, &sample.response)?;
+    let echo = args.compare_echo.map(|mode| echo::EchoProcess::start(mode, method, &sample.response)).transpose()?;
+    let baseline = if let Some(echo) = &echo {
         let channels = raw::connect(&[echo.address()], load.connections).await?;
-        let work = generator.work.as_echo();
-        Some((LoadGenerator::new(channels, load.in_flight, work)?, echo))
+        Some(LoadGenerator::new(channels, load.in_flight, generator.work.as_echo())?)
+    } else if args.compare_plain {
+        Some(plain_baseline(common, load, generator.work.clone()).await?)
     } else {
         None
     };
-
-    generator.round(WARM_UP).await;
-    if let Some((echo, _)) = &echo {
-        echo.round(WARM_UP).await;
-    }
-    let (mut rounds, mut echo_rounds) = (Vec::new(), Vec::new());
-    let total = (load.seconds / ROUND_DURATION.as_secs()).max(1);
-    let progress = PhaseProgress::new("rounds", total);
-    for _ in 0..total {
-        rounds.push(generator.round(ROUND_DURATION).await);
-        if let Some((echo, _)) = &echo {
-            echo_rounds.push(echo.round(ROUND_DURATION).await);
-        }
-        progress.set_rounds(&rounds);
-    }
-    drop(progress);
+    let (mut rounds, baseline_rounds) = alternate_rounds(&generator, baseline.as_ref(), load.seconds).await;
     let name = if batch.is_some() { "batch" } else { "lookup" };
     let report = BenchReport::new(name, &rounds, batch.unwrap_or(1) as u64)
         .with("connections", load.connections)
@@ -226,8 +220,45 @@ async fn lookup(
         .with("request_bytes", sample.request_bytes)
         .with("response_bytes", sample.response.len())
         .with("endpoints", common.endpoints.join(","))
-        .with_baseline("echo", &echo_rounds);
-    print_report(&report, &rounds, screen)
+        .with_baseline(if args.compare_plain { "plain" } else { "echo" }, &baseline_rounds);
+    // Failed baseline calls would inflate the ratio.
+    rounds.extend(baseline_rounds);
+    let (code, ratio) = (print_report(&report, &rounds, screen)?, report.ratio());
+    if code == EXIT_DONE && args.compare_plain && batch.is_none() && ratio < TLS_RATIO_MIN {
+        screen.print_diagnostic(&format!("TLS reached {ratio} of the plain rate; the target is {TLS_RATIO_MIN}"));
+        return Ok(EXIT_MISSED);
+    }
+    Ok(code)
+}
+
+/// Connects to the same nodes without TLS or a token.
+async fn plain_baseline(common: &GlobalArgs, load: &LoadArgs, work: work::Workload) -> Result<LoadGenerator, Failure> {
+    let endpoints: Vec<&str> = common.endpoints.iter().map(|address| address.trim().trim_start_matches("https://")).collect();
+    let generator = LoadGenerator::new(raw::connect(&endpoints, load.connections).await?, load.in_flight, work)?;
+    generator.sample().await.map_err(|failure| Failure {
+        message: format!("--compare-plain needs nodes that run with --insecure ({})", failure.message),
+        ..failure
+    })?;
+    Ok(generator)
+}
+
+/// Warms up, then returns the rounds of the generator and of the baseline.
+async fn alternate_rounds(generator: &LoadGenerator, baseline: Option<&LoadGenerator>, seconds: u64) -> (Vec<Round>, Vec<Round>) {
+    generator.round(WARM_UP).await;
+    if let Some(baseline) = baseline {
+        baseline.round(WARM_UP).await;
+    }
+    let (mut rounds, mut baseline_rounds) = (Vec::new(), Vec::new());
+    let total = (seconds / ROUND_DURATION.as_secs()).max(1);
+    let progress = PhaseProgress::new("rounds", total);
+    for _ in 0..total {
+        rounds.push(generator.round(ROUND_DURATION).await);
+        if let Some(baseline) = baseline {
+            baseline_rounds.push(baseline.round(ROUND_DURATION).await);
+        }
+        progress.set_rounds(&rounds);
+    }
+    (rounds, baseline_rounds)
 }
 
 /// Measures assignments against the leader.
@@ -238,7 +269,7 @@ async fn assign(common: &GlobalArgs, args: &AssignBench, screen: &mut Screen) ->
     prepare::devices(&client, args.devices, screen).await?;
     let leader = leader_address(&client).await?;
     let connections = args.connections.min(callers);
-    let channels = raw::connect(std::slice::from_ref(&leader), connections).await?;
+    let channels = raw::connect_with(std::slice::from_ref(&leader), connections, &common.credentials()?).await?;
     let work = work::Workload::assign(args.devices, args.batch);
     let in_flight = callers.div_ceil(connections);
     let generator = LoadGenerator::new(channels, in_flight, work)?;

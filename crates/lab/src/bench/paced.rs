@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tonic::transport::Channel;
+use berth_client::Channel;
 
 use super::load::{CHECK_EVERY, LoadGenerator, Round};
 use super::raw;

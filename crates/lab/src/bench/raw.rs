@@ -2,19 +2,16 @@
 
 use std::time::Duration;
 
-use berth_commands::failure::{EXIT_UNAVAILABLE, Failure};
+use berth_client::{Channel, Credentials};
+use berth_commands::failure::Failure;
 use bytes::{Buf, BufMut, Bytes};
 use http::uri::PathAndQuery;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Far larger than the response to a batch of 10,000 devices.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-// Both flow-control windows match those of the client library.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Passes messages through as bytes.
 #[derive(Debug, Clone, Copy, Default)]
@@ -54,26 +51,20 @@ impl Decoder for RawCodec {
     }
 }
 
+/// Opens plain connections without credentials.
+pub(super) async fn connect<A: AsRef<str>>(endpoints: &[A], connections: usize) -> Result<Vec<Channel>, Failure> {
+    connect_with(endpoints, connections, &Credentials::default()).await
+}
+
 /// Opens `connections` connections, spread evenly over the endpoints.
-pub(super) async fn connect<A: AsRef<str>>(
+pub(super) async fn connect_with<A: AsRef<str>>(
     endpoints: &[A],
     connections: usize,
+    credentials: &Credentials,
 ) -> Result<Vec<Channel>, Failure> {
     let mut channels = Vec::with_capacity(connections);
     for address in endpoints.iter().cycle().take(connections) {
-        let address = address.as_ref().trim();
-        let address = address.strip_prefix("http://").unwrap_or(address);
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|_| Failure::usage(format!("endpoint `{address}` is not an address; write host:port")))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let channel = endpoint.connect().await.map_err(|error| Failure {
-            code: EXIT_UNAVAILABLE,
-            message: format!("cannot connect to {address}: {}", root_cause(&error)),
-        })?;
-        channels.push(channel);
+        channels.push(Channel::connect(address.as_ref().trim(), credentials.clone(), CONNECT_TIMEOUT).await?);
     }
     Ok(channels)
 }

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tonic::transport::Channel;
+use berth_client::Channel;
 
 use super::load::{LoadGenerator, Round};
 use super::progress::PhaseProgress;
@@ -171,7 +171,7 @@ pub(super) async fn prepare_field_devices(
     cluster.create_scope(v1::CreateScopeRequest { reason: reason(), scope, ..Default::default() }).await?;
     let file = dir.join("field.csv");
     write_field_file(&file, devices)?;
-    let common = GlobalArgs { endpoints: nodes.addresses(), ..common.clone() };
+    let common = common.for_own_cluster(nodes.addresses());
     import_file(&common, &ImportArgs::from_csv(file), &AckIntervals::default(), screen).await?;
     Ok(())
 }

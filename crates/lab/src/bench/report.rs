@@ -67,6 +67,11 @@ impl BenchReport {
             )
     }
 
+    /// Returns the throughput relative to the baseline, or 0 if there is none.
+    pub(super) fn ratio(&self) -> f64 {
+        self.fields.get("ratio").and_then(Value::as_f64).unwrap_or(0.0)
+    }
+
     pub(super) fn print(&self, screen: &mut Screen) -> Result<(), Failure> {
         screen.print_object(&Value::Object(self.fields.clone()))?;
         Ok(())

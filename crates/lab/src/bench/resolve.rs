@@ -51,9 +51,10 @@ pub(super) async fn run(
     let resolver = Resolver::new(client, ResolverOptions::default())
         .map_err(|problem| Failure::refused(problem.to_string()))?;
     let connections = CONNECTIONS.min(args.callers);
-    let channels = raw::connect(&common.endpoints, connections).await?;
+    let credentials = common.credentials()?;
+    let channels = raw::connect_with(&common.endpoints, connections, &credentials).await?;
     let work = Workload::lookup(args.devices, linearizable().unwrap_or_default());
-    let single = LoadGenerator::new(raw::connect(&nodes, nodes.len()).await?, 1, work.clone())?;
+    let single = LoadGenerator::new(raw::connect_with(&nodes, nodes.len(), &credentials).await?, 1, work.clone())?;
     let concurrent = LoadGenerator::new(channels, args.callers.div_ceil(connections), work)?;
     concurrent.sample().await?;
 

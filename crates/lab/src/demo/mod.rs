@@ -57,7 +57,7 @@ async fn run_on_test_bed(common: &GlobalArgs, args: &DemoArgs, steps: &mut Steps
     let mut dir = testbed::temp_dir()?;
     let azure = EmulatedAzure::start(dir.path(), azure::SMALL_FLEET).await?;
     let mut nodes = LocalCluster::start(dir.path(), &azure.settings()).await?;
-    let common = GlobalArgs { endpoints: nodes.addresses(), ..common.clone() };
+    let common = common.for_own_cluster(nodes.addresses());
     let result = async {
         run_steps(&common, args, dir.path(), &azure, &mut nodes, steps).await?;
         steps.print(&format!("\nAll checks passed in {:.1} s.", started.elapsed().as_secs_f64()))?;

@@ -374,7 +374,9 @@ impl ControlCommand {
 
 pub(super) async fn run(control: ControlCommand, screen: &mut Screen) -> Result<u8, Failure> {
     let (command, api) = control.into_command();
-    let token = match &api.token_file {
+    // clap also fills this flag from the variable of the global `--token-file`. That token is only for the cluster.
+    let cluster_token = std::env::var_os("BERTH_TOKEN_FILE").map(PathBuf::from);
+    let token = match api.token_file.as_ref().filter(|file| Some(*file) != cluster_token.as_ref()) {
         Some(file) => Some(berth_commands::text::read_file(file)?),
         None => None,
     };

@@ -99,7 +99,7 @@ async fn measure(
     let cluster = client(&nodes.addresses())?;
     nodes.wait_ready(&cluster).await?;
     let populations = population::from_sizes(&args.devices);
-    let common = GlobalArgs { endpoints: nodes.addresses(), ..common.clone() };
+    let common = common.for_own_cluster(nodes.addresses());
     let imported = population::prepare(&common, &populations, dir, &cluster, screen).await?;
     let flips = flips::measure(&populations, args.flips, &cluster, nodes, screen).await?;
 

@@ -1,0 +1,180 @@
+//! Connections to a node, with TLS and a bearer token.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use berth_auth::tls::{DEFAULT_NODE_NAME, HandshakeError, Tls};
+use http::{HeaderName, Uri};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tonic::body::Body;
+use tonic::transport::{self, Endpoint};
+use tower::{BoxError, Service, ServiceExt as _, service_fn};
+
+use crate::credentials::{BearerToken, Credentials};
+use crate::error::{AttemptError, EndpointError, Error, TlsFailure};
+
+/// Pings detect half-open idle connections.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Matches the limit that a node applies.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Flow-control window of one stream. It fits a batch response.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// Flow-control window of one connection: four such streams.
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+
+static TOKEN_HEADER: HeaderName = HeaderName::from_static(berth_auth::TOKEN_HEADER);
+
+/// An authenticated connection to one node, for the generated clients in [`v1`](crate::v1).
+///
+/// It reconnects when necessary. Unlike a [`Client`](crate::Client), it does not retry calls or fail over.
+#[derive(Debug, Clone)]
+pub struct Channel {
+    inner: transport::Channel,
+    token: Option<Arc<BearerToken>>,
+}
+
+impl Channel {
+    /// Connects to the node at `address`. `timeout` applies to the TCP connection.
+    pub async fn connect(address: &str, credentials: Credentials, timeout: Duration) -> Result<Self, Error> {
+        let dialer = Dialer::new(&[address], credentials, timeout)?;
+        let (endpoint, token) = (dialer.endpoint(address)?, dialer.credentials.token.clone());
+        match endpoint.connect_with_connector(service_fn(move |uri| dialer.clone().dial(uri))).await {
+            Ok(inner) => Ok(Self { inner, token }),
+            Err(error) => {
+                let attempt = AttemptError::from_status(&tonic::Status::from_error(error.into()), address);
+                Err(attempt.into_error())
+            }
+        }
+    }
+}
+
+impl Service<http::Request<Body>> for Channel {
+    type Response = http::Response<Body>;
+    type Error = transport::Error;
+    type Future = transport::channel::ResponseFuture;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        if let Some(token) = &self.token {
+            request.headers_mut().insert(&TOKEN_HEADER, token.header());
+        }
+        self.inner.call(request)
+    }
+}
+
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// Opens all connections of a client, so that leader hints and discovered nodes get the same protection as the
+/// configured endpoints.
+#[derive(Debug, Clone)]
+pub(crate) struct Dialer {
+    tcp: HttpConnector,
+    credentials: Credentials,
+    /// Limits the log to one warning for each series of TLS failures.
+    has_warned: Arc<AtomicBool>,
+}
+
+impl Dialer {
+    /// Without a TLS folder, an `https://` address enables TLS with the public root certificates.
+    pub(crate) fn new<A: AsRef<str>>(
+        addresses: &[A],
+        mut credentials: Credentials,
+        timeout: Duration,
+    ) -> Result<Self, EndpointError> {
+        let https = addresses.iter().map(A::as_ref).find(|address| address.trim().starts_with("https://"));
+        if let (Some(address), None) = (https, &credentials.tls) {
+            let tls = Tls::client(None, DEFAULT_NODE_NAME).map_err(|error| EndpointError {
+                value: address.to_owned(),
+                problem: format!("cannot use TLS: {error}"),
+            })?;
+            credentials.tls = Some(tls);
+        }
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_keepalive(Some(KEEP_ALIVE_INTERVAL));
+        tcp.set_connect_timeout(Some(timeout));
+        Ok(Self { tcp, credentials, has_warned: Arc::default() })
+    }
+
+    /// Returns a channel that connects on first use.
+    pub(crate) fn channel(&self, address: &str) -> Result<Channel, EndpointError> {
+        let dialer = Self { has_warned: Arc::default(), ..self.clone() };
+        let connector = service_fn(move |uri| dialer.clone().dial(uri));
+        let inner = self.endpoint(address)?.connect_with_connector_lazy(connector);
+        Ok(Channel { inner, token: self.credentials.token.clone() })
+    }
+
+    fn endpoint(&self, address: &str) -> Result<Endpoint, EndpointError> {
+        let invalid = |problem: &str| EndpointError { value: address.to_owned(), problem: problem.to_owned() };
+        let scheme = if self.credentials.tls.is_some() { "https" } else { "http" };
+        let authority = match address.split_once("://") {
+            None => address,
+            Some((given, authority)) if given == scheme => authority,
+            Some(("http", _)) => return Err(invalid("is plain HTTP, but the client uses TLS")),
+            Some(_) => return Err(invalid("has a scheme other than http or https")),
+        };
+        let authority = authority.trim_end_matches('/');
+        let (host, port) = authority.rsplit_once(':').ok_or_else(|| invalid("has no port"))?;
+        if host.is_empty() {
+            return Err(invalid("has no host"));
+        }
+        if port.parse::<u16>().is_err() {
+            return Err(invalid("has no port number from 0 to 65535"));
+        }
+        let uri = |scheme| format!("{scheme}://{authority}").parse::<Uri>().map_err(|_| invalid("is not an address"));
+        // If the application enables a TLS feature of tonic, an `https` endpoint would start a second handshake.
+        Ok(Endpoint::from(uri("http")?)
+            .origin(uri(scheme)?)
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
+    }
+
+    async fn dial(self, uri: Uri) -> Result<TokioIo<Box<dyn Io>>, BoxError> {
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        if self.credentials.tls.is_none() && self.credentials.token.is_some() && !is_loopback(host) {
+            let cause = "a token requires TLS, except on loopback; set --tls or use an https:// endpoint";
+            return Err(self.tls_failure(&uri, cause.to_owned()));
+        }
+        let tcp = self.tcp.clone().oneshot(uri.clone()).await?.into_inner();
+        let Some(tls) = &self.credentials.tls else { return Ok(TokioIo::new(Box::new(tcp))) };
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(host, tcp)).await {
+            Ok(Ok(stream)) => {
+                self.has_warned.store(false, Ordering::Relaxed);
+                Ok(TokioIo::new(Box::new(stream)))
+            }
+            Ok(Err(error @ (HandshakeError::NotTls | HandshakeError::Certificate(_)))) => {
+                Err(self.tls_failure(&uri, error.to_string()))
+            }
+            Ok(Err(error)) => Err(error.into()),
+            Err(_) => Err("TLS handshake timed out".into()),
+        }
+    }
+
+    /// Logs the failure, because another node or a fallback may hide it from the caller.
+    fn tls_failure(&self, uri: &Uri, cause: String) -> BoxError {
+        if !self.has_warned.swap(true, Ordering::Relaxed) {
+            let address = uri.authority().map(http::uri::Authority::as_str);
+            tracing::warn!(address, error = cause, "cannot connect securely to a node");
+        }
+        Box::new(TlsFailure(cause))
+    }
+}
+
+fn is_loopback(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+}
