@@ -19,7 +19,7 @@ use tonic_reflection::server::{v1, v1alpha};
 pub const READ: &str = "berth.read";
 pub const WRITE: &str = "berth.write";
 /// The services that reflection lists.
-const PUBLIC_SERVICES: [&str; 7] = [
+const PUBLIC_SERVICES: [&str; 8] = [
     "berth.v1.LookupService",
     "berth.v1.DeviceService",
     "berth.v1.TopologyService",
@@ -27,6 +27,7 @@ const PUBLIC_SERVICES: [&str; 7] = [
     "berth.v1.MigrationService",
     "berth.v1.ClusterService",
     "berth.v1.DoctorService",
+    "berth.v1.AccessService",
 ];
 /// Maximum length of the service name in a health check.
 const NAME_BYTES_MAX: usize = 256;

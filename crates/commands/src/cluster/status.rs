@@ -5,6 +5,7 @@ use std::io;
 use berth_client::{Client, v1};
 use serde_json::{Value, json};
 
+use super::security;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::present;
 use crate::screen::{Column, Format, Screen};
@@ -18,6 +19,7 @@ pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Fail
     print_summary(&status, screen)?;
     print_nodes(&status.nodes, screen)?;
     print_fleet(&status, screen)?;
+    security::print(&status.nodes, screen)?;
     for v1::Condition { critical, problem, fix, .. } in &status.conditions {
         screen.print_text("")?;
         screen.print_text(&format!("{}: {problem}", if *critical { "CRITICAL" } else { "WARNING" }))?;
@@ -166,7 +168,7 @@ fn print_fleet(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result<(
     print_table(&columns, &status.migrations, migration, screen)
 }
 
-fn print_table<T>(
+pub(super) fn print_table<T>(
     columns: &[Column],
     items: &[T],
     row: fn(&T) -> Value,
@@ -197,6 +199,7 @@ fn node(node: &v1::Node) -> Value {
         "unreachable": node.unreachable,
         "clock_offset_ms": node.clock_offset_ms,
         "free_bytes": node.free_bytes,
+        "security": node.security.as_ref().map(security::to_json),
     })
 }
 

@@ -5,14 +5,16 @@
 //! reach their limit first, and capacity remains for other clients.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
+use berth_auth::tls::CertificateIdentity;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::access::Session;
 use super::errors;
 
 /// Maximum size of a charge that may use the reserve, which is an extra third of the budget.
@@ -33,6 +35,9 @@ pub struct Account {
     budget: Arc<Budget>,
     remote: SocketAddr,
     usage: Mutex<Usage>,
+    /// Set after a TLS handshake, with the verified client certificate if there is one.
+    tls: OnceLock<Option<CertificateIdentity>>,
+    pub(super) session: Session,
 }
 
 #[derive(Debug)]
@@ -92,7 +97,7 @@ impl Budget {
     pub(super) fn account(self: &Arc<Self>, remote: SocketAddr) -> Arc<Account> {
         let activity = Activity { at: Instant::now(), has_called: false };
         let usage = Usage { held: 0, tick: 0, waiting_new: 0, waiting_old: 0, activity, pinned: false };
-        Arc::new(Account { budget: Arc::clone(self), remote, usage: Mutex::new(usage) })
+        Arc::new(Account { budget: Arc::clone(self), remote, usage: Mutex::new(usage), tls: OnceLock::new(), session: Session::default() })
     }
 
     /// Checks that a connection that holds `held` bytes may reserve `bytes` more.
@@ -107,6 +112,25 @@ impl Budget {
 impl Account {
     pub fn remote(&self) -> SocketAddr {
         self.remote
+    }
+
+    /// Records a completed TLS handshake.
+    pub fn set_tls(&self, certificate: Option<CertificateIdentity>) {
+        let _ = self.tls.set(certificate);
+    }
+
+    pub fn is_tls(&self) -> bool {
+        self.tls.get().is_some()
+    }
+
+    /// Returns the verified certificate of the other end.
+    pub fn certificate(&self) -> Option<&CertificateIdentity> {
+        self.tls.get()?.as_ref()
+    }
+
+    /// Returns true once a call with credentials, or a call that needs a role, was allowed.
+    pub fn is_authorized(&self) -> bool {
+        self.session.is_authorized()
     }
 
     /// Records the start of a call.

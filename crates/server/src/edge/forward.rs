@@ -1,7 +1,7 @@
 //! Proxies leader-only calls from a follower to the leader's peer port.
 //!
-//! The follower sends the client's request with two more headers: its peer envelope and the client's address. The
-//! leader checks the envelope and runs the call through its client stack. A call is forwarded at most once.
+//! The follower authorizes the call and removes its token. It adds its peer envelope and the client's address, name and
+//! roles. The leader checks the envelope and runs the call through its client stack. A call is forwarded at most once.
 //!
 //! If the leader certainly did not run the call, the local handler runs instead and answers `NOT_LEADER`. After any
 //! other failure, the outcome of a write is unknown.
@@ -25,17 +25,17 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
+use super::access::TOKEN_HEADERS;
 use super::body_timeout::StreamActivity;
-use super::budget::Budget;
+use super::budget::{Account, Budget};
 use super::call::Call;
 use super::catch::trailers;
 use super::completion::header_code;
 use super::method::{CallClass, Method};
+use super::origin::{FORWARDED_FOR, Origin, is_forwarded};
 use super::receive::{PREFIX_BYTES, full_body, message_size, stream_body};
 use super::{Handler, HandlerFn, deadline, errors};
 
-/// Carries the client's address. Only the peer port reads it, together with the sender's envelope.
-pub const FORWARDED_FOR: &str = "berth-forwarded-for";
 /// Carries the reason why the peer port rejected a caller.
 pub const REJECTION_KEY: &str = "berth-refusal";
 /// How often a waiting call checks whether the leader has changed.
@@ -64,10 +64,6 @@ pub struct LeaderRoute {
     pub envelope: HeaderMap,
 }
 
-/// Marks a request that came through the peer port. Clients cannot set request extensions.
-#[derive(Debug, Clone, Copy)]
-struct FromPeer;
-
 /// Runs forwarded calls on the leader.
 ///
 /// Raft owns this value and the client stack owns Raft, so the reference to the stack is weak.
@@ -75,24 +71,31 @@ pub struct ProxyTarget {
     handler: Weak<HandlerFn>,
     budget: Arc<Budget>,
     runtime: Handle,
+    has_tls: bool,
 }
 
 impl ProxyTarget {
-    pub(super) fn new(handler: &Handler, budget: Arc<Budget>) -> Self {
-        Self { handler: Arc::downgrade(handler), budget, runtime: Handle::current() }
+    pub(super) fn new(handler: &Handler, budget: Arc<Budget>, has_tls: bool) -> Self {
+        Self { handler: Arc::downgrade(handler), budget, runtime: Handle::current(), has_tls }
+    }
+
+    /// Returns the client that a peer names. A node with TLS accepts a caller only from a node certificate, because
+    /// anyone can open a plain connection in mixed mode.
+    pub fn origin(&self, headers: &HeaderMap, peer: &Account) -> Option<Origin> {
+        let Origin { address, caller } = Origin::read(headers)?;
+        let is_trusted = !self.has_tls || peer.certificate().is_some_and(|certificate| certificate.is_node);
+        Some(Origin { address, caller: caller.filter(|_| is_trusted) })
     }
 
     /// Runs a call from a verified peer on the client runtime, away from Raft's threads.
     ///
     /// Fails if the node is stopping or the request names no client.
-    pub async fn call(&self, mut request: Request<Incoming>) -> Result<Response<Body>, Status> {
+    pub async fn call(&self, mut request: Request<Incoming>, peer: &Account) -> Result<Response<Body>, Status> {
         let handler = self.handler.upgrade().ok_or(ApiError::NotLeader { leader: None })?;
-        let client: SocketAddr = request
-            .headers()
-            .get(FORWARDED_FOR)
-            .and_then(|value| value.to_str().ok()?.parse().ok())
-            .ok_or_else(|| ApiError::invalid(FORWARDED_FOR, "is not an IP address and port"))?;
-        request.extensions_mut().insert(FromPeer);
+        let origin = self.origin(request.headers(), peer);
+        let origin = origin.ok_or_else(|| ApiError::invalid(FORWARDED_FOR, "is not an IP address and port"))?;
+        let client = origin.address;
+        request.extensions_mut().insert(origin);
         let mut task = JoinSet::new();
         task.spawn_on(handler(request, self.budget.account(client)), &self.runtime);
         let Some(Ok(Ok(response))) = task.join_next().await else {
@@ -105,7 +108,7 @@ impl ProxyTarget {
 
 /// Forwards `call` to the leader. Returns `None`, with `call` intact, if this node must handle it.
 pub(super) async fn forward(upstream: &dyn Upstream, call: &mut Call<Body>) -> Option<Response<Body>> {
-    if call.request.extensions().get::<FromPeer>().is_some() {
+    if is_forwarded(&call.request) {
         return None;
     }
     let method = call.method;
@@ -141,18 +144,25 @@ async fn wait_for_new_leader(upstream: &dyn Upstream, leader_id: u64) {
     tokio::time::sleep(REPLACED_GRACE).await;
 }
 
+fn forwarded_headers<B>(request: &Request<B>, client: SocketAddr, envelope: &HeaderMap) -> HeaderMap {
+    let mut headers = request.headers().clone();
+    headers.remove(http::header::CONTENT_LENGTH);
+    for name in &TOKEN_HEADERS {
+        headers.remove(name);
+    }
+    // These replace any headers of the same names that the client sent.
+    headers.extend(envelope.clone());
+    Origin { address: client, caller: request.extensions().get().cloned() }.write(&mut headers);
+    headers
+}
+
 async fn exchange(
     route: &LeaderRoute,
     call: &mut Call<Body>,
     deadline: Option<Instant>,
 ) -> Result<Option<Response<Body>>, Status> {
     let (method, uri) = (call.method, call.request.uri().clone());
-    let mut headers = call.request.headers().clone();
-    headers.remove(http::header::CONTENT_LENGTH);
-    // These replace any headers of the same names that the client sent.
-    headers.extend(route.envelope.clone());
-    let Ok(client) = HeaderValue::try_from(call.account.remote().to_string()) else { return Ok(None) };
-    headers.insert(FORWARDED_FOR, client);
+    let headers = forwarded_headers(&call.request, call.account.remote(), &route.envelope);
 
     if !method.streams {
         let message = std::mem::take(call.request.body_mut()).collect().await?.to_bytes();
@@ -265,4 +275,27 @@ fn lost_response_status(method: Method, deadline: Option<Instant>, cause: &str) 
         (false, false) => ApiError::NoQuorum { cause },
     }
     .into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::{Caller, CredentialKind, Role};
+
+    #[test]
+    fn follower_replaces_tokens_and_forged_values_with_the_caller() {
+        let (name, roles) = ("ops/Zoë; 100%".to_owned(), [Role::Report, Role::Topology].into_iter().collect());
+        let caller = Arc::new(Caller { name, credential: CredentialKind::Oidc, roles, expires_at: None });
+        let request = Request::builder()
+            .header("authorization", "Bearer secret")
+            .header("berth-authorization", "Bearer secret")
+            .header(FORWARDED_FOR, "127.0.0.9:9")
+            .header(FORWARDED_FOR, "certificate;admin;node")
+            .extension(Arc::clone(&caller));
+        let client = "127.0.0.1:1".parse().unwrap();
+        let headers = forwarded_headers(&request.body(()).unwrap(), client, &HeaderMap::new());
+        let values = Vec::from_iter(headers.values());
+        assert_eq!(values, ["127.0.0.1:1", "oidc;report,topology;ops%2FZo%C3%AB%3B%20100%25"]);
+        assert_eq!(Origin::read(&headers), Some(Origin { address: client, caller: Some(caller) }));
+    }
 }

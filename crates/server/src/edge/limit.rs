@@ -44,6 +44,10 @@ pub struct ConcurrencyPermit {
 #[derive(Debug, Clone)]
 pub struct LookupLimit(Arc<ConcurrencyLimit>);
 
+/// A request extension. The call is admitted only while half of its class's permits are free.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LowPriority;
+
 /// One limit per class.
 #[derive(Debug, Clone)]
 pub struct ClassLimits(Arc<[Arc<ConcurrencyLimit>; CallClass::ALL.len()]>);
@@ -167,6 +171,10 @@ where
                 .insert(LookupLimit(Arc::clone(self.class_limits.get(CallClass::Lookups))));
         }
         let limiter = self.class_limits.get(method.class);
+        if method.streams && call.request.extensions().get::<LowPriority>().is_some() && 2 * limiter.used() >= limiter.limit() {
+            limiter.count_rejection();
+            return LimitFuture::Rejected { class: method.class, limit: limiter.limit() };
+        }
         match limiter.try_acquire(method.weight) {
             Some(permit) => {
                 LimitFuture::Admitted { inner: self.inner.call(call), permit: Some(permit), method }

@@ -7,6 +7,8 @@ use std::time::Duration;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 
+use super::access::Permission;
+
 const PUBLIC_PACKAGE: &str = "berth.v1";
 /// This service gets nearly all calls, so it bypasses the service table.
 const HOT_SERVICE: &str = "LookupService";
@@ -36,7 +38,7 @@ pub enum CallClass {
     Bulk,
     /// Cluster administration.
     Admin,
-    /// Health, reflection and unknown methods. They are cheap and must work under overload.
+    /// Health, reflection, `WhoAmI` and unknown methods. They are cheap and must work under overload.
     Standard,
 }
 
@@ -46,6 +48,8 @@ pub struct Method {
     /// Index in the [`MethodTable`].
     pub(crate) index: u16,
     pub class: CallClass,
+    /// `None` for an unknown method.
+    pub(super) permission: Option<Permission>,
     /// Either side streams.
     pub streams: bool,
     /// The request is a stream.
@@ -116,6 +120,11 @@ impl Method {
         METHODS.name(self)
     }
 
+    /// Returns true for the methods of the lookup service, except `Report`.
+    pub(super) fn is_lookup(self) -> bool {
+        self.hot && self.class != CallClass::Writes
+    }
+
     /// Returns true for streams and lists.
     pub(crate) fn has_body_timeout(self) -> bool {
         self.streams || self.class == CallClass::Bulk
@@ -135,6 +144,7 @@ impl MethodTable {
         self.by_path.get(path).copied().unwrap_or(Method {
             index: 0,
             class: CallClass::Standard,
+            permission: None,
             streams: false,
             client_streams: false,
             leader_only: false,
@@ -195,6 +205,7 @@ impl MethodTable {
         let entry = Method {
             index,
             class,
+            permission: Permission::of(service, method),
             streams,
             client_streams,
             leader_only: mutates(class, method) || ["ReconcileService", "DoctorService"].contains(&service),
@@ -214,6 +225,7 @@ fn classify(service: &str, method: &str) -> CallClass {
         // These may wait for Azure and must not hold a lookup permit while they do.
         ("LookupService", "Report") | ("ReconcileService", "ReconcileDevice") => CallClass::Writes,
         ("LookupService", _) => CallClass::Lookups,
+        ("AccessService", "WhoAmI") => CallClass::Standard,
         ("DoctorService", _) => CallClass::Admin,
         ("DeviceService", "List" | "Import" | "Export") => CallClass::Bulk,
         ("MigrationService", "PlanMigration" | "StageMigration" | "ListMembers") => CallClass::Bulk,

@@ -14,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::access::{Revocation, unless_revoked};
 use super::body_timeout::StreamActivity;
 use super::budget::{Account, Charge, WaitsFor};
 use super::call::Call;
@@ -156,6 +157,7 @@ fn read_stream(
     backlog: Option<Arc<Backlog>>,
 ) -> Result<Request<Body>, Status> {
     let base = header_bytes(&request);
+    let mut revocation = request.extensions().get::<Revocation>().cloned();
     let (parts, body) = request.into_parts();
     let mut reader = MessageReader::new(body, account, base)?;
     let account = Arc::clone(account);
@@ -166,7 +168,7 @@ fn read_stream(
     };
     let body = stream_body(async_stream::try_stream! {
         let _active = account.charge(1, WaitsFor::Server);
-        while let Some(message) = reader.next().await.map_err(interrupted)? {
+        while let Some(message) = unless_revoked(revocation.as_mut(), reader.next()).await.map_err(interrupted)? {
             // The charge never shrinks, because tonic keeps a buffer as large as the largest message.
             let charged = reader.charge.bytes();
             if charged > base {

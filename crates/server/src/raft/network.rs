@@ -58,6 +58,8 @@ pub struct PeerLinks {
     health: LinkHealth,
     addresses: AddressBook,
     reversions: LogReversions,
+    /// What this node enforces. The monitor updates it, and `Hello` reports it.
+    pub(crate) security: Mutex<Option<berth_proto::v1::NodeSecurity>>,
 }
 
 /// This node's connectivity, mostly measured by `probe`.
@@ -125,6 +127,7 @@ impl PeerLinks {
             health: LinkHealth::default(),
             addresses: AddressBook::default(),
             reversions: LogReversions::default(),
+            security: Mutex::default(),
         }
     }
 
@@ -193,7 +196,12 @@ impl PeerLinks {
         timeout: Duration,
     ) -> Result<pb::ForwardResponse, Status> {
         let mut client = self.client(&node.peer_addr, Lane::Forwards).map_err(Status::invalid_argument)?;
-        with_timeout(timeout, client.forward(self.with_envelope(peer, call))).await
+        let is_report = matches!(call.call, Some(pb::forward_request::Call::Report(_)));
+        let mut request = self.with_envelope(peer, call);
+        if is_report && let Some(report) = crate::audit::AuditedCall::current() {
+            report.origin().write(request.metadata_mut().as_mut());
+        }
+        with_timeout(timeout, client.forward(request)).await
     }
 
     /// Streams a peer's latest checkpoint.

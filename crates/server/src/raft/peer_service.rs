@@ -154,13 +154,15 @@ impl<SM: RaftMachine> PeerPort<SM> {
             }
             Some((SERVICE_NAME, _)) => {
                 self.verify(request.headers(), &account)?;
-                let Ok(response) = server.call(request.map(Body::new)).await;
+                // Of the internal calls, only a forwarded report names a client.
+                let origin = self.forwarded.get().and_then(|handlers| handlers.public.origin(request.headers(), &account));
+                let Ok(response) = crate::audit::for_report(origin, server.call(request.map(Body::new))).await;
                 Ok(response)
             }
             _ if request.headers().contains_key(FORWARDED_FOR) => {
                 let forwarded = self.forwarded.get().ok_or(ApiError::NotLeader { leader: None })?;
                 self.verify(request.headers(), &account)?;
-                forwarded.public.call(request).await
+                forwarded.public.call(request, &account).await
             }
             _ => Err(Status::unimplemented(format!(
                 "clients must use {}; this is the peer port of node `{}`",
@@ -257,6 +259,7 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
             restore_epoch: identity.restore_epoch,
             last_log: last_log.or(self.stored_last_log).as_ref().map(wire::position),
             clock_ms: self.clock.now_ms(),
+            security: self.links.security.lock().clone(),
         }))
     }
 

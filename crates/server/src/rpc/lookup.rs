@@ -70,7 +70,9 @@ impl LookupService for Api {
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        let response = self.handle_report(request.into_inner()).await;
+        let caller = request.extensions().get().cloned();
+        let origin = request.extensions().get().map(|&address| crate::edge::Origin { address, caller });
+        let response = crate::audit::for_report(origin, self.handle_report(request.into_inner())).await;
         response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 
