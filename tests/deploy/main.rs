@@ -15,10 +15,17 @@ const COMPOSE: &str = include_str!("../../deploy/compose.yaml");
 const DOCKERFILE: &str = include_str!("../../deploy/Dockerfile");
 
 #[test]
-fn example_config_matches_defaults() {
+fn example_config_requires_tls_and_otherwise_matches_defaults() {
     let example = Settings::from_toml(EXAMPLE).expect("the example parses");
+    let minimal =
+        Settings { tls: example.tls.clone(), access: example.access.clone(), ..Settings::default() };
+    for path in [&example.tls, &example.access] {
+        let path = path.as_ref().expect("the example sets `tls` and `access`").to_str().unwrap();
+        assert!(UNIT.contains(path), "berth.service does not install {path}");
+    }
     let config = Config::from_settings([example]).expect("the example is valid");
-    let default = Config::from_settings([]).expect("the defaults are valid");
+    assert!(config.requires_tls());
+    let default = Config::from_settings([minimal]).expect("the defaults are valid");
     assert_eq!(config, default);
 }
 
@@ -56,12 +63,13 @@ fn uncommented(example: &str) -> String {
 #[test]
 fn gateway_example_is_complete_and_matches_defaults() {
     let example: berth_gateway::Settings = from_toml(GATEWAY).expect("the example parses");
-    let policies = example.policies.clone();
+    let berth_gateway::Settings { policies, tls, directory, .. } = example.clone();
+    assert!(tls.certificate_file.is_some() && directory.tls.is_some());
     let config = berth_gateway::Config::from_settings([example]).expect("the example is valid");
-    let minimal = berth_gateway::Settings { policies, ..Default::default() };
+    let minimal = berth_gateway::Settings { policies, tls, directory, ..Default::default() };
     assert_eq!(
         config,
-        berth_gateway::Config::from_settings([minimal]).expect("policies are all that is needed")
+        berth_gateway::Config::from_settings([minimal]).expect("the other settings have defaults")
     );
     let complete: berth_gateway::Settings =
         from_toml(&uncommented(GATEWAY)).expect("the whole example parses");

@@ -79,7 +79,8 @@ fn assert_lines(log: &str, patterns: &[Value]) {
 }
 
 fn assign(device: &str) -> v1::AssignRequest {
-    let assignment = v1::DeviceAssignment { device_id: device.to_owned(), hub: A.to_owned(), ..Default::default() };
+    let assignment =
+        v1::DeviceAssignment { device_id: device.to_owned(), hub: A.to_owned(), ..Default::default() };
     v1::AssignRequest { assignment: Some(assignment), ..Default::default() }
 }
 
@@ -140,7 +141,9 @@ async fn caller_text_cannot_forge_a_line_or_a_name() {
     let (actor, trace_id) = (r#"x","caller":"admin"#, "4bf92f3577b34da6a3ce929d0e0e4736");
     let mut request = tonic::Request::new(v1::AssignRequest { reason: reason.to_owned(), ..assign("d1") });
     request.metadata_mut().insert("berth-actor", actor.parse().unwrap());
-    request.metadata_mut().insert("traceparent", format!("00-{trace_id}-00f067aa0ba902b7-01").parse().unwrap());
+    request
+        .metadata_mut()
+        .insert("traceparent", format!("00-{trace_id}-00f067aa0ba902b7-01").parse().unwrap());
     DeviceServiceClient::new(cluster.channel_as(0, None)).assign(request).await.unwrap();
 
     let operator = cluster.cli_as(0, "operator");
@@ -242,7 +245,8 @@ async fn scheduled_backup_is_recorded() {
     let dir = TempDir::new().unwrap();
     let extra_config = format!("[backup]\nto = {:?}\n", dir.path());
     let cluster = Cluster::start(binary(), 1, ClusterOptions { extra_config, ..ClusterOptions::default() });
-    wait_for(|| cluster.log(0), json!({ "action": "backup.create", "caller": "berth", "result": "OK" })).await;
+    wait_for(|| cluster.log(0), json!({ "action": "backup.create", "caller": "berth", "result": "OK" }))
+        .await;
 }
 
 #[cfg(target_os = "linux")]

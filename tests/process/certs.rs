@@ -6,7 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use berth_tests::process::{Certs, Cli, Cluster, ClusterOptions, Security, copy_dir, eventually, files_below};
+use berth_tests::process::{
+    Certs, Cli, Cluster, ClusterOptions, Security, copy_dir, eventually, files_below,
+};
 use serde_json::{Value, json};
 
 use crate::common::binary;
@@ -14,7 +16,8 @@ use crate::common::binary;
 const ROLE_FILE: &str = include_str!("../../deploy/access.toml");
 
 async fn start() -> Cluster {
-    let options = ClusterOptions { security: Security::Tls, access: Some(ROLE_FILE.to_owned()), ..Default::default() };
+    let options =
+        ClusterOptions { security: Security::Tls, access: Some(ROLE_FILE.to_owned()), ..Default::default() };
     let cluster = Cluster::start(binary(), 1, options);
     cluster.wait_all_ready().await;
     cluster
@@ -35,7 +38,9 @@ fn show(target: impl std::fmt::Display) -> Value {
 async fn wait_until_served(cluster: &Cluster) {
     let (node, expected) = (&cluster.nodes()[0], show(cluster.certs().node().display()));
     for addr in [node.client, node.peer, node.http] {
-        eventually(|| async { (show(addr)[0]["sha256"] == expected[0]["sha256"]).then_some(()) }).await.unwrap();
+        eventually(|| async { (show(addr)[0]["sha256"] == expected[0]["sha256"]).then_some(()) })
+            .await
+            .unwrap();
     }
 }
 
@@ -85,7 +90,8 @@ fn reissue_keeps_names_modes_and_foreign_folders() {
         assert_eq!(node[0]["names"], json!(["node.berth.internal", "db.example", "::1", "10.0.0.1"]));
         assert_eq!((&app[0]["names"], &app[0]["status"]), (&json!([]), &json!("CURRENT")));
     }
-    let modes = ["authority", "authority/ca.key", "app/tls.key", "node/tls.key"].map(|name| mode(&path(name)));
+    let modes =
+        ["authority", "authority/ca.key", "app/tls.key", "node/tls.key"].map(|name| mode(&path(name)));
     assert_eq!(modes, [0o700, 0o600, 0o600, 0o640]);
     assert!(contents(&path("web")) == foreign);
 }
@@ -105,7 +111,8 @@ async fn interrupted_rotation_resumes_and_serves_clients_one_step_behind() {
         fs::remove_dir(obstacle).unwrap();
 
         assert_eq!(cli.json(&rotate)["step"], step);
-        let reloaded = || async { (cluster.log(0).matches("loaded new TLS files").count() >= step).then_some(()) };
+        let reloaded =
+            || async { (cluster.log(0).matches("loaded new TLS files").count() >= step).then_some(()) };
         eventually(reloaded).await.unwrap();
         wait_until_served(&cluster).await;
         for folder in [previous, certs.client("gateway")] {
@@ -132,7 +139,8 @@ async fn openssl_accepts_berth_certificates() {
     for version in ["-tls1_2", "-tls1_3"] {
         let addr = cluster.nodes()[0].client;
         let checks = format!("{strict} -verify_return_error -verify_hostname node.berth.internal");
-        openssl(&client, &format!("s_client -connect {addr} {version} -cert tls.crt -key tls.key {checks}")).unwrap();
+        openssl(&client, &format!("s_client -connect {addr} {version} -cert tls.crt -key tls.key {checks}"))
+            .unwrap();
     }
     for _ in 0..3 {
         cluster.certs().rotate();
@@ -150,21 +158,27 @@ async fn openssl_chains_with_an_intermediate_work() {
     for algorithm in ["rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-384"] {
         let issue = |name: &str, options: &str| {
             let files = format!("-subj /O=Example/CN={name} -keyout {name}.key -out {name}.crt");
-            openssl(&dir, &format!("req -x509 -config /dev/null -noenc -newkey {algorithm} {files} {options}")).unwrap();
+            openssl(
+                &dir,
+                &format!("req -x509 -config /dev/null -noenc -newkey {algorithm} {files} {options}"),
+            )
+            .unwrap();
         };
         let is_ca = "-addext basicConstraints=critical,CA:TRUE";
         issue("root", is_ca);
         issue("sub", &format!("-CA root.crt -CAkey root.key {is_ca}"));
-        for (name, extension) in
-            [("node", "extendedKeyUsage=serverAuth -addext subjectAltName=DNS:node.berth.internal"), ("gateway", "extendedKeyUsage=clientAuth")]
-        {
+        for (name, extension) in [
+            ("node", "extendedKeyUsage=serverAuth -addext subjectAltName=DNS:node.berth.internal"),
+            ("gateway", "extendedKeyUsage=clientAuth"),
+        ] {
             issue(name, &format!("-CA sub.crt -CAkey sub.key -addext {extension}"));
             let folder = cluster.certs().client(name);
             let read = |name: &str| fs::read_to_string(dir.join(format!("{name}.crt"))).unwrap();
             fs::write(folder.join("ca.crt"), read("root")).unwrap();
             fs::write(folder.join("tls.crt"), read(name) + &read("sub")).unwrap();
             // Writes PKCS #1 or SEC 1. The other tests use PKCS #8.
-            openssl(&dir, &format!("pkey -traditional -in {name}.key -out {}/tls.key", folder.display())).unwrap();
+            openssl(&dir, &format!("pkey -traditional -in {name}.key -out {}/tls.key", folder.display()))
+                .unwrap();
         }
         wait_until_served(&cluster).await;
         assert_eq!(cluster.cli_as(0, "node").json("whoami")["roles"], json!(["admin"]));

@@ -16,12 +16,18 @@
 //! | `membership` | Adding, promoting and removing nodes |
 //! | `returning` | Reverted disks, empty volumes, new addresses and superseded nodes |
 //! | `forwarding` | Calls through a follower |
+//! | `roles` | Each RPC with each role, revocation and forwarded callers |
 //! | `monitoring` | Problems in the status, the log and the metrics |
+//! | `tokens` | Credentials, token issuers and the role file |
+//! | `audit` | Audit lines, rotation and a full disk |
 //! | `limits` | Overload from one client |
+//! | `tls` | TLS listeners and peers, renewals and the move from plain to TLS |
 //! | `restarts` | Rolling restarts during lookups through the client library |
 //! | `environment` | Ports in use, full disks and invalid files |
 //! | `doctor` | `berth doctor` against a misconfigured Azure emulator |
 //! | `scheduled_backups` | Backups to a folder under leader kills, and to Azurite |
+//! | `secure_clients` | The CLI, the client library and the gateway with TLS and tokens |
+//! | `certs` | `berth certs`, and certificates from OpenSSL |
 //! | `rebuild` | Rebuilding a cluster from its exports |
 //! | `getting_started` | The commands in docs/getting-started.md |
 //!
@@ -30,7 +36,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and measurements")]
 
+mod audit;
 mod backup;
+mod certs;
 mod clock_jump;
 mod common;
 mod crash;
@@ -52,5 +60,9 @@ mod rebuild;
 mod recover;
 mod restarts;
 mod returning;
+mod roles;
 mod scheduled_backups;
+mod secure_clients;
 mod targeted_kills;
+mod tls;
+mod tokens;

@@ -60,10 +60,12 @@ async fn refusal_names_the_caller_and_changes_nothing() {
     assert_eq!(identity(anonymous.json("whoami")), json!(["anonymous", "none", []]));
     // A token replaces the certificate, even if the token is invalid.
     assert_eq!(identity(node.token(TOKEN).json("whoami")), json!(["ci", "static-token", ["operator"]]));
-    let (digest, assign) = (cluster.assert_equal_digests().await, format!("device assign d1 --hub {}", HUBS[0]));
+    let (digest, assign) =
+        (cluster.assert_equal_digests().await, format!("device assign d1 --hub {}", HUBS[0]));
     assert_contains(&cluster.cli_as(0, "node").token("wrong").fail(&assign), &["not in the role file"]);
 
-    let parts = ["caller `report", "credential: certificate", "roles: report", "role `operator`", "role file"];
+    let parts =
+        ["caller `report", "credential: certificate", "roles: report", "role `operator`", "role file"];
     assert_contains(&cluster.cli_as(0, "report").fail(&assign), &parts);
     assert_contains(&cluster.cli_as(0, "unlisted").fail(&assign), &["cert:CN=unlisted", "roles: none"]);
     assert_contains(&anonymous.fail(&assign), &["`anonymous`", "role `operator`", "--token-file"]);
@@ -78,8 +80,14 @@ async fn anonymous_watches_leave_permits_for_lookup_streams() {
     let channel = cluster.channel_as(0, Some(&cluster.certs().ca_only()));
     let mut health = HealthClient::new(channel.clone());
     let _open = health.watch(HealthCheckRequest::default()).await.unwrap();
-    assert_eq!(health.watch(HealthCheckRequest::default()).await.unwrap_err().code(), Code::ResourceExhausted);
-    LookupServiceClient::new(channel).lookup_stream(with_token(TOKEN, futures_util::stream::pending())).await.unwrap();
+    assert_eq!(
+        health.watch(HealthCheckRequest::default()).await.unwrap_err().code(),
+        Code::ResourceExhausted
+    );
+    LookupServiceClient::new(channel)
+        .lookup_stream(with_token(TOKEN, futures_util::stream::pending()))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,8 +143,13 @@ async fn status_shows_modes_role_files_and_insecure_callers() {
 
     let mut topology = TopologyServiceClient::new(cluster.channel_as(learner, None));
     topology.list_hubs(v1::ListHubsRequest::default()).await.unwrap();
-    let listed = eventually(|| async { cli.json("status")["nodes"][1]["security"]["insecure_callers"].get(0).cloned() });
-    assert_eq!(listed.await.unwrap(), json!({ "address": "127.0.0.1", "plain": true, "anonymous": true, "connections": 1 }));
+    let listed = eventually(|| async {
+        cli.json("status")["nodes"][1]["security"]["insecure_callers"].get(0).cloned()
+    });
+    assert_eq!(
+        listed.await.unwrap(),
+        json!({ "address": "127.0.0.1", "plain": true, "anonymous": true, "connections": 1 })
+    );
 
     // The first node never sees the new role file, because it is paused until the file is invalid.
     cluster.pause(0);

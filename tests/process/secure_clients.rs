@@ -7,9 +7,13 @@ use std::path::Path;
 use std::process::{Child, Command};
 
 use berth_auth::token::StaticTokenHash;
-use berth_client::{Client, Credentials, KeySource, Options, ResolveError, Resolver, ResolverOptions, Source, v1};
+use berth_client::{
+    Client, Credentials, KeySource, Options, ResolveError, Resolver, ResolverOptions, Source, v1,
+};
 use berth_tests::azure::{self, Azure};
-use berth_tests::process::{Certs, Cli, Cluster, ClusterOptions, Security, WAIT_TIMEOUT, copy_dir, eventually, role_file};
+use berth_tests::process::{
+    Certs, Cli, Cluster, ClusterOptions, Security, WAIT_TIMEOUT, copy_dir, eventually, role_file,
+};
 
 use crate::common::binary;
 
@@ -21,11 +25,13 @@ async fn start(nodes: usize, security: Security) -> Cluster {
         let hash = StaticTokenHash::of(&format!("{role}-token"));
         format!("[[callers]]\nname = \"{role}-app\"\nis = [\"token:{hash}\"]\nroles = [\"{role}\"]\n")
     });
-    let options = ClusterOptions { security, access: Some(role_file() + &tokens.concat()), ..Default::default() };
+    let options =
+        ClusterOptions { security, access: Some(role_file() + &tokens.concat()), ..Default::default() };
     let cluster = Cluster::start(binary(), nodes, options);
     cluster.wait_all_ready().await;
     let topology = cluster.path("topology.toml");
-    fs::write(&topology, format!("[[stamps]]\nname = \"s\"\n[[hubs]]\nname = \"{HUB}\"\nstamp = \"s\"\n")).unwrap();
+    fs::write(&topology, format!("[[stamps]]\nname = \"s\"\n[[hubs]]\nname = \"{HUB}\"\nstamp = \"s\"\n"))
+        .unwrap();
     let admin = cluster.cli_as(0, "node");
     admin.ok(&format!("apply -f {}", topology.display()));
     admin.ok(&format!("device assign d1 --hub {HUB}"));
@@ -38,7 +44,8 @@ fn tls(folder: &Path) -> Credentials {
 
 fn connect(cluster: &Cluster, credentials: Credentials) -> Client {
     let endpoints: Vec<String> = cluster.endpoints().iter().map(ToString::to_string).collect();
-    Client::connect_with(&endpoints, Options { deadline: WAIT_TIMEOUT, ..Default::default() }, credentials).unwrap()
+    Client::connect_with(&endpoints, Options { deadline: WAIT_TIMEOUT, ..Default::default() }, credentials)
+        .unwrap()
 }
 
 #[track_caller]
@@ -98,7 +105,8 @@ async fn plain_token_is_sent_only_to_loopback() {
 
     // `status_of` adds a node in the same way as a leader hint.
     fs::write(cluster.path("token"), "lookup-token").unwrap();
-    let client = connect(&cluster, Credentials::default().with_token(KeySource::File(cluster.path("token"))).unwrap());
+    let client =
+        connect(&cluster, Credentials::default().with_token(KeySource::File(cluster.path("token"))).unwrap());
     assert!(client.status_of(&address).await.unwrap_err().to_string().contains("a token requires TLS"));
     client.lookup("d1", None).await.unwrap();
 }
@@ -115,7 +123,11 @@ async fn client_skips_node_without_tls() {
     let credentials = tls(&cluster.certs().client("operator"));
     // Each new client starts at a random node.
     for number in 0..12 {
-        let assignment = v1::DeviceAssignment { device_id: format!("new-{number}"), hub: HUB.to_owned(), ..Default::default() };
+        let assignment = v1::DeviceAssignment {
+            device_id: format!("new-{number}"),
+            hub: HUB.to_owned(),
+            ..Default::default()
+        };
         let request = v1::AssignRequest { assignment: Some(assignment), ..Default::default() };
         connect(&cluster, credentials.clone()).assign(request).await.unwrap();
     }
@@ -168,7 +180,8 @@ async fn refused_client_recovers_with_new_certificate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn benchmark_compares_tls_with_plain() {
     let cluster = start(1, Security::Mixed).await;
-    let command = "bench lookup --compare-plain --devices 10 --seconds 2 --connections 1 --in-flight 1 --json";
+    let command =
+        "bench lookup --compare-plain --devices 10 --seconds 2 --connections 1 --in-flight 1 --json";
     assert_eq!(cluster.cli(0).run(command).code, Some(2));
     let output = cluster.cli(0).tls(&cluster.certs().ca_only()).token("admin-token").run(command);
     let report: serde_json::Value = serde_json::from_str(&output.out).expect(&output.err);
@@ -181,9 +194,14 @@ async fn import_resumes_with_renewed_token() {
     let cluster = start(1, Security::Tls).await;
     let file = cluster.path("token");
     fs::write(&file, "admin-token").unwrap();
-    let client = connect(&cluster, tls(&cluster.certs().ca_only()).with_token(KeySource::File(file.clone())).unwrap());
+    let client =
+        connect(&cluster, tls(&cluster.certs().ca_only()).with_token(KeySource::File(file.clone())).unwrap());
     let chunk = |chunk_no| {
-        let row = v1::DeviceAssignment { device_id: format!("i{chunk_no}"), hub: HUB.to_owned(), ..Default::default() };
+        let row = v1::DeviceAssignment {
+            device_id: format!("i{chunk_no}"),
+            hub: HUB.to_owned(),
+            ..Default::default()
+        };
         v1::ImportChunk { chunk_no, rows: vec![row], ..Default::default() }
     };
     let (sender, chunks) = tokio::sync::mpsc::channel(1);
@@ -192,8 +210,11 @@ async fn import_resumes_with_renewed_token() {
         eventually(|| async { client.lookup("i1", None).await.ok() }).await.unwrap();
         fs::write(&file, "renewed").unwrap();
         let hash = StaticTokenHash::of("renewed");
-        cluster.write_access(&format!("[[callers]]\nname = \"renewed\"\nis = [\"token:{hash}\"]\nroles = [\"admin\"]\n"));
-        let renewed = || async { client.who_am_i(v1::WhoAmIRequest {}).await.ok().filter(|me| me.name == "renewed") };
+        cluster.write_access(&format!(
+            "[[callers]]\nname = \"renewed\"\nis = [\"token:{hash}\"]\nroles = [\"admin\"]\n"
+        ));
+        let renewed =
+            || async { client.who_am_i(v1::WhoAmIRequest {}).await.ok().filter(|me| me.name == "renewed") };
         eventually(renewed).await.unwrap();
         sender.send(chunk(2)).await.unwrap();
         drop(sender);
@@ -215,7 +236,8 @@ fn gateway_config(cluster: &Cluster, azure: &Azure) -> String {
     let key = cluster.path("gateway.key");
     fs::write(&key, "A".repeat(32)).unwrap();
     let node_config = azure.node_config();
-    let is_shared = |line: &&str| ["plain_http", "addresses", "hub_credentials"].iter().any(|key| line.starts_with(key));
+    let is_shared =
+        |line: &&str| ["plain_http", "addresses", "hub_credentials"].iter().any(|key| line.starts_with(key));
     format!(
         "listen = \"127.0.0.1:0\"\nhttp_listen = \"127.0.0.1:0\"\nendpoints = [\"{}\"]\n[directory]\ntls = {:?}\n\
          [policies.service]\npermissions = [\"ServiceConnect\"]\nprimary_key = \"file:{}\"\n[azure]\n{}",

@@ -58,7 +58,8 @@ impl Lookups {
     fn start(cluster: &Cluster, folder: Option<&Path>) -> Self {
         let endpoints: Vec<_> = cluster.endpoints().iter().map(ToString::to_string).collect();
         let credentials = folder.map(|folder| Credentials::default().with_tls(folder, None).unwrap());
-        let client = Client::connect_with(&endpoints, Options::default(), credentials.unwrap_or_default()).unwrap();
+        let client =
+            Client::connect_with(&endpoints, Options::default(), credentials.unwrap_or_default()).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let task = tokio::spawn(async move {
@@ -201,7 +202,8 @@ async fn rotation_closes_connections_of_the_old_authority() {
         std::fs::copy(folder.join(CA_FILE), stolen.join(CA_FILE)).unwrap();
     }
     call().await.unwrap_err();
-    let refused = eventually(|| async { call().await.err().filter(|status| status.code() == Code::Unauthenticated) });
+    let refused =
+        eventually(|| async { call().await.err().filter(|status| status.code() == Code::Unauthenticated) });
     assert_contains(refused.await.unwrap().message(), "not signed by a trusted authority");
     write(&cluster, &Caller::new(&cluster.endpoints()), &[(0, 1)]).await;
     cluster.assert_equal_digests().await;
@@ -211,7 +213,8 @@ async fn rotation_closes_connections_of_the_old_authority() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_moves_to_tls_and_back_under_load() {
     let seed = seed();
-    let mut cluster = Cluster::start(binary(), 3, ClusterOptions { security: Security::Plain, ..tls_options() });
+    let mut cluster =
+        Cluster::start(binary(), 3, ClusterOptions { security: Security::Plain, ..tls_options() });
     cluster.wait_all_ready().await;
     let load = Load::start(cluster.endpoints(), seed).await;
     let folder = cluster.certs().client("lookup");
@@ -251,7 +254,9 @@ async fn silent_connections_block_no_caller_and_are_closed() {
             if nth % 500 == 499 {
                 assert!(serves_certificate(addr, &cluster.certs().node()).await);
                 // Free the descriptors of closed connections.
-                silent.retain(|socket| socket.try_read(&mut [0]).is_err_and(|error| error.kind() == WouldBlock));
+                silent.retain(|socket| {
+                    socket.try_read(&mut [0]).is_err_and(|error| error.kind() == WouldBlock)
+                });
             }
         }
     }
@@ -307,9 +312,12 @@ async fn hook_has_its_own_listener_and_monitored_certificate() {
         assert!(days.contains(&(seconds / 86_400)), "{metric} {seconds}");
     }
     let allocate = "POST /hooks/dps/allocate";
-    for (addr, request, status) in
-        [(monitoring, "GET /metrics", 200), (monitoring, allocate, 404), (hook, "GET /metrics", 404), (hook, allocate, 401)]
-    {
+    for (addr, request, status) in [
+        (monitoring, "GET /metrics", 200),
+        (monitoring, allocate, 404),
+        (hook, "GET /metrics", 404),
+        (hook, allocate, 401),
+    ] {
         let connect = || async { TcpStream::connect(addr).await.unwrap() };
         let secure = connector.connect("hook.test".try_into().unwrap(), connect().await).await.unwrap();
         for response in [http(secure, request).await, http(connect().await, request).await] {

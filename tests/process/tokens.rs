@@ -21,7 +21,11 @@ struct Node {
 
 impl Node {
     async fn start(role_file: &str) -> Self {
-        let options = ClusterOptions { security: Security::Tls, access: Some(role_file.to_owned()), ..Default::default() };
+        let options = ClusterOptions {
+            security: Security::Tls,
+            access: Some(role_file.to_owned()),
+            ..Default::default()
+        };
         let cluster = Cluster::start(binary(), 1, options);
         cluster.wait_all_ready().await;
         Self { channel: cluster.channel_as(0, Some(&cluster.certs().ca_only())), cluster }
@@ -35,20 +39,27 @@ impl Node {
     async fn identify(&self, token: &str) -> String {
         let mut request = tonic::Request::new(WhoAmIRequest {});
         request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
-        match AccessServiceClient::new(self.channel.clone()).who_am_i(request).await.map(tonic::Response::into_inner) {
+        match AccessServiceClient::new(self.channel.clone())
+            .who_am_i(request)
+            .await
+            .map(tonic::Response::into_inner)
+        {
             Ok(caller) => format!("{} {} [{}]", caller.name, caller.credential, caller.roles.join(", ")),
             Err(status) => format!("{:?}: {}", status.code(), status.message()),
         }
     }
 
     async fn wait_for(&self, token: &str, expected: &str) {
-        let found = eventually(|| async { self.identify(token).await.contains(expected).then_some(()) }).await;
+        let found =
+            eventually(|| async { self.identify(token).await.contains(expected).then_some(()) }).await;
         assert!(found.is_some(), "expected {expected}, found {}", self.identify(token).await);
     }
 
     async fn wait_for_status(&self, is_expected: impl Fn(&str) -> bool) {
         let status = || async { format!("{:?}", self.cluster.status(0).await) };
-        let found = eventually(|| async { Some(status().await).filter(|text| text != "None" && is_expected(text)) }).await;
+        let found =
+            eventually(|| async { Some(status().await).filter(|text| text != "None" && is_expected(text)) })
+                .await;
         assert!(found.is_some(), "{}", status().await);
     }
 }
@@ -74,7 +85,8 @@ fn with(mut claims: Value, name: &str, value: impl Into<Value>) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_credential_kind_identifies_its_caller() {
     let (rsa, files) = (SigningKey::rsa("rsa"), tempfile::tempdir().unwrap());
-    let (entra, sso, k8s) = (MockIssuer::with_keys(&[&rsa]).await, MockIssuer::with_tls().await, MockIssuer::with_tls().await);
+    let (entra, sso, k8s) =
+        (MockIssuer::with_keys(&[&rsa]).await, MockIssuer::with_tls().await, MockIssuer::with_tls().await);
     sso.publish(&[&sso.key, &rsa]);
     // As in managed clusters, the issuer name and `jwks_uri` differ from the API server's address.
     k8s.set_discovery("kubernetes/test", &entra.keys_url);
@@ -83,11 +95,18 @@ async fn each_credential_kind_identifies_its_caller() {
         fs::write(files.path().join(name), text).unwrap();
         files.path().join(name)
     };
-    let (sso_ca, k8s_ca, pod_token) = (write("sso.crt", &sso.ca_pem), write("k8s.crt", &k8s.ca_pem), write("token", "pod-token\n"));
+    let (sso_ca, k8s_ca, pod_token) =
+        (write("sso.crt", &sso.ca_pem), write("k8s.crt", &k8s.ca_pem), write("token", "pod-token\n"));
     let entries = [
         issuer_entry("entra", &format!("tenant = '{TENANT}'\nkeys_url = '{}'", entra.keys_url)),
         issuer_entry("sso", &format!("url = '{}'\nca_file = {sso_ca:?}\nname_claim = 'email'", sso.url)),
-        issuer_entry("k8s", &format!("kubernetes = true\nurl = '{}'\nca_file = {k8s_ca:?}\ntoken_file = {pod_token:?}", k8s.url)),
+        issuer_entry(
+            "k8s",
+            &format!(
+                "kubernetes = true\nurl = '{}'\nca_file = {k8s_ca:?}\ntoken_file = {pod_token:?}",
+                k8s.url
+            ),
+        ),
         caller_entry("app", &format!("entra:app:{}", APP.to_uppercase()), "lookup"),
         caller_entry("admins", "entra:role:Berth.Admin", "admin"),
         caller_entry("ops", "sso:groups=ops", "operator"),
@@ -96,7 +115,8 @@ async fn each_credential_kind_identifies_its_caller() {
         caller_entry("gw", "cert:CN=gw", "report"),
     ];
     let (file, berth) = (write("access.toml", &entries.concat()), Cli::new(binary()));
-    let static_token = berth.ok(&format!("access token ci --role viewer --add-to {}", file.display())).trim().to_owned();
+    let static_token =
+        berth.ok(&format!("access token ci --role viewer --add-to {}", file.display())).trim().to_owned();
     let text = fs::read_to_string(&file).unwrap();
     assert!(!text.contains(&static_token));
     let checked = berth.json(&format!("access check {} --fetch-keys", file.display()));
@@ -115,7 +135,10 @@ async fn each_credential_kind_identifies_its_caller() {
         (rsa.token(&user), "entra:object:o entra []"),
         (rsa.token(&with(user, "roles", vec!["Berth.Admin"])), "admins/anna@corp.example entra [admin]"),
         (rsa.token(&operator), "ops/17 oidc [operator, topology]"),
-        (sso.token(&with(operator, "email", "bo@corp.example")), "ops/bo@corp.example oidc [operator, topology]"),
+        (
+            sso.token(&with(operator, "email", "bo@corp.example")),
+            "ops/bo@corp.example oidc [operator, topology]",
+        ),
         (k8s.token(&pod("iot:gateway")), "pods/iot/gateway kubernetes [report]"),
         // A selector applies only to its own issuer.
         (k8s.token(&with(pod("iot2:gateway"), "groups", "ops")), "k8s:iot2/gateway kubernetes []"),
@@ -181,7 +204,10 @@ async fn node_survives_issuer_outage_and_key_rotation() {
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let closed_url = format!("http://{}", closed.local_addr().unwrap());
-    let node = Node::start(&(oidc_file(&issuer, "viewer") + &issuer_entry("down", &format!("url = '{closed_url}'")))).await;
+    let node = Node::start(
+        &(oidc_file(&issuer, "viewer") + &issuer_entry("down", &format!("url = '{closed_url}'"))),
+    )
+    .await;
     let claims = issuer.claims("anna");
     for claims in [claims.clone(), with(claims.clone(), "iss", closed_url)] {
         let refusal = node.identify(&issuer.token(&claims)).await;
@@ -207,7 +233,8 @@ async fn role_file_reloads_and_keeps_last_valid_version() {
     assert_eq!(node.identify(&anna()).await, "ops/anna oidc [viewer]");
     // Reloads must keep the cached keys.
     issuer.respond_with(503, String::new());
-    let line = format!("access token ci --role report,viewer --add-to {}", node.cluster.access_file().display());
+    let line =
+        format!("access token ci --role report,viewer --add-to {}", node.cluster.access_file().display());
     let created = Cli::new(binary()).json(&line);
     let token = created["token"].as_str().unwrap();
     node.wait_for(token, "ci static-token [report, viewer]").await;
@@ -249,7 +276,10 @@ fn invalid_role_file_is_explained_and_left_unchanged() {
         (sso.repeat(2), "line 5: issuer `sso`: the name is already in use"),
         (sso.replace("'berth'", ""), "`audiences` needs"),
         (sso.clone() + "kubernetes = true", "set `token_file`"),
-        (issuer_entry("e", &format!("tenant = '{TENANT}'")) + &selector("e:email=a"), "does not verify `email`"),
+        (
+            issuer_entry("e", &format!("tenant = '{TENANT}'")) + &selector("e:email=a"),
+            "does not verify `email`",
+        ),
         (issuer_entry("sso", ""), "set one of"),
         (issuer_entry("entra", "tenant = 'common'"), "tenant's ID"),
         ("#".repeat(2 << 20), "too many bytes"),
@@ -274,10 +304,14 @@ fn empty_role_file_is_invalid_until_a_token_is_added() {
 
 #[test]
 fn documented_role_file_is_valid() {
-    let blocks = include_str!("../../docs/access.md").split("```").filter_map(|block| block.strip_prefix("toml"));
+    let blocks =
+        include_str!("../../docs/access.md").split("```").filter_map(|block| block.strip_prefix("toml"));
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, blocks.collect::<String>()).unwrap();
     // Without --fetch-keys, the command contacts no issuer.
     let checked = Cli::new(binary()).json(&format!("access check {}", file.path().display()));
-    assert_eq!([0, 1, 2].map(|index| checked["issuers"][index]["kind"].clone()), ["entra", "oidc", "kubernetes"]);
+    assert_eq!(
+        [0, 1, 2].map(|index| checked["issuers"][index]["kind"].clone()),
+        ["entra", "oidc", "kubernetes"]
+    );
 }

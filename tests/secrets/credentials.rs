@@ -47,9 +47,12 @@ async fn node_key_and_tokens_never_leak() {
         assert!(scanner.find(token.as_bytes()).is_some());
         let cli = cluster.cli(learner).tls(&cluster.certs().ca_only()).token(token);
         let forwarded = format!("stamp create s{number}");
-        for (command, is_allowed) in
-            [("whoami", true), ("cluster status", true), (forwarded.as_str(), true), ("device remove d1", false)]
-        {
+        for (command, is_allowed) in [
+            ("whoami", true),
+            ("cluster status", true),
+            (forwarded.as_str(), true),
+            ("device remove d1", false),
+        ] {
             let output = cli.run(command);
             assert_eq!(output.code == Some(0), *is_valid && is_allowed, "{command}: {}", output.err);
             scanner.assert_clean(command, (output.out + &output.err).as_bytes());
@@ -95,7 +98,8 @@ fn issue_tokens(issuer: &MockIssuer, roles: &Path) -> [(String, bool); 5] {
 /// Returns the secret part of a P-256 key in base64. The rest of the file is also in the certificate.
 fn private_scalar(key_file: &Path) -> String {
     let pem = fs::read_to_string(key_file).unwrap();
-    let der = STANDARD.decode(pem.lines().filter(|line| !line.starts_with("-----")).collect::<String>()).unwrap();
+    let der =
+        STANDARD.decode(pem.lines().filter(|line| !line.starts_with("-----")).collect::<String>()).unwrap();
     assert_eq!(der[34..36], [0x04, 32], "expected an octet string of 32 bytes");
     STANDARD.encode(&der[36..68])
 }

@@ -111,7 +111,8 @@ impl SecretScanner {
 
     pub fn assert_clean(&self, location: &str, text: &[u8]) {
         if let Some(index) = self.find(text) {
-            let context = String::from_utf8_lossy(&text[index.saturating_sub(200)..text.len().min(index + 60)]);
+            let context =
+                String::from_utf8_lossy(&text[index.saturating_sub(200)..text.len().min(index + 60)]);
             panic!("{location} leaks a secret: …{context}…");
         }
     }

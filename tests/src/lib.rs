@@ -5,6 +5,8 @@
 
 pub mod azure;
 pub mod history;
+#[path = "../../crates/auth/src/token/mock.rs"]
+pub mod issuer;
 pub mod load;
 pub mod migration_steps;
 pub mod process;

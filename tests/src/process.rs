@@ -4,14 +4,17 @@
 //! or outgoing connections. Dropping a cluster kills its processes, also during a panic.
 
 mod addresses;
+mod cli;
 mod data;
 mod network;
+mod security;
 mod watch;
 
 use std::fs::{self, File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
@@ -19,8 +22,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
+pub use cli::{Cli, CliOutput};
 pub use data::{copy_dir, files_below, flip_bit, pages_dirs};
 pub use network::Network;
+pub(crate) use security::admin_channel;
+pub use security::{Certs, ROLES, Security, channel_to, role_file};
 pub use watch::{Health, eventually};
 
 /// Returns the path in `BERTH_BINARY` if it is set, or else `built`.
@@ -52,6 +58,12 @@ pub struct ClusterOptions {
     pub extra_config: String,
     /// Routes peer traffic through this proxy.
     pub network: Option<Network>,
+    /// The initial mode of each node.
+    pub security: Security,
+    /// The text of the role file.
+    pub access: Option<String>,
+    /// Top-level TOML settings for each node.
+    pub settings: String,
 }
 
 impl Default for ClusterOptions {
@@ -66,6 +78,9 @@ impl Default for ClusterOptions {
             environment: Vec::new(),
             extra_config: String::new(),
             network: None,
+            security: Security::Plain,
+            access: None,
+            settings: String::new(),
         }
     }
 }
@@ -76,6 +91,7 @@ pub struct Cluster {
     binary: PathBuf,
     options: ClusterOptions,
     host: Ipv4Addr,
+    certs: OnceLock<Certs>,
     // Dropped last: the nodes keep their data in it.
     dir: TempDir,
 }
@@ -90,6 +106,7 @@ pub struct NodeProcess {
     pub http: SocketAddr,
     /// Differs from `peer` behind a proxy.
     peer_listen: SocketAddr,
+    security: Security,
     config: PathBuf,
     log: PathBuf,
     child: Option<Child>,
@@ -113,8 +130,12 @@ impl Cluster {
             binary: binary.as_ref().to_owned(),
             options,
             host: unique_loopback_host(),
+            certs: OnceLock::new(),
             dir,
         };
+        if let Some(text) = &cluster.options.access {
+            cluster.write_access(text);
+        }
         for _ in 0..count {
             cluster.add_node();
         }
@@ -140,6 +161,7 @@ impl Cluster {
             peer: addr(1),
             peer_listen,
             http: addr(2),
+            security: self.options.security,
             name,
             child: None,
         });
@@ -167,6 +189,7 @@ impl Cluster {
             Some(_) => format!("peer_advertise = \"{}\"\n", node.peer),
             None => String::new(),
         };
+        let start = format!("{start}\n{}{}", self.configure_security(index), options.settings);
         let text = format!(
             "node_name = \"{}\"\ndata_dir = {:?}\nlisten = \"{}\"\npeer_listen = \"{}\"\nhttp_listen = \"{}\"\n{advertise}{start}\n\n\
              [checkpoint]\nseconds = {}\nlog_mib = {}\nmib_per_second = {}\n\n[store]\nballast_mib = {}\n\n{}",

@@ -11,7 +11,8 @@ use berth_server::access::{AccessFileError, IssuerEntry, Role, RoleFile, Roles, 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-const CALLER_COLUMNS: [Column; 3] = [Column("CALLER", "/name"), Column("ROLES", "/roles"), Column("IS", "/is")];
+const CALLER_COLUMNS: [Column; 3] =
+    [Column("CALLER", "/name"), Column("ROLES", "/roles"), Column("IS", "/is")];
 const ISSUER_COLUMNS: [Column; 5] = [
     Column("ISSUER", "/name"),
     Column("KIND", "/kind"),
@@ -76,7 +77,8 @@ async fn check(path: &Path, fetch_keys: bool, screen: &mut Screen) -> Result<(),
         .collect();
     if screen.format != Format::Table {
         let anonymous = role_names(file.anonymous);
-        let object = json!({ "digest": file.digest, "anonymous": anonymous, "issuers": issuers, "callers": callers });
+        let object =
+            json!({ "digest": file.digest, "anonymous": anonymous, "issuers": issuers, "callers": callers });
         return Ok(screen.print_object(&object)?);
     }
     screen.print_text(&format!("{} is valid (digest {}).", path.display(), file.digest))?;
@@ -121,7 +123,8 @@ fn create_token(name: &str, roles: Roles, add_to: Option<&Path>, screen: &mut Sc
     if screen.format == Format::Table {
         return Ok(screen.print_text(token.expose())?);
     }
-    Ok(screen.print_object(&json!({ "name": name, "roles": roles, "token": token.expose(), "is": selector }))?)
+    Ok(screen
+        .print_object(&json!({ "name": name, "roles": roles, "token": token.expose(), "is": selector }))?)
 }
 
 /// Appends in place, which preserves the file's owner, mode and bind mounts. Returns the new contents.

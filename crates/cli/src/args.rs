@@ -52,6 +52,7 @@ impl Cli {
         let parsed = Self::from_arg_matches_mut(&mut matches);
         let mut cli = parsed.map_err(|error| error.format(&mut full_command()))?;
         cli.common.endpoints_given = !by_default;
+        cli.common.select_token();
         if cli.json && !output_given {
             cli.common.output = Format::Json;
         }
@@ -182,6 +183,12 @@ pub(crate) enum Command {
     Status,
     /// Check the cluster, the Azure credentials and the linked hubs, without changing anything
     Doctor(berth_commands::doctor::DoctorArgs),
+    /// Show the name and roles that a node gives to your credentials
+    Whoami,
+    /// Create, renew, rotate and show TLS certificates
+    Certs(crate::certs::CertsArgs),
+    /// Check the role file, or create a static token
+    Access(crate::access::AccessArgs),
     /// Back up the whole directory to a file, or verify a backup
     Backup(backup::BackupArgs),
     /// Create a node's data directory from a backup

@@ -56,7 +56,9 @@ Step 1 trusts a new authority, step 2 issues new keys and certificates, and step
 After each step, copy the folders to all nodes and clients, and wait until the nodes have loaded them.")]
     Rotate(IssueArgs),
     /// Show the certificates of a folder, a file or a listening port
-    #[command(after_help = "The command does not verify trust. It exits with 1 if a certificate is outside its validity period.")]
+    #[command(
+        after_help = "The command does not verify trust. It exits with 1 if a certificate is outside its validity period."
+    )]
     Show {
         /// A folder, a PEM file or HOST:PORT
         target: String,
@@ -127,18 +129,26 @@ fn create(
         )));
     }
     let authority = if is_new { Authority::create(dir)? } else { Authority::open(dir)? };
-    authority.subjects(screen)?.iter().filter(|subject| subject.is_node()).try_for_each(|node| check_client_names(&clients, node))?;
+    authority
+        .subjects(screen)?
+        .iter()
+        .filter(|subject| subject.is_node())
+        .try_for_each(|node| check_client_names(&clients, node))?;
     subjects.iter().try_for_each(|subject| authority.add(subject, args.days))?;
 
     let authority_folder = dir.join(AUTHORITY_FOLDER).display().to_string();
     let mut lines = Vec::new();
     if is_new {
-        lines.push(format!("Created {authority_folder}. It issues certificates: keep it private and off the nodes."));
+        lines.push(format!(
+            "Created {authority_folder}. It issues certificates: keep it private and off the nodes."
+        ));
     }
     for (subject, folder) in subjects.iter().zip(&folders) {
         lines.push(match subject.is_node() {
             true => format!("Created {folder}. Copy it to each node and run `berth server --tls {folder}`."),
-            false => format!("Created {folder}. Grant roles to \"cert:CN={}\" in the role file.", subject.name),
+            false => {
+                format!("Created {folder}. Grant roles to \"cert:CN={}\" in the role file.", subject.name)
+            }
         });
     }
     print(screen, &lines, &json!({ "authority": authority_folder, "folders": folders }))
@@ -179,11 +189,16 @@ fn rotate(args: &IssueArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let authority = Authority::open(&args.dir)?;
     let mut subjects = authority.subjects(screen)?;
     find_node(&args.dir, &mut subjects)?;
-    let repeat = format!("When every node has loaded its files, run `berth certs rotate {}` again.", args.dir.display());
+    let repeat = format!(
+        "When every node has loaded its files, run `berth certs rotate {}` again.",
+        args.dir.display()
+    );
     let (step, result, next) = match authority.rotate(&subjects, args.days)? {
         RotationStep::TrustNew => (1, "added a new authority", repeat.as_str()),
         RotationStep::Reissue => (2, "issued new keys and certificates", repeat.as_str()),
-        RotationStep::RemoveOld => (3, "removed the old authority", "The old certificates then stop working."),
+        RotationStep::RemoveOld => {
+            (3, "removed the old authority", "The old certificates then stop working.")
+        }
     };
     let folders = folders(&args.dir, &subjects);
     let lines = [

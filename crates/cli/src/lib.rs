@@ -3,8 +3,10 @@
 //! Results go to stdout as a table, JSON or JSON lines. Progress and errors go to stderr. The exit codes are
 //! defined in [`berth_commands::failure`].
 
+mod access;
 mod args;
 mod backup;
+mod certs;
 mod gateway;
 mod rebuild;
 mod recover;
@@ -110,7 +112,7 @@ fn execute(
 async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
     let common = cli.common;
     match cli.command {
-        Command::Server(args) => server::run(args).await,
+        Command::Server(args) => server::run(&common, args).await,
         #[cfg(feature = "lab")]
         Command::Emulator(args) => emulator::run(args, screen).await,
         Command::Gateway(args) => gateway::run(&common, args, screen).await,
@@ -132,10 +134,13 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         Command::Capacity(args) => placement::capacity(&common, args, screen).await,
         Command::Suggest(args) => placement::suggest(&common, args, screen).await,
         Command::Backup(args) => backup::run(&common, args, screen).await,
-        Command::Restore(args) => restore::run(args, screen).await,
-        Command::Recover(args) => recover::run(args, screen).await,
+        Command::Certs(args) => certs::run(&common, args, screen).await,
+        Command::Access(args) => access::run(args, screen).await,
+        Command::Restore(args) => restore::run(&common, args, screen).await,
+        Command::Recover(args) => recover::run(&common, args, screen).await,
         Command::Cluster(args) => cluster::run(&common, args, screen).await,
         Command::Doctor(args) => berth_commands::doctor::run(&common, args, screen).await,
+        Command::Whoami => berth_commands::whoami::run(&common, screen).await,
         Command::Status => cluster::run(&common, cluster::ClusterArgs::STATUS, screen).await,
         #[cfg(feature = "lab")]
         Command::Bench(args) => bench::run(&common, args, screen).await,

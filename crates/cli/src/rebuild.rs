@@ -61,8 +61,12 @@ pub(crate) fn load_tls(common: &GlobalArgs) -> Result<Option<Tls>, Failure> {
 
 /// Probes the image's members. Fails if one already runs a later restore of the cluster.
 pub(crate) async fn find_live_peers(image: &Image, tls: Option<Tls>) -> Result<Vec<LivePeer>, Failure> {
-    let probes: Vec<_> =
-        image.meta().membership.nodes().map(|(id, node)| (*id, tokio::spawn(probe(node.clone(), tls.clone())))).collect();
+    let probes: Vec<_> = image
+        .meta()
+        .membership
+        .nodes()
+        .map(|(id, node)| (*id, tokio::spawn(probe(node.clone(), tls.clone()))))
+        .collect();
     let (cluster, mut peers) = (image.cluster(), Vec::new());
     for (id, probe) in probes {
         let Some((node, hello)) = probe.await.map_err(refused)?? else { continue };

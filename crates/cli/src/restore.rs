@@ -93,7 +93,11 @@ fn check_clock(backup: &Backup) -> Result<(), Failure> {
     )))
 }
 
-async fn check_cluster_is_down(backup: &Backup, tls: Option<Tls>, screen: &mut Screen) -> Result<(), Failure> {
+async fn check_cluster_is_down(
+    backup: &Backup,
+    tls: Option<Tls>,
+    screen: &mut Screen,
+) -> Result<(), Failure> {
     let peers = find_live_peers(&backup.image, tls).await?;
     if is_quorum(&backup.image, &peers.iter().map(|peer| peer.id).collect()) {
         return Err(refused(format!(

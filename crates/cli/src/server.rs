@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use berth_commands::failure::{EXIT_DONE, Failure};
+use berth_commands::options::GlobalArgs;
 use berth_commands::signals::Signals;
 use berth_server::config::{Config, Settings};
 use berth_server::health::Readiness;
@@ -43,7 +44,19 @@ pub(crate) struct ServerArgs {
     /// Address advertised to peers; defaults to --peer-listen
     #[arg(long, env = "BERTH_PEER_ADVERTISE", value_name = "ADDR")]
     peer_advertise: Option<String>,
-    /// Allow non-loopback listen addresses; the node does not authenticate callers
+    /// Serve the allocation hook only on this address, instead of --http-listen
+    #[arg(long, env = "BERTH_HOOK_LISTEN", value_name = "ADDR")]
+    hook_listen: Option<String>,
+    /// Folder with tls.crt and tls.key for the HTTP and hook listeners; defaults to --tls
+    #[arg(long, env = "BERTH_HTTP_TLS", value_name = "DIR")]
+    http_tls: Option<PathBuf>,
+    /// Role file
+    #[arg(long, env = "BERTH_ACCESS", value_name = "FILE")]
+    access: Option<PathBuf>,
+    /// Write the audit log to this file instead of the node's log
+    #[arg(long, env = "BERTH_AUDIT_FILE", value_name = "FILE")]
+    audit_file: Option<PathBuf>,
+    /// Allow plain connections on any address, and give callers without credentials full access
     #[arg(long, env = "BERTH_INSECURE", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1,
         require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     insecure: Option<bool>,
@@ -54,7 +67,7 @@ pub(crate) struct ServerArgs {
 }
 
 impl ServerArgs {
-    fn settings(&self) -> Settings {
+    fn settings(&self, common: &GlobalArgs) -> Settings {
         Settings {
             data_dir: self.data_dir.clone(),
             node_name: self.node_name.clone(),
@@ -66,14 +79,20 @@ impl ServerArgs {
             bootstrap: self.bootstrap.clone(),
             join: self.join.clone(),
             insecure: self.insecure,
+            tls: common.tls.clone(),
+            tls_name: common.tls_name.clone(),
+            http_tls: self.http_tls.clone(),
+            hook_listen: self.hook_listen.clone(),
+            access: self.access.clone(),
+            audit_file: self.audit_file.clone(),
             forward_to_leader: self.forward_to_leader,
             ..Settings::default()
         }
     }
 
-    fn config(&self) -> Result<Config, Failure> {
+    fn config(&self, common: &GlobalArgs) -> Result<Config, Failure> {
         let usage_error = |error: berth_server::config::ConfigError| Failure::usage(error.to_string());
-        let mut sources = vec![self.settings()];
+        let mut sources = vec![self.settings(common)];
         if let Some(file) = &self.config {
             sources.push(Settings::from_file(file).map_err(usage_error)?);
         }
@@ -81,8 +100,9 @@ impl ServerArgs {
     }
 }
 
-pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
-    let config = args.config()?;
+pub(crate) async fn run(common: &GlobalArgs, args: Box<ServerArgs>) -> Result<u8, Failure> {
+    let config = args.config(common)?;
+    let requires_tls = config.requires_tls();
     berth_commands::logging::start().map_err(Failure::usage)?;
     let failure = |error: &dyn std::fmt::Display| Failure::refused(error.to_string());
     // Install the handlers first, so that a node can be stopped while it waits for its peers.
@@ -103,9 +123,9 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
         }
     };
     let addresses = node.addresses();
-    if ![addresses.client, addresses.peer].iter().all(|address| address.ip().is_loopback()) {
+    if !requires_tls && ![addresses.client, addresses.peer].iter().all(|address| address.ip().is_loopback()) {
         tracing::warn!(
-            "the node has no authentication; any client that can reach its ports can read and change all \
+            "`insecure` is set; any client that can reach its ports can read and change all \
              data"
         );
     }
@@ -114,6 +134,7 @@ pub(crate) async fn run(args: Box<ServerArgs>) -> Result<u8, Failure> {
         clients = %addresses.client,
         peers = %addresses.peer,
         http = %addresses.http,
+        hook = addresses.hook.map(tracing::field::display),
         data_dir,
         "the node runs"
     );

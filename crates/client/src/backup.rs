@@ -37,10 +37,9 @@ impl BackupStream {
     /// Fails with [`Error::Refused`] if the stream breaks, and with [`Error::Protocol`] if it has ended.
     pub async fn next_part(&mut self) -> Result<v1::BackupResponse, Error> {
         let part = self.responses.message().await;
-        part.map_err(|status| AttemptError::from_status(&status, &self.node.address).into_error())?.ok_or_else(|| {
-            Error::Protocol {
+        part.map_err(|status| AttemptError::from_status(&status, &self.node.address).into_error())?
+            .ok_or_else(|| Error::Protocol {
                 problem: format!("the backup from {} ended before it was complete", self.node.address),
-            }
-        })
+            })
     }
 }

@@ -96,7 +96,11 @@ impl Client {
     }
 
     /// Like [`Client::connect`], with TLS or a token. The credentials also apply to discovered nodes.
-    pub fn connect_with<A: AsRef<str>>(endpoints: &[A], options: Options, credentials: Credentials) -> Result<Self, Error> {
+    pub fn connect_with<A: AsRef<str>>(
+        endpoints: &[A],
+        options: Options,
+        credentials: Credentials,
+    ) -> Result<Self, Error> {
         let deadline = options.deadline.min(DEADLINE_MAX);
         Ok(Self {
             nodes: Arc::new(NodePool::new(endpoints, options, credentials)?),
@@ -501,7 +505,11 @@ impl Client {
             last.as_ref().map_or_else(|| "no time left".to_owned(), |attempt| attempt.reason.to_string());
         match (kind, last) {
             (CallKind::Write(id), _) if is_unknown => CallError::outcome_unknown(id, cause),
-            (_, Some(attempt)) if attempt.is_tls_failure() || attempt.explains_outage() || !matches!(attempt.reason, ApiError::Foreign { .. }) => {
+            (_, Some(attempt))
+                if attempt.is_tls_failure()
+                    || attempt.explains_outage()
+                    || !matches!(attempt.reason, ApiError::Foreign { .. }) =>
+            {
                 CallError::Final(attempt)
             }
             _ => {

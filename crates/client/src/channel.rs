@@ -117,7 +117,8 @@ impl Dialer {
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, EndpointError> {
-        let invalid = |problem: &str| EndpointError { value: address.to_owned(), problem: problem.to_owned() };
+        let invalid =
+            |problem: &str| EndpointError { value: address.to_owned(), problem: problem.to_owned() };
         let scheme = if self.credentials.tls.is_some() { "https" } else { "http" };
         let authority = match address.split_once("://") {
             None => address,
@@ -133,7 +134,9 @@ impl Dialer {
         if port.parse::<u16>().is_err() {
             return Err(invalid("has no port number from 0 to 65535"));
         }
-        let uri = |scheme| format!("{scheme}://{authority}").parse::<Uri>().map_err(|_| invalid("is not an address"));
+        let uri = |scheme| {
+            format!("{scheme}://{authority}").parse::<Uri>().map_err(|_| invalid("is not an address"))
+        };
         // If the application enables a TLS feature of tonic, an `https` endpoint would start a second handshake.
         Ok(Endpoint::from(uri("http")?)
             .origin(uri(scheme)?)
@@ -176,5 +179,6 @@ impl Dialer {
 }
 
 fn is_loopback(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }

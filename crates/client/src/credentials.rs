@@ -38,7 +38,11 @@ impl Credentials {
     /// New connections use renewed files.
     ///
     /// A node's certificate must contain the dialed host or `node_name`, which defaults to `node.berth.internal`.
-    pub fn with_tls(self, folder: impl AsRef<Path>, node_name: Option<&str>) -> Result<Self, CredentialError> {
+    pub fn with_tls(
+        self,
+        folder: impl AsRef<Path>,
+        node_name: Option<&str>,
+    ) -> Result<Self, CredentialError> {
         let tls = Tls::client(Some(folder.as_ref()), node_name.unwrap_or(DEFAULT_NODE_NAME))
             .map_err(|error| CredentialError::new("TLS", error.to_string()))?;
         Ok(Self { tls: Some(tls), ..self })

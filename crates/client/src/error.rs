@@ -173,7 +173,8 @@ impl AttemptError {
     pub(crate) fn from_status(status: &Status, address: &str) -> Self {
         if let Some(cause) = causes(status).find(|cause| cause.is::<TlsFailure>()) {
             let code = Code::Unauthenticated;
-            let reason = ApiError::Foreign { code, message: format!("{TLS_FAILURE_PREFIX}{address}: {cause}") };
+            let reason =
+                ApiError::Foreign { code, message: format!("{TLS_FAILURE_PREFIX}{address}: {cause}") };
             return Self { code, reason, retry: RetryClass::OtherNode, unreachable: true, timed_out: false };
         }
         let reason = match ApiError::from(status) {
@@ -222,7 +223,11 @@ impl AttemptError {
     /// a failed connection to another node. A TLS failure is more useful than other transport errors.
     pub(crate) fn or_earlier(self, earlier: Option<Self>) -> Self {
         let is_vague = self.unreachable || matches!(self.reason, ApiError::DeadlineExceeded { .. });
-        earlier.filter(|earlier| (is_vague && earlier.explains_outage()) || (self.unreachable && earlier.is_tls_failure())).unwrap_or(self)
+        earlier
+            .filter(|earlier| {
+                (is_vague && earlier.explains_outage()) || (self.unreachable && earlier.is_tls_failure())
+            })
+            .unwrap_or(self)
     }
 
     pub(crate) fn is_tls_failure(&self) -> bool {

@@ -158,7 +158,10 @@ impl Client {
                 continue;
             }
             connect_failures.record(&attempt);
-            if connect_failures.is_final(self.nodes.count()) || attempts >= options.attempts_max || stuck_since.elapsed() >= self.deadline() {
+            if connect_failures.is_final(self.nodes.count())
+                || attempts >= options.attempts_max
+                || stuck_since.elapsed() >= self.deadline()
+            {
                 if state.maybe_written == 0 && state.totals.chunks == 0 {
                     let attempt = attempt.or_earlier(earlier);
                     if attempt.explains_outage() || attempt.is_tls_failure() {

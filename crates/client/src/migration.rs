@@ -153,7 +153,9 @@ impl Client {
                     self.observe(&response);
                     return Ok(response);
                 }
-                Err(error) if nodes_left == 0 || !(error.is_unavailable() || error.is_tls_failure()) => return Err(error),
+                Err(error) if nodes_left == 0 || !(error.is_unavailable() || error.is_tls_failure()) => {
+                    return Err(error);
+                }
                 Err(_) => {}
             }
         }

@@ -68,8 +68,14 @@ pub(crate) struct NodePool {
 }
 
 impl Node {
-    fn new(address: &str, dialer: &Dialer, options: &Options, is_discovered: bool) -> Result<Self, EndpointError> {
-        let channels = (0..options.connections.max(1)).map(|_| dialer.channel(address)).collect::<Result<_, _>>()?;
+    fn new(
+        address: &str,
+        dialer: &Dialer,
+        options: &Options,
+        is_discovered: bool,
+    ) -> Result<Self, EndpointError> {
+        let channels =
+            (0..options.connections.max(1)).map(|_| dialer.channel(address)).collect::<Result<_, _>>()?;
         Ok(Self {
             address: address.to_owned(),
             channels,
@@ -172,7 +178,11 @@ impl Node {
 
 impl NodePool {
     /// Validates the addresses without connecting.
-    pub(crate) fn new<A: AsRef<str>>(addresses: &[A], options: Options, credentials: Credentials) -> Result<Self, EndpointError> {
+    pub(crate) fn new<A: AsRef<str>>(
+        addresses: &[A],
+        options: Options,
+        credentials: Credentials,
+    ) -> Result<Self, EndpointError> {
         let dialer = Dialer::new(addresses, credentials, options.connect_timeout)?;
         let mut known: Vec<Arc<Node>> = Vec::new();
         for address in addresses {
@@ -397,8 +407,7 @@ mod tests {
     #[tokio::test]
     async fn majority_of_configured_nodes_selects_cluster() {
         let (ours, foreign) = (Uuid::from_u128(1), Uuid::from_u128(2));
-        let nodes =
-            pool(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]).unwrap();
+        let nodes = pool(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]).unwrap();
         let respond = |nodes: &NodePool, port: u16, cluster| {
             nodes.get_or_add(&format!("127.0.0.1:{port}")).unwrap().set_cluster(cluster);
         };

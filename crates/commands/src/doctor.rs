@@ -87,7 +87,11 @@ fn cluster_checks(status: &v1::StatusResponse) -> Vec<Check> {
     checks.collect()
 }
 
-async fn azure_checks(client: &Client, status: &v1::StatusResponse, time_limit: Duration) -> Result<Vec<Check>, Failure> {
+async fn azure_checks(
+    client: &Client,
+    status: &v1::StatusResponse,
+    time_limit: Duration,
+) -> Result<Vec<Check>, Failure> {
     let fix = "the checks need a leader that runs this version; see `berth cluster status`";
     if status.leader_id == 0 || status.conditions.iter().any(|condition| condition.kind == "NO_QUORUM") {
         return Ok(vec![incomplete("Azure", &"the cluster has no leader", fix)]);

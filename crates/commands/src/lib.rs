@@ -28,3 +28,4 @@ pub mod signals;
 pub mod text;
 pub mod topology;
 pub mod topology_file;
+pub mod whoami;

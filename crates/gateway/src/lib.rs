@@ -25,7 +25,6 @@ mod proxy;
 mod route;
 mod run;
 mod start_error;
-mod tls;
 mod write_timeout;
 
 pub use config::{Config, ConfigError, Settings};

@@ -145,7 +145,8 @@ where
     let Some(certificate) = certificate else {
         return serve_http(TokioIo::new(stream), timeouts, handler, stop).await;
     };
-    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, certificate.accept(stream, Protocol::Http1)).await;
+    let handshake =
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, certificate.accept(stream, Protocol::Http1)).await;
     let (stream, _) =
         handshake.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out"))??;
     serve_http(TokioIo::new(stream), timeouts, handler, stop).await

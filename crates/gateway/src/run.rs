@@ -77,7 +77,8 @@ impl Drop for AbortOnDrop {
 impl Gateway {
     /// Loads the keys and certificate, and starts serving. Use [`Gateway::ready`] to wait for the directory.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        let certificate = config.tls.as_ref().map(|tls| Tls::server(&tls.certificate_file, &tls.key_file)).transpose()?;
+        let certificate =
+            config.tls.as_ref().map(|tls| Tls::server(&tls.certificate_file, &tls.key_file)).transpose()?;
         let metrics = Metrics::new();
         if let Some(certificate) = &certificate {
             metrics.register_certificate(certificate);
@@ -89,7 +90,9 @@ impl Gateway {
         let entra = entra.transpose()?;
         let policies = Authorizer::new(config.hosts, &config.policies, entra.clone())?;
         let hubs = HubClients::new(&config.azure, &config.limits)?;
-        let client = Client::connect_with(&config.endpoints, Options::default(), config.directory.load_credentials()?).map_err(Box::new)?;
+        let client =
+            Client::connect_with(&config.endpoints, Options::default(), config.directory.load_credentials()?)
+                .map_err(Box::new)?;
         let resolver = Resolver::new(client.clone(), ResolverOptions::default())?;
         let strict_resolver = resolver.with_last_resort(Source::Linearizable);
         metrics.register_resolver(resolver.clone());

@@ -3,6 +3,8 @@
 //! [`run::Node`] opens a data directory, joins its cluster, and serves clients, peers and probes until
 //! shutdown. Its inputs are [`config::Config`] and [`run::Dependencies`].
 
+pub mod access;
+pub mod audit;
 pub mod backup;
 pub mod config;
 pub mod directory;

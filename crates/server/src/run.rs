@@ -11,6 +11,7 @@ mod open;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tls;
 mod upstream;
 
 use std::net::SocketAddr;
@@ -28,6 +29,8 @@ pub use machine::MachineAdaptor;
 pub use open::{Dependencies, Entropy, StartError};
 pub(crate) use tasks::checkpoint_all;
 
+use crate::access::Authenticator;
+use crate::audit::AuditLog;
 use crate::backup::schedule::Scheduler;
 use crate::backup::source::BackupSource;
 use crate::config::Config;
@@ -35,6 +38,7 @@ use crate::directory::{Directory, DirectoryParts, NodeName, SpaceGate};
 use crate::fence::Fence;
 use crate::health::{self, Health, Readiness};
 use crate::hook::Hook;
+use crate::http::HttpRoutes;
 use crate::metrics::Metrics;
 use crate::migrate::{ArmClient, Driver, MemberMover, TrafficSwitcher};
 use crate::monitor::Monitor;
@@ -61,6 +65,7 @@ pub struct Node {
     /// Set if a scrub finds that the in-memory state is corrupt.
     corruption: watch::Sender<Option<String>>,
     reconciler: Reconciler,
+    audit: AuditLog,
     /// Keeps the handler for forwarded calls alive. Raft holds only a weak reference.
     _api: Arc<Api>,
 }
@@ -72,6 +77,8 @@ pub struct Addresses {
     pub peer: SocketAddr,
     /// For metrics, probes and the allocation hook.
     pub http: SocketAddr,
+    /// Set if the allocation hook has its own listener.
+    pub hook: Option<SocketAddr>,
 }
 
 impl Node {
@@ -84,12 +91,20 @@ impl Node {
         Box::pin(Self::open(config, deps))
     }
 
-    async fn open(mut config: Config, deps: Dependencies) -> Result<Self, StartError> {
+    async fn open(mut config: Config, mut deps: Dependencies) -> Result<Self, StartError> {
         config.limits.connections = descriptors::raise_and_fit(config.limits.connections);
         let metrics = Metrics::new(SystemTime::now());
+        let audit = AuditLog::start(&config, metrics.audit.clone())?;
         let health = Health::new();
         let (stop, stopping) = watch::channel(false);
         let mut listeners = JoinSet::new();
+        let mut tasks = JoinSet::new();
+        let tls = tls::NodeTls::start(&config, &audit, &mut tasks)?;
+        deps.dial = tls.dial(deps.dial);
+        let authenticator = Authenticator::new(config.security.access.as_deref())?;
+        tasks.spawn(Arc::clone(&authenticator).run());
+        let access =
+            edge::AccessControl::new(authenticator, tls.grpc.tls.clone(), config.insecure, audit.clone());
 
         let authority: Arc<dyn Authority> = match &deps.authority {
             Some(authority) => Arc::clone(authority),
@@ -100,10 +115,12 @@ impl Node {
         let client_port = edge::BoundPort::bind(config.listen)?;
         let peer_listener = edge::listen(config.peer_listen)?;
         let http_listener = edge::listen(config.http_listen)?;
+        let hook_listener = config.hook_listen.map(edge::listen).transpose()?;
         let addresses = Addresses {
             client: client_port.addr(),
             peer: local_addr(&peer_listener)?,
             http: local_addr(&http_listener)?,
+            hook: hook_listener.as_ref().map(local_addr).transpose()?,
         };
         let local_node = BerthNode {
             name: config.node_name.clone(),
@@ -117,7 +134,14 @@ impl Node {
             hook: Arc::clone(&hook),
             client_addr: local_node.client_addr.clone(),
         };
-        listeners.spawn(http::serve(http_listener, context, wait_for_stop(stopping.clone())));
+        let http_listeners = match hook_listener {
+            Some(hook) => vec![(http_listener, HttpRoutes::Monitoring), (hook, HttpRoutes::Hook)],
+            None => vec![(http_listener, HttpRoutes::All)],
+        };
+        for (socket, routes) in http_listeners {
+            let listener = edge::Listener::new(socket, tls.http.clone());
+            listeners.spawn(http::serve(listener, routes, context.clone(), wait_for_stop(stopping.clone())));
+        }
 
         let storage = open::open(&config, &deps, &local_node).await?;
         if storage.rebuilt {
@@ -132,6 +156,7 @@ impl Node {
             start: config.start.clone(),
             node: local_node,
             listener: peer_listener.into_std().map_err(StartError::Listener)?,
+            security: tls.grpc.clone(),
             timing: Timing {
                 heartbeat: config.raft.heartbeat,
                 election_min: config.raft.election_min,
@@ -141,6 +166,7 @@ impl Node {
             dial: Arc::clone(&deps.dial),
             clock: Arc::clone(&deps.clock),
             seed: deps.entropy.cluster_seed(),
+            audit: audit.clone(),
             snapshot_bytes_per_second: config.checkpoint.bytes_per_second,
             work: Arc::clone(&metrics.work),
         };
@@ -158,6 +184,7 @@ impl Node {
             health: &health,
             metrics: &metrics.monitor,
             listeners: &mut listeners,
+            security: &tls.grpc,
         };
         let (raft, client_listener) = reporter.run(client_port, start).await?;
         let raft = Arc::new(raft?);
@@ -173,12 +200,21 @@ impl Node {
         });
         let backups =
             BackupSource::new(directory.clone(), Arc::clone(&raft), machine.clone(), Arc::clone(&deps.clock));
-        let mut tasks = JoinSet::new();
-        let monitor = Monitor::new(Arc::clone(&raft), machine.clone(), directory.clone());
+        let monitor = Monitor::new(
+            Arc::clone(&raft),
+            machine.clone(),
+            directory.clone(),
+            Arc::clone(&access),
+            tls.certificates,
+        );
         tasks.spawn(Arc::clone(&monitor).run(Arc::clone(&deps.clock), metrics.monitor.clone()));
-        if let Some(scheduler) =
-            Scheduler::new(&config, backups.clone(), directory.clone(), Arc::clone(&deps.clock))?
-        {
+        if let Some(scheduler) = Scheduler::new(
+            &config,
+            backups.clone(),
+            directory.clone(),
+            Arc::clone(&deps.clock),
+            audit.clone(),
+        )? {
             metrics.register_collector(scheduler.state.clone());
             monitor.backups.get_or_init(|| scheduler.state.clone());
             tasks.spawn(scheduler.run(Arc::clone(&raft)));
@@ -242,12 +278,20 @@ impl Node {
             channels: Default::default(),
         });
         let upstream = config.forward_to_leader.then_some(link);
-        let clients = edge::ClientEdge::new(&config.limits, &metrics, api.lookup_service(), routes, upstream);
+        let clients = edge::ClientEdge::new(
+            &config.limits,
+            &metrics,
+            api.lookup_service(),
+            routes.with_audit(audit.clone()),
+            access,
+            upstream,
+        );
         raft.set_forward_handlers(ForwardHandlers {
             internal: api.forward_handler(),
             public: clients.proxy_target(),
         });
-        listeners.spawn(clients.serve(client_listener, wait_for_stop(stopping)));
+        listeners
+            .spawn(clients.serve(edge::Listener::new(client_listener, tls.grpc), wait_for_stop(stopping)));
         Ok(Self {
             raft,
             machine,
@@ -259,6 +303,7 @@ impl Node {
             tasks,
             corruption,
             reconciler,
+            audit,
             _api: api,
         })
     }
@@ -308,10 +353,11 @@ impl Node {
             self.final_checkpoint().await;
             self.tasks.shutdown().await;
             self.raft.shutdown().await;
+            self.audit.flush().await;
         })
     }
 
-    /// Simulates a crash: stops without transferring the leadership, flushing or notifying anyone.
+    /// Simulates a crash: stops without transferring the leadership, writing a checkpoint or notifying anyone.
     pub fn halt(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             self.raft.halt().await;
@@ -320,6 +366,7 @@ impl Node {
             while self.listeners.join_next().await.is_some() {}
             while self.tasks.join_next().await.is_some() {}
             self.reconciler.stop().await;
+            self.audit.flush().await;
         })
     }
 
@@ -339,6 +386,7 @@ fn routes(api: &Api, cluster: ClusterApi, health: &Health) -> Result<edge::Servi
         .with(api.topology_service())
         .with(api.reconcile_service())
         .with(api.doctor_service())
+        .with(api.access_service())
         .with(api.migration_service())
         .with(cluster.service())
         .with(health.service())

@@ -40,7 +40,8 @@ async fn recorded_caller(cluster: &Cluster, text: &str) -> String {
 /// Builds the envelope that the learner sends to the leader.
 async fn learner_envelope(cluster: &Cluster) -> Vec<u8> {
     let hello = async |node: usize| {
-        let mut peer = PeerServiceClient::new(channel_to(cluster.nodes()[node].peer, Some(&cluster.certs().node())));
+        let mut peer =
+            PeerServiceClient::new(channel_to(cluster.nodes()[node].peer, Some(&cluster.certs().node())));
         peer.hello(internal::HelloRequest::default()).await.unwrap().into_inner()
     };
     let (from, to) = (hello(LEARNER).await, hello(LEADER).await);
@@ -57,7 +58,8 @@ async fn learner_envelope(cluster: &Cluster) -> Vec<u8> {
 
 /// Assigns a device with the headers of a call that the learner forwards for the administrator `claimed`.
 async fn assign_as_peer(cluster: &Cluster, channel: Channel, device: &str) -> Code {
-    let assignment = v1::DeviceAssignment { device_id: device.to_owned(), hub: HUBS[0].to_owned(), ..Default::default() };
+    let assignment =
+        v1::DeviceAssignment { device_id: device.to_owned(), hub: HUBS[0].to_owned(), ..Default::default() };
     let mut request = Request::new(v1::AssignRequest { assignment: Some(assignment), ..Default::default() });
     let metadata = request.metadata_mut();
     metadata.insert_bin("berth-peer-bin", BinaryMetadataValue::from_bytes(&learner_envelope(cluster).await));
@@ -71,7 +73,8 @@ async fn assign_as_peer(cluster: &Cluster, channel: Channel, device: &str) -> Co
 async fn only_a_node_certificate_can_name_another_caller() {
     let mut cluster = start_with_learner(options(Security::Mixed)).await;
     let [viewer, operator] = ["viewer", "operator"].map(|name| cluster.certs().client(name));
-    let (node, ca_only, peer) = (cluster.certs().node(), cluster.certs().ca_only(), cluster.nodes()[LEADER].peer);
+    let (node, ca_only, peer) =
+        (cluster.certs().node(), cluster.certs().ca_only(), cluster.nodes()[LEADER].peer);
     let operator_name = cluster.cli_as(LEADER, "operator").json("whoami")["name"].clone();
     let (operator_name, clients) = (operator_name.as_str().unwrap(), cluster.endpoints());
     let accepted: [(_, Option<&Path>, _); 6] = [
@@ -84,7 +87,11 @@ async fn only_a_node_certificate_can_name_another_caller() {
     ];
     for (case, (address, folder, caller)) in accepted.into_iter().enumerate() {
         let device = format!("case-{case}");
-        assert_eq!(assign_as_peer(&cluster, channel_to(address, folder), &device).await, Code::Ok, "{device}");
+        assert_eq!(
+            assign_as_peer(&cluster, channel_to(address, folder), &device).await,
+            Code::Ok,
+            "{device}"
+        );
         assert_eq!(recorded_caller(&cluster, &device).await, caller, "{device}");
     }
 
@@ -107,7 +114,11 @@ async fn only_a_node_certificate_can_name_another_caller() {
         (clients[LEARNER], None, Code::Unauthenticated),
     ];
     for (address, folder, code) in refused {
-        assert_eq!(assign_as_peer(&cluster, channel_to(address, folder), "refused").await, code, "{folder:?}");
+        assert_eq!(
+            assign_as_peer(&cluster, channel_to(address, folder), "refused").await,
+            code,
+            "{folder:?}"
+        );
     }
     assert_eq!(cluster.cli_as(LEADER, "node").json("status")["devices"], accepted.len());
 }
@@ -115,7 +126,9 @@ async fn only_a_node_certificate_can_name_another_caller() {
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_is_recorded_as_the_reporter() {
     let azure = Azure::start(&HUBS.map(str::to_owned), 2).await;
-    let cluster = start_with_learner(ClusterOptions { extra_config: azure.node_config(), ..options(Security::Tls) }).await;
+    let cluster =
+        start_with_learner(ClusterOptions { extra_config: azure.node_config(), ..options(Security::Tls) })
+            .await;
     let desired = Some(v1::DesiredTopology { scopes: vec![azure.scope()], ..Default::default() });
     let mut topology = TopologyServiceClient::new(cluster.long_timeout_channel(LEADER));
     topology.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();

@@ -48,7 +48,11 @@ async fn each_rpc_admits_exactly_its_roles() {
     let anonymous = cluster.channel_as(0, Some(&cluster.certs().ca_only()));
     let mut callers = vec![("anonymous", anonymous.clone(), Code::Unauthenticated)];
     for name in ["unlisted"].into_iter().chain(ROLES) {
-        callers.push((name, cluster.channel_as(0, Some(&cluster.certs().client(name))), Code::PermissionDenied));
+        callers.push((
+            name,
+            cluster.channel_as(0, Some(&cluster.certs().client(name))),
+            Code::PermissionDenied,
+        ));
     }
     let files = FileDescriptorSet::decode(berth_proto::FILE_DESCRIPTOR_SET).unwrap().file;
     for service in files.iter().filter(|file| file.package() == "berth.v1").flat_map(|file| &file.service) {

@@ -39,13 +39,15 @@ async fn removing_a_role_ends_only_the_streams_that_need_it() {
         sender.try_send(v1::ImportRequest { message: Some(Message::Start(start)) }).unwrap();
         sender.try_send(chunk(1, format!("early-{node}"))).unwrap();
         let mut devices = DeviceServiceClient::new(channel.clone());
-        let mut acks = devices.import(with_token(TOKEN, ReceiverStream::new(messages))).await.unwrap().into_inner();
+        let mut acks =
+            devices.import(with_token(TOKEN, ReceiverStream::new(messages))).await.unwrap().into_inner();
         acks.message().await.unwrap().unwrap();
         imports.push((devices, sender, acks));
     }
     let (lookups, messages) = mpsc::channel(1);
     let request = with_token(TOKEN, ReceiverStream::new(messages));
-    let mut results = LookupServiceClient::new(channels[0].clone()).lookup_stream(request).await.unwrap().into_inner();
+    let mut results =
+        LookupServiceClient::new(channels[0].clone()).lookup_stream(request).await.unwrap().into_inner();
 
     cluster.write_access(&with_ci("lookup"));
     for (devices, sender, acks) in &mut imports {

@@ -57,7 +57,10 @@ impl TlsSource {
                 let authorities = Some(read_authorities(dir)?);
                 let (certificate, key) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
                 let has_pair = matches!(self, Self::Node { .. }) || certificate.exists() || key.exists();
-                Ok(TlsFiles { authorities, pair: has_pair.then(|| read_pair(&certificate, &key)).transpose()? })
+                Ok(TlsFiles {
+                    authorities,
+                    pair: has_pair.then(|| read_pair(&certificate, &key)).transpose()?,
+                })
             }
         }
     }
@@ -71,8 +74,9 @@ fn read_authorities(dir: &Path) -> Result<PemFile, TlsError> {
     use io::ErrorKind::{NotADirectory, NotFound};
     match PemFile::read(&dir.join(CA_FILE)) {
         Err(TlsError::Read { source, .. }) if matches!(source.kind(), NotFound | NotADirectory) => {
-            let problem =
-                format!("expected a folder that contains {CA_FILE}, such as DIR/node from `berth certs create DIR`");
+            let problem = format!(
+                "expected a folder that contains {CA_FILE}, such as DIR/node from `berth certs create DIR`"
+            );
             Err(TlsError::Unusable { path: dir.to_owned(), problem })
         }
         result => result,

@@ -33,15 +33,18 @@ impl LoadedTls {
         let key = files.pair.as_ref().map(certified_key).transpose()?;
         let chain = key.as_ref().map(|key| key.cert.clone()).unwrap_or_default();
         let key = key.map(|key| Arc::new(SingleCertAndKey::from(key)));
-        let server = |protocol, alpn: &[&[u8]]| key.clone().map(|key| server_config(key, protocol, alpn)).transpose();
+        let server =
+            |protocol, alpn: &[&[u8]]| key.clone().map(|key| server_config(key, protocol, alpn)).transpose();
         let mut loaded = Self { digest: files.digest(), chain, ..Self::default() };
         if matches!(source, TlsSource::Server { .. }) {
             return Ok(Self { http: server(Protocol::Http1, &[HTTP1])?, ..loaded });
         }
 
         let is_node = matches!(source, TlsSource::Node { .. });
-        let trust = Arc::new(Trust::new(root_store(files.authorities.as_ref())?, source.node_name(), !is_node)?);
-        if let (true, Some([certificate, _]), Some(authorities)) = (is_node, &files.pair, &files.authorities) {
+        let trust =
+            Arc::new(Trust::new(root_store(files.authorities.as_ref())?, source.node_name(), !is_node)?);
+        if let (true, Some([certificate, _]), Some(authorities)) = (is_node, &files.pair, &files.authorities)
+        {
             trust
                 .verify(&loaded.chain, &Expected::Node, UnixTime::now())
                 .map_err(|error| certificate.unusable(format!("this certificate {}", describe(&error))))?;
@@ -68,7 +71,9 @@ fn certified_key([certificate, key]: &[PemFile; 2]) -> Result<CertifiedKey, TlsE
         rustls::Error::InconsistentKeys(_) => {
             key.unusable("the key does not match the certificate; replace both files together")
         }
-        rustls::Error::InvalidCertificate(_) => certificate.unusable(format!("this certificate {}", describe(&error))),
+        rustls::Error::InvalidCertificate(_) => {
+            certificate.unusable(format!("this certificate {}", describe(&error)))
+        }
         _ => key.unusable("the key is damaged or unsupported; use P-256, P-384, Ed25519 or RSA 2048 to 4096"),
     })
 }
@@ -79,7 +84,9 @@ fn root_store(authorities: Option<&PemFile>) -> Result<RootCertStore, TlsError> 
     };
     let mut roots = RootCertStore::empty();
     for (number, root) in (1..).zip(file.certificates()?) {
-        roots.add(root).map_err(|error| file.unusable(format!("certificate {number} {}", describe(&error))))?;
+        roots
+            .add(root)
+            .map_err(|error| file.unusable(format!("certificate {number} {}", describe(&error))))?;
     }
     Ok(roots)
 }

@@ -150,8 +150,12 @@ impl Tls {
         let (generation, verified_at, expected) = (self.generation(), UnixTime::now(), Expected::Client);
         let chain = stream.get_ref().1.peer_certificates().filter(|chain| !chain.is_empty());
         let identity = chain.map(|chain| self.verify(chain, &expected, verified_at)).transpose();
-        let watch = matches!(identity, Ok(Some(_)))
-            .then(|| TrustWatch { tls: self.clone(), generation, expected, verified_at });
+        let watch = matches!(identity, Ok(Some(_))).then(|| TrustWatch {
+            tls: self.clone(),
+            generation,
+            expected,
+            verified_at,
+        });
         Ok((TlsStream::new(stream.into(), watch), identity))
     }
 

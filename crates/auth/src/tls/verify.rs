@@ -9,7 +9,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
+    SignatureScheme,
 };
 
 use super::CertificateIdentity;
@@ -37,7 +38,11 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    pub(super) fn new(roots: RootCertStore, node_name: &str, accepts_host_names: bool) -> Result<Self, Error> {
+    pub(super) fn new(
+        roots: RootCertStore,
+        node_name: &str,
+        accepts_host_names: bool,
+    ) -> Result<Self, Error> {
         let roots = Arc::new(roots);
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&PROVIDER))
             .build()
@@ -55,7 +60,8 @@ impl Trust {
         let (parsed, name) = (ParsedCertificate::try_from(leaf)?, &self.node_name);
         let identity = CertificateIdentity::parse(leaf, name).ok_or(CertificateError::BadEncoding)?;
         let algorithms = PROVIDER.signature_verification_algorithms.all;
-        let as_server = || verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, rest, at, algorithms);
+        let as_server =
+            || verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, rest, at, algorithms);
         let as_client = || self.clients.verify_client_cert(leaf, rest, at).map(drop);
         match expected {
             // Either key usage suffices, so that one certificate serves both directions.
@@ -92,7 +98,12 @@ macro_rules! signature_checks {
             leaf: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            crypto::verify_tls12_signature(message, leaf, signature, &PROVIDER.signature_verification_algorithms)
+            crypto::verify_tls12_signature(
+                message,
+                leaf,
+                signature,
+                &PROVIDER.signature_verification_algorithms,
+            )
         }
 
         fn verify_tls13_signature(
@@ -101,7 +112,12 @@ macro_rules! signature_checks {
             leaf: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            crypto::verify_tls13_signature(message, leaf, signature, &PROVIDER.signature_verification_algorithms)
+            crypto::verify_tls13_signature(
+                message,
+                leaf,
+                signature,
+                &PROVIDER.signature_verification_algorithms,
+            )
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

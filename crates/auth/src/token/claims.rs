@@ -33,7 +33,8 @@ impl Claims {
     /// Finds a claim by its name, or else by a path such as `realm_access.roles`.
     pub(super) fn get(&self, name: &str) -> Option<&Value> {
         // Many issuers let a user enter any address.
-        let is_false = |verified: &Value| verified.as_bool() != Some(true) && verified.as_str() != Some("true");
+        let is_false =
+            |verified: &Value| verified.as_bool() != Some(true) && verified.as_str() != Some("true");
         if name == "email" && self.0.get("email_verified").is_some_and(is_false) {
             return None;
         }

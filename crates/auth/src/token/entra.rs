@@ -48,7 +48,10 @@ pub fn application(claims: &Claims) -> Option<&str> {
 
 /// Returns the tenant's issuer names in v1 and v2 tokens.
 pub fn issuers(tenant: &str) -> Vec<String> {
-    vec![format!("https://sts.windows.net/{tenant}/"), format!("https://login.microsoftonline.com/{tenant}/v2.0")]
+    vec![
+        format!("https://sts.windows.net/{tenant}/"),
+        format!("https://login.microsoftonline.com/{tenant}/v2.0"),
+    ]
 }
 
 pub fn keys_url(tenant: &str) -> String {

@@ -31,7 +31,9 @@ pub enum TokenError {
     InvalidClaim(String),
     #[error("the token names no application (`appid` or `azp`); use an access token")]
     NoApplication,
-    #[error("cannot verify the token: the issuer's signing keys are unavailable; retry, or see the node's log")]
+    #[error(
+        "cannot verify the token: the issuer's signing keys are unavailable; retry, or see the node's log"
+    )]
     KeysUnavailable,
 }
 

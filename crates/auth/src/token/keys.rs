@@ -96,7 +96,9 @@ impl KeyCache {
 
     pub(super) async fn fetch(&self) -> Result<KeySet, String> {
         let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.fetcher.fetch(self.algorithms)).await;
-        fetched.map_err(|_| format!("{} did not respond within {} s", self.fetcher.location, FETCH_TIMEOUT.as_secs()))?
+        fetched.map_err(|_| {
+            format!("{} did not respond within {} s", self.fetcher.location, FETCH_TIMEOUT.as_secs())
+        })?
     }
 
     async fn refresh(self: Arc<Self>, mut last_refresh: OwnedMutexGuard<Option<Instant>>) {

@@ -6,7 +6,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use ring::rand::SystemRandom;
 use ring::rsa::PublicKeyComponents;
-use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, RSA_PKCS1_SHA256, RsaKeyPair};
+use ring::signature::{
+    ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, RSA_PKCS1_SHA256, RsaKeyPair,
+};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -129,18 +131,20 @@ impl MockIssuer {
     pub async fn with_tls() -> Self {
         let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(certified.signing_key.serialize_der());
-        let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_no_client_auth()
-            .with_single_cert(vec![certified.cert.der().clone()], key.into())
-            .unwrap();
+        let config =
+            rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_no_client_auth()
+                .with_single_cert(vec![certified.cert.der().clone()], key.into())
+                .unwrap();
         Self::listen(Some(Arc::new(config).into()), certified.cert.pem()).await
     }
 
     async fn listen(tls: Option<TlsAcceptor>, ca_pem: String) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr().unwrap());
+        let url =
+            format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr().unwrap());
         let keys_url = format!("{url}/keys");
         let issuer = Self { url, keys_url, ca_pem, key: SigningKey::p256("k1"), state: Arc::default() };
         issuer.set_discovery(&issuer.url, &issuer.keys_url);
@@ -197,7 +201,11 @@ impl MockIssuer {
 
 impl State {
     fn respond(&mut self, request: &str) -> (u16, String) {
-        if self.required_token.as_ref().is_some_and(|token| !request.contains(&format!(": Bearer {token}\r\n"))) {
+        if self
+            .required_token
+            .as_ref()
+            .is_some_and(|token| !request.contains(&format!(": Bearer {token}\r\n")))
+        {
             return (401, String::new());
         }
         match request.split(' ').nth(1) {

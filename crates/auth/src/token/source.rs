@@ -63,14 +63,19 @@ pub enum KeyLocation {
     /// An OIDC issuer. Its discovery document has the URL of the keys.
     Discovery(IssuerUrl),
     /// A Kubernetes API server, and a service account token that may read its keys.
-    Kubernetes { server: IssuerUrl, token_file: PathBuf },
+    Kubernetes {
+        server: IssuerUrl,
+        token_file: PathBuf,
+    },
 }
 
 impl fmt::Display for KeyLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path) => write!(f, "file {}", path.display()),
-            Self::Url(url) | Self::Discovery(url) | Self::Kubernetes { server: url, .. } => write!(f, "{url}"),
+            Self::Url(url) | Self::Discovery(url) | Self::Kubernetes { server: url, .. } => {
+                write!(f, "{url}")
+            }
         }
     }
 }
@@ -102,7 +107,9 @@ impl KeyFetcher {
     /// The caller sets the timeout.
     pub(super) async fn fetch(&self, algorithms: &[Algorithm]) -> Result<KeySet, String> {
         let (url, token, issuer) = match &self.location {
-            KeyLocation::File(path) => return KeySet::read(path, algorithms).map_err(|error| error.to_string()),
+            KeyLocation::File(path) => {
+                return KeySet::read(path, algorithms).map_err(|error| error.to_string());
+            }
             KeyLocation::Url(url) => (url.clone(), None, None),
             KeyLocation::Discovery(url) => {
                 let document = self.discover(url, None).await?;
@@ -120,7 +127,11 @@ impl KeyFetcher {
         Ok(KeySet { issuer, ..set })
     }
 
-    async fn discover(&self, issuer: &IssuerUrl, token: Option<&Secret>) -> Result<DiscoveryDocument, String> {
+    async fn discover(
+        &self,
+        issuer: &IssuerUrl,
+        token: Option<&Secret>,
+    ) -> Result<DiscoveryDocument, String> {
         let url = issuer.join(".well-known/openid-configuration");
         serde_json::from_slice(&self.get(&url, token).await?)
             .map_err(|error| format!("{url} is not an OIDC discovery document: {error}"))

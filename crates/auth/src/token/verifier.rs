@@ -96,7 +96,11 @@ impl TokenVerifier {
     pub fn verify(&self, token: &str) -> Result<Claims, TokenError> {
         let set = self.keys.current();
         let Some((algorithm, key)) = set.keys.get(&key_id(token)?) else {
-            return Err(if self.keys.is_stale() { TokenError::KeysUnavailable } else { TokenError::UnknownKey });
+            return Err(if self.keys.is_stale() {
+                TokenError::KeysUnavailable
+            } else {
+                TokenError::UnknownKey
+            });
         };
         let issuers = self.config.issuers.as_slice();
         let mut validation = Validation::new(*algorithm);
@@ -122,9 +126,10 @@ impl TokenVerifier {
         match error {
             ErrorKind::ExpiredSignature => TokenError::Expired,
             ErrorKind::ImmatureSignature => TokenError::NotYetValid,
-            ErrorKind::InvalidAudience => {
-                TokenError::WrongAudience { found: quote("aud"), expected: self.config.audiences.join(" or ") }
-            }
+            ErrorKind::InvalidAudience => TokenError::WrongAudience {
+                found: quote("aud"),
+                expected: self.config.audiences.join(" or "),
+            },
             ErrorKind::InvalidIssuer => TokenError::WrongIssuer(quote("iss")),
             ErrorKind::InvalidAlgorithm => TokenError::WrongAlgorithm,
             ErrorKind::InvalidSignature => TokenError::InvalidSignature,

@@ -44,7 +44,11 @@ pub(super) struct Authority {
 impl Authority {
     pub(super) fn create(dir: &Path) -> Result<Self, Failure> {
         let (certificate, key) = generate_authority()?;
-        files::create_folder(&dir.join(AUTHORITY_FOLDER), 0o700, &[(CA_FILE, &certificate), (CA_KEY_FILE, &key)])?;
+        files::create_folder(
+            &dir.join(AUTHORITY_FOLDER),
+            0o700,
+            &[(CA_FILE, &certificate), (CA_KEY_FILE, &key)],
+        )?;
         Self::open(dir)
     }
 
@@ -81,7 +85,9 @@ impl Authority {
             });
             let Some(leaf) = leaf else {
                 let folder = folder.display();
-                screen.print_diagnostic(&format!("warning: skipped {folder}: it was renamed or has another issuer"));
+                screen.print_diagnostic(&format!(
+                    "warning: skipped {folder}: it was renamed or has another issuer"
+                ));
                 continue;
             };
             let mut subject = Subject::client(leaf.subject);
@@ -167,6 +173,9 @@ fn read_matching_key(path: &Path, certificates: &[Certificate]) -> Result<(usize
     let key = files::read_key(path)?;
     match certificates.iter().position(|certificate| certificate.public_key == key.public_key_raw()) {
         Some(index) => Ok((index, key)),
-        None => Err(refused(format!("{} does not match {CA_FILE}; restore the folder from a copy", path.display()))),
+        None => Err(refused(format!(
+            "{} does not match {CA_FILE}; restore the folder from a copy",
+            path.display()
+        ))),
     }
 }

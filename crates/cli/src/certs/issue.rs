@@ -52,7 +52,9 @@ impl<'a> Signer<'a> {
         let now = OffsetDateTime::now_utc();
         if authority.not_after <= now {
             let date = authority.not_after.date();
-            return Err(refused(format!("the authority expired on {date}; replace it with `berth certs rotate`")));
+            return Err(refused(format!(
+                "the authority expired on {date}; replace it with `berth certs rotate`"
+            )));
         }
         Ok(Self {
             issuer: Issuer::new(authority_params(&authority.subject)?, key),

@@ -32,7 +32,9 @@ pub(super) async fn run(target: &str, timeout: Duration, screen: &mut Screen) ->
         _ if path.is_dir() => folder_rows(path)?,
         _ if !matches!(path.try_exists(), Ok(false)) => file_rows(path)?,
         Some((host, _)) => port_rows(address, host.trim_matches(['[', ']']), timeout).await?,
-        None => return Err(refused(format!("`{target}` does not exist; give a folder, a PEM file or HOST:PORT"))),
+        None => {
+            return Err(refused(format!("`{target}` does not exist; give a folder, a PEM file or HOST:PORT")));
+        }
     };
     screen.print_list(&COLUMNS, &rows)?;
     let all_current = rows.iter().all(|row| row["status"] == "CURRENT" || row["status"] == "EXPIRING");
@@ -70,7 +72,8 @@ async fn port_rows(address: &str, host: &str, timeout: Duration) -> Result<Vec<V
         let stream = TcpStream::connect(address).await.map_err(unavailable)?;
         fetch_chain(host, stream).await.map_err(|error| refused(format!("{address}: {error}")))
     };
-    let chain = tokio::time::timeout(timeout, fetch).await.map_err(|elapsed| unavailable(elapsed.into()))??;
+    let chain =
+        tokio::time::timeout(timeout, fetch).await.map_err(|elapsed| unavailable(elapsed.into()))??;
     chain.iter().map(|der| Ok(row(address, &Certificate::parse(der, address)?))).collect()
 }
 
@@ -81,7 +84,8 @@ fn row(source: &str, certificate: &Certificate) -> Value {
         now if now + EXPIRY_WARNING > certificate.not_after => "EXPIRING",
         _ => "CURRENT",
     };
-    let sha256: Vec<_> = digest(&SHA256, &certificate.der).as_ref().iter().map(|b| format!("{b:02x}")).collect();
+    let sha256: Vec<_> =
+        digest(&SHA256, &certificate.der).as_ref().iter().map(|b| format!("{b:02x}")).collect();
     json!({
         "source": source, "subject": certificate.subject, "names": certificate.names, "issuer": certificate.issuer,
         "valid_from": format_date(certificate.not_before), "expires_at": format_date(certificate.not_after),

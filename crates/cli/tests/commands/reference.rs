@@ -154,8 +154,9 @@ fn settings_section(title: &str, file: &str) -> String {
             text += &format!("### {title}: `{section}`\n\n{}", paragraph(&join_comment(&comment)));
             rows.clear();
         } else if let Some((key, value)) = content.split_once(" = ") {
-            // A gateway has no default policy.
-            let is_example = line.starts_with('#') || section.starts_with("[policies.");
+            // There are no default policies, certificates or role files.
+            let is_example =
+                line.starts_with('#') || value.starts_with("\"/etc/") || section.starts_with("[policies.");
             let value = if is_example { format!("Example: `{value}`") } else { code(value) };
             let description =
                 if comment.is_empty() { "See above.".to_owned() } else { join_comment(&comment) };

@@ -21,7 +21,8 @@ pub(super) fn to_json(security: &v1::NodeSecurity) -> Value {
 }
 
 pub(super) fn print(nodes: &[v1::Node], screen: &mut Screen) -> io::Result<()> {
-    let known: Vec<_> = nodes.iter().filter_map(|node| Some((node.name.as_str(), node.security.as_ref()?))).collect();
+    let known: Vec<_> =
+        nodes.iter().filter_map(|node| Some((node.name.as_str(), node.security.as_ref()?))).collect();
     if known.is_empty() {
         return Ok(());
     }
@@ -50,7 +51,9 @@ fn print_insecure_callers(nodes: &[(&str, &v1::NodeSecurity)], screen: &mut Scre
     }
     let mut rows = Vec::new();
     for (name, node) in nodes {
-        rows.extend(node.insecure_callers.iter().map(|entry| json!({ "node": name, "caller": caller(entry) })));
+        rows.extend(
+            node.insecure_callers.iter().map(|entry| json!({ "node": name, "caller": caller(entry) })),
+        );
     }
     let omitted: u64 = nodes.iter().map(|(_, node)| node.insecure_callers_omitted).sum();
     screen.print_text("")?;

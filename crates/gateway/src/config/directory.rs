@@ -31,7 +31,8 @@ impl DirectorySettings {
             credentials = credentials.with_tls(folder, self.tls_name.as_deref())?;
         }
         if let Some(reference) = &self.token {
-            let source = KeySource::named(reference).map_err(|problem| CredentialError::new("directory.token", problem))?;
+            let source = KeySource::named(reference)
+                .map_err(|problem| CredentialError::new("directory.token", problem))?;
             credentials = credentials.with_token(source)?;
         }
         Ok(credentials)

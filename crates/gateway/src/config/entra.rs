@@ -76,8 +76,8 @@ fn redact_url(url: &str) -> &str {
 }
 
 fn parse_keys_url(url: &str) -> Result<JwksLocation, ConfigError> {
-    let IssuerUrl { host, path, is_plain } =
-        IssuerUrl::parse(url).map_err(|problem| ConfigError::new("entra.keys_url", redact_url(url), problem))?;
+    let IssuerUrl { host, path, is_plain } = IssuerUrl::parse(url)
+        .map_err(|problem| ConfigError::new("entra.keys_url", redact_url(url), problem))?;
     Ok(JwksLocation::Url { host, path, is_plain })
 }
 

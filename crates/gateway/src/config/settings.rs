@@ -12,7 +12,9 @@ use serde::Deserialize;
 
 use super::directory::DirectorySettings;
 use super::entra::{EntraSettings, parse_callers};
-use super::validated::{AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig, TlsConfig};
+use super::validated::{
+    AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig, TlsConfig,
+};
 
 /// Matches the limit of an IoT hub.
 const POLICIES_MAX: usize = 10;

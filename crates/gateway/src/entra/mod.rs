@@ -6,7 +6,8 @@ use std::time::Duration;
 
 pub(crate) use berth_auth::token::bearer;
 use berth_auth::token::{
-    Claims, IssuerUrl, KEY_RETRY_INTERVAL, KeyFetcher, KeyLocation, TokenError, TokenVerifier, VerifierConfig, entra,
+    Claims, IssuerUrl, KEY_RETRY_INTERVAL, KeyFetcher, KeyLocation, TokenError, TokenVerifier,
+    VerifierConfig, entra,
 };
 use berth_azure::Endpoints;
 
@@ -31,7 +32,9 @@ impl TokenValidator {
         let EntraConfig { issuers, audiences, keys } = config.clone();
         let location = match keys {
             JwksLocation::File(path) => KeyLocation::File(path),
-            JwksLocation::Url { host, path, is_plain } => KeyLocation::Url(IssuerUrl { host, path, is_plain }),
+            JwksLocation::Url { host, path, is_plain } => {
+                KeyLocation::Url(IssuerUrl { host, path, is_plain })
+            }
         };
         let (authority, all_at) = (azure.authority_file.as_deref(), azure.all_at.as_ref());
         // `plain_http` applies only to hubs. Forged keys would let an attacker impersonate any caller.
@@ -68,10 +71,14 @@ fn to_gateway_error(error: &TokenError) -> GatewayError {
     unauthorized(match error {
         // Use 429, not 503. The listener treats a 503 as proof that the caller is authenticated.
         TokenError::KeysUnavailable => {
-            let problem = "cannot verify the access token: the Microsoft Entra ID signing keys are unavailable";
-            return GatewayError::new(HubErrorCode::ThrottlingException, problem).with_retry_after(KEY_RETRY_INTERVAL);
+            let problem =
+                "cannot verify the access token: the Microsoft Entra ID signing keys are unavailable";
+            return GatewayError::new(HubErrorCode::ThrottlingException, problem)
+                .with_retry_after(KEY_RETRY_INTERVAL);
         }
-        TokenError::TooLong(max) => return unauthorized(&format!("the access token is longer than {max} bytes")),
+        TokenError::TooLong(max) => {
+            return unauthorized(&format!("the access token is longer than {max} bytes"));
+        }
         TokenError::NoApplication => return unauthorized(&error.to_string()),
         TokenError::NoKeyId => "the access token is not a signed JSON Web Token with a key ID (`kid`)",
         TokenError::UnknownKey => "the access token is signed with an unknown key",

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use berth_client::Channel;
 use berth_commands::failure::{EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 use tonic::Code;
-use berth_client::Channel;
 
 use super::raw;
 use super::work::{RequestScratch, Workload};

@@ -201,7 +201,8 @@ async fn lookup(
     // The sample checks that the cluster responds, and gives the echo service its response.
     let sample = generator.sample().await?;
     let method = if batch.is_some() { EchoMethod::BatchLookup } else { EchoMethod::Lookup };
-    let echo = args.compare_echo.map(|mode| echo::EchoProcess::start(mode, method, &sample.response)).transpose()?;
+    let echo =
+        args.compare_echo.map(|mode| echo::EchoProcess::start(mode, method, &sample.response)).transpose()?;
     let baseline = if let Some(echo) = &echo {
         let channels = raw::connect(&[echo.address()], load.connections).await?;
         Some(LoadGenerator::new(channels, load.in_flight, generator.work.as_echo())?)
@@ -225,16 +226,24 @@ async fn lookup(
     rounds.extend(baseline_rounds);
     let (code, ratio) = (print_report(&report, &rounds, screen)?, report.ratio());
     if code == EXIT_DONE && args.compare_plain && batch.is_none() && ratio < TLS_RATIO_MIN {
-        screen.print_diagnostic(&format!("TLS reached {ratio} of the plain rate; the target is {TLS_RATIO_MIN}"));
+        screen.print_diagnostic(&format!(
+            "TLS reached {ratio} of the plain rate; the target is {TLS_RATIO_MIN}"
+        ));
         return Ok(EXIT_MISSED);
     }
     Ok(code)
 }
 
 /// Connects to the same nodes without TLS or a token.
-async fn plain_baseline(common: &GlobalArgs, load: &LoadArgs, work: work::Workload) -> Result<LoadGenerator, Failure> {
-    let endpoints: Vec<&str> = common.endpoints.iter().map(|address| address.trim().trim_start_matches("https://")).collect();
-    let generator = LoadGenerator::new(raw::connect(&endpoints, load.connections).await?, load.in_flight, work)?;
+async fn plain_baseline(
+    common: &GlobalArgs,
+    load: &LoadArgs,
+    work: work::Workload,
+) -> Result<LoadGenerator, Failure> {
+    let endpoints: Vec<&str> =
+        common.endpoints.iter().map(|address| address.trim().trim_start_matches("https://")).collect();
+    let generator =
+        LoadGenerator::new(raw::connect(&endpoints, load.connections).await?, load.in_flight, work)?;
     generator.sample().await.map_err(|failure| Failure {
         message: format!("--compare-plain needs nodes that run with --insecure ({})", failure.message),
         ..failure
@@ -243,7 +252,11 @@ async fn plain_baseline(common: &GlobalArgs, load: &LoadArgs, work: work::Worklo
 }
 
 /// Warms up, then returns the rounds of the generator and of the baseline.
-async fn alternate_rounds(generator: &LoadGenerator, baseline: Option<&LoadGenerator>, seconds: u64) -> (Vec<Round>, Vec<Round>) {
+async fn alternate_rounds(
+    generator: &LoadGenerator,
+    baseline: Option<&LoadGenerator>,
+    seconds: u64,
+) -> (Vec<Round>, Vec<Round>) {
     generator.round(WARM_UP).await;
     if let Some(baseline) = baseline {
         baseline.round(WARM_UP).await;
@@ -269,7 +282,8 @@ async fn assign(common: &GlobalArgs, args: &AssignBench, screen: &mut Screen) ->
     prepare::devices(&client, args.devices, screen).await?;
     let leader = leader_address(&client).await?;
     let connections = args.connections.min(callers);
-    let channels = raw::connect_with(std::slice::from_ref(&leader), connections, &common.credentials()?).await?;
+    let channels =
+        raw::connect_with(std::slice::from_ref(&leader), connections, &common.credentials()?).await?;
     let work = work::Workload::assign(args.devices, args.batch);
     let in_flight = callers.div_ceil(connections);
     let generator = LoadGenerator::new(channels, in_flight, work)?;

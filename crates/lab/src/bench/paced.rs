@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use berth_client::Channel;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use berth_client::Channel;
 
 use super::load::{CHECK_EVERY, LoadGenerator, Round};
 use super::raw;

@@ -52,7 +52,10 @@ impl Decoder for RawCodec {
 }
 
 /// Opens plain connections without credentials.
-pub(super) async fn connect<A: AsRef<str>>(endpoints: &[A], connections: usize) -> Result<Vec<Channel>, Failure> {
+pub(super) async fn connect<A: AsRef<str>>(
+    endpoints: &[A],
+    connections: usize,
+) -> Result<Vec<Channel>, Failure> {
     connect_with(endpoints, connections, &Credentials::default()).await
 }
 

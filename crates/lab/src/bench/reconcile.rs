@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use berth_client::Channel;
 use berth_client::{Client, v1};
 use berth_commands::failure::{EXIT_REFUSED, Failure};
 use berth_commands::import::{AckIntervals, ImportArgs, import_file};
@@ -20,7 +21,6 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use berth_client::Channel;
 
 use super::load::{LoadGenerator, Round};
 use super::progress::PhaseProgress;

@@ -54,7 +54,8 @@ pub(super) async fn run(
     let credentials = common.credentials()?;
     let channels = raw::connect_with(&common.endpoints, connections, &credentials).await?;
     let work = Workload::lookup(args.devices, linearizable().unwrap_or_default());
-    let single = LoadGenerator::new(raw::connect_with(&nodes, nodes.len(), &credentials).await?, 1, work.clone())?;
+    let single =
+        LoadGenerator::new(raw::connect_with(&nodes, nodes.len(), &credentials).await?, 1, work.clone())?;
     let concurrent = LoadGenerator::new(channels, args.callers.div_ceil(connections), work)?;
     concurrent.sample().await?;
 

@@ -83,10 +83,15 @@ impl Authenticator {
 
     /// Describes a failed reload and failed key refreshes.
     pub fn problems(&self) -> Vec<String> {
-        let reload = self.reload_error.lock().as_ref().map(|error| format!("{error}; the last valid file is in use"));
+        let reload =
+            self.reload_error.lock().as_ref().map(|error| format!("{error}; the last valid file is in use"));
         let policy = self.policy.load();
         let issuers = policy.issuers().filter_map(|(issuer, verifier)| {
-            Some(format!("cannot fetch the signing keys of issuer `{}`: {}", issuer.name, verifier.problem()?))
+            Some(format!(
+                "cannot fetch the signing keys of issuer `{}`: {}",
+                issuer.name,
+                verifier.problem()?
+            ))
         });
         reload.into_iter().chain(issuers).collect()
     }
@@ -99,7 +104,9 @@ impl Authenticator {
             self.policy.load().issuers().for_each(|(_, verifier)| verifier.refresh_if_due());
             tokio::time::sleep(POLL_INTERVAL).await;
             let owned = path.clone();
-            let Ok(text) = tokio::task::spawn_blocking(move || RoleFile::read_text(&owned)).await else { continue };
+            let Ok(text) = tokio::task::spawn_blocking(move || RoleFile::read_text(&owned)).await else {
+                continue;
+            };
             let current = Some(text.as_deref().map(digest).map_err(ToString::to_string));
             // Wait for two equal reads. A half-written file can be valid, and would revoke the missing callers.
             if current != previous {

@@ -98,7 +98,8 @@ impl Document {
         for settings in self.issuers {
             let (offset, settings) = (settings.span().start, settings.into_inner());
             let name = parse_name(&settings.name).map_err(|problem| (offset, problem))?;
-            let is_taken = matches!(name.as_str(), "cert" | "token") || issuers.iter().any(|other| other.name == name);
+            let is_taken =
+                matches!(name.as_str(), "cert" | "token") || issuers.iter().any(|other| other.name == name);
             let issuer = if is_taken {
                 Err("the name is already in use; choose another".to_owned())
             } else if issuers.len() == ISSUERS_MAX {
@@ -108,7 +109,8 @@ impl Document {
             };
             issuers.push(issuer.map_err(|problem| (offset, format!("issuer `{name}`: {problem}")))?);
         }
-        let callers = self.callers.into_iter().map(|caller| caller.resolve(&issuers)).collect::<Result<_, _>>()?;
+        let callers =
+            self.callers.into_iter().map(|caller| caller.resolve(&issuers)).collect::<Result<_, _>>()?;
         Ok(RoleFile { digest, anonymous: parse_roles(&self.anonymous)?, issuers, callers })
     }
 }
@@ -131,7 +133,10 @@ impl CallerSettings {
 pub fn parse_name(name: &str) -> Result<String, String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
-        return Err(format!("invalid name {}; use 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 - _ . @", quote(name)));
+        return Err(format!(
+            "invalid name {}; use 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 - _ . @",
+            quote(name)
+        ));
     }
     // The audit log records the cluster's own changes as `berth`.
     if [Caller::NODE, Caller::ANONYMOUS, "berth"].contains(&name) {
@@ -143,7 +148,9 @@ pub fn parse_name(name: &str) -> Result<String, String> {
 fn parse_roles(names: &[Spanned<String>]) -> Result<Roles, LocatedError> {
     let parse = |name: &Spanned<String>| {
         let role = name.get_ref().parse::<Role>();
-        role.map_err(|expected| (name.span().start, format!("unknown role {}; {expected}", quote(name.get_ref()))))
+        role.map_err(|expected| {
+            (name.span().start, format!("unknown role {}; {expected}", quote(name.get_ref())))
+        })
     };
     names.iter().map(parse).collect()
 }

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_auth::token::{Claims, IssuerUrl, KeyFetcher, KeyLocation, TokenError, TokenVerifier, VerifierConfig, entra};
+use berth_auth::token::{
+    Claims, IssuerUrl, KeyFetcher, KeyLocation, TokenError, TokenVerifier, VerifierConfig, entra,
+};
 use berth_azure::Endpoints;
 use serde::Deserialize;
 
@@ -64,7 +66,8 @@ impl IssuerSettings {
         if self.token_file.is_some() && !calls_api_server {
             return Err("`token_file` is only for a Kubernetes API server; remove it".to_owned());
         }
-        let pod_ca = (calls_api_server && self.url.is_none()).then(|| Path::new(SERVICE_ACCOUNT_DIR).join("ca.crt"));
+        let pod_ca =
+            (calls_api_server && self.url.is_none()).then(|| Path::new(SERVICE_ACCOUNT_DIR).join("ca.crt"));
         let config = VerifierConfig {
             issuers: self.issuers.unwrap_or(issuers),
             audiences: self.audiences,
@@ -82,7 +85,8 @@ impl IssuerSettings {
                 Err("`url` must be the issuer's base URL, without a query or /.well-known/".to_owned())
             }
             (Some(tenant), None, false) => {
-                let tenant = entra::normalize_uuid(tenant).ok_or("`tenant` must be the tenant's ID, a UUID")?;
+                let tenant =
+                    entra::normalize_uuid(tenant).ok_or("`tenant` must be the tenant's ID, a UUID")?;
                 let keys = KeyLocation::Url(parse_url("tenant", &entra::keys_url(&tenant))?);
                 Ok((CredentialKind::Entra, entra::issuers(&tenant), keys))
             }
@@ -101,7 +105,10 @@ impl IssuerSettings {
                 let server = parse_url("url", url.unwrap_or(KUBERNETES_URL))?;
                 Ok((CredentialKind::Kubernetes, Vec::new(), KeyLocation::Kubernetes { server, token_file }))
             }
-            _ => Err("set one of `tenant` (Microsoft Entra ID), `url` (OIDC) and `kubernetes = true`".to_owned()),
+            _ => {
+                Err("set one of `tenant` (Microsoft Entra ID), `url` (OIDC) and `kubernetes = true`"
+                    .to_owned())
+            }
         }
     }
 }
@@ -119,7 +126,11 @@ pub(super) fn service_account(claims: &Claims) -> Option<String> {
 impl IssuerEntry {
     pub fn new_verifier(&self) -> TokenVerifier {
         let (location, ca_file) = (self.keys.clone(), self.ca_file.clone());
-        TokenVerifier::new(self.config.clone(), KeyFetcher { location, endpoints: Endpoints::public(), ca_file }, |_| ())
+        TokenVerifier::new(
+            self.config.clone(),
+            KeyFetcher { location, endpoints: Endpoints::public(), ca_file },
+            |_| (),
+        )
     }
 
     /// Returns the name of a token's subject, and a selector that matches only that subject.

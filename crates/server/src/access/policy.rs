@@ -43,13 +43,15 @@ impl Policy {
             self.find_entries(|selector| selector.match_certificate(certificate))
                 .unwrap_or_else(|| (certificate_selector(certificate), Roles::default()))
         };
-        let expires_at = UNIX_EPOCH.checked_add(Duration::from_secs(certificate.not_after.try_into().unwrap_or(0)));
+        let expires_at =
+            UNIX_EPOCH.checked_add(Duration::from_secs(certificate.not_after.try_into().unwrap_or(0)));
         Caller { expires_at, ..self.caller(&name, CredentialKind::Certificate, roles) }
     }
 
     pub(super) async fn identify_token(&self, token: &str) -> Result<Caller, TokenError> {
         let hash = StaticTokenHash::of(token);
-        if let Some((name, roles)) = self.find_entries(|selector| selector.matches_hash(&hash).then_some("")) {
+        if let Some((name, roles)) = self.find_entries(|selector| selector.matches_hash(&hash).then_some(""))
+        {
             return Ok(self.caller(&name, CredentialKind::StaticToken, roles));
         }
         // A JSON Web Token always has dots.
@@ -59,7 +61,9 @@ impl Policy {
         let (issuer, claims) = self.verify(token).await?;
         let (subject, subject_selector) = issuer.subject(&claims)?;
         let (name, roles) = self
-            .find_entries(|selector| selector.matches_claims(&issuer.name, &claims).then_some(subject.as_str()))
+            .find_entries(|selector| {
+                selector.matches_claims(&issuer.name, &claims).then_some(subject.as_str())
+            })
             .unwrap_or((subject_selector, Roles::default()));
         Ok(Caller { expires_at: claims.expires_at(), ..self.caller(&name, issuer.kind, roles) })
     }
@@ -67,9 +71,11 @@ impl Policy {
     /// Tries every issuer that may have signed the token. Kubernetes clusters often share one `iss` value.
     async fn verify(&self, token: &str) -> Result<(&IssuerEntry, Claims), TokenError> {
         let name = unverified_issuer(token)?;
-        let candidates: Vec<_> = self.issuers().filter(|(_, verifier)| verifier.may_accept_issuer(&name)).collect();
+        let candidates: Vec<_> =
+            self.issuers().filter(|(_, verifier)| verifier.may_accept_issuer(&name)).collect();
         if !candidates.iter().any(|(_, verifier)| verifier.has_key(token)) {
-            let fetches: Vec<_> = candidates.iter().map(|(_, verifier)| verifier.prefetch_key(token)).collect();
+            let fetches: Vec<_> =
+                candidates.iter().map(|(_, verifier)| verifier.prefetch_key(token)).collect();
             futures_util::future::join_all(fetches).await;
         }
         let mut error = TokenError::WrongIssuer(name);
@@ -87,7 +93,8 @@ impl Policy {
     /// the subject's name for a selector that matches.
     fn find_entries<'a>(&self, subject: impl Fn(&Selector) -> Option<&'a str>) -> Option<(String, Roles)> {
         let entries = self.file.callers.iter();
-        let mut matching = entries.filter_map(|entry| Some((entry, entry.selectors.iter().find_map(&subject)?)));
+        let mut matching =
+            entries.filter_map(|entry| Some((entry, entry.selectors.iter().find_map(&subject)?)));
         let (first, subject) = matching.next()?;
         let roles = first.roles.iter().chain(matching.flat_map(|(entry, _)| entry.roles.iter())).collect();
         let is_redundant = subject.is_empty() || subject == first.name;

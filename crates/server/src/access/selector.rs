@@ -37,8 +37,11 @@ impl Selector {
             }),
             (name, rest) => {
                 let issuer = issuers.iter().find(|issuer| issuer.name == name).ok_or_else(|| {
-                    let names: String = issuers.iter().map(|issuer| format!(", `{}:`", issuer.name)).collect();
-                    format!("unknown prefix; use one of `cert:`, `token:`{names}, or add an [[issuers]] entry")
+                    let names: String =
+                        issuers.iter().map(|issuer| format!(", `{}:`", issuer.name)).collect();
+                    format!(
+                        "unknown prefix; use one of `cert:`, `token:`{names}, or add an [[issuers]] entry"
+                    )
                 })?;
                 Ok(Self::Claims { issuer: name.to_owned(), rule: ClaimRule::parse(rest, issuer)? })
             }
@@ -48,18 +51,27 @@ impl Selector {
     fn parse_certificate(text: &str) -> Result<Self, String> {
         match text.split_once('=') {
             Some(("CN", name)) => Pattern::parse(name).map(Self::CommonName),
-            Some(("DNS", name)) if name.contains('*') => Err("a DNS name cannot have `*`; list each name".to_owned()),
+            Some(("DNS", name)) if name.contains('*') => {
+                Err("a DNS name cannot have `*`; list each name".to_owned())
+            }
             Some(("DNS", name)) => Pattern::parse(name).map(|name| Self::DnsName(name.0)),
             _ if text.contains("://") || text.starts_with("urn:") => Pattern::parse(text).map(Self::Uri),
-            _ => Err("expected cert:CN=NAME, cert:DNS=NAME or a URI such as cert:spiffe://DOMAIN/PATH".to_owned()),
+            _ => {
+                Err("expected cert:CN=NAME, cert:DNS=NAME or a URI such as cert:spiffe://DOMAIN/PATH"
+                    .to_owned())
+            }
         }
     }
 
     /// Returns the certificate's name that matches.
     pub(super) fn match_certificate<'a>(&self, certificate: &'a CertificateIdentity) -> Option<&'a str> {
         let name = match self {
-            Self::CommonName(pattern) => certificate.common_name.as_ref().filter(|name| pattern.matches(name)),
-            Self::DnsName(listed) => certificate.dns_names.iter().find(|name| name.eq_ignore_ascii_case(listed)),
+            Self::CommonName(pattern) => {
+                certificate.common_name.as_ref().filter(|name| pattern.matches(name))
+            }
+            Self::DnsName(listed) => {
+                certificate.dns_names.iter().find(|name| name.eq_ignore_ascii_case(listed))
+            }
             Self::Uri(pattern) => certificate.uris.iter().find(|uri| pattern.matches(uri)),
             Self::StaticToken(_) | Self::Claims { .. } => None,
         };
@@ -101,7 +113,9 @@ impl ClaimRule {
     fn matches(&self, claims: &Claims) -> bool {
         match self {
             Self::Entra(selector) => selector.matches(claims),
-            Self::ServiceAccount(pattern) => service_account(claims).is_some_and(|name| pattern.matches(&name)),
+            Self::ServiceAccount(pattern) => {
+                service_account(claims).is_some_and(|name| pattern.matches(&name))
+            }
             Self::Value { claim, value } => claims.values(claim).into_iter().any(|text| value.matches(text)),
         }
     }

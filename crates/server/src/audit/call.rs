@@ -83,13 +83,18 @@ impl AuditedCall {
     pub(super) fn change_record(&self) -> Record {
         let mut notes = self.notes.lock();
         notes.has_change = true;
-        Record { call: Some(Arc::clone(&self.info)), reason: notes.record.reason.clone(), ..Record::default() }
+        Record {
+            call: Some(Arc::clone(&self.info)),
+            reason: notes.record.reason.clone(),
+            ..Record::default()
+        }
     }
 }
 
 impl Drop for AuditedCall {
     fn drop(&mut self) {
-        let CallNotes { mut record, has_change, is_dry_run, is_repeat } = std::mem::take(self.notes.get_mut());
+        let CallNotes { mut record, has_change, is_dry_run, is_repeat } =
+            std::mem::take(self.notes.get_mut());
         if has_change || is_dry_run {
             return;
         }
@@ -107,7 +112,8 @@ pub(crate) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
 
 /// Attributes the changes that `future` makes to the current caller, if any. The call keeps its own line.
 pub(crate) fn side_effect<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    CURRENT.scope(AuditedCall::current().map(|call| AuditedCall::without_line(Arc::clone(&call.info))), future)
+    CURRENT
+        .scope(AuditedCall::current().map(|call| AuditedCall::without_line(Arc::clone(&call.info))), future)
 }
 
 /// Attributes the repairs that a report causes to its sender.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use berth_core::migration::{MigrationSpec, Mode, Population, Target};
 use berth_core::{
-    Assign, Command, DeviceId, DiffEntry, HubName, MemberEvent, MigrationAction, MigrationStep, ObjectRef, Outcome,
-    TopologyEdit,
+    Assign, Command, DeviceId, DiffEntry, HubName, MemberEvent, MigrationAction, MigrationStep, ObjectRef,
+    Outcome, TopologyEdit,
 };
 use berth_proto::convert::{labels_message, migration_name};
 use serde::Serialize;
@@ -81,13 +81,19 @@ fn describe_command(command: &Command) -> Subject<'_> {
             Subject::new("device.assign", "devices".to_owned(), json!({ "count": assigns.len() }))
                 .with_devices(assigns.iter().map(assignment))
         }
-        Command::Remove(remove) => Subject::new("device.remove", format!("devices/{}", remove.device), json!({}))
-            .with_devices([(Destination::default(), &remove.device)]),
-        Command::Learn(learn) => {
-            Subject::new("device.learn", format!("scopes/{}", learn.scope), json!({ "count": learn.devices.len() }))
+        Command::Remove(remove) => {
+            Subject::new("device.remove", format!("devices/{}", remove.device), json!({}))
+                .with_devices([(Destination::default(), &remove.device)])
         }
+        Command::Learn(learn) => Subject::new(
+            "device.learn",
+            format!("scopes/{}", learn.scope),
+            json!({ "count": learn.devices.len() }),
+        ),
         Command::Topology(edit) => Subject::new("topology.edit", edited_object(edit), json!({})),
-        Command::CreateMigration(spec) => Subject::new("migration.create", "migrations".to_owned(), describe_spec(spec)),
+        Command::CreateMigration(spec) => {
+            Subject::new("migration.create", "migrations".to_owned(), describe_spec(spec))
+        }
         Command::Migration(step) => describe_step(step),
     }
 }
@@ -146,7 +152,9 @@ fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
             let hub = Some(chunk.target.as_str());
             let members = chunk.members.iter();
             subject("migration.stage", json!({ "source": chunk.source.as_str() })).with_devices(
-                members.map(|(device, wave)| (Destination { hub, status: None, wave: Some(wave.0.into()) }, device)),
+                members.map(|(device, wave)| {
+                    (Destination { hub, status: None, wave: Some(wave.0.into()) }, device)
+                }),
             )
         }
         MigrationAction::UpdateMembers(update) => {
@@ -163,7 +171,9 @@ fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
         MigrationAction::Pause => subject("migration.pause", json!({})),
         MigrationAction::Resume => subject("migration.resume", json!({})),
         MigrationAction::Cancel => subject("migration.cancel", json!({})),
-        MigrationAction::RollBack { at_once } => subject("migration.roll_back", json!({ "at_once": at_once })),
+        MigrationAction::RollBack { at_once } => {
+            subject("migration.roll_back", json!({ "at_once": at_once }))
+        }
         MigrationAction::Settle => subject("migration.settle", json!({})),
         MigrationAction::Complete { .. } => subject("migration.complete", json!({})),
         MigrationAction::Finalize { chunk, .. } => subject("migration.finalize", json!({ "chunk": chunk.0 })),
@@ -184,7 +194,9 @@ fn describe_outcome(outcome: &Outcome) -> Value {
             json!({ "created": created, "moved": moved, "touched": touched, "unchanged": unchanged })
         }
         Outcome::Removed { epoch, .. } => json!({ "epoch": epoch.0 }),
-        Outcome::TopologyEdited { diff, .. } => json!({ "diff": diff.iter().map(describe_diff).collect::<Value>() }),
+        Outcome::TopologyEdited { diff, .. } => {
+            json!({ "diff": diff.iter().map(describe_diff).collect::<Value>() })
+        }
         Outcome::MigrationStepped { phase, members, skipped, .. } => {
             json!({ "phase": phase.to_string(), "members": members, "skipped": skipped })
         }
@@ -193,8 +205,9 @@ fn describe_outcome(outcome: &Outcome) -> Value {
 
 fn describe_diff(entry: &DiffEntry) -> Value {
     let fields = entry.fields.iter();
-    let fields: Map<_, _> =
-        fields.map(|change| (change.field.clone(), json!({ "from": change.before, "to": change.after }))).collect();
+    let fields: Map<_, _> = fields
+        .map(|change| (change.field.clone(), json!({ "from": change.before, "to": change.after })))
+        .collect();
     json!({ "object": format!("{}s/{}", entry.kind, entry.name), "change": variant_name(entry.action), "fields": fields })
 }
 

@@ -80,7 +80,12 @@ pub(super) fn append(text: &mut String, node: &str, time: SystemTime, record: &R
         devices: if record.is_refusal() { &[] } else { subject.devices.as_slice() },
     };
     let timestamp = time.duration_since(UNIX_EPOCH).ok().and_then(Timestamp::from_unix);
-    let line = AuditLine { timestamp: timestamp.map(|time| time.to_string()), level: "INFO", target: TARGET, fields };
+    let line = AuditLine {
+        timestamp: timestamp.map(|time| time.to_string()),
+        level: "INFO",
+        target: TARGET,
+        fields,
+    };
     // These types always serialize.
     push_escaped(text, &serde_json::to_string(&line).unwrap_or_default());
     text.push('\n');

@@ -22,7 +22,9 @@ use http::HeaderMap;
 use serde_json::Value;
 use tonic::Status;
 
-pub(crate) use call::{AuditedCall, for_report, side_effect, inherit, note_object, note_repeat, note_request, note_revision};
+pub(crate) use call::{
+    AuditedCall, for_report, inherit, note_object, note_repeat, note_request, note_revision, side_effect,
+};
 pub use sink::AuditFileError;
 
 use crate::access::{Caller, CredentialKind};

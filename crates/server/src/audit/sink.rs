@@ -18,7 +18,10 @@ pub struct AuditFileError {
 pub(super) enum Sink {
     /// The node's log. Lines bypass the subscriber, which cannot nest JSON or report a failed write.
     Stderr,
-    File { path: PathBuf, file: File },
+    File {
+        path: PathBuf,
+        file: File,
+    },
 }
 
 impl Sink {

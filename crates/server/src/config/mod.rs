@@ -4,6 +4,7 @@
 
 mod azure;
 mod backup;
+mod security;
 mod settings;
 mod syntax;
 
@@ -14,6 +15,8 @@ use std::time::Duration;
 pub use crate::raft::StartMode;
 pub use azure::{AzureConfig, AzureSettings};
 pub use backup::{BackupConfig, BackupSettings};
+pub use security::SecurityConfig;
+pub(crate) use settings::read_text;
 pub use settings::{
     CheckpointSettings, LimitSettings, RaftSettings, Settings, StoreSettings, from_file, from_toml,
 };
@@ -33,6 +36,8 @@ pub struct Config {
     pub peer_listen: SocketAddr,
     /// Listen address for metrics, probes and the allocation hook.
     pub http_listen: SocketAddr,
+    /// Moves the allocation hook to its own listener.
+    pub hook_listen: Option<SocketAddr>,
     /// Address advertised to clients. Defaults to the listen address.
     pub advertise: Option<String>,
     /// Address advertised to peers. Defaults to the peer listen address.
@@ -41,8 +46,9 @@ pub struct Config {
     pub start: StartMode,
     /// Whether a follower forwards leader-only calls instead of refusing them.
     pub forward_to_leader: bool,
-    /// Listen on addresses other than loopback although there is no authentication.
+    /// Allows plain connections on any address, and gives callers without credentials full access.
     pub insecure: bool,
+    pub security: SecurityConfig,
     pub raft: RaftTimers,
     pub checkpoint: CheckpointConfig,
     pub limits: Limits,
@@ -144,17 +150,12 @@ impl Config {
 
     fn validate(self) -> Result<Self, ConfigError> {
         check_name("node_name", &self.node_name)?;
+        self.check_security()?;
         for (setting, addr, advertised) in [
-            ("listen", self.listen, Some(&self.advertise)),
-            ("peer_listen", self.peer_listen, Some(&self.peer_advertise)),
-            ("http_listen", self.http_listen, None),
+            ("listen", self.listen, &self.advertise),
+            ("peer_listen", self.peer_listen, &self.peer_advertise),
         ] {
-            if !addr.ip().is_loopback() && !self.insecure {
-                let problem = "Berth has no authentication and listens only on loopback by default; on a trusted \
-                 network, set `insecure = true` (or --insecure)";
-                return Err(invalid_value(setting, addr, problem));
-            }
-            if addr.ip().is_unspecified() && advertised.is_some_and(Option::is_none) {
+            if addr.ip().is_unspecified() && advertised.is_none() {
                 let problem = "a wildcard address cannot be advertised; set `advertise` and `peer_advertise`";
                 return Err(invalid_value(setting, addr, problem));
             }

@@ -27,7 +27,11 @@ impl Config {
     pub(super) fn check_security(&self) -> Result<(), ConfigError> {
         let SecurityConfig { tls, tls_name, http_tls, .. } = &self.security;
         if berth_auth::tls::check_node_name(tls_name).is_err() {
-            return Err(invalid_value("tls_name", tls_name, "expected a DNS name, such as node.berth.internal"));
+            return Err(invalid_value(
+                "tls_name",
+                tls_name,
+                "expected a DNS name, such as node.berth.internal",
+            ));
         }
         let grpc_allowed = self.insecure || tls.is_some();
         let http_allowed = grpc_allowed || http_tls.is_some();

@@ -1,14 +1,17 @@
 //! Unvalidated settings from a single source. Every setting is optional.
 
+use std::io::Read as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use berth_auth::tls::DEFAULT_NODE_NAME;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::azure::AzureSettings;
 use super::backup::BackupSettings;
+use super::security::SecurityConfig;
 use super::{CheckpointConfig, Config, ConfigError, Limits, RaftTimers, StartMode, invalid_value, syntax};
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -30,6 +33,12 @@ pub struct Settings {
     pub join: Option<String>,
     pub forward_to_leader: Option<bool>,
     pub insecure: Option<bool>,
+    pub tls: Option<PathBuf>,
+    pub tls_name: Option<String>,
+    pub http_tls: Option<PathBuf>,
+    pub hook_listen: Option<String>,
+    pub access: Option<PathBuf>,
+    pub audit_file: Option<PathBuf>,
     #[serde(default)]
     pub raft: RaftSettings,
     #[serde(default)]
@@ -85,25 +94,27 @@ pub struct StoreSettings {
 
 /// Reads a TOML configuration file. The gateway's configuration also uses this.
 pub fn from_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
-    let read = || {
-        let bytes = std::fs::metadata(path)?.len();
-        if bytes > FILE_BYTES_MAX {
-            return Err(std::io::Error::other(format!(
-                "the file has {bytes} bytes; at most {FILE_BYTES_MAX} are allowed"
-            )));
-        }
-        let bytes = std::fs::read(path)?;
-        // A byte order mark selects UTF-16, which Windows PowerShell writes.
-        let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
-        if is_malformed || text.contains('\0') {
-            return Err(std::io::Error::other(
-                "it is not UTF-8, or UTF-16 with a byte order mark; save it as UTF-8",
-            ));
-        }
-        Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
-    };
-    let text = read().map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
+    let text = read_text(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
     from_toml(&text).map_err(|problem| ConfigError::Parse { path: path.to_owned(), problem })
+}
+
+/// Reads a configuration file as text, and normalizes its line endings.
+pub(crate) fn read_text(path: &Path) -> std::io::Result<String> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(std::io::Error::other(format!(
+            "the file has too many bytes; at most {FILE_BYTES_MAX} are allowed"
+        )));
+    }
+    // A byte order mark selects UTF-16, which Windows PowerShell writes.
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    if is_malformed || text.contains('\0') {
+        return Err(std::io::Error::other(
+            "it is not UTF-8, or UTF-16 with a byte order mark; save it as UTF-8",
+        ));
+    }
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// Parses TOML. An error names the line, the setting and the expected type, but never a value.
@@ -139,6 +150,12 @@ impl Settings {
             join: if has_bootstrap { self.join } else { self.join.or(fallback.join) },
             forward_to_leader: self.forward_to_leader.or(fallback.forward_to_leader),
             insecure: self.insecure.or(fallback.insecure),
+            tls: self.tls.or(fallback.tls),
+            tls_name: self.tls_name.or(fallback.tls_name),
+            http_tls: self.http_tls.or(fallback.http_tls),
+            hook_listen: self.hook_listen.or(fallback.hook_listen),
+            access: self.access.or(fallback.access),
+            audit_file: self.audit_file.or(fallback.audit_file),
             raft: RaftSettings {
                 heartbeat_ms: self.raft.heartbeat_ms.or(fallback.raft.heartbeat_ms),
                 election_min_ms: self.raft.election_min_ms.or(fallback.raft.election_min_ms),
@@ -190,11 +207,22 @@ impl Settings {
             listen: parse_listen("listen", self.listen.as_deref(), 7400)?,
             peer_listen: parse_listen("peer_listen", self.peer_listen.as_deref(), 7401)?,
             http_listen: parse_listen("http_listen", self.http_listen.as_deref(), 7402)?,
+            hook_listen: self
+                .hook_listen
+                .map(|addr| parse_listen("hook_listen", Some(&addr), 0))
+                .transpose()?,
             advertise: self.advertise,
             peer_advertise: self.peer_advertise,
             start,
             forward_to_leader: self.forward_to_leader.unwrap_or(true),
             insecure: self.insecure.unwrap_or(false),
+            security: SecurityConfig {
+                tls: self.tls,
+                tls_name: self.tls_name.unwrap_or_else(|| DEFAULT_NODE_NAME.to_owned()),
+                http_tls: self.http_tls,
+                access: self.access,
+                audit_file: self.audit_file,
+            },
             raft: RaftTimers {
                 heartbeat: ms(self.raft.heartbeat_ms, timers.heartbeat),
                 election_min: ms(self.raft.election_min_ms, timers.election_min),

@@ -5,9 +5,9 @@
 //! reach their limit first, and capacity remains for other clients.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 
 use berth_auth::tls::CertificateIdentity;
 use parking_lot::Mutex;
@@ -97,7 +97,13 @@ impl Budget {
     pub(super) fn account(self: &Arc<Self>, remote: SocketAddr) -> Arc<Account> {
         let activity = Activity { at: Instant::now(), has_called: false };
         let usage = Usage { held: 0, tick: 0, waiting_new: 0, waiting_old: 0, activity, pinned: false };
-        Arc::new(Account { budget: Arc::clone(self), remote, usage: Mutex::new(usage), tls: OnceLock::new(), session: Session::default() })
+        Arc::new(Account {
+            budget: Arc::clone(self),
+            remote,
+            usage: Mutex::new(usage),
+            tls: OnceLock::new(),
+            session: Session::default(),
+        })
     }
 
     /// Checks that a connection that holds `held` bytes may reserve `bytes` more.

@@ -90,10 +90,15 @@ impl ProxyTarget {
     /// Runs a call from a verified peer on the client runtime, away from Raft's threads.
     ///
     /// Fails if the node is stopping or the request names no client.
-    pub async fn call(&self, mut request: Request<Incoming>, peer: &Account) -> Result<Response<Body>, Status> {
+    pub async fn call(
+        &self,
+        mut request: Request<Incoming>,
+        peer: &Account,
+    ) -> Result<Response<Body>, Status> {
         let handler = self.handler.upgrade().ok_or(ApiError::NotLeader { leader: None })?;
         let origin = self.origin(request.headers(), peer);
-        let origin = origin.ok_or_else(|| ApiError::invalid(FORWARDED_FOR, "is not an IP address and port"))?;
+        let origin =
+            origin.ok_or_else(|| ApiError::invalid(FORWARDED_FOR, "is not an IP address and port"))?;
         let client = origin.address;
         request.extensions_mut().insert(origin);
         let mut task = JoinSet::new();
@@ -284,7 +289,8 @@ mod tests {
 
     #[test]
     fn follower_replaces_tokens_and_forged_values_with_the_caller() {
-        let (name, roles) = ("ops/Zoë; 100%".to_owned(), [Role::Report, Role::Topology].into_iter().collect());
+        let (name, roles) =
+            ("ops/Zoë; 100%".to_owned(), [Role::Report, Role::Topology].into_iter().collect());
         let caller = Arc::new(Caller { name, credential: CredentialKind::Oidc, roles, expires_at: None });
         let request = Request::builder()
             .header("authorization", "Bearer secret")

@@ -171,7 +171,10 @@ where
                 .insert(LookupLimit(Arc::clone(self.class_limits.get(CallClass::Lookups))));
         }
         let limiter = self.class_limits.get(method.class);
-        if method.streams && call.request.extensions().get::<LowPriority>().is_some() && 2 * limiter.used() >= limiter.limit() {
+        if method.streams
+            && call.request.extensions().get::<LowPriority>().is_some()
+            && 2 * limiter.used() >= limiter.limit()
+        {
             limiter.count_rejection();
             return LimitFuture::Rejected { class: method.class, limit: limiter.limit() };
         }

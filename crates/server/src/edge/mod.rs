@@ -1,9 +1,11 @@
-//! The gRPC listeners and their middleware: tracing, metrics, deadlines, limits and forwarding.
+//! The gRPC listeners and their middleware: tracing, metrics, deadlines, roles, limits and forwarding.
 //!
 //! [`ClientEdge::serve`] and [`serve_peers`] run the listeners. [`ClientEdge::new`] lists the layers between a client's
 //! connection and a service. The edge knows methods only by their descriptors.
 
 pub mod accept;
+mod access;
+mod audit;
 mod body_timeout;
 mod budget;
 mod call;
@@ -19,12 +21,15 @@ mod limit;
 mod limit_metrics;
 mod measure;
 mod method;
+mod origin;
 mod protocol;
 mod receive;
 mod registry;
 mod rpc_metrics;
+mod secure;
 mod send;
 mod services;
+mod stream;
 mod trace;
 
 #[cfg(test)]
@@ -39,27 +44,31 @@ use futures_util::future::{BoxFuture, Either};
 use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
-use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceBuilder, service_fn};
 
 pub use accept::{BoundPort, ListenError, listen};
+pub use access::AccessControl;
 pub use body_timeout::{DecodePermit, StreamActivity};
 pub use budget::{Account, Budget, Charge, WaitsFor};
-pub use forward::{FORWARDED_FOR, LeaderRoute, ProxyTarget, REJECTION_KEY, Upstream, is_peer_rejection};
+pub use forward::{LeaderRoute, ProxyTarget, REJECTION_KEY, Upstream, is_peer_rejection};
 pub use limit::{ClassLimits, ConcurrencyLimit, ConcurrencyPermit, LookupLimit};
 pub use method::{CallClass, Method, MethodTable};
+pub use origin::{FORWARDED_FOR, Origin};
 pub use protocol::Http2Settings;
 pub use receive::REQUEST_BYTES_MAX;
 pub use registry::ListenerLimits;
+pub(crate) use secure::Acceptor;
+pub use secure::{Listener, ListenerSecurity};
 pub use services::Services;
+pub(crate) use stream::MaybeTls;
 pub use trace::TraceContext;
 
 use crate::config::Limits;
 use crate::metrics::Metrics;
 use call::Call;
-use connection::ConnectionKind;
+use connection::{ConnectionKind, Lifetime};
 use limit_metrics::LimitCollector;
 use receive::DecodePools;
 use rpc_metrics::RpcMetrics;
@@ -81,6 +90,7 @@ pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>
 
 /// The public services behind their layers.
 pub struct ClientEdge {
+    has_tls: bool,
     handler: Handler,
     limits: ListenerLimits,
 }
@@ -92,6 +102,7 @@ impl ClientEdge {
         metrics: &Metrics,
         lookups: H,
         rest: Services,
+        access: Arc<AccessControl>,
         upstream: Option<Arc<dyn Upstream>>,
     ) -> Self
     where
@@ -138,11 +149,13 @@ impl ClientEdge {
             }
             .boxed()
         });
+        let has_tls = access.has_tls();
         let stack = ServiceBuilder::new()
             .layer(trace::TraceLayer) // opens a span and logs failures
             .layer(measure::MeasureLayer(rpc)) // also counts refusals of the layers below
             .layer(catch::CatchLayer) // turns a panic into INTERNAL
             .layer(deadline::DeadlineLayer) // bounds every wait
+            .layer(access::AccessLayer(access)) // checks roles before the body is read
             .service(receive);
         let handler: Handler = Arc::new(move |request, account| {
             let call = Call::new(request, Arc::clone(&account));
@@ -151,19 +164,21 @@ impl ClientEdge {
             // Every layer is always ready: it refuses excess load with a response.
             stack.clone().call(call).map_ok(|response| response.map(meter)).boxed()
         });
-        Self { handler, limits }
+        Self { has_tls, handler, limits }
     }
 
     /// Returns the entry point for calls that other nodes forward. They run on the current runtime.
     pub fn proxy_target(&self) -> ProxyTarget {
-        ProxyTarget::new(&self.handler, Arc::clone(&self.limits.budget))
+        ProxyTarget::new(&self.handler, Arc::clone(&self.limits.budget), self.has_tls)
     }
 
     /// Serves clients on `listener` until `stop`, then drains connections for at most five seconds.
-    pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
-        let Self { handler, limits } = self;
-        let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);
-        accept::accept(listener, limits, stop, serve).await;
+    pub async fn serve(self, listener: impl Into<Listener>, stop: impl Future<Output = ()>) {
+        let Self { handler, limits, .. } = self;
+        let Listener { socket, acceptor } = listener.into();
+        let serve =
+            |accepted| Arc::clone(&acceptor).serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);
+        accept::accept(socket, limits, stop, serve).await;
     }
 }
 
@@ -219,11 +234,12 @@ where
 ///
 /// Raft's calls skip the client layers. A vote that is refused under load could cost the cluster its leader, and Raft
 /// sets its own deadlines.
-pub async fn serve_peers(listener: TcpListener, handler: Handler) {
+pub async fn serve_peers(listener: impl Into<Listener>, handler: Handler) {
     let limits = peer_limits();
-    let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), ConnectionKind::Peers);
+    let Listener { socket, acceptor } = listener.into();
+    let serve = |accepted| Arc::clone(&acceptor).serve(accepted, Arc::clone(&handler), ConnectionKind::Peers);
     // The listener needs no drain, because a node hands over leadership before it stops.
-    accept::accept(listener, limits, std::future::pending(), serve).await;
+    accept::accept(socket, limits, std::future::pending(), serve).await;
 }
 
 /// Runs a unary call from an unverified peer within the listener's budget.
@@ -242,13 +258,15 @@ pub(crate) async fn call_metered(
 
 /// Answers every call on `listener` with `status` until `stop`.
 pub(crate) async fn refuse_clients(
-    listener: TcpListener,
+    listener: Listener,
     status: impl Fn() -> Status + Send + Sync + 'static,
     stop: impl Future<Output = ()>,
 ) {
     let handler: Handler = Arc::new(move |_, _| std::future::ready(Ok(errors::response(status()))).boxed());
-    let serve = |accepted| connection::serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);
-    accept::accept(listener, peer_limits(), stop, serve).await;
+    let Listener { socket, acceptor } = listener;
+    let serve =
+        |accepted| Arc::clone(&acceptor).serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);
+    accept::accept(socket, peer_limits(), stop, serve).await;
 }
 
 fn peer_limits() -> ListenerLimits {
@@ -260,7 +278,7 @@ fn peer_limits() -> ListenerLimits {
 }
 
 /// Answers every gRPC call on an HTTP/2 connection with `status`.
-pub(crate) async fn refuse_grpc(accepted: accept::AcceptedConnection, status: Status) {
+pub(crate) async fn refuse_grpc(accepted: accept::AcceptedConnection<MaybeTls>, status: Status) {
     let handler: Handler = Arc::new(move |request, _| {
         let mut response = errors::response(status.clone());
         let content_type = request.headers().get(http::header::CONTENT_TYPE);
@@ -270,5 +288,5 @@ pub(crate) async fn refuse_grpc(accepted: accept::AcceptedConnection, status: St
         }
         std::future::ready(Ok(response)).boxed()
     });
-    connection::serve(accepted, handler, ConnectionKind::Clients).await;
+    connection::serve(accepted, handler, ConnectionKind::Clients, Lifetime::default()).await;
 }

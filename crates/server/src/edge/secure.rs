@@ -91,7 +91,11 @@ impl Acceptor {
         Some((AcceptedConnection { stream, stopping, account, intake }, identity))
     }
 
-    async fn handshake(&self, mut stream: TcpStream, protocol: Protocol) -> io::Result<(MaybeTls, ClientIdentity)> {
+    async fn handshake(
+        &self,
+        mut stream: TcpStream,
+        protocol: Protocol,
+    ) -> io::Result<(MaybeTls, ClientIdentity)> {
         let mut first = [0];
         stream.peek(&mut first).await?;
         if first != [TLS_HANDSHAKE_RECORD] {
@@ -123,13 +127,19 @@ impl Acceptor {
     }
 
     /// Serves a gRPC connection. If it violates the policy, no call reaches `handler`.
-    pub(super) async fn serve(self: Arc<Self>, accepted: AcceptedConnection, handler: Handler, kind: ConnectionKind) {
+    pub(super) async fn serve(
+        self: Arc<Self>,
+        accepted: AcceptedConnection,
+        handler: Handler,
+        kind: ConnectionKind,
+    ) {
         let Some((accepted, identity)) = self.establish(accepted, Protocol::Grpc).await else { return };
         let is_tls = matches!(accepted.stream, MaybeTls::Tls(_));
         let (handler, lifetime) = match self.check(is_tls, identity, kind) {
             Ok(identity) => {
                 let lifetime = Lifetime {
-                    unauthorized: (self.security.requires_tls && identity.is_none()).then_some(ANONYMOUS_TIMEOUT),
+                    unauthorized: (self.security.requires_tls && identity.is_none())
+                        .then_some(ANONYMOUS_TIMEOUT),
                     not_after: identity.as_ref().map(|identity| identity.not_after),
                 };
                 if is_tls {
@@ -153,7 +163,8 @@ impl Acceptor {
         identity: ClientIdentity,
         kind: ConnectionKind,
     ) -> Result<Option<CertificateIdentity>, Status> {
-        let refusal = |reason, message: &str| Err(ApiError::with_reason(Code::Unauthenticated, reason, message).into());
+        let refusal =
+            |reason, message: &str| Err(ApiError::with_reason(Code::Unauthenticated, reason, message).into());
         if !is_tls && self.security.requires_tls {
             return refusal(ErrorReason::TlsRequired, "this node takes TLS only; set --tls");
         }

@@ -70,11 +70,18 @@ struct HookCaller {
 }
 
 /// Serves `routes` on `listener` until `stop`.
-pub async fn serve(listener: Listener, routes: HttpRoutes, context: HttpContext, stop: impl Future<Output = ()>) {
+pub async fn serve(
+    listener: Listener,
+    routes: HttpRoutes,
+    context: HttpContext,
+    stop: impl Future<Output = ()>,
+) {
     let state = match routes {
         // This port may be public, so it does not reveal internal addresses.
         HttpRoutes::Hook => "this port serves only the allocation hook".to_owned(),
-        _ => format!("this is the HTTP port for metrics and probes; clients must use {}", context.client_addr),
+        _ => {
+            format!("this is the HTTP port for metrics and probes; clients must use {}", context.client_addr)
+        }
     };
     let wrong_port = ApiError::NotServing { state };
     let routes = router(routes).layer(DefaultBodyLimit::max(BODY_BYTES_MAX)).with_state(context);
@@ -84,12 +91,14 @@ pub async fn serve(listener: Listener, routes: HttpRoutes, context: HttpContext,
         budget: Budget::new(CONNECTIONS_MAX * BUFFER_BYTES_MAX),
     };
     let Listener { socket, acceptor } = listener;
-    let serve = |accepted| detect_protocol(Arc::clone(&acceptor), accepted, routes.clone(), wrong_port.clone());
+    let serve =
+        |accepted| detect_protocol(Arc::clone(&acceptor), accepted, routes.clone(), wrong_port.clone());
     accept(socket, limits, stop, serve).await;
 }
 
 fn router(routes: HttpRoutes) -> Router<HttpContext> {
-    let not_found = |hint: &'static str| move || async move { (StatusCode::NOT_FOUND, format!("not found; {hint}\n")) };
+    let not_found =
+        |hint: &'static str| move || async move { (StatusCode::NOT_FOUND, format!("not found; {hint}\n")) };
     let monitoring = Router::new()
         .route("/metrics", get(show_metrics))
         .route("/healthz", get(healthz))
@@ -97,7 +106,9 @@ fn router(routes: HttpRoutes) -> Router<HttpContext> {
         .fallback(not_found("try /metrics, /healthz or /readyz"));
     match routes {
         HttpRoutes::All => monitoring.route(hook::PATH, post(allocate)),
-        HttpRoutes::Monitoring => monitoring.route(hook::PATH, post(not_found("use the address in `hook_listen`"))),
+        HttpRoutes::Monitoring => {
+            monitoring.route(hook::PATH, post(not_found("use the address in `hook_listen`")))
+        }
         HttpRoutes::Hook => Router::new()
             .route(hook::PATH, post(allocate))
             .fallback(not_found("this port serves only the allocation hook")),
@@ -105,7 +116,12 @@ fn router(routes: HttpRoutes) -> Router<HttpContext> {
 }
 
 /// Serves HTTP/1, and answers gRPC clients with `wrong_port`.
-async fn detect_protocol(acceptor: Arc<Acceptor>, accepted: AcceptedConnection, routes: Router, wrong_port: ApiError) {
+async fn detect_protocol(
+    acceptor: Arc<Acceptor>,
+    accepted: AcceptedConnection,
+    routes: Router,
+    wrong_port: ApiError,
+) {
     let Some((accepted, _)) = acceptor.establish(accepted, Protocol::Http1).await else { return };
     if accepted.stream.is_http2().await {
         return edge::refuse_grpc(accepted, wrong_port.into()).await;
@@ -113,7 +129,8 @@ async fn detect_protocol(acceptor: Arc<Acceptor>, accepted: AcceptedConnection, 
     let is_allowed = !acceptor.security.requires_tls
         || matches!(accepted.stream, MaybeTls::Tls(_))
         || accepted.account.remote().ip().to_canonical().is_loopback();
-    let caller = HookCaller { is_allowed, address: accepted.account.remote(), audit: acceptor.security.audit.clone() };
+    let caller =
+        HookCaller { is_allowed, address: accepted.account.remote(), audit: acceptor.security.audit.clone() };
     serve_connection(accepted, routes, caller).await;
 }
 
@@ -185,10 +202,16 @@ async fn readyz(State(context): State<HttpContext>) -> Response {
     }
 }
 
-async fn allocate(State(context): State<HttpContext>, Extension(caller): Extension<HookCaller>, request: Request) -> Response {
+async fn allocate(
+    State(context): State<HttpContext>,
+    Extension(caller): Extension<HookCaller>,
+    request: Request,
+) -> Response {
     let call = CallInfo::new(None, caller.address, hook::PATH, request.headers());
     let record_refusal = move |reason, message: &str| {
-        caller.audit.refusal(call, &ApiError::with_reason(tonic::Code::Unauthenticated, reason, message).into());
+        caller
+            .audit
+            .refusal(call, &ApiError::with_reason(tonic::Code::Unauthenticated, reason, message).into());
     };
     if !caller.is_allowed {
         record_refusal(ErrorReason::TlsRequired, "the allocation hook takes TLS only");

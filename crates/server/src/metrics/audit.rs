@@ -15,7 +15,11 @@ impl AuditMetrics {
         let family = Family::<[(&'static str, &'static str); 1], Counter>::default();
         let [lost_changes, lost_refusals] =
             ["change", "refusal"].map(|kind| family.get_or_create(&[("kind", kind)]).clone());
-        registry.register("audit_lost", "Audit lines that were not written; kind is change or refusal", family);
+        registry.register(
+            "audit_lost",
+            "Audit lines that were not written; kind is change or refusal",
+            family,
+        );
         Self { lost_changes, lost_refusals }
     }
 

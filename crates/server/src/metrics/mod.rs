@@ -4,6 +4,7 @@
 //! units, and no label contains a device ID. Counters on the hot path are lock-free. A [`Sampler`] reads
 //! current state at scrape time.
 
+mod audit;
 mod histogram;
 mod hook;
 mod monitor;
@@ -22,6 +23,7 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
+pub use audit::AuditMetrics;
 pub use histogram::Histogram;
 pub use hook::HookMetrics;
 pub use monitor::{MonitorMetrics, NodeHealth, Observation};
@@ -43,6 +45,7 @@ pub struct Metrics {
     pub monitor: MonitorMetrics,
     pub raft: RaftMetrics,
     pub store: StoreMetrics,
+    pub audit: AuditMetrics,
 }
 
 impl Metrics {
@@ -60,8 +63,9 @@ impl Metrics {
         berth.register_collector(Box::new(monitor.clone()));
         let raft = RaftMetrics::register(berth);
         let store = StoreMetrics::register(berth);
+        let audit = AuditMetrics::register(berth);
         let (registry, sampler) = (Mutex::new(registry), RwLock::new(None));
-        Arc::new(Self { registry, sampler, work, reconcile, hook, monitor, raft, store })
+        Arc::new(Self { registry, sampler, work, reconcile, hook, monitor, raft, store, audit })
     }
 
     /// Adds a sample to each labelled family of this module.

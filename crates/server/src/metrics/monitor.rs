@@ -49,6 +49,7 @@ pub struct NodeHealth {
     pub clock_offset_ms: Option<i64>,
     /// Free bytes, and the free bytes that writes need.
     pub space: Option<(u64, u64)>,
+    pub security: Option<v1::NodeSecurity>,
 }
 
 /// Clones share state.
@@ -73,11 +74,13 @@ impl MonitorMetrics {
 
     pub(super) fn add_example_samples(&self) {
         let members = [("example".to_owned(), 0)].into();
+        let security =
+            Some(v1::NodeSecurity { certificates: vec![Default::default()], ..Default::default() });
         self.publish(Observation {
             has_quorum: true,
             disk: Some(FreeSpace { free_bytes: 0, total_bytes: 0 }),
             nodes: vec![
-                NodeHealth { is_local: true, space: Some((0, 0)), ..NodeHealth::default() },
+                NodeHealth { is_local: true, space: Some((0, 0)), security, ..NodeHealth::default() },
                 NodeHealth { clock_offset_ms: Some(0), ..NodeHealth::default() },
             ],
             places: vec![v1::PlaceFill { capacity: Some(0), ..Default::default() }],
@@ -121,6 +124,15 @@ fn encode_node(out: &mut DescriptorEncoder<'_>, latest: &Observation) -> fmt::Re
     let space = latest.nodes.iter().filter(|node| node.is_local).filter_map(|node| node.space);
     let needed = space.map(|(_, needed)| ([], gauge_value(needed)));
     gauge(out, "disk_needed_bytes", "Free space that this node needs to accept writes.", needed)?;
+    let security = latest.nodes.iter().filter(|node| node.is_local).filter_map(|node| node.security.as_ref());
+    let certificates = security.flat_map(|security| &security.certificates);
+    let expiries = certificates.map(|certificate| ([("of", &*certificate.kind)], certificate.seconds_left));
+    gauge(
+        out,
+        "certificate_expiry_seconds",
+        "Time until the TLS certificate expires; negative after that.",
+        expiries,
+    )?;
     let mut counts = BTreeMap::<_, i64>::new();
     for condition in &latest.conditions {
         *counts.entry([("kind", condition.kind.as_str())]).or_default() += 1;

@@ -59,7 +59,10 @@ fn expiry(node: &str, of: &str, left: i64, lifetime: i64) -> Option<Condition> {
         _ => "replace the files in the `http_tls` folder; no restart is needed",
     };
     let problem = format!("the {of} certificate of {node} {when}");
-    Some(Condition { critical: left < 0, ..warning("CERTIFICATE_EXPIRING", &format!("{node}/{of}"), problem, fix) })
+    Some(Condition {
+        critical: left < 0,
+        ..warning("CERTIFICATE_EXPIRING", &format!("{node}/{of}"), problem, fix)
+    })
 }
 
 #[cfg(test)]
@@ -68,7 +71,8 @@ mod tests {
 
     #[test]
     fn warning_period_follows_the_lifetime() {
-        let critical = |left, lifetime| expiry("n1", "node", left, lifetime).map(|condition| condition.critical);
+        let critical =
+            |left, lifetime| expiry("n1", "node", left, lifetime).map(|condition| condition.critical);
         assert_eq!([31, 29, -1].map(|days| critical(days * DAY, 365 * DAY)), [None, Some(false), Some(true)]);
         assert_eq!([1_200, 600].map(|seconds| critical(seconds, 3_600)), [None, Some(false)]);
     }

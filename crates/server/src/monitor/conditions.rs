@@ -13,7 +13,7 @@ const FILL_PERCENT_MAX: u64 = 90;
 /// Maximum number of `PLACE_FULL` conditions for hubs, and for stamps.
 const FULL_PLACES_MAX: usize = 20;
 
-fn warning(kind: &str, subject: &str, problem: String, fix: &str) -> Condition {
+pub(super) fn warning(kind: &str, subject: &str, problem: String, fix: &str) -> Condition {
     Condition {
         kind: kind.to_owned(),
         subject: subject.to_owned(),

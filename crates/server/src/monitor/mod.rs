@@ -3,10 +3,12 @@
 //! An [`Observation`] holds figures and *conditions*: problems with their fixes. It needs no leader and no
 //! quorum, because every node polls its peers itself.
 
+pub(crate) mod certificates;
 mod conditions;
 mod fleet;
 mod journal;
 mod peers;
+mod security;
 pub(crate) mod startup;
 
 use std::sync::{Arc, OnceLock};
@@ -17,8 +19,10 @@ use parking_lot::Mutex;
 
 use crate::backup::state::ScheduleState;
 use crate::directory::{Directory, UNCONFIRMED_MAX};
+use crate::edge::AccessControl;
 use crate::metrics::{MonitorMetrics, Observation};
 use crate::raft::{Clock, RaftNode};
+use certificates::Certificates;
 use journal::Journal;
 use peers::Peers;
 
@@ -30,6 +34,8 @@ pub struct Monitor {
     raft: Arc<RaftNode<Machine>>,
     machine: MachineHandle,
     directory: Directory,
+    access: Arc<AccessControl>,
+    certificates: Certificates,
     peers: Peers,
     /// Set if backups are scheduled.
     pub(crate) backups: OnceLock<ScheduleState>,
@@ -43,11 +49,15 @@ impl Monitor {
         raft: Arc<RaftNode<Machine>>,
         machine: MachineHandle,
         directory: Directory,
+        access: Arc<AccessControl>,
+        certificates: Certificates,
     ) -> Arc<Self> {
         Arc::new(Self {
             raft,
             machine,
             directory,
+            access,
+            certificates,
             peers: Peers::default(),
             backups: OnceLock::new(),
             started: Instant::now(),
@@ -61,6 +71,7 @@ impl Monitor {
             let mut journal = Journal::default();
             loop {
                 let next = tokio::time::sleep(OBSERVE_INTERVAL);
+                *self.raft.links().security.lock() = Some(self.certificates.add_to(self.access.status()));
                 self.peers.poll(&self.raft, &*clock).await;
                 let observation = self.observe();
                 journal.log_conditions(&observation.conditions);
@@ -97,7 +108,7 @@ impl Monitor {
         let (status, snapshot) = (self.raft.status(), self.directory.newest());
         let disk = self.machine.free_space().ok();
         let space = disk.as_ref().map(|disk| (disk.free_bytes, disk.needed_bytes(snapshot.live_bytes())));
-        let nodes = self.peers.health(&status, space);
+        let nodes = self.peers.health(&status, space, &self.certificates.add_to(self.access.status()));
         let places = fleet::fullest_places(&snapshot);
         let can_commit = self.directory.check_writes().is_ok();
         let confirmed = self.raft.fresh_as_of();
@@ -123,6 +134,7 @@ impl Monitor {
         found.extend(snapshot.migrations().open().filter_map(conditions::paused));
         found.extend(snapshot.meta().azure_hold.map(conditions::azure_hold));
         found.extend(self.backups.get().and_then(ScheduleState::condition));
+        found.extend(security::conditions(&nodes));
         found.sort_by_key(|condition| !condition.critical);
 
         let (leader_changes, changed_at) = *self.leader_changes.lock();

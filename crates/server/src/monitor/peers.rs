@@ -1,8 +1,9 @@
-//! Polls the other members, including learners, for their reachability, clock and disk space.
+//! Polls the other members, including learners, for their reachability, clock, disk space and security settings.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use berth_proto::v1::NodeSecurity;
 use berth_store::machine::Machine;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -18,13 +19,14 @@ const ROUND_TRIP_MAX_MS: u64 = 1_000;
 #[derive(Default)]
 pub(super) struct Peers(Mutex<BTreeMap<u64, Contact>>);
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Contact {
     /// Time of the last response, or else of the first poll.
     at: Instant,
     failures: u32,
     clock_offset_ms: Option<i64>,
     space: Option<(u64, u64)>,
+    security: Option<NodeSecurity>,
 }
 
 impl Peers {
@@ -33,13 +35,20 @@ impl Peers {
         let polls = members.iter().filter(|member| member.id != raft.id()).map(|member| async move {
             let sent_ms = clock.now_ms();
             let hello = raft.links().hello_member(member.id, &member.node.peer_addr).await;
-            let new = Contact { at: Instant::now(), failures: 0, clock_offset_ms: None, space: None };
-            let last = self.0.lock().get(&member.id).copied().unwrap_or(new);
+            let new = Contact {
+                at: Instant::now(),
+                failures: 0,
+                clock_offset_ms: None,
+                space: None,
+                security: None,
+            };
+            let last = self.0.lock().get(&member.id).unwrap_or(&new).clone();
             let contact = match hello {
                 Some(hello) => Contact {
                     clock_offset_ms: clock_offset(sent_ms, hello.clock_ms, clock.now_ms())
                         .or(last.clock_offset_ms),
                     space: (hello.needed_bytes > 0).then_some((hello.free_bytes, hello.needed_bytes)),
+                    security: hello.security,
                     ..new
                 },
                 None => Contact { failures: last.failures.saturating_add(1), ..last },
@@ -50,7 +59,12 @@ impl Peers {
         *self.0.lock() = contacts.into_iter().collect();
     }
 
-    pub(super) fn health(&self, status: &NodeStatus, local_space: Option<(u64, u64)>) -> Vec<NodeHealth> {
+    pub(super) fn health(
+        &self,
+        status: &NodeStatus,
+        local_space: Option<(u64, u64)>,
+        local_security: &NodeSecurity,
+    ) -> Vec<NodeHealth> {
         let contacts = self.0.lock();
         let health = |member: &MemberStatus| {
             let (is_local, contact) = (member.id == status.id, contacts.get(&member.id));
@@ -62,6 +76,11 @@ impl Peers {
                 peer_addr: member.node.peer_addr.clone(),
                 is_local,
                 is_voter: member.voter,
+                security: if is_local {
+                    Some(local_security.clone())
+                } else {
+                    current.and_then(|contact| contact.security.clone())
+                },
                 unreachable_for: lost.map(|contact| contact.at.elapsed()),
                 clock_offset_ms: current.and_then(|contact| contact.clock_offset_ms),
                 space: if is_local { local_space } else { current.and_then(|contact| contact.space) },

@@ -1,14 +1,13 @@
 //! Conditions about role files, token issuers and certificates.
 
-
 use berth_proto::v1::{Condition, NodeSecurity, TlsMode};
 
 use super::conditions::warning;
 use crate::metrics::NodeHealth;
 
-
 pub(super) fn conditions(nodes: &[NodeHealth]) -> Vec<Condition> {
-    let known: Vec<_> = nodes.iter().filter_map(|node| Some((node.name.as_str(), node.security.as_ref()?))).collect();
+    let known: Vec<_> =
+        nodes.iter().filter_map(|node| Some((node.name.as_str(), node.security.as_ref()?))).collect();
     let mut found = Vec::from_iter(role_files_differ(&known));
     for (name, node) in known {
         found.extend(roles_not_enforced(name, node));
@@ -32,8 +31,14 @@ fn role_files_differ(nodes: &[(&str, &NodeSecurity)]) -> Option<Condition> {
 
 fn roles_not_enforced(name: &str, node: &NodeSecurity) -> Option<Condition> {
     (node.tls() != TlsMode::Required && !node.role_file_digest.is_empty()).then(|| {
-        let problem = format!("node {name} has a role file, but callers without credentials have full access");
-        warning("ROLES_NOT_ENFORCED", name, problem, "set `tls`, and remove `insecure` once no caller needs it")
+        let problem =
+            format!("node {name} has a role file, but callers without credentials have full access");
+        warning(
+            "ROLES_NOT_ENFORCED",
+            name,
+            problem,
+            "set `tls`, and remove `insecure` once no caller needs it",
+        )
     })
 }
 
@@ -44,4 +49,3 @@ fn access_problems(name: &str, node: &NodeSecurity) -> Option<Condition> {
         warning("ACCESS_DEGRADED", name, problem, fix)
     })
 }
-

@@ -12,7 +12,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::edge::{self, BoundPort, ListenError};
+use crate::edge::{self, BoundPort, ListenError, Listener, ListenerSecurity};
 use crate::health::{Health, Readiness};
 use crate::metrics::{MonitorMetrics, Observation};
 
@@ -25,6 +25,7 @@ pub(crate) struct StartupReporter<'a> {
     pub(crate) health: &'a Health,
     pub(crate) metrics: &'a MonitorMetrics,
     pub(crate) listeners: &'a mut JoinSet<()>,
+    pub(crate) security: &'a ListenerSecurity,
 }
 
 impl StartupReporter<'_> {
@@ -47,6 +48,7 @@ impl StartupReporter<'_> {
         let (_stop_on_return, stop) = oneshot::channel::<()>();
         let reason = self.reason.clone();
         let refusal = move || ApiError::NotServing { state: describe(&reason) }.into();
+        let temporary = Listener::new(temporary, self.security.clone());
         self.listeners.spawn(edge::refuse_clients(temporary, refusal, stop.map(drop)));
         loop {
             self.report();

@@ -71,7 +71,9 @@ impl Dial for TlsDial {
             let stream = tokio::time::timeout(inner.timeout(), inner.dial(addr.clone())).await??;
             match tls.connect(tls.node_name(), stream).await {
                 Ok(stream) => Ok(Box::new(stream) as Box<dyn PeerIo>),
-                Err(HandshakeError::NotTls | HandshakeError::Closed) if allows_plain => inner.dial(addr).await,
+                Err(HandshakeError::NotTls | HandshakeError::Closed) if allows_plain => {
+                    inner.dial(addr).await
+                }
                 Err(error) => {
                     warn_unauthenticated(&addr, &error.to_string());
                     Err(error.into())

@@ -102,7 +102,12 @@ struct WritePermit {
 
 impl Grouper {
     /// Spawns the grouping task on the current runtime. The task ends when the last handle is dropped.
-    pub fn start<R: Replicate>(replicate: R, clock: Arc<dyn Clock>, work: Arc<WorkMetrics>, audit: AuditLog) -> Self {
+    pub fn start<R: Replicate>(
+        replicate: R,
+        clock: Arc<dyn Clock>,
+        work: Arc<WorkMetrics>,
+        audit: AuditLog,
+    ) -> Self {
         let (queue, submissions) = mpsc::channel(IN_FLIGHT_COMMANDS_MAX);
         let pending = VecDeque::new();
         let task = GroupingTask { replicate, clock, work, audit, pending, pending_bytes: 0 };
@@ -120,7 +125,8 @@ impl Grouper {
         let permit = WritePermit::try_acquire(&self.load, command.len()).ok_or(WriteError::Overloaded)?;
         let (reply, receiver) = oneshot::channel();
         let call = AuditedCall::current();
-        let submission = Submission { bytes: command, queued_at: Instant::now(), call, reply, _permit: permit };
+        let submission =
+            Submission { bytes: command, queued_at: Instant::now(), call, reply, _permit: permit };
         self.queue.try_send(submission).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => WriteError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => WriteError::Stopped,
@@ -278,9 +284,13 @@ fn audit_results(records: Vec<PendingRecord>, outcome: Result<&EntryResults, &Wr
         match outcome.map(|applied| applied.results.get(index)) {
             Ok(Some(Ok(outcome))) if is_repeat => record.with_outcome(outcome).finish(AuditResult::Repeated),
             Ok(Some(Ok(outcome))) => record.with_outcome(outcome).finish(AuditResult::Ok),
-            Ok(Some(Err(rejection))) => record.finish(AuditResult::failed(rejection_reason(rejection), rejection)),
+            Ok(Some(Err(rejection))) => {
+                record.finish(AuditResult::failed(rejection_reason(rejection), rejection))
+            }
             Ok(None) | Err(WriteError::Unknown(_)) => record.finish(AuditResult::Unknown),
-            Err(error @ WriteError::NotLeader { .. }) => record.finish(AuditResult::failed("NOT_LEADER", error)),
+            Err(error @ WriteError::NotLeader { .. }) => {
+                record.finish(AuditResult::failed("NOT_LEADER", error))
+            }
             Err(error @ WriteError::NoQuorum) => record.finish(AuditResult::failed("NO_QUORUM", error)),
             Err(error) => record.finish(AuditResult::failed("NOT_SERVING", error)),
         }

@@ -74,7 +74,12 @@ impl<SM: RaftMachine> Clone for MembershipManager<SM> {
 
 impl<SM: RaftMachine> MembershipManager<SM> {
     #[must_use]
-    pub fn new(raft: Raft<BerthConfig, SM>, view: Arc<dyn MachineView>, clock: Arc<dyn Clock>, audit: AuditLog) -> Self {
+    pub fn new(
+        raft: Raft<BerthConfig, SM>,
+        view: Arc<dyn MachineView>,
+        clock: Arc<dyn Clock>,
+        audit: AuditLog,
+    ) -> Self {
         Self { raft, view, clock, change_lock: Arc::default(), audit }
     }
 

@@ -51,11 +51,13 @@ pub struct RaftNodeOptions {
     pub node: BerthNode,
     /// The peer listener.
     pub listener: std::net::TcpListener,
+    pub security: edge::ListenerSecurity,
     pub timing: Timing,
     pub dial: Arc<dyn Dial>,
     pub clock: Arc<dyn Clock>,
     /// Used only if this node initializes a cluster.
     pub seed: ClusterSeed,
+    pub audit: crate::audit::AuditLog,
     /// Rate limit for snapshots sent to peers. `None` is unlimited.
     pub snapshot_bytes_per_second: Option<u64>,
     pub work: Arc<WorkMetrics>,
@@ -496,8 +498,19 @@ async fn assemble<SM: RaftMachine>(
     machine: SM,
     view: Arc<dyn MachineView>,
 ) -> Result<RaftParts<SM>, RaftStartError> {
-    let RaftNodeOptions { start, node, listener, timing, dial, clock, seed, snapshot_bytes_per_second, work } =
-        options;
+    let RaftNodeOptions {
+        start,
+        node,
+        listener,
+        security,
+        timing,
+        dial,
+        clock,
+        seed,
+        audit,
+        snapshot_bytes_per_second,
+        work,
+    } = options;
     let config = timing.config()?;
     let links = Arc::new(PeerLinks::new(
         dial,
@@ -519,7 +532,7 @@ async fn assemble<SM: RaftMachine>(
         Arc::clone(&clock),
         log.last(),
     ));
-    tokio::spawn(edge::serve_peers(listener, port.service()));
+    tokio::spawn(edge::serve_peers(edge::Listener::new(listener, security), port.service()));
 
     let ResolvedNode { node_id, initial_members } =
         resolve_node(&links, &start, &node, seed.cluster_id, !log.is_blank(), || port.enable_hello()).await?;
@@ -527,7 +540,8 @@ async fn assemble<SM: RaftMachine>(
     let raft = Raft::new(node_id, config, network, log, machine)
         .await
         .map_err(|fatal| RaftStartError::Fatal(fatal.to_string()))?;
-    let membership = MembershipManager::new(raft.clone(), Arc::clone(&view), Arc::clone(&clock));
+    let membership =
+        MembershipManager::new(raft.clone(), Arc::clone(&view), Arc::clone(&clock), audit.clone());
     let barrier = RaftBarrier { raft: raft.clone(), links: Arc::clone(&links), id: node_id };
     let reads = ReadIndex::start(barrier, view.applied(), Arc::clone(&work));
     let guard = VoteGuard::start(&raft, Arc::clone(&links), reads.clone()).await;
@@ -571,6 +585,7 @@ async fn assemble<SM: RaftMachine>(
         RaftReplicate { id: node_id, raft: raft.clone(), silence_max: silence_max(&timing) },
         clock,
         work,
+        audit,
     );
     Ok(RaftParts { id: node_id, raft, membership, grouper, reads, links, forwarded, disk_space })
 }

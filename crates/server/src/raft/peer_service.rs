@@ -155,8 +155,12 @@ impl<SM: RaftMachine> PeerPort<SM> {
             Some((SERVICE_NAME, _)) => {
                 self.verify(request.headers(), &account)?;
                 // Of the internal calls, only a forwarded report names a client.
-                let origin = self.forwarded.get().and_then(|handlers| handlers.public.origin(request.headers(), &account));
-                let Ok(response) = crate::audit::for_report(origin, server.call(request.map(Body::new))).await;
+                let origin = self
+                    .forwarded
+                    .get()
+                    .and_then(|handlers| handlers.public.origin(request.headers(), &account));
+                let Ok(response) =
+                    crate::audit::for_report(origin, server.call(request.map(Body::new))).await;
                 Ok(response)
             }
             _ if request.headers().contains_key(FORWARDED_FOR) => {

@@ -17,9 +17,13 @@ impl Api {
 
 #[tonic::async_trait]
 impl AccessService for Api {
-    async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Result<Response<v1::WhoAmIResponse>, Status> {
+    async fn who_am_i(
+        &self,
+        request: Request<v1::WhoAmIRequest>,
+    ) -> Result<Response<v1::WhoAmIResponse>, Status> {
         let caller = request.extensions().get::<Arc<Caller>>();
-        let caller = caller.ok_or_else(|| Status::internal("the access layer did not identify the caller"))?;
+        let caller =
+            caller.ok_or_else(|| Status::internal("the access layer did not identify the caller"))?;
         Ok(Response::new(v1::WhoAmIResponse {
             name: caller.name.clone(),
             credential: caller.credential.to_string(),

@@ -87,6 +87,7 @@ impl ClusterApi {
                 lag: matched_index.map(|matched| last.saturating_sub(matched)),
                 last_contact: unreachable_for.or(member.response_age).map(duration_message),
                 unreachable: unreachable_for.is_some(),
+                security: health.and_then(|node| node.security.clone()),
                 clock_offset_ms: health.and_then(|node| node.clock_offset_ms),
                 free_bytes: health.and_then(|node| node.space).map(|(free, _)| free),
             }
@@ -226,5 +227,6 @@ impl ClusterService for ClusterApi {
 }
 
 fn parse_reason(reason: &str) -> Result<String, ApiError> {
+    crate::audit::note_request("", reason, false);
     Envelope::from_fields("", reason).map(|envelope| envelope.reason)
 }

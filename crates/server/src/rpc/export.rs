@@ -84,7 +84,8 @@ impl Api {
 
 fn audit_details(request: &ExportRequest, partitions: u32) -> serde_json::Value {
     let filter = request.filter.as_ref().map(|filter| {
-        let statuses: std::collections::BTreeSet<_> = filter.statuses().map(|status| status.as_str_name()).collect();
+        let statuses: std::collections::BTreeSet<_> =
+            filter.statuses().map(|status| status.as_str_name()).collect();
         serde_json::json!({
             "hub": filter.hub,
             "stamp": filter.stamp,

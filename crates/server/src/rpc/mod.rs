@@ -1,6 +1,7 @@
 //! The public gRPC services. A handler validates the request, calls the directory and converts the result.
 //! The rules themselves are in `berth-core`.
 
+mod access;
 mod backup;
 mod cluster;
 mod common;
@@ -93,7 +94,10 @@ impl Api {
             // Raft's threads serve peers and must not wait for Azure. The `JoinSet` aborts the task if the
             // call is dropped.
             let mut task = JoinSet::new();
-            task.spawn_on(async move { api.handle_forwarded(request).await }, &runtime);
+            task.spawn_on(
+                crate::audit::inherit(async move { api.handle_forwarded(request).await }),
+                &runtime,
+            );
             Box::pin(async move {
                 match task.join_next().await {
                     Some(Ok(result)) => result.map_err(tonic::Status::from),

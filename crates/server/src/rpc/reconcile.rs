@@ -233,7 +233,10 @@ impl Api {
         let device = parse_device_id(&request.device_id)?;
         let resolution = parse_enum("drift resolution", request.how);
         let resolution = resolution.map_err(|problem| ApiError::invalid("how", problem))?;
-        audit::note_object(format!("devices/{device}"), serde_json::json!({ "how": request.how().as_str_name() }));
+        audit::note_object(
+            format!("devices/{device}"),
+            serde_json::json!({ "how": request.how().as_str_name() }),
+        );
         let fresh = self.leader_read().await?;
         match resolution {
             DriftResolution::Unspecified => {

@@ -75,6 +75,12 @@ pub enum StartError {
     Listen(#[from] ListenError),
     #[error("cannot use a listener: {0}")]
     Listener(io::Error),
+    #[error(transparent)]
+    Tls(#[from] berth_auth::tls::TlsError),
+    #[error(transparent)]
+    AccessFile(#[from] crate::access::AccessFileError),
+    #[error(transparent)]
+    AuditFile(#[from] crate::audit::AuditFileError),
     /// The data directory is locked, unreadable, or damaged in a way that peers cannot repair.
     #[error(transparent)]
     Disk(#[from] DiskError),

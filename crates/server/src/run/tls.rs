@@ -21,11 +21,16 @@ pub(super) struct NodeTls {
 
 impl NodeTls {
     /// Loads the folders and spawns their reload loops on `tasks`.
-    pub(super) fn start(config: &Config, audit: &AuditLog, tasks: &mut JoinSet<()>) -> Result<Self, TlsError> {
+    pub(super) fn start(
+        config: &Config,
+        audit: &AuditLog,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Self, TlsError> {
         let settings = &config.security;
         let node = settings.tls.as_ref().map(|dir| Tls::node(dir, &settings.tls_name)).transpose()?;
         let http = settings.http_tls.as_ref();
-        let http = http.map(|dir| Tls::server(&dir.join(CERTIFICATE_FILE), &dir.join(KEY_FILE))).transpose()?;
+        let http =
+            http.map(|dir| Tls::server(&dir.join(CERTIFICATE_FILE), &dir.join(KEY_FILE))).transpose()?;
         for tls in node.iter().chain(&http) {
             tasks.spawn(tls.clone().reload_loop());
         }

@@ -133,7 +133,9 @@ fn apply_entry(
                             .map_err(|source| ApplyError::Command { index, command, source })?;
                         let revision = meta.revision;
                         let result = apply_proposal(working, meta, &proposal)?;
-                        applied.repeats.extend((result.is_ok() && meta.revision == revision).then_some(command));
+                        applied
+                            .repeats
+                            .extend((result.is_ok() && meta.revision == revision).then_some(command));
                         applied.results.push(result);
                     }
                 }

@@ -13,15 +13,15 @@ use tonic::Status;
 
 use super::insecure::{InsecureCallers, Source};
 use super::permission::Permission;
-use super::{TOKEN_HEADERS, refusal};
 use super::session::lifetime;
+use super::{TOKEN_HEADERS, refusal};
 use crate::access::{Authenticator, Caller, Credential, Role};
 use crate::audit::{AuditLog, CallInfo};
 use crate::edge::budget::Account;
 use crate::edge::call::Call;
 use crate::edge::errors;
-use crate::edge::origin::{Origin, is_forwarded};
 use crate::edge::method::Method;
+use crate::edge::origin::{Origin, is_forwarded};
 
 /// Minimum time between two checks of a stream's token.
 const RECHECK_MIN: Duration = Duration::from_secs(1);

@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn list_is_bounded_and_keeps_open_connections() {
         let (callers, start) = (InsecureCallers::default(), Instant::now());
-        let add = |n: u32| callers.add(Source { ip: n.to_be_bytes().into(), plain: true, anonymous: true }, start);
+        let add =
+            |n: u32| callers.add(Source { ip: n.to_be_bytes().into(), plain: true, anonymous: true }, start);
         let counts = |at| {
             let (listed, omitted) = callers.list(at);
             (listed.len(), omitted)

@@ -113,7 +113,9 @@ mod tests {
     #[test]
     fn read_roles_cannot_write() {
         let methods = MethodTable::global();
-        for method in methods.names().map(|name| methods.find(&format!("/{name}"))).filter(|method| method.mutates) {
+        for method in
+            methods.names().map(|name| methods.find(&format!("/{name}"))).filter(|method| method.mutates)
+        {
             let roles = Roles::from_iter([Lookup, Report, Viewer]);
             assert!(!method.permission.unwrap().allows(roles), "{}", method.name());
         }

@@ -9,10 +9,16 @@ use super::permission::Permission;
 use crate::access::Caller;
 use crate::edge::method::Method;
 
-pub(super) fn missing_role(caller: &Caller, method: Method, needed: Permission, has_role_file: bool) -> Status {
+pub(super) fn missing_role(
+    caller: &Caller,
+    method: Method,
+    needed: Permission,
+    has_role_file: bool,
+) -> Status {
     let Caller { name, credential, roles, .. } = caller;
     let rpc = method.name().trim_start_matches("berth.v1.");
-    let problem = format!("caller `{name}` (credential: {credential}; roles: {roles}) needs {needed} for {rpc}");
+    let problem =
+        format!("caller `{name}` (credential: {credential}; roles: {roles}) needs {needed} for {rpc}");
     if caller.is_anonymous() {
         return unauthenticated(&format!(
             "{problem}; send a client certificate (--tls) or a token (--token-file or BERTH_TOKEN)"
@@ -23,7 +29,8 @@ pub(super) fn missing_role(caller: &Caller, method: Method, needed: Permission, 
     } else {
         "this node has no role file, so start it with --access FILE or use a node's certificate"
     };
-    ApiError::with_reason(Code::PermissionDenied, ErrorReason::PermissionDenied, format!("{problem}; {next}")).into()
+    ApiError::with_reason(Code::PermissionDenied, ErrorReason::PermissionDenied, format!("{problem}; {next}"))
+        .into()
 }
 
 pub(super) fn not_bearer() -> Status {

@@ -72,7 +72,9 @@ impl Entry {
     /// Compares every byte, so that timing does not reveal a token to other callers of the same proxy.
     fn matches(&self, header: Option<&[u8]>) -> bool {
         match (self.header.as_deref(), header) {
-            (Some(a), Some(b)) => a.len() == b.len() && a.iter().zip(b).fold(0, |bits, (a, b)| bits | (a ^ b)) == 0,
+            (Some(a), Some(b)) => {
+                a.len() == b.len() && a.iter().zip(b).fold(0, |bits, (a, b)| bits | (a ^ b)) == 0
+            }
             (a, b) => a.is_none() && b.is_none(),
         }
     }
@@ -81,7 +83,8 @@ impl Entry {
 /// Returns the time until `caller` must be verified again. Only the TLS handshake checks a certificate's dates.
 pub(super) fn lifetime(caller: &Caller) -> Duration {
     let expiry = caller.expires_at.filter(|_| caller.credential != CredentialKind::Certificate);
-    expiry.map_or(LIFETIME_MAX, |at| at.duration_since(SystemTime::now()).unwrap_or_default().min(LIFETIME_MAX))
+    expiry
+        .map_or(LIFETIME_MAX, |at| at.duration_since(SystemTime::now()).unwrap_or_default().min(LIFETIME_MAX))
 }
 
 #[cfg(test)]
@@ -101,7 +104,9 @@ mod tests {
         session.insert(Some(b"short"), 1, caller(60));
         session.insert(Some(b"long"), 1, caller(3_600));
         let hit = |token: &str, generation, seconds| {
-            session.get(Some(token.as_bytes()), generation, Instant::now() + Duration::from_secs(seconds)).is_some()
+            session
+                .get(Some(token.as_bytes()), generation, Instant::now() + Duration::from_secs(seconds))
+                .is_some()
         };
         assert!(hit("short", 1, 0) && !hit("short", 1, 61) && !hit("short", 2, 0));
         assert!(hit("long", 1, 61) && !hit("long", 1, 301));

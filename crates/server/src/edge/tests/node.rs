@@ -61,10 +61,12 @@ impl TestListener {
         let (stop, stopped) = oneshot::channel();
         let counted = Arc::clone(&metrics);
         let server = tokio::spawn(async move {
+            let authenticator = crate::access::Authenticator::new(None).unwrap();
+            let access = crate::edge::AccessControl::new(authenticator, None, false, Default::default());
             let stopped = async {
                 let _ = stopped.await;
             };
-            ClientEdge::new(&limits, &counted, lookups, rest, None).serve(listener, stopped).await;
+            ClientEdge::new(&limits, &counted, lookups, rest, access, None).serve(listener, stopped).await;
         });
         Self { addr, metrics, release, stop: Some(stop), server }
     }

@@ -18,7 +18,9 @@ pub(super) fn begin_change(
         ChangeMembers::AddNodes(nodes) => ("cluster.add", nodes.keys().next(), nodes),
         ChangeMembers::SetNodes(nodes) => ("cluster.set_addresses", nodes.keys().next(), nodes),
         ChangeMembers::AddVoterIds(ids) => ("cluster.promote", ids.first(), members),
-        ChangeMembers::RemoveNodes(ids) | ChangeMembers::RemoveVoters(ids) => ("cluster.remove", ids.first(), members),
+        ChangeMembers::RemoveNodes(ids) | ChangeMembers::RemoveVoters(ids) => {
+            ("cluster.remove", ids.first(), members)
+        }
         _ => ("", None, members),
     };
     match id {
@@ -41,7 +43,9 @@ pub(super) fn begin_node_change(
 
 pub(super) fn begin_entry(log: &AuditLog, payload: &Payload) -> Option<PendingRecord> {
     let (action, details) = match payload.frame().ok()? {
-        Frame::RaiseLevel(raise) => ("cluster.raise_feature_level", json!({ "feature_level": raise.feature_level })),
+        Frame::RaiseLevel(raise) => {
+            ("cluster.raise_feature_level", json!({ "feature_level": raise.feature_level }))
+        }
         Frame::ReleaseHold { .. } => ("cluster.resume_azure_writes", Value::Null),
         Frame::ResetClock { .. } => ("cluster.reset_clock", Value::Null),
         // An admission only prepares `cluster.add`. The membership manager writes no other frames.
