@@ -106,7 +106,7 @@ pub struct NodeProcess {
     pub http: SocketAddr,
     /// Differs from `peer` behind a proxy.
     peer_listen: SocketAddr,
-    security: Security,
+    pub security: Security,
     config: PathBuf,
     log: PathBuf,
     child: Option<Child>,

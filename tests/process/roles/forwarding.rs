@@ -40,8 +40,9 @@ async fn recorded_caller(cluster: &Cluster, text: &str) -> String {
 /// Builds the envelope that the learner sends to the leader.
 async fn learner_envelope(cluster: &Cluster) -> Vec<u8> {
     let hello = async |node: usize| {
-        let mut peer =
-            PeerServiceClient::new(channel_to(cluster.nodes()[node].peer, Some(&cluster.certs().node())));
+        let node = &cluster.nodes()[node];
+        let folder = (node.security != Security::Plain).then(|| cluster.certs().node());
+        let mut peer = PeerServiceClient::new(channel_to(node.peer, folder.as_deref()));
         peer.hello(internal::HelloRequest::default()).await.unwrap().into_inner()
     };
     let (from, to) = (hello(LEARNER).await, hello(LEADER).await);
@@ -121,6 +122,13 @@ async fn only_a_node_certificate_can_name_another_caller() {
         );
     }
     assert_eq!(cluster.cli_as(LEADER, "node").json("status")["devices"], accepted.len());
+
+    cluster.stop(LEADER);
+    cluster.set_security(LEADER, Security::Plain);
+    cluster.spawn(LEADER);
+    cluster.wait_all_ready().await;
+    assert_eq!(assign_as_peer(&cluster, channel_to(peer, None), "no-tls").await, Code::Ok);
+    assert_eq!(recorded_caller(&cluster, "devices/no-tls").await, "anonymous");
 }
 
 #[tokio::test(flavor = "multi_thread")]

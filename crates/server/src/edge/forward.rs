@@ -71,20 +71,11 @@ pub struct ProxyTarget {
     handler: Weak<HandlerFn>,
     budget: Arc<Budget>,
     runtime: Handle,
-    has_tls: bool,
 }
 
 impl ProxyTarget {
-    pub(super) fn new(handler: &Handler, budget: Arc<Budget>, has_tls: bool) -> Self {
-        Self { handler: Arc::downgrade(handler), budget, runtime: Handle::current(), has_tls }
-    }
-
-    /// Returns the client that a peer names. A node with TLS accepts a caller only from a node certificate, because
-    /// anyone can open a plain connection in mixed mode.
-    pub fn origin(&self, headers: &HeaderMap, peer: &Account) -> Option<Origin> {
-        let Origin { address, caller } = Origin::read(headers)?;
-        let is_trusted = !self.has_tls || peer.certificate().is_some_and(|certificate| certificate.is_node);
-        Some(Origin { address, caller: caller.filter(|_| is_trusted) })
+    pub(super) fn new(handler: &Handler, budget: Arc<Budget>) -> Self {
+        Self { handler: Arc::downgrade(handler), budget, runtime: Handle::current() }
     }
 
     /// Runs a call from a verified peer on the client runtime, away from Raft's threads.
@@ -96,7 +87,7 @@ impl ProxyTarget {
         peer: &Account,
     ) -> Result<Response<Body>, Status> {
         let handler = self.handler.upgrade().ok_or(ApiError::NotLeader { leader: None })?;
-        let origin = self.origin(request.headers(), peer);
+        let origin = Origin::from_peer(request.headers(), peer);
         let origin =
             origin.ok_or_else(|| ApiError::invalid(FORWARDED_FOR, "is not an IP address and port"))?;
         let client = origin.address;

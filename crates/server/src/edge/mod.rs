@@ -90,7 +90,6 @@ pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>
 
 /// The public services behind their layers.
 pub struct ClientEdge {
-    has_tls: bool,
     handler: Handler,
     limits: ListenerLimits,
 }
@@ -149,7 +148,6 @@ impl ClientEdge {
             }
             .boxed()
         });
-        let has_tls = access.has_tls();
         let stack = ServiceBuilder::new()
             .layer(trace::TraceLayer) // opens a span and logs failures
             .layer(measure::MeasureLayer(rpc)) // also counts refusals of the layers below
@@ -164,17 +162,17 @@ impl ClientEdge {
             // Every layer is always ready: it refuses excess load with a response.
             stack.clone().call(call).map_ok(|response| response.map(meter)).boxed()
         });
-        Self { has_tls, handler, limits }
+        Self { handler, limits }
     }
 
     /// Returns the entry point for calls that other nodes forward. They run on the current runtime.
     pub fn proxy_target(&self) -> ProxyTarget {
-        ProxyTarget::new(&self.handler, Arc::clone(&self.limits.budget), self.has_tls)
+        ProxyTarget::new(&self.handler, Arc::clone(&self.limits.budget))
     }
 
     /// Serves clients on `listener` until `stop`, then drains connections for at most five seconds.
     pub async fn serve(self, listener: impl Into<Listener>, stop: impl Future<Output = ()>) {
-        let Self { handler, limits, .. } = self;
+        let Self { handler, limits } = self;
         let Listener { socket, acceptor } = listener.into();
         let serve =
             |accepted| Arc::clone(&acceptor).serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderValue, Request};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
+use super::budget::Account;
 use crate::access::{Caller, Role};
 
 /// Carries the client's address. Only the peer port reads it, together with the sender's envelope.
@@ -35,6 +36,14 @@ impl Origin {
         for value in values.filter_map(|value| HeaderValue::try_from(value).ok()) {
             headers.append(FORWARDED_FOR, value);
         }
+    }
+
+    /// Returns the client that a peer names. Only a node certificate can name a caller, because anyone can build a
+    /// peer envelope.
+    pub(crate) fn from_peer(headers: &HeaderMap, peer: &Account) -> Option<Self> {
+        let Self { address, caller } = Self::read(headers)?;
+        let is_node = peer.certificate().is_some_and(|certificate| certificate.is_node);
+        Some(Self { address, caller: caller.filter(|_| is_node) })
     }
 
     pub(super) fn read(headers: &HeaderMap) -> Option<Self> {

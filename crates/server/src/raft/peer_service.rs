@@ -155,10 +155,7 @@ impl<SM: RaftMachine> PeerPort<SM> {
             Some((SERVICE_NAME, _)) => {
                 self.verify(request.headers(), &account)?;
                 // Of the internal calls, only a forwarded report names a client.
-                let origin = self
-                    .forwarded
-                    .get()
-                    .and_then(|handlers| handlers.public.origin(request.headers(), &account));
+                let origin = crate::edge::Origin::from_peer(request.headers(), &account);
                 let Ok(response) =
                     crate::audit::for_report(origin, server.call(request.map(Body::new))).await;
                 Ok(response)

@@ -55,10 +55,6 @@ impl AccessControl {
         Arc::new(Self { authenticator, tls, mode, checks_roles, insecure_callers, audit })
     }
 
-    pub(crate) fn has_tls(&self) -> bool {
-        self.tls.is_some()
-    }
-
     pub(super) fn requires_tls(&self) -> bool {
         self.mode == v1::TlsMode::Required
     }
