@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use berth_auth::tls::{CertificateIdentity, ClientIdentity, Protocol, Tls};
 use berth_proto::error::ApiError;
@@ -148,7 +148,7 @@ impl Acceptor {
                 if is_tls && kind == ConnectionKind::Peers {
                     accepted.account.pin();
                 }
-                (handler, lifetime)
+                (self.refuse_after(lifetime.not_after, handler, kind), lifetime)
             }
             Err(status) => {
                 (self.refuse(status, kind), Lifetime { unauthorized: Some(REFUSED_TIMEOUT), not_after: None })
@@ -179,6 +179,19 @@ impl Acceptor {
             Ok(identity) => return Ok(identity),
         };
         refusal(ErrorReason::Unauthenticated, &problem)
+    }
+
+    /// Refuses new calls once the client's certificate has expired. The connection sends GOAWAY earlier, but a client
+    /// can ignore it.
+    fn refuse_after(&self, not_after: Option<i64>, handler: Handler, kind: ConnectionKind) -> Handler {
+        let Some(not_after) = not_after else { return handler };
+        let message = "the client certificate has expired; renew it and reconnect";
+        let error = ApiError::with_reason(Code::Unauthenticated, ErrorReason::Unauthenticated, message);
+        let refuse = self.refuse(error.into(), kind);
+        Arc::new(move |request, account| {
+            let is_expired = UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > not_after.unsigned_abs());
+            if is_expired { refuse(request, account) } else { handler(request, account) }
+        })
     }
 
     /// Returns a handler that answers every call with `status`.

@@ -80,7 +80,7 @@ impl Entry {
     }
 }
 
-/// Returns the time until `caller` must be verified again. Only the TLS handshake checks a certificate's dates.
+/// Returns the time until `caller` must be verified again. The listener checks a certificate's dates.
 pub(super) fn lifetime(caller: &Caller) -> Duration {
     let expiry = caller.expires_at.filter(|_| caller.credential != CredentialKind::Certificate);
     expiry
