@@ -104,6 +104,7 @@ async fn each_change_export_and_backup_has_one_line() {
         cli.ok(read);
     }
     assert_eq!(cli.run("device assign d1 --hub missing.example.net").code, Some(3));
+    assert_ne!(cli.run("cluster remove n1").code, Some(0));
     cli.ok("device remove d3");
     cli.ok(&format!("hub update {A} --hard 9"));
     cli.ok(&format!("export --hub {B}"));
@@ -123,7 +124,11 @@ async fn each_change_export_and_backup_has_one_line() {
         json!({ "request_id": move_id, "result": "REPEATED", "revision": 5 }),
         json!({ "request_id": sweep_id, "result": "OK", "reason": "check" }),
         json!({ "request_id": sweep_id, "result": "REPEATED" }),
-        json!({ "object": "devices/d1", "result": "HUB_UNKNOWN", "revision": null, "devices": [] }),
+        json!({
+            "object": "devices/d1", "details": { "hub": "missing.example.net" }, "result": "HUB_UNKNOWN",
+            "revision": null, "devices": [],
+        }),
+        json!({ "object": "nodes/1", "result": "MEMBERSHIP_REFUSED" }),
         json!({ "action": "device.remove", "object": "devices/d3", "revision": 6 }),
         json!({ "action": "topology.edit", "object": format!("hubs/{A}"), "revision": 7 }),
         json!({ "rpc": "berth.v1.ClusterService/Backup", "result": "OK", "revision": 7 }),
@@ -132,6 +137,8 @@ async fn each_change_export_and_backup_has_one_line() {
     let export = [0, 1, 2, 3]
         .map(|part| json!({ "details": { "filter": { "hub": B }, "partition": part }, "result": "OK", "revision": 7 }));
     assert_lines(&cluster.log(0), &[&lines[..], &export[..]].concat());
+    let parts = find(&cluster.log(0), &json!({ "details": { "partitions": 4 } }));
+    assert_eq!(parts.iter().filter(|part| part["address"] == parts[0]["address"]).count(), 4);
 }
 
 #[tokio::test]

@@ -70,6 +70,7 @@ fn describe_command(command: &Command) -> Subject<'_> {
     match command {
         Command::Assign(assign) => {
             let details = json!({
+                "hub": assign.hub.as_ref().map(HubName::as_str),
                 "labels": assign.labels.as_ref().map(labels_message),
                 "scope": assign.scope.as_ref().map(ToString::to_string),
                 "registration_id": assign.registration.as_ref().map(ToString::to_string),
@@ -124,7 +125,7 @@ fn edited_object(edit: &TopologyEdit) -> String {
     }
 }
 
-fn describe_spec(spec: &MigrationSpec) -> Value {
+pub(crate) fn describe_spec(spec: &MigrationSpec) -> Value {
     let selector = match &spec.population {
         Population::Listed => Value::Null,
         Population::Selected(selector) => json!({

@@ -25,6 +25,7 @@ use tonic::Status;
 pub(crate) use call::{
     AuditedCall, for_report, inherit, note_object, note_repeat, note_request, note_revision, side_effect,
 };
+pub(crate) use command::describe_spec;
 pub use sink::AuditFileError;
 
 use crate::access::{Caller, CredentialKind};

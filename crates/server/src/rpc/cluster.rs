@@ -187,6 +187,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<v1::PromoteResponse>, Status> {
         let request = request.into_inner();
         let reason = parse_reason(&request.reason)?;
+        note_node(request.node_id);
         self.raft.membership().promote(request.node_id).await.map_err(ApiError::from)?;
         tracing::info!(node = request.node_id, reason, "promoted a node");
         Ok(Response::new(v1::PromoteResponse { header: Some(self.local_header()) }))
@@ -198,6 +199,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let request = request.into_inner();
         let reason = parse_reason(&request.reason)?;
+        note_node(request.node_id);
         self.raft.membership().remove(request.node_id).await.map_err(ApiError::from)?;
         tracing::info!(node = request.node_id, reason, "removed a node");
         Ok(Response::new(v1::RemoveNodeResponse { header: Some(self.local_header()) }))
@@ -209,6 +211,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let request = request.into_inner();
         let reason = parse_reason(&request.reason)?;
+        note_node(request.node_id);
         let leader_id = match request.node_id {
             0 => self.raft.transfer_to_any().await,
             to => self.raft.membership().transfer(to).await.map(|()| to),
@@ -223,6 +226,13 @@ impl ClusterService for ClusterApi {
         request: Request<v1::DigestRequest>,
     ) -> Result<Response<v1::DigestResponse>, Status> {
         Ok(Response::new(self.compute_digest(request.into_inner()).await?))
+    }
+}
+
+/// Names the node in the audit line of a refused call. Zero names no node.
+fn note_node(id: u64) {
+    if id != 0 {
+        crate::audit::note_object(format!("nodes/{id}"), serde_json::Value::Null);
     }
 }
 

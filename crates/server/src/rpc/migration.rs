@@ -28,6 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::Api;
 use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::import::chunk_request_id;
+use crate::audit;
 use crate::directory::data_loss;
 use crate::edge::StreamActivity;
 
@@ -69,6 +70,7 @@ impl MigrationService for Api {
         let mut write =
             WriteContext::parse(actor.clone(), &request.request_id, &request.reason, request.validate_only)?;
         let mut spec = migration_spec_from(&request.display_name, request.spec)?;
+        audit::note_object("migrations", audit::describe_spec(&spec));
         self.unless_repeat(&write, self.check_traffic(&spec, "spec.traffic"))?;
         let plan = match request.plan_token.as_str() {
             "" => None,
@@ -102,6 +104,7 @@ impl MigrationService for Api {
         let request = request.into_inner();
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let spec = evacuation_from(&request)?;
+        audit::note_object("migrations", audit::describe_spec(&spec));
         self.unless_repeat(&write, self.check_traffic(&spec, "traffic"))?;
         if !self.is_repeat(&write)? {
             self.unless_repeat(&write, self.check_capacity(&spec).await)?;
@@ -369,7 +372,9 @@ impl ViewQuery for TargetCapacityCheck<'_> {
 }
 
 fn parse_migration_name(name: &str) -> Result<MigrationNo, ApiError> {
-    migration_no(name).map_err(|problem| ApiError::invalid("name", problem))
+    let no = migration_no(name).map_err(|problem| ApiError::invalid("name", problem))?;
+    audit::note_object(migration_name(no), serde_json::Value::Null);
+    Ok(no)
 }
 
 fn find_migration(snapshot: &Snapshot, no: MigrationNo) -> Option<v1::Migration> {
