@@ -13,7 +13,7 @@ use berth_tests::process::{Cluster, ClusterOptions, Health, eventually};
 use rand::RngExt;
 
 use super::mount::Tmpfs;
-use super::{REFUSED, assert_fails, berth};
+use super::{REFUSED, UNAVAILABLE, assert_fails, berth};
 use crate::common::binary;
 
 /// File system size. Writes require 5% of it to be free.
@@ -102,9 +102,14 @@ async fn nearly_full_disk_refuses_writes_but_serves_lookups() {
     ];
     let output = tokio::task::block_in_place(|| berth(&args));
     assert_fails("berth device assign", REFUSED, output.code, &output.err, &["bytes free", "make room"]);
+    // A checkpoint needs over 4 MiB, so none can include the removal.
+    tmpfs.fill(2 << 20);
     let removal = v1::RemoveRequest { device_id: "after-ballast".to_owned(), ..v1::RemoveRequest::default() };
     let removed = DeviceServiceClient::new(cluster.channel(0)).remove(removal).await;
     assert!(removed.is_ok(), "removals must succeed on a full disk: {removed:?}");
+    let args = ["backup", "--out", "/dev/null", "--endpoints", &endpoint];
+    let output = tokio::task::block_in_place(|| berth(&args));
+    assert_fails("berth backup", UNAVAILABLE, output.code, &output.err, &["more free disk space"]);
 
     tmpfs.empty();
     let resumed = eventually(|| async { assign(&cluster, "with-room-again", 3).await.ok() });

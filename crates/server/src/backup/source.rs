@@ -88,7 +88,16 @@ impl BackupSource {
     }
 
     async fn pin_checkpoint(&self) -> Result<SnapshotReader, ApiError> {
-        if !checkpoint_all(&self.machine, || self.raft.checkpoint()).await {
+        let mut deferrals = self.machine.checkpoint_deferrals();
+        let is_complete = tokio::select! {
+            biased;
+            is_complete = checkpoint_all(&self.machine, || self.raft.checkpoint()) => is_complete,
+            _ = deferrals.changed() => {
+                let state = "it needs more free disk space to make a backup".to_owned();
+                return Err(ApiError::NotServing { state });
+            }
+        };
+        if !is_complete {
             return Err(ApiError::NotServing { state: "it is stopping".to_owned() });
         }
         loop {

@@ -34,6 +34,7 @@ pub(super) struct MachineShared {
     position: watch::Sender<MachinePosition>,
     applied: watch::Sender<Option<LogId>>,
     checkpointed: watch::Sender<Option<LogId>>,
+    pub(super) checkpoint_deferrals: watch::Sender<()>,
     checkpoint: Mutex<Option<CheckpointInfo>>,
     /// The received snapshot that awaits installation, and its directory.
     staged: Mutex<Option<(PathBuf, VerifiedSnapshot)>>,
@@ -66,6 +67,7 @@ impl MachineShared {
             position: watch::Sender::new(position),
             applied: watch::Sender::new(position.applied),
             checkpointed: watch::Sender::new(None),
+            checkpoint_deferrals: watch::Sender::new(()),
             checkpoint: Mutex::new(None),
             staged: Mutex::new(None),
             installs_started: AtomicU64::new(0),
@@ -163,6 +165,11 @@ impl MachineHandle {
     /// Watches the position of the last completed checkpoint.
     pub fn checkpointed(&self) -> watch::Receiver<Option<LogId>> {
         self.shared.checkpointed()
+    }
+
+    /// Signals each later checkpoint attempt that finds too little disk space.
+    pub fn checkpoint_deferrals(&self) -> watch::Receiver<()> {
+        self.shared.checkpoint_deferrals.subscribe()
     }
 
     /// Payload bytes applied since the root of the last checkpoint was taken.

@@ -357,6 +357,7 @@ impl RaftSnapshotBuilder<BerthConfig> for CheckpointBuilder {
                 }
                 Err(_) => {}
             }
+            self.shared.checkpoint_deferrals.send_replace(());
             tokio::time::sleep(SPACE_RETRY_INTERVAL).await;
         }
     }
