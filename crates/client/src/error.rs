@@ -290,6 +290,21 @@ fn describe_transport_error(status: &Status, address: &str) -> String {
         Some(cause) if cause != status.message() => {
             format!("{} at {address}: {cause}", status.message())
         }
+        // A node sends no message for an unknown method of a known service.
+        _ if status.code() == Code::Unimplemented && status.message().is_empty() => {
+            format!("the node at {address} does not support this call; upgrade it, or use another node")
+        }
         _ => format!("{} at {address}", status.message()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_method_suggests_upgrade() {
+        let message = describe_transport_error(&Status::unimplemented(""), "n1:7400");
+        assert!(message.contains("n1:7400") && message.contains("upgrade"), "{message}");
     }
 }
