@@ -97,7 +97,7 @@ async fn format_3_opens_with_all_its_data() {
     let dir = open_and_compare("3").await;
     let node = start(dir.path()).await;
     let error = berth(&node, "reconcile resume --reason test").unwrap_err();
-    assert!(error.contains("copy"), "the permanent Azure hold was lost: {error}");
+    assert!(error.contains("on hold permanently"), "the permanent Azure hold was lost: {error}");
     node.shutdown().await;
 }
 

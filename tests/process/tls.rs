@@ -136,7 +136,10 @@ async fn assert_expiry_refuses_new_calls(cluster: &Cluster, folder: &Path) {
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
     eventually(|| async { tls.validity().filter(|validity| validity.seconds_left() < 0) }).await.unwrap();
     // A HEADERS frame for stream 1: POST, https and the path.
-    stream.write_all(b"\0\0\x22\x01\x05\0\0\0\x01\x83\x87\x04\x1e/berth.v1.DeviceService/Remove").await.unwrap();
+    stream
+        .write_all(b"\0\0\x22\x01\x05\0\0\0\x01\x83\x87\x04\x1e/berth.v1.DeviceService/Remove")
+        .await
+        .unwrap();
     stream.flush().await.unwrap();
     let refused = eventually(|| async { cluster.log(0).contains("certificate has expired").then_some(()) });
     assert!(refused.await.is_some(), "{}", cluster.logs());

@@ -33,7 +33,9 @@ pub(super) async fn run(target: &str, timeout: Duration, screen: &mut Screen) ->
         _ if !matches!(path.try_exists(), Ok(false)) => file_rows(path)?,
         Some((host, _)) => port_rows(address, host.trim_matches(['[', ']']), timeout).await?,
         None => {
-            return Err(refused(format!("`{target}` does not exist; give a folder, a PEM file or HOST:PORT")));
+            return Err(refused(format!(
+                "`{target}` does not exist; give a folder, a PEM file or HOST:PORT"
+            )));
         }
     };
     screen.print_list(&COLUMNS, &rows)?;
