@@ -66,8 +66,8 @@ pub enum ApiError {
         /// How long the caller may cache this result.
         remember_for: Duration,
     },
-    /// The device is not in the directory, and the read-through to DPS failed.
-    #[error("device `{device}` is not in the directory, and DPS could not be queried ({problem}); try again in {} ms", .retry_after.as_millis())]
+    /// A read-through for an unknown device, or a requested repair, could not call Azure.
+    #[error("cannot verify or update device `{device}` in Azure ({problem}); try again in {} ms", .retry_after.as_millis())]
     Unverified {
         device: String,
         /// The cause of the failure.
