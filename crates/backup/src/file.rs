@@ -26,7 +26,10 @@ const AGE_SIGNATURE: &[u8] = b"age-encryption.org/";
 const AGE_HEADER_BYTES_MAX: u64 = 64 << 10;
 /// The fastest standard level, because a backup shares the CPU with lookups.
 const COMPRESSION_LEVEL: i32 = 1;
-const READ_BYTES_PER_SECOND: u64 = 64 << 20;
+/// A backup at this rate uses a few percent of one core.
+const READ_BYTES_PER_SECOND: u64 = 6 << 20;
+/// A large directory is read faster, because its pinned checkpoint holds disk space and expires.
+const READ_SECONDS_MAX: u64 = 300;
 
 /// Offsets in an encrypted backup refer to the decrypted bytes.
 #[derive(Debug, thiserror::Error)]
@@ -102,19 +105,22 @@ pub struct Backup {
 }
 
 /// Writes a backup at a limited rate. The last record is written only if the rows match the manifest.
+///
+/// `on_progress` receives the snapshot bytes read so far and their total.
 pub fn write(
     header: Header,
     snapshot: SnapshotReader,
     recipients: &Recipients,
     out: &mut dyn Write,
+    on_progress: &dyn Fn(u64, u64),
 ) -> Result<Written, BackupError> {
     let mut out = Hashed::new(out);
     if recipients.is_empty() {
-        write_plain(&header, snapshot, &mut out)?;
+        write_plain(&header, snapshot, &mut out, on_progress)?;
     } else {
         let encryptor = age::Encryptor::with_recipients(recipients.iter());
         let mut encrypted = encryptor.map_err(|e| io::Error::other(e.to_string()))?.wrap_output(&mut out)?;
-        write_plain(&header, snapshot, &mut encrypted)?;
+        write_plain(&header, snapshot, &mut encrypted, on_progress)?;
         encrypted.finish()?;
     }
     out.flush()?;
@@ -125,17 +131,21 @@ fn write_plain(
     header: &Header,
     mut snapshot: SnapshotReader,
     out: &mut dyn Write,
+    on_progress: &dyn Fn(u64, u64),
 ) -> Result<(), BackupError> {
     let mut records = RecordWriter::new(out)?;
     records.write(&serde_json::to_vec(header).map_err(io::Error::from)?)?;
     records.write(&snapshot.manifest().encode())?;
     let mut compressor = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?;
+    let total = snapshot.manifest().live_bytes;
+    let rate = READ_BYTES_PER_SECOND.max(total / READ_SECONDS_MAX);
     let (mut check, started, mut bytes) = (SnapshotCheck::default(), Instant::now(), 0);
     while let Some(chunk) = snapshot.next_chunk()? {
         check.add_chunk(&chunk).map_err(BackupError::Checkpoint)?;
         records.write(&compressor.compress(&chunk)?)?;
         bytes += chunk.len() as u64;
-        let due = Duration::from_millis(bytes * 1_000 / READ_BYTES_PER_SECOND);
+        on_progress(bytes.min(total), total);
+        let due = Duration::from_millis(bytes * 1_000 / rate);
         std::thread::sleep(due.saturating_sub(started.elapsed()));
     }
     check.finish(snapshot.manifest()).map_err(BackupError::Checkpoint)?;

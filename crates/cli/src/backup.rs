@@ -13,6 +13,7 @@ use berth_client::{BackupStream, v1};
 use berth_commands::atomic_file::AtomicFile;
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::{GlobalArgs, ReadArgs};
+use berth_commands::progress::Progress;
 use berth_commands::screen::{Format, Screen};
 use berth_commands::signals::Signals;
 use berth_server::raft::{Clock, SystemClock};
@@ -125,12 +126,16 @@ async fn create(common: &GlobalArgs, args: BackupArgs, screen: &mut Screen) -> R
     let stream = common.client()?.backup(request).await?;
     let Some(mut file) = file else {
         // A closed pipe is an error here, because the backup is incomplete.
-        let (out, failed) = (screen.stdout(), |error| refused(format!("cannot write the backup: {error}")));
-        download(stream, |bytes| out.write_all(bytes).and_then(|()| out.flush()).map_err(failed)).await?;
+        let write = |bytes: &[u8], screen: &mut Screen| {
+            let out = screen.stdout();
+            let written = out.write_all(bytes).and_then(|()| out.flush());
+            written.map_err(|error| refused(format!("cannot write the backup: {error}")))
+        };
+        download(stream, screen, write).await?;
         return Ok(EXIT_DONE);
     };
     let v1::BackupSummary { cluster_id, revision, devices, size_bytes, sha256 } =
-        download(stream, |bytes| file.write(bytes)).await?;
+        download(stream, screen, |bytes, _| file.write(bytes)).await?;
     file.finish()?;
     let (path, encryption) =
         (path.display().to_string(), if encrypted { "encrypted" } else { "not encrypted" });
@@ -147,14 +152,21 @@ async fn create(common: &GlobalArgs, args: BackupArgs, screen: &mut Screen) -> R
 
 async fn download(
     mut stream: BackupStream,
-    mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
+    screen: &mut Screen,
+    mut write: impl FnMut(&[u8], &mut Screen) -> Result<(), Failure>,
 ) -> Result<v1::BackupSummary, Failure> {
     let mut received = Hashed::new(io::sink());
+    let mut progress = None;
     loop {
         let part = tokio::time::timeout(IDLE_TIMEOUT, stream.next_part()).await;
         let part = part.map_err(|_| refused("the node stopped sending the backup; try again"))??;
         received.write_all(&part.data)?;
-        write(&part.data)?;
+        write(&part.data, screen)?;
+        if part.total_bytes > 0 {
+            let progress =
+                progress.get_or_insert_with(|| Progress::new("KiB read", Some(part.total_bytes >> 10)));
+            progress.update(part.read_bytes >> 10, screen);
+        }
         match part.summary {
             Some(summary) if summary.sha256 == received.sha256() => return Ok(summary),
             Some(_) => return Err(refused("the backup was damaged in transit; try again")),

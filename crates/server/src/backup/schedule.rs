@@ -139,7 +139,7 @@ fn store_backup(
         tracing::warn!(to = %config.to, %error, "cannot delete incomplete backups");
     }
     let mut writer = LeaderUpload { upload: target.create(&name)?, term };
-    let written = pending.write(&config.recipients, &mut writer).map_err(io::Error::other)?;
+    let written = pending.write(&config.recipients, &mut writer, |_, _| ()).map_err(io::Error::other)?;
     writer.upload.finish()?;
     let details = serde_json::json!({ "to": config.to.to_string(), "name": name.to_string() });
     let record = audit.begin("backup.create", "directory".to_owned(), details).with_revision(revision);

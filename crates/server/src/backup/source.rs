@@ -115,8 +115,13 @@ impl PendingBackup {
         &self.header
     }
 
-    /// Writes the backup. Blocking.
-    pub fn write(self, recipients: &Recipients, mut out: impl Write) -> Result<Written, BackupError> {
-        file::write(self.header, self.snapshot, recipients, &mut out)
+    /// Writes the backup with [`file::write`]. Blocking.
+    pub fn write(
+        self,
+        recipients: &Recipients,
+        mut out: impl Write,
+        on_progress: impl Fn(u64, u64),
+    ) -> Result<Written, BackupError> {
+        file::write(self.header, self.snapshot, recipients, &mut out, &on_progress)
     }
 }

@@ -19,7 +19,7 @@ use crate::backup::source::{BackupSource, PendingBackup};
 use crate::directory::data_loss;
 
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
-const MESSAGES_AHEAD_MAX: usize = 2;
+const MESSAGES_AHEAD_MAX: usize = 8;
 /// Empty messages keep the stream from timing out during a slow checkpoint.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// A client that stops reading loses the node's backup slot after this time.
@@ -63,8 +63,12 @@ async fn send_file(
     sender: Sender,
 ) -> Result<BackupResponse, ApiError> {
     audit::note_revision(pending.header().revision);
-    let written =
-        tokio::task::spawn_blocking(move || pending.write(&recipients, MessageWriter(sender))).await;
+    let out = MessageWriter(sender.clone());
+    let on_progress = move |read_bytes, total_bytes| {
+        // The next report replaces one that does not fit.
+        let _ = sender.try_send(Ok(BackupResponse { read_bytes, total_bytes, ..Default::default() }));
+    };
+    let written = tokio::task::spawn_blocking(move || pending.write(&recipients, out, on_progress)).await;
     let written = written.unwrap_or_else(|error| Err(io::Error::from(error).into()));
     let Written { header, bytes, sha256 } = written.map_err(|error| match &error {
         BackupError::Checkpoint(_) => data_loss(&error),
