@@ -1,7 +1,7 @@
 //! The audit log: one JSON line for each change, export, backup and refusal.
 //!
 //! A change is recorded where it enters Raft, so no handler can omit it and no disconnect can hide it. The edge runs each
-//! mutating call in an [`AuditedCall`] scope, which names the caller of those changes. A call that sends nothing to Raft
+//! mutating call in an `AuditedCall` scope, which names the caller of those changes. A call that sends nothing to Raft
 //! gets one line of its own. A change outside any scope is attributed to Berth.
 
 mod call;
