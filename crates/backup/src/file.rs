@@ -9,7 +9,7 @@
 //!
 //! An encrypted backup is an age file with a plain backup inside.
 
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::time::{Duration, Instant};
 
 use berth_store::disk::{DiskError, Manifest, ManifestError, SnapshotCheck, SnapshotReader};
@@ -28,6 +28,10 @@ const AGE_HEADER_BYTES_MAX: u64 = 64 << 10;
 const COMPRESSION_LEVEL: i32 = 1;
 /// A backup at this rate uses a few percent of one core.
 const READ_BYTES_PER_SECOND: u64 = 6 << 20;
+/// A lookup can wait for the core while one chunk is compressed, so chunks are small.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Snapshot bytes between progress reports.
+const PROGRESS_BYTES: u64 = 1 << 20;
 /// A large directory is read faster, because its pinned checkpoint holds disk space and expires.
 const READ_SECONDS_MAX: u64 = 300;
 
@@ -114,7 +118,7 @@ pub fn write(
     out: &mut dyn Write,
     on_progress: &dyn Fn(u64, u64),
 ) -> Result<Written, BackupError> {
-    let mut out = Hashed::new(out);
+    let mut out = Hashed::new(BufWriter::with_capacity(CHUNK_BYTES, out));
     if recipients.is_empty() {
         write_plain(&header, snapshot, &mut out, on_progress)?;
     } else {
@@ -140,11 +144,15 @@ fn write_plain(
     let total = snapshot.manifest().live_bytes;
     let rate = READ_BYTES_PER_SECOND.max(total / READ_SECONDS_MAX);
     let (mut check, started, mut bytes) = (SnapshotCheck::default(), Instant::now(), 0);
-    while let Some(chunk) = snapshot.next_chunk()? {
+    let mut next_report = 0;
+    while let Some(chunk) = snapshot.next_chunk_within(CHUNK_BYTES)? {
         check.add_chunk(&chunk).map_err(BackupError::Checkpoint)?;
         records.write(&compressor.compress(&chunk)?)?;
         bytes += chunk.len() as u64;
-        on_progress(bytes.min(total), total);
+        if bytes >= next_report {
+            on_progress(bytes.min(total), total);
+            next_report = bytes + PROGRESS_BYTES;
+        }
         let due = Duration::from_millis(bytes * 1_000 / rate);
         std::thread::sleep(due.saturating_sub(started.elapsed()));
     }

@@ -1,7 +1,7 @@
 //! The size of a backup, its cost to a serving node, and the time to verify and restore it.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use berth_tests::load::{Caller, WriteAttempt, read_at};
 use berth_tests::process::{Cluster, ClusterOptions};
@@ -12,7 +12,6 @@ use super::{RETRY_DELAY, binary, fill, production_options};
 
 const ROUNDS: usize = 7;
 const WRITERS: u32 = 8;
-const BASELINE: Duration = Duration::from_secs(2);
 
 pub async fn measure() {
     let devices = std::env::var("BERTH_DEVICES").map_or(1_000_000, |count| count.parse().unwrap());
@@ -25,7 +24,10 @@ pub async fn measure() {
     assert!(write(&caller, 0, 0).await);
     let dir = cluster.nodes()[0].data_dir.display().to_string();
     let backup = format!("backup --out {dir}.berth --endpoints {}", cluster.nodes()[0].client);
+    let started = Instant::now();
     berth(&backup).await.unwrap();
+    // Peaks and percentiles are comparable only over equal periods.
+    let baseline = started.elapsed();
     let live_bytes = cluster.status(0).await.unwrap().disk.unwrap().live_bytes;
     let file_bytes = std::fs::metadata(format!("{dir}.berth")).unwrap().len();
     println!("backup of {devices} devices on one node, medians of {ROUNDS} rounds");
@@ -33,7 +35,7 @@ pub async fn measure() {
 
     let mut loads = Vec::new();
     for _ in 0..ROUNDS {
-        let without = load_during(&cluster, tokio::spawn(tokio::time::sleep(BASELINE))).await;
+        let without = load_during(&cluster, tokio::spawn(tokio::time::sleep(baseline))).await;
         loads.push((load_during(&cluster, berth(&backup)).await, without));
     }
     let figures = [

@@ -268,9 +268,12 @@ impl SnapshotReader {
     }
 
     /// Reads the next chunk, or returns `None` after the last. Blocks on disk I/O.
-    ///
-    /// A chunk exceeds [`SNAPSHOT_CHUNK_BYTES`] only if it holds a single larger page.
     pub fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+        self.next_chunk_within(SNAPSHOT_CHUNK_BYTES)
+    }
+
+    /// Like [`Self::next_chunk`]. The chunk exceeds `bytes_max` only if it holds a single larger page.
+    pub fn next_chunk_within(&mut self, bytes_max: usize) -> Result<Option<Vec<u8>>, DiskError> {
         let Some(from) = self.next else { return Ok(None) };
         let generation = self.manifest.generation;
         let mut chunk = vec![FORMAT];
@@ -291,7 +294,7 @@ impl SnapshotReader {
                     return Ok(false);
                 }
             };
-            let full = chunk.len() + PAGE_HEADER_BYTES + bytes.len() + FRAME_BYTES > SNAPSHOT_CHUNK_BYTES;
+            let full = chunk.len() + PAGE_HEADER_BYTES + bytes.len() + FRAME_BYTES > bytes_max;
             if full && chunk.len() > 1 {
                 next = Some(keys::page_start(table, page));
                 return Ok(false);
