@@ -2,6 +2,7 @@
 //!
 //! A *call* is one operation with one deadline. It sends one request per *attempt*.
 
+mod amqp;
 mod budget;
 mod id_check;
 mod pages;

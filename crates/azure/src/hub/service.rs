@@ -21,6 +21,8 @@ use crate::credential::Credential;
 use crate::error::{AzureError, ResourceKind};
 use crate::id::{DeviceId, HostName};
 use crate::json::Unknown;
+use crate::secret::Secret;
+use crate::transport::AmqpStream;
 
 /// A client for one hub. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -184,6 +186,21 @@ impl Service {
         within: Duration,
     ) -> Result<Response<RelayedBody>, Box<RelayError>> {
         self.host_client.relay(call, within).await
+    }
+
+    /// Connects to the hub's AMQP port, 5671. An address override with a custom port is used unchanged.
+    pub async fn amqp_stream(&self) -> std::io::Result<AmqpStream> {
+        self.host_client.amqp_stream().await
+    }
+
+    /// Returns the token for an AMQP connection. It changes [`crate::RENEW_BEFORE`] ahead of its expiry.
+    pub async fn amqp_token(&self) -> Result<Secret, AzureError> {
+        self.host_client.amqp_token().await
+    }
+
+    /// Removes a token that the hub refused from the cache, so that a rotated key takes effect.
+    pub fn invalidate_token(&self, token: &Secret) {
+        self.host_client.invalidate_token(token);
     }
 
     async fn read<T: DeserializeOwned>(

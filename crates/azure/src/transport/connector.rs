@@ -18,7 +18,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use super::endpoints::{Endpoints, HttpScheme};
 use super::{CONNECT_TIMEOUT, HOSTS_MAX};
@@ -93,6 +92,13 @@ impl Connector {
         &self.state.endpoints
     }
 
+    /// Opens a connection outside the pool and its limits.
+    pub(super) async fn connect_amqp(&self, host: &HostName) -> io::Result<AmqpStream> {
+        let mut tls = rustls::ClientConfig::clone(self.state.tls.config());
+        tls.alpn_protocols.clear();
+        self.state.connect(host, self.state.endpoints.amqp_address(host), &Arc::new(tls).into()).await
+    }
+
     pub(super) fn opened(&self) -> u64 {
         self.state.opened.load(Ordering::Relaxed)
     }
@@ -159,21 +165,33 @@ impl ConnectorState {
         let authority = uri.authority().map(http::uri::Authority::as_str).unwrap_or_default();
         let host = HostName::new(authority).map_err(io::Error::other)?;
         let permit = self.acquire_connection(&host, request_alive).await?;
-        let opened = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(&host)).await;
-        let stream = opened.map_err(|_| {
-            let (name, port) = self.endpoints.address(&host);
-            io::Error::new(
-                io::ErrorKind::TimedOut,
-                format!("connecting to {name}:{port} timed out after {CONNECT_TIMEOUT:?}"),
-            )
-        })??;
+        let stream = self.connect(&host, self.endpoints.address(&host), &self.tls).await?;
         self.opened.fetch_add(1, Ordering::Relaxed);
         Ok(TokioIo::new(PooledConnection { stream, _permit: permit }))
     }
 
-    async fn connect(&self, host: &HostName) -> io::Result<MaybeTlsStream> {
-        let (name, port) = self.endpoints.address(host);
-        let addresses: Vec<_> = tokio::net::lookup_host((name.as_str(), port))
+    async fn connect(
+        &self,
+        host: &HostName,
+        (name, port): (String, u16),
+        tls: &TlsConnector,
+    ) -> io::Result<Box<dyn ByteStream>> {
+        tokio::time::timeout(CONNECT_TIMEOUT, self.dial(host, &name, port, tls)).await.map_err(|_| {
+            io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("connecting to {name}:{port} timed out after {CONNECT_TIMEOUT:?}"),
+            )
+        })?
+    }
+
+    async fn dial(
+        &self,
+        host: &HostName,
+        name: &str,
+        port: u16,
+        tls: &TlsConnector,
+    ) -> io::Result<Box<dyn ByteStream>> {
+        let addresses: Vec<_> = tokio::net::lookup_host((name, port))
             .await
             .map_err(|error| io::Error::new(error.kind(), format!("{DNS_PREFIX}{name}:{port}: {error}")))?
             .collect();
@@ -182,17 +200,17 @@ impl ConnectorState {
             .map_err(|error| io::Error::new(error.kind(), format!("{name}:{port}: {error}")))?;
         socket.set_nodelay(true)?;
         Ok(match self.endpoints.scheme(host) {
-            HttpScheme::Plain => MaybeTlsStream::Plain { socket },
+            HttpScheme::Plain => Box::new(socket),
             HttpScheme::Tls => {
                 let expected = ServerName::try_from(host.name().to_owned()).map_err(io::Error::other)?;
-                let tls = self.tls.connect(expected, socket).await;
+                let tls = tls.connect(expected, socket).await;
                 let tls = tls.map_err(|error| {
                     io::Error::new(
                         error.kind(),
                         format!("{TLS_PREFIX}{} at {name}:{port}: {error}", host.name()),
                     )
                 })?;
-                MaybeTlsStream::Tls { tls: Box::new(tls) }
+                Box::new(tls)
             }
         })
     }
@@ -216,14 +234,17 @@ impl tower::Service<Uri> for Connector {
 }
 
 pub(super) struct PooledConnection {
-    stream: MaybeTlsStream,
+    stream: Box<dyn ByteStream>,
     _permit: OwnedSemaphorePermit,
 }
 
-enum MaybeTlsStream {
-    Plain { socket: TcpStream },
-    Tls { tls: Box<TlsStream<TcpStream>> },
-}
+/// A TCP stream, with or without TLS.
+pub trait ByteStream: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin> ByteStream for S {}
+
+/// A connection to the AMQP port of a hub.
+pub type AmqpStream = Box<dyn ByteStream>;
 
 impl Connection for PooledConnection {
     fn connected(&self) -> Connected {
@@ -237,32 +258,20 @@ impl AsyncRead for PooledConnection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().stream {
-            MaybeTlsStream::Plain { socket } => Pin::new(socket).poll_read(cx, buffer),
-            MaybeTlsStream::Tls { tls } => Pin::new(tls).poll_read(cx, buffer),
-        }
+        Pin::new(&mut self.get_mut().stream).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for PooledConnection {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().stream {
-            MaybeTlsStream::Plain { socket } => Pin::new(socket).poll_write(cx, bytes),
-            MaybeTlsStream::Tls { tls } => Pin::new(tls).poll_write(cx, bytes),
-        }
+        Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().stream {
-            MaybeTlsStream::Plain { socket } => Pin::new(socket).poll_flush(cx),
-            MaybeTlsStream::Tls { tls } => Pin::new(tls).poll_flush(cx),
-        }
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().stream {
-            MaybeTlsStream::Plain { socket } => Pin::new(socket).poll_shutdown(cx),
-            MaybeTlsStream::Tls { tls } => Pin::new(tls).poll_shutdown(cx),
-        }
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
     }
 }

@@ -220,6 +220,15 @@ impl Endpoints {
         };
         (target.name().to_owned(), target.port().unwrap_or(port))
     }
+
+    /// Like [`Self::address`], but replaces the standard HTTP ports with the standard AMQP ports.
+    pub(crate) fn amqp_address(&self, host: &HostName) -> (String, u16) {
+        match self.address(host) {
+            (name, 443) => (name, 5671),
+            (name, 80) => (name, 5672),
+            custom => custom,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -228,6 +237,16 @@ mod tests {
 
     fn host(text: &str) -> HostName {
         HostName::new(text).unwrap()
+    }
+
+    #[test]
+    fn amqp_uses_its_standard_port_unless_overridden() {
+        let hub = host("hub-a.azure-devices.net");
+        assert_eq!(Endpoints::public().amqp_address(&hub), (hub.to_string(), 5671));
+        for (address, port) in [("proxy", 5671), ("proxy:443", 5671), ("proxy:8443", 8443)] {
+            let endpoints = Endpoints::public().all_at(host(address));
+            assert_eq!(endpoints.amqp_address(&hub), ("proxy".to_owned(), port));
+        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
+pub use connector::{AmqpStream, ByteStream};
 pub use endpoints::{EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints, OVERRIDES_MAX, PEM_BYTES_MAX};
 
 use crate::id::HostName;
@@ -123,6 +124,10 @@ impl Transport {
     /// Returns `true` if requests to `host` use plain HTTP.
     pub(crate) fn is_plain(&self, host: &HostName) -> bool {
         self.connector.endpoints().scheme(host) == endpoints::HttpScheme::Plain
+    }
+
+    pub(crate) async fn connect_amqp(&self, host: &HostName) -> std::io::Result<AmqpStream> {
+        self.connector.connect_amqp(host).await
     }
 
     /// Waits for a request permit. The caller sets the timeout.
