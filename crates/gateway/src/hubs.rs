@@ -18,6 +18,7 @@ use crate::body::Payload;
 use crate::config::{AzureConfig, GatewayLimits};
 use crate::error::{GatewayError, HubErrorCode, SHED_RETRY_AFTER};
 use crate::headers;
+use crate::hub_connection::HubConnection;
 use crate::route::Operation;
 use crate::start_error::StartError;
 
@@ -39,6 +40,7 @@ pub(crate) struct HubClients {
 struct HubClient {
     methods: hub::Service,
     others: hub::Service,
+    amqp: Arc<HubConnection>,
     permits: HubLimiter,
 }
 
@@ -104,7 +106,8 @@ impl HubClients {
                 reads: semaphore(limits.calls),
                 writes: semaphore(limits.calls),
             };
-            Ok((host.clone(), HubClient { methods, others, permits }))
+            let amqp = HubConnection::new(others.clone());
+            Ok((host.clone(), HubClient { methods, others, amqp, permits }))
         };
         let clients = config.hub_credentials.iter().map(service).collect::<Result<_, StartError>>()?;
         Ok(Self { clients })
@@ -121,6 +124,10 @@ impl HubClients {
         let client = self.client(hub)?;
         let service = if operation == Operation::InvokeMethod { &client.methods } else { &client.others };
         service.relay(call, timeout).await.map_err(HubError::Hub)
+    }
+
+    pub(crate) fn connection(&self, hub: &str) -> Result<&Arc<HubConnection>, HubError> {
+        Ok(&self.client(hub)?.amqp)
     }
 
     /// Returns true if a credential is configured for `hub`.
@@ -177,14 +184,7 @@ impl HubError {
 
     /// Returns the value of the `outcome` metric label.
     pub(crate) fn outcome(&self) -> &'static str {
-        match self.seen() {
-            HubFailureKind::NotFound => "not_found",
-            HubFailureKind::Offline => "offline",
-            HubFailureKind::Throttled { .. } => "throttled",
-            HubFailureKind::Unreached => "unreached",
-            HubFailureKind::Unknown => "unknown",
-            HubFailureKind::Final => "refused",
-        }
+        outcome_label(self.seen())
     }
 
     /// Passes on the hub's error response if it concerns the caller's request. Otherwise returns a gateway
@@ -264,6 +264,17 @@ impl HubError {
                 })
             }
         }
+    }
+}
+
+pub(crate) fn outcome_label(kind: HubFailureKind) -> &'static str {
+    match kind {
+        HubFailureKind::NotFound => "not_found",
+        HubFailureKind::Offline => "offline",
+        HubFailureKind::Throttled { .. } => "throttled",
+        HubFailureKind::Unreached => "unreached",
+        HubFailureKind::Unknown => "unknown",
+        HubFailureKind::Final => "refused",
     }
 }
 
