@@ -17,10 +17,10 @@ use berth_tests::process::{
 
 use crate::common::binary;
 
-const HUB: &str = "hub-a.azure-devices.net";
+pub const HUB: &str = "hub-a.azure-devices.net";
 
 /// Starts a cluster with the device `d1`. The token `ROLE-token` has that role.
-async fn start(nodes: usize, security: Security) -> Cluster {
+pub async fn start(nodes: usize, security: Security) -> Cluster {
     let tokens = ["lookup", "report", "admin"].map(|role| {
         let hash = StaticTokenHash::of(&format!("{role}-token"));
         format!("[[callers]]\nname = \"{role}-app\"\nis = [\"token:{hash}\"]\nroles = [\"{role}\"]\n")
@@ -223,7 +223,7 @@ async fn import_resumes_with_renewed_token() {
     assert_eq!(totals.unwrap().chunks, 2);
 }
 
-struct KillOnDrop(Child);
+pub struct KillOnDrop(pub Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
@@ -232,7 +232,7 @@ impl Drop for KillOnDrop {
     }
 }
 
-fn gateway_config(cluster: &Cluster, azure: &Azure) -> String {
+pub fn gateway_config(cluster: &Cluster, azure: &Azure) -> String {
     let key = cluster.path("gateway.key");
     fs::write(&key, "A".repeat(32)).unwrap();
     let node_config = azure.node_config();

@@ -1,0 +1,81 @@
+//! Protocol headers, optional SASL and the open frames.
+
+use std::time::Duration;
+
+use fe2o3_amqp::types::definitions::MIN_MAX_FRAME_SIZE;
+use fe2o3_amqp::types::performatives::Open;
+use fe2o3_amqp::types::primitives::{Array, Symbol};
+use fe2o3_amqp::types::sasl::{SaslCode, SaslInit, SaslMechanisms, SaslOutcome};
+use serde_amqp::serde::de::DeserializeOwned;
+
+use super::error::{ConnectionError, Result};
+use super::session::SESSIONS_MAX;
+use super::transport::{AMQP_FRAME, FRAME_BYTES_MAX, SASL_FRAME, Transport};
+use crate::guard;
+
+const AMQP_HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
+const SASL_HEADER: &[u8] = b"AMQP\x03\x01\x00\x00";
+/// Both mechanisms leave authentication to CBS. The Python SDK supports only the first.
+const MECHANISMS: [&str; 2] = ["MSSBCBS", "ANONYMOUS"];
+const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
+/// The server has no idle timeout. It always sends heartbeats, so that TCP detects a dead peer.
+const HEARTBEAT_MAX: Duration = Duration::from_secs(60);
+
+/// Negotiated connection parameters.
+#[derive(Clone, Copy)]
+pub(super) struct Negotiated {
+    pub frame_bytes: usize,
+    pub heartbeat: Duration,
+}
+
+pub(super) async fn accept(transport: &mut Transport) -> Result<Negotiated> {
+    let mut header = transport.protocol_header().await?;
+    if header == SASL_HEADER {
+        sasl(transport).await?;
+        header = transport.protocol_header().await?;
+    }
+    transport.output.raw(AMQP_HEADER);
+    if header != AMQP_HEADER {
+        return Err(ConnectionError::Protocol("the protocol header is not AMQP 1.0"));
+    }
+    let peer: Open = receive(transport, AMQP_FRAME).await?;
+    let open = Open {
+        container_id: "berth".into(),
+        hostname: None,
+        max_frame_size: (FRAME_BYTES_MAX as u32).into(),
+        channel_max: (SESSIONS_MAX as u16 - 1).into(),
+        idle_time_out: None,
+        outgoing_locales: None,
+        incoming_locales: None,
+        offered_capabilities: None,
+        desired_capabilities: None,
+        properties: None,
+    };
+    transport.output.send(0, &open)?;
+    let idle_ms = peer.idle_time_out.filter(|ms| *ms > 0).unwrap_or(u32::MAX);
+    Ok(Negotiated {
+        frame_bytes: usize::from(peer.max_frame_size).clamp(MIN_MAX_FRAME_SIZE, FRAME_BYTES_MAX),
+        heartbeat: Duration::from_millis(u64::from(idle_ms / 2)).clamp(HEARTBEAT_MIN, HEARTBEAT_MAX),
+    })
+}
+
+async fn sasl(transport: &mut Transport) -> Result {
+    transport.output.raw(SASL_HEADER);
+    let offer = SaslMechanisms { sasl_server_mechanisms: Array(MECHANISMS.map(Symbol::from).to_vec()) };
+    transport.output.frame(SASL_FRAME, 0, &offer, &[])?;
+    let init: SaslInit = receive(transport, SASL_FRAME).await?;
+    let offered = MECHANISMS.contains(&init.mechanism.as_str());
+    let code = if offered { SaslCode::Ok } else { SaslCode::Auth };
+    transport.output.frame(SASL_FRAME, 0, &SaslOutcome { code, additional_data: None }, &[])?;
+    if offered { Ok(()) } else { Err(ConnectionError::Protocol("the SASL mechanism must be MSSBCBS or ANONYMOUS")) }
+}
+
+async fn receive<T: DeserializeOwned>(transport: &mut Transport, kind: u8) -> Result<T> {
+    loop {
+        match transport.exchange(true).await? {
+            Some(frame) if frame.kind != kind => return Err(ConnectionError::Protocol("a frame has the wrong type")),
+            Some(frame) if !frame.body.is_empty() => return Ok(guard::decode_first(&frame.body)?.0),
+            _ => {}
+        }
+    }
+}
