@@ -17,6 +17,8 @@
 
 #[path = "figures/backup.rs"]
 mod backup;
+#[path = "figures/balance.rs"]
+mod balance;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,6 +53,9 @@ fn main() {
         }
         if is_selected("backup") {
             backup::measure().await;
+        }
+        if is_selected("balance") {
+            balance::measure().await;
         }
         if is_selected("devices") {
             devices().await;

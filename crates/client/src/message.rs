@@ -86,6 +86,9 @@ impl_mutation!(
 );
 
 impl_has_header!(
+    PlanBalanceResponse,
+    CreateBalanceResponse,
+    GetCostResponse,
     PlanMigrationResponse,
     LookupResponse,
     BatchLookupResponse,

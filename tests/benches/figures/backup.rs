@@ -64,7 +64,7 @@ pub async fn measure() {
     report("seconds to restore and start / to start", "at most 3", restores.into_iter());
 }
 
-fn berth(line: &str) -> JoinHandle<()> {
+pub fn berth(line: &str) -> JoinHandle<()> {
     let mut command = Command::new(binary());
     command.args(line.split(' '));
     tokio::task::spawn_blocking(move || {
@@ -113,14 +113,14 @@ async fn start_and_look_up(cluster: &mut Cluster) {
     }
 }
 
-async fn seconds(work: impl Future) -> f64 {
+pub async fn seconds(work: impl Future) -> f64 {
     let started = Instant::now();
     work.await;
     started.elapsed().as_secs_f64()
 }
 
 /// Prints the pair with the median ratio.
-fn report(name: &str, target: &str, pairs: impl Iterator<Item = (f64, f64)>) {
+pub fn report(name: &str, target: &str, pairs: impl Iterator<Item = (f64, f64)>) {
     let mut pairs: Vec<_> = pairs.collect();
     pairs.sort_by(|a, b| (a.0 / a.1).total_cmp(&(b.0 / b.1)));
     let (value, baseline) = pairs[pairs.len() / 2];

@@ -1,6 +1,7 @@
-//! `berth migrate` and `berth evacuate`: move groups of devices between hubs.
+//! `berth migrate`, `berth evacuate` and `berth balance`: move groups of devices between hubs.
 
 mod actions;
+pub mod balance;
 mod create;
 mod evacuate;
 mod hub_limit;

@@ -245,7 +245,6 @@ fn plan_json(plan: &v1::MigrationPlan, line_index: Option<&LineIndex>) -> Value 
             "arithmetic": limit.arithmetic,
         })
     };
-    let cost = |cost: &v1::PlannedCost| json!({ "currency": present::text(&cost.currency), "per_month": signed(cost.micros_per_month) });
     let traffic_step = |planned: &v1::PlannedTraffic| {
         json!({
             "step": planned.step.as_ref().map(traffic::step_json),
@@ -264,7 +263,7 @@ fn plan_json(plan: &v1::MigrationPlan, line_index: Option<&LineIndex>) -> Value 
         "waves": waves.collect::<Vec<_>>(),
         "limits": plan.limits.iter().map(limit).collect::<Vec<_>>(),
         "takes_ms": millis(plan.takes.as_ref()),
-        "costs": plan.costs.iter().map(cost).collect::<Vec<_>>(),
+        "costs": plan.costs.iter().map(cost_json).collect::<Vec<_>>(),
         "traffic": plan.traffic.iter().map(traffic_step).collect::<Vec<_>>(),
         "warnings": plan.warnings,
         "obstacles": plan.obstacles.iter().map(obstacle).collect::<Vec<_>>(),
@@ -288,6 +287,10 @@ fn reservation_json(reservation: &v1::PlannedSeats) -> Value {
 fn signed(micros: i64) -> String {
     let sign = if micros < 0 { "-" } else { "+" };
     format!("{sign}{}", present::amount(micros.unsigned_abs()))
+}
+
+pub(super) fn cost_json(cost: &v1::PlannedCost) -> Value {
+    json!({ "currency": present::text(&cost.currency), "per_month": signed(cost.micros_per_month) })
 }
 
 /// Describes the enrollment sample. Returns an empty string if there is none.
@@ -314,7 +317,7 @@ fn describe_messages(sample: &Value) -> String {
     }
 }
 
-fn format_millis(ms: &Value) -> String {
+pub(super) fn format_millis(ms: &Value) -> String {
     format_seconds(ms.as_u64().unwrap_or(0).div_ceil(1_000))
 }
 

@@ -14,26 +14,26 @@ use crate::{Hub, HubNo, Scope, ScopeNo, Tier, Topology, WaveNo};
 const READS_PER_DEVICE: u64 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct MoveCounts {
-    pub(super) devices: u64,
-    pub(super) enrollment_updates: u64,
+pub(crate) struct MoveCounts {
+    pub(crate) devices: u64,
+    pub(crate) enrollment_updates: u64,
 }
 
 /// Keyed by wave, source and target.
-pub(super) type MovesByPair = BTreeMap<(WaveNo, HubNo, HubNo), MoveCounts>;
+pub(crate) type MovesByPair = BTreeMap<(WaveNo, HubNo, HubNo), MoveCounts>;
 /// Enrollment updates by wave and scope.
-pub(super) type UpdatesByScope = BTreeMap<(WaveNo, ScopeNo), u64>;
+pub(crate) type UpdatesByScope = BTreeMap<(WaveNo, ScopeNo), u64>;
 
-pub(super) struct Estimate {
-    pub(super) limits: Vec<PlannedLimit>,
-    pub(super) waves: Vec<PlannedWave>,
+pub(crate) struct Estimate {
+    pub(crate) limits: Vec<PlannedLimit>,
+    pub(crate) waves: Vec<PlannedWave>,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Rates<'a> {
-    pub(super) quotas: &'a QuotaConfig,
+pub(crate) struct Rates<'a> {
+    pub(crate) quotas: &'a QuotaConfig,
     /// The migration's own limit, in devices.
-    pub(super) per_minute: Option<u32>,
+    pub(crate) per_minute: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ enum LimitKey {
 }
 
 /// Computes the load on each limit and the duration of each wave.
-pub(super) fn estimate(
+pub(crate) fn estimate(
     topology: &Topology,
     rates: Rates<'_>,
     by_wave: &[u64],
@@ -107,6 +107,11 @@ fn time_ms(units: u64, per_minute: u64) -> u64 {
 /// Returns the DPS operations needed to update the enrollments and confirm the arrivals.
 fn dps_operations_for(devices: u64) -> u64 {
     devices.saturating_mul(READS_PER_DEVICE).saturating_add(devices.div_ceil(DPS_BULK_ENROLLMENTS_MAX))
+}
+
+/// Returns the most devices that `operations` DPS operations can move.
+pub(crate) fn devices_within_dps_operations(operations: u64) -> u64 {
+    operations.saturating_mul(DPS_BULK_ENROLLMENTS_MAX) / dps_operations_for(DPS_BULK_ENROLLMENTS_MAX)
 }
 
 impl LimitKey {
@@ -254,7 +259,7 @@ fn describe_tier(hub: &Hub) -> String {
 }
 
 /// Returns the change in monthly cost, by currency.
-pub(super) fn costs(topology: &Topology, pairs: &BTreeMap<(HubNo, HubNo), u64>) -> Vec<CostChange> {
+pub(crate) fn costs(topology: &Topology, pairs: &BTreeMap<(HubNo, HubNo), u64>) -> Vec<CostChange> {
     let cost = |hub| topology.hub(hub).and_then(|hub| topology.stamp(hub.stamp)).map(|stamp| &stamp.cost);
     let mut changes: BTreeMap<&str, i128> = BTreeMap::new();
     for (&(source, target), devices) in pairs {

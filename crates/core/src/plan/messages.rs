@@ -201,7 +201,7 @@ fn capacity_obstacle(seats: &[PlannedSeats], members: u64) -> Option<Rejection> 
 }
 
 /// Formats a number with thousands separators.
-pub(super) fn format_count(number: u64) -> String {
+pub(crate) fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
     for (at, digit) in digits.chars().enumerate() {
@@ -213,12 +213,12 @@ pub(super) fn format_count(number: u64) -> String {
     text
 }
 
-pub(super) fn pluralize(word: &str, count: u64) -> String {
+pub(crate) fn pluralize(word: &str, count: u64) -> String {
     if count == 1 { word.to_owned() } else { format!("{word}s") }
 }
 
 /// Rounds up to seconds and formats the two largest nonzero units.
-pub(super) fn format_duration(ms: u64) -> String {
+pub(crate) fn format_duration(ms: u64) -> String {
     let seconds = ms.div_ceil(1_000);
     let parts = [(86_400, "d"), (3_600, "h"), (60, "min"), (1, "s")];
     let mut remaining = seconds;

@@ -3,8 +3,8 @@
 //! The caller passes devices to a [`Planner`] one at a time. The planner applies the same rules as staging,
 //! but writes nothing and does not call Azure.
 
-mod estimate;
-mod messages;
+pub(crate) mod estimate;
+pub(crate) mod messages;
 mod sample;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,203 @@
+//! `berth balance`: plans moves between hubs, and creates their migrations on request.
+
+use std::io;
+use std::time::Duration;
+
+use berth_client::{ApiError, v1};
+use berth_core::balance::format_fill;
+use berth_proto::convert::duration_message;
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::evacuate::resolve_place;
+use super::plan::{cost_json, format_millis};
+use super::ramp::RampArgs;
+use super::render;
+use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
+use crate::options::GlobalArgs;
+use crate::screen::{Column, Format, Screen, cell};
+use crate::{parse, present};
+
+/// Staging millions of devices outlasts the usual timeout. This is the server's maximum for the call.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
+
+const HUB_COLUMNS: [Column; 6] = [
+    Column("HUB", "/hub"),
+    Column("CAPACITY", "/capacity"),
+    Column("DEVICES", "/devices_before"),
+    Column("FULL", "/full_before"),
+    Column("DEVICES AFTER", "/devices_after"),
+    Column("FULL AFTER", "/full_after"),
+];
+
+/// Flags of `berth balance`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Without --create, nothing changes. Members of migrations count at their destination, so repeating
+--create does not repeat moves. The exit code is 1 if the plan reports a problem, such as missing capacity.")]
+pub struct BalanceArgs {
+    /// Empty this hub or stamp instead of evening out the hubs; --create also cordons it
+    #[arg(long, value_name = "HUB|STAMP")]
+    empty: Option<String>,
+    /// Allowed difference between the fullest and the emptiest hub, in percentage points
+    #[arg(long, value_name = "POINTS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
+    tolerance: u32,
+    /// Allow moves between stamps that differ in this label, such as region (repeatable)
+    #[arg(long, value_name = "KEY", value_delimiter = ',')]
+    across: Vec<String>,
+    /// Move only devices with this label (repeatable; all must match)
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
+    labels: Vec<(String, String)>,
+    /// Plan only as many devices as Azure's throttles allow in this time
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse::duration)]
+    within: Duration,
+    /// Create and stage a migration for each move; no device moves until you start it
+    #[arg(long)]
+    create: bool,
+    /// Create cut-overs instead of handovers
+    #[arg(long, requires = "create")]
+    cut_over: bool,
+    /// Let the leader start and complete the migrations
+    #[arg(long, requires = "create")]
+    automatic: bool,
+    /// Reason to record with the migrations [default: each move's reason]
+    #[arg(long, requires = "create")]
+    reason: Option<String>,
+    #[command(flatten)]
+    ramp: RampArgs,
+}
+
+pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let ramp = args.ramp.into_message()?;
+    if ramp.is_some() && !args.create {
+        return Err(Failure::usage("rates, abort rules and nudges apply to migrations; add --create"));
+    }
+    let client = common.client()?;
+    let empty = match &args.empty {
+        Some(name) => Some(v1::MigrationPlace { place: Some(resolve_place(&client, name).await?) }),
+        None => None,
+    };
+    let spec = Some(v1::BalanceSpec {
+        empty,
+        tolerance_points: args.tolerance,
+        across: args.across,
+        labels: args.labels.into_iter().collect(),
+        within: Some(duration_message(args.within)),
+    });
+    let (header, plan) = if args.create {
+        let mode = if args.cut_over { v1::MigrationMode::CutOver } else { v1::MigrationMode::Handover };
+        let reason = args.reason.unwrap_or_default();
+        let request = v1::CreateBalanceRequest { spec, reason, mode: mode.into(), ramp, automatic: args.automatic };
+        // An unreachable cluster must fail within the usual timeout.
+        client.status(v1::StatusRequest {}).await?;
+        let response = client.with_deadline(CREATE_TIMEOUT).create_balance(request).await.map_err(explain)?;
+        (response.header, response.plan.unwrap_or_default())
+    } else {
+        let response = client.plan_balance(v1::PlanBalanceRequest { spec, consistency: None }).await?;
+        (response.header, response.plan.unwrap_or_default())
+    };
+    let object = balance_json(header.as_ref(), &plan);
+    if screen.format == Format::Table {
+        print_plan(&object, screen)?;
+        screen.print_text(&conclusion(&plan, args.empty.is_some(), args.automatic))?;
+    } else {
+        screen.print_object(&object)?;
+    }
+    screen.flush()?;
+    plan.problems.iter().for_each(|problem| screen.print_diagnostic(problem));
+    Ok(if plan.problems.is_empty() { EXIT_DONE } else { EXIT_REFUSED })
+}
+
+/// Replaces the usual advice about request IDs, which this call does not need.
+fn explain(error: berth_client::Error) -> Failure {
+    let Some(ApiError::OutcomeUnknown { cause, .. }) = error.api_error() else { return error.into() };
+    let message = format!("the call was interrupted ({cause}); run this command again to create the remaining migrations");
+    Failure { code: EXIT_UNAVAILABLE, message }
+}
+
+/// Converts the response of `PlanBalance` or `CreateBalance` to JSON.
+pub fn balance_json(header: Option<&v1::ResponseHeader>, plan: &v1::BalancePlan) -> Value {
+    json!({
+        "meets_goal": plan.meets_goal,
+        "moves": plan.moves.iter().map(move_json).collect::<Value>(),
+        "hubs": plan.hubs.iter().map(hub_json).collect::<Value>(),
+        "devices": plan.moves.iter().map(|planned| planned.devices).sum::<u64>(),
+        "takes_ms": plan.takes.as_ref().map(present::millis),
+        "costs": plan.costs.iter().map(cost_json).collect::<Value>(),
+        "pending_devices": plan.pending_devices,
+        "deferred_devices": plan.deferred_devices,
+        "missing_seats": plan.missing_seats,
+        "problems": plan.problems,
+        "notes": plan.notes,
+        "header": present::header(header),
+    })
+}
+
+fn move_json(planned: &v1::BalanceMove) -> Value {
+    json!({
+        "from": planned.from,
+        "to": planned.to,
+        "devices": planned.devices,
+        "reason": planned.reason,
+        "takes_ms": planned.takes.as_ref().map(present::millis),
+        "costs": planned.costs.iter().map(cost_json).collect::<Value>(),
+        "migration": present::text(&planned.migration),
+    })
+}
+
+fn hub_json(hub: &v1::BalanceHub) -> Value {
+    let fill = |devices| hub.capacity.and_then(|capacity| format_fill(devices, capacity));
+    json!({
+        "hub": hub.hub,
+        "capacity": hub.capacity,
+        "devices_before": hub.devices_before,
+        "full_before": fill(hub.devices_before),
+        "devices_after": hub.devices_after,
+        "full_after": fill(hub.devices_after),
+    })
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+fn print_plan(plan: &Value, screen: &mut Screen) -> io::Result<()> {
+    let moves = items(&plan["moves"]);
+    let columns = if moves.is_empty() { &HUB_COLUMNS[..4] } else { &HUB_COLUMNS };
+    screen.print_list(columns, items(&plan["hubs"]))?;
+    screen.print_text("")?;
+    for planned in moves {
+        let [from, to, reason] = ["from", "to", "reason"].map(|key| cell(planned.get(key)));
+        let migration = planned["migration"].as_str().map(|name| format!("Migration {}: ", render::number(name)));
+        screen.print_text(&format!("{}{from} -> {to}: {}", migration.unwrap_or_default(), describe_effects(planned)))?;
+        screen.print_text(&format!("  {reason}"))?;
+    }
+    if moves.len() > 1 {
+        screen.print_text(&format!("Total: {}", describe_effects(plan)))?;
+    }
+    items(&plan["notes"]).iter().try_for_each(|note| screen.print_text(&format!("Note: {}", cell(Some(note)))))
+}
+
+/// Formats the size, time and cost of a move or a plan.
+fn describe_effects(object: &Value) -> String {
+    let amount = |cost: &Value| format!("{} {}", cell(cost.get("per_month")), cell(cost.get("currency")));
+    let amounts: Vec<_> = items(&object["costs"]).iter().map(|cost| amount(cost).trim_end().to_owned()).collect();
+    let cost = match amounts.is_empty() {
+        true => "cost per device not set".to_owned(),
+        false => format!("{} per month", amounts.join(" and ")),
+    };
+    let noun = if object["devices"] == 1 { "device" } else { "devices" };
+    format!("{} {noun}, {}, {cost}", object["devices"], format_millis(&object["takes_ms"]))
+}
+
+fn conclusion(plan: &v1::BalancePlan, empties: bool, is_automatic: bool) -> String {
+    let goal = if empties { "empty" } else { "balanced" };
+    match plan.moves.first().map(|planned| render::number(&planned.migration)) {
+        None if !plan.meets_goal => "no move is possible now".to_owned(),
+        None if plan.pending_devices > 0 => format!("{goal} after the open migrations, nothing more to move"),
+        None => format!("{goal}, nothing to move"),
+        Some("") => "No migration was created. --create stages one for each move.".to_owned(),
+        Some(_) if is_automatic => "The leader starts the migrations. `berth migrate list` shows their progress.".to_owned(),
+        Some(first) => format!("No device moves until you start each migration, as in `berth migrate start {first}`."),
+    }
+}

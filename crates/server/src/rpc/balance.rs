@@ -1,0 +1,123 @@
+//! Plans a balance from one snapshot.
+
+mod create;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use berth_core::balance::{self, BalancePlan, BalanceSpec, Cohort, Fleet, Goal};
+use berth_core::plan::CostChange;
+use berth_core::{HubName, LabelSetNo, Labels, Mapping, StampName};
+use berth_proto::convert::{Consistency, duration_message};
+use berth_proto::error::ApiError;
+use berth_proto::v1;
+use berth_proto::v1::migration_place::Place;
+use berth_store::machine::Snapshot;
+
+use super::common::task_failed;
+use super::walk::count_devices;
+use super::{Api, names};
+
+/// Azure's throttles are rates per minute.
+const WITHIN_MIN: Duration = Duration::from_secs(60);
+
+impl Api {
+    pub(super) async fn balance_plan(&self, request: v1::PlanBalanceRequest) -> Result<v1::PlanBalanceResponse, ApiError> {
+        let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let message = request.spec.unwrap_or_default();
+        let (fresh, spec) = self.directory.find(consistency, |snapshot| parse_spec(snapshot, &message)).await?;
+        let plan = self.run_planner(&fresh.snapshot, spec).await?;
+        Ok(v1::PlanBalanceResponse { header: Some(self.header(&fresh)), plan: Some(plan_message(&plan)) })
+    }
+
+    async fn run_planner(&self, snapshot: &Snapshot, spec: BalanceSpec) -> Result<BalancePlan, ApiError> {
+        let cohorts = count_devices(snapshot, classifier(snapshot, &spec)).await?;
+        let (snapshot, quotas) = (snapshot.clone(), self.reconciler.quotas().clone());
+        let task = tokio::task::spawn_blocking(move || {
+            let fleet = Fleet {
+                topology: snapshot.topology(),
+                quotas: &quotas,
+                cohorts: &cohorts,
+                hub_seats: &|hub| snapshot.hub_seats(hub),
+                stamp_seats: &|stamp| snapshot.stamp_seats(stamp),
+            };
+            balance::plan(&fleet, &spec)
+        });
+        task.await.map_err(|error| task_failed(&error))
+    }
+}
+
+/// Returns a function that gives the cohort of a device in `snapshot`.
+fn classifier(snapshot: &Snapshot, spec: &BalanceSpec) -> impl Fn(&Snapshot, &Mapping) -> Option<Cohort> + use<> {
+    let no_labels = Labels::default();
+    let sets = snapshot.label_sets().chain([(LabelSetNo::EMPTY, &no_labels)]);
+    let excluded: BTreeSet<_> = sets.filter(|(_, labels)| !spec.selects(labels)).map(|(no, _)| no).collect();
+    let goal = spec.goal;
+    move |snapshot, mapping| Cohort::of(mapping, snapshot.migrations(), goal, !excluded.contains(&mapping.labels))
+}
+
+fn parse_spec(snapshot: &Snapshot, message: &v1::BalanceSpec) -> Result<BalanceSpec, ApiError> {
+    let defaults = BalanceSpec::default();
+    let tolerance_points = match message.tolerance_points {
+        0 => defaults.tolerance_points,
+        points @ 1..=100 => points,
+        points => return Err(ApiError::invalid("spec.tolerance_points", format!("{points}; 1 to 100 are allowed"))),
+    };
+    let within_seconds = match message.within.map(Duration::try_from) {
+        None => defaults.within_seconds,
+        Some(Ok(within)) if within >= WITHIN_MIN => within.as_secs(),
+        Some(_) => return Err(ApiError::invalid("spec.within", "must be at least one minute")),
+    };
+    let across: BTreeSet<String> = message.across.iter().cloned().collect();
+    let is_used = |key: &str| snapshot.topology().stamps().any(|stamp| stamp.labels.get(key).is_some());
+    if let Some(key) = across.iter().find(|key| !is_used(key)) {
+        let problem = format!("no stamp has the label `{key:.63}`; check `berth stamp list`");
+        return Err(ApiError::invalid("spec.across", problem));
+    }
+    let labels = Labels::parse(&message.labels).map_err(|error| ApiError::invalid("spec.labels", error))?;
+    let goal = message.empty.as_ref().map_or(Ok(Goal::Even), |place| parse_goal(snapshot, place))?;
+    Ok(BalanceSpec { goal, tolerance_points, across, labels, within_seconds })
+}
+
+fn parse_goal(snapshot: &Snapshot, empty: &v1::MigrationPlace) -> Result<Goal, ApiError> {
+    let invalid = |error| ApiError::invalid("spec.empty", error);
+    match &empty.place {
+        Some(Place::Hub(name)) => names::hub_no(snapshot, &HubName::parse(name).map_err(invalid)?).map(Goal::EmptyHub),
+        Some(Place::Stamp(name)) => {
+            names::stamp_no(snapshot, &StampName::parse(name).map_err(invalid)?).map(Goal::EmptyStamp)
+        }
+        None => Err(ApiError::invalid("spec.empty", "names no place; set `hub` or `stamp`")),
+    }
+}
+
+fn plan_message(plan: &BalancePlan) -> v1::BalancePlan {
+    let time = |ms| Some(duration_message(Duration::from_millis(ms)));
+    let cost = |cost: &CostChange| v1::PlannedCost { currency: cost.currency.clone(), micros_per_month: cost.micros };
+    let moves = plan.moves.iter().map(|planned| v1::BalanceMove {
+        from: planned.source.to_string(),
+        to: planned.target.to_string(),
+        devices: planned.devices(),
+        reason: planned.reason.clone(),
+        takes: time(planned.duration_ms),
+        costs: planned.costs.iter().map(cost).collect(),
+        migration: String::new(),
+    });
+    let hubs = plan.hubs.iter().map(|usage| v1::BalanceHub {
+        hub: usage.hub.to_string(),
+        capacity: usage.capacity,
+        devices_before: usage.before,
+        devices_after: usage.after,
+    });
+    v1::BalancePlan {
+        moves: moves.collect(),
+        hubs: hubs.collect(),
+        meets_goal: plan.meets_goal,
+        takes: time(plan.duration_ms),
+        costs: plan.costs.iter().map(cost).collect(),
+        pending_devices: plan.pending,
+        deferred_devices: plan.deferred,
+        missing_seats: plan.missing_seats,
+        problems: plan.problems.clone(),
+        notes: plan.notes.clone(),
+    }
+}

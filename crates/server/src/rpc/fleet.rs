@@ -1,0 +1,37 @@
+//! `FleetService`: plans and reports that cover all devices.
+
+use berth_proto::v1;
+use berth_proto::v1::fleet_service_server::{FleetService, FleetServiceServer};
+use tonic::{Request, Response, Status};
+
+use super::common::request_actor;
+use super::{Api, LOOKUP_BYTES_MAX};
+
+impl Api {
+    /// Fleet requests are small, so they use the size limit of a single lookup.
+    pub fn fleet_service(&self) -> FleetServiceServer<Self> {
+        FleetServiceServer::new(self.clone()).max_decoding_message_size(LOOKUP_BYTES_MAX)
+    }
+}
+
+#[tonic::async_trait]
+impl FleetService for Api {
+    async fn plan_balance(
+        &self,
+        request: Request<v1::PlanBalanceRequest>,
+    ) -> Result<Response<v1::PlanBalanceResponse>, Status> {
+        Ok(Response::new(self.balance_plan(request.into_inner()).await?))
+    }
+
+    async fn create_balance(
+        &self,
+        request: Request<v1::CreateBalanceRequest>,
+    ) -> Result<Response<v1::CreateBalanceResponse>, Status> {
+        let actor = request_actor(&request);
+        Ok(Response::new(Box::pin(self.balance_create(actor, request.into_inner())).await?))
+    }
+
+    async fn get_cost(&self, request: Request<v1::GetCostRequest>) -> Result<Response<v1::GetCostResponse>, Status> {
+        Ok(Response::new(self.cost(request.into_inner()).await?))
+    }
+}
