@@ -5,20 +5,20 @@
 sdks=${BERTH_SDKS:-${XDG_CACHE_HOME:-$HOME/.cache}/berth-sdks}
 mkdir -p "$sdks"
 
-install_python() {
-    cmp -s "$here/python/requirements.txt" "$sdks/python/installed" && return
-    python3 -m venv "$sdks/python" && "$sdks/python/bin/pip" install -q -r "$here/python/requirements.txt" &&
-        cp "$here/python/requirements.txt" "$sdks/python/installed"
+install_python() { # MANIFEST_FOLDER TARGET
+    cmp -s "$1/requirements.txt" "$2/installed" && return
+    python3 -m venv "$2" && "$2/bin/pip" install -q -r "$1/requirements.txt" &&
+        cp "$1/requirements.txt" "$2/installed"
 }
 
-install_node() {
-    cmp -s "$here/node/package.json" "$sdks/node/installed" && return
-    mkdir -p "$sdks/node" && cp "$here/node/package.json" "$sdks/node/package.json" &&
-        (cd "$sdks/node" && npm install --no-audit --no-fund --silent) && cp "$here/node/package.json" "$sdks/node/installed"
+install_node() { # MANIFEST_FOLDER TARGET
+    cmp -s "$1/package.json" "$2/installed" && return
+    mkdir -p "$2" && cp "$1/package.json" "$2/package.json" &&
+        (cd "$2" && npm install --no-audit --no-fund --silent) && cp "$1/package.json" "$2/installed"
 }
 
-need_python() { install_python || { echo "the Python SDKs were not installed" && exit 2; }; }
-need_node() { install_node || { echo "the Node SDKs were not installed" && exit 2; }; }
+need_python() { install_python "$here/python" "$sdks/python" || { echo "the Python SDKs were not installed" && exit 2; }; }
+need_node() { install_node "$here/node" "$sdks/node" || { echo "the Node SDKs were not installed" && exit 2; }; }
 
 need_berth() {
     [ -z "${BERTH_BINARY:-}" ] || return

@@ -1,0 +1,1 @@
+"""Acceptance tests with the Azure service SDKs. Run them with tests/sdk/acceptance."""
