@@ -34,16 +34,21 @@ impl Gateway {
         let mut command = Command::new(binary());
         command.args(["gateway", "--config"]).arg(&config).arg("--token-file").arg(&token);
         let process = KillOnDrop(command.stderr(File::create(&log).unwrap()).spawn().unwrap());
-        let started = eventually(|| async { fs::read_to_string(&log).ok().filter(|log| log.contains("the gateway serves")) });
+        let started = eventually(|| async {
+            fs::read_to_string(&log).ok().filter(|log| log.contains("the gateway serves"))
+        });
         let started = started.await.unwrap_or_else(|| panic!("{:?}", fs::read_to_string(&log)));
-        let field = |name| started.split_once(&format!("\"{name}\":\"")).unwrap().1.split('"').next().unwrap().to_owned();
+        let field = |name| {
+            started.split_once(&format!("\"{name}\":\"")).unwrap().1.split('"').next().unwrap().to_owned()
+        };
         let token = Cli::new(binary()).ok(&format!("gateway token --config {}", config.display()));
         Self { process, amqp: field("amqp"), http: field("apps"), token: token.trim().to_owned() }
     }
 
     fn peak_mib(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.0.id())).unwrap();
-        status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse::<u64>().unwrap() / 1024
+        status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse::<u64>().unwrap()
+            / 1024
     }
 
     async fn connect(&self) -> TcpStream {
@@ -82,7 +87,9 @@ async fn flood(stream: &mut TcpStream, token: &str) {
     let request = [attach, frames::frame(0, &frames::composite(0x16, &[&frames::uint(3)]))].concat();
     stream.write_all(&frames::login(token)).await.unwrap();
     for _ in 0..2000 {
-        let Ok(written) = timeout(Duration::from_millis(500), stream.write_all(&request)).await else { return };
+        let Ok(written) = timeout(Duration::from_millis(500), stream.write_all(&request)).await else {
+            return;
+        };
         written.unwrap();
     }
     panic!("the gateway buffered 120 MB of responses");

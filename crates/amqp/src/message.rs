@@ -113,7 +113,8 @@ impl Message {
 
     /// Returns the size of the body and the application properties, in bytes.
     pub fn size(&self) -> usize {
-        self.body().len() + self.properties().iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
+        self.body().len()
+            + self.properties().iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
     }
 
     pub(crate) fn from_sections(sections: Sections) -> Self {

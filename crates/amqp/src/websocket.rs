@@ -37,9 +37,12 @@ pub fn is_upgrade<B>(request: &Request<B>) -> bool {
 
 /// Validates the handshake and returns the 101 response. The hyper connection must allow upgrades.
 pub fn accept<B>(request: &mut Request<B>) -> Result<(Response<()>, Upgrade), Refusal> {
-    let invalid = |cause: &str| Refusal::new(Condition::InvalidField, format!("invalid WebSocket request: {cause}"));
-    let mut response = create_response_with_body(request, || ()).map_err(|error| invalid(&error.to_string()))?;
-    let subprotocol = subprotocol(request).ok_or_else(|| invalid("set Sec-WebSocket-Protocol to AMQPWSB10"))?;
+    let invalid =
+        |cause: &str| Refusal::new(Condition::InvalidField, format!("invalid WebSocket request: {cause}"));
+    let mut response =
+        create_response_with_body(request, || ()).map_err(|error| invalid(&error.to_string()))?;
+    let subprotocol =
+        subprotocol(request).ok_or_else(|| invalid("set Sec-WebSocket-Protocol to AMQPWSB10"))?;
     response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(subprotocol));
     Ok((response, Box::pin(upgrade(hyper::upgrade::on(request)))))
 }
@@ -72,11 +75,17 @@ struct ByteStream {
 }
 
 impl AsyncRead for ByteStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         while self.unread.is_empty() {
             match ready!(self.socket.poll_next_unpin(cx)).transpose().map_err(io::Error::other)? {
                 Some(Message::Binary(bytes)) => self.unread = bytes,
-                Some(Message::Text(_)) => return Poll::Ready(Err(io::Error::other("AMQP needs binary messages"))),
+                Some(Message::Text(_)) => {
+                    return Poll::Ready(Err(io::Error::other("AMQP needs binary messages")));
+                }
                 Some(Message::Close(_)) | None => break,
                 Some(_) => {}
             }

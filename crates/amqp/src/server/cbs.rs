@@ -17,14 +17,23 @@ pub(super) struct Verification {
 }
 
 /// Verifies the token in a request's body. It ignores `name`, `type` and `reply-to`, which differ between SDKs.
-pub(super) fn verify(handler: &dyn Handler, channel: u16, request: &Message, timeout: Duration) -> BoxFuture<'static, Verification> {
+pub(super) fn verify(
+    handler: &dyn Handler,
+    channel: u16,
+    request: &Message,
+    timeout: Duration,
+) -> BoxFuture<'static, Verification> {
     let id = request.sections().properties.as_ref().and_then(|system| system.message_id.clone());
     let pending = match (request.property("operation").as_deref(), String::from_utf8(request.body())) {
         (Some("put-token"), Ok(token)) => handler.authorize(token),
-        _ => Box::pin(ready(Err(Refusal::new(Condition::InvalidField, "send operation put-token with a text body")))),
+        _ => Box::pin(ready(Err(Refusal::new(
+            Condition::InvalidField,
+            "send operation put-token with a text body",
+        )))),
     };
     Box::pin(async move {
-        let timed_out = |_| Err(Refusal::new(Condition::Timeout, "token verification timed out; retry later"));
+        let timed_out =
+            |_| Err(Refusal::new(Condition::Timeout, "token verification timed out; retry later"));
         let result = tokio::time::timeout(timeout, pending).await.unwrap_or_else(timed_out);
         Verification { channel, response: response(id, result.as_ref().err()), grant: result.ok() }
     })

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fe2o3_amqp::types::definitions::Role;
-use fe2o3_amqp::types::performatives::{Attach, Begin, Close, Detach, Disposition, End, Flow, Performative, Transfer};
+use fe2o3_amqp::types::performatives::{
+    Attach, Begin, Close, Detach, Disposition, End, Flow, Performative, Transfer,
+};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -37,7 +39,12 @@ const BUDGET_POLL: Duration = Duration::from_millis(50);
 const NO_SESSION: ConnectionError = ConnectionError::Protocol("a channel has no session");
 const NO_LINK: ConnectionError = ConnectionError::Protocol("a handle has no link");
 
-pub(super) async fn serve(server: Server, io: Box<dyn Io>, handler: Arc<dyn Handler>, mut stop: watch::Receiver<bool>) -> Result {
+pub(super) async fn serve(
+    server: Server,
+    io: Box<dyn Io>,
+    handler: Arc<dyn Handler>,
+    mut stop: watch::Receiver<bool>,
+) -> Result {
     let token_deadline = Instant::now() + server.limits.token_timeout;
     let mut transport = Transport::new(io, server.limits.write_timeout);
     let handshake = tokio::select! {
@@ -87,16 +94,30 @@ struct Connection {
 impl Connection {
     fn new(server: Server, handler: Arc<dyn Handler>, transport: Transport, negotiated: Negotiated) -> Self {
         let (sessions, links, verification, sends) = Default::default();
-        Self { server, handler, transport, negotiated, sessions, links, grant: None, verification, sends, stop_at: None, ended: false }
+        Self {
+            server,
+            handler,
+            transport,
+            negotiated,
+            sessions,
+            links,
+            grant: None,
+            verification,
+            sends,
+            stop_at: None,
+            ended: false,
+        }
     }
 
     async fn run(&mut self, token_deadline: Instant, stop: &mut watch::Receiver<bool>) -> Result {
-        let mut heartbeat = interval_at(Instant::now() + self.negotiated.heartbeat, self.negotiated.heartbeat);
+        let mut heartbeat =
+            interval_at(Instant::now() + self.negotiated.heartbeat, self.negotiated.heartbeat);
         let mut stop = std::pin::pin!(stop_signal(stop));
         let mut budget_check = None;
         while !self.ended {
             self.update_links()?;
-            let (stopping, idle, read) = (self.stop_at.is_some(), self.sends.is_empty(), self.verification.is_empty());
+            let (stopping, idle, read) =
+                (self.stop_at.is_some(), self.sends.is_empty(), self.verification.is_empty());
             let feedback = !stopping && !self.transport.output.is_full();
             if !idle && self.server.spare_messages() == 0 {
                 budget_check.get_or_insert_with(|| Instant::now() + BUDGET_POLL);
@@ -136,7 +157,8 @@ impl Connection {
             self.transport.output.send(*channel, &End { error: Some(refusal.clone().into()) })?;
         }
         self.transport.flush().await?;
-        let is_close = |frame: Frame| matches!(guard::decode_first(&frame.body), Ok((Performative::Close(_), _)));
+        let is_close =
+            |frame: Frame| matches!(guard::decode_first(&frame.body), Ok((Performative::Close(_), _)));
         let confirm_close = async {
             while !self.transport.exchange(true).await?.is_some_and(is_close) {}
             self.transport.output.send(0, &Close::new(None))
@@ -158,7 +180,9 @@ impl Connection {
     fn update_links(&mut self) -> Result {
         let (output, stopping) = (&mut self.transport.output, self.stop_at.is_some());
         while let Some(key) = self.links.changed.pop_first() {
-            if let Some((link, session)) = self.links.inbound.get_mut(&key).zip(self.sessions.get(&key.channel)) {
+            if let Some((link, session)) =
+                self.links.inbound.get_mut(&key).zip(self.sessions.get(&key.channel))
+            {
                 link.update(key.handle, session, &self.server, stopping, output)?;
             }
         }
@@ -211,7 +235,8 @@ impl Connection {
             return Err(ConnectionError::Protocol("a channel is already in use"));
         }
         ConnectionError::check(self.sessions.len() + 1, SESSIONS_MAX, "sessions")?;
-        let session = Session::accept(channel, begin, self.negotiated.frame_bytes, &mut self.transport.output)?;
+        let session =
+            Session::accept(channel, begin, self.negotiated.frame_bytes, &mut self.transport.output)?;
         self.sessions.insert(channel, session);
         Ok(())
     }
@@ -222,7 +247,8 @@ impl Connection {
         if self.links.contains(key) {
             return Err(ConnectionError::Protocol("a handle is already in use"));
         }
-        let opened = self.links.open(key, self.server.next_link_id(), &attach, self.grant.as_ref(), &*self.handler);
+        let opened =
+            self.links.open(key, self.server.next_link_id(), &attach, self.grant.as_ref(), &*self.handler);
         self.transport.output.send(channel, &attach_response(attach, opened.is_ok()))?;
         opened.or_else(|refusal| self.detach(key, refusal))?;
         self.links.check_counts(self.grant.is_some())
@@ -272,8 +298,15 @@ impl Connection {
             return self.links.check_partial_deliveries();
         };
         if link.is_cbs {
-            let (request, _) = assembly.decode().map_err(|_| ConnectionError::Protocol("a token request is malformed or too large"))?;
-            self.verification.push(cbs::verify(&*self.handler, channel, &request, self.server.limits.token_timeout));
+            let (request, _) = assembly
+                .decode()
+                .map_err(|_| ConnectionError::Protocol("a token request is malformed or too large"))?;
+            self.verification.push(cbs::verify(
+                &*self.handler,
+                channel,
+                &request,
+                self.server.limits.token_timeout,
+            ));
             return self.on_outcome(assembly.receipt, Outcome::Accepted);
         }
         self.start_send(&assembly).or_else(|refusal| {
@@ -297,7 +330,8 @@ impl Connection {
     }
 
     fn on_outcome(&mut self, receipt: Receipt, outcome: Outcome) -> Result {
-        let Some(link) = self.links.inbound.get_mut(&receipt.key).filter(|link| link.id == receipt.link_id) else {
+        let Some(link) = self.links.inbound.get_mut(&receipt.key).filter(|link| link.id == receipt.link_id)
+        else {
             return Ok(());
         };
         self.links.changed.insert(receipt.key);
@@ -318,16 +352,20 @@ impl Connection {
     }
 
     fn on_feedback(&mut self, key: LinkKey, batch: Option<Feedback>) -> Result {
-        let batch = batch.ok_or_else(|| Refusal::new(Condition::Internal, "the feedback source closed; attach again"));
+        let batch = batch
+            .ok_or_else(|| Refusal::new(Condition::Internal, "the feedback source closed; attach again"));
         match self.check_grant().and(batch) {
-            Ok(batch) => self.links.outbound.get_mut(&key).ok_or(NO_LINK)?.push(&batch.message, Some(batch.lock)),
+            Ok(batch) => {
+                self.links.outbound.get_mut(&key).ok_or(NO_LINK)?.push(&batch.message, Some(batch.lock))
+            }
             Err(refusal) => self.detach(key, refusal),
         }
     }
 
     fn on_disposition(&mut self, channel: u16, disposition: Disposition) -> Result {
         self.sessions.get(&channel).ok_or(NO_SESSION)?;
-        let (Role::Receiver, Some(settlement)) = (&disposition.role, outbound::settlement(&disposition)) else {
+        let (Role::Receiver, Some(settlement)) = (&disposition.role, outbound::settlement(&disposition))
+        else {
             return Ok(());
         };
         for (_, link) in self.links.outbound.iter_mut().filter(|(key, _)| key.channel == channel) {

@@ -67,13 +67,19 @@ async fn sasl(transport: &mut Transport) -> Result {
     let offered = MECHANISMS.contains(&init.mechanism.as_str());
     let code = if offered { SaslCode::Ok } else { SaslCode::Auth };
     transport.output.frame(SASL_FRAME, 0, &SaslOutcome { code, additional_data: None }, &[])?;
-    if offered { Ok(()) } else { Err(ConnectionError::Protocol("the SASL mechanism must be MSSBCBS or ANONYMOUS")) }
+    if offered {
+        Ok(())
+    } else {
+        Err(ConnectionError::Protocol("the SASL mechanism must be MSSBCBS or ANONYMOUS"))
+    }
 }
 
 async fn receive<T: DeserializeOwned>(transport: &mut Transport, kind: u8) -> Result<T> {
     loop {
         match transport.exchange(true).await? {
-            Some(frame) if frame.kind != kind => return Err(ConnectionError::Protocol("a frame has the wrong type")),
+            Some(frame) if frame.kind != kind => {
+                return Err(ConnectionError::Protocol("a frame has the wrong type"));
+            }
             Some(frame) if !frame.body.is_empty() => return Ok(guard::decode_first(&frame.body)?.0),
             _ => {}
         }

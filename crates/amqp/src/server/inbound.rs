@@ -46,7 +46,8 @@ impl Assembly {
         if self.bytes > ENCODED_BYTES_MAX {
             return too_large(self.bytes);
         }
-        let invalid = |error| Refusal::new(Condition::InvalidField, format!("cannot decode the message: {error}"));
+        let invalid =
+            |error| Refusal::new(Condition::InvalidField, format!("cannot decode the message: {error}"));
         let checked = guard::check(&self.content).map_err(invalid)?;
         let message = Message::decode(&checked).map_err(invalid)?;
         match message.size() {
@@ -83,7 +84,16 @@ pub(super) struct Inbound {
 impl Inbound {
     pub fn new(id: u64, peer: &Attach, is_cbs: bool) -> Self {
         let delivery_count = peer.initial_delivery_count.unwrap_or(0);
-        Self { id, is_cbs, flow_due: false, delivery_count, credit: 0, withdrawn: false, unsettled: 0, partial: None }
+        Self {
+            id,
+            is_cbs,
+            flow_due: false,
+            delivery_count,
+            credit: 0,
+            withdrawn: false,
+            unsettled: 0,
+            partial: None,
+        }
     }
 
     pub fn has_partial_delivery(&self) -> bool {
@@ -91,7 +101,12 @@ impl Inbound {
     }
 
     /// Adds a frame to the current delivery, and returns the delivery when it is complete.
-    pub fn on_transfer(&mut self, key: LinkKey, transfer: &Transfer, payload: &[u8]) -> Result<Option<Assembly>> {
+    pub fn on_transfer(
+        &mut self,
+        key: LinkKey,
+        transfer: &Transfer,
+        payload: &[u8],
+    ) -> Result<Option<Assembly>> {
         let mut assembly = self.partial.take().map_or_else(|| self.start(key, transfer), Ok)?;
         if transfer.delivery_id.is_some_and(|id| id != assembly.receipt.delivery_id) {
             return Err(ConnectionError::Protocol("a delivery started before the previous one ended"));
@@ -110,7 +125,8 @@ impl Inbound {
 
     fn start(&mut self, key: LinkKey, transfer: &Transfer) -> Result<Assembly> {
         let delivery_id = transfer.delivery_id.ok_or(ConnectionError::Protocol("a delivery has no ID"))?;
-        self.credit = self.credit.checked_sub(1).ok_or(ConnectionError::Protocol("a transfer has no link credit"))?;
+        self.credit =
+            self.credit.checked_sub(1).ok_or(ConnectionError::Protocol("a transfer has no link credit"))?;
         self.delivery_count = self.delivery_count.wrapping_add(1);
         self.unsettled += 1;
         let receipt = Receipt { key, link_id: self.id, delivery_id, presettled: false };
@@ -127,12 +143,26 @@ impl Inbound {
             Some(refusal) => DeliveryState::Rejected(Rejected { error: Some(refusal.into()) }),
         });
         let first = receipt.delivery_id;
-        let disposition = Disposition { role: Role::Receiver, first, last: Some(first), settled: true, state, batchable: false };
+        let disposition = Disposition {
+            role: Role::Receiver,
+            first,
+            last: Some(first),
+            settled: true,
+            state,
+            batchable: false,
+        };
         output.send(receipt.key.channel, &disposition)
     }
 
     /// Renews the credit when half of it is used, or withdraws it if the server is stopping.
-    pub fn update(&mut self, handle: u32, session: &Session, server: &Server, stopping: bool, output: &mut Output) -> Result {
+    pub fn update(
+        &mut self,
+        handle: u32,
+        session: &Session,
+        server: &Server,
+        stopping: bool,
+        output: &mut Output,
+    ) -> Result {
         // Peers disagree on whether a partial delivery counts, so the flow waits for its last frame.
         if self.has_partial_delivery() {
             return Ok(());

@@ -72,12 +72,20 @@ impl Links {
     }
 
     pub fn poll_feedback(&mut self, cx: &mut Context<'_>) -> Poll<(LinkKey, Option<Feedback>)> {
-        let mut polls = self.outbound.iter_mut().map(|(key, link)| link.poll_feedback(cx).map(|batch| (*key, batch)));
+        let mut polls =
+            self.outbound.iter_mut().map(|(key, link)| link.poll_feedback(cx).map(|batch| (*key, batch)));
         polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 
     /// Adds the link that the peer requests.
-    pub fn open(&mut self, key: LinkKey, id: u64, peer: &Attach, grant: Option<&Grant>, handler: &dyn Handler) -> Result<(), Refusal> {
+    pub fn open(
+        &mut self,
+        key: LinkKey,
+        id: u64,
+        peer: &Attach,
+        grant: Option<&Grant>,
+        handler: &dyn Handler,
+    ) -> Result<(), Refusal> {
         let (source, target) = addresses(peer);
         let address = if peer.role == Role::Sender { target } else { source }.unwrap_or_default();
         let is_cbs = has_path(&address, CBS_PATH);

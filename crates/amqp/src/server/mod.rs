@@ -78,7 +78,11 @@ impl Server {
     }
 
     /// Serves one connection. Dropping the future closes the stream and cancels its sends.
-    pub fn serve(&self, io: Box<dyn Io>, handler: Arc<dyn Handler>) -> BoxFuture<'static, Result<(), ConnectionError>> {
+    pub fn serve(
+        &self,
+        io: Box<dyn Io>,
+        handler: Arc<dyn Handler>,
+    ) -> BoxFuture<'static, Result<(), ConnectionError>> {
         Box::pin(connection::serve(self.clone(), io, handler, self.stop.subscribe()))
     }
 
@@ -106,7 +110,10 @@ impl Server {
     fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Refusal> {
         let bytes = u32::try_from(bytes + SEND_OVERHEAD_BYTES).unwrap_or(u32::MAX);
         self.budget.clone().try_acquire_many_owned(bytes).map_err(|_| {
-            Refusal::new(Condition::Throttled, "the message was not queued: the send buffer is full; retry later")
+            Refusal::new(
+                Condition::Throttled,
+                "the message was not queued: the send buffer is full; retry later",
+            )
         })
     }
 

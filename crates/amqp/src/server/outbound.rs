@@ -53,7 +53,17 @@ impl Outbound {
     pub fn new(id: u64, peer: &Attach, feedback: Option<BoxStream<'static, Feedback>>) -> Self {
         let presettle = peer.snd_settle_mode == SenderSettleMode::Settled;
         let (queue, unsettled) = Default::default();
-        Self { id, feedback, presettle, delivery_count: 0, credit: 0, drain: false, flow_due: false, queue, unsettled }
+        Self {
+            id,
+            feedback,
+            presettle,
+            delivery_count: 0,
+            credit: 0,
+            drain: false,
+            flow_due: false,
+            queue,
+            unsettled,
+        }
     }
 
     pub fn is_cbs(&self) -> bool {
@@ -67,7 +77,11 @@ impl Outbound {
     }
 
     pub fn push(&mut self, message: &Message, lock: Option<FeedbackLock>) -> Result {
-        ConnectionError::check(self.queue.iter().map(|queued| queued.unsent.len()).sum::<usize>(), QUEUED_BYTES_MAX, "bytes of unread token responses")?;
+        ConnectionError::check(
+            self.queue.iter().map(|queued| queued.unsent.len()).sum::<usize>(),
+            QUEUED_BYTES_MAX,
+            "bytes of unread token responses",
+        )?;
         self.queue.push_back(Queued { unsent: message.encode()?.into(), lock, delivery_id: None });
         Ok(())
     }
@@ -111,7 +125,13 @@ impl Outbound {
         Ok(())
     }
 
-    fn send_frame(&mut self, mut next: Queued, handle: u32, session: &mut Session, output: &mut Output) -> Result {
+    fn send_frame(
+        &mut self,
+        mut next: Queued,
+        handle: u32,
+        session: &mut Session,
+        output: &mut Output,
+    ) -> Result {
         let delivery_id = *next.delivery_id.get_or_insert_with(|| {
             self.credit -= 1;
             self.delivery_count = self.delivery_count.wrapping_add(1);

@@ -73,7 +73,12 @@ impl Session {
     }
 
     pub fn link_flow(&self, handle: u32, delivery_count: u32, credit: u32) -> Flow {
-        Flow { handle: Some(Handle(handle)), delivery_count: Some(delivery_count), link_credit: Some(credit), ..self.flow() }
+        Flow {
+            handle: Some(Handle(handle)),
+            delivery_count: Some(delivery_count),
+            link_credit: Some(credit),
+            ..self.flow()
+        }
     }
 
     pub fn can_transfer(&self) -> bool {

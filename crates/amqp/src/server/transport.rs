@@ -79,7 +79,14 @@ pub(super) struct Transport {
 
 impl Transport {
     pub fn new(io: Box<dyn Io>, write_timeout: Duration) -> Self {
-        Self { io, input: BytesMut::new(), output: Output::default(), needs_flush: false, write_timeout, write_timer: None }
+        Self {
+            io,
+            input: BytesMut::new(),
+            output: Output::default(),
+            needs_flush: false,
+            write_timeout,
+            write_timer: None,
+        }
     }
 
     pub async fn protocol_header(&mut self) -> Result<BytesMut> {
@@ -96,7 +103,10 @@ impl Transport {
     pub async fn exchange(&mut self, read: bool) -> Result<Option<Frame>> {
         poll_fn(|cx| {
             let was_full = self.output.is_full();
-            if read && !was_full && let Some(frame) = self.parse()? {
+            if read
+                && !was_full
+                && let Some(frame) = self.parse()?
+            {
                 return Poll::Ready(Ok(Some(frame)));
             }
             let _ = self.poll_flush(cx)?;
@@ -133,7 +143,11 @@ impl Transport {
         if !(HEADER_BYTES..=size).contains(&offset) {
             return Err(ConnectionError::Protocol("a frame header is invalid"));
         }
-        Ok((self.input.len() >= size).then(|| Frame { kind, channel, body: self.input.split_to(size).split_off(offset) }))
+        Ok((self.input.len() >= size).then(|| Frame {
+            kind,
+            channel,
+            body: self.input.split_to(size).split_off(offset),
+        }))
     }
 
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result> {

@@ -10,8 +10,11 @@ fn scalar() -> impl Strategy<Value = Vec<u8>> {
     let fixed = [0x50, 0x51, 0x60, 0x61, 0x70, 0x71, 0x72, 0x74, 0x80, 0x81, 0x82, 0x83, 0x84, 0x94, 0x98u8];
     prop_oneof![
         (0x40..=0x44u8).prop_map(|code| vec![code]),
-        (prop::sample::select(fixed.to_vec()), any::<[u8; 16]>())
-            .prop_map(|(code, bytes)| [&[code], &bytes[..1 << ((code >> 4) - 5)]].concat()),
+        (prop::sample::select(fixed.to_vec()), any::<[u8; 16]>()).prop_map(|(code, bytes)| [
+            &[code],
+            &bytes[..1 << ((code >> 4) - 5)]
+        ]
+        .concat()),
         "a{0,300}|[aé€]{0,3}".prop_map(|text| string(&text)),
         "[a-z]{0,9}".prop_map(|text| sized(0xb3, text.as_bytes())),
         vec(any::<u8>(), 0..300).prop_map(|bytes| sized(0xb0, &bytes)),
@@ -20,11 +23,15 @@ fn scalar() -> impl Strategy<Value = Vec<u8>> {
 
 /// Generates valid encodings of nested values.
 fn value() -> impl Strategy<Value = Vec<u8>> {
-    let array = (scalar().prop_map(|item| if item.len() > 1 { item } else { uint(0) }), 0..3u8)
-        .prop_map(|(item, count)| sized(0xf0, &[vec![0, 0, 0, count, item[0]], item[1..].repeat(count.into())].concat()));
+    let array = (scalar().prop_map(|item| if item.len() > 1 { item } else { uint(0) }), 0..3u8).prop_map(
+        |(item, count)| {
+            sized(0xf0, &[vec![0, 0, 0, count, item[0]], item[1..].repeat(count.into())].concat())
+        },
+    );
     prop_oneof![3 => scalar(), 1 => array].prop_recursive(4, 16, 4, |inner| {
         prop_oneof![
-            vec(inner.clone(), 0..4).prop_map(|items| collection(0xd0, &items.iter().map(Vec::as_slice).collect::<Vec<_>>())),
+            vec(inner.clone(), 0..4)
+                .prop_map(|items| collection(0xd0, &items.iter().map(Vec::as_slice).collect::<Vec<_>>())),
             (scalar(), inner.clone()).prop_map(|(key, value)| collection(0xd1, &[&key, &value])),
             inner.prop_map(|value| described(1, &value)),
         ]
@@ -81,7 +88,9 @@ proptest! {
 
 #[test]
 fn address_is_decoded_once() {
-    for (raw, id) in [("a#%+:b", "a#%+:b"), ("a%23%25%2B%3Ab", "a#%+:b"), ("%2541", "%41"), ("50%ff", "50%ff")] {
+    for (raw, id) in
+        [("a#%+:b", "a#%+:b"), ("a%23%25%2B%3Ab", "a#%+:b"), ("%2541", "%41"), ("50%ff", "50%ff")]
+    {
         assert_eq!(Address::parse(&format!("/Devices/{raw}/messages/deviceBound")), Ok(Address::device(id)));
     }
     for to in ["/devices//messages/devicebound", "/devices/a/b/messages/devicebound", "/devices/a"] {

@@ -52,7 +52,13 @@ pub fn attach_receiver(handle: u32, path: &str) -> Vec<u8> {
 /// Allows `total` deliveries since the attach, and requests an echo.
 pub fn flow(handle: u32, total: u32) -> Vec<u8> {
     let (zero, window) = (uint(0), uint(1000));
-    frame(0, &composite(0x13, &[&zero, &window, &zero, &window, &uint(handle), &zero, &uint(total), NULL, FALSE, TRUE]))
+    frame(
+        0,
+        &composite(
+            0x13,
+            &[&zero, &window, &zero, &window, &uint(handle), &zero, &uint(total), NULL, FALSE, TRUE],
+        ),
+    )
 }
 
 pub fn transfer(handle: u32, id: u32, more: &[u8], payload: &[u8]) -> Vec<u8> {
@@ -70,14 +76,23 @@ pub fn send(id: u32, device: &str, body: &[u8]) -> Vec<u8> {
 /// The request's message ID is the ulong 7.
 pub fn put_token(token: &str) -> Vec<u8> {
     let operation = collection(0xd1, &[&string("operation"), &string("put-token")]);
-    let sections = [composite(0x73, &[&[0x53, 7]]), described(0x74, &operation), described(0x77, &string(token))];
+    let sections =
+        [composite(0x73, &[&[0x53, 7]]), described(0x74, &operation), described(0x77, &string(token))];
     transfer(0, 0, FALSE, &sections.concat())
 }
 
 /// Opens a connection with 512-byte frames, a session and both CBS links.
 pub fn connect() -> Vec<u8> {
     let open = frame(0, &composite(0x10, &[&string("test"), NULL, &uint(512)]));
-    [b"AMQP\0\x01\0\0".to_vec(), open, begin(0), attach_sender(0, "$cbs"), attach_receiver(1, "$cbs"), flow(1, 10)].concat()
+    [
+        b"AMQP\0\x01\0\0".to_vec(),
+        open,
+        begin(0),
+        attach_sender(0, "$cbs"),
+        attach_receiver(1, "$cbs"),
+        flow(1, 10),
+    ]
+    .concat()
 }
 
 pub fn login(token: &str) -> Vec<u8> {
@@ -87,7 +102,8 @@ pub fn login(token: &str) -> Vec<u8> {
 /// Returns inputs that must end a connection, each with a part of the expected error.
 pub fn violations(token: &str) -> Vec<(&'static str, Vec<u8>)> {
     let anonymous = |frames: Vec<u8>| [connect(), frames].concat();
-    let each = |count: u32, frames: fn(u32) -> Vec<u8>| (3..3 + count).map(frames).collect::<Vec<_>>().concat();
+    let each =
+        |count: u32, frames: fn(u32) -> Vec<u8>| (3..3 + count).map(frames).collect::<Vec<_>>().concat();
     let authorized = |count, frames| [login(token), each(count, frames)].concat();
     let mut cases = vec![
         ("bytes per frame", anonymous(vec![0xff, 0xff, 0xff, 0xff, 2, 0, 0, 0])),

@@ -32,7 +32,8 @@ async fn handshake_suits_each_sdk() {
 #[tokio::test]
 async fn only_connections_without_a_token_time_out() {
     let server = Server::new(Limits { token_timeout: Duration::from_secs(1), ..Limits::default() });
-    let (silent, mut wrong, mut idle) = (Peer::new(&server), Peer::new(&server), Peer::login(&server, "valid").await);
+    let (silent, mut wrong, mut idle) =
+        (Peer::new(&server), Peer::new(&server), Peer::login(&server, "valid").await);
     let responses = wrong.exchange(&[login("wrong"), send(1, "a", b"")].concat()).await;
     assert_eq!(responses.message().property("status-code").unwrap(), "401");
     assert_eq!(responses.error().unwrap().condition, Condition::Unauthorized);
@@ -124,7 +125,9 @@ async fn feedback_follows_credit_and_reports_settlements() {
             assert_eq!(transfer.delivery_tag.unwrap().len(), 16);
         }
     }
-    let settle = |first, last, state| frame(0, &composite(0x15, &[TRUE, &uint(first), &uint(last), TRUE, &composite(state, &[])]));
+    let settle = |first, last, state| {
+        frame(0, &composite(0x15, &[TRUE, &uint(first), &uint(last), TRUE, &composite(state, &[])]))
+    };
     peer.exchange(&[settle(1, 2, 0x24), settle(3, 3, 0x26)].concat()).await;
     let expected = [(1, Settlement::Accepted), (2, Settlement::Accepted), (3, Settlement::Released)];
     assert_eq!(settlements.try_iter().collect::<Vec<_>>(), expected);
