@@ -11,9 +11,9 @@ use thiserror::Error;
 
 use crate::config::{MoveMode, host_name};
 use crate::devices::Behaviour;
-use crate::faults::{FAULTS_MAX, FailNext, OPERATIONS, is_operation};
+use crate::faults::{FAULTS_MAX, FailNext, OPERATIONS, SendInterruption, is_operation};
 use crate::http::EmulatorService;
-use crate::world::{ConnectError, SEED_MAX, write_state};
+use crate::world::{ConnectError, MessageFilter, QUEUED_MAX, SEED_MAX, write_state};
 
 /// Maximum duration in a command: one year.
 const MS_MAX: u64 = 366 * 86_400_000;
@@ -66,11 +66,15 @@ pub enum Command {
     },
     /// Sets a device's response to direct methods.
     Behave { device: String, behaviour: Behaviour },
-    /// Marks a device as connected to a hub.
+    /// Marks a device as connected to a hub. It receives its cloud-to-device messages.
     Connect { hub: String, device: String },
     /// Drops a device's connection.
     Disconnect { hub: String, device: String },
-    /// Sets a device's count of queued cloud-to-device messages. They are never delivered.
+    /// Leaves a hub's next `count` cloud-to-device sends without an outcome. Zero clears the fault.
+    InterruptSends { hub: String, mode: SendInterruption, count: u32 },
+    /// Returns a page of the message log: `messages`, a `more` flag and the count of `evicted` entries.
+    Messages(MessageFilter),
+    /// Sets a device's count of placeholder messages. They fill its queue and are never delivered.
     Queue {
         hub: String,
         device: String,
@@ -130,9 +134,6 @@ pub enum CommandError {
     #[error("no `state_file` is configured")]
     NoStateFile,
 }
-
-/// Maximum queue length per device (IoT Hub, cloud-to-device messages).
-const QUEUED_MAX: u8 = 50;
 
 fn bounded_ms(field: &'static str, ms: u64) -> Result<Duration, CommandError> {
     match ms <= MS_MAX {
@@ -280,6 +281,17 @@ impl Command {
                         true => Ok(Value::Null),
                         false => Err(unknown(&device)),
                     }
+                }
+                Command::InterruptSends { hub, mode, count } => {
+                    let index = hub_index(&hub)?;
+                    world.faults.interrupt_sends(index, mode, count);
+                    Ok(Value::Null)
+                }
+                Command::Messages(mut filter) => {
+                    if let Some(hub) = &mut filter.hub {
+                        *hub = world.hubs[hub_index(hub)?].host.to_string();
+                    }
+                    Ok(world.message_log.page(&filter))
                 }
                 Command::Queue { hub, device, messages } => {
                     let index = hub_index(&hub)?;

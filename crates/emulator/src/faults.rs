@@ -40,8 +40,20 @@ fn one() -> u32 {
     1
 }
 
+/// A fault that leaves a cloud-to-device send without an outcome.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SendInterruption {
+    /// The hub queues the message, then drops the connection.
+    Drop,
+    /// The hub does not queue the message. It reports a timeout once the fault is cleared.
+    Silent,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
+    /// The mode and the remaining count, by hub index.
+    interruptions: BTreeMap<usize, (SendInterruption, u32)>,
     fail_next: Vec<FailNext>,
     latency: BTreeMap<String, Duration>,
     /// DPS hosts that are down, and `arm` if ARM is down. Each hub has its own flag.
@@ -49,7 +61,7 @@ pub(crate) struct Faults {
 }
 
 /// Operation names for faults and call counters.
-pub(crate) const OPERATIONS: [&str; 41] = [
+pub(crate) const OPERATIONS: &[&str] = &[
     "arm.dps.list",
     "arm.endpoint.delete",
     "arm.endpoint.get",
@@ -77,12 +89,18 @@ pub(crate) const OPERATIONS: [&str; 41] = [
     "dps.registration.delete",
     "dps.registration.get",
     "dps.registration.query",
+    "hub.configuration.apply",
+    "hub.feedback.abandon",
+    "hub.feedback.complete",
+    "hub.feedback.receive",
     "hub.identity.bulk",
     "hub.identity.delete",
     "hub.identity.get",
     "hub.identity.list",
     "hub.identity.modules",
     "hub.identity.put",
+    "hub.message.send",
+    "hub.message.token",
     "hub.method",
     "hub.purge",
     "hub.query",
@@ -151,6 +169,26 @@ impl Faults {
         matched.map(|(_, latency)| *latency).max().unwrap_or_default()
     }
 
+    /// Replaces a hub's interruption. A count of zero clears it.
+    pub(crate) fn interrupt_sends(&mut self, hub: usize, mode: SendInterruption, count: u32) {
+        match count {
+            0 => self.interruptions.remove(&hub),
+            _ => self.interruptions.insert(hub, (mode, count)),
+        };
+    }
+
+    /// Consumes one use of a hub's interruption.
+    pub(crate) fn take_interruption(&mut self, hub: usize) -> Option<SendInterruption> {
+        let (mode, count) = self.interruptions.get_mut(&hub)?;
+        *count = count.checked_sub(1)?;
+        Some(*mode)
+    }
+
+    /// Returns `true` while a hub withholds the outcomes of interrupted sends.
+    pub(crate) fn is_silent(&self, hub: usize) -> bool {
+        matches!(self.interruptions.get(&hub), Some((SendInterruption::Silent, _)))
+    }
+
     pub(crate) fn set_down(&mut self, service: &str, is_down: bool) {
         match is_down {
             true => self.down_services.insert(service.to_owned()),
@@ -174,9 +212,11 @@ mod tests {
     #[test]
     fn operation_list_matches_handlers() {
         let sources = [
+            include_str!("http/amqp.rs"),
             include_str!("http/arm.rs"),
             include_str!("http/device.rs"),
             include_str!("http/dps_service.rs"),
+            include_str!("http/feedback.rs"),
             include_str!("http/hub.rs"),
         ];
         let is_operation_name = |word: &&str| {

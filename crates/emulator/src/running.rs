@@ -21,7 +21,7 @@ use crate::control::{Command, CommandError};
 use crate::devices::{Behaviours, Fleets};
 use crate::hosts::certificate_names;
 use crate::http::{ARM_HOSTS, EmulatorService, GLOBAL_DEVICE_HOST, ServiceParts, Tls, TlsError, serve};
-use crate::world::{LoadError, World};
+use crate::world::{LoadError, MessageRecord, World};
 
 #[derive(Debug, Error)]
 pub enum StartError {
@@ -47,6 +47,7 @@ pub struct RunningEmulator {
     tasks: JoinSet<()>,
     https: SocketAddr,
     http: Option<SocketAddr>,
+    amqp: Option<SocketAddr>,
     ca_pem: String,
 }
 
@@ -88,10 +89,8 @@ impl Emulator {
             world.load(path, clock.now())?;
         }
         let (https, https_address) = bind(config.listen).await?;
-        let plain = match config.listen_http {
-            None => None,
-            Some(address) => Some(bind(address).await?),
-        };
+        let (plain, http) = bind_optional(config.listen_http).await?.unzip();
+        let (second_tls, amqp) = bind_optional(config.listen_amqp).await?.unzip();
         let fleets = config.fleets.iter().map(|fleet| (fleet.prefix.clone(), fleet.behaviour));
         let (device_events, receiver) = match config.fleets.is_empty() {
             true => (None, None),
@@ -114,15 +113,17 @@ impl Emulator {
         }));
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&service).run_scheduler());
-        tasks.spawn(serve(https, Some(TlsAcceptor::from(tls.server)), Arc::clone(&service)));
-        let http = plain.as_ref().map(|(_, address)| *address);
-        if let Some((listener, _)) = plain {
+        let acceptor = TlsAcceptor::from(tls.server);
+        for listener in [https].into_iter().chain(second_tls) {
+            tasks.spawn(serve(listener, Some(acceptor.clone()), Arc::clone(&service)));
+        }
+        if let Some(listener) = plain {
             tasks.spawn(serve(listener, None, Arc::clone(&service)));
         }
         if let Some(receiver) = receiver {
             tasks.spawn(Fleets::new(Arc::clone(&service), &config.fleets).run(receiver));
         }
-        Ok(RunningEmulator { service, tasks, https: https_address, http, ca_pem: tls.ca_pem })
+        Ok(RunningEmulator { service, tasks, https: https_address, http, amqp, ca_pem: tls.ca_pem })
     }
 }
 
@@ -131,6 +132,11 @@ async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartErr
     let listener = TcpListener::bind(address).await.map_err(listen_error)?;
     let bound = listener.local_addr().map_err(listen_error)?;
     Ok((listener, bound))
+}
+
+async fn bind_optional(address: Option<SocketAddr>) -> Result<Option<(TcpListener, SocketAddr)>, StartError> {
+    let Some(address) = address else { return Ok(None) };
+    bind(address).await.map(Some)
 }
 
 /// Returns all names for the server certificate.
@@ -159,6 +165,11 @@ impl RunningEmulator {
 
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.http
+    }
+
+    /// The bound address of [`Config::listen_amqp`].
+    pub fn amqp_address(&self) -> Option<SocketAddr> {
+        self.amqp
     }
 
     /// The CA certificate that clients must trust.
@@ -199,6 +210,11 @@ impl RunningEmulator {
         })
     }
 
+    /// Returns the latest message events of all hubs, oldest first. The log keeps 100,000 events or 64 MiB.
+    pub fn messages(&self) -> Vec<MessageRecord> {
+        self.service.with_world(|world, _| world.message_log.records())
+    }
+
     /// Returns call counts by operation and status.
     pub fn calls(&self) -> BTreeMap<(&'static str, u16), u64> {
         self.service.calls()
@@ -211,6 +227,7 @@ impl RunningEmulator {
 
     /// Waits up to two seconds for running requests, then saves the state if a state file is configured.
     pub async fn stop(mut self) -> Result<(), CommandError> {
+        self.service.amqp.stop();
         self.service.stopping.cancel();
         while self.tasks.join_next().await.is_some() {}
         if self.service.state_file.is_some() {

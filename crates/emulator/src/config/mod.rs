@@ -26,6 +26,9 @@ pub struct Config {
     /// Optional plain HTTP address.
     #[serde(default)]
     pub listen_http: Option<SocketAddr>,
+    /// Optional second TLS address, for SDKs that use AMQP only on port 5671. `listen` also serves AMQP.
+    #[serde(default)]
+    pub listen_amqp: Option<SocketAddr>,
     /// If set, the emulator writes its generated CA certificate to this PEM file at startup.
     #[serde(default)]
     pub ca_file: Option<PathBuf>,

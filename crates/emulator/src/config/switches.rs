@@ -46,6 +46,11 @@ pub struct Switches {
     /// Whether TLS verification fails for classic hub hosts in Azure Government and China, as it does for clients that
     /// no longer trust DigiCert Global Root G1. Default false.
     pub distrust_national_classic_hosts: bool,
+    /// Makes a hub detach the AMQP link instead of rejecting a message. Oversized, unauthorized and misaddressed
+    /// messages are still rejected. Default false.
+    pub detach_on_refusal: bool,
+    /// Queues messages for a disabled device. If false, the hub reports the device as not found. Default true.
+    pub queue_for_disabled_device: bool,
 }
 
 impl Default for Switches {
@@ -74,6 +79,8 @@ impl Default for Switches {
             reset_needs_old_hub: true,
             dps_api_version_max: None,
             distrust_national_classic_hosts: false,
+            detach_on_refusal: false,
+            queue_for_disabled_device: true,
         }
     }
 }

@@ -33,6 +33,16 @@ pub(crate) struct AccessRequirement<'a> {
 /// Checks the `Authorization` header of a service call.
 pub(crate) fn check(request: &ApiRequest, requirement: &AccessRequirement<'_>) -> AccessDecision {
     let Some(header) = request.header("authorization") else { return AccessDecision::Missing };
+    check_token(header, &request.host, &request.path, requirement)
+}
+
+/// Checks a credential in the format of an `Authorization` header.
+pub(super) fn check_token(
+    header: &str,
+    host: &str,
+    path: &[String],
+    requirement: &AccessRequirement<'_>,
+) -> AccessDecision {
     if header.starts_with("Bearer ") {
         return match requirement.bearers.read_only(header, requirement.audience, requirement.now) {
             None => AccessDecision::Unauthorized,
@@ -49,12 +59,9 @@ pub(crate) fn check(request: &ApiRequest, requirement: &AccessRequirement<'_>) -
     };
     let policy = token.policy().and_then(|name| requirement.policies.get(name));
     let Some(policy) = policy else { return AccessDecision::Unauthorized };
-    let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
-    let covers = SasResource {
-        roots: &[&request.host, requirement.host],
-        path: &path,
-        allow_scheme: requirement.allow_scheme,
-    };
+    let path: Vec<&str> = path.iter().map(String::as_str).collect();
+    let covers =
+        SasResource { roots: &[host, requirement.host], path: &path, allow_scheme: requirement.allow_scheme };
     if !token.is_signed_by(policy.keys()) || token.has_expired(requirement.now) || !token.covers(covers) {
         return AccessDecision::Unauthorized;
     }

@@ -1,9 +1,10 @@
-//! The HTTP/1.1 listener, with optional TLS.
+//! The listener for HTTP/1.1, AMQP and AMQP in WebSockets, with optional TLS.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_amqp::{Io, websocket};
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
@@ -11,11 +12,14 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
 use super::EmulatorService;
+use super::amqp::HubEndpoint;
 use super::request::ApiRequest;
 use super::response::{ApiResponse, RequestTrace};
 
@@ -25,7 +29,7 @@ const CONNECTIONS_MAX: usize = 4_096;
 /// Large enough for a bulk request of 100 devices with full twins.
 const BODY_BYTES_MAX: usize = 8 * 1_024 * 1_024;
 
-/// TLS handshake timeout.
+/// Timeout of a TLS or WebSocket handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
 /// Grace period for running requests at shutdown.
@@ -71,28 +75,56 @@ pub(crate) async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, servi
 async fn serve_connection(stream: TcpStream, tls: Option<TlsAcceptor>, service: Arc<EmulatorService>) {
     // The socket also works without this option.
     let _ignored = stream.set_nodelay(true);
-    let Some(tls) = tls else { return serve_http(TokioIo::new(stream), service).await };
+    let Some(tls) = tls else { return serve_stream(Box::new(stream), None, service).await };
     match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {
-        Ok(Ok(stream)) => serve_http(TokioIo::new(stream), service).await,
+        Ok(Ok(stream)) => {
+            let server_name = stream.get_ref().1.server_name().map(str::to_ascii_lowercase);
+            serve_stream(Box::new(stream), server_name, service).await;
+        }
         Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake failed"),
         Err(_) => tracing::debug!("a TLS handshake took too long"),
     }
 }
 
-async fn serve_http<T>(io: T, service: Arc<EmulatorService>)
-where
-    T: hyper::rt::Read + hyper::rt::Write + Unpin,
-{
+/// Detects the protocol from the first bytes. For AMQP, the TLS server name selects the hub.
+async fn serve_stream(stream: Box<dyn Io>, server_name: Option<String>, service: Arc<EmulatorService>) {
+    let mut stream = BufReader::new(stream);
+    let is_amqp = tokio::select! {
+        // One byte is enough, because no standard HTTP method starts with `A`.
+        first = stream.fill_buf() => first.is_ok_and(|first| first.starts_with(b"A")),
+        () = service.stopping.cancelled() => return,
+    };
+    if !is_amqp {
+        return serve_http(stream, service).await;
+    }
+    let host = server_name.as_deref().unwrap_or("localhost");
+    match HubEndpoint::find(&service, host) {
+        Some(endpoint) => endpoint.serve(Box::new(stream)).await,
+        None => tracing::debug!(host, "refused an AMQP connection to an unknown or unavailable hub"),
+    }
+}
+
+/// An accepted WebSocket, whose stream becomes available when the HTTP connection ends.
+type PendingUpgrade = Mutex<Option<(HubEndpoint, websocket::Upgrade)>>;
+
+async fn serve_http(stream: BufReader<Box<dyn Io>>, service: Arc<EmulatorService>) {
     let stopping = service.stopping.clone();
+    let upgrade = Arc::new(PendingUpgrade::default());
+    let pending = Arc::clone(&upgrade);
     let handler = service_fn(move |request| {
-        let service = Arc::clone(&service);
-        async move { Ok::<_, Infallible>(respond(&service, request).await) }
+        let (service, pending) = (Arc::clone(&service), Arc::clone(&pending));
+        async move {
+            Ok::<_, Infallible>(match websocket::is_upgrade(&request) {
+                true => accept_websocket(&service, request, &pending),
+                false => respond(&service, request).await,
+            })
+        }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(None);
     // The `Date` header must come from the emulator's clock.
     http.auto_date_header(false);
-    let mut connection = std::pin::pin!(http.serve_connection(io, handler));
+    let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), handler).with_upgrades());
     let result = tokio::select! {
         result = connection.as_mut() => result,
         () = stopping.cancelled() => {
@@ -101,8 +133,33 @@ where
         }
     };
     if let Err(error) = result {
-        tracing::debug!(%error, "a connection ended early");
+        return tracing::debug!(%error, "a connection ended early");
     }
+    let upgrade = upgrade.lock().take();
+    if let Some((endpoint, stream)) = upgrade
+        && let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_MAX, stream).await
+    {
+        endpoint.serve(stream).await;
+    }
+}
+
+fn accept_websocket(
+    service: &Arc<EmulatorService>,
+    mut request: Request<Incoming>,
+    pending: &PendingUpgrade,
+) -> Response<Full<Bytes>> {
+    let parsed =
+        ApiRequest::new(request.method().clone(), request.uri(), request.headers().clone(), Bytes::new());
+    let endpoint = parsed.and_then(|parsed| HubEndpoint::find(service, &parsed.host));
+    let error = match (endpoint, websocket::accept(&mut request)) {
+        (Some(endpoint), Ok((response, stream))) => {
+            *pending.lock() = Some((endpoint, stream));
+            return response.map(|()| Full::default());
+        }
+        (_, Err(refusal)) => plain_error(400, &refusal.description),
+        (None, _) => plain_error(503, "The hub is down, or this host is not the service host of a hub."),
+    };
+    into_response(error, &RequestTrace::new(&*service.random, service.clock.now()))
 }
 
 async fn respond(service: &Arc<EmulatorService>, request: Request<Incoming>) -> Response<Full<Bytes>> {

@@ -1,5 +1,8 @@
 //! An IoT hub: its identity registry, connections and rate limits.
 
+mod digital_twins;
+mod edge;
+mod messages;
 mod twins;
 
 use std::collections::BTreeMap;
@@ -10,11 +13,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 pub(crate) use super::identity::{Identity, IdentityRef};
+pub(crate) use messages::{QUEUED_MAX, QueuedMessage};
 
 use super::error::{HubApiError, HubCode};
 use super::etag;
+use super::feedback::FeedbackQueue;
 use super::fields::Object;
 use super::id::is_device_id;
+use super::message_log::{MessageEvent, MessageLog};
 use super::stale::StaleValues;
 use crate::auth::Policies;
 use crate::clock::{Randomness, Time};
@@ -37,6 +43,7 @@ pub(crate) enum HubQuota {
     Connections,
     Methods,
     Queries,
+    Sends,
     TwinReads,
     TwinUpdates,
 }
@@ -66,7 +73,10 @@ pub(crate) struct Hub {
     staleness: Duration,
     stale_for_queries: StaleValues<Box<str>, Identity>,
     stale_for_reads: StaleValues<Box<str>, Identity>,
-    buckets: [Bucket; 6],
+    buckets: [Bucket; 7],
+    queues: messages::MessageQueues,
+    pub(crate) feedback: FeedbackQueue,
+    message_log: MessageLog,
     /// Devices that lost their connection and have not yet been notified.
     pub(crate) disconnected: Vec<Box<str>>,
 }
@@ -94,9 +104,21 @@ impl Hub {
             staleness: Duration::ZERO,
             stale_for_queries: StaleValues::default(),
             stale_for_reads: StaleValues::default(),
-            buckets: [Bucket::default(); 6],
+            buckets: Default::default(),
+            queues: messages::MessageQueues::default(),
+            feedback: FeedbackQueue::default(),
+            message_log: MessageLog::default(),
             disconnected: Vec::new(),
         }
+    }
+
+    pub(crate) fn with_message_log(self, message_log: MessageLog) -> Self {
+        Self { message_log, ..self }
+    }
+
+    /// Returns the first label of the host name.
+    pub(crate) fn name(&self) -> &str {
+        self.host.split('.').next().unwrap_or_default()
     }
 
     /// Returns the documented rate limit, scaled by `factor` (IoT Hub, quotas and throttling).
@@ -111,7 +133,7 @@ impl Hub {
         };
         let large = !small && !medium;
         let (tokens, window) = match quota {
-            HubQuota::Registry => (if large { 5_000.0 } else { 100.0 } * units, minute),
+            HubQuota::Registry | HubQuota::Sends => (if large { 5_000.0 } else { 100.0 } * units, minute),
             HubQuota::Connections if small => (f64::max(100.0, 12.0 * units), second),
             HubQuota::Connections => (if large { 6_000.0 } else { 120.0 } * units, second),
             // One token is 4 KiB. The limits are 160 KiB/s, 480 KiB/s and 24 MiB/s per unit.
@@ -238,6 +260,9 @@ impl Hub {
 
     pub(crate) fn insert(&mut self, id: &str, identity: Identity, now: Time) {
         self.record_previous(id, now);
+        if self.peek(id).is_some_and(|previous| previous.generation != identity.generation) {
+            self.drop_messages(id, now);
+        }
         self.restore(id.into(), identity);
     }
 
@@ -255,9 +280,10 @@ impl Hub {
         self.connected -= usize::from(removed.is_some_and(|removed| removed.connected));
     }
 
-    /// Removes an identity and drops its connection.
+    /// Removes an identity and drops its connection and messages.
     pub(crate) fn remove(&mut self, id: &str, now: Time) -> Option<Identity> {
         self.record_previous(id, now);
+        self.drop_messages(id, now);
         let mut removed = self.devices.remove(id)?;
         self.decrement_counts(Some(&removed));
         if std::mem::take(&mut removed.connected) {
@@ -287,7 +313,7 @@ impl Hub {
         self.disconnected.len() - before
     }
 
-    /// Connects a device. The identity and twin etags do not change.
+    /// Connects a device, which receives its messages. The identity and twin etags do not change.
     pub(crate) fn connect(&mut self, id: &str, throttle: &Throttle, now: Time) -> Result<(), ConnectError> {
         if self.is_down {
             return Err(ConnectError::HubDown);
@@ -305,6 +331,7 @@ impl Hub {
         self.connected += usize::from(!std::mem::replace(&mut identity.connected, true));
         identity.connection_updated = now;
         identity.last_activity = now;
+        self.drain_queue(id, MessageEvent::Received, now);
         Ok(())
     }
 

@@ -36,7 +36,10 @@ pub(crate) struct Identity {
     pub(crate) iot_edge: bool,
     pub(crate) twin: Twin,
     pub(crate) modules: Option<BTreeMap<Box<str>, Identity>>,
-    /// Count of queued cloud-to-device messages. Only `Command::Queue` raises it.
+    /// Length of the device's message queue, which the hub holds.
+    #[serde(skip)]
+    pub(crate) queued: u8,
+    /// Count of placeholder messages from `Command::Queue`. They are never delivered.
     #[serde(default)]
     pub(crate) messages: u8,
     /// Returned unchanged in responses.
@@ -68,6 +71,7 @@ impl Identity {
             iot_edge: false,
             twin,
             modules: None,
+            queued: 0,
             messages: 0,
             unknown_fields: None,
         }
@@ -96,6 +100,7 @@ impl Identity {
             connected: false,
             connection_updated: Time::NEVER,
             last_activity: Time::NEVER,
+            queued: 0,
             messages: 0,
             ..self
         }
@@ -161,6 +166,10 @@ impl Identity {
         Ok(identity)
     }
 
+    pub(crate) fn message_count(&self) -> u8 {
+        self.queued.saturating_add(self.messages)
+    }
+
     fn connection(&self) -> &'static str {
         if self.connected { "Connected" } else { "Disconnected" }
     }
@@ -179,7 +188,7 @@ impl Identity {
         put("connectionState", json!(self.connection()));
         put("connectionStateUpdatedTime", json!(self.connection_updated.to_string()));
         put("lastActivityTime", json!(self.last_activity.to_string()));
-        put("cloudToDeviceMessageCount", json!(self.messages));
+        put("cloudToDeviceMessageCount", json!(self.message_count()));
         put("authentication", self.authentication.to_json());
         match target.module {
             Some(module) => {
@@ -214,7 +223,7 @@ impl Identity {
         put("statusUpdateTime", json!(self.status_updated.to_string()));
         put("connectionState", json!(self.connection()));
         put("lastActivityTime", json!(self.last_activity.to_string()));
-        put("cloudToDeviceMessageCount", json!(self.messages));
+        put("cloudToDeviceMessageCount", json!(self.message_count()));
         put("authenticationType", json!(self.authentication.name()));
         let (primary, secondary) = match &self.authentication {
             Authentication::SelfSigned { primary, secondary } => (primary.as_deref(), secondary.as_deref()),
@@ -241,6 +250,7 @@ impl Identity {
             ["status"] => json!(self.status()),
             ["statusReason"] => json!(self.status_reason.as_deref()?),
             ["connectionState"] => json!(self.connection()),
+            ["cloudToDeviceMessageCount"] => json!(self.message_count()),
             ["lastActivityTime"] => json!(self.last_activity.to_string()),
             ["authenticationType"] => json!(self.authentication.name()),
             ["version"] => json!(self.twin.version + 1),

@@ -9,10 +9,12 @@ mod dps;
 mod enrollment;
 mod error;
 pub(crate) mod etag;
+mod feedback;
 mod fields;
 mod hub;
 mod id;
 mod identity;
+mod message_log;
 mod page;
 mod query;
 mod register;
@@ -33,9 +35,13 @@ use std::time::Duration;
 pub(crate) use dps::{Dps, DpsContext, check_id};
 pub(crate) use enrollment::EnrollmentKind;
 pub(crate) use error::{DpsApiError, Envelope, HubApiError, HubCode};
+pub(crate) use feedback::FeedbackBatch;
 pub(crate) use fields::Object;
-pub(crate) use hub::{ConnectError, Hub, HubQuota, IdentityRef, LIST_MAX, Throttle};
+pub(crate) use hub::{
+    ConnectError, Hub, HubQuota, IdentityRef, LIST_MAX, QUEUED_MAX, QueuedMessage, Throttle,
+};
 pub(crate) use id::{DpsKey, is_device_id, is_registration_id};
+pub use message_log::{MessageEvent, MessageFilter, MessageRecord};
 pub(crate) use page::{Page, PageRequest};
 pub(crate) use register::{RegisterOutcome, WebhookRequest, WebhookResponse};
 pub(crate) use registration::{RegistrationFailure, operation_id};
@@ -52,6 +58,7 @@ use crate::faults::Faults;
 use crate::hosts::same_hub;
 use crate::throttle::{Rate, ThrottleDecision};
 use allocation::HubLink;
+use message_log::MessageLog;
 
 /// Per-instance limit for service operations, and separately for registrations (DPS, limits).
 const DPS_PER_MINUTE: f64 = 1_000.0;
@@ -74,6 +81,7 @@ pub(crate) struct World {
     pub(crate) profiles: Vec<Profile>,
     pub(crate) throttle: Throttle,
     pub(crate) faults: Faults,
+    pub(crate) message_log: MessageLog,
     pub(crate) switches: Arc<Switches>,
     pub(crate) random: Arc<dyn Randomness>,
     due: BTreeMap<(Time, u64), ScheduledEvent>,
@@ -91,12 +99,14 @@ pub(crate) enum DpsQuota {
 impl World {
     /// `config` must have passed `Config::check`.
     pub(crate) fn new(config: &Config, random: Arc<dyn Randomness>) -> Self {
+        let message_log = MessageLog::default();
         let hubs: Vec<Hub> = config
             .hubs
             .iter()
             .map(|hub| {
                 let (host, lag) = (hub.host.to_ascii_lowercase(), Duration::from_millis(hub.query_lag_ms));
                 Hub::new(&host, hub.tier, hub.units, lag, policies(&hub.policies, hub.disable_local_auth))
+                    .with_message_log(message_log.clone())
             })
             .collect();
         let dps = config.dps.iter().map(new_dps).collect();
@@ -133,6 +143,7 @@ impl World {
             profiles,
             throttle,
             faults: Faults::default(),
+            message_log,
             switches: Arc::new(config.switches.clone()),
             random,
             due: BTreeMap::new(),
@@ -159,8 +170,9 @@ impl World {
         self.due.keys().next().map(|(at, _)| *at)
     }
 
-    /// Runs all events due by `now`, in order. Each event sees its own scheduled time.
+    /// Expires messages, then runs all events due by `now`, in order. Each event sees its own scheduled time.
     pub(crate) fn run_due_events(&mut self, now: Time) {
+        self.hubs.iter_mut().for_each(|hub| hub.expire_messages(now));
         while let Some(entry) = self.due.first_entry() {
             let (at, _) = *entry.key();
             if at > now {

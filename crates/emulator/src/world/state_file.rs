@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::enrollment::Enrollment;
+use super::feedback::FeedbackRecord;
 use super::identity::Identity;
 use super::registration::Registration;
-use super::{DpsKey, Profile, ScheduledEvent, World};
+use super::{DpsKey, Profile, QueuedMessage, ScheduledEvent, World};
 use crate::clock::Time;
 
 /// The only supported format version.
@@ -37,6 +38,16 @@ enum StateRecord {
         hub: String,
         id: Box<str>,
         value: Box<Identity>,
+    },
+    /// Follows the identity of its device.
+    Message {
+        hub: Arc<str>,
+        value: Arc<QueuedMessage>,
+    },
+    /// Locks and delivery counts are not stored.
+    Feedback {
+        hub: Arc<str>,
+        value: FeedbackRecord,
     },
     Profile(Box<Profile>),
     /// A scheduled removal of a moved device from its old hub.
@@ -97,6 +108,12 @@ impl World {
             for (id, value) in &hub.devices {
                 let (hub, id, value) = (hub.host.to_string(), id.clone(), Box::new(value.clone()));
                 line(&StateRecord::Identity { hub, id, value })?;
+            }
+            for value in hub.stored_messages().cloned() {
+                line(&StateRecord::Message { hub: Arc::clone(&hub.host), value })?;
+            }
+            for value in hub.feedback.records().cloned() {
+                line(&StateRecord::Feedback { hub: Arc::clone(&hub.host), value })?;
             }
         }
         for profile in &self.profiles {
@@ -163,6 +180,16 @@ impl World {
             StateRecord::Identity { hub, id, value } => {
                 if let Some(hub) = self.hub_mut(&hub) {
                     hub.restore(id, *value);
+                }
+            }
+            StateRecord::Message { hub, value } => {
+                if let Some(hub) = self.hub_mut(&hub) {
+                    hub.store_message(value);
+                }
+            }
+            StateRecord::Feedback { hub, value } => {
+                if let Some(hub) = self.hub_mut(&hub) {
+                    hub.feedback.push(value);
                 }
             }
             StateRecord::Removal { hub, id, generation } => {

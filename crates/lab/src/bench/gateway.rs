@@ -30,7 +30,7 @@ use crate::testbed::azure::{FIELD_HUB_1, SMALL_FLEET, device_id};
 use crate::testbed::gateway::{HOST, POLICY, connect_app, write_key_file};
 use crate::testbed::{self, EmulatedAzure, LocalCluster, TIMEOUT, client, free_addresses};
 
-const DEVICES: u32 = 1_000;
+pub(super) const DEVICES: u32 = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Flags of `berth bench gateway`.
@@ -52,13 +52,17 @@ pub(super) struct GatewayBench {
 }
 
 /// A gateway child process, which is killed on drop.
-struct GatewayProcess(Child);
+pub(super) struct GatewayProcess {
+    child: Child,
+    /// Has the address and credential for the AMQP listener.
+    pub(super) amqp: hub::Service,
+}
 
 impl Drop for GatewayProcess {
     fn drop(&mut self) {
         // The child may already have exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
@@ -143,8 +147,8 @@ fn device(number: u32) -> Result<DeviceId, Failure> {
     DeviceId::new(&device_id(number)).map_err(|e| Failure::refused(e.to_string()))
 }
 
-fn gateway_cpu_seconds(process: &GatewayProcess) -> Result<f64, Failure> {
-    cpu_seconds(&process.0.id().to_string()).ok_or_else(|| {
+pub(super) fn gateway_cpu_seconds(process: &GatewayProcess) -> Result<f64, Failure> {
+    cpu_seconds(&process.child.id().to_string()).ok_or_else(|| {
         Failure::refused(
             "cannot read the gateway's CPU time; it has exited, or this system does not report it",
         )
@@ -152,7 +156,7 @@ fn gateway_cpu_seconds(process: &GatewayProcess) -> Result<f64, Failure> {
 }
 
 /// Starts a gateway with additional TOML `settings` and waits until it serves. Returns it with a client.
-async fn start(
+pub(super) async fn start(
     dir: &Path,
     azure: &EmulatedAzure,
     nodes: &LocalCluster,
@@ -197,8 +201,15 @@ fn spawn(
         let file = dir.join(name);
         std::fs::write(&file, text).map_err(|e| Failure::file("write", &file, &e)).map(|()| file)
     };
-    let addresses = free_addresses(2).map_err(|e| failed(&e))?;
-    let [apps, http] = addresses.as_slice() else { return Err(failed(&"no ports")) };
+    let addresses = free_addresses(3).map_err(|e| failed(&e))?;
+    let [apps, http, amqp] = addresses.as_slice() else { return Err(failed(&"no ports")) };
+    let connect = |address: &std::net::SocketAddr| {
+        let host = HostName::new(HOST).map_err(|e| failed(&e))?;
+        let address = HostName::new(&address.to_string()).map_err(|e| failed(&e))?;
+        let endpoints = Endpoints::public().at(host, address).trust_pem(cert.pem().as_bytes());
+        connect_app(dir, endpoints.map_err(|e| failed(&e))?, connections)
+    };
+    let (app, amqp_app) = (connect(apps)?, connect(amqp)?);
     let child = Command::new(std::env::current_exe().map_err(|e| failed(&e))?)
         .arg("gateway")
         .arg("--config")
@@ -208,20 +219,17 @@ fn spawn(
         .arg("--key-file")
         .arg(file("gateway.key", &signing_key.serialize_pem())?)
         .args(["--listen", &apps.to_string(), "--http-listen", &http.to_string()])
+        .args(["--amqp-listen", &amqp.to_string()])
         .args(["--endpoints", &nodes.addresses().join(",")])
         .env("BERTH_LOG", "warn")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()
         .map_err(|e| failed(&e))?;
-    let process = GatewayProcess(child);
-    let host = HostName::new(HOST).map_err(|e| failed(&e))?;
-    let address = HostName::new(&apps.to_string()).map_err(|e| failed(&e))?;
-    let endpoints = Endpoints::public().at(host.clone(), address).trust_pem(cert.pem().as_bytes());
-    Ok((process, connect_app(dir, endpoints.map_err(|e| failed(&e))?, connections)?))
+    Ok((GatewayProcess { child, amqp: amqp_app }, app))
 }
 
-fn empty_round() -> Result<Round, Failure> {
+pub(super) fn empty_round() -> Result<Round, Failure> {
     let empty_histogram = Histogram::new_with_max(60_000_000, 3);
     Ok(Round::new(empty_histogram.map_err(|e| Failure::refused(format!("cannot measure latencies: {e}")))?))
 }

@@ -9,6 +9,7 @@ pub mod echo;
 mod gateway;
 mod handover;
 mod load;
+mod messages;
 mod paced;
 mod prepare;
 mod progress;
@@ -74,6 +75,8 @@ enum BenchCommand {
     Handover(handover::HandoverBench),
     /// Compare twin reads through a gateway with direct reads (starts its own cluster and emulator)
     Gateway(gateway::GatewayBench),
+    /// Compare cloud-to-device sends through a gateway with direct sends (starts its own cluster and emulator)
+    Messages(messages::MessagesBench),
     /// Remove the devices, hubs and stamp that benchmarks created
     #[command(long_flag = "clean")]
     Clean(clean::CleanArgs),
@@ -164,6 +167,7 @@ pub async fn run(common: &GlobalArgs, args: BenchArgs, screen: &mut Screen) -> R
         BenchCommand::Handover(args) => handover::run(common, &args, screen).await,
         BenchCommand::Clean(args) => clean::run(common, &args, screen).await,
         BenchCommand::Gateway(args) => gateway::run(common, &args, screen).await,
+        BenchCommand::Messages(args) => messages::run(common, &args, screen).await,
     }
 }
 

@@ -1,6 +1,6 @@
 //! `berth demo`: a self-checking tour on the test bed, over real TCP and disks.
 //!
-//! It covers the directory, reconciliation with Azure, and migrations. It ends by comparing the replicas.
+//! It covers the directory, reconciliation with Azure, messages and migrations. It ends by comparing the replicas.
 
 mod batch_move;
 pub(crate) mod export_file;
@@ -9,6 +9,7 @@ mod gateway_load;
 mod history;
 mod leader;
 mod load;
+mod messages;
 mod migrations;
 mod reconcile;
 mod steps;
@@ -100,6 +101,9 @@ async fn run_steps(
 
     steps.print("\nReconciliation with Azure's Device Provisioning Service (DPS)")?;
     let field = reconcile::run(common, dir, azure, &cluster, nodes, steps).await?;
+
+    steps.print("\nCloud-to-device messages")?;
+    messages::run(dir, azure, nodes, steps).await?;
 
     steps.print("\nMigrations")?;
     let fleet = migrations::run(common, args.devices, dir, azure, &cluster, nodes, steps).await?;

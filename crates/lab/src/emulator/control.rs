@@ -1,38 +1,15 @@
 //! Subcommands that call the control API of a running emulator.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use berth_commands::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, Failure};
+use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::parse;
 use berth_commands::screen::Screen;
 use clap::{Args, Subcommand, ValueEnum};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Far larger than the largest response, the call counts.
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
-
-/// Connection to the emulator's control API.
-#[derive(Debug, Args)]
-pub(crate) struct ControlApiArgs {
-    /// Plain HTTP address of the emulator
-    #[arg(
-        long,
-        env = "BERTH_EMULATOR_CONTROL",
-        value_name = "ADDR",
-        default_value = "127.0.0.1:8080",
-        global = true
-    )]
-    control: SocketAddr,
-    /// File containing the control API token
-    #[arg(long, env = "BERTH_EMULATOR_TOKEN_FILE", value_name = "FILE", global = true)]
-    token_file: Option<PathBuf>,
-}
+use super::api::ControlApiArgs;
+use super::messages::{self, MessagesArgs};
 
 /// Commands that control a running emulator.
 #[derive(Debug, Subcommand)]
@@ -63,7 +40,11 @@ pub(crate) enum ControlCommand {
     Connect(DeviceArgs),
     /// Disconnect a device
     Disconnect(DeviceArgs),
-    /// Queue cloud-to-device messages that are never delivered
+    /// List the events of cloud-to-device messages, oldest first
+    Messages(MessagesArgs),
+    /// Leave a hub's next cloud-to-device sends without an outcome
+    InterruptSends(InterruptArgs),
+    /// Queue placeholder messages that are never delivered
     Queue(QueueArgs),
     /// Disconnect all devices from a hub
     DisconnectAll(HostArgs),
@@ -217,6 +198,21 @@ pub(crate) struct DeviceArgs {
     api: ControlApiArgs,
 }
 
+/// Flags of `berth emulator interrupt-sends`.
+#[derive(Debug, Args)]
+pub(crate) struct InterruptArgs {
+    /// Host name of the hub
+    hub: String,
+    /// drop queues the message and ends the connection; silent neither queues nor responds
+    #[arg(value_parser = ["drop", "silent"])]
+    mode: String,
+    /// Number of sends to interrupt; 0 clears the fault
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    count: u32,
+    #[command(flatten)]
+    api: ControlApiArgs,
+}
+
 /// Flags of `berth emulator queue`.
 #[derive(Debug, Args)]
 pub(crate) struct QueueArgs {
@@ -349,6 +345,10 @@ impl ControlCommand {
             Self::Disconnect(args) => {
                 (json!({"command": "disconnect", "hub": args.hub, "device": args.device}), args.api)
             }
+            Self::Messages(args) => args.into_command(),
+            Self::InterruptSends(InterruptArgs { hub, mode, count, api }) => {
+                (json!({"command": "interrupt_sends", "hub": hub, "mode": mode, "count": count}), api)
+            }
             Self::Queue(args) => (
                 json!({"command": "queue", "hub": args.hub, "device": args.device, "messages": args.messages}),
                 args.api,
@@ -373,63 +373,16 @@ impl ControlCommand {
 }
 
 pub(super) async fn run(control: ControlCommand, screen: &mut Screen) -> Result<u8, Failure> {
+    let is_list = matches!(control, ControlCommand::Messages(_));
     let (command, api) = control.into_command();
-    // clap also fills this flag from the variable of the global `--token-file`. That token is only for the cluster.
-    let cluster_token = std::env::var_os("BERTH_TOKEN_FILE").map(PathBuf::from);
-    let token = match api.token_file.as_ref().filter(|file| Some(*file) != cluster_token.as_ref()) {
-        Some(file) => Some(berth_commands::text::read_file(file)?),
-        None => None,
-    };
-    let unavailable = |problem: String| Failure {
-        code: EXIT_UNAVAILABLE,
-        message: format!("cannot reach the emulator at {}: {problem}", api.control),
-    };
-    let sent =
-        tokio::time::timeout(RESPONSE_TIMEOUT, send(api.control, &command, token.as_deref().map(str::trim)));
-    let sent = sent
-        .await
-        .map_err(|_| unavailable(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())))?;
-    let (status, body) = sent.map_err(|error| unavailable(error.to_string()))?;
-    if status != http::StatusCode::OK {
-        let error = serde_json::from_slice::<Value>(&body).ok();
-        let error = error.as_ref().and_then(|error| error["message"].as_str());
-        let message = error.map_or_else(|| String::from_utf8_lossy(&body).trim().to_owned(), str::to_owned);
-        let unknown = status == http::StatusCode::NOT_FOUND && !message.contains("control");
-        let code = if unknown { EXIT_NOT_FOUND } else { berth_commands::failure::EXIT_REFUSED };
-        return Err(Failure { code, message });
+    if is_list {
+        return messages::list(command, &api, screen).await;
     }
-    let response: Value = serde_json::from_slice(&body)
-        .map_err(|e| Failure::refused(format!("the emulator returned invalid JSON: {e}")))?;
-    match response.get("result") {
-        None | Some(Value::Null) => screen.print_object(&json!({"done": true}))?,
-        Some(result) => screen.print_object(result)?,
+    match api.call(&command).await? {
+        Value::Null => screen.print_object(&json!({"done": true}))?,
+        result => screen.print_object(&result)?,
     }
     Ok(EXIT_DONE)
-}
-
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-async fn send(
-    address: SocketAddr,
-    command: &Value,
-    token: Option<&str>,
-) -> Result<(http::StatusCode, bytes::Bytes), BoxError> {
-    let stream = TcpStream::connect(address).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    let mut request = http::Request::post("/_emulator/commands")
-        .header(http::header::HOST, address.to_string())
-        .header(http::header::CONTENT_TYPE, "application/json");
-    if let Some(token) = token {
-        let mut value = http::HeaderValue::from_str(&format!("Bearer {token}"))?;
-        value.set_sensitive(true);
-        request = request.header(http::header::AUTHORIZATION, value);
-    }
-    let request = request.body(Full::new(bytes::Bytes::from(serde_json::to_vec(command)?)))?;
-    let response = sender.send_request(request).await?;
-    let status = response.status();
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await?.to_bytes();
-    Ok((status, body))
 }
 
 #[cfg(test)]
@@ -469,6 +422,9 @@ mod tests {
             "seed dps-a.azure-devices-provisioning.net hub-a.azure-devices.net 10 --prefix x- --registration-prefix sn-",
             "place dps-a.azure-devices-provisioning.net dev-1 hub-b.azure-devices.net",
             "advance 90s",
+            "messages",
+            "messages --hub hub-a.azure-devices.net --device dev-1 --event queued --after 7",
+            "interrupt-sends hub-a.azure-devices.net drop --count 2",
         ];
         for line in lines {
             let words = ["emulator"].into_iter().chain(line.split(' '));

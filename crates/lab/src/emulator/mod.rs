@@ -1,6 +1,8 @@
 //! `berth emulator`: runs the Azure emulator, or sends a command to a running one.
 
+mod api;
 mod control;
+mod messages;
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,6 +35,9 @@ pub struct EmulatorArgs {
     /// Listen address for plain HTTP, used by the control commands
     #[arg(long, value_name = "ADDR")]
     listen_http: Option<SocketAddr>,
+    /// Additional listen address for AMQP with TLS; Azure's SDKs need port 5671
+    #[arg(long, value_name = "ADDR")]
+    listen_amqp: Option<SocketAddr>,
     /// Output file for the CA certificate that clients must trust
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
@@ -61,6 +66,7 @@ fn read_config(args: &EmulatorArgs) -> Result<Config, Failure> {
         config.listen = listen;
     }
     config.listen_http = args.listen_http.or(config.listen_http);
+    config.listen_amqp = args.listen_amqp.or(config.listen_amqp);
     config.ca_file = args.ca_file.clone().or(config.ca_file);
     Ok(config)
 }
@@ -81,12 +87,14 @@ async fn serve(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let running = Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await;
     let running = running.map_err(|e| Failure::refused(error_chain(&e)))?;
     let http = running.http_address();
+    let amqp = running.amqp_address().unwrap_or(running.https_address());
     match screen.format {
         Format::Table => {
             screen.print_text(&format!("Azure emulator: https://{}", running.https_address()))?;
             if let Some(http) = http {
                 screen.print_text(&format!("Plain HTTP: http://{http}"))?;
             }
+            screen.print_text(&format!("AMQP: amqps://{amqp}"))?;
             screen.print_text(&format!("Hosts: {}", hosts.join(", ")))?;
             if let Some(file) = &ca_file {
                 screen.print_text(&format!("CA certificate: {}", file.display()))?;
@@ -96,6 +104,7 @@ async fn serve(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
         _ => screen.print_object(&json!({
             "https": running.https_address().to_string(),
             "http": http.map(|http| http.to_string()),
+            "amqp": amqp.to_string(),
             "hosts": hosts,
             "ca_file": ca_file.map(|file| file.display().to_string()),
         }))?,

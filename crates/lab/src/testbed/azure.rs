@@ -13,7 +13,9 @@ use berth_azure::id::{DeviceId, HostName, RegistrationId};
 use berth_azure::{Client, Credential, Endpoints, IfMatch, KeySource, Missing, System, Transport};
 use berth_client::v1;
 use berth_commands::failure::Failure;
-use berth_emulator::{Behaviour, Command, Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
+use berth_emulator::{
+    Behaviour, Command, Config, Emulator, MessageRecord, RunningEmulator, SystemRandomness, WallClock,
+};
 use berth_server::config::AzureSettings;
 
 pub(crate) const FIELD_SCOPE: &str = "0ne000DEMO1";
@@ -282,6 +284,15 @@ impl EmulatedAzure {
     /// Counts calls that were rejected with status 429.
     pub(crate) fn throttled_calls(&self) -> u64 {
         self.count_calls(|_, status| status == 429)
+    }
+
+    /// Counts the cloud-to-device messages that the hubs have queued.
+    pub(crate) fn queued_messages(&self) -> u64 {
+        self.count_calls(|operation, status| (operation, status) == ("hub.message.send", 204))
+    }
+
+    pub(crate) fn messages(&self) -> Vec<MessageRecord> {
+        self.running.messages()
     }
 
     fn count_calls(&self, is_counted: impl Fn(&str, u16) -> bool) -> u64 {

@@ -1,5 +1,6 @@
 //! A gateway in front of the emulator, and IoT Hub service clients that call it.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -75,8 +76,23 @@ pub(crate) async fn start(
     let config = Config::from_settings([settings]).map_err(|e| start_error(&e))?;
     let gateway = Gateway::start(config).await.map_err(|e| start_error(&e))?;
     gateway.ready().await;
-    let address = HostName::new(&gateway.addresses().calls.to_string()).map_err(|e| start_error(&e))?;
-    let host = HostName::new(HOST).map_err(|e| start_error(&e))?;
-    let app = connect_app(dir, Endpoints::public().plain_at(host, address), CONNECTIONS_PER_HOST)?;
+    let app = connect_plain(dir, gateway.addresses().calls)?;
     Ok((gateway, app))
+}
+
+/// Creates a service client for a gateway listener without TLS.
+pub(crate) fn connect_plain(dir: &Path, address: SocketAddr) -> Result<hub::Service, Failure> {
+    let address = HostName::new(&address.to_string()).map_err(|e| start_error(&e))?;
+    let host = HostName::new(HOST).map_err(|e| start_error(&e))?;
+    connect_app(dir, Endpoints::public().plain_at(host, address), CONNECTIONS_PER_HOST)
+}
+
+/// Opens an AMQP connection with the address and credential of `service`.
+pub(crate) async fn connect_amqp(service: &hub::Service) -> Result<berth_amqp::Client, Failure> {
+    let host = service.host().as_str();
+    let failed =
+        |e: &dyn std::fmt::Display| Failure::refused(format!("cannot connect to {host} over AMQP: {e}"));
+    let token = service.amqp_token().await.map_err(|e| failed(&e))?;
+    let stream = service.amqp_stream().await.map_err(|e| failed(&e))?;
+    berth_amqp::Client::connect(stream, host, token.expose()).await.map_err(|e| failed(&e))
 }
