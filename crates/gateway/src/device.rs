@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use berth_azure::id::DeviceId;
 use berth_azure::{Relay, RelayedBody};
-use berth_client::v1::{GetRequest, MemberPhase, NegativeKind, ReconcileDeviceRequest, get_request};
+use berth_client::v1::{MemberPhase, NegativeKind, ReconcileDeviceRequest};
 use berth_client::{
     Call, DeviceError, HubFailure as _, HubFailureKind, Moving, NoHub, ResolveError, Resolved, Resolver,
     Source,
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http::header::IF_MATCH;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, Uri};
 use parking_lot::Mutex;
 use serde::Deserialize;
 
@@ -22,8 +22,9 @@ use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::headers;
 use crate::hubs::{HubError, HubPermit};
+use crate::locate::{is_unmapped, misplaced_error, moving_error};
 use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, directory_unavailable, relay_response};
-use crate::route::{Operation, Route};
+use crate::route::{Operation, Route, query_parameter};
 
 /// Response header with the mapping's source and its age in seconds. Set only if the mapping was not
 /// linearizable.
@@ -50,12 +51,30 @@ struct MethodTimeouts {
     connect_timeout_in_seconds: Option<u64>,
 }
 
-/// Returns the total timeout for a direct method. An invalid body gets the default, and the hub rejects it.
-pub(crate) fn method_timeout(body: &[u8]) -> Duration {
-    let timeouts: MethodTimeouts = serde_json::from_slice(body).unwrap_or_default();
-    let seconds = |value: Option<u64>, default| value.unwrap_or(default).min(METHOD_TIMEOUT_MAX_S);
-    let response = seconds(timeouts.response_timeout_in_seconds, DEFAULT_RESPONSE_TIMEOUT_S);
-    Duration::from_secs(response + seconds(timeouts.connect_timeout_in_seconds, 0)) + METHOD_OVERHEAD
+impl MethodTimeouts {
+    fn from_body(body: &[u8]) -> Self {
+        serde_json::from_slice(body).unwrap_or_default()
+    }
+
+    fn total(&self) -> Duration {
+        let seconds = |value: Option<u64>, default| value.unwrap_or(default).min(METHOD_TIMEOUT_MAX_S);
+        let response = seconds(self.response_timeout_in_seconds, DEFAULT_RESPONSE_TIMEOUT_S);
+        Duration::from_secs(response + seconds(self.connect_timeout_in_seconds, 0)) + METHOD_OVERHEAD
+    }
+}
+
+/// Returns the total timeout for a direct method or a digital twin command. An invalid request gets the
+/// default, and the hub rejects it.
+pub(crate) fn method_timeout(route: &Route, uri: &Uri, body: &[u8]) -> Duration {
+    if !route.is_digital_twin() {
+        return MethodTimeouts::from_body(body).total();
+    }
+    let seconds = |name| query_parameter(uri, name)?.parse().ok();
+    let timeouts = MethodTimeouts {
+        response_timeout_in_seconds: seconds("responseTimeoutInSeconds"),
+        connect_timeout_in_seconds: seconds("connectTimeoutInSeconds"),
+    };
+    timeouts.total()
 }
 
 impl Proxy {
@@ -112,18 +131,18 @@ impl Proxy {
             Err(DeviceError::Failed { failure, at, again_after: Some(wait) })
                 if failure.seen() == HubFailureKind::NotFound =>
             {
-                let message = format!(
-                    "{} does not have the device, which may be moving to another hub; the call did not run",
-                    at.hub
-                );
-                return Err(
-                    GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(wait)
-                );
+                return Err(moving_error(&at.hub).with_retry_after(wait));
+            }
+            Err(DeviceError::Failed { failure, at, .. }) if failure.seen() == HubFailureKind::NotFound => {
+                return Box::pin(hub_call.forward_misplaced(device.as_str(), &at.hub, failure)).await;
             }
             Err(DeviceError::Failed { failure, at, .. }) => return failure.into_response(&at.hub),
             Err(DeviceError::TimedOut { at }) => {
                 let message = format!("{} did not respond in time; the call may have run", at.hub);
                 return Err(GatewayError::new(HubErrorCode::GatewayTimeout, message));
+            }
+            Err(DeviceError::Unresolved(ResolveError::NoHub(no_hub))) if is_unmapped(&no_hub) => {
+                return Box::pin(hub_call.forward_unmapped(device, &no_hub)).await;
             }
             Err(DeviceError::Unresolved(ResolveError::NoHub(no_hub))) => {
                 // A disabled device keeps its identity. Callers must be able to reach it to enable it again.
@@ -173,20 +192,15 @@ impl Proxy {
         no_hub: &NoHub,
         deadline: Instant,
     ) -> Result<Option<String>, GatewayError> {
-        let is_disabled = no_hub.kind == NegativeKind::Disabled && no_hub.confirmed;
-        if !is_disabled || operation == Operation::InvokeMethod {
+        if operation == Operation::InvokeMethod {
             return Ok(None);
         }
-        let device = Some(get_request::Device::DeviceId(no_hub.device_id.clone()));
-        let request = GetRequest { device, ..Default::default() };
-        let client = self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
-        let found = client.get(request).await.map_err(|error| directory_unavailable(&error))?;
-        Ok(found.mapping.map(|mapping| mapping.hub).filter(|hub| !hub.is_empty()))
+        self.disabled_hub(no_hub, deadline).await
     }
 
     /// Makes the directory recheck a device that may have been enabled. It would otherwise treat the device
     /// as disabled for up to a minute.
-    async fn reconcile_enabled(&self, device: &DeviceId, deadline: Instant) {
+    pub(crate) async fn reconcile_enabled(&self, device: &DeviceId, deadline: Instant) {
         // Save half the time for sending the hub's response.
         let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
         let client = self.resolver.client().with_deadline(timeout.min(RECONCILE_TIMEOUT));
@@ -253,6 +267,47 @@ impl HubCall<'_> {
             }
         }
         Ok(response)
+    }
+
+    /// Serves a device without a mapping at the hub that has it. Reads use the same hub as queries.
+    async fn forward_unmapped(
+        self,
+        device: &DeviceId,
+        no_hub: &NoHub,
+    ) -> Result<Response<Payload>, GatewayError> {
+        let hub = match self.operation.is_read() {
+            true => self.proxy.search_hubs(device.as_str(), self.deadline).await?.into_iter().next(),
+            false => self.proxy.find_unmapped(device, self.deadline).await?,
+        };
+        let hub = hub.ok_or_else(|| no_hub_error(no_hub, self.search.is_some()))?;
+        self.forward_to(device.as_str(), &hub).await
+    }
+
+    /// Handles a device that its mapped hub does not have. If another hub has it, queries list it, so it must
+    /// not be reported as missing.
+    async fn forward_misplaced(
+        self,
+        device: &str,
+        mapped: &str,
+        missing: HubError,
+    ) -> Result<Response<Payload>, GatewayError> {
+        // The search takes its own permits.
+        self.permit.lock().take();
+        let found = self.proxy.search_hubs(device, self.deadline).await?;
+        // A hub also reports a disabled device as missing.
+        let is_at_mapped_hub = found.iter().any(|hub| hub == mapped);
+        match found.first().filter(|_| !is_at_mapped_hub) {
+            None => missing.into_response(mapped),
+            Some(hub) if self.operation.is_read() => self.forward_to(device, hub).await,
+            Some(hub) => Err(misplaced_error(device, mapped, hub)),
+        }
+    }
+
+    async fn forward_to(self, device: &str, hub: &str) -> Result<Response<Payload>, GatewayError> {
+        self.acquire_and_send(device, hub)
+            .await
+            .map(relay_response)
+            .or_else(|failure| failure.into_response(hub))
     }
 
     fn acquire_permit(self, hub: &str) -> Result<(), HubError> {
@@ -346,15 +401,15 @@ impl HubCall<'_> {
 
 /// Returns true if a member's identity may be at neither hub. A staged member is at its source, and a settled
 /// one at its target.
-fn is_between_hubs(moving: &Moving) -> bool {
+pub(crate) fn is_between_hubs(moving: &Moving) -> bool {
     moving.returning || !matches!(moving.phase, MemberPhase::Staged | MemberPhase::Settled)
 }
 
-fn already_exists(device: &str, hub: &str) -> HubError {
+pub(crate) fn already_exists(device: &str, hub: &str) -> HubError {
     HubError::AlreadyExists { device: device.to_owned(), hub: hub.to_owned() }
 }
 
-fn no_hub_error(no_hub: &NoHub, creates: bool) -> GatewayError {
+pub(crate) fn no_hub_error(no_hub: &NoHub, creates: bool) -> GatewayError {
     let message = no_hub.to_string();
     match no_hub.kind {
         // A stale replica may not have the device yet.
@@ -385,6 +440,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn command_timeout_follows_query_string() {
+        let uri = Uri::from_static("/digitaltwins/d/commands/c?responseTimeoutInSeconds=60");
+        let route = Route::parse(&Method::POST, uri.path()).unwrap();
+        assert_eq!(
+            method_timeout(&route, &uri, br#"{"connectTimeoutInSeconds":9}"#),
+            Duration::from_secs(65)
+        );
+    }
+
+    #[test]
     fn method_timeout_follows_request_body() {
         for (body, seconds) in [
             (r#"{"methodName":"m","payload":{"responseTimeoutInSeconds":9}}"#, 35),
@@ -393,7 +458,11 @@ mod tests {
             (r#"{"responseTimeoutInSeconds":null}"#, 35),
             ("no JSON", 35),
         ] {
-            assert_eq!(method_timeout(body.as_bytes()), Duration::from_secs(seconds), "{body}");
+            assert_eq!(
+                MethodTimeouts::from_body(body.as_bytes()).total(),
+                Duration::from_secs(seconds),
+                "{body}"
+            );
         }
     }
 }

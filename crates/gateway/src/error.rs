@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// `Retry-After` for a call rejected at a concurrency limit. Permits free up quickly.
 pub(crate) const SHED_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-const ERROR_CODE: HeaderName = HeaderName::from_static("iothub-errorcode");
+pub(crate) const ERROR_CODE: HeaderName = HeaderName::from_static("iothub-errorcode");
 /// Carries the tracking ID, which also appears in the gateway's log.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");
 
@@ -28,6 +28,7 @@ pub(crate) struct GatewayError {
 pub(crate) enum HubErrorCode {
     ArgumentInvalid,
     InvalidOperation,
+    BulkRegistryOperationFailure,
     IotHubUnauthorizedAccess,
     IotHubUnauthorized,
     DeviceNotFound,
@@ -42,7 +43,9 @@ pub(crate) enum HubErrorCode {
 impl HubErrorCode {
     pub(crate) fn status(self) -> StatusCode {
         match self {
-            Self::ArgumentInvalid | Self::InvalidOperation => StatusCode::BAD_REQUEST,
+            Self::ArgumentInvalid | Self::InvalidOperation | Self::BulkRegistryOperationFailure => {
+                StatusCode::BAD_REQUEST
+            }
             Self::IotHubUnauthorizedAccess | Self::IotHubUnauthorized => StatusCode::UNAUTHORIZED,
             Self::DeviceNotFound => StatusCode::NOT_FOUND,
             Self::DeviceAlreadyExists => StatusCode::CONFLICT,
@@ -54,10 +57,11 @@ impl HubErrorCode {
         }
     }
 
-    fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::ArgumentInvalid => "ArgumentInvalid",
             Self::InvalidOperation => "InvalidOperation",
+            Self::BulkRegistryOperationFailure => "BulkRegistryOperationFailure",
             Self::IotHubUnauthorizedAccess => "IotHubUnauthorizedAccess",
             Self::IotHubUnauthorized => "IotHubUnauthorized",
             Self::DeviceNotFound => "DeviceNotFound",
@@ -82,6 +86,11 @@ impl GatewayError {
 
     /// Builds the response and logs the error with the same tracking ID.
     pub(crate) fn into_response(self) -> Response<Bytes> {
+        self.into_response_with(json!({}))
+    }
+
+    /// Like `into_response`, but adds the error's fields to the JSON object `body`.
+    pub(crate) fn into_response_with(self, mut body: Value) -> Response<Bytes> {
         let id = format!("{:032x}", rand::random::<u128>());
         let (status, name) = (self.code.status(), self.code.name());
         if self.code == HubErrorCode::ServerError {
@@ -89,10 +98,9 @@ impl GatewayError {
         } else {
             tracing::debug!(tracking_id = id, code = name, problem = self.message, "call was rejected");
         }
-        let body = json!({
-            "Message": format!("ErrorCode:{name};{}", self.message),
-            "ExceptionMessage": format!("Tracking ID:{id}"),
-        });
+        // The Node SDK drops the text after a second semicolon.
+        body["Message"] = format!("ErrorCode:{name};{}", self.message.replace("; ", ", ")).into();
+        body["ExceptionMessage"] = format!("Tracking ID:{id}").into();
         let mut response = Response::new(Bytes::from(body.to_string()));
         *response.status_mut() = status;
         let headers = response.headers_mut();

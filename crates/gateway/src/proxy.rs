@@ -80,7 +80,7 @@ impl BufferedRequest {
 pub(crate) fn relay_response(response: Response<RelayedBody>) -> Response<Payload> {
     let (mut head, rest) = response.into_parts();
     head.headers = headers::for_caller(&head.headers);
-    Response::from_parts(head, Payload::Relayed { prefix: None, rest })
+    Response::from_parts(head, Payload::Relayed(rest))
 }
 
 fn warn_access_denied(error: &Error) {

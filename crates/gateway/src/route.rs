@@ -1,10 +1,13 @@
 //! Parses a request's method and path into an operation of the IoT Hub service API.
 
+mod table;
+
 use berth_azure::id::{DeviceId, ModuleId};
-use http::Method;
+use http::{Method, Uri};
 use percent_encoding::percent_decode_str;
 
 use crate::config::Permission;
+use table::ROUTES;
 
 /// Fits two percent-encoded IDs of 128 characters and the rest of the path.
 const PATH_BYTES_MAX: usize = 1_024;
@@ -24,6 +27,14 @@ pub(crate) enum Operation {
     QueryDevices,
     DeviceStatistics,
     ServiceStatistics,
+    GetDigitalTwin,
+    PatchDigitalTwin,
+    ApplyConfiguration,
+    BulkUpdate,
+    SendMessage,
+    ReceiveFeedback,
+    CompleteFeedback,
+    AbandonFeedback,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,12 +43,17 @@ pub(crate) enum RouteTarget {
     Device { device: DeviceId, module: Option<ModuleId> },
     /// All devices of all hubs.
     Fleet,
+    /// The devices in the request body.
+    Bulk,
+    /// The feedback queues of all hubs, or one locked message.
+    Feedback { lock_token: Option<String> },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) operation: Operation,
     pub(crate) target: RouteTarget,
+    segments: Vec<String>,
 }
 
 /// An invalid or unsupported request. The message goes to the caller.
@@ -62,6 +78,14 @@ impl Operation {
             Self::QueryDevices => "query devices",
             Self::DeviceStatistics => "get device statistics",
             Self::ServiceStatistics => "get service statistics",
+            Self::GetDigitalTwin => "get digital twin",
+            Self::PatchDigitalTwin => "patch digital twin",
+            Self::ApplyConfiguration => "apply configuration",
+            Self::BulkUpdate => "bulk update",
+            Self::SendMessage => "send message",
+            Self::ReceiveFeedback => "receive feedback",
+            Self::CompleteFeedback => "complete feedback",
+            Self::AbandonFeedback => "abandon feedback",
         }
     }
 
@@ -71,14 +95,21 @@ impl Operation {
             Self::GetIdentity | Self::ListModules | Self::ListDevices | Self::DeviceStatistics => {
                 Permission::RegistryRead
             }
-            Self::PutIdentity | Self::DeleteIdentity => Permission::RegistryWrite,
+            Self::PutIdentity | Self::DeleteIdentity | Self::BulkUpdate => Permission::RegistryWrite,
             Self::PurgeMessages
             | Self::GetTwin
             | Self::PatchTwin
             | Self::ReplaceTwin
             | Self::InvokeMethod
             | Self::QueryDevices
-            | Self::ServiceStatistics => Permission::ServiceConnect,
+            | Self::ServiceStatistics
+            | Self::GetDigitalTwin
+            | Self::PatchDigitalTwin
+            | Self::ApplyConfiguration
+            | Self::SendMessage
+            | Self::ReceiveFeedback
+            | Self::CompleteFeedback
+            | Self::AbandonFeedback => Permission::ServiceConnect,
         }
     }
 
@@ -91,13 +122,21 @@ impl Operation {
             | Self::ListDevices
             | Self::QueryDevices
             | Self::DeviceStatistics
-            | Self::ServiceStatistics => true,
+            | Self::ServiceStatistics
+            | Self::GetDigitalTwin => true,
             Self::PutIdentity
             | Self::DeleteIdentity
             | Self::PurgeMessages
             | Self::PatchTwin
             | Self::ReplaceTwin
-            | Self::InvokeMethod => false,
+            | Self::InvokeMethod
+            | Self::PatchDigitalTwin
+            | Self::ApplyConfiguration
+            | Self::BulkUpdate
+            | Self::SendMessage
+            | Self::ReceiveFeedback
+            | Self::CompleteFeedback
+            | Self::AbandonFeedback => false,
         }
     }
 
@@ -115,61 +154,51 @@ impl Route {
         }
         let path = path.strip_prefix('/').unwrap_or(path);
         let segments: Vec<&str> = path.strip_suffix('/').unwrap_or(path).split('/').collect();
-        let word = |index: usize| segments.get(index).map(|segment| segment.to_ascii_lowercase());
-        let words = [word(0), word(2), word(4)];
-        let words = words.each_ref().map(|word| word.as_deref().unwrap_or_default());
-        let device_target = |module: Option<&str>| {
-            let device = segments.get(1).copied().unwrap_or_default();
-            let device = decode_segment(device).and_then(|id| DeviceId::new(&id).map_err(invalid_id))?;
-            let module =
-                module.map(|id| decode_segment(id).and_then(|id| ModuleId::new(&id).map_err(invalid_id)));
-            Ok(RouteTarget::Device { device, module: module.transpose()? })
+        let (_, template, operation) = ROUTES
+            .iter()
+            .find(|(expected, template, _)| {
+                *expected == method.as_str() && matches_template(template, &segments)
+            })
+            .ok_or_else(|| unsupported(method))?;
+        let operation = operation.ok_or_else(|| {
+            RouteError(format!(
+                "the gateway does not support {method} {template}, because jobs and configurations belong to \
+                 one hub; call each hub directly"
+            ))
+        })?;
+        Self::from_template(operation, template, &segments)
+    }
+
+    /// Decodes and validates the parameters of a path that matches `template`.
+    fn from_template(operation: Operation, template: &str, path: &[&str]) -> Result<Self, RouteError> {
+        let (mut device, mut module, mut lock_token, mut segments) = (None, None, None, Vec::new());
+        for (part, segment) in template.split('/').skip(1).zip(path) {
+            let value = if part.starts_with('{') { decode_segment(segment)? } else { part.to_owned() };
+            match part {
+                "{id}" => device = Some(DeviceId::new(&value).map_err(invalid_id)?),
+                "{module}" => module = Some(ModuleId::new(&value).map_err(invalid_id)?),
+                "{lock}" => lock_token = Some(value.clone()),
+                // A hub could normalize these names to another path.
+                _ if matches!(value.as_str(), "" | "." | "..") || value.contains(['/', '\\']) => {
+                    return Err(RouteError(format!("`{value}` is not a valid command or component name")));
+                }
+                _ => {}
+            }
+            segments.push(value);
+        }
+        let target = match (device, operation) {
+            (Some(device), _) => RouteTarget::Device { device, module },
+            (None, Operation::BulkUpdate) => RouteTarget::Bulk,
+            (None, Operation::ReceiveFeedback | Operation::CompleteFeedback | Operation::AbandonFeedback) => {
+                RouteTarget::Feedback { lock_token }
+            }
+            (None, _) => RouteTarget::Fleet,
         };
-        let fleet = |operation| Ok(Self { operation, target: RouteTarget::Fleet });
-        let (operation, target) = match (words, segments.as_slice()) {
-            (["devices", "", ""], [_]) if method == Method::GET => return fleet(Operation::ListDevices),
-            (["devices", "", ""], [_]) if method == Method::POST => {
-                return Err(RouteError(
-                    "bulk identity changes are not supported, because the devices may be on different \
-                     hubs; change them one by one"
-                        .to_owned(),
-                ));
-            }
-            (["devices", "", ""], [_, word])
-                if method == Method::POST && word.eq_ignore_ascii_case("query") =>
-            {
-                return fleet(Operation::QueryDevices);
-            }
-            (["statistics", "", ""], [_, word]) if method == Method::GET => {
-                return match word.to_ascii_lowercase().as_str() {
-                    "devices" => fleet(Operation::DeviceStatistics),
-                    "service" => fleet(Operation::ServiceStatistics),
-                    _ => Err(unsupported(method)),
-                };
-            }
-            (["devices", "", ""], [_, _]) => (identity_operation(method)?, device_target(None)?),
-            (["devices", "modules", ""], [_, _, _]) if method == Method::GET => {
-                (Operation::ListModules, device_target(None)?)
-            }
-            (["devices", "commands", ""], [_, _, _]) if method == Method::DELETE => {
-                (Operation::PurgeMessages, device_target(None)?)
-            }
-            (["devices", "modules", ""], [_, _, _, module]) => {
-                (identity_operation(method)?, device_target(Some(*module))?)
-            }
-            (["twins", "", ""], [_, _]) => (twin_operation(method)?, device_target(None)?),
-            (["twins", "methods", ""], [_, _, _]) if method == Method::POST => {
-                (Operation::InvokeMethod, device_target(None)?)
-            }
-            (["twins", "modules", ""], [_, _, _, module]) => {
-                (twin_operation(method)?, device_target(Some(*module))?)
-            }
-            (["twins", "modules", "methods"], [_, _, _, module, _]) if method == Method::POST => {
-                (Operation::InvokeMethod, device_target(Some(*module))?)
-            }
-            _ => return Err(unsupported(method)),
-        };
-        Ok(Self { operation, target })
+        Ok(Self { operation, target, segments })
+    }
+
+    pub(crate) fn is_digital_twin(&self) -> bool {
+        self.segments.first().is_some_and(|collection| collection == "digitaltwins")
     }
 
     /// Returns true for module identity calls, for which a hub reports a missing device as 401.
@@ -180,49 +209,21 @@ impl Route {
 
     /// Returns the canonical path, not percent-encoded. It is used for both authorization and forwarding.
     pub(crate) fn segments(&self) -> Vec<&str> {
-        let collection = match self.operation {
-            Operation::GetTwin | Operation::PatchTwin | Operation::ReplaceTwin | Operation::InvokeMethod => {
-                "twins"
-            }
-            Operation::DeviceStatistics | Operation::ServiceStatistics => "statistics",
-            _ => "devices",
-        };
-        let mut segments = vec![collection];
-        if let RouteTarget::Device { device, module } = &self.target {
-            segments.push(device.as_str());
-            if let Some(module) = module {
-                segments.extend(["modules", module.as_str()]);
-            }
-        }
-        segments.extend(match self.operation {
-            Operation::InvokeMethod => Some("methods"),
-            Operation::ListModules => Some("modules"),
-            Operation::PurgeMessages => Some("commands"),
-            Operation::QueryDevices => Some("query"),
-            Operation::DeviceStatistics => Some("devices"),
-            Operation::ServiceStatistics => Some("service"),
-            _ => None,
-        });
-        segments
+        self.segments.iter().map(String::as_str).collect()
     }
 }
 
-fn identity_operation(method: &Method) -> Result<Operation, RouteError> {
-    match *method {
-        Method::GET => Ok(Operation::GetIdentity),
-        Method::PUT => Ok(Operation::PutIdentity),
-        Method::DELETE => Ok(Operation::DeleteIdentity),
-        _ => Err(unsupported(method)),
-    }
+/// Returns a query parameter without decoding it. The name is case-insensitive.
+pub(crate) fn query_parameter<'a>(uri: &'a Uri, name: &str) -> Option<&'a str> {
+    let mut pairs = uri.query()?.split('&').filter_map(|pair| pair.split_once('='));
+    pairs.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
-fn twin_operation(method: &Method) -> Result<Operation, RouteError> {
-    match *method {
-        Method::GET => Ok(Operation::GetTwin),
-        Method::PATCH => Ok(Operation::PatchTwin),
-        Method::PUT => Ok(Operation::ReplaceTwin),
-        _ => Err(unsupported(method)),
-    }
+fn matches_template(template: &str, segments: &[&str]) -> bool {
+    let mut parts = template.split('/').skip(1);
+    let matches = |part: &str, segment: &str| part.starts_with('{') || part.eq_ignore_ascii_case(segment);
+    segments.iter().all(|segment| parts.next().is_some_and(|part| matches(part, segment)))
+        && parts.next().is_none()
 }
 
 fn decode_segment(segment: &str) -> Result<String, RouteError> {
@@ -236,8 +237,7 @@ fn invalid_id(error: berth_azure::id::IdError) -> RouteError {
 
 fn unsupported(method: &Method) -> RouteError {
     RouteError(format!(
-        "the gateway does not support {method} on this path; it serves identities, twins, direct methods, \
-         queries and statistics"
+        "the gateway does not support {method} on this path; docs/gateway.md lists its operations"
     ))
 }
 
@@ -279,7 +279,8 @@ mod tests {
     #[test]
     fn unsupported_paths_are_rejected_with_reason() {
         for (method, path, expected) in [
-            ("POST", "/devices", "one by one"),
+            ("POST", "/digitaltwins/d1/commands/%2e%2e", "not a valid command"),
+            ("POST", "/digitaltwins/d1/components/a%2Fb/commands/c", "not a valid command"),
             ("GET", "/", "does not support GET"),
             ("GET", "/jobs/v2", "does not support GET"),
             ("PATCH", "/devices/d1", "does not support PATCH"),

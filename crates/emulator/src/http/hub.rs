@@ -7,6 +7,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::access::{self, AccessDecision, AccessRequirement};
+use super::feedback::FeedbackOperation;
 use super::request::{ApiRequest, InvalidBody, is_version_since};
 use super::response::{ApiResponse, RequestTrace};
 use super::{EmulatorService, methods};
@@ -43,10 +44,15 @@ pub(super) enum HubOperation {
     Twin(IdentityId),
     PatchTwin(IdentityId),
     PutTwin(IdentityId),
-    Method(IdentityId),
+    /// A direct method, or a digital twin command with its method name.
+    Method(IdentityId, Option<String>),
+    DigitalTwin(String),
+    PatchDigitalTwin(IdentityId),
+    ApplyConfiguration(String),
     DeviceStatistics,
     ServiceStatistics,
     Purge(String),
+    Feedback(FeedbackOperation),
 }
 
 pub(super) fn route(request: &ApiRequest) -> Option<HubOperation> {
@@ -81,11 +87,28 @@ pub(super) fn route(request: &ApiRequest) -> Option<HubOperation> {
         }
         [a, id, b, m] if is(a, "devices") && is(b, "modules") => identity(module(id, m)),
         [a, id] if is(a, "twins") => twin(device(id)),
-        [a, id, b] if is(a, "twins") && is(b, "methods") && post => Some(HubOperation::Method(device(id))),
+        [a, id, b] if is(a, "twins") && is(b, "methods") && post => {
+            Some(HubOperation::Method(device(id), None))
+        }
         [a, id, b, m] if is(a, "twins") && is(b, "modules") => twin(module(id, m)),
         [a, id, b, m, c] if is(a, "twins") && is(b, "modules") && is(c, "methods") && post => {
-            Some(HubOperation::Method(module(id, m)))
+            Some(HubOperation::Method(module(id, m), None))
         }
+        [a, id, b] if is(a, "devices") && is(b, "applyConfigurationContent") && post => {
+            Some(HubOperation::ApplyConfiguration((*id).to_owned()))
+        }
+        [a, id, rest @ ..] if is(a, "digitaltwins") => match rest {
+            [] if request.method == Method::GET => Some(HubOperation::DigitalTwin((*id).to_owned())),
+            [] if request.method == Method::PATCH => Some(HubOperation::PatchDigitalTwin(device(id))),
+            [b, name] if is(b, "commands") && post => {
+                Some(HubOperation::Method(device(id), Some((*name).to_owned())))
+            }
+            [b, component, c, name] if is(b, "components") && is(c, "commands") && post => {
+                Some(HubOperation::Method(device(id), Some(format!("{component}*{name}"))))
+            }
+            _ => None,
+        },
+        [a, ..] if is(a, "messages") => FeedbackOperation::route(request).map(HubOperation::Feedback),
         [a, b] if is(a, "statistics") && request.method == Method::GET => match b {
             b if is(b, "devices") => Some(HubOperation::DeviceStatistics),
             b if is(b, "service") => Some(HubOperation::ServiceStatistics),
@@ -106,13 +129,15 @@ impl HubOperation {
             HubOperation::Modules(_) => "hub.identity.modules",
             HubOperation::Bulk => "hub.identity.bulk",
             HubOperation::Query => "hub.query",
-            HubOperation::Twin(_) => "hub.twin.get",
-            HubOperation::PatchTwin(_) => "hub.twin.patch",
+            HubOperation::Twin(_) | HubOperation::DigitalTwin(_) => "hub.twin.get",
+            HubOperation::PatchTwin(_) | HubOperation::PatchDigitalTwin(_) => "hub.twin.patch",
             HubOperation::PutTwin(_) => "hub.twin.put",
-            HubOperation::Method(_) => "hub.method",
+            HubOperation::ApplyConfiguration(_) => "hub.configuration.apply",
+            HubOperation::Method(..) => "hub.method",
             HubOperation::DeviceStatistics => "hub.statistics.devices",
             HubOperation::ServiceStatistics => "hub.statistics.service",
             HubOperation::Purge(_) => "hub.purge",
+            HubOperation::Feedback(operation) => operation.name(),
         }
     }
 
@@ -135,6 +160,7 @@ impl HubOperation {
                 | HubOperation::Modules(_)
                 | HubOperation::Query
                 | HubOperation::Twin(_)
+                | HubOperation::DigitalTwin(_)
                 | HubOperation::DeviceStatistics
                 | HubOperation::ServiceStatistics
         )
@@ -144,9 +170,11 @@ impl HubOperation {
     fn quota_cost(&self, request: &ApiRequest) -> (HubQuota, u64) {
         match self {
             HubOperation::Query => (HubQuota::Queries, 1),
-            HubOperation::Twin(_) => (HubQuota::TwinReads, 1),
-            HubOperation::PatchTwin(_) | HubOperation::PutTwin(_) => (HubQuota::TwinUpdates, 1),
-            HubOperation::Method(_) => {
+            HubOperation::Twin(_) | HubOperation::DigitalTwin(_) => (HubQuota::TwinReads, 1),
+            HubOperation::PatchTwin(_) | HubOperation::PatchDigitalTwin(_) | HubOperation::PutTwin(_) => {
+                (HubQuota::TwinUpdates, 1)
+            }
+            HubOperation::Method(..) => {
                 (HubQuota::Methods, (request.body.len() as u64).div_ceil(4_096).max(1))
             }
             _ => (HubQuota::Registry, 1),
@@ -175,12 +203,18 @@ pub(super) async fn handle(
         Ok(wait) => {
             service.wait(wait).await;
             match operation {
-                HubOperation::Method(target) => methods::invoke(service, hub_index, target, request).await,
+                HubOperation::Method(target, command) => {
+                    methods::invoke(service, hub_index, target, command.as_deref(), request).await
+                }
                 _ => {
                     let result =
                         service.with_world(|world, now| execute(world, hub_index, operation, request, now));
-                    if let (Ok(_), HubOperation::PatchTwin(target) | HubOperation::PutTwin(target)) =
-                        (&result, operation)
+                    if let (
+                        Ok(_),
+                        HubOperation::PatchTwin(target)
+                        | HubOperation::PutTwin(target)
+                        | HubOperation::PatchDigitalTwin(target),
+                    ) = (&result, operation)
                         && target.module.is_none()
                     {
                         service.notify_device(DeviceEvent::TwinUpdated(target.device.as_str().into()));
@@ -228,6 +262,10 @@ fn admit(
             return Err(HubApiError::new(HubCode::IotHubUnauthorized, "Unauthorized"));
         }
         AccessDecision::Forbidden => return Err(HubApiError::unauthorized_access()),
+    }
+    // Azure documents no throttle for feedback.
+    if matches!(operation, HubOperation::Feedback(_)) {
+        return Ok(Duration::ZERO);
     }
     let (quota, tokens) = operation.quota_cost(request);
     hub.charge_quota(quota, tokens, &throttle, now)
@@ -297,15 +335,31 @@ fn execute(
             true,
             now,
         )?),
+        HubOperation::DigitalTwin(device) => {
+            let (twin, etag) = hub.digital_twin(device, now)?;
+            Ok(ApiResponse::json(200, &twin).with_header("etag", format!("\"{etag}\"")))
+        }
+        HubOperation::PatchDigitalTwin(target) => {
+            let etag = hub.patch_digital_twin(&target.device, &request.json()?, request.if_match(), now)?;
+            let id =
+                percent_encoding::utf8_percent_encode(&target.device, percent_encoding::NON_ALPHANUMERIC);
+            let response = ApiResponse::empty(202).with_header("location", format!("/digitaltwins/{id}"));
+            Ok(response.with_header("etag", format!("\"{etag}\"")))
+        }
+        HubOperation::ApplyConfiguration(device) => {
+            hub.apply_configuration(device, &request.object()?, &*random, now)?;
+            Ok(ApiResponse::empty(204))
+        }
         HubOperation::DeviceStatistics => object(hub.device_statistics()),
         HubOperation::ServiceStatistics => {
             Ok(ApiResponse::json(200, &json!({ "connectedDeviceCount": hub.connected() })))
         }
+        HubOperation::Feedback(operation) => operation.execute(hub, &*random, now),
         HubOperation::Purge(device) => {
-            hub.get(device, now)?;
-            let output = json!({ "deviceId": device, "totalMessagesPurged": 0, "moduleId": null });
+            let purged = hub.purge(device, now)?;
+            let output = json!({ "deviceId": device, "totalMessagesPurged": purged, "moduleId": null });
             Ok(ApiResponse::json(200, &output))
         }
-        HubOperation::Method(_) => Err(HubApiError::new(HubCode::ServerError, "Not a registry operation")),
+        HubOperation::Method(..) => Err(HubApiError::new(HubCode::ServerError, "Not a registry operation")),
     }
 }

@@ -1,4 +1,4 @@
-//! Direct methods, answered by simulated devices (IoT Hub, direct methods).
+//! Direct methods and digital twin commands, answered by simulated devices (IoT Hub, direct methods).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use super::EmulatorService;
 use super::hub::IdentityId;
-use super::request::ApiRequest;
+use super::request::{ApiRequest, InvalidBody};
 use super::response::ApiResponse;
 use crate::config::MethodMissing;
 use crate::devices::{Behaviour, DeviceEvent, REPROVISION};
-use crate::world::{HubApiError, HubCode};
+use crate::world::{HubApiError, HubCode, Object};
 
 /// The payload limit of direct methods (IoT Hub, quotas and throttling).
 const BODY_BYTES_MAX: usize = 128 * 1_024;
@@ -32,12 +32,26 @@ struct Invocation {
     connect_timeout: Duration,
 }
 
-fn parse_invocation(request: &ApiRequest) -> Result<Invocation, HubApiError> {
+/// Converts a digital twin command into the body of a direct method.
+fn command_body(name: &str, request: &ApiRequest) -> Result<Object, InvalidBody> {
+    let payload = if request.body.is_empty() { Value::Null } else { request.json()? };
+    let mut body =
+        Object::from_iter([("methodName".to_owned(), json!(name)), ("payload".to_owned(), payload)]);
+    for name in ["responseTimeoutInSeconds", "connectTimeoutInSeconds"] {
+        if let Some(text) = request.parameter(name) {
+            body.insert(name.to_owned(), text.parse::<u64>().map_or_else(|_| json!(text), Value::from));
+        }
+    }
+    Ok(body)
+}
+
+fn parse_invocation(command: Option<&str>, request: &ApiRequest) -> Result<Invocation, HubApiError> {
     let invalid = |error: &str| HubApiError::nested(HubCode::ArgumentInvalid, error);
     if request.body.len() > BODY_BYTES_MAX {
         return Err(HubApiError::nested(HubCode::MessageTooLarge, "The request is too large"));
     }
-    let body = request.object().map_err(|error| invalid(&error.0))?;
+    let body = command.map_or_else(|| request.object(), |name| command_body(name, request));
+    let body = body.map_err(|error| invalid(&error.0))?;
     let name = body.get("methodName").and_then(Value::as_str).unwrap_or_default().to_owned();
     if name.is_empty() {
         return Err(invalid("`methodName` is missing"));
@@ -62,13 +76,15 @@ fn parse_invocation(request: &ApiRequest) -> Result<Invocation, HubApiError> {
     Ok(Invocation { name, payload, response_timeout, connect_timeout })
 }
 
+/// Runs the digital twin command `command`, or else the method in the request body.
 pub(super) async fn invoke(
     service: &Arc<EmulatorService>,
     hub_index: usize,
     target: &IdentityId,
+    command: Option<&str>,
     request: &ApiRequest,
 ) -> Result<ApiResponse, HubApiError> {
-    let invocation = parse_invocation(request)?;
+    let invocation = parse_invocation(command, request)?;
     let deadline = service.clock.now().plus(invocation.connect_timeout);
     let behaviour = loop {
         let connected = service.with_world(|world, now| {
@@ -109,7 +125,12 @@ pub(super) async fn invoke(
     if invocation.name == REPROVISION && status == 200 {
         service.notify_device(DeviceEvent::Reprovision(target.device.as_str().into()));
     }
-    Ok(ApiResponse::json(200, &json!({ "status": status, "payload": payload })))
+    Ok(match command {
+        Some(_) => {
+            ApiResponse::json(200, &payload).with_header("x-ms-command-statuscode", status.to_string())
+        }
+        None => ApiResponse::json(200, &json!({ "status": status, "payload": payload })),
+    })
 }
 
 fn not_online(waited: Duration) -> HubApiError {

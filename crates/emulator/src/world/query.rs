@@ -1,6 +1,6 @@
-//! A subset of the IoT Hub query language for device twins:
-//! `SELECT * | COUNT() AS name | path [AS name], … FROM devices [WHERE condition]`, with comparisons, `IN`, `AND`,
-//! `OR`, `NOT`, parentheses, `is_defined(path)` and `startswith(path, 'text')`.
+//! A subset of the IoT Hub query language for device and module twins:
+//! `SELECT * | COUNT() AS name | path [AS name], … FROM devices[.modules] [WHERE condition]`, with comparisons,
+//! `IN`, `AND`, `OR`, `NOT`, parentheses, `is_defined(path)` and `startswith(path, 'text')`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -58,6 +58,7 @@ enum Columns {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Query {
     columns: Columns,
+    from_modules: bool,
     condition: Option<Condition>,
 }
 
@@ -69,7 +70,7 @@ impl Query {
         parser.query()
     }
 
-    fn accepts(&self, id: &str, identity: &Identity) -> bool {
+    fn accepts(&self, id: IdentityRef<'_>, identity: &Identity) -> bool {
         self.condition.as_ref().is_none_or(|condition| condition.evaluate(id, identity) == Some(true))
     }
 
@@ -78,7 +79,7 @@ impl Query {
         self.condition.as_ref()?.device_ids()
     }
 
-    fn row(&self, id: &str, identity: &Identity) -> Value {
+    fn row(&self, id: IdentityRef<'_>, identity: &Identity) -> Value {
         match &self.columns {
             Columns::Paths(paths) => {
                 let mut row = Object::new();
@@ -89,7 +90,7 @@ impl Query {
                 }
                 Value::Object(row)
             }
-            _ => Value::Object(identity.twin_json(IdentityRef { device: id, module: None })),
+            _ => Value::Object(identity.twin_json(id)),
         }
     }
 }
@@ -105,7 +106,10 @@ impl Hub {
                     .ok_or_else(|| HubApiError::argument("Invalid continuation token"))?,
             ),
         };
-        let after = after.as_deref();
+        // A key is `device/module`. The previous page may have ended among a device's modules.
+        let last = after.as_deref().map(|key| key.split_once('/').unwrap_or((key, "")));
+        let after = last.map(|(device, _)| device);
+        let resumed = after.and_then(|device| self.get_for_query(device, now));
         // Look up explicit device IDs directly to avoid a full scan.
         let rows: Box<dyn Iterator<Item = (&str, &Identity)>> = match query.device_ids() {
             Some(ids) => {
@@ -115,7 +119,13 @@ impl Hub {
             }
             None => Box::new(self.scan_for_query(after, now)),
         };
-        let mut rows = rows.filter(|(id, identity)| query.accepts(id, identity));
+        let from_modules = query.from_modules;
+        let mut rows = resumed
+            .into_iter()
+            .chain(rows)
+            .flat_map(|(device, identity)| twins_of(device, identity, from_modules))
+            .filter(|(id, _)| last.is_none_or(|last| (id.device, id.module.unwrap_or_default()) > last))
+            .filter(|(id, identity)| query.accepts(*id, identity));
         match &query.columns {
             Columns::Count(name) => {
                 let mut row = Object::new();
@@ -125,16 +135,32 @@ impl Hub {
             columns => {
                 let item_type = if *columns == Columns::All { "Twin" } else { "Raw" };
                 let rows_max = request.rows_max.unwrap_or(ROWS_DEFAULT).clamp(1, ROWS_MAX);
-                let rows = rows.map(|(id, identity)| (id.to_owned(), query.row(id, identity)));
+                let rows = rows.map(|(id, identity)| {
+                    (format!("{}/{}", id.device, id.module.unwrap_or_default()), query.row(id, identity))
+                });
                 Ok(page::take_page(rows, rows_max, item_type))
             }
         }
     }
 }
 
-fn resolve_path(id: &str, identity: &Identity, path: &FieldPath) -> Option<Value> {
+/// Returns either the device's module twins or its own twin.
+fn twins_of<'a>(
+    device: &'a str,
+    identity: &'a Identity,
+    from_modules: bool,
+) -> impl Iterator<Item = (IdentityRef<'a>, &'a Identity)> {
+    let modules = identity.modules.iter().filter(move |_| from_modules).flatten();
+    let modules = modules.map(move |(id, module)| (IdentityRef { device, module: Some(&**id) }, module));
+    modules.chain((!from_modules).then_some((IdentityRef { device, module: None }, identity)))
+}
+
+fn resolve_path(id: IdentityRef<'_>, identity: &Identity, path: &FieldPath) -> Option<Value> {
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
-    identity.find(id, &path)
+    match path.as_slice() {
+        ["moduleId"] => id.module.map(Value::from),
+        path => identity.find(id.device, path),
+    }
 }
 
 fn compare_values(a: &Value, b: &Value) -> Option<Ordering> {
@@ -161,7 +187,7 @@ impl Condition {
 
     /// Uses three-valued logic: comparing a missing value gives `None`. Neither `a = 1` nor `NOT a = 1`
     /// matches a device without `a`.
-    fn evaluate(&self, id: &str, identity: &Identity) -> Option<bool> {
+    fn evaluate(&self, id: IdentityRef<'_>, identity: &Identity) -> Option<bool> {
         match self {
             Condition::Compare(path, symbol, expected) => {
                 let order = compare_values(&resolve_path(id, identity, path)?, expected);
@@ -235,12 +261,15 @@ impl QueryParser {
         self.keyword("select")?;
         let columns = self.columns()?;
         self.keyword("from")?;
-        self.keyword("devices")?;
+        let from_modules = self.keyword("devices.modules").is_some();
+        if !from_modules {
+            self.keyword("devices")?;
+        }
         let condition = match self.keyword("where") {
             Some(()) => Some(self.or_expression()?),
             None => None,
         };
-        (self.position == self.tokens.len()).then_some(Query { columns, condition })
+        (self.position == self.tokens.len()).then_some(Query { columns, from_modules, condition })
     }
 
     fn columns(&mut self) -> Option<Columns> {
@@ -385,105 +414,4 @@ impl QueryParser {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::clock::SeededRandomness;
-
-    fn hub() -> Hub {
-        let (random, now) = (SeededRandomness::new(1), Time::from_unix_seconds(5));
-        let mut hub = Hub::new("h", Default::default(), 1, Default::default(), Default::default());
-        for index in 0..5 {
-            let body = json!({ "status": if index == 4 { "disabled" } else { "enabled" } });
-            let id = format!("d-{index}");
-            hub.put(&id, body.as_object().cloned().unwrap(), None, &random, now).unwrap();
-            let twin = json!({ "tags": { "ring": index, "site": format!("s{}", index % 2) } });
-            let target = IdentityRef { device: &id, module: None };
-            hub.write_twin(target, twin.as_object().unwrap(), None, false, now).unwrap();
-        }
-        hub
-    }
-
-    fn ids(text: &str) -> Vec<String> {
-        let page = hub().query(text, &PageRequest::default(), Time::from_unix_seconds(9)).unwrap();
-        page.rows.iter().map(|row| row["deviceId"].as_str().unwrap().to_owned()).collect()
-    }
-
-    #[test]
-    fn conditions_filter_devices() {
-        assert_eq!(ids("SELECT * FROM devices").len(), 5);
-        assert_eq!(ids("select * from devices where status = 'disabled'"), ["d-4"]);
-        assert_eq!(ids("SELECT * FROM devices WHERE tags.ring >= 2 AND tags.site = 's0'"), ["d-2", "d-4"]);
-        assert_eq!(ids("SELECT * FROM devices WHERE NOT (tags.ring < 3 OR deviceId = 'd-4')"), ["d-3"]);
-        assert_eq!(ids("SELECT * FROM devices WHERE deviceId IN ['d-1', 'd-9']"), ["d-1"]);
-        assert_eq!(
-            ids("SELECT * FROM devices WHERE startswith(deviceId, 'd-') AND is_defined(tags.no)").len(),
-            0
-        );
-        assert_eq!(ids("SELECT deviceId FROM devices WHERE tags.none != 1").len(), 0);
-        assert_eq!(ids("SELECT * FROM devices WHERE NOT tags.none = 1").len(), 0);
-        assert_eq!(ids("SELECT * FROM devices WHERE NOT (tags.none = 1 OR tags.ring = 9)").len(), 0);
-        assert_eq!(ids("SELECT * FROM devices WHERE NOT (tags.none = 1 AND tags.ring = 9)").len(), 5);
-        assert_eq!(ids("SELECT * FROM devices WHERE NOT is_defined(tags.none) OR tags.none = 1").len(), 5);
-    }
-
-    #[test]
-    fn term_limit_is_enforced() {
-        let ids = |count: usize| (0..count).map(|index| format!("'d-{index}'")).collect::<Vec<_>>().join(",");
-        let listed = |count| format!("SELECT * FROM devices WHERE deviceId IN [{}]", ids(count));
-        assert!(Query::parse(&listed(TERMS_MAX)).is_some());
-        assert!(Query::parse(&listed(TERMS_MAX + 1)).is_none());
-        let either = vec!["a=1"; TERMS_MAX + 1].join(" OR ");
-        assert!(Query::parse(&format!("SELECT * FROM devices WHERE {either}")).is_none());
-        let columns = vec!["a"; TERMS_MAX + 1].join(",");
-        assert!(Query::parse(&format!("SELECT {columns} FROM devices")).is_none());
-    }
-
-    #[test]
-    fn explicit_device_ids_avoid_full_scan() {
-        for (text, expected) in [
-            ("deviceId = 'd-1'", Some(vec!["d-1"])),
-            ("tags.ring > 0 AND deviceId IN ['d-2', 'd-1', 5]", Some(vec!["d-1", "d-2"])),
-            ("deviceId = 'd-1' OR deviceId = 'd-3'", Some(vec!["d-1", "d-3"])),
-            ("deviceId = 'd-1' OR tags.ring = 2", None),
-            ("deviceId != 'd-1'", None),
-            ("NOT deviceId = 'd-1'", None),
-        ] {
-            let query = Query::parse(&format!("SELECT * FROM devices WHERE {text}")).unwrap();
-            assert_eq!(query.device_ids().map(|ids| ids.into_iter().collect()), expected, "{text}");
-        }
-        assert_eq!(ids("SELECT * FROM devices WHERE tags.ring > 1 AND deviceId IN ['d-2', 'd-1']"), ["d-2"]);
-        let (hub, now) = (hub(), Time::from_unix_seconds(9));
-        let mut request = PageRequest { rows_max: Some(1), continuation: None };
-        let text = "SELECT * FROM devices WHERE deviceId IN ['d-2', 'd-1', 'd-9']";
-        let first = hub.query(text, &request, now).unwrap();
-        request.continuation = first.continuation;
-        let second = hub.query(text, &request, now).unwrap();
-        assert_eq!((&first.rows[0]["deviceId"], &second.rows[0]["deviceId"]), (&json!("d-1"), &json!("d-2")));
-        assert_eq!(second.continuation, None);
-    }
-
-    #[test]
-    fn projections_and_counts_are_raw() {
-        let page = |text| hub().query(text, &PageRequest::default(), Time::from_unix_seconds(9)).unwrap();
-        let projected = page("SELECT deviceId, tags.ring AS ring FROM devices");
-        assert_eq!(projected.item_type, "Raw");
-        assert_eq!(projected.rows[3], json!({ "deviceId": "d-3", "ring": 3 }));
-        assert_eq!(page("SELECT COUNT() AS total FROM devices").rows, [json!({ "total": 5 })]);
-    }
-
-    #[test]
-    fn invalid_queries_are_rejected() {
-        let deep = format!("SELECT * FROM devices WHERE {}a=1", "NOT ".repeat(100));
-        for text in [
-            "",
-            "SELECT",
-            "SELECT * FROM jobs",
-            "SELECT * FROM devices WHERE",
-            "x",
-            "SELECT * FROM devices z",
-            &deep,
-        ] {
-            assert!(Query::parse(text).is_none(), "{text}");
-        }
-    }
-}
+mod tests;

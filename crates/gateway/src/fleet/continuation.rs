@@ -21,6 +21,9 @@ pub(super) struct QueryCursor {
     pub(super) hub: String,
     /// The hub's own continuation token, or `None` to start at its first row.
     pub(super) from: Option<String>,
+    /// The number of rows that a `TOP` query may still return.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) limit: Option<usize>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -33,6 +36,10 @@ struct ContinuationToken {
 }
 
 impl QueryCursor {
+    pub(super) fn start_of(hub: &str) -> Self {
+        Self { hub: hub.to_owned(), from: None, limit: None }
+    }
+
     /// Returns `None` if the hub's token is too long.
     pub(super) fn encode(&self, query: &str) -> Option<String> {
         if self.from.as_ref().is_some_and(|from| from.len() > CONTINUATION_BYTES_MAX) {
@@ -60,7 +67,11 @@ impl QueryCursor {
 
     fn checksum(&self, query: u64) -> u64 {
         let from = self.from.as_deref();
-        xxh3_64(format!("{query}\n{}\n{}\n{}", self.hub, from.is_some(), from.unwrap_or_default()).as_bytes())
+        let limit = self.limit.map(|limit| format!(" {limit}")).unwrap_or_default();
+        xxh3_64(
+            format!("{query}{limit}\n{}\n{}\n{}", self.hub, from.is_some(), from.unwrap_or_default())
+                .as_bytes(),
+        )
     }
 }
 
@@ -74,9 +85,9 @@ mod tests {
         #[test]
         fn cursor_round_trips_only_for_its_query(
             hub in "[a-z.-]{1,60}", from in proptest::option::of("\\PC{0,200}"), query in "\\PC{0,80}", other in "\\PC{0,80}",
-            changed in any::<(proptest::sample::Index, u8)>(),
+            changed in any::<(proptest::sample::Index, u8)>(), limit in any::<Option<usize>>(),
         ) {
-            let cursor = QueryCursor { hub, from };
+            let cursor = QueryCursor { hub, from, limit };
             let text = cursor.encode(&query).unwrap();
             prop_assert!(http::HeaderValue::from_str(&text).is_ok());
             let decoded = QueryCursor::decode(&text, &query);
@@ -99,9 +110,14 @@ mod tests {
 
     #[test]
     fn oversized_hub_token_is_rejected() {
-        let cursor = QueryCursor { hub: "h".to_owned(), from: Some("x".repeat(CONTINUATION_BYTES_MAX + 1)) };
+        let cursor = QueryCursor {
+            hub: "h".to_owned(),
+            from: Some("x".repeat(CONTINUATION_BYTES_MAX + 1)),
+            limit: None,
+        };
         assert_eq!(cursor.encode("q"), None);
-        let longest = QueryCursor { hub: "h".repeat(253), from: Some("x".repeat(CONTINUATION_BYTES_MAX)) };
+        let longest =
+            QueryCursor { hub: "h".repeat(253), from: Some("x".repeat(CONTINUATION_BYTES_MAX)), limit: None };
         let text = longest.encode("q").unwrap();
         assert_eq!(QueryCursor::decode(&text, "q").unwrap(), longest);
     }

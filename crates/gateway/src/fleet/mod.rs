@@ -1,12 +1,14 @@
 //! Fleet-wide reads: sends the request to each hub and merges the responses.
 //!
 //! Offline hubs and the hubs of offline stamps are skipped. Any other hub's failure fails the call, so that a
-//! partial result never looks complete. Hub indexes lag, so a moving device can appear twice or not at all.
+//! partial result never looks complete. A device that moves during a query can appear twice or not at all.
 
 mod continuation;
 mod list;
 mod query;
 mod request;
+mod rows;
+mod sql;
 mod statistics;
 
 use http::Response;
@@ -16,6 +18,7 @@ use crate::error::GatewayError;
 use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::{Operation, Route};
 use request::FleetError;
+pub(crate) use request::json_response;
 
 impl Proxy {
     pub(crate) async fn forward_fleet_read(

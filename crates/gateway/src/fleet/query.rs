@@ -1,235 +1,185 @@
-//! Device queries. The result is the concatenation of each hub's rows. Queries that aggregate or order rows
-//! are rejected, because each hub would evaluate them separately.
+//! Fills a page of query results from one hub after another.
 
-use std::iter::Peekable;
-use std::str::CharIndices;
-
-use berth_azure::RelayedBody;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response};
-use http_body_util::BodyExt as _;
 use serde::Deserialize;
+use serde_json::json;
+use serde_json::value::RawValue;
 
 use super::continuation::QueryCursor;
-use super::request::{FleetError, truncated_response};
+use super::request::{FleetError, json_response};
+use super::sql::HubQuery;
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::headers;
-use crate::proxy::{BufferedRequest, Proxy, relay_response};
+use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::Route;
 
 /// Carries the continuation token in both requests and responses.
 const CONTINUATION: HeaderName = HeaderName::from_static("x-ms-continuation");
-const AGGREGATES: [&str; 5] = ["count", "sum", "avg", "min", "max"];
-/// Collections allowed after `FROM`.
-const SOURCES: [&str; 2] = ["devices", "devices.modules"];
+const PAGE_SIZE: HeaderName = HeaderName::from_static("x-ms-max-item-count");
+const ITEM_TYPE: HeaderName = HeaderName::from_static("x-ms-item-type");
+const ROWS_DEFAULT: usize = 100;
+const ROWS_MAX: usize = 1_000;
+/// A page of this size takes no more rows.
+const PAGE_BYTES_MAX: usize = 8 * 1_024 * 1_024;
 
 #[derive(Deserialize)]
 struct QueryBody {
     query: String,
 }
 
+struct QueryCall<'a> {
+    proxy: &'a Proxy,
+    route: &'a Route,
+    request: &'a BufferedRequest,
+    hubs: &'a [String],
+    query: HubQuery,
+}
+
+/// One hub response, without its copies.
+struct HubPage {
+    /// Each row has its position in the response.
+    rows: Vec<(usize, Box<RawValue>)>,
+    had_copies: bool,
+    item_type: Option<HeaderValue>,
+    next: Option<QueryCursor>,
+}
+
+/// The response to the caller.
+struct Page {
+    rows: Vec<Box<RawValue>>,
+    item_type: Option<HeaderValue>,
+    next: Option<QueryCursor>,
+}
+
 impl Proxy {
-    /// Returns the next non-empty page, starting at the caller's continuation token.
+    /// Returns the page that starts at the caller's continuation token.
     pub(super) async fn query(
         &self,
         route: &Route,
         request: &BufferedRequest,
         hubs: &[String],
     ) -> Result<Response<Payload>, FleetError> {
-        let invalid = |message: String| GatewayError::new(HubErrorCode::ArgumentInvalid, message);
         let body: QueryBody = serde_json::from_slice(&request.body)
-            .map_err(|_| invalid(r#"expected a body of the form {"query": "SELECT …"}"#.to_owned()))?;
-        check_mergeable(&body.query).map_err(|problem| invalid(problem.to_owned()))?;
-        let mut cursor = match request.headers.get(CONTINUATION) {
-            None => hubs.first().map(|hub| QueryCursor { hub: hub.clone(), from: None }),
-            Some(token) => {
-                let cursor = QueryCursor::decode(token.to_str().unwrap_or_default(), &body.query);
-                Some(cursor.map_err(|problem| invalid(format!("{CONTINUATION} {problem}")))?)
-            }
-        };
-        while let Some(current) = cursor {
-            if !hubs.contains(&current.hub) {
-                let message = format!(
-                    "{CONTINUATION} refers to {}, which was removed or is offline; restart the query",
-                    current.hub
-                );
-                return Err(invalid(message).into());
-            }
-            let mut hub_headers = headers::for_hub(&request.headers);
-            hub_headers.remove(CONTINUATION);
-            if let Some(from) = current.from.as_deref().and_then(|from| HeaderValue::from_str(from).ok()) {
-                hub_headers.insert(CONTINUATION, from);
-            }
-            let mut response = self.send_to_hub(route, request, &current.hub, hub_headers).await?;
-            let from = response.headers_mut().remove(CONTINUATION);
-            let from =
-                from.and_then(|from| from.to_str().map(str::to_owned).ok()).filter(|from| !from.is_empty());
-            let next = match from {
-                Some(from) => Some(QueryCursor { hub: current.hub.clone(), from: Some(from) }),
-                None => hubs
-                    .iter()
-                    .find(|hub| **hub > current.hub)
-                    .map(|hub| QueryCursor { hub: hub.clone(), from: None }),
+            .map_err(|_| invalid(r#"expected a body of the form {"query": "SELECT …"}"#))?;
+        let query = HubQuery::new(&body.query).map_err(invalid)?;
+        let start = start_cursor(request, &body.query, hubs)?;
+        let limit = start.limit.or(query.top);
+        let size = request.headers.get(PAGE_SIZE).and_then(|size| size.to_str().ok()?.parse::<usize>().ok());
+        let size = size.filter(|size| *size > 0).unwrap_or(ROWS_DEFAULT).min(ROWS_MAX);
+        let call = QueryCall { proxy: self, route, request, hubs, query };
+        let mut page = call.fill_page(start, size.min(limit.unwrap_or(size))).await?;
+        page.rows.truncate(limit.unwrap_or(usize::MAX));
+        let limit = limit.map(|limit| limit - page.rows.len());
+        let mut response = json_response(serde_json::to_string(&page.rows).unwrap_or_default());
+        if let Some(item_type) = page.item_type {
+            response.headers_mut().insert(ITEM_TYPE, item_type);
+        }
+        if let Some(next) = page.next.filter(|_| limit != Some(0)) {
+            let next = QueryCursor { limit, ..next };
+            let token = next.encode(&body.query).and_then(|token| HeaderValue::from_str(&token).ok());
+            let token = token.ok_or_else(|| {
+                let message = format!("{} returned a continuation token that is too long", next.hub);
+                GatewayError::new(HubErrorCode::ServerError, message)
+            })?;
+            response.headers_mut().insert(CONTINUATION, token);
+        }
+        Ok(response)
+    }
+}
+
+impl QueryCall<'_> {
+    /// Collects `size` rows. Ends the page early when time or a hub's quota runs out, so that the caller's
+    /// next request does not repeat the work.
+    async fn fill_page(&self, start: QueryCursor, size: usize) -> Result<Page, FleetError> {
+        let reserve = self.request.remaining() / 2;
+        let mut page = Page { rows: Vec::new(), item_type: None, next: Some(start.clone()) };
+        let (mut count, mut bytes) = (size.max(1), 0);
+        while let Some(cursor) = &page.next {
+            let space = size.saturating_sub(page.rows.len());
+            let fetched = match self.fetch_page(cursor, count).await {
+                Ok(fetched) => fetched,
+                Err(error) if *cursor != start && (space == 0 || error.is_throttled()) => break,
+                Err(error) => return Err(error),
             };
-            let (prefix, is_empty) = peek_page(&mut response, &current.hub).await?;
-            if is_empty && next.is_some() {
-                // Callers stop at an empty page, even if it has a continuation token.
-                cursor = next;
-                continue;
+            page.item_type = fetched.item_type.or(page.item_type);
+            // A hub's token points to the end of its response. If a row does not fit, request a shorter one.
+            match fetched.rows.get(space) {
+                Some(_) if space == 0 => break,
+                Some((position, _)) if *position < count => {
+                    count = *position;
+                    continue;
+                }
+                _ => {}
             }
-            let mut response = relay_response(response).map(|payload| match payload {
-                Payload::Relayed { rest, .. } => Payload::Relayed { prefix, rest },
-                buffered @ Payload::Buffered(_) => buffered,
-            });
-            if let Some(next) = next {
-                let token = next.encode(&body.query).and_then(|token| HeaderValue::from_str(&token).ok());
-                let too_long = || {
-                    GatewayError::new(
-                        HubErrorCode::ServerError,
-                        format!("{} returned a continuation token that is too long", current.hub),
-                    )
-                };
-                response.headers_mut().insert(CONTINUATION, token.ok_or_else(too_long)?);
+            bytes += fetched.rows.iter().map(|(_, json)| json.get().len()).sum::<usize>();
+            page.rows.extend(fetched.rows.into_iter().map(|(_, json)| json));
+            page.next = fetched.next;
+            let space = size.saturating_sub(page.rows.len());
+            // At the end of a hub, a full page still looks ahead, to avoid an empty last page.
+            let is_complete = space == 0 && page.next.as_ref().is_some_and(|next| next.from.is_some());
+            if is_complete || bytes >= PAGE_BYTES_MAX || self.request.remaining() < reserve {
+                break;
             }
-            return Ok(response);
+            // Skip a run of copies in large steps.
+            count = space.max(if fetched.had_copies { ROWS_DEFAULT } else { 1 });
         }
-        Err(GatewayError::new(HubErrorCode::ServiceUnavailable, "the directory has no online hub").into())
+        Ok(page)
     }
-}
 
-/// Reads the start of a page. Returns the bytes read and whether the page is empty.
-async fn peek_page(
-    response: &mut Response<RelayedBody>,
-    hub: &str,
-) -> Result<(Option<Bytes>, bool), GatewayError> {
-    let mut prefix = None;
-    while let Some(frame) = response.body_mut().frame().await {
-        let frame = frame.map_err(|error| truncated_response(hub, &error))?;
-        let Ok(data) = frame.into_data() else { continue };
-        if prefix.is_none() && data.trim_ascii() == b"[]" {
-            prefix = Some(data);
-            continue;
+    async fn fetch_page(&self, cursor: &QueryCursor, count: usize) -> Result<HubPage, FleetError> {
+        let Self { proxy, route, request, hubs, query } = self;
+        let mut headers = headers::for_hub(&request.headers);
+        headers.insert(PAGE_SIZE, count.into());
+        headers.remove(CONTINUATION);
+        if let Some(from) = cursor.from.as_deref().and_then(|from| HeaderValue::from_str(from).ok()) {
+            headers.insert(CONTINUATION, from);
         }
-        // The page is not just `[]`. Return everything that was read.
-        let buffered = match prefix {
-            Some(prefix) => Bytes::from([prefix, data].concat()),
-            None => data,
+        let body = Bytes::from(json!({ "query": query.text }).to_string());
+        let relay = route.relay(request, request.uri.query(), headers, body);
+        let (mut head, body) = proxy.fetch(route, request, &cursor.hub, &relay).await?.into_parts();
+        let from = head.headers.get(CONTINUATION).and_then(|from| from.to_str().ok());
+        let next = match from.filter(|from| !from.is_empty()) {
+            Some(from) => {
+                Some(QueryCursor { from: Some(from.to_owned()), ..QueryCursor::start_of(&cursor.hub) })
+            }
+            None => hubs.iter().find(|hub| **hub > cursor.hub).map(|hub| QueryCursor::start_of(hub)),
         };
-        return Ok((Some(buffered), false));
-    }
-    Ok((prefix, true))
-}
-
-/// Checks that concatenating each hub's rows gives the correct result. The error is a message for the caller.
-fn check_mergeable(query: &str) -> Result<(), &'static str> {
-    let tokens: Vec<String> = QueryTokens { text: query, rest: query.char_indices().peekable() }.collect();
-    let token = |index: usize| tokens.get(index).map(String::as_str).unwrap_or_default();
-    for index in 0..tokens.len() {
-        match (token(index), token(index + 1)) {
-            (name, "(") if AGGREGATES.contains(&name) => {
-                return Err(
-                    "the query aggregates rows, which is not supported across hubs; fetch the rows, or \
-                     query each hub",
-                );
-            }
-            ("group" | "order", "by") => {
-                return Err(
-                    "the query groups or orders rows, which is not supported across hubs; query each hub",
-                );
-            }
-            ("select", "top" | "distinct") if token(index + 2) != "from" && token(index + 2) != "," => {
-                return Err(
-                    "TOP and DISTINCT are not supported across hubs; use x-ms-max-item-count to limit the \
-                     page size",
-                );
-            }
-            ("from", source) if !SOURCES.contains(&source) => {
-                return Err(
-                    "only `devices` and `devices.modules` can be queried across hubs; query the hub directly",
-                );
-            }
-            _ => {}
-        }
-    }
-    // The hubs report all other errors.
-    Ok(())
-}
-
-/// Splits a query into lowercase words and symbols. Each string literal becomes `''`.
-struct QueryTokens<'a> {
-    text: &'a str,
-    rest: Peekable<CharIndices<'a>>,
-}
-
-impl Iterator for QueryTokens<'_> {
-    type Item = String;
-
-    fn next(&mut self) -> Option<String> {
-        let (start, first) = self.rest.find(|(_, char)| !char.is_whitespace())?;
-        if first == '\'' || first == '"' {
-            let _closing = self.rest.find(|(_, char)| *char == first);
-            return Some("''".to_owned());
-        }
-        let is_word_char = |char: char| char.is_alphanumeric() || matches!(char, '_' | '$' | '.');
-        let mut end = start + first.len_utf8();
-        if is_word_char(first) {
-            while let Some((at, char)) = self.rest.next_if(|(_, char)| is_word_char(*char)) {
-                end = at + char.len_utf8();
-            }
-        }
-        self.text.get(start..end).map(str::to_lowercase)
+        let rows = proxy.resolve_rows(&cursor.hub, &body, query.id_field, request.deadline).await?;
+        let received = rows.len();
+        let rows = proxy.drop_copies(rows, hubs, request.deadline).await?;
+        Ok(HubPage {
+            had_copies: rows.len() < received,
+            rows,
+            item_type: head.headers.remove(ITEM_TYPE),
+            next,
+        })
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    #[test]
-    fn only_plain_row_queries_are_mergeable() {
-        for query in [
-            "SELECT * FROM devices",
-            "select deviceId, tags.count from devices where tags.group = 'order by' and tags.n IN [1, 2]",
-            "SELECT * FROM devices.modules WHERE properties.reported.max > 3",
-            "SELECT top FROM devices",
-            "SELECT * FROM devices WHERE startswith(deviceId, \"count(\")",
-            "invalid text that the hub rejects",
-            "",
-        ] {
-            assert_eq!(check_mergeable(query), Ok(()), "{query}");
-        }
-        for (query, expected) in [
-            ("SELECT COUNT() AS n FROM devices", "aggregates"),
-            ("SELECT tags.site, Avg ( tags.n ) FROM devices", "aggregates"),
-            ("SELECT tags.site FROM devices GROUP  BY tags.site", "groups or orders"),
-            ("SELECT * FROM devices order\nby deviceId", "groups or orders"),
-            ("SELECT TOP 5 * FROM devices", "TOP and DISTINCT"),
-            ("SELECT * FROM devices.jobs", "only `devices`"),
-        ] {
-            assert!(check_mergeable(query).unwrap_err().contains(expected), "{query}");
-        }
+fn start_cursor(
+    request: &BufferedRequest,
+    query: &str,
+    hubs: &[String],
+) -> Result<QueryCursor, GatewayError> {
+    // SDKs may send an empty token for the first page.
+    let Some(token) = request.headers.get(CONTINUATION).filter(|token| !token.is_empty()) else {
+        let no_hub =
+            || GatewayError::new(HubErrorCode::ServiceUnavailable, "the directory has no online hub");
+        return hubs.first().map(|hub| QueryCursor::start_of(hub)).ok_or_else(no_hub);
+    };
+    let cursor = QueryCursor::decode(token.to_str().unwrap_or_default(), query)
+        .map_err(|problem| invalid(format!("{CONTINUATION} {problem}")))?;
+    if !hubs.contains(&cursor.hub) {
+        let hub = cursor.hub;
+        return Err(invalid(format!(
+            "{CONTINUATION} refers to {hub}, which was removed or is offline; restart the query"
+        )));
     }
+    Ok(cursor)
+}
 
-    proptest! {
-        #[test]
-        fn string_literals_are_ignored(text in "[a-zA-Z(), ]{0,40}") {
-            prop_assert_eq!(check_mergeable(&format!("SELECT * FROM devices WHERE tags.a = '{text}' AND tags.b = 1")), Ok(()));
-        }
-
-        #[test]
-        fn aggregate_is_detected_at_any_position(
-            before in "[a-z., ]{0,30}", name in "count|SUM|Avg|MIN|max", space in "[ \n]{0,3}",
-        ) {
-            let query = format!("SELECT {before} {name}{space}(x) FROM devices");
-            prop_assert!(check_mergeable(&query).is_err());
-        }
-
-        #[test]
-        fn check_never_panics(text in "\\PC{0,120}") {
-            let _ = check_mergeable(&text);
-        }
-    }
+fn invalid(message: impl Into<String>) -> GatewayError {
+    GatewayError::new(HubErrorCode::ArgumentInvalid, message)
 }

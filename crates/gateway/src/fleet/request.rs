@@ -1,6 +1,7 @@
 //! Sends one hub its part of a fleet-wide read.
 
-use berth_azure::{Relay, RelayedBody};
+use berth_azure::Relay;
+use berth_client::{HubFailure as _, HubFailureKind};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
@@ -8,7 +9,6 @@ use http_body_util::BodyExt as _;
 
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::headers;
 use crate::hubs::HubError;
 use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::Route;
@@ -24,42 +24,51 @@ impl From<GatewayError> for FleetError {
     }
 }
 
-impl Proxy {
-    pub(super) async fn send_to_hub(
-        &self,
-        route: &Route,
-        request: &BufferedRequest,
-        hub: &str,
-        headers: HeaderMap,
-    ) -> Result<Response<RelayedBody>, FleetError> {
-        let (operation, method) = (route.operation, request.method.clone());
-        let (segments, query) = (route.segments(), request.uri.query());
-        let relay = Relay::new(operation.name(), method, &segments, query, headers, request.body.clone());
-        let result = self.hubs.send(operation, hub, &relay, request.remaining()).await;
-        self.metrics.record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
-        result.map_err(|failure| FleetError::Hub { hub: hub.to_owned(), failure })
-    }
-
-    pub(super) async fn fetch_body(
-        &self,
-        route: &Route,
-        request: &BufferedRequest,
-        hub: &str,
-    ) -> Result<Bytes, FleetError> {
-        let response = self.send_to_hub(route, request, hub, headers::for_hub(&request.headers)).await?;
-        let body = response.into_body().collect().await.map_err(|error| truncated_response(hub, &error))?;
-        Ok(body.to_bytes())
+impl FleetError {
+    pub(super) fn is_throttled(&self) -> bool {
+        matches!(self, Self::Hub { failure, .. } if matches!(failure.seen(), HubFailureKind::Throttled { .. }))
     }
 }
 
-pub(super) fn truncated_response(hub: &str, error: &dyn std::fmt::Display) -> GatewayError {
+impl Route {
+    /// Builds a hub request with the caller's method and path.
+    pub(super) fn relay(
+        &self,
+        request: &BufferedRequest,
+        query: Option<&str>,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> Relay {
+        Relay::new(self.operation.name(), request.method.clone(), &self.segments(), query, headers, body)
+    }
+}
+
+impl Proxy {
+    pub(super) async fn fetch(
+        &self,
+        route: &Route,
+        request: &BufferedRequest,
+        hub: &str,
+        relay: &Relay,
+    ) -> Result<Response<Bytes>, FleetError> {
+        let operation = route.operation;
+        let result = self.hubs.send(operation, hub, relay, request.remaining()).await;
+        self.metrics.record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
+        let (head, body) =
+            result.map_err(|failure| FleetError::Hub { hub: hub.to_owned(), failure })?.into_parts();
+        let body = body.collect().await.map_err(|error| truncated_response(hub, &error))?;
+        Ok(Response::from_parts(head, body.to_bytes()))
+    }
+}
+
+fn truncated_response(hub: &str, error: &dyn std::fmt::Display) -> GatewayError {
     GatewayError::new(
         HubErrorCode::ServiceUnavailable,
         format!("the response from {hub} was cut off: {error}"),
     )
 }
 
-pub(super) fn json_response(body: String) -> Response<Payload> {
+pub(crate) fn json_response(body: String) -> Response<Payload> {
     let mut response = Response::new(Payload::buffered(Bytes::from(body)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
     response

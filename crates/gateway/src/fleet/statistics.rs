@@ -2,18 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 use http::Response;
 use serde_json::Value;
 
 use super::request::{FleetError, json_response};
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
+use crate::headers;
+use crate::locate::fan_out;
 use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::Route;
-
-/// Maximum concurrent hub requests.
-const CONCURRENCY: usize = 16;
 
 type HubStatistics = BTreeMap<String, u64>;
 
@@ -24,10 +23,8 @@ impl Proxy {
         request: &BufferedRequest,
         hubs: &[String],
     ) -> Result<Response<Payload>, FleetError> {
-        let requests: Vec<_> = hubs.iter().map(|hub| self.fetch_statistics(route, request, hub)).collect();
-        let per_hub =
-            stream::iter(requests).buffer_unordered(CONCURRENCY).try_collect::<Vec<HubStatistics>>().await?;
-        let sums = sum(per_hub);
+        let per_hub = fan_out(hubs.iter().map(|hub| self.fetch_statistics(route, request, hub)));
+        let sums = sum(per_hub.try_collect::<Vec<_>>().await?);
         Ok(json_response(serde_json::to_string(&sums).unwrap_or_default()))
     }
 
@@ -37,7 +34,13 @@ impl Proxy {
         request: &BufferedRequest,
         hub: &str,
     ) -> Result<HubStatistics, FleetError> {
-        let body = self.fetch_body(route, request, hub).await?;
+        let relay = route.relay(
+            request,
+            request.uri.query(),
+            headers::for_hub(&request.headers),
+            request.body.clone(),
+        );
+        let body = self.fetch(route, request, hub, &relay).await?.into_body();
         let problem =
             || GatewayError::new(HubErrorCode::ServerError, format!("{hub} returned invalid statistics"));
         Ok(parse_statistics(&body).ok_or_else(problem)?)

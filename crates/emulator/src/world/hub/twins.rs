@@ -10,7 +10,7 @@ use super::{Hub, Identity, IdentityRef};
 use crate::clock::{Randomness, Time};
 
 /// Maximum modules per device (IoT Hub, quotas and throttling).
-const MODULES_MAX: usize = 50;
+pub(super) const MODULES_MAX: usize = 50;
 
 impl Hub {
     pub(crate) fn twin(&self, target: IdentityRef<'_>, now: Time) -> Result<Object, HubApiError> {

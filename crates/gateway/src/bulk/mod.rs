@@ -1,0 +1,224 @@
+//! Splits a bulk registry operation by hub and merges the results. Each item succeeds or fails on its own,
+//! under the same rules as a single write.
+
+mod format;
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use berth_azure::Relay;
+use berth_client::{Call, DeviceError, HubFailure as _, HubFailureKind, ResolveError};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use http::{Method, Response};
+use http_body_util::BodyExt as _;
+use serde_json::Value;
+
+use crate::body::Payload;
+use crate::device::{already_exists, is_between_hubs, no_hub_error};
+use crate::error::{ERROR_CODE, GatewayError, HubErrorCode};
+use crate::headers;
+use crate::hubs::HubError;
+use crate::locate::{fan_out, is_unmapped, misplaced_error, moving_error};
+use crate::proxy::{BufferedRequest, Proxy, directory_unavailable, relay_response};
+use crate::route::Operation;
+pub(crate) use format::refusal;
+use format::{BulkItem, BulkResult, parse_items};
+
+/// The hub that gets an item.
+struct Destination {
+    hub: String,
+    /// The directory records the device as disabled.
+    is_disabled: bool,
+}
+
+struct BulkCall<'a> {
+    proxy: &'a Proxy,
+    request: &'a BufferedRequest,
+    /// The online hubs.
+    hubs: Vec<String>,
+}
+
+impl Proxy {
+    pub(crate) async fn forward_bulk(
+        &self,
+        request: BufferedRequest,
+    ) -> Result<Response<Payload>, GatewayError> {
+        let items = parse_items(&request.body)?;
+        let call =
+            BulkCall { proxy: self, request: &request, hubs: self.online_hubs(request.deadline).await? };
+        let mut result = BulkResult::default();
+        let missing = call.run(items.iter().collect(), false, &mut result).await;
+        // These items did not run, so it is safe to send them again.
+        for (item, hub) in
+            call.run(missing.into_iter().map(|(item, _)| item).collect(), true, &mut result).await
+        {
+            let error = moving_error(&hub);
+            result.errors.push(item.error(error.code.name(), &error.message));
+        }
+        Ok(result.into_response())
+    }
+}
+
+impl BulkCall<'_> {
+    /// Sends one request to each hub. Returns the items whose hub did not have the device, with that hub.
+    async fn run<'i>(
+        &self,
+        items: Vec<&'i BulkItem>,
+        is_retry: bool,
+        result: &mut BulkResult,
+    ) -> Vec<(&'i BulkItem, String)> {
+        // Save half the time for the writes.
+        let deadline = Instant::now() + self.request.remaining() / 2;
+        let destinations = fan_out(items.iter().map(|item| async move {
+            if is_retry { self.follow(item, deadline).await } else { self.locate(item, deadline).await }
+        }));
+        let destinations: Vec<_> = destinations.collect().await;
+        let (mut by_hub, mut disabled) = (BTreeMap::<String, Vec<&BulkItem>>::new(), Vec::new());
+        for (item, destination) in items.into_iter().zip(destinations) {
+            match destination {
+                Ok(Destination { hub, is_disabled }) => {
+                    by_hub.entry(hub).or_default().push(item);
+                    disabled.extend(is_disabled.then_some(&item.device));
+                }
+                Err(error) => result.errors.push(item.error(error.code.name(), &error.message)),
+            }
+        }
+        let parts = fan_out(by_hub.iter().map(|(hub, items)| self.apply(hub, items)));
+        let parts: Vec<_> = parts.collect().await;
+        let rechecks = fan_out(
+            disabled.iter().map(|device| self.proxy.reconcile_enabled(device, self.request.deadline)),
+        );
+        rechecks.collect::<()>().await;
+        let mut missing = Vec::new();
+        for ((hub, items), part) in by_hub.into_iter().zip(parts) {
+            result.warnings.extend(part.warnings);
+            for error in part.errors {
+                match items.iter().find(|item| item.is_missing(&error)) {
+                    Some(item) => missing.push((*item, hub.clone())),
+                    None => result.errors.push(error),
+                }
+            }
+        }
+        missing
+    }
+
+    async fn locate(&self, item: &BulkItem, deadline: Instant) -> Result<Destination, GatewayError> {
+        let device = item.device.as_str();
+        let lookup = tokio::time::timeout_at(deadline.into(), self.proxy.strict_resolver.resolve(device));
+        let timed_out = |_| {
+            GatewayError::new(HubErrorCode::ServiceUnavailable, "the lookup timed out; the call did not run")
+        };
+        let at = match lookup.await.map_err(timed_out)? {
+            Ok(at) => at,
+            Err(error) => return self.locate_unresolved(item, error, deadline).await,
+        };
+        if item.may_create_device() {
+            // A second identity would have different keys.
+            let found = self.proxy.hubs_with_device(&self.hubs, device, deadline).await?;
+            match found.first() {
+                Some(other) if !found.contains(&at.hub) => {
+                    let message = already_exists(device, other).to_string();
+                    return Err(GatewayError::new(HubErrorCode::DeviceAlreadyExists, message));
+                }
+                None if at.moving.as_ref().is_some_and(is_between_hubs) => return Err(moving_error(&at.hub)),
+                _ => {}
+            }
+        }
+        Ok(Destination { hub: at.hub, is_disabled: false })
+    }
+
+    /// Finds the identity of a device that is disabled or has no mapping.
+    async fn locate_unresolved(
+        &self,
+        item: &BulkItem,
+        error: ResolveError,
+        deadline: Instant,
+    ) -> Result<Destination, GatewayError> {
+        let no_hub = match error {
+            ResolveError::NoHub(no_hub) => no_hub,
+            ResolveError::Failed(error) => return Err(directory_unavailable(&error)),
+        };
+        let mapped = self.proxy.disabled_hub(&no_hub, deadline).await?;
+        let is_disabled = mapped.is_some();
+        let hub = match mapped {
+            Some(hub) if self.proxy.has_device(&hub, item.device.as_str(), deadline).await? => Some(hub),
+            None if !is_unmapped(&no_hub) => None,
+            mapped => {
+                let found = self.proxy.find_unmapped(&item.device, deadline).await?;
+                found.or(mapped.filter(|_| item.may_create_device()))
+            }
+        };
+        let hub = hub.ok_or_else(|| no_hub_error(&no_hub, item.may_create_device()))?;
+        Ok(Destination { hub, is_disabled })
+    }
+
+    /// Reports a missing device to the directory, and waits for it if it is moving.
+    async fn follow(&self, item: &BulkItem, deadline: Instant) -> Result<Destination, GatewayError> {
+        let device = item.device.as_str();
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let call = Call { deadline: remaining, repeatable: true, only_reads: false };
+        let search = self.proxy.strict_resolver.with_device(device, call, |at| async move {
+            self.proxy.probe(&at.hub, device, deadline).await.map(|()| at.hub)
+        });
+        match Box::pin(search).await {
+            Ok(hub) => Ok(Destination { hub, is_disabled: false }),
+            Err(DeviceError::Unresolved(error)) => self.locate_unresolved(item, error, deadline).await,
+            Err(DeviceError::Failed { failure, at, again_after: None })
+                if failure.seen() == HubFailureKind::NotFound =>
+            {
+                Err(match self.proxy.search_hubs(device, deadline).await?.first() {
+                    Some(actual) => misplaced_error(device, &at.hub, actual),
+                    None => GatewayError::new(
+                        HubErrorCode::DeviceNotFound,
+                        format!("no hub has device `{device}`"),
+                    ),
+                })
+            }
+            Err(DeviceError::Failed { at, .. } | DeviceError::TimedOut { at }) => Err(moving_error(&at.hub)),
+        }
+    }
+
+    /// Applies one hub's items. If the request fails as a whole, each item gets that error.
+    async fn apply(&self, hub: &str, items: &[&BulkItem]) -> BulkResult {
+        let fail_all = |code: &str, message: &str| BulkResult {
+            errors: items.iter().map(|item| item.error(code, message)).collect(),
+            warnings: Vec::new(),
+        };
+        let (head, payload) = match self.send(hub, items).await {
+            Ok(response) => response.into_parts(),
+            Err(error) => return fail_all(error.code.name(), &error.message),
+        };
+        let body = match payload {
+            Payload::Buffered(bytes) => bytes,
+            Payload::Relayed(body) => body.collect().await.ok().map(|body| body.to_bytes()),
+        };
+        let body = body.unwrap_or_default();
+        BulkResult::parse(&body).unwrap_or_else(|| {
+            let code = head.headers.get(ERROR_CODE).and_then(|code| code.to_str().ok());
+            let error: Value = serde_json::from_slice(&body).unwrap_or_default();
+            let detail =
+                error.get("Message").and_then(Value::as_str).and_then(|message| message.split_once(';'));
+            let message = match detail {
+                Some((_, detail)) if head.status.is_client_error() => {
+                    format!("{hub} refused the request: {detail}")
+                }
+                _ => format!("{hub} returned {} without a result; the call may have run", head.status),
+            };
+            fail_all(code.unwrap_or(HubErrorCode::ServerError.name()), &message)
+        })
+    }
+
+    async fn send(&self, hub: &str, items: &[&BulkItem]) -> Result<Response<Payload>, GatewayError> {
+        let (operation, request) = (Operation::BulkUpdate, self.request);
+        let body: Value = items.iter().map(|item| Value::Object(item.fields.clone())).collect();
+        let (headers, body) = (headers::for_hub(&request.headers), Bytes::from(body.to_string()));
+        let relay =
+            Relay::new(operation.name(), Method::POST, &["devices"], request.uri.query(), headers, body);
+        let result = self.proxy.hubs.send(operation, hub, &relay, request.remaining()).await;
+        self.proxy
+            .metrics
+            .record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
+        result.map(relay_response).or_else(|failure| failure.into_response(hub))
+    }
+}

@@ -1,0 +1,165 @@
+//! Finds a device's identity when the directory has no hub for it, or names a hub that does not have it.
+
+use std::time::Instant;
+
+use berth_azure::Relay;
+use berth_azure::hub::API_VERSION;
+use berth_azure::id::DeviceId;
+use berth_client::v1::{GetRequest, NegativeKind, get_request};
+use berth_client::{HubFailure as _, HubFailureKind, NoHub};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use http::{HeaderMap, Method};
+use http_body_util::BodyExt as _;
+
+use crate::error::{GatewayError, HubErrorCode};
+use crate::hubs::HubError;
+use crate::proxy::{DIRECTORY_RETRY_AFTER, Proxy, directory_unavailable};
+use crate::route::Operation;
+
+/// Maximum concurrent futures in one fan-out.
+const CONCURRENCY: usize = 16;
+
+/// Runs futures with bounded concurrency and yields their outputs in order.
+///
+/// The futures are boxed and collected, because the compiler cannot prove that a lazy iterator over borrowed
+/// values is `Send`.
+pub(crate) fn fan_out<'a, T: Send + 'a>(
+    futures: impl Iterator<Item = impl Future<Output = T> + Send + 'a>,
+) -> stream::BoxStream<'a, T> {
+    let futures: Vec<BoxFuture<'a, T>> = futures.map(|future| future.boxed()).collect();
+    stream::iter(futures).buffered(CONCURRENCY).boxed()
+}
+
+/// Returns true if the directory is sure that the device has no hub, and DPS is not assigning one.
+pub(crate) fn is_unmapped(no_hub: &NoHub) -> bool {
+    no_hub.confirmed && !matches!(no_hub.kind, NegativeKind::Enrolling | NegativeKind::Disabled)
+}
+
+impl Proxy {
+    /// Succeeds if `hub` has the device. Uses half the remaining time, so that a timeout can be reported.
+    pub(crate) async fn probe(&self, hub: &str, device: &str, deadline: Instant) -> Result<(), HubError> {
+        let read = |operation: Operation, collection: &'static str| async move {
+            let (path, query) = ([collection, device], format!("api-version={API_VERSION}"));
+            let relay = Relay::new(
+                operation.name(),
+                Method::GET,
+                &path,
+                Some(&query),
+                HeaderMap::new(),
+                Bytes::new(),
+            );
+            let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
+            let result = self.hubs.send(operation, hub, &relay, timeout).await;
+            self.metrics
+                .record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
+            // Drain the body, so that the connection can be reused.
+            let _ = result?.into_body().collect().await;
+            Ok::<_, HubError>(())
+        };
+        // Twin reads have a much larger quota than registry reads, but a basic-tier hub refuses them.
+        match read(Operation::GetTwin, "twins").await {
+            Err(failure) if failure.seen() == HubFailureKind::Final => {
+                read(Operation::GetIdentity, "devices").await
+            }
+            result => result,
+        }
+    }
+
+    pub(crate) async fn has_device(
+        &self,
+        hub: &str,
+        device: &str,
+        deadline: Instant,
+    ) -> Result<bool, GatewayError> {
+        match self.probe(hub, device, deadline).await {
+            Ok(()) => Ok(true),
+            Err(failure) if failure.seen() == HubFailureKind::NotFound => Ok(false),
+            Err(failure) => Err(check_failed(hub, device, &failure)),
+        }
+    }
+
+    /// Returns the members of `hubs` that have the device. Fails if one cannot be checked.
+    pub(crate) async fn hubs_with_device(
+        &self,
+        hubs: &[String],
+        device: &str,
+        deadline: Instant,
+    ) -> Result<Vec<String>, GatewayError> {
+        let probes = fan_out(hubs.iter().map(|hub| async move {
+            let mut permit = None;
+            let acquired = self.hubs.acquire_permit(Operation::GetTwin, hub, &mut permit);
+            acquired.map_err(|failure| check_failed(hub, device, &failure))?;
+            Ok::<_, GatewayError>(self.has_device(hub, device, deadline).await?.then(|| hub.clone()))
+        }));
+        Ok(probes.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
+    }
+
+    /// Returns the hubs that have the device, in name order. Skips offline hubs and those without a
+    /// credential.
+    pub(crate) async fn search_hubs(
+        &self,
+        device: &str,
+        deadline: Instant,
+    ) -> Result<Vec<String>, GatewayError> {
+        let mut hubs = self.online_hubs(deadline).await?;
+        hubs.retain(|hub| self.hubs.has_credential(hub));
+        self.hubs_with_device(&hubs, device, deadline).await
+    }
+
+    /// Returns the hub that takes writes for a device without a mapping. Fails if several hubs have the
+    /// device.
+    pub(crate) async fn find_unmapped(
+        &self,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> Result<Option<String>, GatewayError> {
+        let mut found = self.search_hubs(device.as_str(), deadline).await?;
+        if let [first, second, ..] = found.as_slice() {
+            let message = format!(
+                "both {first} and {second} have device `{device}`, and the directory names neither; choose \
+                 one with `berth device assign`"
+            );
+            return Err(GatewayError::new(HubErrorCode::InvalidOperation, message));
+        }
+        Ok(found.pop())
+    }
+
+    /// Returns the mapped hub of a disabled device, which lookups do not report.
+    pub(crate) async fn disabled_hub(
+        &self,
+        no_hub: &NoHub,
+        deadline: Instant,
+    ) -> Result<Option<String>, GatewayError> {
+        if no_hub.kind != NegativeKind::Disabled || !no_hub.confirmed {
+            return Ok(None);
+        }
+        let device = Some(get_request::Device::DeviceId(no_hub.device_id.clone()));
+        let request = GetRequest { device, ..Default::default() };
+        let client = self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
+        let found = client.get(request).await.map_err(|error| directory_unavailable(&error))?;
+        Ok(found.mapping.map(|mapping| mapping.hub).filter(|hub| !hub.is_empty()))
+    }
+}
+
+/// Refuses a write to an identity that is not at the directory's hub, because it may be a stale copy.
+pub(crate) fn misplaced_error(device: &str, mapped: &str, actual: &str) -> GatewayError {
+    let message = format!(
+        "device `{device}` is at {actual}, but the directory names {mapped}; let the device register again, \
+         or run `berth device assign`"
+    );
+    GatewayError::new(HubErrorCode::InvalidOperation, message)
+}
+
+pub(crate) fn moving_error(hub: &str) -> GatewayError {
+    let message =
+        format!("{hub} does not have the device, which may be moving to another hub; the call did not run");
+    GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+}
+
+fn check_failed(hub: &str, device: &str, failure: &HubError) -> GatewayError {
+    let message =
+        format!("cannot check whether {hub} has device `{device}`, so the call did not run: {failure}");
+    GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(DIRECTORY_RETRY_AFTER)
+}

@@ -1,0 +1,89 @@
+//! Lists and queries over hubs that hold copies of each other's devices.
+
+use berth_azure::Query;
+use berth_emulator::Command;
+use futures_util::TryStreamExt as _;
+use serde_json::{Value, json};
+
+use super::GatewayTest;
+use super::service_api::{call, create_at};
+use crate::test_bed::{HUBS, ids};
+
+/// Returns all rows, and checks that every page before the last is full.
+async fn query(test: &GatewayTest, text: &str, size: u8) -> Vec<Value> {
+    let pages = test.app.rows(Query::new(text).page_items(size.into()));
+    let pages: Vec<Vec<Value>> = pages.map_ok(|page| page.items).try_collect().await.unwrap();
+    let (last, full) = pages.split_last().unwrap();
+    let size = usize::from(size);
+    assert!(last.len() <= size && full.iter().all(|page| page.len() == size), "{text}: {pages:?}");
+    pages.concat()
+}
+
+fn sorted(rows: impl IntoIterator<Item = Value>) -> Vec<String> {
+    let mut rows: Vec<String> = rows.into_iter().map(|row| row.to_string()).collect();
+    rows.sort();
+    rows
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_device_appears_once_in_full_pages() {
+    let test = GatewayTest::start().await;
+    let [a, b, c, ..] = HUBS;
+    let mut expected = Vec::new();
+    for (prefix, mapped, hubs, winner) in [
+        ("copied-", Some(b), &[a, b, c][..], b),
+        ("plain-", Some(a), &[a], a),
+        ("misplaced-", Some(a), &[b, c], b),
+        ("reverse-", Some(c), &[a, c], c),
+        ("unknown-", None, &[b, c], b),
+    ] {
+        if let Some(hub) = mapped {
+            test.bed.assign(prefix, hub, 3).await;
+        }
+        for id in ids(prefix, 3) {
+            for hub in hubs {
+                create_at(&test, hub, &id).await;
+            }
+            expected.push(json!({ "id": id, "hub": winner }));
+        }
+    }
+    let expected = sorted(expected);
+    for size in [1, 2, 4, 100] {
+        let rows = query(&test, "SELECT deviceId AS id, tags.hub FROM devices", size).await;
+        assert_eq!(sorted(rows), expected, "pages of {size}");
+    }
+    let twins = query(&test, "SELECT * FROM devices", 7).await;
+    let (_, _, identities) = call(&test.app, "GET /devices", Value::Null).await;
+    for rows in [&twins, identities.as_array().unwrap()] {
+        let rows = rows.iter().map(|row| json!({ "id": row["deviceId"], "hub": row["statusReason"] }));
+        assert_eq!(sorted(rows), expected);
+    }
+    assert_eq!(query(&test, "SELECT TOP 5 * FROM devices", 2).await, twins[..5]);
+    // Only stale copies match this condition.
+    let stale = format!("SELECT * FROM devices WHERE startswith(deviceId, 'copied') AND tags.hub = '{a}'");
+    assert!(query(&test, &stale, 2).await.is_empty());
+    test.bed.run(Command::Outage { service: c.to_owned(), out: true }).await;
+    let body = json!({ "query": "SELECT * FROM devices WHERE startswith(deviceId, 'plain')" });
+    assert_eq!(call(&test.app, "POST /devices/query", body).await.0, 503);
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn module_twins_come_from_the_mapped_hub() {
+    let test = GatewayTest::start().await;
+    test.bed.assign("d-", HUBS[1], 2).await;
+    for (hub, modules) in [(HUBS[0], ["m1", "m2", "old"]), (HUBS[1], ["m1", "m2", "m3"])] {
+        for id in ids("d-", 2) {
+            create_at(&test, hub, &id).await;
+            for module in modules {
+                call(&test.bed.hubs[hub], &format!("PUT /devices/{id}/modules/{module}"), json!({})).await;
+            }
+        }
+    }
+    let rows = query(&test, "SELECT * FROM devices.modules", 2).await;
+    let modules: Vec<_> = rows.iter().map(|row| row["moduleId"].as_str().unwrap()).collect();
+    assert_eq!(modules, ["m1", "m2", "m3", "m1", "m2", "m3"]);
+    let text = "SELECT moduleId FROM devices.modules WHERE deviceId = 'd-000001' AND moduleId != 'm2'";
+    assert_eq!(query(&test, text, 1).await, [json!({ "moduleId": "m1" }), json!({ "moduleId": "m3" })]);
+    test.stop().await;
+}
