@@ -18,7 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 /// Printed after each `sh` block.
 const SEPARATOR: &str = "=== end of block ===";
 /// Each port that the page uses, and the variables that override it.
-const PORTS: [(u16, &[&str]); 7] = [
+const PORTS: [(u16, &[&str]); 8] = [
+    (5671, &["BERTH_GATEWAY_AMQP_LISTEN"]),
     (7400, &["BERTH_LISTEN", "BERTH_ENDPOINTS"]),
     (7401, &["BERTH_PEER_LISTEN"]),
     (7402, &["BERTH_HTTP_LISTEN"]),

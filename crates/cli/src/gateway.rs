@@ -28,6 +28,9 @@ pub(crate) struct GatewayArgs {
     /// Listen address for applications [default: 127.0.0.1:7443]
     #[arg(long, value_name = "ADDR")]
     listen: Option<String>,
+    /// Listen address for cloud-to-device messages, or `off` [default: port 5671 at the IP of --listen]
+    #[arg(long, value_name = "ADDR")]
+    amqp_listen: Option<String>,
     /// Listen address for metrics and probes [default: 127.0.0.1:7444]
     #[arg(long, value_name = "ADDR")]
     http_listen: Option<String>,
@@ -40,7 +43,7 @@ pub(crate) struct GatewayArgs {
     /// Host names that applications use for the gateway [default: localhost,127.0.0.1]
     #[arg(long, global = true, value_name = "A,B,C", value_delimiter = ',')]
     hosts: Option<Vec<String>>,
-    /// Allow non-loopback addresses for plain HTTP, including metrics and probes
+    /// Allow non-loopback addresses for plain HTTP and AMQP, including metrics and probes
     #[arg(long)]
     insecure: bool,
     #[command(subcommand)]
@@ -63,6 +66,7 @@ impl GatewayArgs {
     fn settings(&self, common: &GlobalArgs) -> Result<Vec<Settings>, Failure> {
         let flags = Settings {
             listen: self.listen.clone(),
+            amqp_listen: self.amqp_listen.clone(),
             http_listen: self.http_listen.clone(),
             endpoints: common.endpoints_given.then(|| common.endpoints.clone()),
             directory: DirectorySettings {
@@ -107,7 +111,8 @@ pub(crate) async fn run(
     let notifier = Notifier::new(std::env::var_os("NOTIFY_SOCKET"));
     let gateway = Gateway::start(config).await.map_err(|error| Failure::refused(error.to_string()))?;
     let addresses = gateway.addresses();
-    tracing::info!(apps = %addresses.calls, http = %addresses.http, "the gateway runs");
+    let amqp = addresses.amqp.map(tracing::field::display);
+    tracing::info!(apps = %addresses.calls, http = %addresses.http, amqp, "the gateway runs");
     let ready = async {
         gateway.ready().await;
         // Scripts wait for this exact message.

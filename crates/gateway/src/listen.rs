@@ -1,4 +1,4 @@
-//! The HTTP/1.1 server: accept loop, optional TLS, connection timeouts and graceful shutdown.
+//! The accept loop and the HTTP/1.1 server: optional TLS, connection timeouts and graceful shutdown.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -7,13 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use berth_amqp::Io;
 use berth_auth::tls::{Protocol, Tls};
+use futures_util::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -29,17 +33,21 @@ const TIMEOUTS: ConnectionTimeouts =
     ConnectionTimeouts { authentication: Duration::from_secs(10), write: Duration::from_secs(10) };
 /// Size of a connection's buffer. It must fit request headers with long continuation tokens.
 const BUFFER_BYTES_MAX: usize = 128 * 1_024;
-/// Time for calls to finish at shutdown. It equals the default call timeout.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for calls to finish at shutdown. It covers the default call timeout and closing an AMQP connection.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(34);
+/// AMQP connections have no idle timeout, so only TCP keepalive detects a lost peer.
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 /// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+pub(crate) type ConnectionResult = Result<(), Box<dyn Error + Send + Sync>>;
+
 pub(crate) struct Listener {
     pub(crate) socket: TcpListener,
-    /// `None` serves plain HTTP.
+    /// `None` disables TLS.
     pub(crate) certificate: Option<Tls>,
-    /// Further connections are closed immediately.
-    pub(crate) connections_max: usize,
+    /// A connection that gets no permit is closed immediately.
+    pub(crate) permits: Arc<Semaphore>,
     pub(crate) connections: Gauge,
 }
 
@@ -52,32 +60,43 @@ struct ConnectionTimeouts {
     write: Duration,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct ConnectionState {
     has_active_call: AtomicBool,
     is_authenticated: AtomicBool,
+    upgrade: Mutex<Option<BoxFuture<'static, ConnectionResult>>>,
 }
 
-/// Counts a connection in the gauge until dropped.
-struct ConnectionGuard(Gauge);
+/// An extension of a 101 response that serves the upgraded connection. It runs in the connection's task, so
+/// the connection limit and the drain still apply. The `Arc` is there because extensions must be `Clone`.
+#[derive(Clone)]
+pub(crate) struct Upgrade(Arc<Mutex<Option<BoxFuture<'static, ConnectionResult>>>>);
 
-impl ConnectionGuard {
-    fn new(gauge: &Gauge) -> Self {
+impl Upgrade {
+    pub(crate) fn new(serve: impl Future<Output = ConnectionResult> + Send + 'static) -> Self {
+        Self(Arc::new(Mutex::new(Some(Box::pin(serve)))))
+    }
+}
+
+/// Raises a gauge by one until dropped.
+pub(crate) struct GaugeGuard(Gauge);
+
+impl GaugeGuard {
+    pub(crate) fn new(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }
 }
 
-impl Drop for ConnectionGuard {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
 }
 
 impl Listener {
-    /// Serves requests until `stop` is set. Then stops accepting, lets current calls finish, and closes the
-    /// remaining connections after [`DRAIN_TIMEOUT`].
-    pub(crate) async fn serve<A, F, B>(self, mut stop: watch::Receiver<bool>, handler: A)
+    /// Serves HTTP requests until `stop` is set, and then lets current calls finish.
+    pub(crate) async fn serve<A, F, B>(self, stop: watch::Receiver<bool>, handler: A)
     where
         A: Fn(Request<Incoming>) -> F + Clone + Send + 'static,
         F: Future<Output = Response<B>> + Send + 'static,
@@ -85,7 +104,16 @@ impl Listener {
         B::Data: Send,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
-        let permits = Arc::new(Semaphore::new(self.connections_max));
+        self.serve_streams(stop.clone(), move |stream| serve_http(stream, TIMEOUTS, handler, stop)).await;
+    }
+
+    /// Runs `serve` for each connection until `stop` is set. Then stops accepting, and closes the remaining
+    /// connections after [`DRAIN_TIMEOUT`].
+    pub(crate) async fn serve_streams<S, F>(self, mut stop: watch::Receiver<bool>, serve: S)
+    where
+        S: FnOnce(Box<dyn Io>) -> F + Clone + Send + 'static,
+        F: Future<Output = ConnectionResult> + Send,
+    {
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
@@ -95,17 +123,16 @@ impl Listener {
             };
             match accepted {
                 Ok((stream, peer)) => {
-                    let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-                        tracing::debug!(%peer, limit = self.connections_max, "connection limit reached; connection refused");
+                    let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
+                        tracing::debug!(%peer, "connection limit reached; connection refused");
                         continue;
                     };
-                    let (certificate, guard) =
-                        (self.certificate.clone(), ConnectionGuard::new(&self.connections));
-                    let (handler, stop) = (handler.clone(), stop.clone());
+                    let (certificate, guard) = (self.certificate.clone(), GaugeGuard::new(&self.connections));
+                    let serve = serve.clone();
                     connections.spawn(async move {
-                        if let Err(error) =
-                            serve_connection(stream, certificate, TIMEOUTS, handler, stop).await
-                        {
+                        let served =
+                            async { serve(open_stream(stream, certificate, TIMEOUTS.write).await?).await };
+                        if let Err(error) = served.await {
                             tracing::debug!(%peer, %error, "connection failed");
                         }
                         drop((permit, guard));
@@ -125,41 +152,32 @@ impl Listener {
     }
 }
 
-async fn serve_connection<A, F, B>(
+/// Sets the socket options and completes the TLS handshake.
+async fn open_stream(
     stream: TcpStream,
     certificate: Option<Tls>,
-    timeouts: ConnectionTimeouts,
-    handler: A,
-    stop: watch::Receiver<bool>,
-) -> Result<(), Box<dyn Error + Send + Sync>>
-where
-    A: Fn(Request<Incoming>) -> F + Send + 'static,
-    F: Future<Output = Response<B>> + Send + 'static,
-    B: Body + Send + 'static,
-    B::Data: Send,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
+    write_timeout: Duration,
+) -> io::Result<Box<dyn Io>> {
     // Do not delay small responses.
     stream.set_nodelay(true)?;
-    let stream = WriteTimeout::new(stream, timeouts.write);
-    let Some(certificate) = certificate else {
-        return serve_http(TokioIo::new(stream), timeouts, handler, stop).await;
-    };
+    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))?;
+    let stream = WriteTimeout::new(stream, write_timeout);
+    let Some(certificate) = certificate else { return Ok(Box::new(stream)) };
+    // AMQP clients offer no ALPN protocol, so the same configuration serves them.
     let handshake =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, certificate.accept(stream, Protocol::Http1)).await;
     let (stream, _) =
         handshake.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out"))??;
-    serve_http(TokioIo::new(stream), timeouts, handler, stop).await
+    Ok(Box::new(stream))
 }
 
-async fn serve_http<T, A, F, B>(
-    io: T,
+async fn serve_http<A, F, B>(
+    stream: Box<dyn Io>,
     timeouts: ConnectionTimeouts,
     handler: A,
     mut stop: watch::Receiver<bool>,
-) -> Result<(), Box<dyn Error + Send + Sync>>
+) -> ConnectionResult
 where
-    T: hyper::rt::Read + hyper::rt::Write + Unpin,
     A: Fn(Request<Incoming>) -> F,
     F: Future<Output = Response<B>>,
     B: Body + 'static,
@@ -171,7 +189,10 @@ where
         service_state.has_active_call.store(true, Ordering::Relaxed);
         let (response, state) = (handler(request), Arc::clone(&service_state));
         async move {
-            let response = response.await;
+            let mut response = response.await;
+            if let Some(Upgrade(serve)) = response.extensions_mut().remove() {
+                *state.upgrade.lock() = serve.lock().take();
+            }
             state.is_authenticated.fetch_or(implies_authenticated(response.status()), Ordering::Relaxed);
             state.has_active_call.store(false, Ordering::Relaxed);
             Ok::<_, Infallible>(response)
@@ -179,13 +200,16 @@ where
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
-    let mut connection = std::pin::pin!(http.serve_connection(io, service));
+    let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let mut auth_timer = std::pin::pin!(tokio::time::sleep(timeouts.authentication));
-    let mut is_anonymous = true;
+    let (mut is_anonymous, mut is_stopping) = (true, false);
     loop {
         tokio::select! {
-            result = connection.as_mut() => return Ok(result?),
-            _ = stop.wait_for(|stop| *stop) => break,
+            result = connection.as_mut() => break result?,
+            _ = stop.wait_for(|stop| *stop), if !is_stopping => {
+                is_stopping = true;
+                connection.as_mut().graceful_shutdown();
+            }
             () = auth_timer.as_mut(), if is_anonymous => {
                 is_anonymous = !state.is_authenticated.load(Ordering::Relaxed);
                 if is_anonymous && !state.has_active_call.load(Ordering::Relaxed) {
@@ -195,8 +219,8 @@ where
             }
         }
     }
-    connection.as_mut().graceful_shutdown();
-    Ok(connection.await?)
+    let Some(upgrade) = state.upgrade.lock().take() else { return Ok(()) };
+    upgrade.await
 }
 
 /// Returns true if the status proves that the caller was authenticated. The gateway can send 400, 401 and 429

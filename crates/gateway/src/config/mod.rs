@@ -11,8 +11,8 @@ pub use directory::DirectorySettings;
 pub use entra::EntraSettings;
 pub use settings::{AzureSettings, LimitSettings, PolicySettings, Settings, TlsSettings};
 pub use validated::{
-    AzureConfig, Caller, Config, ConfigError, EntraConfig, GatewayLimits, JwksLocation, Permission,
-    PolicyConfig, TlsConfig,
+    AmqpListen, AzureConfig, Caller, Config, ConfigError, EntraConfig, GatewayLimits, JwksLocation,
+    Permission, PolicyConfig, TlsConfig,
 };
 
 impl Config {

@@ -33,6 +33,16 @@ fn non_loopback_address_requires_tls_or_insecure() {
 }
 
 #[test]
+fn amqp_address_follows_listen_and_is_validated() {
+    let config = config_with(|s| s.listen = Some("[::1]:443".to_owned())).unwrap();
+    assert_eq!(config.amqp_listen.unwrap().address.to_string(), "[::1]:5671");
+    for invalid in ["0.0.0.0:5671", "5671"] {
+        let error = config_with(|s| s.amqp_listen = Some(invalid.to_owned())).unwrap_err();
+        assert_eq!(error.setting, "amqp_listen");
+    }
+}
+
+#[test]
 fn earlier_source_takes_precedence() {
     let first = Settings { timeout_seconds: Some(5), ..Settings::default() };
     let config = Config::from_settings([

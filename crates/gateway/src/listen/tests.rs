@@ -48,7 +48,8 @@ where
     let (accepted, _) = listener.accept().await.unwrap();
     tokio::spawn(async move {
         let (_stop, stopped) = watch::channel(false);
-        let _ = serve_connection(accepted, None, timeouts, handler, stopped).await;
+        let accepted = open_stream(accepted, None, timeouts.write).await.unwrap();
+        let _ = serve_http(accepted, timeouts, handler, stopped).await;
     });
     stream
 }

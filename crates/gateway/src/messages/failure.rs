@@ -1,0 +1,73 @@
+//! Classifies failed sends, and converts them to the rejections that the app sees.
+
+use std::fmt::Display;
+
+use berth_amqp::{Condition, Refusal, SendError};
+use berth_client::{HubFailure, HubFailureKind};
+
+use crate::error::{GatewayError, HubErrorCode};
+
+/// A failed attempt to queue a message at one hub.
+#[derive(Debug)]
+pub(super) enum AttemptError {
+    Hub(SendError),
+    /// The gateway rejected the message without sending it.
+    Gateway(Refusal),
+}
+
+impl From<Refusal> for AttemptError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Gateway(refusal)
+    }
+}
+
+impl HubFailure for AttemptError {
+    fn seen(&self) -> HubFailureKind {
+        match self {
+            Self::Hub(SendError::Rejected(refusal)) => match refusal.condition {
+                Condition::NotFound => HubFailureKind::NotFound,
+                Condition::Throttled => HubFailureKind::Throttled { retry_after: None },
+                Condition::Timeout | Condition::Internal => HubFailureKind::Unknown,
+                _ => HubFailureKind::Final,
+            },
+            Self::Hub(SendError::NotSent(_)) => HubFailureKind::Unreached,
+            Self::Hub(SendError::Unknown(_)) => HubFailureKind::Unknown,
+            Self::Gateway(_) => HubFailureKind::Final,
+        }
+    }
+}
+
+impl AttemptError {
+    pub(super) fn into_refusal(self, hub: &str) -> Refusal {
+        let is_unknown = self.seen() == HubFailureKind::Unknown;
+        match self {
+            Self::Hub(SendError::Rejected(refusal)) if is_unknown => may_be_queued(hub, &refusal.description),
+            Self::Hub(SendError::Unknown(cause)) => may_be_queued(hub, &cause),
+            Self::Hub(SendError::NotSent(cause)) => {
+                not_queued(Condition::Timeout, format_args!("cannot send to {hub} ({cause})"))
+            }
+            Self::Hub(SendError::Rejected(refusal)) | Self::Gateway(refusal) => refusal,
+        }
+    }
+}
+
+pub(super) fn not_queued(condition: Condition, problem: impl Display) -> Refusal {
+    Refusal::new(condition, format!("{problem}; the message was not queued"))
+}
+
+pub(super) fn may_be_queued(hub: &str, cause: &str) -> Refusal {
+    let problem = format!("{hub} did not confirm the send ({cause}); the message may be queued");
+    Refusal::new(Condition::Timeout, problem)
+}
+
+/// Converts an error that occurred while looking for the device's hub.
+pub(super) fn lookup_refusal(error: GatewayError) -> Refusal {
+    let condition = match error.code {
+        HubErrorCode::DeviceNotFound => Condition::NotFound,
+        HubErrorCode::ThrottlingException => Condition::Throttled,
+        HubErrorCode::InvalidOperation => Condition::NotAllowed,
+        HubErrorCode::ServerError => Condition::Internal,
+        _ => Condition::Timeout,
+    };
+    not_queued(condition, error)
+}

@@ -1,0 +1,214 @@
+//! Sends one message to its device's hub. It is sent again only after proof that it was not queued.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use berth_amqp::{Condition, Delivery, Refusal};
+use berth_azure::id::DeviceId;
+use berth_client::{Call, DeviceError, HubFailure as _, HubFailureKind, NoHub, ResolveError, Resolved};
+use parking_lot::Mutex;
+
+use super::failure::{AttemptError, lookup_refusal, may_be_queued, not_queued};
+use super::order::Ticket;
+use super::share::{CreditShares, Destination, SLOT_TIMEOUT, Slot};
+use crate::device::no_hub_error;
+use crate::hubs::outcome_label;
+use crate::locate::{is_unmapped, misplaced_error};
+use crate::proxy::{Proxy, directory_unavailable};
+use crate::route::Operation;
+
+/// An attempt ends this long before the deadline, so that it can report whether the message was sent. It also
+/// needs this much time to start, because a late attempt would probably have an unknown outcome.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+/// Extra rounds after the resolver gives up on an inconclusive report, as when a rollback ends during it. HTTPS
+/// callers get `Retry-After` instead, but a rejected message would lose its place in the order.
+const RECHECKS_MAX: u32 = 2;
+
+pub(super) struct MessageSend<'a> {
+    proxy: &'a Proxy,
+    shares: &'a CreditShares,
+    delivery: &'a Delivery,
+    deadline: Instant,
+    /// Set once a hub reports the device as not found.
+    was_missing: AtomicBool,
+    /// Kept between attempts. It is dropped before the ticket, so the device's next message can take it.
+    slot: Mutex<Option<Slot<'a>>>,
+    ticket: Ticket,
+}
+
+impl<'a> MessageSend<'a> {
+    pub(super) fn new(
+        proxy: &'a Proxy,
+        shares: &'a CreditShares,
+        delivery: &'a Delivery,
+        ticket: Ticket,
+        deadline: Instant,
+    ) -> Self {
+        let (was_missing, slot) = Default::default();
+        Self { proxy, shares, delivery, deadline, was_missing, slot, ticket }
+    }
+
+    pub(super) async fn run(&self) -> Result<(), Refusal> {
+        let device = DeviceId::new(&self.delivery.to.device)
+            .map_err(|error| not_queued(Condition::InvalidField, error))?;
+        // Earlier messages have earlier deadlines, which bounds this wait.
+        tokio::select! {
+            biased;
+            () = self.ticket.turn() => {}
+            refusal = self.reserve_while_queued() => return Err(refusal),
+        }
+        let mut rechecks = 0;
+        loop {
+            let deadline = self.attempt_timeout()? + DEADLINE_MARGIN;
+            let call = Call { deadline, repeatable: false, only_reads: false };
+            // A hub also queues for an identity that a device left behind, so a stale mapping would lose messages.
+            let sent = self.proxy.strict_resolver.with_device(device.as_str(), call, |at| self.attempt(at));
+            let Err(error) = sent.await else { return Ok(()) };
+            let delay = Box::pin(self.recheck_delay(&error)).await?;
+            let is_in_time = |delay: &Duration| Instant::now() + *delay < self.deadline;
+            match delay.filter(|delay| rechecks < RECHECKS_MAX && is_in_time(delay)) {
+                Some(delay) => tokio::time::sleep(delay).await,
+                None => return Box::pin(self.handle_failure(&device, error)).await,
+            }
+            rechecks += 1;
+        }
+    }
+
+    /// Returns a delay if a hub's "not found" may be out of date. Fails if only another hub has the device.
+    async fn recheck_delay(&self, error: &DeviceError<AttemptError>) -> Result<Option<Duration>, Refusal> {
+        let DeviceError::Failed { failure, at, again_after } = error else { return Ok(None) };
+        if failure.seen() != HubFailureKind::NotFound {
+            return Ok(None);
+        }
+        if again_after.is_some() {
+            return Ok(*again_after);
+        }
+        let found = self.proxy.search_hubs(&at.device_id, self.deadline).await.map_err(lookup_refusal)?;
+        match found.first() {
+            None => Ok(None),
+            // The device arrived after the send, or is disabled.
+            Some(_) if found.contains(&at.hub) => Ok(Some(Duration::ZERO)),
+            Some(actual) => Err(lookup_refusal(misplaced_error(&at.device_id, &at.hub, actual))),
+        }
+    }
+
+    async fn handle_failure(
+        &self,
+        device: &DeviceId,
+        error: DeviceError<AttemptError>,
+    ) -> Result<(), Refusal> {
+        match error {
+            // The device may still exist. "Not found" could make the app forget it.
+            DeviceError::Failed { failure, at, again_after: Some(_) }
+                if failure.seen() == HubFailureKind::NotFound =>
+            {
+                let problem = format!("{} does not have the device, which may be moving", at.hub);
+                Err(not_queued(Condition::Timeout, problem))
+            }
+            DeviceError::Failed { failure, at, .. } => Err(failure.into_refusal(&at.hub)),
+            DeviceError::TimedOut { at } => Err(may_be_queued(&at.hub, "timed out")),
+            DeviceError::Unresolved(ResolveError::NoHub(no_hub)) => {
+                self.send_unresolved(device, &no_hub).await
+            }
+            DeviceError::Unresolved(ResolveError::Failed(error)) => {
+                Err(lookup_refusal(directory_unavailable(&error)))
+            }
+        }
+    }
+
+    /// Counts a message that is stuck in its device's queue against the destination that delays it. Returns
+    /// only if that share is full.
+    async fn reserve_while_queued(&self) -> Refusal {
+        let is_stalled = |destination| self.shares.is_stalled(self.delivery.link, destination);
+        if !self.ticket.destination().is_some_and(is_stalled) {
+            tokio::time::sleep(SLOT_TIMEOUT).await;
+        }
+        loop {
+            if let Some(destination) = self.ticket.destination()
+                && let Err(refusal) = self.reserve(destination).await
+            {
+                return refusal;
+            }
+            tokio::time::sleep(SLOT_TIMEOUT).await;
+        }
+    }
+
+    /// Takes a slot of `destination` and frees any other slot.
+    async fn reserve(&self, destination: Destination) -> Result<(), Refusal> {
+        let held = self.slot.lock().take().filter(|slot| *slot.destination() == destination);
+        let slot = match held {
+            Some(slot) => slot,
+            None => self.shares.acquire(self.delivery.link, destination.clone()).await.ok_or_else(|| {
+                self.proxy.metrics.record_shed("messages");
+                let problem = format!("too many messages are waiting for {destination} (limits.messages)");
+                not_queued(Condition::Throttled, problem)
+            })?,
+        };
+        *self.slot.lock() = Some(slot);
+        Ok(())
+    }
+
+    /// Reserves a slot for the first message of a device's queue.
+    async fn switch_destination(&self, destination: Destination) -> Result<(), Refusal> {
+        self.ticket.set_destination(destination.clone());
+        self.reserve(destination).await
+    }
+
+    async fn attempt(&self, at: Resolved) -> Result<(), AttemptError> {
+        let result = self.send_to(&at.hub).await;
+        match &result {
+            Ok(()) => {
+                if self.was_missing.load(Ordering::Relaxed) {
+                    self.proxy.metrics.record_followed(Operation::SendMessage);
+                }
+                if at.moving.is_some() {
+                    self.proxy.metrics.messages.to_moving_devices.inc();
+                }
+            }
+            Err(failure) if failure.seen() == HubFailureKind::NotFound => {
+                self.was_missing.store(true, Ordering::Relaxed);
+                self.switch_destination(Destination::Moving).await?;
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    async fn send_to(&self, hub: &str) -> Result<(), AttemptError> {
+        let connection =
+            self.proxy.hubs.connection(hub).map_err(|error| not_queued(Condition::Internal, error))?;
+        // Retries for a moving device keep their slot, so that newer messages cannot displace them.
+        if !self.was_missing.load(Ordering::Relaxed) {
+            self.switch_destination(Destination::Hub(hub.into())).await?;
+        }
+        let timeout = self.attempt_timeout()?;
+        let result = connection.send(self.delivery.message.clone(), timeout).await.map_err(AttemptError::Hub);
+        let outcome = result.as_ref().map_or_else(|failure| outcome_label(failure.seen()), |()| "ok");
+        self.proxy.metrics.record_hub_request(Operation::SendMessage, outcome);
+        result
+    }
+
+    /// Sends to a device that is disabled or not in the directory, if a hub has it.
+    async fn send_unresolved(&self, device: &DeviceId, no_hub: &NoHub) -> Result<(), Refusal> {
+        // The search may wait for an unresponsive hub.
+        self.switch_destination(Destination::Moving).await?;
+        let hub = match is_unmapped(no_hub) {
+            true => self.proxy.find_unmapped(device, self.deadline).await,
+            false => self.proxy.disabled_hub(no_hub, self.deadline).await,
+        };
+        let hub =
+            hub.and_then(|hub| hub.ok_or_else(|| no_hub_error(no_hub, false))).map_err(lookup_refusal)?;
+        self.send_to(&hub).await.map_err(|failure| failure.into_refusal(&hub))
+    }
+
+    fn attempt_timeout(&self) -> Result<Duration, Refusal> {
+        let timeout = self.deadline.saturating_duration_since(Instant::now() + DEADLINE_MARGIN);
+        if timeout < DEADLINE_MARGIN {
+            return Err(not_queued(
+                Condition::Timeout,
+                "timed out waiting for the device or its earlier messages",
+            ));
+        }
+        Ok(timeout)
+    }
+}
