@@ -93,6 +93,11 @@ async fn open_and_compare(format: &str) -> tempfile::TempDir {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn format_4_opens_with_all_its_data() {
+    open_and_compare("4").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn format_3_opens_with_all_its_data() {
     let dir = open_and_compare("3").await;
     let node = start(dir.path()).await;

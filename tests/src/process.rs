@@ -227,6 +227,11 @@ impl Cluster {
         node.child = Some(child);
     }
 
+    /// Selects the binary for the nodes and commands that start from now on.
+    pub fn set_binary(&mut self, binary: impl Into<PathBuf>) {
+        self.binary = binary.into();
+    }
+
     /// The nodes, running or not.
     pub fn nodes(&self) -> &[NodeProcess] {
         &self.nodes

@@ -126,6 +126,7 @@ fn hub() -> Hub {
         capacity: Capacity { soft: None, hard: Some(0) },
         tier: Tier::S2,
         units: 3,
+        routing: berth_core::Routing::new(),
         revision: Revision(13),
     }
 }

@@ -37,7 +37,8 @@ pub struct ApplyArgs {
 
 pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let text = crate::text::read_file(&args.file)?;
-    let desired = topology_file::read(&args.file.display().to_string(), &text).map_err(Failure::refused)?;
+    let (desired, routing) =
+        topology_file::read(&args.file.display().to_string(), &text).map_err(Failure::refused)?;
     if args.prune && !args.allow_empty && desired == v1::DesiredTopology::default() {
         return Err(Failure::refused(format!(
             "{} is empty, so --prune would delete the whole topology; add --allow-empty to confirm",
@@ -51,7 +52,7 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         desired: Some(desired),
         prune: args.prune,
     };
-    let response = common.client()?.apply(request).await?;
+    let response = common.client()?.apply_with_routing(request, routing).await?;
     for warning in &response.warnings {
         screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
     }

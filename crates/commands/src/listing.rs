@@ -12,7 +12,7 @@ use crate::screen::{Column, Format, Screen, cell};
 const TABLE_ROWS_MAX: usize = 10_000;
 
 pub(crate) struct Listing<'a> {
-    columns: &'static [Column],
+    columns: &'a [Column],
     screen: &'a mut Screen,
     remaining: u64,
     /// Buffered table rows.
@@ -23,7 +23,7 @@ pub(crate) struct Listing<'a> {
 
 impl<'a> Listing<'a> {
     /// A `limit` of 0 means no limit.
-    pub(crate) fn new(columns: &'static [Column], limit: u64, screen: &'a mut Screen) -> Self {
+    pub(crate) fn new(columns: &'a [Column], limit: u64, screen: &'a mut Screen) -> Self {
         let remaining = if limit == 0 { u64::MAX } else { limit };
         Self { columns, screen, remaining, rows: Vec::new(), has_output: false, first_column_only: false }
     }

@@ -1,6 +1,9 @@
 //! `berth lookup`: shows the current hub of devices.
 
-use berth_client::{ApiError, Client, v1};
+use std::collections::BTreeMap;
+
+use berth_client::v1::lookup_request::Device;
+use berth_client::{ApiError, Client, Error, v1};
 use clap::Args;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -32,6 +35,9 @@ pub struct LookupArgs {
     /// Provisioning scope of the registration IDs
     #[arg(long, requires = "registration_id")]
     scope: Option<String>,
+    /// Also show the routing endpoints of each device's hub
+    #[arg(long)]
+    routing: bool,
     #[command(flatten)]
     read: ReadArgs,
     /// Also read IDs from stdin: one per line, CSV, a hub export or JSON from `az`
@@ -41,18 +47,23 @@ pub struct LookupArgs {
     list: IdListArgs,
 }
 
-const COLUMNS: [Column; 10] = [
+const COLUMNS: [Column; 11] = [
     Column("DEVICE", "/device_id"),
     Column("HUB", "/hub"),
     Column("STAMP", "/stamp"),
     Column("STATUS", "/status"),
     Column("EPOCH", "/epoch"),
     Column("REVISION", "/revision"),
+    Column("ROUTING", "/routing"),
     Column("MIGRATION", "/move/migration"),
     Column("SOURCE", "/move/from"),
     Column("TARGET", "/move/to"),
     Column("MOVE PHASE", "/move/phase"),
 ];
+
+fn columns(args: &LookupArgs) -> Vec<Column> {
+    COLUMNS.into_iter().filter(|column| args.routing || column.1 != "/routing").collect()
+}
 
 pub async fn run(common: &GlobalArgs, args: LookupArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
@@ -60,7 +71,7 @@ pub async fn run(common: &GlobalArgs, args: LookupArgs, screen: &mut Screen) -> 
         let row = lookup_one(&client, &args, id, screen.format).await?;
         if screen.format == Format::Table {
             let rows = std::slice::from_ref(&row);
-            screen.print_list(present::with_moves(&COLUMNS, rows), rows)?;
+            screen.print_list(present::with_moves(&columns(&args), rows), rows)?;
         } else {
             screen.print_object(&row)?;
             // A pipeline hides the exit code, and `jq -r .hub` would silently print `null`.
@@ -84,7 +95,8 @@ async fn lookup_all(
 ) -> Result<u8, Failure> {
     let mut code = EXIT_DONE;
     let stderr = screen.stderr();
-    let mut listing = Listing::new(&COLUMNS, 0, screen);
+    let columns = columns(args);
+    let mut listing = Listing::new(&columns, 0, screen);
     for ids in args.ids.chunks(BATCH_MAX) {
         let rows = look_up(ids.to_vec()).await?;
         code = worse_code(code, exit_code(&rows));
@@ -110,14 +122,8 @@ async fn lookup_all(
 }
 
 async fn lookup_one(client: &Client, args: &LookupArgs, id: &str, format: Format) -> Result<Value, Failure> {
-    let consistency = Some(args.read.consistency.clone());
-    let response = if args.registration_id {
-        client.lookup_registration(id, args.scope.as_deref().unwrap_or_default(), consistency).await
-    } else {
-        client.lookup(id, consistency).await
-    };
-    let error = match response {
-        Ok(response) => return response_row(id, &response),
+    let error = match fetch_row(client, args, id).await {
+        Ok(row) => return Ok(row),
         Err(error) => error,
     };
     // Table output gets an error message. JSON output gets the same row as in a batch.
@@ -128,11 +134,31 @@ async fn lookup_one(client: &Client, args: &LookupArgs, id: &str, format: Format
     }
 }
 
-fn response_row(id: &str, response: &v1::LookupResponse) -> Result<Value, Failure> {
+async fn fetch_row(client: &Client, args: &LookupArgs, id: &str) -> Result<Value, Error> {
+    let device = if args.registration_id {
+        let scope = args.scope.clone().unwrap_or_default();
+        Device::Registration(v1::RegistrationRef { registration_id: id.to_owned(), scope })
+    } else {
+        Device::DeviceId(id.to_owned())
+    };
+    let request =
+        v1::LookupRequest { device: Some(device), consistency: Some(args.read.consistency.clone()) };
+    if !args.routing {
+        return response_row(id, &client.lookup_request(request).await?);
+    }
+    let response = client.lookup_with_routing(request).await?;
+    let mut row = response_row(id, &response.lookup.unwrap_or_default())?;
+    if row["hub"].is_string() {
+        row["routing"] = serde_json::json!(response.endpoints);
+    }
+    Ok(row)
+}
+
+fn response_row(id: &str, response: &v1::LookupResponse) -> Result<Value, Error> {
     let mut row = match &response.result {
         Some(v1::lookup_response::Result::Found(found)) => present::found(id, found),
         Some(v1::lookup_response::Result::Negative(negative)) => present::negative(id, negative),
-        None => return Err(Failure::refused("invalid response: the lookup result is missing")),
+        None => return Err(Error::Protocol { problem: "the lookup result is missing".to_owned() }),
     };
     row["header"] = present::header(response.header.as_ref());
     Ok(row)
@@ -144,16 +170,10 @@ async fn lookup_registrations(
     ids: &[String],
 ) -> Result<Vec<Value>, Failure> {
     use futures_util::{StreamExt, TryStreamExt};
-    let scope = args.scope.as_deref().unwrap_or_default();
     let lookups = ids.iter().map(|id| async move {
-        let consistency = Some(args.read.consistency.clone());
-        match client.lookup_registration(id, scope, consistency).await {
-            Ok(response) => response_row(id, &response),
-            Err(error) => match error.api_error().and_then(|error| error_row(id, error)) {
-                Some(row) => Ok(row),
-                None => Err(error.into()),
-            },
-        }
+        fetch_row(client, args, id).await.or_else(|error| {
+            error.api_error().and_then(|error| error_row(id, error)).ok_or_else(|| Failure::from(error))
+        })
     });
     futures_util::stream::iter(lookups).buffered(REGISTRATIONS_IN_FLIGHT).try_collect().await
 }
@@ -188,7 +208,13 @@ async fn lookup_batch(client: &Client, args: &LookupArgs, ids: Vec<String>) -> R
         device_ids: ids,
         ..Default::default()
     };
-    let response = match client.batch_lookup(request).await {
+    let response = if args.routing {
+        let response = client.batch_lookup_with_routing(request).await;
+        response.map(|response| (response.lookup.unwrap_or_default(), response.routing))
+    } else {
+        client.batch_lookup(request).await.map(|response| (response, BTreeMap::new()))
+    };
+    let (response, routing) = match response {
         Ok(response) => response,
         Err(error) => return Err(args.read.explain(client, error).await),
     };
@@ -200,7 +226,7 @@ async fn lookup_batch(client: &Client, args: &LookupArgs, ids: Vec<String>) -> R
         let move_number = response.move_numbers.get(position).copied().unwrap_or(0) as usize;
         let active_move = move_number.checked_sub(1).and_then(|position| response.moves.get(position));
         let negative = negatives.next_if(|(index, _)| *index == position).and_then(|(_, negative)| negative);
-        rows.push(match (hub, negative) {
+        let mut row = match (hub, negative) {
             (Some(hub), _) => serde_json::json!({
                 "device_id": id,
                 "hub": hub.hub,
@@ -215,7 +241,11 @@ async fn lookup_batch(client: &Client, args: &LookupArgs, ids: Vec<String>) -> R
             (None, None) => {
                 return Err(Failure::refused(format!("invalid response: no result for device `{id}`")));
             }
-        });
+        };
+        if let Some(hub) = hub.filter(|_| args.routing) {
+            row["routing"] = present::endpoints(&hub.hub, &routing);
+        }
+        rows.push(row);
     }
     Ok(rows)
 }

@@ -1,5 +1,7 @@
 //! Converts API messages to JSON values. Tables are rendered from the same values.
 
+use std::collections::BTreeMap;
+
 use berth_client::v1;
 use serde_json::{Map, Value, json};
 
@@ -41,6 +43,7 @@ names! {
     plan_conflict(PlanConflictClass) strips "PLAN_CONFLICT_CLASS_";
     traffic_kind(TrafficEndpointKind) strips "TRAFFIC_ENDPOINT_KIND_";
     traffic_stage(TrafficStage) strips "TRAFFIC_STAGE_";
+    cost_row(CostRowKind) strips "COST_ROW_KIND_";
     plan_limit(PlanLimitKind) strips "PLAN_LIMIT_KIND_";
 }
 
@@ -195,7 +198,12 @@ pub(crate) fn stamp(stamp: &v1::Stamp) -> Value {
     })
 }
 
-pub(crate) fn hub(hub: &v1::Hub) -> Value {
+/// Returns the routing endpoints of `hub`, or an empty object.
+pub(crate) fn endpoints(hub: &str, routing: &BTreeMap<String, v1::Routing>) -> Value {
+    routing.get(hub).map_or_else(|| json!({}), |routing| json!(routing.endpoints))
+}
+
+pub(crate) fn hub(hub: &v1::Hub, routing: &BTreeMap<String, v1::Routing>) -> Value {
     json!({
         "name": hub.name,
         "stamp": hub.stamp,
@@ -203,6 +211,7 @@ pub(crate) fn hub(hub: &v1::Hub) -> Value {
         "capacity": capacity(hub.capacity.as_ref()),
         "tier": if hub.tier == 0 { Value::Null } else { tier(hub.tier).into() },
         "units": if hub.units == 0 { Value::Null } else { hub.units.into() },
+        "routing": endpoints(&hub.name, routing),
         "revision": hub.revision,
     })
 }

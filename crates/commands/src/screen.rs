@@ -21,6 +21,7 @@ pub enum Format {
 }
 
 /// A column of a table: its heading, and the JSON pointer of its value in a row.
+#[derive(Clone, Copy)]
 pub struct Column(pub &'static str, pub &'static str);
 
 /// A shared handle to the command's stderr, which background tasks can also use.

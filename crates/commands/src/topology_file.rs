@@ -50,6 +50,8 @@ struct HubEntry {
     #[serde(default, deserialize_with = "tier")]
     tier: Option<v1::HubTier>,
     units: Option<u32>,
+    #[serde(default, deserialize_with = "routing")]
+    routing: Option<v1::Routing>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -88,7 +90,10 @@ struct LimitEntry(Option<u64>);
 struct CostEntry {
     // All three are required, because a cost is replaced as a whole.
     currency: String,
+    // With `deserialize_with`, serde names a missing field instead of reporting an invalid amount.
+    #[serde(deserialize_with = "Amount::deserialize")]
     fixed_per_month: Amount,
+    #[serde(deserialize_with = "Amount::deserialize")]
     per_device_month: Amount,
 }
 
@@ -96,8 +101,11 @@ struct CostEntry {
 #[derive(Debug, Clone, Copy)]
 struct Amount(u64);
 
+/// The objects of a file, and the routing endpoints of the hubs that set them.
+pub type Desired = (v1::DesiredTopology, BTreeMap<String, v1::Routing>);
+
 /// Parses `text`. The file name `name` selects the format and appears in errors.
-pub fn read(name: &str, text: &str) -> Result<v1::DesiredTopology, String> {
+pub fn read(name: &str, text: &str) -> Result<Desired, String> {
     let path = Path::new(name);
     let is_yaml = has_extension(path, &["yaml", "yml"]);
     let topology = if is_yaml {
@@ -143,14 +151,17 @@ fn from_json(text: &str) -> Result<TopologyFile<LabelValue>, (Option<usize>, Str
             true => error.to_string(),
             false => describe_json_error(&error, text.as_bytes()),
         };
-        (Some(error.line()), one_line(message.rsplit_once(" at line ").map_or(&message, |(start, _)| start)))
+        (
+            Some(error.line()),
+            clean_message(message.rsplit_once(" at line ").map_or(&message, |(start, _)| start)),
+        )
     })
 }
 
 fn from_toml(text: &str) -> Result<TopologyFile<LabelValue>, (Option<usize>, String)> {
     toml::from_str(text).map_err(|error| {
         let line = error.span().map(|span| line_number(text, span.start));
-        (line, one_line(error.message()))
+        (line, clean_message(error.message()))
     })
 }
 
@@ -162,7 +173,7 @@ fn from_yaml(text: &str) -> Result<TopologyFile<String>, (Option<usize>, String)
         let line = error.location().map(|location| location.line());
         let message = error.to_string();
         let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(message, _)| message);
-        (line, one_line(message))
+        (line, clean_message(message))
     })
 }
 
@@ -170,11 +181,18 @@ fn line_number(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
-fn one_line(text: &str) -> String {
+/// Puts a parser's message on one line. Replaces a message that quotes a connection string or signature.
+fn clean_message(text: &str) -> String {
+    let lower = text.to_ascii_lowercase();
+    if ["accesskey=", "accountkey=", "sig="].iter().any(|marker| lower.contains(marker)) {
+        return "the text contains a key; remove it, because the topology holds no secrets".to_owned();
+    }
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn desired<L: Into<String>>(file: TopologyFile<L>) -> v1::DesiredTopology {
+fn desired<L: Into<String>>(mut file: TopologyFile<L>) -> Desired {
+    let routing =
+        file.hubs.iter_mut().filter_map(|hub| Some((hub.name.clone(), hub.routing.take()?))).collect();
     let capacity = |entry: CapacityEntry| v1::DesiredCapacity {
         soft: entry.soft.map(|limit| v1::DesiredLimit { devices: limit.0 }),
         hard: entry.hard.map(|limit| v1::DesiredLimit { devices: limit.0 }),
@@ -212,12 +230,22 @@ fn desired<L: Into<String>>(file: TopologyFile<L>) -> v1::DesiredTopology {
         read_through: entry.read_through,
     };
     let route = |entry: RouteEntry| v1::Route { key: entry.key, stamp: entry.stamp, revision: 0 };
-    v1::DesiredTopology {
+    let topology = v1::DesiredTopology {
         stamps: file.stamps.into_iter().map(stamp).collect(),
         hubs: file.hubs.into_iter().map(hub).collect(),
         scopes: file.scopes.into_iter().map(scope).collect(),
         routes: file.routes.into_iter().map(route).collect(),
-    }
+    };
+    (topology, routing)
+}
+
+/// Validates endpoints while parsing, so that a key is never sent to a node.
+fn routing<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<v1::Routing>, D::Error> {
+    // A type error from serde would quote the value.
+    let endpoints = serde_json::from_value(serde_json::Value::deserialize(deserializer)?)
+        .map_err(|_| D::Error::custom("routing must map names to URLs; use {} to remove all endpoints"))?;
+    berth_core::check_routing(&endpoints).map_err(D::Error::custom)?;
+    Ok(Some(v1::Routing { endpoints }))
 }
 
 fn state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<v1::AcceptState>, D::Error> {
@@ -293,7 +321,7 @@ mod tests {
 
     #[test]
     fn omitted_fields_stay_unset() {
-        let desired = read("t.toml", FILE).unwrap();
+        let (desired, _) = read("t.toml", FILE).unwrap();
         let names: Vec<_> = desired.hubs.iter().map(|hub| hub.name.as_str()).collect();
         assert_eq!(
             names,
@@ -323,7 +351,7 @@ stamps:
     capacity: { soft: 900, hard: unlimited }
     cost: { currency: EUR, fixed_per_month: 1200.5, per_device_month: 0 }
 ";
-        let desired = read("t.yaml", yaml).unwrap();
+        let (desired, _) = read("t.yaml", yaml).unwrap();
         let capacity = desired.stamps[0].capacity.unwrap();
         assert_eq!(capacity.soft, Some(v1::DesiredLimit { devices: Some(900) }));
         assert_eq!(capacity.hard, Some(v1::DesiredLimit { devices: None }));
@@ -352,7 +380,7 @@ stamps:
     #[test]
     fn formats_agree_on_scalar_labels() {
         let yaml = read("T.YAML", "stamps: [{name: a, labels: {ring: 1, live: true, v: 1.10}}]").unwrap();
-        assert_eq!(yaml.stamps[0].labels.as_ref().unwrap().labels["v"], "1.10");
+        assert_eq!(yaml.0.stamps[0].labels.as_ref().unwrap().labels["v"], "1.10");
         let json = r#"{"stamps": [{"name": "a", "labels": {"ring": 1, "live": true, "v": "1.10"}}]}"#;
         let toml = "[[stamps]]\nname = 'a'\nlabels = { ring = 1, live = true, v = '1.10' }";
         for (name, text) in [("t.Json", json), ("-", json), ("T.TOML", toml)] {
@@ -376,7 +404,7 @@ stamps:
 
     #[test]
     fn empty_file_gives_empty_topology() {
-        assert_eq!(read("t.toml", "").unwrap(), v1::DesiredTopology::default());
-        assert_eq!(read("t.yml", "\n").unwrap(), v1::DesiredTopology::default());
+        assert_eq!(read("t.toml", "").unwrap(), Desired::default());
+        assert_eq!(read("t.yml", "\n").unwrap(), Desired::default());
     }
 }

@@ -123,6 +123,7 @@ mod tests {
             capacity: Capacity::default(),
             tier,
             units,
+            routing: crate::Routing::new(),
             revision: Revision(1),
         };
         for (tier, units, registry, connections) in [

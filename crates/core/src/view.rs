@@ -19,7 +19,8 @@ pub const REPLIES_MAX: u64 = 262_144;
 ///   hub name aliases, `;` in device IDs, abort rules for cut-overs, Traffic Manager steps for handovers, and
 ///   pausing a settling handover.
 /// - Level 3: [`crate::Provenance`] in imports, the Azure hold after a restore, and resets of the log's clock.
-pub const FEATURE_LEVEL: u32 = 3;
+/// - Level 4: the [`crate::Routing`] endpoints of hubs.
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future
 /// would make all current IDs look expired.

@@ -19,10 +19,14 @@ fn admitted(service: &str, method: &str) -> &'static str {
     match (service, method) {
         (_, "WhoAmI") => "anonymous unlisted lookup report viewer operator topology admin",
         (_, "Report" | "GrantOperations" | "ReconcileDevice") => "report operator admin",
-        ("LookupService", _) | (_, "Status") => "lookup report viewer operator topology admin",
+        (_, "ApplyWithRouting") => "topology admin",
+        ("LookupService" | "RoutingService", _) | (_, "Status") => {
+            "lookup report viewer operator topology admin"
+        }
         (_, "Get" | "GetCapacity") => "report viewer operator topology admin",
         _ if reads.iter().any(|verb| method.starts_with(verb)) => "viewer operator topology admin",
-        ("DeviceService" | "MigrationService" | "ReconcileService", _) | (_, "SetState") => "operator admin",
+        ("DeviceService" | "MigrationService" | "ReconcileService", _)
+        | (_, "SetState" | "CreateBalance") => "operator admin",
         ("TopologyService", _) => "topology admin",
         ("ClusterService", _) => "admin",
         _ => panic!("state who may call {service}/{method}"),

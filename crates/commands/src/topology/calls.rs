@@ -2,19 +2,22 @@
 
 use berth_client::{Client, Error, v1};
 use prost_types::FieldMask;
+use serde_json::Value;
 
 use super::flags::StampFilterArgs;
 use crate::device::WriteArgs;
+use crate::present;
 
 const PAGE_SIZE: u32 = 1_000;
 
 /// A page of objects and the next page token, which is empty after the last page.
-pub type PageResult<K> = Result<(Vec<K>, String), Error>;
+pub type PageResult = Result<(Vec<Value>, String), Error>;
 /// The header and the object. A deletion returns no object.
-pub type WriteResponse<K> = (Option<v1::ResponseHeader>, Option<K>);
-pub type WriteResult<K> = Result<WriteResponse<K>, Error>;
+pub type WriteResponse = (Option<v1::ResponseHeader>, Option<Value>);
+pub type WriteResult = Result<WriteResponse, Error>;
 
 /// The RPCs for one kind of object. The messages of all kinds have the same fields, but different types.
+/// Objects are returned as JSON.
 ///
 /// A write fails unless the object was last changed at `revision`. 0 disables the check.
 #[allow(async_fn_in_trait, reason = "no caller needs a Send bound")]
@@ -22,17 +25,18 @@ pub trait ObjectApi: Sized {
     /// The object's name or key.
     fn name(&self) -> &str;
 
-    async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult<Self>;
-    async fn get(client: &Client, name: String, consistency: v1::Consistency) -> Result<Option<Self>, Error>;
-    async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self>;
+    async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult;
+    async fn get(client: &Client, name: String, consistency: v1::Consistency)
+    -> Result<Option<Value>, Error>;
+    async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult;
     async fn update(
         client: &Client,
         object: Self,
         mask: FieldMask,
         revision: u64,
         write: &WriteArgs,
-    ) -> WriteResult<Self>;
-    async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult<Self>;
+    ) -> WriteResult;
+    async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult;
 }
 
 /// Builds a write request from the shared flags and the given fields.
@@ -49,9 +53,10 @@ macro_rules! write_request {
 
 /// Implements [`ObjectApi`]. Each entry names the type, its field in messages, its key field, and its RPCs
 /// with their request types. The list RPC also names its filter field, in braces, and its result field.
+/// `with` names another response field that belongs in the JSON.
 macro_rules! calls {
     ($(
-        $object:ident in $field:ident by $key:ident:
+        $object:ident in $field:ident by $key:ident $(with $extra:ident)?:
         $get:ident($get_request:ident),
         $list:ident($list_request:ident $({ $filter:ident })?) -> $objects:ident,
         $create:ident($create_request:ident),
@@ -63,7 +68,7 @@ macro_rules! calls {
                 &self.$key
             }
 
-            async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult<Self> {
+            async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult {
                 let request = v1::$list_request {
                     page_size: PAGE_SIZE,
                     page_token,
@@ -71,32 +76,34 @@ macro_rules! calls {
                     $($filter: list.$filter.clone().unwrap_or_default(),)?
                 };
                 let page = client.$list(request).await?;
-                Ok((page.$objects, page.next_page_token))
+                let objects = page.$objects.iter().map(|object| present::$field(object $(, &page.$extra)?));
+                Ok((objects.collect(), page.next_page_token))
             }
 
-            async fn get(client: &Client, name: String, consistency: v1::Consistency) -> Result<Option<Self>, Error> {
+            async fn get(client: &Client, name: String, consistency: v1::Consistency) -> Result<Option<Value>, Error> {
                 let request = v1::$get_request { $key: name, consistency: Some(consistency) };
-                Ok(client.$get(request).await?.$field)
+                let response = client.$get(request).await?;
+                Ok(response.$field.map(|object| present::$field(&object $(, &response.$extra)?)))
             }
 
-            async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self> {
+            async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult {
                 let request = write_request!($create_request, write, $field: Some(object));
                 let response = client.$create(request).await?;
-                Ok((response.header, response.$field))
+                Ok((response.header, response.$field.map(|object| present::$field(&object $(, &response.$extra)?))))
             }
 
             async fn update(
                 client: &Client, object: Self, mask: FieldMask, revision: u64, write: &WriteArgs,
-            ) -> WriteResult<Self> {
+            ) -> WriteResult {
                 let request = write_request!(
                     $update_request, write,
                     $field: Some(object), update_mask: Some(mask), expected_revision: revision
                 );
                 let response = client.$update(request).await?;
-                Ok((response.header, response.$field))
+                Ok((response.header, response.$field.map(|object| present::$field(&object $(, &response.$extra)?))))
             }
 
-            async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult<Self> {
+            async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult {
                 let request = write_request!($delete_request, write, $key: name, expected_revision: revision);
                 Ok((client.$delete(request).await?.header, None))
             }
@@ -107,7 +114,7 @@ macro_rules! calls {
 calls! {
     Stamp in stamp by name: get_stamp(GetStampRequest), list_stamps(ListStampsRequest) -> stamps,
         create_stamp(CreateStampRequest), update_stamp(UpdateStampRequest), delete_stamp(DeleteStampRequest);
-    Hub in hub by name: get_hub(GetHubRequest), list_hubs(ListHubsRequest { stamp }) -> hubs,
+    Hub in hub by name with routing: get_hub(GetHubRequest), list_hubs(ListHubsRequest { stamp }) -> hubs,
         create_hub(CreateHubRequest), update_hub(UpdateHubRequest), delete_hub(DeleteHubRequest);
     Scope in scope by name: get_scope(GetScopeRequest), list_scopes(ListScopesRequest) -> scopes,
         create_scope(CreateScopeRequest), update_scope(UpdateScopeRequest), delete_scope(DeleteScopeRequest);

@@ -1,6 +1,6 @@
 //! Renders the whole topology as a file for `berth apply`.
 
-use berth_client::Client;
+use berth_client::{Client, v1};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -8,7 +8,6 @@ use super::calls::ObjectApi;
 use super::flags::StampFilterArgs;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
-use crate::present;
 
 /// Maximum number of rereads while the topology changes.
 const REREADS_MAX: usize = 5;
@@ -28,10 +27,10 @@ impl TopologyExport {
         let mut previous = None;
         for _ in 0..=REREADS_MAX {
             let current = Self {
-                stamps: entries(client, &all, present::stamp).await?,
-                hubs: entries(client, &all, present::hub).await?,
-                scopes: entries(client, &all, present::scope).await?,
-                routes: entries(client, &all, present::route).await?,
+                stamps: entries::<v1::Stamp>(client, &all).await?,
+                hubs: entries::<v1::Hub>(client, &all).await?,
+                scopes: entries::<v1::Scope>(client, &all).await?,
+                routes: entries::<v1::Route>(client, &all).await?,
             };
             if previous.as_ref() == Some(&current) {
                 return Ok(current);
@@ -66,15 +65,11 @@ impl TopologyExport {
     }
 }
 
-async fn entries<K: ObjectApi>(
-    client: &Client,
-    all: &StampFilterArgs,
-    to_json: fn(&K) -> Value,
-) -> Result<Vec<Value>, Failure> {
+async fn entries<K: ObjectApi>(client: &Client, all: &StampFilterArgs) -> Result<Vec<Value>, Failure> {
     let (mut entries, mut token) = (Vec::new(), String::new());
     loop {
         let (objects, next) = Box::pin(K::list_page(client, all, token)).await?;
-        entries.extend(objects.iter().map(|object| file_entry(to_json(object))));
+        entries.extend(objects.into_iter().map(file_entry));
         if next.is_empty() {
             return Ok(entries);
         }

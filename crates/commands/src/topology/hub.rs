@@ -2,15 +2,14 @@
 
 use berth_client::{Client, v1};
 use clap::Args;
-use serde_json::Value;
 
 use super::TopologyObject;
 use super::flags::{CapacityFields, ObjectInput, StampFilterArgs, mask_paths};
 use super::state::{self, StateCommand};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
+use crate::parse;
 use crate::screen::{Column, Screen};
-use crate::{parse, present};
 
 #[derive(Debug, Args)]
 pub struct HubFields {
@@ -82,16 +81,13 @@ impl TopologyObject for v1::Hub {
         Column("HARD LIMIT", "/capacity/hard"),
         Column("TIER", "/tier"),
         Column("UNITS", "/units"),
+        Column("ROUTING", "/routing"),
     ];
 
     type List = StampFilterArgs;
     type New = NewHub;
     type Fields = HubFields;
     type Extra = StateCommand;
-
-    fn to_json(&self) -> Value {
-        present::hub(self)
-    }
 
     async fn run_extra(client: &Client, command: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
         state::set::<Self>(client, command, v1::set_state_request::Target::Hub, screen).await

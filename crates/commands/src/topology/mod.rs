@@ -22,7 +22,7 @@ use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::options::GlobalArgs;
 use crate::present;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::{Column, Format, Screen, cell};
 use calls::{ObjectApi, WriteResponse};
 use flags::{DeleteArgs, GetArgs, ObjectInput, StampFilterArgs, UpdateArgs};
 
@@ -45,8 +45,6 @@ pub trait TopologyObject: ObjectApi + Debug {
     type Fields: Args + Debug + Into<ObjectInput<Self>>;
     /// Subcommands specific to this kind.
     type Extra: Subcommand + Debug;
-
-    fn to_json(&self) -> Value;
 
     async fn run_extra(client: &Client, command: Self::Extra, screen: &mut Screen) -> Result<(), Failure>;
 }
@@ -83,28 +81,31 @@ pub async fn run<K: TopologyObject>(
     match args.command {
         ObjectCommand::List(list) => {
             let rows = all_pages::<K>(&client, list.into()).await?;
-            screen.print_list(K::COLUMNS, &rows)?;
+            let has_routing = rows.iter().any(|row| !cell(row.get("routing")).is_empty());
+            let mut columns = K::COLUMNS.to_vec();
+            columns.retain(|column| has_routing || column.1 != "/routing");
+            screen.print_list(&columns, &rows)?;
         }
         ObjectCommand::Get(get) => {
             let object = K::get(&client, get.name, get.read.consistency).await?;
-            screen.print_object(&object.as_ref().map(K::to_json).unwrap_or_default())?;
+            screen.print_object(&object.unwrap_or_default())?;
         }
         ObjectCommand::Create(new) => {
             let ObjectInput { object, write, .. } = new.into();
             let name = object.name().to_owned();
             let response = K::create(&client, object, &write).await?;
-            print_result(&name, "created", &write, response, screen)?;
+            print_result::<K>(&name, "created", &write, response, screen)?;
         }
         ObjectCommand::Update(update) => {
             let ObjectInput { object, paths, write } = update.fields.into();
             let name = object.name().to_owned();
             let response =
                 K::update(&client, object, mask::<K>(paths)?, update.expected.if_revision, &write).await?;
-            print_result(&name, "changed", &write, response, screen)?;
+            print_result::<K>(&name, "changed", &write, response, screen)?;
         }
         ObjectCommand::Delete(DeleteArgs { name, expected, write }) => {
             let response = K::delete(&client, name.clone(), expected.if_revision, &write).await?;
-            print_result(&name, "deleted", &write, response, screen)?;
+            print_result::<K>(&name, "deleted", &write, response, screen)?;
         }
         ObjectCommand::Extra(command) => K::run_extra(&client, command, screen).await?,
     }
@@ -116,7 +117,7 @@ async fn all_pages<K: TopologyObject>(client: &Client, list: StampFilterArgs) ->
     let mut page_token = String::new();
     loop {
         let (objects, next) = K::list_page(client, &list, page_token).await?;
-        rows.extend(objects.iter().map(K::to_json));
+        rows.extend(objects);
         if next.is_empty() {
             return Ok(rows);
         }
@@ -140,7 +141,7 @@ fn print_result<K: TopologyObject>(
     name: &str,
     outcome: &str,
     write: &WriteArgs,
-    (header, object): WriteResponse<K>,
+    (header, object): WriteResponse,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let kind = K::NOUN;
@@ -148,7 +149,7 @@ fn print_result<K: TopologyObject>(
     let would = if write.dry_run { "would be " } else { "" };
     screen.print_text(&format!("{kind} {name}: {would}{outcome} (revision {revision})"))?;
     if screen.format != Format::Table {
-        let object = object.as_ref().map_or_else(|| json!({ "name": name, "done": outcome }), K::to_json);
+        let object = object.unwrap_or_else(|| json!({ "name": name, "done": outcome }));
         screen.print_object(
             &json!({ kind: object, "dry_run": write.dry_run, "header": present::header(header.as_ref()) }),
         )?;

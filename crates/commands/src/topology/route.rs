@@ -2,7 +2,7 @@
 
 use berth_client::{Client, v1};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::TopologyObject;
 use super::flags::{GetArgs, ObjectInput, StampFilterArgs};
@@ -49,10 +49,6 @@ impl TopologyObject for v1::Route {
     type New = RouteFields;
     type Fields = RouteFields;
     type Extra = RouteCommand;
-
-    fn to_json(&self) -> Value {
-        present::route(self)
-    }
 
     async fn run_extra(client: &Client, command: RouteCommand, screen: &mut Screen) -> Result<(), Failure> {
         let RouteCommand::Lookup(get) = command;

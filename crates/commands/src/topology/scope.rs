@@ -4,15 +4,14 @@ use std::convert::Infallible;
 
 use berth_client::{Client, v1};
 use clap::Args;
-use serde_json::Value;
 
 use super::TopologyObject;
 use super::flags::{ObjectInput, mask_paths};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
+use crate::parse;
 use crate::screen::{Column, Screen};
-use crate::{parse, present};
 
 #[derive(Debug, Args)]
 pub struct ScopeFields {
@@ -81,10 +80,6 @@ impl TopologyObject for v1::Scope {
     type New = ScopeFields;
     type Fields = ScopeFields;
     type Extra = Infallible;
-
-    fn to_json(&self) -> Value {
-        present::scope(self)
-    }
 
     async fn run_extra(_: &Client, command: Infallible, _: &mut Screen) -> Result<(), Failure> {
         match command {}

@@ -2,7 +2,6 @@
 
 use berth_client::{Client, v1};
 use clap::Args;
-use serde_json::Value;
 
 use super::TopologyObject;
 use super::flags::{CapacityFields, ObjectInput, mask_paths};
@@ -10,8 +9,8 @@ use super::state::{self, StateCommand};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
+use crate::parse;
 use crate::screen::{Column, Screen};
-use crate::{parse, present};
 
 #[derive(Debug, Args)]
 pub struct StampFields {
@@ -85,10 +84,6 @@ impl TopologyObject for v1::Stamp {
     type New = StampFields;
     type Fields = StampFields;
     type Extra = StateCommand;
-
-    fn to_json(&self) -> Value {
-        present::stamp(self)
-    }
 
     async fn run_extra(client: &Client, command: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
         state::set::<Self>(client, command, v1::set_state_request::Target::Stamp, screen).await

@@ -206,6 +206,7 @@ impl<V: View> TopologyDraft<'_, V> {
                 capacity: Capacity::default(),
                 tier: Tier::Unknown,
                 units: 0,
+                routing: BTreeMap::new(),
                 revision: self.revision,
             },
         };
@@ -230,6 +231,10 @@ impl<V: View> TopologyDraft<'_, V> {
         set(&mut hub.capacity.hard, &patch.capacity_hard);
         set(&mut hub.tier, &patch.tier);
         set(&mut hub.units, &patch.units);
+        if self.view.feature_level() >= 4 {
+            set(&mut hub.routing, &patch.routing);
+            crate::check_routing(&hub.routing).map_err(|e| invalid(kind, name, e.to_string()))?;
+        }
         hub.capacity.check().map_err(|e| invalid(kind, name, e.to_string()))?;
         if hub.units > 200 {
             return Err(invalid(kind, name, format!("{} units; a hub has at most 200", hub.units)));

@@ -1,5 +1,6 @@
 //! Declarative topology edits. In every patch, `None` leaves a field unchanged.
 
+use super::routing::Routing;
 use crate::{Cost, HubName, Labels, PlaceState, RepairRule, Revision, RouteKey, ScopeName, StampName, Tier};
 
 /// The precondition of a patch or deletion.
@@ -64,6 +65,8 @@ pub struct HubPatch {
     pub capacity_hard: Option<Option<u64>>,
     pub tier: Option<Tier>,
     pub units: Option<u32>,
+    /// Replaces all routing endpoints. Requires feature level 4.
+    pub routing: Option<Routing>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,6 +114,7 @@ impl HubPatch {
             capacity_hard: None,
             tier: None,
             units: None,
+            routing: None,
         }
     }
 }

@@ -4,6 +4,7 @@
 
 pub mod edit;
 pub mod hosts;
+pub mod routing;
 
 use std::collections::BTreeMap;
 
@@ -146,6 +147,7 @@ pub struct Hub {
     pub tier: Tier,
     /// Number of IoT Hub units.
     pub units: u32,
+    pub routing: routing::Routing,
     pub revision: Revision,
 }
 

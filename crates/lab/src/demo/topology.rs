@@ -103,7 +103,7 @@ stamp = "test-1"
 
 /// Applies the topology and returns the number of objects created.
 pub(super) async fn apply(cluster: &Client) -> Result<u64, Failure> {
-    let desired =
+    let (desired, _) =
         berth_commands::topology_file::read("the demo's topology", TOPOLOGY).map_err(Failure::refused)?;
     let request =
         v1::ApplyRequest { reason: "demo".to_owned(), desired: Some(desired), ..Default::default() };

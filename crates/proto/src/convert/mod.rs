@@ -8,6 +8,7 @@ mod enums;
 mod migration;
 mod packed;
 mod provenance;
+mod routing;
 mod topology;
 
 use std::fmt::Display;
@@ -32,6 +33,7 @@ pub use migration::{
 };
 pub use packed::{PackedIds, PackedIdsError, pack_ids};
 pub use provenance::{attach_provenance, take_provenance};
+pub use routing::{desired_edit_with_routing, routing_messages};
 pub use topology::{
     ExpectedPatch, change_message, cost_message, desired_edit, hub_message, hub_update, new_hub, new_route,
     new_scope, new_stamp, route_message, route_update, scope_message, scope_update, stamp_message,

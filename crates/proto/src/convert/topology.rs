@@ -396,6 +396,7 @@ fn hub_patch(violations: &mut Violations, path: &str, hub: v1::DesiredHub) -> Op
         capacity_hard: capacity.hard.map(|limit| limit.devices),
         tier: fields.optional("tier", hub.tier, tier_from).map(Option::unwrap_or_default),
         units: hub.units,
+        routing: None,
     };
     fields.is_valid.then_some(patch)
 }

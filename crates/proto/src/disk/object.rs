@@ -67,6 +67,7 @@ pub fn encode_hub(hub: &Hub) -> Vec<u8> {
         capacity: Some(disk_capacity(hub.capacity)),
         tier: u32::from(hub.tier as u8),
         units: hub.units,
+        routing: hub.routing.clone(),
         revision: hub.revision.0,
     })
 }
@@ -82,6 +83,7 @@ pub fn decode_hub(bytes: &[u8]) -> Result<Hub, CodecError> {
         capacity: disk.capacity.map_or_else(Capacity::default, |c| Capacity { soft: c.soft, hard: c.hard }),
         tier: decode_enum(TYPE_NAME, disk.tier, Tier::from_byte)?,
         units: disk.units,
+        routing: disk.routing,
         revision: Revision(disk.revision),
     })
 }

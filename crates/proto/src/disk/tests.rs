@@ -135,9 +135,19 @@ fn patch() -> impl Strategy<Value = ObjectPatch> {
         limit(),
         option::of(select(Tier::ALL)),
         option::of(any::<u32>()),
+        option::of(proptest::collection::btree_map("[a-z]{1,8}", "sb://[a-z]{1,8}", 0..3)),
     )
-        .prop_map(|(name, stamp, state, capacity_soft, capacity_hard, tier, units)| {
-            ObjectPatch::Hub(HubPatch { name, stamp, state, capacity_soft, capacity_hard, tier, units })
+        .prop_map(|(name, stamp, state, capacity_soft, capacity_hard, tier, units, routing)| {
+            ObjectPatch::Hub(HubPatch {
+                name,
+                stamp,
+                state,
+                capacity_soft,
+                capacity_hard,
+                tier,
+                units,
+                routing,
+            })
         });
     let scope_patch = (
         scope(),
@@ -334,7 +344,7 @@ proptest! {
             no: StampNo(no), name, state, labels: labels.clone(), capacity, app_endpoint: text.clone(), cost, revision,
         };
         prop_assert_eq!(&decode_stamp(&encode_stamp(&stamp)).unwrap(), &stamp);
-        let hub = Hub { no: HubNo(no), name: hub_name, stamp: StampNo(no), state, capacity, tier, units: no, revision };
+        let hub = Hub { no: HubNo(no), name: hub_name, stamp: StampNo(no), state, capacity, tier, units: no, routing: [(no.to_string(), "sb://a".to_owned())].into(), revision };
         prop_assert_eq!(&decode_hub(&encode_hub(&hub)).unwrap(), &hub);
         let scope = Scope {
             no: ScopeNo((no & 0xffff) as u16), name: scope_name, service_host: text.clone(), credential_ref: text,

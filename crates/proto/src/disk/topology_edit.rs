@@ -11,7 +11,7 @@ use super::{CodecError, or_invalid};
 use crate::internal::disk_expect::Expect as DiskExpectKind;
 use crate::internal::disk_patch::Patch;
 use crate::internal::{
-    DiskDelete, DiskExpect, DiskHubPatch, DiskLimit, DiskLinkedHubs, DiskPatch, DiskRoutePatch,
+    DiskDelete, DiskExpect, DiskHubPatch, DiskLimit, DiskLinkedHubs, DiskPatch, DiskRoutePatch, DiskRouting,
     DiskScopePatch, DiskStampPatch, DiskTopologyEdit,
 };
 
@@ -77,6 +77,7 @@ fn disk_patch(expect: ObjectPrecondition, patch: &ObjectPatch) -> DiskPatch {
             capacity_hard: p.capacity_hard.map(|devices| DiskLimit { devices }),
             tier: p.tier.map(|tier| u32::from(tier as u8)),
             units: p.units,
+            routing: p.routing.clone().map(|endpoints| DiskRouting { endpoints }),
         }),
         ObjectPatch::Scope(p) => Patch::Scope(DiskScopePatch {
             name: p.name.to_string(),
@@ -120,6 +121,7 @@ fn core_patch(disk: DiskPatch) -> Result<(ObjectPrecondition, ObjectPatch), Code
             capacity_hard: p.capacity_hard.map(|limit| limit.devices),
             tier: p.tier.map(|n| decode_enum(TYPE_NAME, n, Tier::from_byte)).transpose()?,
             units: p.units,
+            routing: p.routing.map(|routing| routing.endpoints),
         }),
         Patch::Scope(p) => ObjectPatch::Scope(ScopePatch {
             name: or_invalid(TYPE_NAME, ScopeName::parse(&p.name))?,

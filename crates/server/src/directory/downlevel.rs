@@ -1,8 +1,10 @@
-//! Keeps proposals compatible with older nodes while the cluster is at feature level 1.
+//! Keeps proposals compatible with older nodes until the feature level rises.
 
 use std::borrow::Cow;
 
-use berth_core::{Command, DeviceId, ItemRejection, MigrationAction, ObjectKind, Rejection};
+use berth_core::{
+    Command, DeviceId, ItemRejection, MigrationAction, ObjectKind, ObjectPatch, Rejection, TopologyEdit,
+};
 use berth_store::machine::Snapshot;
 
 /// Adapts `command` to the cluster's feature level, or rejects it before it reaches the log.
@@ -10,6 +12,11 @@ use berth_store::machine::Snapshot;
 /// At level 1, `decide` matches hub names exactly, and older nodes cannot decode a label merge or a device ID
 /// that contains `;`.
 pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Rejection> {
+    if let Command::Topology(edit) = command
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 4)
+    {
+        check_no_routing(edit)?;
+    }
     if let Command::BatchAssign(batch) = command
         && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 3)
     {
@@ -48,6 +55,24 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
         }),
         Command::Topology(_) | Command::CreateMigration(_) => Ok(()),
     }
+}
+
+/// Rejects routing endpoints, because every node ignores them below level 4.
+fn check_no_routing(edit: &TopologyEdit) -> Result<(), Rejection> {
+    for (_, patch) in &edit.patches {
+        if let ObjectPatch::Hub(hub) = patch
+            && hub.routing.as_ref().is_some_and(|routing| !routing.is_empty())
+        {
+            let problem =
+                "routing endpoints need feature level 4; retry ten minutes after the last node is upgraded";
+            return Err(Rejection::Invalid {
+                kind: ObjectKind::Hub,
+                name: hub.name.to_string(),
+                problem: problem.to_owned(),
+            });
+        }
+    }
+    Ok(())
 }
 
 fn check_id(device: &DeviceId) -> Result<(), Rejection> {

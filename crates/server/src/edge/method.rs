@@ -212,7 +212,7 @@ impl MethodTable {
             is_upload: client_streams && !server_streams,
             hot: service == HOT_SERVICE,
             mutates: mutates(class, method),
-            weight: if method == "BatchLookup" { WEIGHT_BATCH } else { 1 },
+            weight: if method.starts_with("BatchLookup") { WEIGHT_BATCH } else { 1 },
             idle_max: idle_timeout(class, method),
         };
         self.by_path.insert(format!("/{name}"), entry);
@@ -224,12 +224,13 @@ fn classify(service: &str, method: &str) -> CallClass {
     match (service, method) {
         // These may wait for Azure and must not hold a lookup permit while they do.
         ("LookupService", "Report") | ("ReconcileService", "ReconcileDevice") => CallClass::Writes,
-        ("LookupService", _) => CallClass::Lookups,
+        ("RoutingService", "ApplyWithRouting") => CallClass::Writes,
+        ("LookupService" | "RoutingService", _) => CallClass::Lookups,
         ("AccessService", "WhoAmI") => CallClass::Standard,
         ("DoctorService", _) => CallClass::Admin,
         ("DeviceService", "List" | "Import" | "Export") => CallClass::Bulk,
         ("MigrationService", "PlanMigration" | "StageMigration" | "ListMembers") => CallClass::Bulk,
-        ("ClusterService", "Backup") => CallClass::Bulk,
+        ("ClusterService", "Backup") | ("FleetService", _) => CallClass::Bulk,
         ("ClusterService", _) => CallClass::Admin,
         ("DeviceService" | "TopologyService" | "ReconcileService" | "MigrationService", read)
             if ["Get", "List", "Suggest", "Watch"].iter().any(|verb| read.starts_with(verb)) =>
@@ -256,7 +257,7 @@ fn mutates(class: CallClass, method: &str) -> bool {
         }
         // A new admin method counts as a write until it is listed here.
         CallClass::Admin => !["Diagnose", "Status", "Digest"].contains(&method),
-        _ => ["Import", "StageMigration"].contains(&method),
+        _ => ["Import", "StageMigration", "CreateBalance"].contains(&method),
     }
 }
 

@@ -45,7 +45,7 @@ impl LookupService for Api {
     type LookupStreamStream = Pin<Box<dyn Stream<Item = Result<LookupStreamResponse, Status>> + Send>>;
 
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
-        let response = self.look_up(request.into_inner()).await;
+        let response = self.look_up(request.into_inner(), |_, _| ()).await;
         response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 
@@ -53,7 +53,7 @@ impl LookupService for Api {
         &self,
         request: Request<BatchLookupRequest>,
     ) -> Result<Response<BatchLookupResponse>, Status> {
-        Ok(Response::new(self.look_up_batch(&request.into_inner()).await?))
+        Ok(Response::new(self.look_up_batch(&request.into_inner()).await?.0))
     }
 
     async fn lookup_stream(
@@ -107,15 +107,24 @@ impl LookupService for Api {
 }
 
 impl Api {
-    async fn look_up(&self, request: LookupRequest) -> Result<LookupResponse, ApiError> {
-        let response = self.find_hub(request).await;
+    /// Looks up one device. `on_found` can read more from the snapshot that the result comes from.
+    pub(super) async fn look_up(
+        &self,
+        request: LookupRequest,
+        on_found: impl FnOnce(&Snapshot, &Mapping),
+    ) -> Result<LookupResponse, ApiError> {
+        let response = self.find_hub(request, on_found).await;
         if let Some(outcome) = lookup_outcome(&response) {
             self.directory.work().record_lookups(outcome, 1);
         }
         response
     }
 
-    async fn find_hub(&self, request: LookupRequest) -> Result<LookupResponse, ApiError> {
+    async fn find_hub(
+        &self,
+        request: LookupRequest,
+        on_found: impl FnOnce(&Snapshot, &Mapping),
+    ) -> Result<LookupResponse, ApiError> {
         let key = match &request.device {
             Some(Device::DeviceId(id)) => DeviceKey::device(id)?,
             Some(Device::Registration(registration)) => DeviceKey::registration(registration)?,
@@ -126,6 +135,7 @@ impl Api {
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let (fresh, entry) = self.directory.find(consistency, |snapshot| key.find(snapshot)).await?;
         if let (None, Some(mapping)) = (names::negative(entry.mapping.as_ref()), &entry.mapping) {
+            on_found(&fresh.snapshot, mapping);
             let result = lookup_result(&fresh.snapshot, &key, &entry.name, mapping);
             return Ok(self.lookup_response(&fresh, UnaryResult::Found(result)));
         }
@@ -137,6 +147,7 @@ impl Api {
         let (fresh, entry) = self.consult_azure(&key, fresh, entry).await?;
         match (names::negative(entry.mapping.as_ref()), &entry.mapping) {
             (None, Some(mapping)) => {
+                on_found(&fresh.snapshot, mapping);
                 let result = lookup_result(&fresh.snapshot, &key, &entry.name, mapping);
                 Ok(self.lookup_response(&fresh, UnaryResult::Found(result)))
             }
@@ -219,7 +230,10 @@ impl Api {
         self.reconciler.forward(call).await.is_ok()
     }
 
-    async fn look_up_batch(&self, request: &BatchLookupRequest) -> Result<BatchLookupResponse, ApiError> {
+    pub(super) async fn look_up_batch(
+        &self,
+        request: &BatchLookupRequest,
+    ) -> Result<(BatchLookupResponse, FreshSnapshot), ApiError> {
         let count = check_batch(request)?;
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let fresh = self.directory.read(consistency).await?;
@@ -248,7 +262,7 @@ impl Api {
             yield_after_full_chunk(len).await;
         }
         self.count_batch(&batch.response);
-        Ok(BatchLookupResponse { header: Some(self.header(&fresh)), ..batch.response })
+        Ok((BatchLookupResponse { header: Some(self.header(&fresh)), ..batch.response }, fresh))
     }
 
     /// Updates the lookup metrics with one increment per outcome.
@@ -273,7 +287,7 @@ impl Api {
         gate: Option<&LookupLimit>,
     ) -> LookupStreamResponse {
         let lookup = match gate.map(LookupLimit::try_acquire).transpose() {
-            Ok(_permit) => self.look_up(message.lookup.unwrap_or_default()).await,
+            Ok(_permit) => self.look_up(message.lookup.unwrap_or_default(), |_, _| ()).await,
             Err(full) => Err(full),
         };
         let result = match lookup {

@@ -3,11 +3,14 @@
 
 mod access;
 mod backup;
+mod balance;
 mod cluster;
 mod common;
+mod cost;
 mod device;
 mod doctor;
 mod export;
+mod fleet;
 mod import;
 mod list;
 mod lookup;
@@ -17,10 +20,12 @@ mod names;
 mod reconcile;
 mod replies;
 mod report;
+mod routing;
 mod scan;
 mod size;
 mod sweep;
 mod topology;
+mod walk;
 
 use std::sync::Arc;
 
@@ -62,6 +67,7 @@ pub struct Api {
     has_arm_credential: bool,
     resolved_drift: LocalReplies<v1::ResolveDriftResponse>,
     started_sweeps: LocalReplies<v1::StartSweepResponse>,
+    balance_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Api {
@@ -78,6 +84,7 @@ impl Api {
             has_arm_credential,
             resolved_drift: LocalReplies::default(),
             started_sweeps: LocalReplies::default(),
+            balance_lock: Arc::default(),
         }
     }
 

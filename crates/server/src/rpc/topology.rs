@@ -4,14 +4,16 @@ mod capacity;
 pub(super) mod pages;
 mod stored;
 
+use std::collections::BTreeMap;
+
 use berth_core::{
     Command, HubName, HubPatch, ObjectPatch, ObjectPrecondition, ObjectRef, Outcome, PlaceState, Revision,
     RouteKey, ScopeName, StampName, StampPatch, TopologyEdit,
 };
 use berth_proto::convert::{
-    Consistency, ExpectedPatch, change_message, desired_edit, hub_message, hub_update, new_hub, new_route,
-    new_scope, new_stamp, route_message, route_update, scope_message, scope_update, stamp_message,
-    stamp_update, state_from, state_message, warning_message,
+    Consistency, ExpectedPatch, change_message, desired_edit_with_routing, hub_message, hub_update, new_hub,
+    new_route, new_scope, new_stamp, route_message, route_update, routing_messages, scope_message,
+    scope_update, stamp_message, stamp_update, state_from, state_message, warning_message,
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -104,8 +106,12 @@ impl TopologyService for Api {
         let (request, write) = parse_write!(request);
         let name = request.hub.as_ref().map(|hub| hub.name.clone()).unwrap_or_default();
         let header = self.patch(&write, new_hub(request.hub)?).await?;
-        let hub = self.read_back(&write, |snapshot| stored::hub(snapshot, &name));
-        Ok(Response::new(v1::CreateHubResponse { header: Some(header), hub }))
+        let (hub, routing) = self.read_back(&write, |snapshot| stored::hub(snapshot, &name)).unzip();
+        Ok(Response::new(v1::CreateHubResponse {
+            header: Some(header),
+            hub,
+            routing: routing.unwrap_or_default(),
+        }))
     }
 
     async fn get_hub(
@@ -115,8 +121,8 @@ impl TopologyService for Api {
         let request = request.into_inner();
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let find = |snapshot: &Snapshot| stored::hub(snapshot, &request.name);
-        let (fresh, hub) = self.directory.find(consistency, find).await?;
-        Ok(Response::new(v1::GetHubResponse { header: Some(self.header(&fresh)), hub: Some(hub) }))
+        let (fresh, (hub, routing)) = self.directory.find(consistency, find).await?;
+        Ok(Response::new(v1::GetHubResponse { header: Some(self.header(&fresh)), hub: Some(hub), routing }))
     }
 
     async fn list_hubs(
@@ -136,7 +142,13 @@ impl TopologyService for Api {
             |hub| stamp.is_none_or(|stamp| hub.stamp == stamp),
             |hub| hub_message(topology, hub),
         )?;
-        Ok(Response::new(v1::ListHubsResponse { header: Some(self.header(&fresh)), hubs, next_page_token }))
+        let routing = routing_messages(topology, hubs.iter().map(|hub| &hub.name));
+        Ok(Response::new(v1::ListHubsResponse {
+            header: Some(self.header(&fresh)),
+            hubs,
+            next_page_token,
+            routing,
+        }))
     }
 
     async fn update_hub(
@@ -147,8 +159,12 @@ impl TopologyService for Api {
         let name = request.hub.as_ref().map(|hub| hub.name.clone()).unwrap_or_default();
         let patch = hub_update(request.hub, request.update_mask, request.expected_revision)?;
         let header = self.patch(&write, patch).await?;
-        let hub = self.read_back(&write, |snapshot| stored::hub(snapshot, &name));
-        Ok(Response::new(v1::UpdateHubResponse { header: Some(header), hub }))
+        let (hub, routing) = self.read_back(&write, |snapshot| stored::hub(snapshot, &name)).unzip();
+        Ok(Response::new(v1::UpdateHubResponse {
+            header: Some(header),
+            hub,
+            routing: routing.unwrap_or_default(),
+        }))
     }
 
     async fn delete_hub(
@@ -291,17 +307,8 @@ impl TopologyService for Api {
     }
 
     async fn apply(&self, request: Request<v1::ApplyRequest>) -> Result<Response<v1::ApplyResponse>, Status> {
-        let (request, write) = parse_write!(request);
-        let edit = desired_edit(request.desired, request.prune)?;
-        let (header, outcome) = self.execute(&write, Command::Topology(edit)).await?;
-        let Outcome::TopologyEdited { diff, over_capacity, .. } = &outcome else {
-            return Err(unexpected_outcome(&outcome).into());
-        };
-        Ok(Response::new(v1::ApplyResponse {
-            header: Some(header),
-            changes: diff.iter().map(change_message).collect(),
-            warnings: over_capacity.iter().map(warning_message).collect(),
-        }))
+        let actor = request_actor(&request);
+        Ok(Response::new(self.apply_topology(actor, request.into_inner(), BTreeMap::new()).await?))
     }
 
     async fn set_state(
@@ -358,6 +365,25 @@ impl TopologyService for Api {
 }
 
 impl Api {
+    pub(super) async fn apply_topology(
+        &self,
+        actor: String,
+        request: v1::ApplyRequest,
+        routing: BTreeMap<String, v1::Routing>,
+    ) -> Result<v1::ApplyResponse, ApiError> {
+        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
+        let edit = desired_edit_with_routing(request.desired, routing, request.prune)?;
+        let (header, outcome) = self.execute(&write, Command::Topology(edit)).await?;
+        let Outcome::TopologyEdited { diff, over_capacity, .. } = &outcome else {
+            return Err(unexpected_outcome(&outcome));
+        };
+        Ok(v1::ApplyResponse {
+            header: Some(header),
+            changes: diff.iter().map(change_message).collect(),
+            warnings: over_capacity.iter().map(warning_message).collect(),
+        })
+    }
+
     async fn patch(
         &self,
         write: &WriteContext,

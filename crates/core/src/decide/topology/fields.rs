@@ -87,6 +87,10 @@ pub(super) fn hub_fields(topology: &Topology, hub: &Hub) -> Fields {
         ("capacity.hard", format_limit(hub.capacity.hard)),
         ("tier", hub.tier.to_string()),
         ("units", hub.units.to_string()),
+        (
+            "routing",
+            hub.routing.iter().map(|(name, url)| format!("{name}={url}")).collect::<Vec<_>>().join(","),
+        ),
     ]
 }
 

@@ -231,6 +231,7 @@ fn topology() -> Topology {
             capacity: Capacity::default(),
             tier: Tier::Unknown,
             units: 0,
+            routing: berth_core::Routing::new(),
             revision: Revision(1),
         };
         topology.apply(&TopologyChange::PutHub(hub));

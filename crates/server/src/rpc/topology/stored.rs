@@ -1,7 +1,9 @@
 //! Looks up topology objects by name and converts them to API messages.
 
+use std::collections::BTreeMap;
+
 use berth_core::{HubName, ObjectKind, RouteKey, ScopeName, StampName};
-use berth_proto::convert::{hub_message, route_message, scope_message, stamp_message};
+use berth_proto::convert::{hub_message, route_message, routing_messages, scope_message, stamp_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_store::machine::Snapshot;
@@ -14,11 +16,16 @@ pub(in crate::rpc) fn stamp(snapshot: &Snapshot, name: &str) -> Result<v1::Stamp
     message.ok_or_else(|| names::unknown(ObjectKind::Stamp, &name))
 }
 
-pub(in crate::rpc) fn hub(snapshot: &Snapshot, name: &str) -> Result<v1::Hub, ApiError> {
+pub(in crate::rpc) fn hub(
+    snapshot: &Snapshot,
+    name: &str,
+) -> Result<(v1::Hub, BTreeMap<String, v1::Routing>), ApiError> {
     let name = HubName::parse(name).map_err(|error| ApiError::invalid("name", error))?;
     let topology = snapshot.topology();
     let message = topology.resolve_hub(&name).map(|hub| hub_message(topology, hub));
-    message.ok_or_else(|| names::unknown(ObjectKind::Hub, &name))
+    let hub = message.ok_or_else(|| names::unknown(ObjectKind::Hub, &name))?;
+    let routing = routing_messages(topology, [&hub.name]);
+    Ok((hub, routing))
 }
 
 pub(in crate::rpc) fn scope(snapshot: &Snapshot, name: &str) -> Result<v1::Scope, ApiError> {

@@ -1,0 +1,172 @@
+//! `berth cost`: the monthly cost by stamp, hub or device label.
+
+use std::io::{self, Write};
+
+use berth_client::v1::{self, CostRowKind};
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+
+use crate::failure::{EXIT_DONE, Failure};
+use crate::options::{GlobalArgs, ReadArgs};
+use crate::present;
+use crate::screen::{Column, Format, Screen, cell};
+
+/// Flags of `berth cost`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The devices of a stamp share its fixed cost equally. Currencies are never added together."
+)]
+pub struct CostArgs {
+    /// Group by stamp, hub, or label:KEY for a device label
+    #[arg(long, value_name = "GROUPING", default_value = "stamp")]
+    by: String,
+    /// Report format; overrides --output
+    #[arg(long)]
+    format: Option<CostFormat>,
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum CostFormat {
+    Table,
+    Json,
+    Csv,
+}
+
+const AMOUNTS: [&str; 4] = ["fixed_per_month", "variable_per_month", "total_per_month", "per_device_month"];
+
+pub async fn run(common: &GlobalArgs, args: CostArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let client = common.client()?;
+    let request = v1::GetCostRequest { by: args.by, consistency: Some(args.read.consistency.clone()) };
+    let response = match client.get_cost(request).await {
+        Ok(response) => response,
+        Err(error) => return Err(args.read.explain(&client, error).await),
+    };
+    print_warnings(&response, screen);
+    screen.format = match args.format {
+        Some(CostFormat::Table) => Format::Table,
+        Some(CostFormat::Json) => Format::Json,
+        Some(CostFormat::Csv) | None => screen.format,
+    };
+    match (args.format, screen.format) {
+        (Some(CostFormat::Csv), _) => screen.stdout().write_all(&to_csv(&response)?)?,
+        (_, Format::Table) => print_table(&response, screen)?,
+        _ => screen.print_object(&to_json(&response))?,
+    }
+    Ok(EXIT_DONE)
+}
+
+/// Converts a report to JSON. Amounts are decimal strings, so parsers do not round them.
+pub fn to_json(response: &v1::GetCostResponse) -> Value {
+    json!({
+        "by": response.by,
+        "rows": response.rows.iter().map(row_json).collect::<Value>(),
+        "totals": response.totals.iter().map(row_json).collect::<Value>(),
+        "unpriced_stamps": response.unpriced_stamps,
+        "header": present::header(response.header.as_ref()),
+    })
+}
+
+fn row_json(row: &v1::CostRow) -> Value {
+    json!({
+        "kind": present::cost_row(row.kind),
+        "name": row.name,
+        "currency": present::text(&row.currency),
+        "devices": row.devices,
+        "fixed_per_month": present::amount(row.fixed_micros_per_month),
+        "variable_per_month": present::amount(row.variable_micros_per_month),
+        "total_per_month": present::amount(row.total_micros_per_month),
+        "per_device_month": row.total_micros_per_month.checked_div(row.devices).map(present::amount),
+    })
+}
+
+/// Converts a report to CSV. It omits the totals, so that a spreadsheet can sum the columns.
+pub fn to_csv(response: &v1::GetCostResponse) -> io::Result<Vec<u8>> {
+    let fields = [["name", "kind", "currency", "devices"], AMOUNTS].concat();
+    // Some spreadsheets also split unquoted text at `;`.
+    let mut writer =
+        csv::WriterBuilder::new().quote_style(csv::QuoteStyle::NonNumeric).from_writer(Vec::new());
+    writer.write_record(&fields)?;
+    for row in &response.rows {
+        let mut json = row_json(row);
+        json["name"] = row.name.as_deref().map(spreadsheet_text).into();
+        writer.write_record(fields.iter().map(|field| cell(json.get(field))))?;
+    }
+    writer.into_inner().map_err(csv::IntoInnerError::into_error)
+}
+
+/// Puts `'` before text that a spreadsheet could read as a formula, number or boolean.
+fn spreadsheet_text(text: &str) -> String {
+    let is_boolean = ["true", "false"].iter().any(|word| text.eq_ignore_ascii_case(word));
+    if is_boolean || text.starts_with(|c: char| !c.is_alphabetic()) {
+        format!("'{text}")
+    } else {
+        text.to_owned()
+    }
+}
+
+fn print_warnings(response: &v1::GetCostResponse, screen: &mut Screen) {
+    if let [first, others @ ..] = response.unpriced_stamps.as_slice() {
+        let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+        screen.print_diagnostic(&format!(
+            "warning: no cost is set for stamp `{first}`{more}; add `cost` to the topology file and run `berth apply`"
+        ));
+    }
+    if let Some(key) = response.by.strip_prefix("label:")
+        && response.rows.iter().all(|row| row.name.is_none())
+    {
+        screen.print_diagnostic(&format!("warning: no device on a hub has the label `{key}`"));
+    }
+}
+
+fn print_table(response: &v1::GetCostResponse, screen: &mut Screen) -> io::Result<()> {
+    let heading = match response.by.as_str() {
+        "stamp" => "STAMP",
+        "hub" => "HUB",
+        _ => "LABEL VALUE",
+    };
+    let columns = [
+        Column(heading, "/name"),
+        Column("DEVICES", "/devices"),
+        Column("CURRENCY", "/currency"),
+        Column("FIXED", "/fixed_per_month"),
+        Column("VARIABLE", "/variable_per_month"),
+        Column("PER MONTH", "/total_per_month"),
+        Column("PER DEVICE", "/per_device_month"),
+    ];
+    let mut rows: Vec<_> = response.rows.iter().chain(&response.totals).collect();
+    // The sort is stable, so each total follows its rows.
+    rows.sort_by_key(|&row| &row.currency);
+    let mut rows: Vec<_> = rows.into_iter().map(table_row).collect();
+    for field in AMOUNTS {
+        align_decimals(&mut rows, field);
+    }
+    screen.print_list(&columns, &rows)
+}
+
+fn table_row(row: &v1::CostRow) -> Value {
+    let mut json = row_json(row);
+    json["name"] = Value::from(match row.kind() {
+        CostRowKind::Unlabeled => "(no label)",
+        CostRowKind::Idle => "(empty stamps)",
+        CostRowKind::Total => "(total)",
+        CostRowKind::Group | CostRowKind::Unspecified => row.name(),
+    });
+    json
+}
+
+/// Pads the amounts of a column to the same number of digits. Rounding would keep them from adding up.
+fn align_decimals(rows: &mut [Value], field: &str) {
+    fn split(amount: &Value) -> Option<(&str, &str)> {
+        amount.as_str().map(|text| text.split_once('.').unwrap_or((text, "")))
+    }
+    let (left, right) = rows
+        .iter()
+        .filter_map(|row| split(&row[field]))
+        .fold((1, 2), |(left, right), (whole, fraction)| (whole.len().max(left), fraction.len().max(right)));
+    for row in rows {
+        row[field] =
+            split(&row[field]).map(|(whole, fraction)| format!("{whole:>left$}.{fraction:0<right$}")).into();
+    }
+}

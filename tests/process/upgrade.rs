@@ -1,0 +1,112 @@
+//! A rolling upgrade from an earlier release, under load. `.ci/upgrade` runs this test.
+
+use std::time::Duration;
+
+use berth_core::FEATURE_LEVEL;
+use berth_tests::load::Load;
+use berth_tests::process::{Cli, Cluster, ClusterOptions, eventually};
+
+use crate::common::{binary, seed};
+use crate::crash::finish_and_verify;
+use crate::routing::{URL, apply_command, routing_field};
+
+/// The level rises after ten minutes. A leader change restarts that period.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(1_800);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an old binary and ten minutes"]
+async fn rolling_upgrade_under_load_loses_nothing() {
+    let seed = seed();
+    let old_binary = std::env::var("BERTH_OLD_BINARY").expect("BERTH_OLD_BINARY names an earlier release");
+    let mut cluster = Cluster::start(old_binary, 3, ClusterOptions::default());
+    cluster.wait_all_ready().await;
+    let old_cli = cluster.cli(0);
+    open_migration(&cluster, &old_cli).await;
+    let load = Load::start_with_cut_overs(cluster.endpoints(), seed).await;
+    wait_for_progress(&load).await;
+
+    cluster.set_binary(binary());
+    for node in 0..3 {
+        assert!(cluster.stop(node).success());
+        wait_for_progress(&load).await;
+        cluster.spawn(node);
+        cluster.wait_all_ready().await;
+        // While the versions are mixed, this gives a new leader and then an old one.
+        for leader in [node, 2] {
+            transfer_leadership(&cluster, &old_cli, leader).await;
+            wait_for_progress(&load).await;
+            assert_routing_is_refused(&cluster);
+            assert_eq!(member_hubs(&old_cli), ["a.example", "b.example"]);
+        }
+        println!("upgraded n{} after {} writes and {} cut-overs", node + 1, load.accepted(), load.moves());
+    }
+    finish_and_verify(&cluster, load, "rolling upgrade", seed).await;
+
+    tokio::time::timeout(LEVEL_TIMEOUT, wait_for_level(&cluster))
+        .await
+        .expect("the feature level did not rise");
+    cluster.cli(0).ok(&apply_command(&cluster, &routing_field(URL)));
+    old_cli.ok(&apply_command(&cluster, "units = 2"));
+    old_cli.ok("hub update a.example --units 3");
+    old_cli.ok("migrate release 1");
+    wait_for_members(&old_cli, ["a.example", "a.example"]).await;
+    for node in 0..3 {
+        assert_eq!(cluster.cli(node).json("lookup m1 --routing")["routing"]["telemetry"], URL);
+        cluster.recount(node).await;
+    }
+    cluster.assert_equal_digests().await;
+}
+
+/// Starts a cut-over of two devices and leaves its second wave unreleased.
+async fn open_migration(cluster: &Cluster, cli: &Cli) {
+    cli.ok(&apply_command(cluster, ""));
+    cli.ok("device assign m1 --hub b.example");
+    cli.ok("device assign m2 --hub b.example");
+    cli.ok("migrate create m1 m2 --to-hub a.example --cut-over --wave 1 --wave rest");
+    cli.ok("migrate start 1");
+    wait_for_members(cli, ["a.example", "b.example"]).await;
+}
+
+/// Returns the hubs of the migration's members, sorted.
+fn member_hubs(cli: &Cli) -> [String; 2] {
+    let rows = cli.json("lookup m1 m2");
+    let mut hubs = [0, 1].map(|row| rows[row]["hub"].as_str().unwrap().to_owned());
+    hubs.sort();
+    hubs
+}
+
+async fn wait_for_members(cli: &Cli, hubs: [&str; 2]) {
+    eventually(|| async { (member_hubs(cli) == hubs).then_some(()) }).await.expect("the wave did not move");
+}
+
+async fn wait_for_progress(load: &Load) {
+    let (writes, lookups, moves) = (load.accepted() + 200, load.lookups() + 200, load.moves() + 2);
+    let has_progressed = || load.accepted() >= writes && load.lookups() >= lookups && load.moves() >= moves;
+    eventually(|| async { has_progressed().then_some(()) }).await.expect("the load stalled");
+}
+
+async fn transfer_leadership(cluster: &Cluster, cli: &Cli, node: usize) {
+    let transferred = eventually(|| async {
+        cli.run(&format!("cluster transfer n{}", node + 1));
+        (cluster.leader().await == node).then_some(())
+    });
+    transferred.await.expect("the leader did not change");
+}
+
+fn assert_routing_is_refused(cluster: &Cluster) {
+    for cli in (0..3).map(|node| cluster.cli(node)) {
+        let error = cli.fail(&apply_command(cluster, &format!("units = 9\n{}", routing_field(URL))));
+        assert!(error.contains("routing endpoints need feature level 4"), "{error}");
+        assert!(cli.json("hub get a.example")["units"].is_null(), "a refused file was partly applied");
+        // An export writes this for a hub without endpoints.
+        cli.ok(&apply_command(cluster, "routing = {}"));
+    }
+}
+
+async fn wait_for_level(cluster: &Cluster) {
+    for node in 0..3 {
+        while cluster.status(node).await.is_none_or(|status| status.feature_level < FEATURE_LEVEL) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+}
