@@ -1,8 +1,12 @@
 //! The gateway, which serves several emulated hubs under one host name.
 
 mod entra;
+mod feedback;
 mod hosts;
+mod messages;
+mod queries;
 mod routing;
+mod service_api;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -262,10 +266,10 @@ async fn fleet_reads_cover_all_hubs_or_fail() {
     let statistics = test.app.device_statistics().await.unwrap();
     assert_eq!((statistics.total_device_count, statistics.enabled_device_count), (13, 13));
     assert_eq!(test.app.service_statistics().await.unwrap().connected_device_count, 0);
-    // The hubs have 7, 0 and 6 devices. The empty hub adds no page.
+    // The hubs have 7, 0 and 6 devices. The third page spans all three.
     let query = Query::new("SELECT * FROM devices").page_items(3);
     let pages: Vec<_> = test.app.twins(query).map_ok(|page| page.items).try_collect().await.unwrap();
-    assert_eq!(pages.iter().map(Vec::len).collect::<Vec<_>>(), [3, 3, 1, 3, 3]);
+    assert_eq!(pages.iter().map(Vec::len).collect::<Vec<_>>(), [3, 3, 3, 3, 1]);
     let seen: BTreeSet<String> = pages.iter().flatten().map(|twin| twin.device_id.to_string()).collect();
     assert_eq!(seen, ids("a-", 7).chain(ids("c-", 6)).collect());
     let counting = test.app.rows(Query::new("SELECT COUNT() AS n FROM devices"));

@@ -118,7 +118,8 @@ async fn interrupted_run_is_finished() {
     };
     let display_name = "berth balance from a.example".to_owned();
     let request = v1::CreateMigrationRequest { display_name, spec: Some(spec), ..Default::default() };
-    let mut client = v1::migration_service_client::MigrationServiceClient::new(cluster.long_timeout_channel(0));
+    let mut client =
+        v1::migration_service_client::MigrationServiceClient::new(cluster.long_timeout_channel(0));
     for _ in 0..2 {
         client.create_migration(request.clone()).await.unwrap();
     }

@@ -21,6 +21,7 @@
 //! | `tokens` | Credentials, token issuers and the role file |
 //! | `audit` | Audit lines, rotation and a full disk |
 //! | `limits` | Overload from one client |
+//! | `amqp_frames` | Malformed and oversized AMQP input at the gateway |
 //! | `tls` | TLS listeners and peers, renewals and the move from plain to TLS |
 //! | `restarts` | Rolling restarts during lookups through the client library |
 //! | `environment` | Ports in use, full disks and invalid files |
@@ -28,6 +29,8 @@
 //! | `scheduled_backups` | Backups to a folder under leader kills, and to Azurite |
 //! | `secure_clients` | The CLI, the client library and the gateway with TLS and tokens |
 //! | `certs` | `berth certs`, and certificates from OpenSSL |
+//! | `routing`, `cost` | Routing endpoints and the cost report |
+//! | `upgrade` | A rolling upgrade from the first release |
 //! | `rebuild` | Rebuilding a cluster from its exports |
 //! | `getting_started` | The commands in docs/getting-started.md |
 //!
@@ -36,11 +39,14 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and measurements")]
 
+mod amqp_frames;
 mod audit;
 mod backup;
+mod balance;
 mod certs;
 mod clock_jump;
 mod common;
+mod cost;
 mod crash;
 mod damage;
 mod doctor;
@@ -61,8 +67,10 @@ mod recover;
 mod restarts;
 mod returning;
 mod roles;
+mod routing;
 mod scheduled_backups;
 mod secure_clients;
 mod targeted_kills;
 mod tls;
 mod tokens;
+mod upgrade;

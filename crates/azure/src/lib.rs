@@ -75,8 +75,8 @@ pub use secret::{
 };
 pub use timestamp::{Timestamp, TimestampError};
 pub use transport::{
-    BODY_BYTES_MAX, CONNECTIONS_PER_HOST, ERROR_BYTES_MAX, EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints,
-    HOSTS_MAX, OBJECT_BYTES_MAX, OVERRIDES_MAX, PEM_BYTES_MAX, Transport,
+    AmqpStream, BODY_BYTES_MAX, ByteStream, CONNECTIONS_PER_HOST, ERROR_BYTES_MAX, EXTRA_AUTHORITIES_MAX,
+    EndpointError, Endpoints, HOSTS_MAX, OBJECT_BYTES_MAX, OVERRIDES_MAX, PEM_BYTES_MAX, Transport,
 };
 
 /// Deprecated names. They remain because `berth-client` exposes these types.

@@ -152,6 +152,8 @@ pub(crate) enum Command {
     Migrate(Box<migrate::MigrateArgs>),
     /// Close a hub or stamp to new devices and cut over all its devices (for emergencies)
     Evacuate(migrate::EvacuateArgs),
+    /// Plan moves that even out the hubs or empty one, and optionally create their migrations
+    Balance(Box<migrate::balance::BalanceArgs>),
     /// Assign, move, show, list and remove devices
     #[command(alias = "devices")]
     Device(device::DeviceArgs),
@@ -175,6 +177,8 @@ pub(crate) enum Command {
     Route(ObjectArgs<v1::Route>),
     /// Show the usage, capacity and cost of stamps and hubs
     Capacity(placement::CapacityArgs),
+    /// Show the monthly cost by stamp, hub or device label
+    Cost(berth_commands::cost::CostArgs),
     /// Suggest a hub for new devices
     Suggest(placement::SuggestArgs),
     /// Inspect the cluster and manage its nodes

@@ -16,18 +16,33 @@ fn service(channel: Channel) -> FleetServiceClient<Channel> {
 
 impl Client {
     /// Plans moves that even out the hubs, or that empty a hub or stamp. Changes nothing.
-    pub async fn plan_balance(&self, request: v1::PlanBalanceRequest) -> Result<v1::PlanBalanceResponse, Error> {
+    pub async fn plan_balance(
+        &self,
+        request: v1::PlanBalanceRequest,
+    ) -> Result<v1::PlanBalanceResponse, Error> {
         // Unlike a read, this call gets more time after each timeout, which a large scan may need.
-        self.call_leader(request, |channel, request| async move { service(channel).plan_balance(request).await }).await
+        self.call_leader(
+            request,
+            |channel, request| async move { service(channel).plan_balance(request).await },
+        )
+        .await
     }
 
     /// Makes a plan and stages one migration for each move. The call is safe to repeat after any error.
-    pub async fn create_balance(&self, request: v1::CreateBalanceRequest) -> Result<v1::CreateBalanceResponse, Error> {
-        self.admin_call(request, |channel, request| async move { service(channel).create_balance(request).await }).await
+    pub async fn create_balance(
+        &self,
+        request: v1::CreateBalanceRequest,
+    ) -> Result<v1::CreateBalanceResponse, Error> {
+        self.admin_call(
+            request,
+            |channel, request| async move { service(channel).create_balance(request).await },
+        )
+        .await
     }
 
     /// Returns the monthly cost by stamp, hub or device label.
     pub async fn get_cost(&self, request: v1::GetCostRequest) -> Result<v1::GetCostResponse, Error> {
-        self.call_leader(request, |channel, request| async move { service(channel).get_cost(request).await }).await
+        self.call_leader(request, |channel, request| async move { service(channel).get_cost(request).await })
+            .await
     }
 }

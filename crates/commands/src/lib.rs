@@ -6,6 +6,7 @@ pub mod apply;
 pub mod atomic_file;
 pub mod cluster;
 mod connect_notice;
+pub mod cost;
 pub mod device;
 mod device_list;
 pub mod doctor;

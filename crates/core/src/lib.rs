@@ -7,9 +7,11 @@
 //! computes the same [`Decision`] for the same command and state.
 
 pub mod allocation;
+pub mod balance;
 mod broken;
 pub mod capacity;
 mod command;
+pub mod cost;
 mod decide;
 mod delta;
 mod id;
@@ -48,6 +50,7 @@ pub use topology::edit::{
     HubPatch, ObjectPatch, ObjectPrecondition, ObjectRef, RoutePatch, ScopePatch, StampPatch, TopologyEdit,
 };
 pub use topology::hosts::HubEndpoint;
+pub use topology::routing::{Routing, RoutingError, check_routing};
 pub use topology::{
     Capacity, CapacityError, Cost, Hub, PlaceState, RepairRule, Route, Scope, Stamp, Tier, Topology,
     TopologyChange,

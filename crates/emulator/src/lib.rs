@@ -20,9 +20,9 @@
 //!
 //! # What is not emulated
 //!
-//! - AMQP and MQTT.
+//! - MQTT, and AMQP for devices.
 //! - TPM and X.509 attestation. Such enrollments are stored, but devices cannot register with them.
-//! - Jobs, configurations and cloud-to-device messages.
+//! - Jobs, configurations and file upload notifications.
 //! - ARM resources other than Traffic Manager profiles and endpoints.
 //!
 //! # Control
@@ -37,7 +37,8 @@
 //! |---|---|
 //! | DPS, service API | `dps.enrollment.{get,put,delete,query,bulk,attestation}`, the same for `dps.group`, `dps.registration.{get,delete,query}` |
 //! | DPS, device API | `device.{register,poll,lookup}` |
-//! | IoT Hub | `hub.identity.{get,put,delete,list,modules,bulk}`, `hub.twin.{get,patch,put}`, `hub.query`, `hub.method`, `hub.statistics.{devices,service}`, `hub.purge` |
+//! | IoT Hub | `hub.identity.{get,put,delete,list,modules,bulk}`, `hub.twin.{get,patch,put}`, `hub.configuration.apply`, `hub.query`, `hub.method`, `hub.statistics.{devices,service}`, `hub.purge` |
+//! | IoT Hub, messages | `hub.message.{send,token}` over AMQP, `hub.feedback.{receive,complete,abandon}` over HTTPS |
 //! | Traffic Manager | `arm.profile.{get,put,patch}`, `arm.endpoint.{get,put,patch,delete}` |
 //!
 //! # Fleets
@@ -45,6 +46,11 @@
 //! A [`FleetConfig`] defines simulated devices. Each registers through the device API, connects to its
 //! assigned hub, and reconnects with backoff. Its [`Behaviour`] determines the response to direct methods.
 //! The method `reprovision` makes it register again.
+//!
+//! # Cloud-to-device messages
+//!
+//! Every listener also serves AMQP, directly and in WebSockets. A connected device receives and completes its
+//! messages immediately. [`RunningEmulator::messages`] returns the log of all hubs.
 //!
 //! # Differences from Azure
 //!
@@ -89,7 +95,7 @@ pub use config::{
 };
 pub use control::{Command, CommandError};
 pub use devices::Behaviour;
-pub use faults::FailNext;
+pub use faults::{FailNext, SendInterruption};
 pub use http::TlsError;
 pub use running::{Assignment, Emulator, RunningEmulator, StartError};
-pub use world::LoadError;
+pub use world::{LoadError, MessageEvent, MessageFilter, MessageRecord};

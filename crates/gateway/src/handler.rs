@@ -25,6 +25,8 @@ use crate::route::{Operation, Route, RouteTarget};
 const TIMEOUT_MAX_MS: u64 = 610_000;
 /// Bodies are buffered so that they can be resent. A direct method takes up to 128 KiB, and a twin less.
 const BODY_BYTES_MAX: usize = 256 * 1_024;
+/// Fits 100 devices with their tags and desired properties.
+const BULK_BYTES_MAX: usize = 4 * 1_024 * 1_024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -59,7 +61,7 @@ impl CallLimiter {
 
     fn for_route(&self, route: &Route) -> (&'static str, &Arc<Semaphore>) {
         match (&route.target, route.operation) {
-            (RouteTarget::Fleet, _) => ("fleet_reads", &self.fleet),
+            (RouteTarget::Fleet | RouteTarget::Bulk, _) => ("fleet_reads", &self.fleet),
             (_, Operation::InvokeMethod) => ("methods", &self.methods),
             (_, operation) if operation.is_read() => ("calls", &self.reads),
             _ => ("calls", &self.writes),
@@ -71,6 +73,8 @@ impl RequestHandler {
     pub(crate) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response<ResponseBody> {
         let route = Route::parse(request.method(), request.uri().path());
         let mut call = self.proxy.metrics.begin(route.as_ref().ok().map(|route| route.operation));
+        let is_bulk = route.as_ref().is_ok_and(|route| route.target == RouteTarget::Bulk);
+        let refuse = if is_bulk { crate::bulk::refusal } else { GatewayError::into_response };
         let result = match route {
             Ok(route) => {
                 // The forwarded headers carry the trace context to the hub. `in_trace` carries it to the
@@ -83,7 +87,7 @@ impl RequestHandler {
             }
             Err(error) => Err(GatewayError::new(HubErrorCode::ArgumentInvalid, error.to_string())),
         };
-        let response = result.unwrap_or_else(|error| error.into_response().map(Payload::buffered));
+        let response = result.unwrap_or_else(|error| refuse(error).map(Payload::buffered));
         call.set_status(response.status());
         response.map(|payload| ResponseBody::new(payload, call))
     }
@@ -112,9 +116,10 @@ impl RequestHandler {
         self.policies.check(request.headers(), route.operation.permission(), &route.segments())?;
         let requested_timeout = requested_timeout?;
         let (head, body) = request.into_parts();
-        let body = read_body(body).await?;
+        let bytes_max = if route.target == RouteTarget::Bulk { BULK_BYTES_MAX } else { BODY_BYTES_MAX };
+        let body = read_body(body, bytes_max).await?;
         let timeout = requested_timeout.unwrap_or_else(|| match route.operation {
-            Operation::InvokeMethod => self.timeout.max(method_timeout(&body)),
+            Operation::InvokeMethod => self.timeout.max(method_timeout(route, &head.uri, &body)),
             _ => self.timeout,
         });
         let request = BufferedRequest {
@@ -128,7 +133,9 @@ impl RequestHandler {
             RouteTarget::Device { device, .. } => {
                 self.proxy.forward_device_call(route, device, request).await
             }
-            RouteTarget::Fleet => self.proxy.forward_fleet_read(route, request).await,
+            RouteTarget::Fleet => Box::pin(self.proxy.forward_fleet_read(route, request)).await,
+            RouteTarget::Bulk => Box::pin(self.proxy.forward_bulk(request)).await,
+            RouteTarget::Feedback { .. } => Box::pin(self.proxy.forward_feedback(route, request)).await,
         }
     }
 }
@@ -145,11 +152,11 @@ fn parse_timeout(headers: &HeaderMap) -> Result<Option<Duration>, GatewayError> 
     }
 }
 
-async fn read_body(body: Incoming) -> Result<Bytes, GatewayError> {
-    match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect()).await {
+async fn read_body(body: Incoming, bytes_max: usize) -> Result<Bytes, GatewayError> {
+    match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, bytes_max).collect()).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            let message = format!("the body is larger than {BODY_BYTES_MAX} bytes");
+            let message = format!("the body is larger than {bytes_max} bytes");
             Err(GatewayError::new(HubErrorCode::MessageTooLarge, message))
         }
         Ok(Err(_)) => Err(GatewayError::new(HubErrorCode::ArgumentInvalid, "the request body was cut off")),

@@ -41,7 +41,8 @@ struct ConnectAttempt {
 
 impl HubConnection {
     pub(crate) fn new(service: hub::Service) -> Arc<Self> {
-        let connector = HubConnector { service, token_refused: Notify::new(), last_warning: Mutex::default() };
+        let connector =
+            HubConnector { service, token_refused: Notify::new(), last_warning: Mutex::default() };
         Arc::new(Self { connector: Arc::new(connector), attempt: Mutex::default() })
     }
 
@@ -49,7 +50,8 @@ impl HubConnection {
     pub(crate) async fn send(&self, message: Message, timeout: Duration) -> Result<(), SendError> {
         let (started, hub) = (Instant::now(), self.connector.service.host());
         // Passing on the hub's refusal would make the caller suspect its own credential.
-        let refused = || SendError::NotSent(format!("{hub} refuses the gateway's credential; see the gateway's log"));
+        let refused =
+            || SendError::NotSent(format!("{hub} refuses the gateway's credential; see the gateway's log"));
         let client = match tokio::time::timeout(timeout, self.client()).await {
             Ok(Ok(client)) => client,
             Ok(Err(ClientError::Unauthorized(_))) => return Err(refused()),
@@ -111,7 +113,8 @@ impl HubConnector {
     /// Connects, publishes the client, and renews its token until the connection ends.
     async fn run(&self, result: &watch::Sender<ConnectResult>) -> Result<(), ClientError> {
         let mut token = self.token().await?;
-        let stream = self.service.amqp_stream().await.map_err(|error| ClientError::Failed(error.to_string()))?;
+        let stream =
+            self.service.amqp_stream().await.map_err(|error| ClientError::Failed(error.to_string()))?;
         let client = Client::connect(stream, self.service.host().name(), token.expose()).await;
         let client = client.inspect_err(|error| self.invalidate_if_refused(&token, error))?;
         result.send_replace(Some(Ok(client.clone())));

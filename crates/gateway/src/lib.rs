@@ -5,19 +5,24 @@
 //! hub with its own credential. If the device has moved, it retries at the new hub until the caller's
 //! deadline.
 //!
-//! The gateway does not serve cloud-to-device messages, which use AMQP. It also does not serve jobs,
-//! configurations or bulk changes, which belong to one hub.
+//! The gateway relays cloud-to-device messages over AMQP in the same way. It does not serve jobs or
+//! configurations, which belong to one hub.
 
 mod body;
+mod bulk;
 pub mod config;
 mod device;
 mod entra;
 mod error;
+mod feedback;
 mod fleet;
 mod handler;
 mod headers;
+mod hub_connection;
 mod hubs;
 mod listen;
+mod locate;
+mod messages;
 mod metrics;
 mod policy;
 mod probes;

@@ -20,6 +20,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::messages::MessageMetrics;
 use crate::route::Operation;
 
 /// Histogram buckets in seconds. They reach 100 s because direct methods can be slow.
@@ -37,6 +38,7 @@ pub(crate) struct Metrics {
     shed: Family<Labels<1>, Counter>,
     key_reads: Family<Labels<1>, Counter>,
     pub(crate) connections: Gauge,
+    pub(crate) messages: MessageMetrics,
     certificate: OnceLock<Tls>,
     expiry: Family<Labels<1>, Gauge>,
 }
@@ -83,6 +85,7 @@ impl Metrics {
         berth.register("shed", "Calls rejected at a limit", Family::clone(&shed));
         let help = "Attempts to load the Microsoft Entra ID token signing keys";
         berth.register("token_key_reads", help, Family::clone(&key_reads));
+        let messages = MessageMetrics::register(berth);
         let registry = Mutex::new(registry);
         Arc::new(Self {
             registry,
@@ -93,6 +96,7 @@ impl Metrics {
             shed,
             key_reads,
             connections,
+            messages,
             certificate,
             expiry,
         })

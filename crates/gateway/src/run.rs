@@ -6,16 +6,19 @@ use std::time::{Duration, Instant};
 
 use berth_auth::tls::Tls;
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source, v1};
+use futures_util::future::OptionFuture;
+use http_body_util::{Either, Full};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
-use crate::config::Config;
+use crate::config::{AmqpListen, Config};
 use crate::entra::TokenValidator;
 use crate::handler::{CallLimiter, RequestHandler};
 use crate::hubs::HubClients;
 use crate::listen::Listener;
+use crate::messages::MessageService;
 use crate::metrics::Metrics;
 use crate::policy::Authorizer;
 use crate::probes::{ProbeHandler, Readiness};
@@ -36,6 +39,8 @@ const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 pub struct GatewayAddresses {
     /// The service API.
     pub calls: SocketAddr,
+    /// Cloud-to-device messages. `None` if the listener is off or its default address was busy.
+    pub amqp: Option<SocketAddr>,
     /// Metrics and probes.
     pub http: SocketAddr,
 }
@@ -48,6 +53,7 @@ pub struct Gateway {
     readiness: watch::Sender<Readiness>,
     stop: watch::Sender<bool>,
     stop_probes: watch::Sender<bool>,
+    messages: MessageService,
     calls: AbortOnDrop,
     probes: AbortOnDrop,
     _background: [AbortOnDrop; 4],
@@ -97,7 +103,8 @@ impl Gateway {
         let strict_resolver = resolver.with_last_resort(Source::Linearizable);
         metrics.register_resolver(resolver.clone());
         let (calls, http) = (bind(config.listen).await?, bind(config.http_listen).await?);
-        let addresses = GatewayAddresses { calls: calls.1, http: http.1 };
+        let amqp = bind_amqp(config.amqp_listen).await?.unzip();
+        let addresses = GatewayAddresses { calls: calls.1, amqp: amqp.1, http: http.1 };
 
         let (readiness, readiness_receiver) = watch::channel(Readiness::Starting);
         let (stop, stopped) = watch::channel(false);
@@ -106,18 +113,20 @@ impl Gateway {
         let proxy = Proxy { resolver, strict_resolver, hubs, metrics: Arc::clone(&metrics) };
         let handler = Arc::new(RequestHandler { policies, limiter, proxy, timeout: config.timeout });
         let credentials = AbortOnDrop::spawn(check_credentials(Arc::clone(&handler), readiness.subscribe()));
-        let listener = Listener {
-            socket: calls.0,
+        let messages = MessageService::new(Arc::clone(&handler), &config.limits);
+        let permits = Arc::new(Semaphore::new(config.limits.connections));
+        let listener = |socket| Listener {
+            socket,
             certificate: certificate.clone(),
-            connections_max: config.limits.connections,
+            permits: Arc::clone(&permits),
             connections: metrics.connections.clone(),
         };
-        let calls =
-            AbortOnDrop::spawn(listener.serve(stopped, move |request| Arc::clone(&handler).handle(request)));
+        let calls = serve_apps(listener(calls.0), amqp.0.map(listener), handler, messages.clone(), stopped);
+        let calls = AbortOnDrop::spawn(calls);
         let probe_listener = Listener {
             socket: http.0,
             certificate: None,
-            connections_max: PROBE_CONNECTIONS_MAX,
+            permits: Arc::new(Semaphore::new(PROBE_CONNECTIONS_MAX)),
             connections: Gauge::default(),
         };
         let probes = ProbeHandler { metrics: Arc::clone(&metrics), readiness: readiness_receiver };
@@ -136,7 +145,7 @@ impl Gateway {
         });
         let _background =
             [AbortOnDrop::spawn(wait_for_directory(client, readiness.clone())), renewal, keys, credentials];
-        Ok(Self { addresses, metrics, readiness, stop, stop_probes, calls, probes, _background })
+        Ok(Self { addresses, metrics, readiness, stop, stop_probes, messages, calls, probes, _background })
     }
 
     pub fn addresses(&self) -> GatewayAddresses {
@@ -154,14 +163,49 @@ impl Gateway {
         let _ = self.readiness.subscribe().wait_for(|readiness| *readiness == Readiness::Ready).await;
     }
 
-    /// Shuts down gracefully. Reports "not ready", stops accepting connections and drains calls for up to 30
-    /// seconds. The probe listener stops last.
+    /// Shuts down gracefully. Reports "not ready", stops accepting connections and drains calls and messages
+    /// for up to 34 seconds. The probe listener stops last.
     pub async fn shutdown(mut self) {
         self.readiness.send_replace(Readiness::Stopping);
         self.stop.send_replace(true);
+        self.messages.stop();
         self.calls.join().await;
         self.stop_probes.send_replace(true);
         self.probes.join().await;
+    }
+}
+
+/// Serves the service API and AMQP until both listeners have drained.
+async fn serve_apps(
+    https: Listener,
+    amqp: Option<Listener>,
+    handler: Arc<RequestHandler>,
+    messages: MessageService,
+    stop: watch::Receiver<bool>,
+) {
+    let service = messages.clone();
+    let amqp = amqp.map(|amqp| amqp.serve_streams(stop.clone(), move |stream| service.serve(stream)));
+    let https = https.serve(stop, move |request| {
+        let websocket = berth_amqp::websocket::is_upgrade(&request).then(|| messages.clone());
+        let handler = Arc::clone(&handler);
+        async move {
+            match websocket {
+                Some(messages) => messages.upgrade(request).map(|body| Either::Left(Full::new(body))),
+                None => handler.handle(request).await.map(Either::Right),
+            }
+        }
+    });
+    tokio::join!(https, OptionFuture::from(amqp));
+}
+
+async fn bind_amqp(listen: Option<AmqpListen>) -> Result<Option<(TcpListener, SocketAddr)>, StartError> {
+    let Some(listen) = listen else { return Ok(None) };
+    match bind(listen.address).await {
+        Err(StartError::Listen { address, source }) if listen.is_default => {
+            tracing::warn!(%address, error = %source, "cannot listen for AMQP, so messages need WebSockets; set --amqp-listen to another address or `off`");
+            Ok(None)
+        }
+        result => result.map(Some),
     }
 }
 

@@ -42,7 +42,8 @@ impl CbsLinks {
     /// Waits for the response to `id`. Skips responses to cancelled requests.
     async fn response(&mut self, id: &MessageId) -> Result<(), ClientError> {
         loop {
-            let (delivery, response) = self.responses.recv::<Body<Value>>().await.map_err(failed)?.into_parts();
+            let (delivery, response) =
+                self.responses.recv::<Body<Value>>().await.map_err(failed)?.into_parts();
             // The response is valid even if the hub has closed the connection since.
             let _ = self.responses.accept(delivery).await;
             if response.properties.and_then(|properties| properties.correlation_id).as_ref() == Some(id) {

@@ -36,8 +36,11 @@ impl FeedbackReceiver {
         let (commands, command_receiver) = mpsc::unbounded_channel();
         let (batch_sender, batches) = mpsc::channel(1);
         let (reply, attached) = oneshot::channel();
-        let task =
-            FeedbackTask { commands: command_receiver, settlements: commands.downgrade(), batches: batch_sender };
+        let task = FeedbackTask {
+            commands: command_receiver,
+            settlements: commands.downgrade(),
+            batches: batch_sender,
+        };
         // The task also attaches, because the library closes the connection if a handshake is cancelled.
         tokio::spawn(task.run(client, reply));
         attached.await.map_err(failed)??;
@@ -89,7 +92,9 @@ impl FeedbackTask {
                 Some(LinkCommand::GrantCredit) => link.set_credit(1).await,
                 Some(LinkCommand::Settle(delivery, Settlement::Accepted)) => link.accept(delivery).await,
                 Some(LinkCommand::Settle(delivery, Settlement::Released)) => link.release(delivery).await,
-                Some(LinkCommand::Settle(delivery, Settlement::Rejected)) => link.reject(delivery, None).await,
+                Some(LinkCommand::Settle(delivery, Settlement::Rejected)) => {
+                    link.reject(delivery, None).await
+                }
                 None => Ok(()),
             };
             result.map_err(failed)?;

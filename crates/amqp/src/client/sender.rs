@@ -70,7 +70,8 @@ impl SendQueue {
         timeout: Duration,
     ) -> impl Future<Output = Result<(), SendError>> + use<> {
         let ((reply, outcome), is_sent) = (oneshot::channel(), Arc::new(Mutex::new(false)));
-        let is_queued = self.0.try_send(SendRequest { message, is_sent: Arc::clone(&is_sent), reply }).is_ok();
+        let is_queued =
+            self.0.try_send(SendRequest { message, is_sent: Arc::clone(&is_sent), reply }).is_ok();
         let outcome = tokio::time::timeout(timeout, outcome);
         async move {
             if !is_queued {

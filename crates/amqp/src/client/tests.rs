@@ -74,7 +74,10 @@ fn message(device: &str) -> Message {
 #[tokio::test]
 async fn wrong_token_is_unauthorized() {
     let result = FakeHub::default().connect(8, "wrong").await;
-    assert!(matches!(&result, Err(ClientError::Unauthorized(text)) if text.contains("wrong key")), "{result:?}");
+    assert!(
+        matches!(&result, Err(ClientError::Unauthorized(text)) if text.contains("wrong key")),
+        "{result:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -87,7 +87,8 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
     let (header, plan) = if args.create {
         let mode = if args.cut_over { v1::MigrationMode::CutOver } else { v1::MigrationMode::Handover };
         let reason = args.reason.unwrap_or_default();
-        let request = v1::CreateBalanceRequest { spec, reason, mode: mode.into(), ramp, automatic: args.automatic };
+        let request =
+            v1::CreateBalanceRequest { spec, reason, mode: mode.into(), ramp, automatic: args.automatic };
         // An unreachable cluster must fail within the usual timeout.
         client.status(v1::StatusRequest {}).await?;
         let response = client.with_deadline(CREATE_TIMEOUT).create_balance(request).await.map_err(explain)?;
@@ -111,7 +112,9 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
 /// Replaces the usual advice about request IDs, which this call does not need.
 fn explain(error: berth_client::Error) -> Failure {
     let Some(ApiError::OutcomeUnknown { cause, .. }) = error.api_error() else { return error.into() };
-    let message = format!("the call was interrupted ({cause}); run this command again to create the remaining migrations");
+    let message = format!(
+        "the call was interrupted ({cause}); run this command again to create the remaining migrations"
+    );
     Failure { code: EXIT_UNAVAILABLE, message }
 }
 
@@ -168,20 +171,28 @@ fn print_plan(plan: &Value, screen: &mut Screen) -> io::Result<()> {
     screen.print_text("")?;
     for planned in moves {
         let [from, to, reason] = ["from", "to", "reason"].map(|key| cell(planned.get(key)));
-        let migration = planned["migration"].as_str().map(|name| format!("Migration {}: ", render::number(name)));
-        screen.print_text(&format!("{}{from} -> {to}: {}", migration.unwrap_or_default(), describe_effects(planned)))?;
+        let migration =
+            planned["migration"].as_str().map(|name| format!("Migration {}: ", render::number(name)));
+        screen.print_text(&format!(
+            "{}{from} -> {to}: {}",
+            migration.unwrap_or_default(),
+            describe_effects(planned)
+        ))?;
         screen.print_text(&format!("  {reason}"))?;
     }
     if moves.len() > 1 {
         screen.print_text(&format!("Total: {}", describe_effects(plan)))?;
     }
-    items(&plan["notes"]).iter().try_for_each(|note| screen.print_text(&format!("Note: {}", cell(Some(note)))))
+    items(&plan["notes"])
+        .iter()
+        .try_for_each(|note| screen.print_text(&format!("Note: {}", cell(Some(note)))))
 }
 
 /// Formats the size, time and cost of a move or a plan.
 fn describe_effects(object: &Value) -> String {
     let amount = |cost: &Value| format!("{} {}", cell(cost.get("per_month")), cell(cost.get("currency")));
-    let amounts: Vec<_> = items(&object["costs"]).iter().map(|cost| amount(cost).trim_end().to_owned()).collect();
+    let amounts: Vec<_> =
+        items(&object["costs"]).iter().map(|cost| amount(cost).trim_end().to_owned()).collect();
     let cost = match amounts.is_empty() {
         true => "cost per device not set".to_owned(),
         false => format!("{} per month", amounts.join(" and ")),
@@ -197,7 +208,11 @@ fn conclusion(plan: &v1::BalancePlan, empties: bool, is_automatic: bool) -> Stri
         None if plan.pending_devices > 0 => format!("{goal} after the open migrations, nothing more to move"),
         None => format!("{goal}, nothing to move"),
         Some("") => "No migration was created. --create stages one for each move.".to_owned(),
-        Some(_) if is_automatic => "The leader starts the migrations. `berth migrate list` shows their progress.".to_owned(),
-        Some(first) => format!("No device moves until you start each migration, as in `berth migrate start {first}`."),
+        Some(_) if is_automatic => {
+            "The leader starts the migrations. `berth migrate list` shows their progress.".to_owned()
+        }
+        Some(first) => {
+            format!("No device moves until you start each migration, as in `berth migrate start {first}`.")
+        }
     }
 }

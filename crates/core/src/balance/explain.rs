@@ -18,7 +18,8 @@ pub(super) fn describe(fleet: &Fleet<'_>, solver: &Solver<'_>, unhurried: &Solve
     let transfers = solver.transfers();
     let (duration_ms, costs) = effects(fleet, solver, &transfers);
     let pending = fleet.cohorts.iter().filter(|(cohort, _)| matches!(cohort.mobility, Mobility::MovingTo(_)));
-    let later_gains = solver.hubs.iter().zip(&unhurried.hubs).map(|(now, later)| (later.load - now.load).max(0));
+    let later_gains =
+        solver.hubs.iter().zip(&unhurried.hubs).map(|(now, later)| (later.load - now.load).max(0));
     let mut plan = BalancePlan {
         moves: transfers.iter().map(|(pair, cohorts)| describe_move(fleet, solver, *pair, cohorts)).collect(),
         hubs: solver.hubs.iter().map(usage).collect(),
@@ -190,14 +191,20 @@ fn check_empty(solver: &Solver<'_>, plan: &mut BalancePlan) -> bool {
 fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
     let keys = fleet.topology.stamps().flat_map(|stamp| stamp.labels.iter().map(|(key, _)| key));
     let mut keys: BTreeSet<_> = keys.filter(|key| !solver.spec.across.contains(*key)).collect();
-    keys.retain(|key| solver.hubs.windows(2).any(|pair| pair[0].stamp.labels.get(key) != pair[1].stamp.labels.get(key)));
+    keys.retain(|key| {
+        solver.hubs.windows(2).any(|pair| pair[0].stamp.labels.get(key) != pair[1].stamp.labels.get(key))
+    });
     if !keys.is_empty() {
         let keys = Vec::from_iter(keys).join(",");
-        plan.notes.push(format!("devices move only between stamps with equal labels; `--across {keys}` lifts this"));
+        plan.notes.push(format!(
+            "devices move only between stamps with equal labels; `--across {keys}` lifts this"
+        ));
     }
     if plan.pending > 0 {
         let devices = count(plan.pending, "device");
-        plan.notes.push(format!("the figures assume that open migrations move {devices}; see `berth migrate list`"));
+        plan.notes.push(format!(
+            "the figures assume that open migrations move {devices}; see `berth migrate list`"
+        ));
     }
     if plan.deferred > 0 {
         plan.notes.push(format!(
@@ -207,7 +214,8 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
         ));
     }
     let cohorts = plan.moves.iter().flat_map(|planned| &planned.cohorts);
-    let unserved: u64 = cohorts.filter(|(cohort, _)| served_scope(fleet, cohort).is_none()).map(|(_, n)| n).sum();
+    let unserved: u64 =
+        cohorts.filter(|(cohort, _)| served_scope(fleet, cohort).is_none()).map(|(_, n)| n).sum();
     if unserved > 0 {
         plan.notes.push(format!(
             "Berth cannot update DPS for {} without a scope or service host; a handover would wait for them, and \

@@ -90,7 +90,9 @@ impl Cohort {
         let mobility = match destination {
             Some(destination) if destination != hub => Mobility::MovingTo(destination),
             // A device with another status may never register at its target.
-            None if is_selected && (mapping.status == Status::Assigned || goal != Goal::Even) => Mobility::Movable,
+            None if is_selected && (mapping.status == Status::Assigned || goal != Goal::Even) => {
+                Mobility::Movable
+            }
             _ => Mobility::Fixed,
         };
         Some(Self { hub, scope: mapping.scope, mobility })

@@ -138,7 +138,8 @@ impl HubState<'_> {
 
 fn hub_states<'a>(fleet: &Fleet<'a>, spec: &BalanceSpec) -> Vec<HubState<'a>> {
     let topology = fleet.topology;
-    let stamps: BTreeMap<StampNo, _> = topology.stamps().enumerate().map(|entry| (entry.1.no, entry)).collect();
+    let stamps: BTreeMap<StampNo, _> =
+        topology.stamps().enumerate().map(|entry| (entry.1.no, entry)).collect();
     let mut hub_counts: BTreeMap<StampNo, u64> = BTreeMap::new();
     for hub in topology.hubs().filter(|hub| hub.state == PlaceState::Active) {
         *hub_counts.entry(hub.stamp).or_default() += 1;
@@ -148,7 +149,8 @@ fn hub_states<'a>(fleet: &Fleet<'a>, spec: &BalanceSpec) -> Vec<HubState<'a>> {
         let (stamp_index, stamp) = *stamps.get(&hub.stamp)?;
         let labels: Vec<_> = stamp.labels.iter().filter(|(key, _)| !spec.across.contains(*key)).collect();
         let next_pool = pools.len();
-        let share = limit(stamp.capacity).zip(hub_counts.get(&stamp.no)).map(|(seats, hubs)| seats.div_ceil(*hubs));
+        let share =
+            limit(stamp.capacity).zip(hub_counts.get(&stamp.no)).map(|(seats, hubs)| seats.div_ceil(*hubs));
         let capacity = limit(hub.capacity).or(share);
         let is_online = hub.state != PlaceState::Offline && stamp.state != PlaceState::Offline;
         let registry = capped(within_time_limit(spec, fleet.quotas.hub_registry(hub)));
@@ -215,7 +217,9 @@ impl<'a> Solver<'a> {
         let hubs: BTreeMap<HubNo, usize> = self.hubs.iter().map(|state| state.hub.no).zip(0..).collect();
         let scopes: BTreeMap<_, usize> = self.scopes.iter().map(|state| state.no).zip(0..).collect();
         for (cohort, devices) in cohorts {
-            let (Some(&hub), Some(&scope)) = (hubs.get(&cohort.hub), scopes.get(&cohort.scope)) else { continue };
+            let (Some(&hub), Some(&scope)) = (hubs.get(&cohort.hub), scopes.get(&cohort.scope)) else {
+                continue;
+            };
             let (devices, mut destination) = (capped(*devices), hub);
             match cohort.mobility {
                 Mobility::Movable => self.hubs[hub].stock.entry(scope).or_default().movable += devices,
@@ -270,7 +274,9 @@ impl<'a> Solver<'a> {
         let lanes = scopes.flat_map(move |(&scope, _)| {
             self.scopes[scope].targets.iter().map(move |&target| Lane { source, target, scope })
         });
-        lanes.filter(move |lane| lane.target != source && self.hubs[lane.target].pool == self.hubs[source].pool)
+        lanes.filter(move |lane| {
+            lane.target != source && self.hubs[lane.target].pool == self.hubs[source].pool
+        })
     }
 
     pub(super) fn tolerance(&self) -> i64 {
@@ -297,7 +303,8 @@ impl<'a> Solver<'a> {
     /// Returns how many devices the capacities and the time limit allow. The result can be negative.
     fn allowed(&self, lane: Lane) -> i64 {
         let (source, target) = (&self.hubs[lane.source], &self.hubs[lane.target]);
-        let mut devices = source.stock.get(&lane.scope).map_or(0, |stock| stock.movable).min(target.free_seats);
+        let mut devices =
+            source.stock.get(&lane.scope).map_or(0, |stock| stock.movable).min(target.free_seats);
         if source.stamp_index != target.stamp_index {
             devices = devices.min(self.stamps[target.stamp_index].free_seats);
         }
@@ -344,16 +351,26 @@ impl<'a> Solver<'a> {
         let mut transfers = Transfers::new();
         for ((_, scope), mut changes) in changes {
             changes.sort_by_key(|(change, _)| Reverse(change.abs()));
-            let (mut losses, mut gains): (Vec<_>, Vec<_>) = changes.into_iter().partition(|(change, _)| *change < 0);
+            let (mut losses, mut gains): (Vec<_>, Vec<_>) =
+                changes.into_iter().partition(|(change, _)| *change < 0);
             for may_leave_stamp in [false, true] {
                 for (loss, source) in &mut losses {
                     let from = &self.hubs[*source];
-                    let cohort = Cohort { hub: from.hub.no, scope: self.scopes[scope].no, mobility: Mobility::Movable };
+                    let cohort = Cohort {
+                        hub: from.hub.no,
+                        scope: self.scopes[scope].no,
+                        mobility: Mobility::Movable,
+                    };
                     for (gain, target) in &mut gains {
                         let devices = (*gain).min(-*loss);
-                        if devices > 0 && (may_leave_stamp || self.hubs[*target].stamp_index == from.stamp_index) {
+                        if devices > 0
+                            && (may_leave_stamp || self.hubs[*target].stamp_index == from.stamp_index)
+                        {
                             (*loss, *gain) = (*loss + devices, *gain - devices);
-                            transfers.entry((*source, *target)).or_default().insert(cohort, devices.unsigned_abs());
+                            transfers
+                                .entry((*source, *target))
+                                .or_default()
+                                .insert(cohort, devices.unsigned_abs());
                         }
                     }
                 }

@@ -279,7 +279,8 @@ fn overfull_hub_is_relieved_within_the_tolerance() {
 
 #[test]
 fn time_limit_defers_devices() {
-    let plan = World::new(&[hub(900, 1_000), hub(0, 1_000)]).plan(&BalanceSpec { within_seconds: 60, ..unhurried() });
+    let plan = World::new(&[hub(900, 1_000), hub(0, 1_000)])
+        .plan(&BalanceSpec { within_seconds: 60, ..unhurried() });
     assert_eq!((moved(&plan), plan.deferred, plan.duration_ms, plan.meets_goal), (100, 300, 60_000, false));
 }
 

@@ -4,10 +4,12 @@
 //! segment selects it.
 
 mod access;
+mod amqp;
 mod arm;
 mod control;
 mod device;
 mod dps_service;
+mod feedback;
 mod hub;
 mod listen;
 mod methods;
@@ -61,6 +63,7 @@ pub(crate) struct EmulatorService {
     pub(crate) bearers: Bearers,
     pub(crate) behaviours: Behaviours,
     pub(crate) stopping: StopSignal,
+    pub(crate) amqp: berth_amqp::Server,
     /// Wakes `run_scheduler` when the next event becomes due earlier.
     pub(crate) rescheduled: Notify,
     /// Notifies simulated devices. The queue holds at most one disconnect per device, and one event per
@@ -110,6 +113,7 @@ impl EmulatorService {
             bearers: parts.bearers,
             behaviours: parts.behaviours,
             stopping: StopSignal::new(),
+            amqp: berth_amqp::Server::new(berth_amqp::Limits::default()),
             rescheduled: Notify::new(),
             device_events: parts.device_events,
             control: parts.control,
@@ -268,7 +272,7 @@ fn fault_response(routed: &RequestRoute, fault: Option<&FailNext>, trace: &Reque
                 _ => HubCode::ServerError,
             });
             let error = match operation {
-                hub::HubOperation::Method(_) => HubApiError::nested(code, message),
+                hub::HubOperation::Method(..) => HubApiError::nested(code, message),
                 _ => HubApiError::new(code, message),
             };
             let mut response = ApiResponse::hub_error(&error, trace);
@@ -339,5 +343,5 @@ fn route(world: &World, request: &ApiRequest, trace: &RequestTrace) -> RequestRo
 }
 
 fn is_hub_path(first: &str) -> bool {
-    matches!(first, "devices" | "twins" | "statistics")
+    matches!(first, "devices" | "messages" | "twins" | "statistics")
 }

@@ -8,6 +8,7 @@ mod faults;
 mod fleet;
 mod hosts;
 mod hub;
+mod messages;
 mod quotas;
 mod shapes;
 mod support;

@@ -13,13 +13,15 @@ use serde::Deserialize;
 use super::directory::DirectorySettings;
 use super::entra::{EntraSettings, parse_callers};
 use super::validated::{
-    AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig, TlsConfig,
+    AmqpListen, AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig, TlsConfig,
 };
 
 /// Matches the limit of an IoT hub.
 const POLICIES_MAX: usize = 10;
 const POLICY_CHARS_MAX: usize = 64;
 const HOSTS_MAX: usize = 16;
+/// The port that Azure's SDKs connect to.
+const AMQP_PORT: u16 = 5_671;
 const DEFAULT_HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
 
 /// Settings of one source: flags and environment, or a file.
@@ -27,6 +29,7 @@ const DEFAULT_HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     pub listen: Option<String>,
+    pub amqp_listen: Option<String>,
     pub http_listen: Option<String>,
     pub endpoints: Option<Vec<String>>,
     #[serde(default)]
@@ -70,6 +73,8 @@ pub struct LimitSettings {
     pub calls: Option<usize>,
     pub methods: Option<usize>,
     pub fleet_reads: Option<usize>,
+    pub messages: Option<usize>,
+    pub message_buffer_mib: Option<usize>,
     pub connections: Option<usize>,
     pub connections_per_hub: Option<usize>,
 }
@@ -93,6 +98,7 @@ impl Settings {
         let (limits, azure) = (self.limits, self.azure);
         Self {
             listen: self.listen.or(fallback.listen),
+            amqp_listen: self.amqp_listen.or(fallback.amqp_listen),
             http_listen: self.http_listen.or(fallback.http_listen),
             endpoints: self.endpoints.or(fallback.endpoints),
             directory: self.directory.or(fallback.directory),
@@ -109,6 +115,8 @@ impl Settings {
                 calls: limits.calls.or(fallback.limits.calls),
                 methods: limits.methods.or(fallback.limits.methods),
                 fleet_reads: limits.fleet_reads.or(fallback.limits.fleet_reads),
+                messages: limits.messages.or(fallback.limits.messages),
+                message_buffer_mib: limits.message_buffer_mib.or(fallback.limits.message_buffer_mib),
                 connections: limits.connections.or(fallback.limits.connections),
                 connections_per_hub: limits.connections_per_hub.or(fallback.limits.connections_per_hub),
             },
@@ -128,10 +136,10 @@ impl Settings {
         let tls = self.tls.resolve()?;
         let listen = parse_address("listen", self.listen, 7_443)?;
         let http_listen = parse_address("http_listen", self.http_listen, 7_444)?;
-        if !listen.ip().is_loopback() && tls.is_none() && !insecure {
-            let problem = "a non-loopback address requires TLS; set [tls], or set `insecure = true` (--insecure) behind \
-             a proxy that terminates TLS";
-            return Err(ConfigError::new("listen", listen, problem));
+        let amqp_listen = resolve_amqp_listen(self.amqp_listen, listen)?;
+        if tls.is_none() && !insecure {
+            require_loopback("listen", listen)?;
+            amqp_listen.map(|amqp| require_loopback("amqp_listen", amqp.address)).transpose()?;
         }
         if !http_listen.ip().is_loopback() && !insecure {
             let problem = "metrics and probes are unauthenticated, so only loopback is allowed; set `insecure = true` \
@@ -156,6 +164,7 @@ impl Settings {
         }
         Ok(Config {
             listen,
+            amqp_listen,
             http_listen,
             endpoints,
             directory: self.directory,
@@ -195,6 +204,8 @@ impl LimitSettings {
             calls: limit("limits.calls", self.calls, 1_024)?,
             methods: limit("limits.methods", self.methods, 1_024)?,
             fleet_reads: limit("limits.fleet_reads", self.fleet_reads, 32)?,
+            messages: limit("limits.messages", self.messages, 256)?,
+            message_buffer_mib: limit("limits.message_buffer_mib", self.message_buffer_mib, 64)?,
             connections: limit("limits.connections", self.connections, 4_096)?,
             connections_per_hub: limit("limits.connections_per_hub", self.connections_per_hub, 256)?,
         })
@@ -263,6 +274,27 @@ fn resolve_policies(settings: BTreeMap<String, PolicySettings>) -> Result<Vec<Po
         Ok(PolicyConfig { permissions: policy.permissions.unwrap_or_default(), keys, callers, name })
     };
     settings.into_iter().map(policy).collect()
+}
+
+fn resolve_amqp_listen(value: Option<String>, listen: SocketAddr) -> Result<Option<AmqpListen>, ConfigError> {
+    let address = match value.as_deref() {
+        Some("off") => return Ok(None),
+        Some(text) => text.parse().map_err(|_| {
+            ConfigError::new("amqp_listen", text, "expected `off` or IP:port, such as 127.0.0.1:5671")
+        })?,
+        None if listen.port() == 0 => listen,
+        None => SocketAddr::new(listen.ip(), AMQP_PORT),
+    };
+    Ok(Some(AmqpListen { address, is_default: value.is_none() }))
+}
+
+fn require_loopback(setting: &'static str, address: SocketAddr) -> Result<(), ConfigError> {
+    if address.ip().is_loopback() {
+        return Ok(());
+    }
+    let problem = "a non-loopback address requires TLS; set [tls], or set `insecure = true` (--insecure) behind \
+                   a proxy that terminates TLS";
+    Err(ConfigError::new(setting, address, problem))
 }
 
 fn parse_address(setting: &'static str, value: Option<String>, port: u16) -> Result<SocketAddr, ConfigError> {

@@ -18,11 +18,21 @@ pub struct TlsConfig {
     pub key_file: PathBuf,
 }
 
+/// The listen address for cloud-to-device messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AmqpListen {
+    pub address: SocketAddr,
+    /// The gateway starts even if the default address is busy, so that several gateways can share a host.
+    pub is_default: bool,
+}
+
 /// The validated gateway configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// Listen address for API calls. Port 0 picks a free port.
     pub listen: SocketAddr,
+    /// `None` serves AMQP only over WebSockets.
+    pub amqp_listen: Option<AmqpListen>,
     /// Listen address for metrics and probes.
     pub http_listen: SocketAddr,
     /// Client addresses of directory nodes.
@@ -50,7 +60,11 @@ pub struct GatewayLimits {
     pub methods: usize,
     /// Queries, lists and statistics, which fan out to several hubs.
     pub fleet_reads: usize,
-    /// Inbound connections.
+    /// Unsettled cloud-to-device messages on one AMQP link.
+    pub messages: usize,
+    /// Memory for the unsettled messages of all links.
+    pub message_buffer_mib: usize,
+    /// Inbound HTTP and AMQP connections together.
     pub connections: usize,
     /// Size of each hub's two connection pools: one for direct methods and one for other calls.
     pub connections_per_hub: usize,

@@ -29,8 +29,10 @@ impl Proxy {
         let RouteTarget::Feedback { lock_token: Some(token) } = &route.target else {
             return self.receive_feedback(&request).await;
         };
-        let Some((hub, lock)) = parse_lock_token(token).filter(|(hub, _)| self.hubs.has_credential(hub)) else {
-            let message = format!("invalid lock token `{token}`; use the ETag that the gateway sent with the batch");
+        let Some((hub, lock)) = parse_lock_token(token).filter(|(hub, _)| self.hubs.has_credential(hub))
+        else {
+            let message =
+                format!("invalid lock token `{token}`; use the ETag that the gateway sent with the batch");
             return Err(GatewayError::new(HubErrorCode::ArgumentInvalid, message));
         };
         let action = (route.operation == Operation::AbandonFeedback).then_some("abandon");

@@ -58,7 +58,7 @@ pub struct PeerLinks {
     health: LinkHealth,
     addresses: AddressBook,
     reversions: LogReversions,
-    /// What this node enforces. The monitor updates it, and `Hello` reports it.
+    /// This node's security settings. The monitor updates it, and `Hello` reports it.
     pub(crate) security: Mutex<Option<berth_proto::v1::NodeSecurity>>,
 }
 

@@ -22,10 +22,14 @@ use super::{Api, names};
 const WITHIN_MIN: Duration = Duration::from_secs(60);
 
 impl Api {
-    pub(super) async fn balance_plan(&self, request: v1::PlanBalanceRequest) -> Result<v1::PlanBalanceResponse, ApiError> {
+    pub(super) async fn balance_plan(
+        &self,
+        request: v1::PlanBalanceRequest,
+    ) -> Result<v1::PlanBalanceResponse, ApiError> {
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let message = request.spec.unwrap_or_default();
-        let (fresh, spec) = self.directory.find(consistency, |snapshot| parse_spec(snapshot, &message)).await?;
+        let (fresh, spec) =
+            self.directory.find(consistency, |snapshot| parse_spec(snapshot, &message)).await?;
         let plan = self.run_planner(&fresh.snapshot, spec).await?;
         Ok(v1::PlanBalanceResponse { header: Some(self.header(&fresh)), plan: Some(plan_message(&plan)) })
     }
@@ -48,12 +52,17 @@ impl Api {
 }
 
 /// Returns a function that gives the cohort of a device in `snapshot`.
-fn classifier(snapshot: &Snapshot, spec: &BalanceSpec) -> impl Fn(&Snapshot, &Mapping) -> Option<Cohort> + use<> {
+fn classifier(
+    snapshot: &Snapshot,
+    spec: &BalanceSpec,
+) -> impl Fn(&Snapshot, &Mapping) -> Option<Cohort> + use<> {
     let no_labels = Labels::default();
     let sets = snapshot.label_sets().chain([(LabelSetNo::EMPTY, &no_labels)]);
     let excluded: BTreeSet<_> = sets.filter(|(_, labels)| !spec.selects(labels)).map(|(no, _)| no).collect();
     let goal = spec.goal;
-    move |snapshot, mapping| Cohort::of(mapping, snapshot.migrations(), goal, !excluded.contains(&mapping.labels))
+    move |snapshot, mapping| {
+        Cohort::of(mapping, snapshot.migrations(), goal, !excluded.contains(&mapping.labels))
+    }
 }
 
 fn parse_spec(snapshot: &Snapshot, message: &v1::BalanceSpec) -> Result<BalanceSpec, ApiError> {
@@ -61,7 +70,9 @@ fn parse_spec(snapshot: &Snapshot, message: &v1::BalanceSpec) -> Result<BalanceS
     let tolerance_points = match message.tolerance_points {
         0 => defaults.tolerance_points,
         points @ 1..=100 => points,
-        points => return Err(ApiError::invalid("spec.tolerance_points", format!("{points}; 1 to 100 are allowed"))),
+        points => {
+            return Err(ApiError::invalid("spec.tolerance_points", format!("{points}; 1 to 100 are allowed")));
+        }
     };
     let within_seconds = match message.within.map(Duration::try_from) {
         None => defaults.within_seconds,
@@ -82,7 +93,9 @@ fn parse_spec(snapshot: &Snapshot, message: &v1::BalanceSpec) -> Result<BalanceS
 fn parse_goal(snapshot: &Snapshot, empty: &v1::MigrationPlace) -> Result<Goal, ApiError> {
     let invalid = |error| ApiError::invalid("spec.empty", error);
     match &empty.place {
-        Some(Place::Hub(name)) => names::hub_no(snapshot, &HubName::parse(name).map_err(invalid)?).map(Goal::EmptyHub),
+        Some(Place::Hub(name)) => {
+            names::hub_no(snapshot, &HubName::parse(name).map_err(invalid)?).map(Goal::EmptyHub)
+        }
         Some(Place::Stamp(name)) => {
             names::stamp_no(snapshot, &StampName::parse(name).map_err(invalid)?).map(Goal::EmptyStamp)
         }
@@ -92,7 +105,10 @@ fn parse_goal(snapshot: &Snapshot, empty: &v1::MigrationPlace) -> Result<Goal, A
 
 fn plan_message(plan: &BalancePlan) -> v1::BalancePlan {
     let time = |ms| Some(duration_message(Duration::from_millis(ms)));
-    let cost = |cost: &CostChange| v1::PlannedCost { currency: cost.currency.clone(), micros_per_month: cost.micros };
+    let cost = |cost: &CostChange| v1::PlannedCost {
+        currency: cost.currency.clone(),
+        micros_per_month: cost.micros,
+    };
     let moves = plan.moves.iter().map(|planned| v1::BalanceMove {
         from: planned.source.to_string(),
         to: planned.target.to_string(),

@@ -31,7 +31,10 @@ impl FleetService for Api {
         Ok(Response::new(Box::pin(self.balance_create(actor, request.into_inner())).await?))
     }
 
-    async fn get_cost(&self, request: Request<v1::GetCostRequest>) -> Result<Response<v1::GetCostResponse>, Status> {
+    async fn get_cost(
+        &self,
+        request: Request<v1::GetCostRequest>,
+    ) -> Result<Response<v1::GetCostResponse>, Status> {
         Ok(Response::new(self.cost(request.into_inner()).await?))
     }
 }

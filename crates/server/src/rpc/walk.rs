@@ -15,7 +15,11 @@ const STEP_PAGES: u32 = 500;
 const GROUPS_MAX: usize = 1_000_000;
 
 /// Calls `visit` for each device on a blocking thread, and returns the final state. Dropping the future stops the walk.
-pub(super) async fn visit_devices<S, F>(snapshot: &Snapshot, mut state: S, mut visit: F) -> Result<S, ApiError>
+pub(super) async fn visit_devices<S, F>(
+    snapshot: &Snapshot,
+    mut state: S,
+    mut visit: F,
+) -> Result<S, ApiError>
 where
     S: Send + 'static,
     F: FnMut(&mut S, &Snapshot, &str, Mapping) + Send + 'static,
@@ -28,7 +32,8 @@ where
             }
             Ok::<_, RowDamage>((state, visit))
         });
-        (state, visit) = step.await.map_err(|error| task_failed(&error))?.map_err(|damage| data_loss(&damage))?;
+        (state, visit) =
+            step.await.map_err(|error| task_failed(&error))?.map_err(|damage| data_loss(&damage))?;
     }
     Ok(state)
 }
@@ -45,7 +50,8 @@ pub(super) async fn count_devices<K: Ord + Send + 'static>(
     });
     let counts = counts.await?;
     if counts.len() > GROUPS_MAX {
-        let problem = format!("divides the devices into more than {GROUPS_MAX} groups; analyze an export instead");
+        let problem =
+            format!("divides the devices into more than {GROUPS_MAX} groups; analyze an export instead");
         return Err(ApiError::invalid("request", problem));
     }
     Ok(counts)

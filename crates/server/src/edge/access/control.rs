@@ -59,7 +59,7 @@ impl AccessControl {
         self.mode == v1::TlsMode::Required
     }
 
-    /// Describes what this node enforces.
+    /// Describes this node's security settings.
     pub(crate) fn status(&self) -> v1::NodeSecurity {
         let (insecure_callers, insecure_callers_omitted) = self.insecure_callers.list(Instant::now());
         let certificate = self.tls.as_ref().and_then(Tls::identity);

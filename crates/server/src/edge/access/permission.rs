@@ -44,6 +44,9 @@ const TABLE: &[(&str, Permission, &[&str])] = &[
         "CreateScope", "UpdateScope", "DeleteScope", "CreateRoute", "UpdateRoute", "DeleteRoute", "Apply",
     ]),
 
+    ("RoutingService", Needs(Lookup), &["LookupWithRouting", "BatchLookupWithRouting"]),
+    ("RoutingService", Needs(Topology), &["ApplyWithRouting"]),
+
     ("MigrationService", Needs(Viewer), &[
         "PlanMigration", "GetMigration", "ListMigrations", "WatchMigration", "ListMembers",
     ]),
@@ -58,6 +61,9 @@ const TABLE: &[(&str, Permission, &[&str])] = &[
     ("ReconcileService", Needs(Operator), &["ResolveDrift", "StartSweep", "CancelSweep", "ResumeAzureWrites"]),
 
     ("DoctorService", Needs(Viewer), &["Diagnose"]),
+
+    ("FleetService", Needs(Viewer), &["PlanBalance", "GetCost"]),
+    ("FleetService", Needs(Operator), &["CreateBalance"]),
 
     // Clients discover the nodes through Status.
     ("ClusterService", Needs(Lookup), &["Status"]),

@@ -10,8 +10,8 @@ use berth_core::migration::{
     MIGRATION_NAME_BYTES_MAX, MemberSource, Migration, MigrationSpec, OPEN_MIGRATIONS_MAX, Phase, Population,
 };
 use berth_core::{
-    Command, DeviceId, HubPatch, MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition,
-    Outcome, PlaceState, Proposal, StampPatch, TopologyEdit,
+    Command, DeviceId, HubPatch, MigrationAction, MigrationNo, MigrationStep, ObjectPatch,
+    ObjectPrecondition, Outcome, PlaceState, Proposal, StampPatch, TopologyEdit,
 };
 use berth_proto::convert::{migration_name, migration_spec_from};
 use berth_proto::error::ApiError;
@@ -86,7 +86,11 @@ impl Api {
             }
             let reason = if write.reason().is_empty() { planned.reason.as_str() } else { write.reason() };
             let command = Command::CreateMigration(Box::new(migration_spec(request, planned)?));
-            let no = match self.directory.propose(Proposal { reason: reason.to_owned(), ..write.proposal(command) }).await? {
+            let no = match self
+                .directory
+                .propose(Proposal { reason: reason.to_owned(), ..write.proposal(command) })
+                .await?
+            {
                 Outcome::MigrationStepped { migration, .. } => migration,
                 outcome => return Err(unexpected_outcome(&outcome)),
             };
@@ -107,9 +111,16 @@ impl Api {
         Ok(())
     }
 
-    async fn stage_list(&self, write: &WriteContext, no: MigrationNo, list: MemberList) -> Result<(), StagingError> {
+    async fn stage_list(
+        &self,
+        write: &WriteContext,
+        no: MigrationNo,
+        list: MemberList,
+    ) -> Result<(), StagingError> {
         let author = (write.actor(), write.reason());
-        let Some(mut stager) = Stager::new(&self.directory, no, author, StagingOrder::ByPage) else { return Ok(()) };
+        let Some(mut stager) = Stager::new(&self.directory, no, author, StagingOrder::ByPage) else {
+            return Ok(());
+        };
         for (device, source) in list {
             stager.push(device, source, 0).await?;
         }
@@ -118,9 +129,11 @@ impl Api {
 
     /// Seals the migration, or cancels it if it has no members. Returns the number of members.
     async fn end_staging(&self, write: &WriteContext, no: MigrationNo) -> Result<u64, ApiError> {
-        let members = self.directory.newest().migrations().get(no).map_or(0, |migration| migration.head.population);
+        let members =
+            self.directory.newest().migrations().get(no).map_or(0, |migration| migration.head.population);
         let action = if members > 0 { MigrationAction::Seal } else { MigrationAction::Cancel };
-        self.execute(write, Command::Migration(MigrationStep { migration: no, expected: None, action })).await?;
+        self.execute(write, Command::Migration(MigrationStep { migration: no, expected: None, action }))
+            .await?;
         Ok(members)
     }
 
@@ -140,7 +153,8 @@ impl Api {
             }),
         };
         let Some((PlaceState::Active, kind, name, patch)) = place else { return Ok(None) };
-        let edit = TopologyEdit { patches: vec![(ObjectPrecondition::Present, patch)], ..TopologyEdit::default() };
+        let edit =
+            TopologyEdit { patches: vec![(ObjectPrecondition::Present, patch)], ..TopologyEdit::default() };
         self.execute(write, Command::Topology(edit)).await?;
         Ok(Some(format!("the {kind} is now cordoned; `berth {kind} uncordon {name}` reopens it")))
     }
@@ -148,16 +162,23 @@ impl Api {
 
 /// Returns the number of a migration that an earlier call left unsealed.
 fn interrupted(migration: &Migration) -> Option<MigrationNo> {
-    let is_balance = migration.spec.name.starts_with(NAME_PREFIX) && migration.spec.population == Population::Listed;
-    (is_balance && matches!(migration.head.phase, Phase::Planned | Phase::Staging)).then_some(migration.head.no)
+    let is_balance =
+        migration.spec.name.starts_with(NAME_PREFIX) && migration.spec.population == Population::Listed;
+    (is_balance && matches!(migration.head.phase, Phase::Planned | Phase::Staging))
+        .then_some(migration.head.no)
 }
 
-fn migration_spec(request: &v1::CreateBalanceRequest, planned: &BalanceMove) -> Result<MigrationSpec, ApiError> {
+fn migration_spec(
+    request: &v1::CreateBalanceRequest,
+    planned: &BalanceMove,
+) -> Result<MigrationSpec, ApiError> {
     let name = format!("{NAME_PREFIX}{}", planned.source);
     let message = v1::MigrationSpec {
         mode: request.mode,
         population: Some(v1::migration_spec::Population::Listed(v1::ListedPopulation {})),
-        target: Some(v1::MigrationPlace { place: Some(v1::migration_place::Place::Hub(planned.target.to_string())) }),
+        target: Some(v1::MigrationPlace {
+            place: Some(v1::migration_place::Place::Hub(planned.target.to_string())),
+        }),
         automatic: request.automatic,
         ramp: request.ramp.clone(),
         ..Default::default()
@@ -167,7 +188,11 @@ fn migration_spec(request: &v1::CreateBalanceRequest, planned: &BalanceMove) -> 
 
 /// Picks the devices for as many of the first `moves` as one walk allows. Page order is hash order, so the choice is
 /// unrelated to the IDs.
-async fn pick_members(snapshot: &Snapshot, spec: &BalanceSpec, moves: &[BalanceMove]) -> Result<Vec<MemberList>, ApiError> {
+async fn pick_members(
+    snapshot: &Snapshot,
+    spec: &BalanceSpec,
+    moves: &[BalanceMove],
+) -> Result<Vec<MemberList>, ApiError> {
     let mut demands: BTreeMap<Cohort, Vec<(usize, u64)>> = BTreeMap::new();
     let (mut lists, mut total) = (Vec::new(), 0);
     for planned in moves {
