@@ -276,8 +276,12 @@ impl HubCall<'_> {
         no_hub: &NoHub,
     ) -> Result<Response<Payload>, GatewayError> {
         let hub = match self.operation.is_read() {
-            true => self.proxy.search_hubs(device.as_str(), self.deadline).await?.into_iter().next(),
-            false => self.proxy.find_unmapped(device, self.deadline).await?,
+            true => {
+                let found = self.proxy.search_hubs(device.as_str(), self.deadline).await?;
+                let mapped = self.proxy.mapped_hub(no_hub, self.deadline).await?;
+                mapped.filter(|hub| found.contains(hub)).or_else(|| found.into_iter().next())
+            }
+            false => self.proxy.find_unmapped(device, no_hub, self.deadline).await?,
         };
         let hub = hub.ok_or_else(|| no_hub_error(no_hub, self.search.is_some()))?;
         self.forward_to(device.as_str(), &hub).await

@@ -1,6 +1,6 @@
 //! Finds a device's identity when the directory has no hub for it, or names a hub that does not have it.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use berth_azure::Relay;
 use berth_azure::hub::API_VERSION;
@@ -20,6 +20,7 @@ use crate::route::Operation;
 
 /// Maximum concurrent futures in one fan-out.
 const CONCURRENCY: usize = 16;
+const THROTTLE_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs futures with bounded concurrency and yields their outputs in order.
 ///
@@ -73,10 +74,16 @@ impl Proxy {
         device: &str,
         deadline: Instant,
     ) -> Result<bool, GatewayError> {
-        match self.probe(hub, device, deadline).await {
-            Ok(()) => Ok(true),
-            Err(failure) if failure.seen() == HubFailureKind::NotFound => Ok(false),
-            Err(failure) => Err(check_failed(hub, device, &failure)),
+        loop {
+            let Err(failure) = self.probe(hub, device, deadline).await else { return Ok(true) };
+            match failure.seen() {
+                HubFailureKind::NotFound => return Ok(false),
+                // A page of copies can exceed the twin quota. Failing would only make the app repeat the burst.
+                HubFailureKind::Throttled { .. } if Instant::now() + 2 * THROTTLE_DELAY < deadline => {
+                    tokio::time::sleep(THROTTLE_DELAY).await
+                }
+                _ => return Err(check_failed(hub, device, &failure)),
+            }
         }
     }
 
@@ -108,14 +115,24 @@ impl Proxy {
         self.hubs_with_device(&hubs, device, deadline).await
     }
 
-    /// Returns the hub that takes writes for a device without a mapping. Fails if several hubs have the
-    /// device.
+    /// Returns the hub that takes writes for a device without a usable mapping. Fails if the write could reach
+    /// a stale copy.
     pub(crate) async fn find_unmapped(
         &self,
         device: &DeviceId,
+        no_hub: &NoHub,
         deadline: Instant,
     ) -> Result<Option<String>, GatewayError> {
         let mut found = self.search_hubs(device.as_str(), deadline).await?;
+        if let Some(actual) = found.first().filter(|_| is_unmapped(no_hub))
+            && let Some(mapped) = self.mapped_hub(no_hub, deadline).await?
+        {
+            return if found.contains(&mapped) {
+                Ok(Some(mapped))
+            } else {
+                Err(misplaced_error(device.as_str(), &mapped, actual))
+            };
+        }
         if let [first, second, ..] = found.as_slice() {
             let message = format!(
                 "both {first} and {second} have device `{device}`, and the directory names neither; choose \
@@ -132,7 +149,16 @@ impl Proxy {
         no_hub: &NoHub,
         deadline: Instant,
     ) -> Result<Option<String>, GatewayError> {
-        if no_hub.kind != NegativeKind::Disabled || !no_hub.confirmed {
+        if no_hub.kind == NegativeKind::Disabled { self.mapped_hub(no_hub, deadline).await } else { Ok(None) }
+    }
+
+    /// Returns the hub that a mapping keeps while its status is not `ASSIGNED`.
+    pub(crate) async fn mapped_hub(
+        &self,
+        no_hub: &NoHub,
+        deadline: Instant,
+    ) -> Result<Option<String>, GatewayError> {
+        if !no_hub.confirmed || (no_hub.epoch == 0 && no_hub.kind != NegativeKind::Disabled) {
             return Ok(None);
         }
         let device = Some(get_request::Device::DeviceId(no_hub.device_id.clone()));

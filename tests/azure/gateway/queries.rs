@@ -1,13 +1,14 @@
 //! Lists and queries over hubs that hold copies of each other's devices.
 
 use berth_azure::Query;
+use berth_client::v1;
 use berth_emulator::Command;
 use futures_util::TryStreamExt as _;
 use serde_json::{Value, json};
 
 use super::GatewayTest;
 use super::service_api::{call, create_at};
-use crate::test_bed::{HUBS, ids};
+use crate::test_bed::{HUBS, fail, ids};
 
 /// Returns all rows, and checks that every page before the last is full.
 async fn query(test: &GatewayTest, text: &str, size: u8) -> Vec<Value> {
@@ -85,5 +86,36 @@ async fn module_twins_come_from_the_mapped_hub() {
     assert_eq!(modules, ["m1", "m2", "m3", "m1", "m2", "m3"]);
     let text = "SELECT moduleId FROM devices.modules WHERE deviceId = 'd-000001' AND moduleId != 'm2'";
     assert_eq!(query(&test, text, 1).await, [json!({ "moduleId": "m1" }), json!({ "moduleId": "m3" })]);
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_device_is_served_by_its_mapped_hub() {
+    let test = GatewayTest::start().await;
+    let (device_id, hub, status) = ("d".to_owned(), HUBS[1].to_owned(), v1::MappingStatus::Failed.into());
+    let assignment = Some(v1::DeviceAssignment { device_id, hub, status, ..Default::default() });
+    test.bed.client.assign(v1::AssignRequest { assignment, ..Default::default() }).await.unwrap();
+    let patch = async || call(&test.app, "PATCH /twins/d", json!({ "tags": { "a": 1 } })).await;
+    create_at(&test, HUBS[0], "d").await;
+    assert_eq!(patch().await.0, 400, "a write reached the stale copy");
+    create_at(&test, HUBS[1], "d").await;
+    assert_eq!(patch().await.2["tags"]["hub"], HUBS[1]);
+    assert_eq!(call(&test.app, "GET /twins/d", Value::Null).await.2["tags"]["hub"], HUBS[1]);
+    assert_eq!(query(&test, "SELECT tags.hub FROM devices", 9).await, [json!({ "hub": HUBS[1] })]);
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn throttling_does_not_hide_a_device() {
+    let test = GatewayTest::start().await;
+    create_at(&test, HUBS[1], "d").await;
+    let Command::FailNext { mut fault } = fail("hub.query", 429, None, 1) else { unreachable!() };
+    fault.host = Some(HUBS[1].to_owned());
+    test.bed.run(Command::FailNext { fault }).await;
+    let first_page =
+        async || call(&test.app, "POST /devices/query", json!({ "query": "SELECT * FROM devices" })).await;
+    assert_eq!(first_page().await.0, 429, "an empty page would look like the end");
+    test.fail("hub.twin.get", 429, None).await;
+    assert_eq!(first_page().await.2[0]["deviceId"], "d");
     test.stop().await;
 }

@@ -145,7 +145,7 @@ impl BulkCall<'_> {
             Some(hub) if self.proxy.has_device(&hub, item.device.as_str(), deadline).await? => Some(hub),
             None if !is_unmapped(&no_hub) => None,
             mapped => {
-                let found = self.proxy.find_unmapped(&item.device, deadline).await?;
+                let found = self.proxy.find_unmapped(&item.device, &no_hub, deadline).await?;
                 found.or(mapped.filter(|_| item.may_create_device()))
             }
         };

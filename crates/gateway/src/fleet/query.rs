@@ -94,13 +94,14 @@ impl QueryCall<'_> {
     /// next request does not repeat the work.
     async fn fill_page(&self, start: QueryCursor, size: usize) -> Result<Page, FleetError> {
         let reserve = self.request.remaining() / 2;
-        let mut page = Page { rows: Vec::new(), item_type: None, next: Some(start.clone()) };
+        let mut page = Page { rows: Vec::new(), item_type: None, next: Some(start) };
         let (mut count, mut bytes) = (size.max(1), 0);
         while let Some(cursor) = &page.next {
             let space = size.saturating_sub(page.rows.len());
             let fetched = match self.fetch_page(cursor, count).await {
                 Ok(fetched) => fetched,
-                Err(error) if *cursor != start && (space == 0 || error.is_throttled()) => break,
+                // Callers stop at an empty page, so only a page with rows can end early.
+                Err(error) if !page.rows.is_empty() && (space == 0 || error.is_throttled()) => break,
                 Err(error) => return Err(error),
             };
             page.item_type = fetched.item_type.or(page.item_type);
@@ -119,7 +120,8 @@ impl QueryCall<'_> {
             let space = size.saturating_sub(page.rows.len());
             // At the end of a hub, a full page still looks ahead, to avoid an empty last page.
             let is_complete = space == 0 && page.next.as_ref().is_some_and(|next| next.from.is_some());
-            if is_complete || bytes >= PAGE_BYTES_MAX || self.request.remaining() < reserve {
+            let is_late = !page.rows.is_empty() && self.request.remaining() < reserve;
+            if is_complete || bytes >= PAGE_BYTES_MAX || is_late {
                 break;
             }
             // Skip a run of copies in large steps.

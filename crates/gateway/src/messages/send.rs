@@ -193,12 +193,21 @@ impl<'a> MessageSend<'a> {
         // The search may wait for an unresponsive hub.
         self.switch_destination(Destination::Moving).await?;
         let hub = match is_unmapped(no_hub) {
-            true => self.proxy.find_unmapped(device, self.deadline).await,
+            true => self.proxy.find_unmapped(device, no_hub, self.deadline).await,
             false => self.proxy.disabled_hub(no_hub, self.deadline).await,
         };
         let hub =
             hub.and_then(|hub| hub.ok_or_else(|| no_hub_error(no_hub, false))).map_err(lookup_refusal)?;
-        self.send_to(&hub).await.map_err(|failure| failure.into_refusal(&hub))
+        let Err(failure) = self.send_to(&hub).await else { return Ok(()) };
+        // A disabled device's identity stays at the source of a cut-over.
+        if failure.seen() == HubFailureKind::NotFound {
+            let found =
+                self.proxy.search_hubs(device.as_str(), self.deadline).await.map_err(lookup_refusal)?;
+            if let Some(actual) = found.first().filter(|_| !found.contains(&hub)) {
+                return Err(lookup_refusal(misplaced_error(device.as_str(), &hub, actual)));
+            }
+        }
+        Err(failure.into_refusal(&hub))
     }
 
     fn attempt_timeout(&self) -> Result<Duration, Refusal> {
