@@ -99,7 +99,10 @@ pub fn to_csv(response: &v1::GetCostResponse) -> io::Result<Vec<u8>> {
 /// Puts `'` before text that a spreadsheet could read as a formula, number or boolean.
 fn spreadsheet_text(text: &str) -> String {
     let is_boolean = ["true", "false"].iter().any(|word| text.eq_ignore_ascii_case(word));
-    if is_boolean || text.starts_with(|c: char| !c.is_alphabetic()) {
+    let mut months = "jan feb mar apr may jun jul aug sep oct nov dec".split(' ');
+    let is_date = text.ends_with(|c: char| c.is_ascii_digit())
+        && months.any(|month| text.to_ascii_lowercase().starts_with(month));
+    if is_boolean || is_date || text.starts_with(|c: char| !c.is_alphabetic()) {
         format!("'{text}")
     } else {
         text.to_owned()

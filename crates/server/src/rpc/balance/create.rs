@@ -55,6 +55,13 @@ impl Api {
         if !plan.moves.is_empty() || plan.problems.is_empty() {
             plan.notes.extend(self.cordon_emptied(&write, spec.goal).await?);
         }
+        // The source accepted new devices until it was cordoned.
+        if !matches!(spec.goal, Goal::Even) && plan.meets_goal && plan.problems.is_empty() {
+            let rest = self.run_planner(&self.directory.barrier().await?.snapshot, spec).await?;
+            if !rest.moves.is_empty() || !rest.meets_goal {
+                plan.problems.push("devices arrived during staging; run this again".to_owned());
+            }
+        }
         plan.meets_goal &= plan.problems.is_empty();
         let header = self.write_header(self.directory.newest().revision());
         Ok(v1::CreateBalanceResponse { header: Some(header), plan: Some(plan) })
