@@ -71,7 +71,10 @@ fn parse_spec(snapshot: &Snapshot, message: &v1::BalanceSpec) -> Result<BalanceS
         0 => defaults.tolerance_points,
         points @ 1..=100 => points,
         points => {
-            return Err(ApiError::invalid("spec.tolerance_points", format!("{points}; 1 to 100 are allowed")));
+            return Err(ApiError::invalid(
+                "spec.tolerance_points",
+                format!("{points}; 1 to 100 are allowed"),
+            ));
         }
     };
     let within_seconds = match message.within.map(Duration::try_from) {
