@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// sled's cache size. The tree is read only at startup and for snapshots and scrubs.
-const CACHE_BYTES: u64 = 16 << 20;
+/// sled's cache size. Startup, snapshots and scrubs read each value once, so a larger cache would only hold memory.
+const CACHE_BYTES: u64 = 1 << 20;
 /// Extra lookups per scanned value, to make sled enforce its cache limit.
 ///
 /// sled checks the limit only after 64 node accesses in one of its 256 cache shards. A scan accesses a node
