@@ -1,14 +1,19 @@
-# A three-node cluster on one machine, for evaluation. In production, give each node its own machine and disk.
+# Three nodes and a gateway on one machine, for evaluation. In production, give each node its own machine and disk.
 #
 #   (build the image `berth` first: see deploy/Dockerfile)
 #   berth certs create deploy/certs --client admin,gateway
 #   cp deploy/access.toml deploy/certs/node/
-#   chmod -R g+rX deploy/certs/node
+#   cp deploy/compose-gateway.toml deploy/certs/gateway/gateway.toml     (add your hubs to the copy)
+#   openssl rand -base64 -out deploy/certs/gateway/service.key 32
+#   openssl req -x509 -newkey rsa:2048 -nodes -days 365 -subj /CN=localhost -addext subjectAltName=DNS:localhost \
+#     -keyout deploy/certs/gateway/server.key -out deploy/certs/gateway/server.crt
+#   chmod -R g+rX,o= deploy/certs/node deploy/certs/gateway
 #   echo "CERTS_GID=$(id -g)" > deploy/.env          (with rootless Docker, use 0)
 #   docker compose -p berth -f deploy/compose.yaml up -d
 #   berth --tls deploy/certs/admin --endpoints 127.0.0.1:7410,127.0.0.1:7420,127.0.0.1:7430 cluster status
 #
 # Probes and metrics need no credentials: curl http://127.0.0.1:7412/readyz
+# The gateway serves https://localhost:7443. Azure's SDKs need port 443, so change the published port for them.
 x-tls: &tls
   # Mount the whole folder. A mount of a single file misses its replacement.
   type: bind
@@ -69,6 +74,14 @@ services:
       BERTH_PEER_ADVERTISE: n3:7401
     ports: ["127.0.0.1:7430:7400", "127.0.0.1:7432:7402"]
     volumes: ["n3:/var/lib/berth", *tls]
+  gateway:
+    <<: *node
+    command: [gateway, --config=/etc/berth/tls/gateway.toml]
+    depends_on: [n1, n2, n3]
+    ports: ["127.0.0.1:7443:7443", "127.0.0.1:5671:5671", "127.0.0.1:7444:7444"]
+    volumes:
+      - <<: *tls
+        source: ./certs/gateway
 
 networks:
   berth:
