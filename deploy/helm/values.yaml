@@ -98,7 +98,7 @@ gateway:
   config: ""
   # An existing Secret with the tls.crt and tls.key that apps see. The default is a certificate from `tls.issuer`.
   tlsSecret: ""
-  # An existing Secret with ca.crt, tls.crt and tls.key for calls to the nodes. The default is the same as above.
+  # An existing Secret with ca.crt, tls.crt and tls.key for calls to the nodes. The default is from `tls.issuer`.
   clientSecret: ""
   service:
     type: ClusterIP
