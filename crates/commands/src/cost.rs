@@ -3,12 +3,12 @@
 use std::io::{self, Write};
 
 use berth_client::v1::{self, CostRowKind};
+use berth_json::cost::{CostReport, CostRow};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use crate::failure::{EXIT_DONE, Failure};
 use crate::options::{GlobalArgs, ReadArgs};
-use crate::present;
 use crate::screen::{Column, Format, Screen, cell};
 
 /// Flags of `berth cost`.
@@ -52,33 +52,9 @@ pub async fn run(common: &GlobalArgs, args: CostArgs, screen: &mut Screen) -> Re
     match (args.format, screen.format) {
         (Some(CostFormat::Csv), _) => screen.stdout().write_all(&to_csv(&response)?)?,
         (_, Format::Table) => print_table(&response, screen)?,
-        _ => screen.print_object(&to_json(&response))?,
+        _ => screen.print_object(&json!(CostReport::new(&response)))?,
     }
     Ok(EXIT_DONE)
-}
-
-/// Converts a report to JSON. Amounts are decimal strings, so parsers do not round them.
-pub fn to_json(response: &v1::GetCostResponse) -> Value {
-    json!({
-        "by": response.by,
-        "rows": response.rows.iter().map(row_json).collect::<Value>(),
-        "totals": response.totals.iter().map(row_json).collect::<Value>(),
-        "unpriced_stamps": response.unpriced_stamps,
-        "header": present::header(response.header.as_ref()),
-    })
-}
-
-fn row_json(row: &v1::CostRow) -> Value {
-    json!({
-        "kind": present::cost_row(row.kind),
-        "name": row.name,
-        "currency": present::text(&row.currency),
-        "devices": row.devices,
-        "fixed_per_month": present::amount(row.fixed_micros_per_month),
-        "variable_per_month": present::amount(row.variable_micros_per_month),
-        "total_per_month": present::amount(row.total_micros_per_month),
-        "per_device_month": row.total_micros_per_month.checked_div(row.devices).map(present::amount),
-    })
 }
 
 /// Converts a report to CSV. It omits the totals, so that a spreadsheet can sum the columns.
@@ -89,7 +65,7 @@ pub fn to_csv(response: &v1::GetCostResponse) -> io::Result<Vec<u8>> {
         csv::WriterBuilder::new().quote_style(csv::QuoteStyle::NonNumeric).from_writer(Vec::new());
     writer.write_record(&fields)?;
     for row in &response.rows {
-        let mut json = row_json(row);
+        let mut json = json!(CostRow::new(row));
         json["name"] = row.name.as_deref().map(spreadsheet_text).into();
         writer.write_record(fields.iter().map(|field| cell(json.get(field))))?;
     }
@@ -149,7 +125,7 @@ fn print_table(response: &v1::GetCostResponse, screen: &mut Screen) -> io::Resul
 }
 
 fn table_row(row: &v1::CostRow) -> Value {
-    let mut json = row_json(row);
+    let mut json = json!(CostRow::new(row));
     json["name"] = Value::from(match row.kind() {
         CostRowKind::Unlabeled => "(no label)",
         CostRowKind::Idle => "(empty stamps)",

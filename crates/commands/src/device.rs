@@ -4,6 +4,7 @@ mod remove;
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
+use berth_json::device::{Assigned, Device};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -249,15 +250,7 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
         args.id, response.epoch
     ))?;
     if screen.format != Format::Table {
-        screen.print_object(&json!({
-            "device_id": args.id,
-            "epoch": response.epoch,
-            "created": response.created,
-            "moved": response.moved,
-            "dry_run": args.write.dry_run,
-            "warnings": present::warnings(&response.warnings),
-            "header": present::header(response.header.as_ref()),
-        }))?;
+        screen.print_object(&json!(Assigned::new(&args.id, args.write.dry_run, &response)))?;
     }
     Ok(EXIT_DONE)
 }
@@ -313,10 +306,10 @@ async fn get(common: &GlobalArgs, args: GetArgs, screen: &mut Screen) -> Result<
     };
     let mapping =
         response.mapping.ok_or_else(|| Failure::refused("invalid response: the mapping is missing"))?;
-    let mut row = present::mapping(&mapping);
-    if screen.format != Format::Table {
-        row["header"] = present::header(response.header.as_ref());
-    }
+    let row = match screen.format {
+        Format::Table => present::mapping(&mapping),
+        _ => json!(Device::new(&mapping, &response.header)),
+    };
     screen.print_object(&row)?;
     Ok(EXIT_DONE)
 }

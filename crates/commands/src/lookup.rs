@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use berth_client::v1::lookup_request::Device;
 use berth_client::{ApiError, Client, Error, v1};
+use berth_json::lookup::{Lookup, Negative, batch_rows};
+use berth_json::topology::Endpoints;
 use clap::Args;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::device_list::{DeviceList, IdListArgs, Options, Purpose, Warnings};
@@ -144,24 +146,15 @@ async fn fetch_row(client: &Client, args: &LookupArgs, id: &str) -> Result<Value
     let request =
         v1::LookupRequest { device: Some(device), consistency: Some(args.read.consistency.clone()) };
     if !args.routing {
-        return response_row(id, &client.lookup_request(request).await?);
+        return response_row(id, &client.lookup_request(request).await?, None);
     }
     let response = client.lookup_with_routing(request).await?;
-    let mut row = response_row(id, &response.lookup.unwrap_or_default())?;
-    if row["hub"].is_string() {
-        row["routing"] = serde_json::json!(response.endpoints);
-    }
-    Ok(row)
+    response_row(id, &response.lookup.unwrap_or_default(), Some(response.endpoints))
 }
 
-fn response_row(id: &str, response: &v1::LookupResponse) -> Result<Value, Error> {
-    let mut row = match &response.result {
-        Some(v1::lookup_response::Result::Found(found)) => present::found(id, found),
-        Some(v1::lookup_response::Result::Negative(negative)) => present::negative(id, negative),
-        None => return Err(Error::Protocol { problem: "the lookup result is missing".to_owned() }),
-    };
-    row["header"] = present::header(response.header.as_ref());
-    Ok(row)
+fn response_row(id: &str, response: &v1::LookupResponse, routing: Option<Endpoints>) -> Result<Value, Error> {
+    let missing = || Error::Protocol { problem: "the lookup result is missing".to_owned() };
+    Ok(json!(Lookup::from_response(id, response, routing).ok_or_else(missing)?))
 }
 
 async fn lookup_registrations(
@@ -188,10 +181,10 @@ fn error_row(id: &str, error: &ApiError) -> Option<Value> {
     };
     match error {
         ApiError::RegistrationUnknown { .. } => {
-            Some(present::negative(id, &negative(v1::NegativeKind::Unknown, 0)))
+            Some(json!(Negative::new(id, &negative(v1::NegativeKind::Unknown, 0))))
         }
-        ApiError::NoHub { kind, epoch, .. } => Some(present::negative(id, &negative(*kind, *epoch))),
-        ApiError::RegistrationAmbiguous { .. } => Some(serde_json::json!({
+        ApiError::NoHub { kind, epoch, .. } => Some(json!(Negative::new(id, &negative(*kind, *epoch)))),
+        ApiError::RegistrationAmbiguous { .. } => Some(json!({
             "device_id": id,
             "hub": null,
             "status": "AMBIGUOUS",
@@ -218,36 +211,9 @@ async fn lookup_batch(client: &Client, args: &LookupArgs, ids: Vec<String>) -> R
         Ok(response) => response,
         Err(error) => return Err(args.read.explain(client, error).await),
     };
-    let mut negatives = response.negatives.iter().map(|n| (n.index as usize, n.negative)).peekable();
-    let mut rows = Vec::with_capacity(requested.len());
-    for (position, id) in requested.iter().enumerate() {
-        let number = response.hub_numbers.get(position).copied().unwrap_or(0) as usize;
-        let hub = number.checked_sub(1).and_then(|position| response.hubs.get(position));
-        let move_number = response.move_numbers.get(position).copied().unwrap_or(0) as usize;
-        let active_move = move_number.checked_sub(1).and_then(|position| response.moves.get(position));
-        let negative = negatives.next_if(|(index, _)| *index == position).and_then(|(_, negative)| negative);
-        let mut row = match (hub, negative) {
-            (Some(hub), _) => serde_json::json!({
-                "device_id": id,
-                "hub": hub.hub,
-                "stamp": hub.stamp,
-                "status": "ASSIGNED",
-                "epoch": response.epochs.get(position),
-                "revision": response.revisions.get(position),
-                "hub_state": present::accept_state(hub.state),
-                "move": active_move.map(present::move_json),
-            }),
-            (None, Some(negative)) => present::negative(id, &negative),
-            (None, None) => {
-                return Err(Failure::refused(format!("invalid response: no result for device `{id}`")));
-            }
-        };
-        if let Some(hub) = hub.filter(|_| args.routing) {
-            row["routing"] = present::endpoints(&hub.hub, &routing);
-        }
-        rows.push(row);
-    }
-    Ok(rows)
+    let rows = batch_rows(requested, &response, args.routing.then_some(&routing));
+    let rows = rows.ok_or_else(|| Failure::refused("invalid response: a device has no result"))?;
+    Ok(rows.iter().map(|row| json!(row)).collect())
 }
 
 fn exit_code(rows: &[Value]) -> u8 {

@@ -1,41 +1,7 @@
 //! Parsers for command-line values.
 
-use std::time::Duration;
-
 use berth_client::v1;
-
-/// Parses a duration such as `250ms`, `10s`, `2m` or `1h`.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let invalid = || format!("`{text}` is not a duration; use a number and ms, s, m or h, such as 10s");
-    let number: u64 = number.parse().map_err(|_| invalid())?;
-    let unit_ms: u64 = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return Err(invalid()),
-    };
-    number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(invalid)
-}
-
-pub fn consistency(text: &str) -> Result<v1::Consistency, String> {
-    let level = match text.split_once(':') {
-        None if text == "linearizable" => berth_client::linearizable(),
-        None if text == "local" => berth_client::local(),
-        Some(("bounded", age)) => berth_client::bounded(duration(age)?),
-        Some(("at-least", token)) => berth_client::at_least(from_hex(token).ok_or_else(|| {
-            format!("token `{token}` is not hexadecimal; copy it from the `token` field of a response")
-        })?),
-        _ => None,
-    };
-    level.ok_or_else(|| {
-        format!(
-            "`{text}` is not a consistency level; use linearizable, local, bounded:DURATION or at-least:TOKEN"
-        )
-    })
-}
+pub use berth_json::parse::{consistency, duration, migration, percent, share, wave};
 
 pub(crate) fn label(text: &str) -> Result<(String, String), String> {
     let (key, value) =
@@ -64,15 +30,6 @@ pub(crate) fn drift(text: &str) -> Result<v1::DriftClass, String> {
     }
 }
 
-/// Parses `17` or `migrations/17` into the resource name.
-pub(crate) fn migration(text: &str) -> Result<String, String> {
-    let digits = text.strip_prefix("migrations/").unwrap_or(text);
-    match digits.parse::<u32>() {
-        Ok(number) if number > 0 && number.to_string() == digits => Ok(format!("migrations/{number}")),
-        _ => Err(format!("`{text}` is not a migration; use its number, such as 17, or migrations/17")),
-    }
-}
-
 pub(crate) fn migration_phase(text: &str) -> Result<v1::MigrationPhase, String> {
     let upper = format!("MIGRATION_PHASE_{}", text.to_ascii_uppercase().replace('-', "_"));
     match v1::MigrationPhase::from_str_name(&upper) {
@@ -97,46 +54,6 @@ pub(crate) fn member_outcome(text: &str) -> Result<v1::MemberOutcome, String> {
             "`{text}` is not a member outcome; use settled, straggler, diverted, changed-elsewhere, removed, cancelled or rolled-back"
         )),
     }
-}
-
-/// Parses a positive percentage, such as `5` or `0.25%`, into basis points.
-pub(crate) fn percent(text: &str) -> Result<u32, String> {
-    let invalid =
-        || format!("`{text}` is not a percentage from 0.01 to 100; use a value such as 5% or 0.25%");
-    let number = text.strip_suffix('%').unwrap_or(text);
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-    if !is_digits(whole) || !is_digits(fraction) || fraction.len() > 2 {
-        return Err(invalid());
-    }
-    let basis_points = format!("{whole}{fraction:0<2}").parse::<u32>().map_err(|_| invalid())?;
-    if (1..=10_000).contains(&basis_points) { Ok(basis_points) } else { Err(invalid()) }
-}
-
-/// Like [`percent`], but also accepts zero.
-pub(crate) fn share(text: &str) -> Result<u32, String> {
-    match text {
-        "0" | "0%" => Ok(0),
-        _ => percent(text),
-    }
-}
-
-/// Parses a wave size: `100`, `5%` or `rest`.
-pub(crate) fn wave(text: &str) -> Result<v1::WaveSize, String> {
-    use v1::wave_size::Size;
-    let size = match text {
-        "rest" => Size::Rest(v1::WaveRest {}),
-        share if share.ends_with('%') => Size::BasisPoints(percent(share)?),
-        number => match number.parse::<u64>() {
-            Ok(devices) if devices > 0 => Size::Devices(devices),
-            _ => {
-                return Err(format!(
-                    "`{text}` is not a wave size; use a number of devices, a percentage such as 5%, or rest"
-                ));
-            }
-        },
-    };
-    Ok(v1::WaveSize { size: Some(size) })
 }
 
 pub(crate) fn accept_state(text: &str) -> Result<v1::AcceptState, String> {
@@ -187,17 +104,6 @@ pub(crate) fn micros(text: &str) -> Result<u64, String> {
     let whole: u64 = whole.parse().map_err(|_| invalid())?;
     let fraction: u64 = format!("{fraction:0<6}").parse().map_err(|_| invalid())?;
     whole.checked_mul(1_000_000).and_then(|whole| whole.checked_add(fraction)).ok_or_else(invalid)
-}
-
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    if text.is_empty() || !text.len().is_multiple_of(2) || !text.is_ascii() {
-        return None;
-    }
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }
 
 #[cfg(test)]

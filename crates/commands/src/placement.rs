@@ -1,6 +1,7 @@
 //! `berth capacity` and `berth suggest`: capacity usage and placement of new devices.
 
 use berth_client::{Client, v1};
+use berth_json::topology::CapacityReport;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -38,28 +39,15 @@ pub struct SuggestArgs {
 }
 
 pub async fn capacity(common: &GlobalArgs, args: CapacityArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let mut request = v1::GetCapacityRequest {
+    let request = v1::GetCapacityRequest {
         stamp: args.stamp.unwrap_or_default(),
         consistency: Some(args.read.consistency),
         ..Default::default()
     };
-    let client = common.client()?;
-    let (mut stamps, mut hubs) = (Vec::<Value>::new(), Vec::<Value>::new());
-    let response = loop {
-        let page = client.get_capacity(request.clone()).await?;
-        stamps.extend(page.stamps.iter().map(usage));
-        hubs.extend(page.hubs.iter().map(usage));
-        if page.next_page_token.is_empty() {
-            break page;
-        }
-        request.page_token = page.next_page_token;
-    };
+    let report = json!(CapacityReport::new(&read_capacity(&common.client()?, request).await?));
+    let rows = |key: &str| report[key].as_array().map_or(&[][..], Vec::as_slice);
     if screen.format != Format::Table {
-        screen.print_object(&json!({
-            "stamps": stamps,
-            "hubs": hubs,
-            "header": present::header(response.header.as_ref()),
-        }))?;
+        screen.print_object(&report)?;
         return Ok(EXIT_DONE);
     }
     screen.print_list(
@@ -75,7 +63,7 @@ pub async fn capacity(common: &GlobalArgs, args: CapacityArgs, screen: &mut Scre
             Column("PER DEVICE", "/per_device_month"),
             Column("", "/cost/currency"),
         ],
-        &stamps,
+        rows("stamps"),
     )?;
     screen.print_text("")?;
     screen.print_list(
@@ -89,29 +77,26 @@ pub async fn capacity(common: &GlobalArgs, args: CapacityArgs, screen: &mut Scre
             Column("HARD LIMIT", "/capacity/hard"),
             Column("HEADROOM", "/headroom"),
         ],
-        &hubs,
+        rows("hubs"),
     )?;
     Ok(EXIT_DONE)
 }
 
-fn usage(usage: &v1::Usage) -> Value {
-    let is_stamp = usage.kind() == v1::TopologyKind::Stamp;
-    let mut row = json!({
-        "name": usage.name,
-        "state": present::accept_state(usage.state),
-        "devices": usage.devices,
-        "reserved": usage.reserved,
-        "capacity": present::capacity(usage.capacity.as_ref()),
-        "headroom": usage.headroom,
-    });
-    if is_stamp {
-        row["cost"] = present::cost(usage.cost.as_ref());
-        row["total_per_month"] = present::amount(usage.total_micros_per_month).into();
-        row["per_device_month"] = json!(usage.micros_per_device_month.map(present::amount));
-    } else {
-        row["stamp"] = usage.stamp.clone().into();
+/// Reads all pages of the capacity report.
+pub(crate) async fn read_capacity(
+    client: &Client,
+    mut request: v1::GetCapacityRequest,
+) -> Result<v1::GetCapacityResponse, Failure> {
+    let mut all = v1::GetCapacityResponse::default();
+    loop {
+        let page = client.get_capacity(request.clone()).await?;
+        all.stamps.extend(page.stamps);
+        all.hubs.extend(page.hubs);
+        if page.next_page_token.is_empty() {
+            return Ok(v1::GetCapacityResponse { header: page.header, ..all });
+        }
+        request.page_token = page.next_page_token;
     }
-    row
 }
 
 pub async fn suggest(common: &GlobalArgs, args: SuggestArgs, screen: &mut Screen) -> Result<u8, Failure> {

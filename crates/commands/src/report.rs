@@ -1,12 +1,12 @@
 //! `berth report`: reports a hub's response for a device, and shows the mapping to use next.
 
 use berth_client::v1;
+use berth_json::lookup::Report;
 use clap::{Args, ValueEnum};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::options::GlobalArgs;
-use crate::present;
 use crate::screen::{Column, Format, Screen};
 
 /// Flags of `berth report`.
@@ -62,7 +62,9 @@ pub async fn run(common: &GlobalArgs, args: ReportArgs, screen: &mut Screen) -> 
         observation: observation.into(),
     };
     let response = common.client()?.report(request).await?;
-    let row = response_row(&args.id, &response)?;
+    let report = Report::from_response(&args.id, &response);
+    let row =
+        json!(report.ok_or_else(|| Failure::refused("invalid response: the report result is missing"))?);
     if screen.format == Format::Table {
         screen.print_list(&COLUMNS, std::slice::from_ref(&row))?;
     } else {
@@ -73,19 +75,4 @@ pub async fn run(common: &GlobalArgs, args: ReportArgs, screen: &mut Screen) -> 
         (Value::Null, _) => EXIT_REFUSED,
         _ => EXIT_DONE,
     })
-}
-
-fn response_row(id: &str, response: &v1::ReportResponse) -> Result<Value, Failure> {
-    let mut row = match &response.result {
-        Some(v1::report_response::Result::Found(found)) => present::found(id, found),
-        Some(v1::report_response::Result::Negative(negative)) => present::negative(id, negative),
-        None => return Err(Failure::refused("invalid response: the report result is missing")),
-    };
-    row["finding"] = present::finding(response.finding).into();
-    row["drift"] = if response.drift == 0 { Value::Null } else { present::drift(response.drift).into() };
-    row["other_hub"] = present::text(&response.other_hub);
-    row["retry_after_ms"] = response.retry_after.as_ref().map(present::millis).into();
-    row["problem"] = present::text(&response.problem);
-    row["header"] = present::header(response.header.as_ref());
-    Ok(row)
 }

@@ -3,22 +3,11 @@
 use std::io;
 
 use berth_client::v1;
-use serde_json::{Value, json};
+use berth_json::cluster::{InsecureCaller, NodeSecurity};
+use serde_json::json;
 
 use super::status::print_table;
 use crate::screen::{Column, Screen};
-
-pub(super) fn to_json(security: &v1::NodeSecurity) -> Value {
-    json!({
-        "tls": security.tls().as_str_name().trim_start_matches("TLS_MODE_"),
-        "anonymous_roles": security.anonymous_roles,
-        "role_file_digest": Some(&security.role_file_digest).filter(|digest| !digest.is_empty()),
-        "access_problems": security.access_problems,
-        "certificate_expires": security.certificate_expire_time.map(|time| time.to_string()),
-        "insecure_callers": Value::from_iter(security.insecure_callers.iter().map(caller)),
-        "insecure_callers_omitted": security.insecure_callers_omitted,
-    })
-}
 
 pub(super) fn print(nodes: &[v1::Node], screen: &mut Screen) -> io::Result<()> {
     let known: Vec<_> =
@@ -38,7 +27,10 @@ pub(super) fn print(nodes: &[v1::Node], screen: &mut Screen) -> io::Result<()> {
         Column("CERTIFICATE EXPIRES", "/security/certificate_expires"),
     ];
     let row = |node: &v1::Node| {
-        let security = node.security.as_ref().map_or_else(|| json!({ "tls": "UNKNOWN" }), to_json);
+        let security = node
+            .security
+            .as_ref()
+            .map_or_else(|| json!({ "tls": "UNKNOWN" }), |security| json!(NodeSecurity::new(security)));
         json!({ "name": node.name, "security": security })
     };
     print_table(&columns, nodes, row, screen)?;
@@ -52,7 +44,9 @@ fn print_insecure_callers(nodes: &[(&str, &v1::NodeSecurity)], screen: &mut Scre
     let mut rows = Vec::new();
     for (name, node) in nodes {
         rows.extend(
-            node.insecure_callers.iter().map(|entry| json!({ "node": name, "caller": caller(entry) })),
+            node.insecure_callers
+                .iter()
+                .map(|entry| json!({ "node": name, "caller": InsecureCaller::new(entry) })),
         );
     }
     let omitted: u64 = nodes.iter().map(|(_, node)| node.insecure_callers_omitted).sum();
@@ -73,9 +67,4 @@ fn print_insecure_callers(nodes: &[(&str, &v1::NodeSecurity)], screen: &mut Scre
         screen.print_text(&format!("and {omitted} more"))?;
     }
     Ok(())
-}
-
-fn caller(caller: &v1::InsecureCaller) -> Value {
-    let v1::InsecureCaller { address, plain, anonymous, connections } = caller;
-    json!({ "address": address, "plain": plain, "anonymous": anonymous, "connections": connections })
 }

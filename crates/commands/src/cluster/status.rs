@@ -3,6 +3,7 @@
 use std::io;
 
 use berth_client::{Client, v1};
+use berth_json::cluster::{ClusterStatus, MigrationSummary, Node, PlaceFill};
 use serde_json::{Value, json};
 
 use super::security;
@@ -13,7 +14,7 @@ use crate::screen::{Column, Format, Screen};
 pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
     let status = client.status(v1::StatusRequest {}).await?;
     if screen.format != Format::Table {
-        screen.print_object(&to_json(&status))?;
+        screen.print_object(&json!(ClusterStatus::new(&status)))?;
         return Ok(EXIT_DONE);
     }
     print_summary(&status, screen)?;
@@ -26,44 +27,6 @@ pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Fail
         screen.print_text(&format!("  Fix: {fix}"))?;
     }
     Ok(EXIT_DONE)
-}
-
-fn to_json(status: &v1::StatusResponse) -> Value {
-    let disk = status.disk.unwrap_or_default();
-    json!({
-        "cluster_id": status.cluster_id,
-        "node_id": status.node_id,
-        "leader_id": status.leader_id,
-        "term": status.term,
-        "last_log_index": status.last_log_index,
-        "committed_index": status.committed_index,
-        "applied_index": status.applied_index,
-        "checkpoint_index": status.checkpoint_index,
-        "devices": status.devices,
-        "nodes": Value::from_iter(status.nodes.iter().map(node)),
-        "disk": {
-            "pages_bytes": disk.pages_bytes,
-            "log_bytes": disk.log_bytes,
-            "free_bytes": disk.free_bytes,
-            "live_bytes": disk.live_bytes,
-        },
-        "version": status.version,
-        "feature_level": status.feature_level,
-        "known_feature_level": status.known_feature_level,
-        "serving_reads": status.serving_reads,
-        "serving_writes": status.serving_writes,
-        "restore_epoch": status.restore_epoch,
-        "uptime_ms": status.uptime.as_ref().map(present::millis),
-        "header": present::header(status.header.as_ref()),
-        "conditions": Value::from_iter(status.conditions.iter().map(condition)),
-        "backup": status.backup.as_ref().map(|v1::BackupStatus { target, interval_seconds, age_seconds }| {
-            json!({ "target": target, "interval_seconds": interval_seconds, "age_seconds": age_seconds })
-        }),
-        "leader_changes": status.leader_changes,
-        "since_leader_change_ms": status.since_leader_change.as_ref().map(present::millis),
-        "fullest": Value::from_iter(status.fullest.iter().map(place)),
-        "migrations": Value::from_iter(status.migrations.iter().map(migration)),
-    })
 }
 
 fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result<()> {
@@ -137,7 +100,7 @@ fn print_nodes(nodes: &[v1::Node], screen: &mut Screen) -> io::Result<()> {
     ];
     // JSON output keeps the last known role.
     let row = |member: &v1::Node| {
-        let mut row = node(member);
+        let mut row = json!(Node::new(member));
         if member.unreachable {
             row["role"] = json!("UNREACHABLE");
         }
@@ -155,7 +118,7 @@ fn print_fleet(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result<(
         Column("CAPACITY", "/capacity"),
         Column("USED (%)", "/used_percent"),
     ];
-    print_table(&columns, &status.fullest, place, screen)?;
+    print_table(&columns, &status.fullest, |place| json!(PlaceFill::new(place)), screen)?;
     let columns = [
         Column("MIGRATION", "/id"),
         Column("PHASE", "/phase"),
@@ -165,7 +128,7 @@ fn print_fleet(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result<(
         Column("SETTLED", "/members/settled"),
         Column("ENDED", "/members/ended"),
     ];
-    print_table(&columns, &status.migrations, migration, screen)
+    print_table(&columns, &status.migrations, |migration| json!(MigrationSummary::new(migration)), screen)
 }
 
 pub(super) fn print_table<T>(
@@ -183,42 +146,4 @@ pub(super) fn print_table<T>(
 
 fn availability(is_available: bool) -> &'static str {
     if is_available { "available" } else { "unavailable" }
-}
-
-fn node(node: &v1::Node) -> Value {
-    json!({
-        "id": node.id,
-        "name": node.name,
-        "peer_address": node.peer_address,
-        "client_address": node.client_address,
-        "role": present::role(node.role),
-        "voter": node.voter,
-        "matched_index": node.matched_index,
-        "lag": node.lag,
-        "last_contact_ms": node.last_contact.as_ref().map(present::millis),
-        "unreachable": node.unreachable,
-        "clock_offset_ms": node.clock_offset_ms,
-        "free_bytes": node.free_bytes,
-        "security": node.security.as_ref().map(security::to_json),
-    })
-}
-
-fn condition(condition: &v1::Condition) -> Value {
-    let v1::Condition { kind, subject, critical, problem, fix } = condition;
-    json!({ "kind": kind, "subject": subject, "critical": critical, "problem": problem, "fix": fix })
-}
-
-fn place(place: &v1::PlaceFill) -> Value {
-    json!({
-        "kind": place.kind,
-        "name": place.name,
-        "devices": place.devices,
-        "reserved": place.reserved,
-        "capacity": place.capacity,
-        "used_percent": place.capacity.and_then(|max| ((place.devices + place.reserved) * 100).checked_div(max)),
-    })
-}
-
-fn migration(migration: &v1::MigrationSummary) -> Value {
-    json!({ "id": migration.id, "phase": migration.phase, "members": migration.members })
 }

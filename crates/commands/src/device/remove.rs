@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use berth_client::{ApiError, Client, v1};
 use berth_core::Rejection;
+use berth_json::device::Removed;
 use clap::{ArgGroup, Args};
 use futures_util::StreamExt;
 use serde_json::json;
@@ -15,7 +16,6 @@ use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::migrate::ids::{IdArgs, IdList};
 use crate::migrate::mappings;
 use crate::options::GlobalArgs;
-use crate::present;
 use crate::progress::Progress;
 use crate::screen::{Format, Screen};
 
@@ -136,12 +136,7 @@ async fn remove_one(
     let outcome = if write.dry_run { "would be removed" } else { "removed" };
     screen.print_text(&format!("{id}: {outcome}, its last epoch was {}", response.epoch))?;
     if screen.format != Format::Table {
-        screen.print_object(&json!({
-            "device_id": id,
-            "epoch": response.epoch,
-            "dry_run": write.dry_run,
-            "header": present::header(response.header.as_ref()),
-        }))?;
+        screen.print_object(&json!(Removed::new(id, write.dry_run, &response)))?;
     }
     Ok(EXIT_DONE)
 }

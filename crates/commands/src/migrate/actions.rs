@@ -1,6 +1,7 @@
 //! Commands that change the phase of a migration, such as `start`, `pause` and `rollback`.
 
 use berth_client::{Client, Error, v1};
+use berth_json::migration::{MigrationChange, done};
 use clap::Args;
 use serde_json::json;
 
@@ -9,15 +10,6 @@ use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::present;
 use crate::screen::{Format, Screen};
-
-// Values of the JSON field `done` whose table text differs. See `describe_done`.
-pub(super) const CREATED: &str = "written down";
-pub(super) const EVACUATING: &str = "an evacuation, written down";
-pub(super) const SELECTING: &str = "its members are being selected";
-const CANCELLING: &str = "cancelled, and ends once the DPS enrollments of its members are restored";
-const ROLLING_BACK: &str = "rolling back";
-const ENDING_ROLLBACK: &str = "its rollback may end with stragglers";
-const FORGOTTEN: &str = "forgotten";
 
 /// Flags shared by the commands that change a migration.
 #[derive(Debug, Args)]
@@ -85,7 +77,7 @@ macro_rules! step {
 
 /// Defines commands that take only the shared flags.
 macro_rules! simple_actions {
-    ($($verb:ident: $call:ident($request:ident), $done:literal;)+) => {$(
+    ($($verb:ident: $call:ident($request:ident), $done:expr;)+) => {$(
         pub(super) async fn $verb(
             client: &Client,
             step: StepArgs,
@@ -99,20 +91,16 @@ macro_rules! simple_actions {
 }
 
 simple_actions! {
-    seal: seal_migration(SealMigrationRequest), "sealed";
-    pause: pause_migration(PauseMigrationRequest), "paused";
-    resume: resume_migration(ResumeMigrationRequest), "resumed";
+    seal: seal_migration(SealMigrationRequest), done::SEALED;
+    pause: pause_migration(PauseMigrationRequest), done::PAUSED;
+    resume: resume_migration(ResumeMigrationRequest), done::RESUMED;
 }
 
 pub(super) async fn cancel(client: &Client, step: StepArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let response = client.cancel_migration(step!(CancelMigrationRequest, step)).await;
     let response = with_hint(client, &step, response).await?;
     next::warn_of_cordon(response.migration.as_ref(), screen);
-    let is_returning = |migration: &v1::Migration| migration.phase() == v1::MigrationPhase::RollingBack;
-    let done = match response.migration.as_ref().is_some_and(is_returning) {
-        true => CANCELLING,
-        false => "cancelled",
-    };
+    let done = done::cancelled(response.migration.as_ref());
     print_step(&step, done, response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
@@ -120,7 +108,7 @@ pub(super) async fn start(client: &Client, args: StartArgs, screen: &mut Screen)
     let step = args.step;
     let request = step!(StartMigrationRequest, step, accept_no_lever: args.accept_no_lever);
     let response = with_hint(client, &step, client.start_migration(request).await).await?;
-    print_step(&step, "started", response.header.as_ref(), response.migration.as_ref(), screen)
+    print_step(&step, done::STARTED, response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
 pub(super) async fn release(client: &Client, args: ReleaseArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -139,7 +127,7 @@ pub(super) async fn release(client: &Client, args: ReleaseArgs, screen: &mut Scr
             .print_text(&format!("{}: wave {wave} ({devices} devices) would be released", migration.name))?;
         return Ok(EXIT_DONE);
     }
-    let done = format!("wave {wave} released");
+    let done = done::released(wave);
     print_step(&step, &done, response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
@@ -167,7 +155,7 @@ pub(super) async fn roll_back(
     let response = client.roll_back_migration(step!(RollBackMigrationRequest, step, at_once: args.now)).await;
     let response = with_hint(client, &step, response).await?;
     next::warn_of_cordon(response.migration.as_ref(), screen);
-    print_step(&step, ROLLING_BACK, response.header.as_ref(), response.migration.as_ref(), screen)
+    print_step(&step, done::ROLLING_BACK, response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
 pub(super) async fn complete(
@@ -178,18 +166,14 @@ pub(super) async fn complete(
     let step = args.step;
     let request = step!(CompleteMigrationRequest, step, stragglers_max: args.stragglers);
     let response = with_hint(client, &step, client.complete_migration(request).await).await?;
-    let is_returning = |migration: &v1::Migration| migration.phase() == v1::MigrationPhase::RollingBack;
-    let done = match response.migration.as_ref().is_some_and(is_returning) {
-        true => ENDING_ROLLBACK,
-        false => "completed",
-    };
+    let done = done::completed(response.migration.as_ref());
     print_step(&step, done, response.header.as_ref(), response.migration.as_ref(), screen)
 }
 
 pub(super) async fn forget(client: &Client, step: StepArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let response = client.forget_migration(step!(ForgetMigrationRequest, step)).await;
     let response = with_hint(client, &step, response).await?;
-    print_step(&step, FORGOTTEN, response.header.as_ref(), None, screen)
+    print_step(&step, done::FORGOTTEN, response.header.as_ref(), None, screen)
 }
 
 /// Adds a suggested command to an error.
@@ -219,13 +203,13 @@ fn print_step(
 /// Returns the table text for a value of the JSON field `done`. Scripts depend on those values, so they are fixed.
 fn describe_done(done: &str) -> &str {
     match done {
-        CREATED => "created",
-        EVACUATING => "evacuation started",
-        SELECTING => "the leader is still selecting members",
-        CANCELLING => "cancelled; restoring the DPS enrollments",
-        ROLLING_BACK => "rolling back",
-        ENDING_ROLLBACK => "ending the rollback with stragglers",
-        FORGOTTEN => "deleted",
+        done::CREATED => "created",
+        done::EVACUATING => "evacuation started",
+        done::SELECTING => "the leader is still selecting members",
+        done::CANCELLING => "cancelled; restoring the DPS enrollments",
+        done::ROLLING_BACK => "rolling back",
+        done::ENDING_ROLLBACK => "ending the rollback with stragglers",
+        done::FORGOTTEN => "deleted",
         other => other,
     }
 }
@@ -255,10 +239,6 @@ pub(super) fn print_result(
         }
         return Ok(EXIT_DONE);
     }
-    let mut row = migration.map_or_else(|| json!({ "name": name }), render::migration_json);
-    row["done"] = done.into();
-    row["dry_run"] = dry_run.into();
-    row["header"] = present::header(header);
-    screen.print_object(&row)?;
+    screen.print_object(&json!(MigrationChange::new(name, done, dry_run, header, migration)))?;
     Ok(EXIT_DONE)
 }

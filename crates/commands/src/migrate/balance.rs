@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use berth_client::{ApiError, v1};
 use berth_core::balance::format_fill;
+use berth_json::plan::CostChange;
 use berth_proto::convert::duration_message;
 use clap::Args;
 use serde_json::{Value, json};
 
 use super::evacuate::resolve_place;
-use super::plan::{cost_json, format_millis};
+use super::plan::format_millis;
 use super::ramp::RampArgs;
 use super::render;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
@@ -126,7 +127,7 @@ pub fn balance_json(header: Option<&v1::ResponseHeader>, plan: &v1::BalancePlan)
         "hubs": plan.hubs.iter().map(hub_json).collect::<Value>(),
         "devices": plan.moves.iter().map(|planned| planned.devices).sum::<u64>(),
         "takes_ms": plan.takes.as_ref().map(present::millis),
-        "costs": plan.costs.iter().map(cost_json).collect::<Value>(),
+        "costs": plan.costs.iter().map(|cost| json!(CostChange::new(cost))).collect::<Value>(),
         "pending_devices": plan.pending_devices,
         "deferred_devices": plan.deferred_devices,
         "missing_seats": plan.missing_seats,
@@ -143,7 +144,7 @@ fn move_json(planned: &v1::BalanceMove) -> Value {
         "devices": planned.devices,
         "reason": planned.reason,
         "takes_ms": planned.takes.as_ref().map(present::millis),
-        "costs": planned.costs.iter().map(cost_json).collect::<Value>(),
+        "costs": planned.costs.iter().map(|cost| json!(CostChange::new(cost))).collect::<Value>(),
         "migration": present::text(&planned.migration),
     })
 }

@@ -1,10 +1,10 @@
 //! `berth migrate create`: creates a migration. Listed devices are also staged and sealed.
 
 use berth_client::{Client, v1};
+use berth_json::migration::done;
 use clap::{ArgGroup, Args};
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
-use v1::wave_size::Size;
 
 use super::ids::{IdArgs, IdList};
 use super::ramp::RampArgs;
@@ -165,7 +165,7 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
         }
         (migration, _) => {
             let name = migration.map_or("the migration", |migration| &migration.name);
-            actions::print_result(name, actions::CREATED, dry_run, header, migration, screen)
+            actions::print_result(name, done::CREATED, dry_run, header, migration, screen)
         }
     }
 }
@@ -249,7 +249,8 @@ impl SpecArgs {
             mode: mode.into(),
             population: Some(population),
             target: Some(v1::MigrationPlace { place: target }),
-            waves: with_rest(self.waves)?,
+            waves: berth_json::parse::with_rest(self.waves)
+                .map_err(|problem| Failure::usage(format!("--wave {problem}")))?,
             routes: self.routes,
             traffic: self.traffic,
             cordon_source: self.cordon_source,
@@ -292,20 +293,6 @@ impl SelectorArgs {
             everything: self.all,
         })
     }
-}
-
-/// Appends a `rest` wave unless the list is empty or already ends with one.
-fn with_rest(mut waves: Vec<v1::WaveSize>) -> Result<Vec<v1::WaveSize>, Failure> {
-    let is_rest = |wave: &v1::WaveSize| matches!(wave.size, Some(Size::Rest(_)));
-    match waves.iter().position(is_rest) {
-        Some(index) if index + 1 < waves.len() => {
-            let problem = "--wave rest takes all remaining members, so it must be the last wave";
-            return Err(Failure::usage(problem));
-        }
-        None if !waves.is_empty() => waves.push(v1::WaveSize { size: Some(Size::Rest(v1::WaveRest {})) }),
-        _ => {}
-    }
-    Ok(waves)
 }
 
 #[cfg(test)]

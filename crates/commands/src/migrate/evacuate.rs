@@ -2,9 +2,10 @@
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
+use berth_json::migration::done;
+use berth_json::plan::evacuation_spec;
 use clap::Args;
 use v1::migration_place::Place;
-use v1::migration_spec::Population;
 
 use super::{actions, hub_limit, plan, traffic, watch};
 use crate::failure::{EXIT_NOT_FOUND, Failure};
@@ -72,11 +73,11 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         traffic: args.traffic,
         display_name: args.name,
     };
-    let planned = args.dry_run.then(|| spec(&request));
+    let planned = args.dry_run.then(|| evacuation_spec(&request));
     // A dry run prints the plan, which has the same warnings.
     let warnings = match args.dry_run {
         true => Vec::new(),
-        false => hub_limit::check(&client, Some(spec(&request)), None).await?,
+        false => hub_limit::check(&client, Some(evacuation_spec(&request)), None).await?,
     };
     let response = client.evacuate(request).await.map_err(with_overcommit_hint)?;
     screen.attach("notes", vec![FAILOVER_NOTE].into());
@@ -109,7 +110,7 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         }
         return watch::run(&client, name, screen).await;
     }
-    let code = actions::print_result(&name, actions::EVACUATING, false, header, migration, screen)?;
+    let code = actions::print_result(&name, done::EVACUATING, false, header, migration, screen)?;
     // The evacuation of an empty source completes immediately.
     let ended = migration.filter(|migration| migration.phase() == v1::MigrationPhase::Completed);
     if let Some(last) = ended.and_then(|migration| migration.history.last()) {
@@ -129,26 +130,6 @@ fn with_overcommit_hint(error: Error) -> Failure {
             ..failure
         },
         false => failure,
-    }
-}
-
-/// Builds the equivalent migration specification, for planning.
-fn spec(request: &v1::EvacuateRequest) -> v1::MigrationSpec {
-    let selector = match request.source.as_ref().and_then(|source| source.place.clone()) {
-        Some(Place::Hub(hub)) => v1::DeviceSelector { hub, ..Default::default() },
-        Some(Place::Stamp(stamp)) => v1::DeviceSelector { stamp, ..Default::default() },
-        None => v1::DeviceSelector::default(),
-    };
-    v1::MigrationSpec {
-        mode: v1::MigrationMode::CutOver.into(),
-        population: Some(Population::Selector(selector)),
-        target: request.target.clone(),
-        routes: request.routes.clone(),
-        traffic: request.traffic.clone(),
-        cordon_source: true,
-        overcommit: request.overcommit,
-        automatic: true,
-        ..Default::default()
     }
 }
 

@@ -1,6 +1,7 @@
 //! `berth migrate status`, `list` and `members`.
 
 use berth_client::{Client, v1};
+use berth_json::migration::{ListedMigration, Member, MigrationStatus};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -9,7 +10,6 @@ use crate::failure::{EXIT_DONE, Failure};
 use crate::listing::Listing;
 use crate::options::ReadArgs;
 use crate::parse;
-use crate::present;
 use crate::screen::{Column, Format, Screen};
 
 const PAGE_SIZE: u32 = 100;
@@ -93,10 +93,7 @@ pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Scree
         render::print_status(&migration, &waiting, screen)?;
         return Ok(EXIT_DONE);
     }
-    let mut row = render::migration_json(&migration);
-    row["waiting"] = waiting.into();
-    row["header"] = present::header(response.header.as_ref());
-    screen.print_object(&row)?;
+    screen.print_object(&json!(MigrationStatus::new(&migration, waiting, &response.header)))?;
     Ok(EXIT_DONE)
 }
 
@@ -114,12 +111,7 @@ pub(super) async fn list(client: &Client, args: ListArgs, screen: &mut Screen) -
         let remaining = limit - rows.len() as u64;
         request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = client.migrations(request.clone()).await?;
-        rows.extend(page.migrations.iter().map(|migration| {
-            let mut row = render::migration_json(migration);
-            let since = migration.history.last().and_then(|change| change.time.as_ref());
-            row["since"] = since.map(ToString::to_string).into();
-            row
-        }));
+        rows.extend(page.migrations.iter().map(|migration| json!(ListedMigration::new(migration))));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() || rows.len() as u64 >= limit {
             screen.print_list(&COLUMNS, &rows)?;
@@ -141,26 +133,8 @@ pub(super) async fn members(client: &Client, args: MembersArgs, screen: &mut Scr
     while !listing.is_full()
         && let Some(page) = pages.next().await?
     {
-        listing.add_page(&page.members, member_json)?;
+        listing.add_page(&page.members, |member| json!(Member::new(member)))?;
     }
     listing.finish()?;
     Ok(EXIT_DONE)
-}
-
-fn member_json(member: &v1::MigrationMember) -> Value {
-    json!({
-        "device_id": member.device_id,
-        "wave": member.wave,
-        "from": member.from,
-        "to": member.to,
-        "phase": if member.phase == 0 { Value::Null } else { present::member_phase(member.phase).into() },
-        "outcome": if member.outcome == 0 { Value::Null } else { present::member_outcome(member.outcome).into() },
-        "reason": match member.straggler_reason {
-            0 => Value::Null,
-            reason => present::straggler_reason(reason).into(),
-        },
-        "hub": present::text(&member.hub),
-        "epoch": if member.epoch == 0 { Value::Null } else { member.epoch.into() },
-        "hindrance": present::text(&member.hindrance),
-    })
 }

@@ -1,104 +1,15 @@
-//! Suggests the next commands for a migration.
+//! Prints the next commands for a migration, and adds them to errors.
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
-use v1::migration_spec::Population;
+use berth_json::migration::number;
+pub(super) use berth_json::next_steps::{is_progressing, steps, unsettled_members};
+use berth_json::next_steps::{pending_members, uncordon_command};
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
 use super::actions;
-use super::render::{is_listed, number, wave_members};
 use crate::failure::Failure;
 use crate::screen::Screen;
-
-/// Share of a wave that must arrive before the next wave is the first suggestion. Matches the default of
-/// `--ready`.
-const READY_PERCENT: u128 = 95;
-
-/// Returns the commands that apply now, the recommended one first.
-pub(super) fn steps(migration: &v1::Migration) -> Vec<String> {
-    let watch = is_progressing(migration).then(|| format!("berth migrate watch {}", number(&migration.name)));
-    let verbs =
-        migration.next_steps.iter().filter_map(|verb| command(migration, Verb::try_from(*verb).ok()?));
-    watch.into_iter().chain(verbs).chain(uncordon_step(migration)).collect()
-}
-
-/// Returns true if the leader has work in progress that the operator should wait for.
-pub(super) fn is_progressing(migration: &v1::Migration) -> bool {
-    let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
-    match migration.phase() {
-        Phase::Planned => is_automatic && !is_listed(migration),
-        Phase::Staged => is_automatic,
-        Phase::Staging => !is_listed(migration),
-        Phase::Moving => {
-            let is_last = migration.waves.iter().all(|wave| wave.released);
-            is_automatic
-                || is_last && unsettled_members(migration) > 0
-                || migration.waves.iter().any(|wave| wave.released && !is_wave_ready(wave))
-        }
-        Phase::Settling => unsettled_members(migration) > 0,
-        Phase::Completing | Phase::Cancelling | Phase::RollingBack => true,
-        _ => false,
-    }
-}
-
-/// Does not require all members, because some devices never register again.
-fn is_wave_ready(wave: &v1::MigrationWave) -> bool {
-    let (total, arrived) = wave_members(wave);
-    u128::from(arrived) * 100 >= u128::from(total) * READY_PERCENT
-}
-
-fn unsettled(counts: &v1::MemberCounts) -> u64 {
-    counts.staged.saturating_add(counts.instructed).saturating_add(counts.arrived)
-}
-
-/// Number of members that have not settled.
-pub(super) fn unsettled_members(migration: &v1::Migration) -> u64 {
-    migration.members.as_ref().map_or(0, unsettled)
-}
-
-fn command(migration: &v1::Migration, verb: Verb) -> Option<String> {
-    let number = number(&migration.name);
-    let verb = match verb {
-        Verb::Unspecified => return None,
-        Verb::Stage if is_listed(migration) => {
-            return Some(format!("berth migrate stage {number} --ids-file FILE"));
-        }
-        Verb::Stage => "stage",
-        Verb::Seal => "seal",
-        // `--accept-no-lever` is never suggested here. The operator must choose it.
-        Verb::Start => "start",
-        Verb::Pause => "pause",
-        Verb::Resume => "resume",
-        Verb::Cancel => "cancel",
-        Verb::RollBack => "rollback",
-        // Completion would fail or abandon pending members. See `straggler_hint`.
-        Verb::Complete if migration.phase() == Phase::RollingBack || unsettled_members(migration) > 0 => {
-            return None;
-        }
-        Verb::Complete => "complete",
-        // Reversing a completed migration requires its member list.
-        Verb::Forget if migration.phase() == Phase::Completed => return None,
-        Verb::Forget => "forget",
-        Verb::Release => "release",
-    };
-    Some(format!("berth migrate {verb} {number}"))
-}
-
-/// A rollback or cancellation leaves the source cordoned.
-fn uncordon_step(migration: &v1::Migration) -> Option<String> {
-    uncordon_command(migration).filter(|_| matches!(migration.phase(), Phase::RolledBack | Phase::Cancelled))
-}
-
-/// Returns the command that uncordons the source, if the migration cordoned it.
-fn uncordon_command(migration: &v1::Migration) -> Option<String> {
-    let spec = migration.spec.as_ref().filter(|spec| spec.cordon_source)?;
-    let Some(Population::Selector(selector)) = &spec.population else { return None };
-    match (selector.hub.as_str(), selector.stamp.as_str()) {
-        ("", "") => None,
-        ("", stamp) => Some(format!("berth stamp uncordon {stamp}")),
-        (hub, _) => Some(format!("berth hub uncordon {hub}")),
-    }
-}
 
 /// Warns that a rollback or cancellation does not uncordon the source.
 pub(super) fn warn_of_cordon(migration: Option<&v1::Migration>, screen: &mut Screen) {
@@ -107,21 +18,6 @@ pub(super) fn warn_of_cordon(migration: Option<&v1::Migration>, screen: &mut Scr
             "warning: the source stays cordoned and accepts no new devices until you run `{command}`"
         ));
     }
-}
-
-/// Returns the number of pending members and a hint on how to complete without them.
-fn pending_with_hint(migration: &v1::Migration) -> Option<(u64, String)> {
-    let counts = migration.members.unwrap_or_default();
-    let is_cut_over = migration.spec.as_ref().is_some_and(|spec| spec.mode() == v1::MigrationMode::CutOver);
-    let pending = match migration.phase() {
-        // A member that was never instructed does not need to return.
-        Phase::RollingBack if !is_cut_over => {
-            counts.instructed.saturating_add(counts.arrived).saturating_add(counts.settled)
-        }
-        Phase::RollingBack => unsettled_members(migration).saturating_add(counts.settled),
-        _ => unsettled_members(migration),
-    };
-    completion_hint(migration, pending)
 }
 
 /// Returns `None` if no member is pending or the migration cannot be completed now.
@@ -143,7 +39,8 @@ pub(super) fn straggler_hint(migration: &v1::Migration) -> Option<String> {
         Phase::RollingBack => "have not returned yet",
         _ => "are not confirmed at their target by Azure yet",
     };
-    pending_with_hint(migration).map(|(members, hint)| format!("{members} members {state}; {hint}"))
+    completion_hint(migration, pending_members(migration))
+        .map(|(members, hint)| format!("{members} members {state}; {hint}"))
 }
 
 pub(super) fn print(migration: &v1::Migration, screen: &mut Screen) -> Result<(), Failure> {
@@ -234,6 +131,8 @@ pub(super) fn advise(migration: &v1::Migration, is_undo: bool, failure: Failure)
 
 #[cfg(test)]
 mod tests {
+    use v1::migration_spec::Population;
+
     use super::*;
 
     fn migration_in(phase: Phase, verbs: &[Verb]) -> v1::Migration {

@@ -1,9 +1,10 @@
 //! `berth migrate plan`: previews a migration without writing anything.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_client::{ApiError, Client, Error, v1};
+use crate::placement;
+use berth_client::{Client, Error, v1};
+use berth_json::plan::{ENROLLMENTS_MAX, Plan, PlanContext};
 use clap::Args;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -22,8 +23,6 @@ use crate::screen::{Column, Format, Screen, cell};
 
 /// Maximum number of chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 2;
-/// Maximum number of enrollments that a plan samples.
-const ENROLLMENTS_MAX: u32 = 50;
 
 const WAVE_COLUMNS: [Column; 3] =
     [Column("WAVE", "/wave"), Column("DEVICES", "/devices"), Column("DURATION", "/takes")];
@@ -123,21 +122,18 @@ pub(super) async fn report(
 ) -> Result<u8, Failure> {
     let mode = start.spec.as_ref().map_or(v1::MigrationMode::Unspecified, v1::MigrationSpec::mode);
     let (response, line_index) = request(client, start, listed).await?;
-    let plan = response.plan.ok_or_else(|| Failure::refused("invalid response: the plan is missing"))?;
-    let line_index = listed.map(|_| line_index);
-    let next = next(&plan, &response.plan_token);
-    let mut row = plan_json(&plan, line_index.as_deref());
-    if !plan.costs.is_empty() {
-        let unpriced = stamps_without_cost(client, &plan).await?;
-        if !unpriced.is_empty() {
-            // A cost difference with one side missing would be misleading.
-            row["costs"] = json!([]);
-        }
-        row["without_cost"] = unpriced.into();
-    }
-    row["plan_token"] = present::text(&response.plan_token);
-    row["next_steps"] = next.iter().cloned().collect();
-    row["header"] = present::header(response.header.as_ref());
+    let plan =
+        response.plan.as_ref().ok_or_else(|| Failure::refused("invalid response: the plan is missing"))?;
+    let capacity = match plan.costs.is_empty() {
+        true => v1::GetCapacityResponse::default(),
+        false => placement::read_capacity(client, v1::GetCapacityRequest::default()).await?,
+    };
+    let context = PlanContext {
+        line: &|ordinal| listed.map(|_| line_index.line(ordinal)).filter(|line| *line > 0),
+        capacity: &capacity,
+        next_steps: next(plan, &response.plan_token).into_iter().collect(),
+    };
+    let row = json!(Plan::new(plan, &response, context));
     if screen.format == Format::Table {
         print_plan(mode, &row, screen)?;
     } else {
@@ -163,26 +159,6 @@ pub(super) fn describe_limit(limit: &v1::PlannedLimit) -> String {
     format!("limited by {}{resource} to {} per minute", present::plan_limit(limit.kind), limit.per_minute)
 }
 
-/// Returns the source and target stamps that have no cost configured.
-async fn stamps_without_cost(client: &Client, plan: &v1::MigrationPlan) -> Result<Vec<String>, Failure> {
-    let mut request = v1::GetCapacityRequest::default();
-    let hubs: BTreeSet<&str> =
-        plan.pairs.iter().flat_map(|pair| [pair.from.as_str(), pair.to.as_str()]).collect();
-    let (mut involved, mut unpriced) = (BTreeSet::new(), BTreeSet::new());
-    loop {
-        let page = client.get_capacity(request.clone()).await?;
-        let involved_hubs = page.hubs.into_iter().filter(|hub| hubs.contains(hub.name.as_str()));
-        involved.extend(involved_hubs.map(|hub| hub.stamp));
-        let is_unpriced =
-            |stamp: &v1::Usage| stamp.cost.as_ref().is_none_or(|cost| *cost == v1::Cost::default());
-        unpriced.extend(page.stamps.into_iter().filter(is_unpriced).map(|stamp| stamp.name));
-        if page.next_page_token.is_empty() {
-            return Ok(involved.intersection(&unpriced).cloned().collect());
-        }
-        request.page_token = page.next_page_token;
-    }
-}
-
 /// Rejects malformed IDs before the request is sent.
 fn validate_ids(ids: &IdList, screen: &mut Screen) -> Result<(), Failure> {
     let mut invalid = 0_u64;
@@ -198,99 +174,6 @@ fn validate_ids(ids: &IdList, screen: &mut Screen) -> Result<(), Failure> {
         return Err(Failure::refused(problem));
     }
     Ok(())
-}
-
-/// Converts a plan to JSON. Samples of listed devices include their line numbers.
-fn plan_json(plan: &v1::MigrationPlan, line_index: Option<&LineIndex>) -> Value {
-    let millis = |duration: Option<&prost_types::Duration>| duration.map_or(0, present::millis);
-    let sample = |device: &v1::PlannedDevice| {
-        let line = line_index.map(|line_index| line_index.line(device.ordinal)).filter(|line| *line > 0);
-        json!({ "device_id": device.device_id, "line": line })
-    };
-    let conflict = |conflict: &v1::PlanConflict| {
-        json!({
-            "class": present::plan_conflict(conflict.class),
-            "devices": conflict.devices,
-            "excludes": conflict.excludes,
-            "found": (conflict.found > 0).then_some(conflict.found),
-            "samples": conflict.samples.iter().map(sample).collect::<Vec<_>>(),
-        })
-    };
-    let enrollments = |sample: &v1::PlannedEnrollments| {
-        json!({
-            "members": sample.members,
-            "read": sample.read,
-            "trouble": present::text(&sample.trouble),
-            "hubs_read": sample.hubs_read,
-            "messages": if sample.hubs_read == 0 { Value::Null } else { sample.messages.into() },
-        })
-    };
-    let pair = |pair: &v1::PlannedPair| json!({ "from": pair.from, "to": pair.to, "devices": pair.devices });
-    let waves = plan.waves.iter().enumerate().map(
-        |(index, wave)| json!({ "wave": index, "devices": wave.devices, "takes_ms": millis(wave.takes.as_ref()) }),
-    );
-    let limit = |limit: &v1::PlannedLimit| {
-        let (scope, hub) = match &limit.place {
-            Some(v1::planned_limit::Place::Scope(name)) => (Some(name), None),
-            Some(v1::planned_limit::Place::Hub(name)) => (None, Some(name)),
-            None => (None, None),
-        };
-        json!({
-            "kind": present::plan_limit(limit.kind),
-            "scope": scope,
-            "hub": hub,
-            "per_minute": limit.per_minute,
-            "units": limit.units,
-            "takes_ms": millis(limit.takes.as_ref()),
-            "arithmetic": limit.arithmetic,
-        })
-    };
-    let traffic_step = |planned: &v1::PlannedTraffic| {
-        json!({
-            "step": planned.step.as_ref().map(traffic::step_json),
-            "written": planned.step.as_ref().map(traffic::format_step),
-            "ttl_ms": planned.ttl.as_ref().map(present::millis),
-        })
-    };
-    let obstacle = |error: &v1::ItemError| ApiError::from(error.clone()).to_string();
-    json!({
-        "population": plan.population,
-        "members": plan.members,
-        "conflicts": plan.conflicts.iter().map(conflict).collect::<Vec<_>>(),
-        "enrollments": plan.enrollments.as_ref().map(enrollments),
-        "pairs": plan.pairs.iter().map(pair).collect::<Vec<_>>(),
-        "seats": plan.seats.iter().map(reservation_json).collect::<Vec<_>>(),
-        "waves": waves.collect::<Vec<_>>(),
-        "limits": plan.limits.iter().map(limit).collect::<Vec<_>>(),
-        "takes_ms": millis(plan.takes.as_ref()),
-        "costs": plan.costs.iter().map(cost_json).collect::<Vec<_>>(),
-        "traffic": plan.traffic.iter().map(traffic_step).collect::<Vec<_>>(),
-        "warnings": plan.warnings,
-        "obstacles": plan.obstacles.iter().map(obstacle).collect::<Vec<_>>(),
-    })
-}
-
-fn reservation_json(reservation: &v1::PlannedSeats) -> Value {
-    json!({
-        "kind": present::object(reservation.kind),
-        "name": reservation.name,
-        "needed": reservation.needed,
-        "free": reservation.free,
-        "devices": reservation.devices,
-        "reserved": reservation.reserved,
-        "capacity": present::capacity(reservation.capacity.as_ref()),
-        "over_soft": reservation.over_soft,
-    })
-}
-
-/// Formats millionths as a signed decimal.
-fn signed(micros: i64) -> String {
-    let sign = if micros < 0 { "-" } else { "+" };
-    format!("{sign}{}", present::amount(micros.unsigned_abs()))
-}
-
-pub(super) fn cost_json(cost: &v1::PlannedCost) -> Value {
-    json!({ "currency": present::text(&cost.currency), "per_month": signed(cost.micros_per_month) })
 }
 
 /// Describes the enrollment sample. Returns an empty string if there is none.
@@ -503,6 +386,8 @@ fn command_line(
 
 #[cfg(test)]
 mod tests {
+    use berth_json::plan::signed;
+
     use super::*;
 
     #[test]

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use berth_client::v1;
 use clap::Args;
-use serde_json::{Value, json};
 
 use super::render;
 use crate::failure::Failure;
-use crate::{parse, present};
+use crate::parse;
 
 /// Flags for pacing, abort thresholds and nudges.
 #[derive(Debug, Args, Default, PartialEq, Eq)]
@@ -85,22 +84,6 @@ pub(super) fn flags(ramp: &v1::MigrationRamp) -> Vec<(&'static str, String)> {
         ("--nudge", ramp.nudge_method.clone()),
         ("--nudge-property", ramp.nudge_property.clone()),
     ]
-}
-
-/// Converts a ramp to JSON, keyed by flag name. Unset values are null.
-pub(super) fn to_json(ramp: &v1::MigrationRamp) -> Value {
-    let rule = ramp.abort.unwrap_or_default();
-    let percent = |basis_points: Option<u32>| basis_points.map(render::percent);
-    json!({
-        "rate": Some(ramp.devices_per_minute).filter(|rate| *rate > 0),
-        "ready": percent(ramp.ready_basis_points),
-        "abort_failed": percent(rule.failed_basis_points),
-        "abort_late": percent(rule.late_basis_points),
-        "late_after_seconds": rule.late_after.map(|after| after.seconds),
-        "abort_rolls_back": rule.roll_back,
-        "nudge": present::text(&ramp.nudge_method),
-        "nudge_property": present::text(&ramp.nudge_property),
-    })
 }
 
 #[cfg(test)]

@@ -1,11 +1,14 @@
-//! Renders migrations as JSON and as tables.
+//! Renders migrations as tables.
 
 use berth_client::v1;
+pub(super) use berth_json::format::percent;
+use berth_json::migration::{Migration, PhaseChange, Wave};
+pub(super) use berth_json::migration::{is_listed, number, wave_members, wave_size as size};
+use berth_json::waiting::Waiting;
 use serde_json::{Value, json};
 
-use super::{next, ramp, traffic};
+use super::{next, traffic};
 use crate::failure::Failure;
-use crate::present;
 use crate::screen::{Column, Screen, cell};
 
 /// Width of a wave's progress bar.
@@ -32,163 +35,8 @@ const HISTORY_COLUMNS: [Column; 5] = [
     Column("REASON", "/reason"),
 ];
 
-/// Returns `17` for `migrations/17`.
-pub(super) fn number(name: &str) -> &str {
-    name.rsplit('/').next().unwrap_or(name)
-}
-
-/// Converts a migration to JSON, including the suggested next commands.
 pub(super) fn migration_json(migration: &v1::Migration) -> Value {
-    json!({
-        "name": migration.name,
-        "display_name": migration.display_name,
-        "phase": present::migration_phase(migration.phase),
-        "paused_in": phase_or_null(migration.paused_in),
-        "spec": migration.spec.as_ref().map(spec),
-        "population": migration.population,
-        "members": migration.members.as_ref().map(members),
-        "without_lever": migration.without_lever,
-        "outcomes": migration.outcomes.as_ref().map(outcomes),
-        "stragglers": migration.outcomes.as_ref().map(stragglers),
-        "waves": migration.waves.iter().enumerate().map(|(index, entry)| wave(index, entry)).collect::<Vec<_>>(),
-        "chunks": migration.chunks,
-        "folded_chunks": migration.folded_chunks,
-        "turned_routes": migration.turned_routes.iter().map(switched_route).collect::<Vec<_>>(),
-        "returns_at_once": migration.returns_at_once,
-        "leaves_stragglers": migration.leaves_stragglers,
-        "history": migration.history.iter().map(change).collect::<Vec<_>>(),
-        "next_steps": next::steps(migration),
-        "revision": migration.revision,
-        "traffic": migration.traffic.iter().map(traffic::to_json).collect::<Vec<_>>(),
-    })
-}
-
-fn phase_or_null(phase: i32) -> Value {
-    if phase == 0 { Value::Null } else { present::migration_phase(phase).into() }
-}
-
-fn spec(spec: &v1::MigrationSpec) -> Value {
-    use v1::migration_spec::Population;
-    let selector = match &spec.population {
-        Some(Population::Selector(filter)) => selector(filter),
-        Some(Population::Listed(_)) | None => Value::Null,
-    };
-    json!({
-        "mode": present::migration_mode(spec.mode),
-        "listed": matches!(spec.population, Some(Population::Listed(_))),
-        "selector": selector,
-        "target": spec.target.as_ref().map(place),
-        "waves": spec.waves.iter().map(size).collect::<Vec<_>>(),
-        "routes": spec.routes,
-        "traffic": spec.traffic.iter().map(traffic::step_json).collect::<Vec<_>>(),
-        "cordon_source": spec.cordon_source,
-        "overcommit": spec.overcommit,
-        "automatic": spec.automatic,
-        "ramp": spec.ramp.as_ref().map(ramp::to_json),
-    })
-}
-
-fn selector(selector: &v1::DeviceSelector) -> Value {
-    json!({
-        "hub": present::text(&selector.hub),
-        "stamp": present::text(&selector.stamp),
-        "scope": present::text(&selector.scope),
-        "labels": selector.labels,
-        "status": if selector.status == 0 { Value::Null } else { present::status(selector.status).into() },
-        "percent": if selector.basis_points == 0 { Value::Null } else { percent(selector.basis_points).into() },
-        "everything": selector.everything,
-    })
-}
-
-/// Formats basis points as a percentage.
-pub(super) fn percent(basis_points: u32) -> String {
-    let decimal = format!("{}.{:02}", basis_points / 100, basis_points % 100);
-    format!("{}%", decimal.trim_end_matches('0').trim_end_matches('.'))
-}
-
-fn place(place: &v1::MigrationPlace) -> Value {
-    match &place.place {
-        Some(v1::migration_place::Place::Hub(name)) => json!({ "hub": name }),
-        Some(v1::migration_place::Place::Stamp(name)) => json!({ "stamp": name }),
-        None => Value::Null,
-    }
-}
-
-pub(super) fn size(size: &v1::WaveSize) -> String {
-    match size.size {
-        Some(v1::wave_size::Size::Devices(devices)) => devices.to_string(),
-        Some(v1::wave_size::Size::BasisPoints(basis_points)) => percent(basis_points),
-        Some(v1::wave_size::Size::Rest(_)) | None => "rest".to_owned(),
-    }
-}
-
-fn members(counts: &v1::MemberCounts) -> Value {
-    json!({
-        "staged": counts.staged,
-        "instructed": counts.instructed,
-        "arrived": counts.arrived,
-        "settled": counts.settled,
-    })
-}
-
-fn outcomes(counts: &v1::MemberOutcomes) -> Value {
-    json!({
-        "settled": counts.settled,
-        "straggler": counts.stragglers,
-        "diverted": counts.diverted,
-        "changed_elsewhere": counts.changed_elsewhere,
-        "removed": counts.removed,
-        "cancelled": counts.cancelled,
-        "rolled_back": counts.rolled_back,
-    })
-}
-
-/// Straggler counts by reason.
-fn stragglers(counts: &v1::MemberOutcomes) -> Value {
-    json!({ "not_told": counts.not_told, "not_come": counts.not_come, "not_agreed": counts.not_agreed })
-}
-
-fn wave(index: usize, wave: &v1::MigrationWave) -> Value {
-    json!({
-        "wave": index,
-        "size": wave.size.as_ref().map(size),
-        "released": wave.released,
-        "members": wave.members.as_ref().map(members),
-        "let_go": wave.let_go,
-        "let_go_at_target": wave.let_go_at_target,
-        "flips": wave.flips,
-        "flip_revision": if wave.flip_revision == 0 { Value::Null } else { wave.flip_revision.into() },
-        "flip_time": wave.flip_time.as_ref().map(ToString::to_string),
-    })
-}
-
-fn switched_route(route: &v1::TurnedRoute) -> Value {
-    json!({ "key": route.key, "stamp": present::text(&route.stamp) })
-}
-
-fn change(change: &v1::MigrationPhaseChange) -> Value {
-    json!({
-        "phase": present::migration_phase(change.phase),
-        "revision": change.revision,
-        "time": change.time.as_ref().map(ToString::to_string),
-        "actor": change.actor,
-        "reason": change.reason,
-    })
-}
-
-/// Returns true if the members come from a list instead of a selector.
-pub(super) fn is_listed(migration: &v1::Migration) -> bool {
-    let population = migration.spec.as_ref().and_then(|spec| spec.population.as_ref());
-    matches!(population, Some(v1::migration_spec::Population::Listed(_)))
-}
-
-/// Returns the number of members in a wave, and the number at the target.
-pub(super) fn wave_members(wave: &v1::MigrationWave) -> (u64, u64) {
-    let counts = wave.members.unwrap_or_default();
-    let arrived = counts.arrived.saturating_add(counts.settled);
-    let total =
-        arrived.saturating_add(counts.staged).saturating_add(counts.instructed).saturating_add(wave.let_go);
-    (total, arrived.saturating_add(wave.let_go_at_target))
+    json!(Migration::new(migration))
 }
 
 fn bar((total, done): (u64, u64)) -> String {
@@ -203,7 +51,7 @@ fn bar((total, done): (u64, u64)) -> String {
 /// Prints a migration's summary, waves, history, waiting reasons and next steps.
 pub(super) fn print_status(
     migration: &v1::Migration,
-    waiting: &[Value],
+    waiting: &[Waiting],
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let row = migration_json(migration);
@@ -257,7 +105,7 @@ pub(super) fn print_status(
         .iter()
         .enumerate()
         .map(|(index, entry)| {
-            let (at_target, mut row) = (wave_members(entry), wave(index, entry));
+            let (at_target, mut row) = (wave_members(entry), json!(Wave::new(index, entry)));
             row["bar"] = bar(at_target).into();
             row
         })
@@ -265,11 +113,15 @@ pub(super) fn print_status(
     screen.print_text("")?;
     screen.print_list(&WAVE_COLUMNS, &waves)?;
     screen.print_text("")?;
-    let history: Vec<Value> = migration.history.iter().map(change).collect();
+    let history: Vec<Value> =
+        migration.history.iter().map(|change| json!(PhaseChange::new(change))).collect();
     screen.print_list(&HISTORY_COLUMNS, &history)?;
     if !waiting.is_empty() {
         screen.print_text("")?;
-        screen.print_list(&super::waiting::COLUMNS, waiting)?;
+        screen.print_list(
+            &super::waiting::COLUMNS,
+            &Vec::from_iter(waiting.iter().map(|reason| json!(reason))),
+        )?;
     }
     if let Some(hint) = next::straggler_hint(migration) {
         screen.print_text(&hint)?;
@@ -315,15 +167,5 @@ mod tests {
             (9, 2),
             "members finalized elsewhere are not at the target"
         );
-    }
-
-    #[test]
-    fn percentages_round_trip() {
-        for (basis_points, text) in
-            [(1, "0.01%"), (25, "0.25%"), (150, "1.5%"), (500, "5%"), (10_000, "100%")]
-        {
-            assert_eq!(percent(basis_points), text);
-            assert_eq!(crate::parse::percent(text), Ok(basis_points));
-        }
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
+use berth_json::migration::done;
 use clap::{Args, ValueEnum};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -130,7 +131,7 @@ async fn stage_selected(
         return Err(Failure::refused(format!("{name} was not staged and is {phase}: {reason}")));
     }
     let is_staged = write.dry_run || !migration.as_ref().is_some_and(is_staging);
-    let done = if is_staged { "staged" } else { actions::SELECTING };
+    let done = if is_staged { done::STAGED } else { done::SELECTING };
     actions::print_result(name, done, write.dry_run, header, migration.as_ref(), screen)
 }
 

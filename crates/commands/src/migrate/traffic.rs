@@ -1,7 +1,8 @@
 //! Parses and formats the Traffic Manager changes of a migration.
 
 use berth_client::v1;
-use serde_json::{Value, json};
+pub(super) use berth_json::migration::format_traffic_step as format_step;
+use berth_json::migration::traffic_change as change;
 
 use crate::present;
 
@@ -64,53 +65,6 @@ fn parse_switch(word: &str) -> Option<bool> {
         "off" => Some(false),
         _ => None,
     }
-}
-
-/// Formats a step in the syntax of `--traffic`.
-pub(super) fn format_step(step: &v1::TrafficStep) -> String {
-    let v1::TrafficStep { subscription, resource_group, profile, endpoint, .. } = step;
-    let kind = kind(step);
-    let change = change(step.weight, step.enabled, ":");
-    format!("{subscription}/{resource_group}/{profile}/{kind}/{endpoint}={}", change.join(","))
-}
-
-fn kind(step: &v1::TrafficStep) -> String {
-    present::traffic_kind(step.kind).to_ascii_lowercase()
-}
-
-fn change(weight: Option<u32>, enabled: Option<bool>, separator: &str) -> Vec<String> {
-    let switch = enabled.map(|enabled| if enabled { "on" } else { "off" }.to_owned());
-    weight.map(|weight| format!("weight{separator}{weight}")).into_iter().chain(switch).collect()
-}
-
-pub(super) fn step_json(step: &v1::TrafficStep) -> Value {
-    json!({
-        "subscription": step.subscription,
-        "resource_group": step.resource_group,
-        "profile": step.profile,
-        "kind": kind(step),
-        "endpoint": step.endpoint,
-        "weight": step.weight,
-        "enabled": step.enabled,
-    })
-}
-
-pub(super) fn to_json(traffic: &v1::MigrationTraffic) -> Value {
-    let before = |before: &v1::TrafficBefore| {
-        json!({
-            "weight": before.weight,
-            "enabled": before.enabled,
-            "ttl_ms": before.ttl.as_ref().map(present::millis),
-        })
-    };
-    json!({
-        "step": traffic.step.as_ref().map(step_json),
-        "stage": stage(traffic),
-        "before": traffic.before.as_ref().map(before),
-        "time": traffic.time.as_ref().map(ToString::to_string),
-        "waits_until": traffic.waits_until.as_ref().map(ToString::to_string),
-        "trouble": present::text(&traffic.trouble),
-    })
 }
 
 fn stage(traffic: &v1::MigrationTraffic) -> &'static str {

@@ -3,6 +3,7 @@
 mod sweep;
 
 use berth_client::v1;
+use berth_json::reconcile::{AzureBudget, Drift, Reconciled, Resolved, describe_end};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -163,18 +164,7 @@ async fn resume(common: &GlobalArgs, args: ResumeArgs, screen: &mut Screen) -> R
 async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let request = v1::ReconcileDeviceRequest { device_id: args.id.clone() };
     let response = common.client()?.reconcile_device(request).await?;
-    let negative = response.negative;
-    let row = json!({
-        "device_id": args.id,
-        "finding": present::finding(response.finding),
-        "negative": if negative == 0 { Value::Null } else { present::negative_kind(negative).into() },
-        "mapping": response.mapping.as_ref().map(present::mapping),
-        "drift": response.drift.as_ref().map(present::drift_record),
-        "others": response.others.iter().map(present::drift_record).collect::<Vec<_>>(),
-        "problem": if response.problem.is_empty() { Value::Null } else { response.problem.clone().into() },
-        "again_after_ms": response.again_after.as_ref().map(present::millis),
-        "header": present::header(response.header.as_ref()),
-    });
+    let row = json!(Reconciled::new(&args.id, &response));
     if screen.format == Format::Table {
         screen.print_list(&DEVICE_COLUMNS, std::slice::from_ref(&row))?;
     } else {
@@ -202,7 +192,7 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
         let remaining = limit - rows.len() as u64;
         request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = client.list_drift(request.clone()).await?;
-        rows.extend(page.drifts.iter().map(present::drift_record));
+        rows.extend(page.drifts.iter().map(|record| json!(Drift::new(record))));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() || rows.len() as u64 >= limit {
             if page.dropped > 0 {
@@ -242,23 +232,11 @@ async fn resolve(common: &GlobalArgs, args: ResolveArgs, screen: &mut Screen) ->
     for warning in &response.warnings {
         screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
     }
-    let outcome = match response.end() {
-        v1::DriftEnd::Adopted => "directory updated to match Azure",
-        v1::DriftEnd::Enforced => "enrollment updated to match the directory; the device must register again",
-        v1::DriftEnd::Settled => "Azure and the directory already match",
-        v1::DriftEnd::Dismissed | v1::DriftEnd::Unspecified => "drift record dismissed",
-    };
+    let outcome = describe_end(response.end());
     let suffix = if args.write.dry_run { " (dry run)" } else { "" };
     screen.print_text(&format!("{}: {outcome}, epoch {}{suffix}", args.id, response.epoch))?;
     if screen.format != Format::Table {
-        screen.print_object(&json!({
-            "device_id": args.id,
-            "end": present::drift_end(response.end),
-            "epoch": if response.epoch == 0 { Value::Null } else { response.epoch.into() },
-            "dry_run": args.write.dry_run,
-            "warnings": present::warnings(&response.warnings),
-            "header": present::header(response.header.as_ref()),
-        }))?;
+        screen.print_object(&json!(Resolved::new(&args.id, args.write.dry_run, &response)))?;
     }
     Ok(EXIT_DONE)
 }
@@ -274,7 +252,7 @@ async fn budget(common: &GlobalArgs, args: BudgetArgs, screen: &mut Screen) -> R
     let mut rows: Vec<Value> = Vec::new();
     loop {
         let page = client.budget(request.clone()).await?;
-        rows.extend(page.budgets.iter().map(present::azure_budget));
+        rows.extend(page.budgets.iter().map(|budget| json!(AzureBudget::new(budget))));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
             screen.print_list(&BUDGET_COLUMNS, &rows)?;

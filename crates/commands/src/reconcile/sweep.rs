@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use berth_client::{Client, v1};
+use berth_json::reconcile::Sweep;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -84,7 +85,7 @@ pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Scree
     }
     match screen.format {
         Format::Table => summary_lines(&sweep).iter().try_for_each(|line| screen.print_text(line))?,
-        Format::Json | Format::Jsonl => screen.print_object(&sweep_json(&sweep))?,
+        Format::Json | Format::Jsonl => screen.print_object(&json!(Sweep::new(&sweep)))?,
     }
     Ok(match sweep.state() {
         v1::SweepState::Incomplete | v1::SweepState::Interrupted if args.watch => EXIT_REFUSED,
@@ -201,36 +202,6 @@ fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
     }
     lines.extend(sweep.problems.iter().map(|problem| format!("Problem: {problem}")));
     lines
-}
-
-fn sweep_json(sweep: &v1::Sweep) -> Value {
-    let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
-    let found = sweep.found.iter().map(|found| (present::drift(found.class).to_owned(), found.count.into()));
-    json!({
-        "number": sweep.number,
-        "state": present::sweep_state(sweep.state),
-        "phase": if sweep.phase == 0 { Value::Null } else { present::sweep_phase(sweep.phase).into() },
-        "began": sweep.began.as_ref().map(ToString::to_string),
-        "ended": sweep.ended.as_ref().map(ToString::to_string),
-        "scope": text(&sweep.scope),
-        "hub": text(&sweep.hub),
-        "pages": sweep.pages,
-        "pages_expected": sweep.pages_expected,
-        "rows": sweep.rows,
-        "odd_rows": sweep.odd_rows,
-        "distrusted_listings": sweep.distrusted_listings,
-        "walked": sweep.walked,
-        "waiting": sweep.waiting,
-        "verified": sweep.verified,
-        "found": found.collect::<serde_json::Map<String, Value>>(),
-        "repaired": sweep.repaired,
-        "adopted": sweep.adopted,
-        "released": sweep.released,
-        "enforced": sweep.enforced,
-        "unverified": sweep.unverified,
-        "problems": sweep.problems,
-        "left_ms": sweep.left.as_ref().map(present::millis),
-    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! `berth route`.
 
 use berth_client::{Client, v1};
+use berth_json::topology::RouteLookup;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -8,7 +9,6 @@ use super::TopologyObject;
 use super::flags::{GetArgs, ObjectInput, StampFilterArgs};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
-use crate::present;
 use crate::screen::{Column, Screen};
 
 #[derive(Debug, Subcommand)]
@@ -53,13 +53,7 @@ impl TopologyObject for v1::Route {
     async fn run_extra(client: &Client, command: RouteCommand, screen: &mut Screen) -> Result<(), Failure> {
         let RouteCommand::Lookup(get) = command;
         let response = client.lookup_route(&get.name, Some(get.read.consistency)).await?;
-        screen.print_object(&json!({
-            "key": response.key,
-            "stamp": response.stamp,
-            "app_endpoint": response.app_endpoint,
-            "state": present::accept_state(response.state),
-            "revision": response.revision,
-        }))?;
+        screen.print_object(&json!(RouteLookup::new(&response)))?;
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! The `cordon`, `uncordon`, `drain` and `offline` subcommands of stamps and hubs.
 
 use berth_client::{Client, v1};
+use berth_json::topology::StateChange;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -55,13 +56,7 @@ pub(super) async fn set<K: TopologyObject>(
     let adverb = if response.changed { "now" } else { "already" };
     screen.print_text(&format!("{} {}: {adverb} {state}", K::NOUN, args.name))?;
     if screen.format != Format::Table {
-        screen.print_object(&json!({
-            "name": args.name,
-            "state": state,
-            "changed": response.changed,
-            "dry_run": args.write.dry_run,
-            "header": present::header(response.header.as_ref()),
-        }))?;
+        screen.print_object(&json!(StateChange::new(&args.name, args.write.dry_run, &response)))?;
     }
     Ok(())
 }

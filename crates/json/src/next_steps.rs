@@ -1,0 +1,110 @@
+//! Suggests the next commands for a migration.
+
+use berth_proto::v1;
+use v1::migration_spec::Population;
+use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
+
+use crate::migration::{is_cut_over, is_listed, number, wave_members};
+
+/// Share of a wave that must arrive before the next wave is the first suggestion. Matches the default of
+/// `--ready`.
+const READY_PERCENT: u128 = 95;
+
+/// Returns the commands that apply now, the recommended one first.
+pub fn steps(migration: &v1::Migration) -> Vec<String> {
+    let watch = is_progressing(migration).then(|| format!("berth migrate watch {}", number(&migration.name)));
+    let verbs =
+        migration.next_steps.iter().filter_map(|verb| command(migration, Verb::try_from(*verb).ok()?));
+    watch.into_iter().chain(verbs).chain(uncordon_step(migration)).collect()
+}
+
+/// Returns true if the leader has work in progress that the operator should wait for.
+pub fn is_progressing(migration: &v1::Migration) -> bool {
+    let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
+    match migration.phase() {
+        Phase::Planned => is_automatic && !is_listed(migration),
+        Phase::Staged => is_automatic,
+        Phase::Staging => !is_listed(migration),
+        Phase::Moving => {
+            let is_last = migration.waves.iter().all(|wave| wave.released);
+            is_automatic
+                || is_last && unsettled_members(migration) > 0
+                || migration.waves.iter().any(|wave| wave.released && !is_wave_ready(wave))
+        }
+        Phase::Settling => unsettled_members(migration) > 0,
+        Phase::Completing | Phase::Cancelling | Phase::RollingBack => true,
+        _ => false,
+    }
+}
+
+/// Does not require all members, because some devices never register again.
+fn is_wave_ready(wave: &v1::MigrationWave) -> bool {
+    let (total, arrived) = wave_members(wave);
+    u128::from(arrived) * 100 >= u128::from(total) * READY_PERCENT
+}
+
+fn unsettled(counts: &v1::MemberCounts) -> u64 {
+    counts.staged.saturating_add(counts.instructed).saturating_add(counts.arrived)
+}
+
+/// Number of members that have not settled.
+pub fn unsettled_members(migration: &v1::Migration) -> u64 {
+    migration.members.as_ref().map_or(0, unsettled)
+}
+
+fn command(migration: &v1::Migration, verb: Verb) -> Option<String> {
+    let number = number(&migration.name);
+    let verb = match verb {
+        Verb::Unspecified => return None,
+        Verb::Stage if is_listed(migration) => {
+            return Some(format!("berth migrate stage {number} --ids-file FILE"));
+        }
+        Verb::Stage => "stage",
+        Verb::Seal => "seal",
+        // `--accept-no-lever` is never suggested here. The operator must choose it.
+        Verb::Start => "start",
+        Verb::Pause => "pause",
+        Verb::Resume => "resume",
+        Verb::Cancel => "cancel",
+        Verb::RollBack => "rollback",
+        // Completion would fail or abandon pending members.
+        Verb::Complete if migration.phase() == Phase::RollingBack || unsettled_members(migration) > 0 => {
+            return None;
+        }
+        Verb::Complete => "complete",
+        // Reversing a completed migration requires its member list.
+        Verb::Forget if migration.phase() == Phase::Completed => return None,
+        Verb::Forget => "forget",
+        Verb::Release => "release",
+    };
+    Some(format!("berth migrate {verb} {number}"))
+}
+
+/// A rollback or cancellation leaves the source cordoned.
+fn uncordon_step(migration: &v1::Migration) -> Option<String> {
+    uncordon_command(migration).filter(|_| matches!(migration.phase(), Phase::RolledBack | Phase::Cancelled))
+}
+
+/// Returns the command that uncordons the source, if the migration cordoned it.
+pub fn uncordon_command(migration: &v1::Migration) -> Option<String> {
+    let spec = migration.spec.as_ref().filter(|spec| spec.cordon_source)?;
+    let Some(Population::Selector(selector)) = &spec.population else { return None };
+    match (selector.hub.as_str(), selector.stamp.as_str()) {
+        ("", "") => None,
+        ("", stamp) => Some(format!("berth stamp uncordon {stamp}")),
+        (hub, _) => Some(format!("berth hub uncordon {hub}")),
+    }
+}
+
+/// Number of members that would become stragglers if the migration or its rollback ended now.
+pub fn pending_members(migration: &v1::Migration) -> u64 {
+    let counts = migration.members.unwrap_or_default();
+    match migration.phase() {
+        // A member that was never instructed does not need to return.
+        Phase::RollingBack if !is_cut_over(migration) => {
+            counts.instructed.saturating_add(counts.arrived).saturating_add(counts.settled)
+        }
+        Phase::RollingBack => unsettled_members(migration).saturating_add(counts.settled),
+        _ => unsettled_members(migration),
+    }
+}

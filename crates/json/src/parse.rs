@@ -1,0 +1,119 @@
+//! Parsers for values that flags and HTTP requests write in the same way. An error says what to use instead.
+
+use std::time::Duration;
+
+use berth_proto::v1;
+use v1::consistency::Level;
+
+/// Parses a duration such as `250ms`, `10s`, `2m` or `1h`.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at(digits);
+    let invalid = || format!("`{text}` is not a duration; use a number and ms, s, m or h, such as 10s");
+    let number: u64 = number.parse().map_err(|_| invalid())?;
+    let unit_ms: u64 = match unit {
+        "ms" => 1,
+        "s" => 1_000,
+        "m" => 60_000,
+        "h" => 3_600_000,
+        _ => return Err(invalid()),
+    };
+    number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(invalid)
+}
+
+pub fn consistency(text: &str) -> Result<v1::Consistency, String> {
+    let level = match text.split_once(':') {
+        None if text == "linearizable" => Some(Level::Linearizable(v1::Linearizable {})),
+        None if text == "local" => Some(Level::Local(v1::Local {})),
+        Some(("bounded", age)) => duration(age)?.try_into().ok().map(Level::Bounded),
+        Some(("at-least", token)) => Some(Level::AtLeast(
+            from_hex(token)
+                .ok_or_else(|| {
+                    format!(
+                        "token `{token}` is not hexadecimal; copy it from the `token` field of a response"
+                    )
+                })?
+                .into(),
+        )),
+        _ => None,
+    };
+    level.map(|level| v1::Consistency { level: Some(level) }).ok_or_else(|| {
+        format!(
+            "`{text}` is not a consistency level; use linearizable, local, bounded:DURATION or at-least:TOKEN"
+        )
+    })
+}
+
+/// Parses `17` or `migrations/17` into the resource name.
+pub fn migration(text: &str) -> Result<String, String> {
+    let digits = text.strip_prefix("migrations/").unwrap_or(text);
+    match digits.parse::<u32>() {
+        Ok(number) if number > 0 && number.to_string() == digits => Ok(format!("migrations/{number}")),
+        _ => Err(format!("`{text}` is not a migration; use its number, such as 17, or migrations/17")),
+    }
+}
+
+/// Parses a positive percentage, such as `5` or `0.25%`, into basis points.
+pub fn percent(text: &str) -> Result<u32, String> {
+    let invalid =
+        || format!("`{text}` is not a percentage from 0.01 to 100; use a value such as 5% or 0.25%");
+    let number = text.strip_suffix('%').unwrap_or(text);
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
+    if !is_digits(whole) || !is_digits(fraction) || fraction.len() > 2 {
+        return Err(invalid());
+    }
+    let basis_points = format!("{whole}{fraction:0<2}").parse::<u32>().map_err(|_| invalid())?;
+    if (1..=10_000).contains(&basis_points) { Ok(basis_points) } else { Err(invalid()) }
+}
+
+/// Like [`percent`], but also accepts zero.
+pub fn share(text: &str) -> Result<u32, String> {
+    match text {
+        "0" | "0%" => Ok(0),
+        _ => percent(text),
+    }
+}
+
+/// Parses a wave size: `100`, `5%` or `rest`.
+pub fn wave(text: &str) -> Result<v1::WaveSize, String> {
+    use v1::wave_size::Size;
+    let size = match text {
+        "rest" => Size::Rest(v1::WaveRest {}),
+        share if share.ends_with('%') => Size::BasisPoints(percent(share)?),
+        number => match number.parse::<u64>() {
+            Ok(devices) if devices > 0 => Size::Devices(devices),
+            _ => {
+                return Err(format!(
+                    "`{text}` is not a wave size; use a number of devices, a percentage such as 5%, or rest"
+                ));
+            }
+        },
+    };
+    Ok(v1::WaveSize { size: Some(size) })
+}
+
+/// Parses wave sizes and applies [`with_rest`].
+pub fn waves<'a>(sizes: impl Iterator<Item = &'a str>) -> Result<Vec<v1::WaveSize>, String> {
+    with_rest(sizes.map(wave).collect::<Result<_, _>>()?)
+}
+
+/// Appends a `rest` wave unless the list is empty or already ends with one.
+pub fn with_rest(mut waves: Vec<v1::WaveSize>) -> Result<Vec<v1::WaveSize>, String> {
+    let rest = v1::WaveSize { size: Some(v1::wave_size::Size::Rest(v1::WaveRest {})) };
+    match waves.iter().position(|wave| *wave == rest) {
+        Some(index) if index + 1 < waves.len() => {
+            return Err("rest takes all remaining members, so it must be the last wave".to_owned());
+        }
+        None if !waves.is_empty() => waves.push(rest),
+        _ => {}
+    }
+    Ok(waves)
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    if text.is_empty() || !text.len().is_multiple_of(2) || !text.is_ascii() {
+        return None;
+    }
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+}

@@ -1,0 +1,94 @@
+//! Explains what a migration is waiting for, from a sample of its pending members.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use berth_proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+use v1::{MemberPhase, MigrationPhase};
+
+use crate::migration::is_cut_over;
+
+/// Number of members after which sampling stops.
+const SAMPLE_SIZE: u32 = 1_000;
+/// Maximum number of pages to read. A filtered page can be empty.
+const PAGES_MAX: usize = 10;
+
+/// Sampled members that wait for the same reason.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct Waiting {
+    pub reason: String,
+    pub members: u32,
+    /// The ID of one such device.
+    pub example: String,
+}
+
+/// Collects reasons from pages of members.
+pub struct Sample<'a> {
+    migration: &'a v1::Migration,
+    groups: BTreeMap<String, Waiting>,
+    pages: usize,
+}
+
+impl<'a> Sample<'a> {
+    /// Returns an empty sample and the request for its first page, or `None` if no member can be waiting.
+    pub fn start(
+        migration: &'a v1::Migration,
+        consistency: Option<v1::Consistency>,
+    ) -> Option<(Self, v1::ListMembersRequest)> {
+        use MemberPhase::{Arrived, Instructed, Settled, Staged};
+        let phases: &[MemberPhase] = match migration.phase() {
+            MigrationPhase::Moving | MigrationPhase::Settling => &[Staged, Instructed, Arrived],
+            MigrationPhase::RollingBack if is_cut_over(migration) => &[Staged],
+            MigrationPhase::RollingBack => &[Instructed, Arrived, Settled],
+            _ => return None,
+        };
+        let request = v1::ListMembersRequest {
+            parent: migration.name.clone(),
+            page_size: SAMPLE_SIZE,
+            phases: phases.iter().map(|phase| i32::from(*phase)).collect(),
+            consistency,
+            ..Default::default()
+        };
+        Some((Self { migration, groups: BTreeMap::new(), pages: 0 }, request))
+    }
+
+    /// Adds a page. Returns true if the sample needs the next one.
+    pub fn add(&mut self, page: &v1::ListMembersResponse) -> bool {
+        for member in &page.members {
+            let Some(reason) = reason(self.migration, member) else { continue };
+            let first =
+                || Waiting { reason: reason.to_owned(), members: 0, example: member.device_id.clone() };
+            self.groups.entry(reason.to_owned()).or_insert_with(first).members += 1;
+        }
+        self.pages += 1;
+        let members: u32 = self.groups.values().map(|group| group.members).sum();
+        !page.next_page_token.is_empty() && self.pages < PAGES_MAX && members < SAMPLE_SIZE
+    }
+
+    /// Returns the reasons, the most frequent first.
+    pub fn finish(self) -> Vec<Waiting> {
+        let mut groups: Vec<_> = self.groups.into_values().collect();
+        groups.sort_by_key(|group| Reverse(group.members));
+        groups
+    }
+}
+
+/// Returns the obstacle that the leader recorded, or else the member's next step.
+fn reason<'a>(migration: &v1::Migration, member: &'a v1::MigrationMember) -> Option<&'a str> {
+    migration.waves.get(member.wave as usize).filter(|wave| wave.released)?;
+    let ramp = migration.spec.as_ref().and_then(|spec| spec.ramp.as_ref());
+    let nudges = ramp.is_some_and(|ramp| !ramp.nudge_method.is_empty() || !ramp.nudge_property.is_empty());
+    let is_rollback = migration.phase() == MigrationPhase::RollingBack;
+    Some(match member.phase() {
+        _ if !member.hindrance.is_empty() => &member.hindrance,
+        MemberPhase::Staged if is_rollback => return None,
+        MemberPhase::Staged => "its enrollment update is queued behind the DPS, hub and --rate limits",
+        MemberPhase::Instructed if is_rollback => "the leader is restoring its enrollment",
+        _ if nudges => "the device has not registered again; the leader nudges it and polls DPS",
+        _ => {
+            "the device has not registered again, and the migration has no nudge; restart the device or wait"
+        }
+    })
+}
