@@ -7,6 +7,7 @@ mod access;
 mod args;
 mod backup;
 mod certs;
+mod console;
 mod gateway;
 mod rebuild;
 mod recover;
@@ -116,6 +117,7 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         #[cfg(feature = "lab")]
         Command::Emulator(args) => emulator::run(args, screen).await,
         Command::Gateway(args) => gateway::run(&common, args, screen).await,
+        Command::Console(args) => console::run(&common, args, screen).await,
         #[cfg(feature = "lab")]
         Command::Demo(args) => demo::run(&common, args, screen).await,
         Command::Lookup(args) => lookup::run(&common, args, screen).await,

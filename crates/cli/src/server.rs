@@ -50,6 +50,9 @@ pub(crate) struct ServerArgs {
     /// Folder with tls.crt and tls.key for the HTTP and hook listeners; defaults to --tls
     #[arg(long, env = "BERTH_HTTP_TLS", value_name = "DIR")]
     http_tls: Option<PathBuf>,
+    /// Further host names that plain HTTP/JSON and console requests may use
+    #[arg(long, env = "BERTH_HTTP_HOSTS", value_name = "NAME,…")]
+    http_hosts: Option<String>,
     /// Role file
     #[arg(long, env = "BERTH_ACCESS", value_name = "FILE")]
     access: Option<PathBuf>,
@@ -82,6 +85,7 @@ impl ServerArgs {
             tls: common.tls.clone(),
             tls_name: common.tls_name.clone(),
             http_tls: self.http_tls.clone(),
+            http_hosts: self.http_hosts.clone(),
             hook_listen: self.hook_listen.clone(),
             access: self.access.clone(),
             audit_file: self.audit_file.clone(),
@@ -103,6 +107,7 @@ impl ServerArgs {
 pub(crate) async fn run(common: &GlobalArgs, args: Box<ServerArgs>) -> Result<u8, Failure> {
     let config = args.config(common)?;
     let requires_tls = config.requires_tls();
+    let (scheme, advertised) = (if requires_tls { "https" } else { "http" }, config.advertise.clone());
     berth_commands::logging::start().map_err(Failure::usage)?;
     let failure = |error: &dyn std::fmt::Display| Failure::refused(error.to_string());
     // Install the handlers first, so that a node can be stopped while it waits for its peers.
@@ -135,6 +140,7 @@ pub(crate) async fn run(common: &GlobalArgs, args: Box<ServerArgs>) -> Result<u8
         peers = %addresses.peer,
         http = %addresses.http,
         hook = addresses.hook.map(tracing::field::display),
+        console = format!("{scheme}://{}/console/", advertised.unwrap_or_else(|| addresses.client.to_string())),
         data_dir,
         "the node runs"
     );

@@ -13,6 +13,8 @@ mod environment;
 mod files;
 #[path = "commands/first_steps.rs"]
 mod first_steps;
+#[path = "commands/http.rs"]
+mod http;
 #[path = "commands/migrate.rs"]
 mod migrate;
 #[path = "commands/operators.rs"]

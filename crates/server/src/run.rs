@@ -387,6 +387,7 @@ fn routes(api: &Api, cluster: ClusterApi, health: &Health) -> Result<edge::Servi
         .with(api.routing_service())
         .with(api.reconcile_service())
         .with(api.doctor_service())
+        .with(api.drift_service())
         .with(api.fleet_service())
         .with(api.access_service())
         .with(api.migration_service())

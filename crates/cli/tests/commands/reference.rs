@@ -16,6 +16,10 @@ fn repo_path(path: &str) -> PathBuf {
 fn check_page(name: &str, title: &str, body: &str) {
     let page =
         format!("# {title}\n\nThis page is generated. To update it, run `{UPDATE}`.\n\n{}\n", body.trim());
+    check_file(name, &page);
+}
+
+fn check_file(name: &str, page: &str) {
     let path = repo_path("docs/reference").join(name);
     if std::env::var("BERTH_UPDATE_DOCS").is_ok_and(|value| value == "1") {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -250,4 +254,9 @@ fn errors_page_is_current() {
     assert!(!rows.is_empty(), "errors.proto defines no reasons");
     text += &table(["Reason", "Description"], &rows);
     check_page("errors.md", "Error reference", &text);
+}
+
+#[test]
+fn openapi_document_is_current() {
+    check_file("openapi.json", &format!("{:#}\n", berth_web::openapi()));
 }

@@ -91,22 +91,11 @@ impl LoadGenerator {
         channels_per_caller: impl IntoIterator<Item = Vec<Channel>>,
         duration: Duration,
     ) -> Round {
-        let started = Instant::now();
-        let end = started + duration;
-        let mut callers = JoinSet::new();
-        for channels in channels_per_caller {
-            let round = Round::new(self.empty_histogram.clone());
-            callers.spawn(run_caller(channels, self.work.clone(), end, round));
-        }
-        let mut round = Round::new(self.empty_histogram.clone());
-        while let Some(part) = callers.join_next().await {
-            match part {
-                Ok(part) => round.add(&part),
-                Err(error) => round.record_error(error.to_string()),
-            }
-        }
-        round.seconds = started.elapsed().as_secs_f64();
-        round
+        let end = Instant::now() + duration;
+        let callers = channels_per_caller.into_iter().map(|channels| {
+            run_caller(channels, self.work.clone(), end, Round::new(self.empty_histogram.clone()))
+        });
+        Round::join(&self.empty_histogram, callers).await
     }
 }
 
@@ -141,6 +130,23 @@ async fn run_caller(channels: Vec<Channel>, work: Workload, end: Instant, mut ro
 impl Round {
     pub(super) fn new(latencies_us: Histogram<u64>) -> Self {
         Self { calls: 0, seconds: 0.0, latencies_us, errors: 0, first_error: None }
+    }
+
+    /// Runs each caller in its own task and adds up their results.
+    pub(super) async fn join(
+        empty_histogram: &Histogram<u64>,
+        callers: impl Iterator<Item = impl Future<Output = Self> + Send + 'static>,
+    ) -> Self {
+        let started = Instant::now();
+        let (mut callers, mut round) = (JoinSet::from_iter(callers), Self::new(empty_histogram.clone()));
+        while let Some(part) = callers.join_next().await {
+            match part {
+                Ok(part) => round.add(&part),
+                Err(error) => round.record_error(error.to_string()),
+            }
+        }
+        round.seconds = started.elapsed().as_secs_f64();
+        round
     }
 
     pub(super) fn add(&mut self, part: &Self) {

@@ -8,6 +8,7 @@ mod cutover;
 pub mod echo;
 mod gateway;
 mod handover;
+mod json;
 mod load;
 mod messages;
 mod paced;
@@ -112,6 +113,9 @@ struct LookupBench {
     /// Compare --tls and the token with plain, anonymous connections; the nodes need --tls and --insecure
     #[arg(long, conflicts_with = "compare_echo")]
     compare_plain: bool,
+    /// Measure single lookups through the HTTP/JSON API, with one connection per caller, and compare them with gRPC
+    #[arg(long, conflicts_with_all = ["compare_echo", "compare_plain", "consistency"])]
+    compare_json: bool,
 }
 
 #[derive(Debug, Args)]
@@ -193,6 +197,11 @@ async fn lookup(
     if args.compare_plain && common.tls.is_none() {
         return Err(Failure::usage("--compare-plain compares TLS with plain connections; set --tls"));
     }
+    if args.compare_json && (batch.is_some() || common.tls.is_some()) {
+        return Err(Failure::usage(
+            "--compare-json measures single lookups without TLS; use `berth bench lookup` without --tls",
+        ));
+    }
     let client = common.client()?;
     prepare::devices(&client, load.devices, screen).await?;
     let channels = raw::connect_with(&common.endpoints, load.connections, &common.credentials()?).await?;
@@ -215,7 +224,19 @@ async fn lookup(
     } else {
         None
     };
-    let (mut rounds, baseline_rounds) = alternate_rounds(&generator, baseline.as_ref(), load.seconds).await;
+    let (baseline_name, (mut rounds, baseline_rounds)) = if args.compare_json {
+        let connections = common.endpoints.iter().cycle().take(load.connections);
+        let json = json::JsonLoad {
+            callers: connections.flat_map(|endpoint| vec![endpoint.clone(); load.in_flight]).collect(),
+            devices: load.devices,
+            empty_histogram: generator.empty_histogram.clone(),
+        };
+        ("grpc", alternate_rounds(async |time| json.round(time).await, Some(&generator), load.seconds).await)
+    } else {
+        let rounds =
+            alternate_rounds(async |time| generator.round(time).await, baseline.as_ref(), load.seconds).await;
+        (if args.compare_plain { "plain" } else { "echo" }, rounds)
+    };
     let name = if batch.is_some() { "batch" } else { "lookup" };
     let report = BenchReport::new(name, &rounds, batch.unwrap_or(1) as u64)
         .with("connections", load.connections)
@@ -225,7 +246,7 @@ async fn lookup(
         .with("request_bytes", sample.request_bytes)
         .with("response_bytes", sample.response.len())
         .with("endpoints", common.endpoints.join(","))
-        .with_baseline(if args.compare_plain { "plain" } else { "echo" }, &baseline_rounds);
+        .with_baseline(baseline_name, &baseline_rounds);
     // Failed baseline calls would inflate the ratio.
     rounds.extend(baseline_rounds);
     let (code, ratio) = (print_report(&report, &rounds, screen)?, report.ratio());
@@ -255,13 +276,13 @@ async fn plain_baseline(
     Ok(generator)
 }
 
-/// Warms up, then returns the rounds of the generator and of the baseline.
+/// Warms up, then returns the measured rounds and those of the baseline.
 async fn alternate_rounds(
-    generator: &LoadGenerator,
+    run_round: impl AsyncFn(Duration) -> Round,
     baseline: Option<&LoadGenerator>,
     seconds: u64,
 ) -> (Vec<Round>, Vec<Round>) {
-    generator.round(WARM_UP).await;
+    run_round(WARM_UP).await;
     if let Some(baseline) = baseline {
         baseline.round(WARM_UP).await;
     }
@@ -269,7 +290,7 @@ async fn alternate_rounds(
     let total = (seconds / ROUND_DURATION.as_secs()).max(1);
     let progress = PhaseProgress::new("rounds", total);
     for _ in 0..total {
-        rounds.push(generator.round(ROUND_DURATION).await);
+        rounds.push(run_round(ROUND_DURATION).await);
         if let Some(baseline) = baseline {
             baseline_rounds.push(baseline.round(ROUND_DURATION).await);
         }

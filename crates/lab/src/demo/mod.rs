@@ -156,6 +156,9 @@ async fn compare_replicas(devices: u64, cluster: &Client, nodes: &LocalCluster) 
 async fn keep_running(dir: &Path, nodes: &LocalCluster, steps: &mut Steps<'_>) -> Result<(), Failure> {
     let endpoints = nodes.addresses().join(",");
     steps.print(&format!("The cluster is still running. Its files are in {}.", dir.display()))?;
+    if let Some(address) = nodes.addresses().first() {
+        steps.print(&format!("The console is at http://{address}/console/"))?;
+    }
     steps.print("Try these commands in another terminal:")?;
     for line in [
         format!("  export BERTH_ENDPOINTS={endpoints}"),

@@ -12,6 +12,8 @@ pub struct SecurityConfig {
     pub tls_name: String,
     /// Folder with the certificate and key for the HTTP and hook listeners. Defaults to `tls`.
     pub http_tls: Option<PathBuf>,
+    /// Further host names that plain HTTP/JSON and console requests may use.
+    pub http_hosts: Vec<String>,
     /// The role file.
     pub access: Option<PathBuf>,
     /// `None` writes audit records to the node's log.
@@ -25,13 +27,19 @@ impl Config {
     }
 
     pub(super) fn check_security(&self) -> Result<(), ConfigError> {
-        let SecurityConfig { tls, tls_name, http_tls, .. } = &self.security;
+        let SecurityConfig { tls, tls_name, http_tls, http_hosts, .. } = &self.security;
         if berth_auth::tls::check_node_name(tls_name).is_err() {
             return Err(invalid_value(
                 "tls_name",
                 tls_name,
                 "expected a DNS name, such as node.berth.internal",
             ));
+        }
+        let is_name =
+            |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+        if let Some(name) = http_hosts.iter().find(|name| !is_name(name)) {
+            let problem = "expected host names without a scheme, port or wildcard, separated by commas";
+            return Err(invalid_value("http_hosts", name, problem));
         }
         let grpc_allowed = self.insecure || tls.is_some();
         let http_allowed = grpc_allowed || http_tls.is_some();

@@ -36,6 +36,8 @@ pub struct Settings {
     pub tls: Option<PathBuf>,
     pub tls_name: Option<String>,
     pub http_tls: Option<PathBuf>,
+    /// Host names, separated by commas.
+    pub http_hosts: Option<String>,
     pub hook_listen: Option<String>,
     pub access: Option<PathBuf>,
     pub audit_file: Option<PathBuf>,
@@ -153,6 +155,7 @@ impl Settings {
             tls: self.tls.or(fallback.tls),
             tls_name: self.tls_name.or(fallback.tls_name),
             http_tls: self.http_tls.or(fallback.http_tls),
+            http_hosts: self.http_hosts.or(fallback.http_hosts),
             hook_listen: self.hook_listen.or(fallback.hook_listen),
             access: self.access.or(fallback.access),
             audit_file: self.audit_file.or(fallback.audit_file),
@@ -220,6 +223,14 @@ impl Settings {
                 tls: self.tls,
                 tls_name: self.tls_name.unwrap_or_else(|| DEFAULT_NODE_NAME.to_owned()),
                 http_tls: self.http_tls,
+                http_hosts: self
+                    .http_hosts
+                    .iter()
+                    .flat_map(|names| names.split(','))
+                    .map(str::trim)
+                    .filter(|name| !name.is_empty())
+                    .map(str::to_owned)
+                    .collect(),
                 access: self.access,
                 audit_file: self.audit_file,
             },

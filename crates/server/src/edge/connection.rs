@@ -1,4 +1,4 @@
-//! Serves one gRPC connection: checks the HTTP/2 preface and enforces the maximum age.
+//! Serves one connection: detects its HTTP version and enforces the maximum age.
 
 use std::future::Future;
 use std::io;
@@ -7,22 +7,26 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use berth_web::AllowedHosts;
+use bytes::Bytes;
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
-use super::Handler;
-use super::accept::AcceptedConnection;
+use super::accept::{AcceptedConnection, ListenerShutdown};
+use super::budget::Account;
 use super::intake::Intake;
-use super::protocol::Http2Settings;
+use super::protocol::{Http2Settings, http1};
 use super::stream::MaybeTls;
+use super::{Handler, RequestBody, web};
 
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Timeout for the preface, so that a silent client cannot hold a connection slot.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The response to HTTP/1 requests.
+/// The response to HTTP/1 requests on the peer port.
 const WRONG_PROTOCOL: &[u8] =
     b"HTTP/1.1 426 Upgrade Required\r\nconnection: close\r\ncontent-type: text/plain\r\n\r\n\
-    This port speaks gRPC over HTTP/2. Metrics and probes are on the node's HTTP listener.\n";
+    This port speaks gRPC over HTTP/2. The HTTP API is on the client port, and metrics are on the HTTP listener.\n";
 /// Clients must reconnect after this long, so that load spreads to new nodes.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
 /// Time that calls in flight get to finish after the maximum age.
@@ -48,38 +52,78 @@ pub(super) struct Lifetime {
     pub(super) not_after: Option<i64>,
 }
 
-/// Serves a connection until it closes.
+/// Serves a connection until it closes. With `web`, it also serves the HTTP/JSON API and the console.
 pub(super) async fn serve(
     accepted: AcceptedConnection<MaybeTls>,
     handler: Handler,
     kind: ConnectionKind,
     lifetime: Lifetime,
+    web: Option<Arc<AllowedHosts>>,
 ) {
     let AcceptedConnection { mut stream, mut stopping, account, intake } = accepted;
     let peer = account.remote();
-    let preface = tokio::select! {
-        preface = tokio::time::timeout(PREFACE_TIMEOUT, expect_preface(&mut stream)) => preface,
+    let start = tokio::select! {
+        start = tokio::time::timeout(PREFACE_TIMEOUT, read_start(&mut stream, web.is_some())) => start,
         () = stopping.wait() => return,
     };
-    match preface {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => return tracing::debug!(%peer, %error, "a connection was not HTTP/2"),
-        Err(_) => return tracing::debug!(%peer, "timed out waiting for the HTTP/2 preface"),
-    }
-    let settings = match kind {
-        ConnectionKind::Clients => Http2Settings::CLIENTS,
-        ConnectionKind::Peers => Http2Settings::PEERS,
+    let start = match start {
+        Ok(Ok(start)) => start,
+        Ok(Err(error)) => return tracing::debug!(%peer, %error, "a connection was not HTTP"),
+        Err(_) => return tracing::debug!(%peer, "timed out waiting for the first request"),
     };
-    let io = TokioIo::new(PrefacedStream { pending: PREFACE, stream, intake: Arc::clone(&intake) });
+    let is_http2 = *start == *PREFACE;
+    let io = TokioIo::new(PrefacedStream { pending: start, stream, intake: Arc::clone(&intake) });
     let call_account = Arc::clone(&account);
-    let service = hyper::service::service_fn(move |request| {
-        let (queued, response) = (intake.enqueue(), handler(request, Arc::clone(&call_account)));
+    let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
+        let (queued, account) = (intake.enqueue(), Arc::clone(&call_account));
+        let response = match &web {
+            Some(hosts) if web::serves(&request) => web::serve(request, Arc::clone(&handler), account, hosts),
+            _ => handler(request.map(RequestBody::Left), account),
+        };
         async move {
             drop(queued);
             response.await
         }
     });
-    let mut connection = pin!(settings.hyper().serve_connection(io, service));
+    if is_http2 {
+        let settings = match kind {
+            ConnectionKind::Clients => Http2Settings::CLIENTS,
+            ConnectionKind::Peers => Http2Settings::PEERS,
+        };
+        let connection = settings.hyper().serve_connection(io, service);
+        supervise(
+            connection,
+            |connection| connection.graceful_shutdown(),
+            stopping,
+            &account,
+            kind,
+            lifetime,
+        )
+        .await;
+    } else {
+        let connection = http1().serve_connection(io, service);
+        supervise(
+            connection,
+            |connection| connection.graceful_shutdown(),
+            stopping,
+            &account,
+            kind,
+            lifetime,
+        )
+        .await;
+    }
+}
+
+/// Drives `connection`, and calls `drain` when it must end.
+async fn supervise<C: Future<Output = hyper::Result<()>>>(
+    connection: C,
+    drain: fn(Pin<&mut C>),
+    mut stopping: ListenerShutdown,
+    account: &Account,
+    kind: ConnectionKind,
+    lifetime: Lifetime,
+) {
+    let (mut connection, peer) = (pin!(connection), account.remote());
     let mut timer = pin!(age_timer(kind, peer.port(), lifetime.not_after));
     let mut authorization = pin!(tokio::time::sleep(lifetime.unauthorized.unwrap_or_default()));
     let (mut is_draining, mut needs_authorization) = (false, lifetime.unauthorized.is_some());
@@ -93,7 +137,7 @@ pub(super) async fn serve(
             }
             () = stopping.wait(), if !is_draining => {
                 is_draining = true;
-                connection.as_mut().graceful_shutdown();
+                drain(connection.as_mut());
             }
             () = &mut authorization, if needs_authorization => {
                 if account.is_authorized() {
@@ -102,20 +146,20 @@ pub(super) async fn serve(
                     return tracing::debug!(%peer, "closed an unauthorized connection");
                 } else {
                     is_draining = true;
-                    connection.as_mut().graceful_shutdown();
+                    drain(connection.as_mut());
                     authorization.set(tokio::time::sleep(UNAUTHORIZED_GRACE));
                 }
             }
             age = &mut timer => match age {
-                AgeEvent::MaxAge => connection.as_mut().graceful_shutdown(),
+                AgeEvent::MaxAge => drain(connection.as_mut()),
                 AgeEvent::GraceExpired => return tracing::debug!(%peer, "closed an old connection with calls in flight"),
             },
         }
     }
 }
 
-/// Reads the preface. A request that looks like HTTP/1 gets an explanatory response.
-async fn expect_preface(stream: &mut MaybeTls) -> io::Result<()> {
+/// Returns the HTTP/2 preface or the first bytes of an HTTP/1 request. If HTTP/1 is not allowed, explains that.
+async fn read_start(stream: &mut MaybeTls, allows_http1: bool) -> io::Result<Bytes> {
     let mut buffer = [0_u8; PREFACE.len()];
     let mut read = 0;
     while let Some(free) = buffer.get_mut(read..).filter(|free| !free.is_empty()) {
@@ -126,6 +170,9 @@ async fn expect_preface(stream: &mut MaybeTls) -> io::Result<()> {
         read += count;
         if buffer.get(..read) != PREFACE.get(..read) {
             if buffer.first().is_some_and(u8::is_ascii_uppercase) {
+                if allows_http1 {
+                    return Ok(Bytes::copy_from_slice(&buffer[..read]));
+                }
                 stream.write_all(WRONG_PROTOCOL).await?;
                 stream.shutdown().await?;
                 // Closing a socket with unread data resets it, and the client could lose the response.
@@ -134,7 +181,7 @@ async fn expect_preface(stream: &mut MaybeTls) -> io::Result<()> {
             return Err(io::Error::other("invalid HTTP/2 preface"));
         }
     }
-    Ok(())
+    Ok(Bytes::from_static(PREFACE))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -182,9 +229,9 @@ impl Future for AgeTimer {
     }
 }
 
-/// A socket that replays the consumed preface and pauses reads while [`Intake`] is full.
+/// A socket that replays the consumed bytes and pauses reads while [`Intake`] is full.
 struct PrefacedStream {
-    pending: &'static [u8],
+    pending: Bytes,
     stream: MaybeTls,
     intake: Arc<Intake>,
 }
@@ -199,9 +246,8 @@ impl AsyncRead for PrefacedStream {
             ready!(self.intake.poll_ready(cx));
             return Pin::new(&mut self.stream).poll_read(cx, buf);
         }
-        let (now, later) = self.pending.split_at(self.pending.len().min(buf.remaining()));
-        buf.put_slice(now);
-        self.pending = later;
+        let count = self.pending.len().min(buf.remaining());
+        buf.put_slice(&self.pending.split_to(count));
         Poll::Ready(Ok(()))
     }
 }

@@ -16,7 +16,7 @@ use berth_proto::error::ApiError;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use http_body_util::BodyExt;
-use hyper::body::{Body as _, Frame, Incoming};
+use hyper::body::{Body as _, Frame};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -34,7 +34,7 @@ use super::completion::header_code;
 use super::method::{CallClass, Method};
 use super::origin::{FORWARDED_FOR, Origin, is_forwarded};
 use super::receive::{PREFIX_BYTES, full_body, message_size, stream_body};
-use super::{Handler, HandlerFn, deadline, errors};
+use super::{Handler, HandlerFn, RequestBody, deadline, errors};
 
 /// Carries the reason why the peer port rejected a caller.
 pub const REJECTION_KEY: &str = "berth-refusal";
@@ -83,7 +83,7 @@ impl ProxyTarget {
     /// Fails if the node is stopping or the request names no client.
     pub async fn call(
         &self,
-        mut request: Request<Incoming>,
+        mut request: Request<RequestBody>,
         peer: &Account,
     ) -> Result<Response<Body>, Status> {
         let handler = self.handler.upgrade().ok_or(ApiError::NotLeader { leader: None })?;

@@ -208,7 +208,8 @@ impl MethodTable {
             permission: Permission::of(service, method),
             streams,
             client_streams,
-            leader_only: mutates(class, method) || ["ReconcileService", "DoctorService"].contains(&service),
+            leader_only: mutates(class, method)
+                || ["ReconcileService", "DriftService", "DoctorService"].contains(&service),
             is_upload: client_streams && !server_streams,
             hot: service == HOT_SERVICE,
             mutates: mutates(class, method),
@@ -225,7 +226,7 @@ fn classify(service: &str, method: &str) -> CallClass {
         // These may wait for Azure and must not hold a lookup permit while they do.
         ("LookupService", "Report") | ("ReconcileService", "ReconcileDevice") => CallClass::Writes,
         ("RoutingService", "ApplyWithRouting") => CallClass::Writes,
-        ("LookupService" | "RoutingService", _) => CallClass::Lookups,
+        ("LookupService" | "RoutingService" | "DriftService", _) => CallClass::Lookups,
         ("AccessService", "WhoAmI") => CallClass::Standard,
         ("DoctorService", _) => CallClass::Admin,
         ("DeviceService", "List" | "Import" | "Export") => CallClass::Bulk,

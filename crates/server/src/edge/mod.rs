@@ -1,4 +1,4 @@
-//! The gRPC listeners and their middleware: tracing, metrics, deadlines, roles, limits and forwarding.
+//! The client and peer listeners and their middleware: tracing, metrics, deadlines, roles, limits and forwarding.
 //!
 //! [`ClientEdge::serve`] and [`serve_peers`] run the listeners. [`ClientEdge::new`] lists the layers between a client's
 //! connection and a service. The edge knows methods only by their descriptors.
@@ -31,6 +31,7 @@ mod send;
 mod services;
 mod stream;
 mod trace;
+mod web;
 
 #[cfg(test)]
 mod tests;
@@ -81,10 +82,12 @@ const PEER_CONNECTIONS_PER_ADDRESS: usize = 128;
 /// Buffer budget of the peer port for callers that are not cluster members.
 const PEER_BUFFER_BYTES: usize = 16 * 1024 * 1024;
 
+/// The body of a call: from the network, or built in memory for an HTTP/JSON request.
+pub type RequestBody = http_body_util::Either<Incoming, http_body_util::Full<bytes::Bytes>>;
 /// Answers the requests of a listener. The second argument is the account of the request's connection.
 pub type Handler = Arc<HandlerFn>;
 /// The function behind a [`Handler`].
-pub type HandlerFn = dyn Fn(Request<Incoming>, Arc<Account>) -> ResponseFuture + Send + Sync;
+pub type HandlerFn = dyn Fn(Request<RequestBody>, Arc<Account>) -> ResponseFuture + Send + Sync;
 /// The future that a [`Handler`] returns.
 pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
@@ -135,7 +138,7 @@ impl ClientEdge {
             .layer(limit::LimitLayer(class_limits)) // refuses excess calls before decoding
             .service_fn(move |call| router.route(call));
         let shared = Arc::new((pools, inner));
-        let receive = service_fn(move |call: Call<Incoming>| {
+        let receive = service_fn(move |call: Call<RequestBody>| {
             let shared = Arc::clone(&shared);
             async move {
                 let (pools, inner) = &*shared;
@@ -242,7 +245,7 @@ pub async fn serve_peers(listener: impl Into<Listener>, handler: Handler) {
 
 /// Runs a unary call from an unverified peer within the listener's budget.
 pub(crate) async fn call_metered(
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     account: Arc<Account>,
     service: impl FnOnce(Request<Body>) -> ResponseFuture,
 ) -> Result<Response<Body>, Status> {
@@ -286,5 +289,5 @@ pub(crate) async fn refuse_grpc(accepted: accept::AcceptedConnection<MaybeTls>, 
         }
         std::future::ready(Ok(response)).boxed()
     });
-    connection::serve(accepted, handler, ConnectionKind::Clients, Lifetime::default()).await;
+    connection::serve(accepted, handler, ConnectionKind::Clients, Lifetime::default(), None).await;
 }

@@ -1,8 +1,8 @@
-//! HTTP/2 settings. They are explicit because tonic leaves several limits unbounded by default.
+//! HTTP settings. They are explicit because tonic leaves several limits unbounded by default.
 
 use std::time::Duration;
 
-use hyper::server::conn::http2;
+use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +23,20 @@ const HEADER_BYTES_MAX: u32 = 16 * 1_024;
 /// Idle time before a ping.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum time between HTTP/1 requests. It exceeds the usual idle timeouts of proxies, which must close first.
+const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(620);
+
+pub(super) fn http1() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(HTTP1_IDLE_TIMEOUT)
+        .max_buf_size(HEADER_BYTES_MAX as usize)
+        // Otherwise hyper copies a response, and the copy would not count against the buffer budget.
+        .writev(true);
+    builder
+}
 
 impl Http2Settings {
     /// For clients: many connections with small requests and occasional batches or import chunks.

@@ -9,11 +9,12 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::Stream;
 use http::Request;
 use http_body_util::{BodyExt, Full, StreamBody};
-use hyper::body::{Body as _, Frame, Incoming};
+use hyper::body::{Body as _, Frame};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::RequestBody;
 use super::access::{Revocation, unless_revoked};
 use super::body_timeout::StreamActivity;
 use super::budget::{Account, Charge, WaitsFor};
@@ -54,7 +55,7 @@ impl DecodePools {
     /// Reads and admits a unary request. A streaming request gets a body that yields one message per frame.
     pub(super) async fn receive(
         &self,
-        call: Call<Incoming>,
+        call: Call<RequestBody>,
     ) -> Result<(Call<Body>, Option<Reservation>), Status> {
         let Call { method, arrived, account, backlog, request } = call;
         let (request, reservation) = if method.client_streams {
@@ -135,7 +136,7 @@ pub(super) fn stream_body(frames: impl Stream<Item = Result<Frame<Bytes>, Status
 
 /// Reads a request to its end and returns its first message, including the prefix.
 pub(super) async fn read_unary(
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     account: &Arc<Account>,
     header_bytes: usize,
 ) -> Result<(Request<Bytes>, Charge), Status> {
@@ -151,7 +152,7 @@ pub(super) async fn read_unary(
 }
 
 fn read_stream(
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     method: Method,
     account: &Arc<Account>,
     backlog: Option<Arc<Backlog>>,
@@ -188,7 +189,7 @@ fn read_stream(
 
 /// Splits a request body into gRPC messages.
 struct MessageReader {
-    body: Incoming,
+    body: RequestBody,
     unread: Bytes,
     charge: Charge,
     /// The part of the charge that does not depend on messages.
@@ -198,7 +199,7 @@ struct MessageReader {
 }
 
 impl MessageReader {
-    fn new(body: Incoming, account: &Arc<Account>, base: usize) -> Result<Self, Status> {
+    fn new(body: RequestBody, account: &Arc<Account>, base: usize) -> Result<Self, Status> {
         Ok(Self { body, unread: Bytes::new(), charge: account.try_charge(base)?, base, oversized: false })
     }
 
@@ -248,7 +249,7 @@ impl MessageReader {
             self.unread = Bytes::new();
             match self.body.frame().await {
                 Some(Ok(frame)) => self.unread = frame.into_data().unwrap_or_default(),
-                Some(Err(error)) => return Err(Status::from_error(Box::new(error))),
+                Some(Err(error)) => return Err(Status::from_error(error)),
                 None => return Ok(false),
             }
         }

@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use berth_auth::tls::{CertificateIdentity, ClientIdentity, Protocol, Tls};
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
+use berth_web::AllowedHosts;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
@@ -43,6 +44,8 @@ pub struct ListenerSecurity {
     pub requires_tls: bool,
     /// Records refused calls.
     pub audit: AuditLog,
+    /// Applies to the HTTP/JSON API and the console.
+    pub http_hosts: Arc<AllowedHosts>,
 }
 
 /// A listening socket and its TLS policy.
@@ -126,7 +129,7 @@ impl Acceptor {
         cancelled
     }
 
-    /// Serves a gRPC connection. If it violates the policy, no call reaches `handler`.
+    /// Serves a connection to the client or peer port. If it violates the policy, no call reaches `handler`.
     pub(super) async fn serve(
         self: Arc<Self>,
         accepted: AcceptedConnection,
@@ -154,7 +157,8 @@ impl Acceptor {
                 (self.refuse(status, kind), Lifetime { unauthorized: Some(REFUSED_TIMEOUT), not_after: None })
             }
         };
-        connection::serve(accepted, handler, kind, lifetime).await;
+        let web = (kind == ConnectionKind::Clients).then(|| Arc::clone(&self.security.http_hosts));
+        connection::serve(accepted, handler, kind, lifetime, web).await;
     }
 
     fn check(

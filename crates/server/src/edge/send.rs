@@ -65,6 +65,12 @@ pub(super) fn meter(
     if is_bidirectional { drive(body) } else { Body::new(body) }
 }
 
+/// Counts `data` against `account` until it is dropped.
+pub(super) fn meter_data(data: Bytes, account: &Arc<Account>) -> Bytes {
+    let charge = account.charge(data.len().next_power_of_two(), WaitsFor::Client);
+    Bytes::from_owner(UnsentData { data, charge, backlog: None })
+}
+
 /// Polls `body` in its own task, so that accepted requests release their permits even if the client stops reading.
 fn drive(mut body: MeteredBody) -> Body {
     // The backlog bounds this queue by pausing the requests.

@@ -11,7 +11,6 @@ use berth_store::machine::FIRST_LEVEL;
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Snapshot};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt};
-use hyper::body::Incoming;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
@@ -141,7 +140,7 @@ impl<SM: RaftMachine> PeerPort<SM> {
 
     async fn route(
         self: Arc<Self>,
-        request: http::Request<Incoming>,
+        request: http::Request<edge::RequestBody>,
         account: Arc<Account>,
     ) -> Result<http::Response<Body>, Status> {
         let mut server = PeerServiceServer::from_arc(Arc::clone(&self))

@@ -129,7 +129,7 @@ impl Reconciler {
         let weak = Arc::downgrade(&self.0);
         move || {
             if let Some(reconciler) = weak.upgrade().map(Self) {
-                let counts = reconciler.with_current_term(|state| state.drifts.counts().collect());
+                let counts = reconciler.drift_counts();
                 reconciler.metrics.set_drift(&counts.unwrap_or_default());
                 reconciler.metrics.sample(reconciler.clock.now_ms());
             }

@@ -9,6 +9,7 @@ mod common;
 mod cost;
 mod device;
 mod doctor;
+mod drift;
 mod export;
 mod fleet;
 mod import;

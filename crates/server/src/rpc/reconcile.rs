@@ -522,7 +522,7 @@ pub(super) fn optional_scope(snapshot: &Snapshot, name: &str) -> Result<Option<S
     names::scope_no(snapshot, &name).map(Some)
 }
 
-fn drift_record(topology: &Topology, device: &DeviceId, entry: &DriftEntry) -> v1::DriftRecord {
+pub(super) fn drift_record(topology: &Topology, device: &DeviceId, entry: &DriftEntry) -> v1::DriftRecord {
     let scope = entry.scope.and_then(|no| topology.scope(no)).map(|scope| scope.name.to_string());
     let has_mapping = entry.drift.ours.status.is_some();
     v1::DriftRecord {

@@ -34,10 +34,13 @@ impl NodeTls {
         for tls in node.iter().chain(&http) {
             tasks.spawn(tls.clone().reload_loop());
         }
+        let names = settings.http_hosts.iter().chain(&config.advertise).map(String::as_str);
+        let http_hosts = Arc::new(berth_web::AllowedHosts::new(names));
         let security = |tls: Option<&Tls>| ListenerSecurity {
             tls: tls.cloned(),
             requires_tls: tls.is_some() && !config.insecure,
             audit: audit.clone(),
+            http_hosts: Arc::clone(&http_hosts),
         };
         Ok(Self {
             grpc: security(node.as_ref()),

@@ -241,12 +241,12 @@ async fn refuses_second_connection(limits: Limits) {
 async fn http1_gets_hint_and_silent_sockets_are_closed() {
     let node = TestListener::start(LIMITS);
     let mut http1 = TcpStream::connect(node.addr).await.unwrap();
-    http1.write_all(b"GET / HTTP/1.1\r\nhost: berth\r\n\r\n").await.unwrap();
+    http1.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut response = Vec::new();
     http1.read_to_end(&mut response).await.unwrap();
     drop(http1);
     let response = String::from_utf8(response).unwrap();
-    assert!(response.starts_with("HTTP/1.1 426") && response.contains("gRPC"), "{response}");
+    assert!(response.starts_with("HTTP/1.1 404") && response.contains("HTTP listener"), "{response}");
 
     let mut silent = TcpStream::connect(node.addr).await.unwrap();
     let mut slow = TcpStream::connect(node.addr).await.unwrap();

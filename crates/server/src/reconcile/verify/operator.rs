@@ -1,8 +1,9 @@
 //! Operator requests: immediate verification, the drift list and the budgets.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_core::reconcile::{CONFIRMED_TTL_MS, NoHubReason, VerifyTrigger};
+use berth_core::reconcile::{CONFIRMED_TTL_MS, DriftClass, NoHubReason, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Hub, Scope};
 use berth_store::machine::Snapshot;
 use tokio::time::Instant;
@@ -104,6 +105,11 @@ impl Reconciler {
             let drifts: Vec<_> = drifts.collect();
             DriftPage { drifts, has_more: rows.next().is_some(), dropped: state.drifts.dropped() }
         })
+    }
+
+    /// Returns the size of each drift class, or `None` on a follower.
+    pub fn drift_counts(&self) -> Option<BTreeMap<DriftClass, usize>> {
+        self.with_current_term(|state| state.drifts.counts().collect())
     }
 
     /// Returns a device's drift entries. A follower has none.

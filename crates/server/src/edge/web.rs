@@ -1,0 +1,59 @@
+//! Connects the HTTP/JSON API and the console to a connection's gRPC handler.
+
+use std::sync::Arc;
+
+use berth_web::{AllowedHosts, Reservation, Transport};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use http::{Request, Response, Version};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::budget::Account;
+use super::{Handler, RequestBody, ResponseFuture, send};
+
+/// Returns true unless the request may be gRPC.
+pub(super) fn serves<B>(request: &Request<B>) -> bool {
+    request.version() < Version::HTTP_2 || berth_web::owns_path(request.uri().path())
+}
+
+pub(super) fn serve(
+    request: Request<Incoming>,
+    handler: Handler,
+    account: Arc<Account>,
+    hosts: &AllowedHosts,
+) -> ResponseFuture {
+    account.record_call(Instant::now());
+    berth_web::serve(request.map(Body::new), Arc::new(LocalTransport { handler, account }), hosts)
+        .map(Ok)
+        .boxed()
+}
+
+/// Runs calls as if they had arrived on the HTTP client's connection.
+struct LocalTransport {
+    handler: Handler,
+    account: Arc<Account>,
+}
+
+impl Transport for LocalTransport {
+    fn call(&self, request: Request<Bytes>) -> BoxFuture<'static, Response<Body>> {
+        let request = request.map(|messages| RequestBody::Right(Full::new(messages)));
+        (self.handler)(request, Arc::clone(&self.account)).map(|Ok(response)| response).boxed()
+    }
+
+    fn is_tls(&self) -> bool {
+        self.account.is_tls()
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<Reservation, Status> {
+        Ok(Box::new(self.account.try_charge(bytes)?))
+    }
+
+    fn meter(&self, data: Bytes) -> Bytes {
+        send::meter_data(data, &self.account)
+    }
+}

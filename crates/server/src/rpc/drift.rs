@@ -1,0 +1,40 @@
+//! `DriftService`: summaries of the leader's drift list.
+
+use berth_proto::convert::drift_message;
+use berth_proto::v1;
+use berth_proto::v1::drift_service_server::{DriftService, DriftServiceServer};
+use tonic::{Request, Response, Status};
+
+use super::reconcile::drift_record;
+use super::{Api, LOOKUP_BYTES_MAX, parse_device_id};
+
+impl Api {
+    pub fn drift_service(&self) -> DriftServiceServer<Self> {
+        DriftServiceServer::new(self.clone()).max_decoding_message_size(LOOKUP_BYTES_MAX)
+    }
+}
+
+#[tonic::async_trait]
+impl DriftService for Api {
+    async fn get_drift_summary(
+        &self,
+        request: Request<v1::GetDriftSummaryRequest>,
+    ) -> Result<Response<v1::GetDriftSummaryResponse>, Status> {
+        let device = Some(request.get_ref().device_id.as_str()).filter(|id| !id.is_empty());
+        let device = device.map(parse_device_id).transpose()?;
+        let fresh = self.leader_read().await?;
+        let counts = self.reconciler.drift_counts().ok_or_else(|| self.not_leader())?;
+        let counts = counts.into_iter().filter(|(_, count)| *count > 0);
+        let counts = counts
+            .map(|(class, count)| v1::DriftCount { class: drift_message(class).into(), count: count as u64 });
+        let mut drifts = Vec::new();
+        if let Some(device) = &device {
+            let entries = self.reconciler.device_drifts(device);
+            drifts.extend(
+                entries.iter().map(|(_, entry)| drift_record(fresh.snapshot.topology(), device, entry)),
+            );
+        }
+        let header = Some(self.header(&fresh));
+        Ok(Response::new(v1::GetDriftSummaryResponse { header, counts: counts.collect(), drifts }))
+    }
+}

@@ -1,0 +1,110 @@
+//! The kinds of successful response.
+
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use http::header::{ETAG, LINK};
+use http::{Response, StatusCode, Uri};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::problem::Problem;
+use crate::{Content, respond, set_header};
+
+const JSON: &str = "application/json";
+const JSON_LINES: &str = "application/x-ndjson";
+
+pub(super) trait Reply {
+    /// Returns the OpenAPI response object.
+    fn describe(generator: &mut SchemaGenerator) -> Value;
+
+    fn into_response(self, request: &Uri) -> Response<Content>;
+}
+
+pub(super) struct Json<T>(pub(super) T);
+
+/// A document and its epoch or revision, if it has one.
+pub(super) struct Versioned<T>(pub(super) T, pub(super) Option<u64>);
+
+/// A part of a list, and the token of the next part. The token is empty at the end.
+pub(super) struct Page<T>(pub(super) T, pub(super) String);
+
+/// One document on each line. An error is the last line.
+pub(super) struct Lines<T>(pub(super) BoxStream<'static, Result<T, Problem>>);
+
+impl<T: Serialize + JsonSchema> Reply for Json<T> {
+    fn describe(generator: &mut SchemaGenerator) -> Value {
+        json!({ "description": "Success.", "content": { JSON: { "schema": generator.subschema_for::<T>() } } })
+    }
+
+    fn into_response(self, _: &Uri) -> Response<Content> {
+        respond(StatusCode::OK, JSON, to_json(&self.0))
+    }
+}
+
+impl<T: Serialize + JsonSchema> Reply for Versioned<T> {
+    fn describe(generator: &mut SchemaGenerator) -> Value {
+        with_header(Json::<T>::describe(generator), "ETag", "The value for `If-Match`.")
+    }
+
+    fn into_response(self, request: &Uri) -> Response<Content> {
+        let mut response = Json(self.0).into_response(request);
+        if let Some(version) = self.1 {
+            set_header(&mut response, ETAG, format!("\"{version}\""));
+        }
+        response
+    }
+}
+
+impl<T: Serialize + JsonSchema> Reply for Page<T> {
+    fn describe(generator: &mut SchemaGenerator) -> Value {
+        let description = "The query string of the next page, as `rel=\"next\"`. The last page has none.";
+        with_header(Json::<T>::describe(generator), "Link", description)
+    }
+
+    fn into_response(self, request: &Uri) -> Response<Content> {
+        let mut response = Json(self.0).into_response(request);
+        if !self.1.is_empty() {
+            let query = query_with_token(request, &self.1);
+            set_header(&mut response, LINK, format!("<{query}>; rel=\"next\""));
+        }
+        response
+    }
+}
+
+impl<T: Serialize + JsonSchema + 'static> Reply for Lines<T> {
+    fn describe(generator: &mut SchemaGenerator) -> Value {
+        let line = json!({ "anyOf": [generator.subschema_for::<T>(), generator.subschema_for::<Problem>()] });
+        let description = "One JSON document on each line. If the stream fails, its last line is a problem.";
+        json!({ "description": description, "content": { JSON_LINES: { "schema": line } } })
+    }
+
+    fn into_response(self, _: &Uri) -> Response<Content> {
+        let lines =
+            self.0.map(|line| line.map_or_else(|problem| to_json(&problem), |item| to_json(&item)).into());
+        respond(StatusCode::OK, JSON_LINES, "").map(|_| Content::Stream(lines.boxed()))
+    }
+}
+
+fn with_header(mut response: Value, name: &str, description: &str) -> Value {
+    response["headers"] = json!({ name: { "description": description, "schema": { "type": "string" } } });
+    response
+}
+
+/// Returns the request's query string with another `page_token`. A relative link also works behind a proxy.
+pub(crate) fn query_with_token(request: &Uri, token: &str) -> String {
+    let pairs = request.query().unwrap_or_default().split('&');
+    let kept = pairs.filter(|pair| !pair.is_empty() && !pair.starts_with("page_token="));
+    let kept: String = kept.flat_map(|pair| [pair, "&"]).collect();
+    format!("?{kept}page_token={}", utf8_percent_encode(token, NON_ALPHANUMERIC))
+}
+
+/// Serializes a document as one line.
+pub(crate) fn to_json(document: &impl Serialize) -> Vec<u8> {
+    let mut line = Vec::with_capacity(512);
+    // Documents have only string keys, so this cannot fail.
+    let _ = serde_json::to_writer(&mut line, document);
+    line.push(b'\n');
+    line
+}

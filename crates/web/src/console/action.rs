@@ -1,0 +1,321 @@
+//! The page that confirms a change. GET shows a dry run, and POST to the same address applies the change.
+
+use berth_json::migration::Place;
+use berth_json::names;
+use berth_json::plan::evacuation_spec;
+use berth_json::reconcile::describe_end;
+use berth_proto::v1;
+use http::StatusCode;
+use maud::{Markup, html};
+use serde::Deserialize;
+use v1::precondition::Condition;
+use v1::set_state_request::Target;
+
+use super::text::{self, count, counted, link, words};
+use super::widgets::{self, Tone, card, heading, message, migration_link, parse_place, place_select};
+use super::{View, Visit, drift, migration_action, plan};
+use crate::problem::Problem;
+use crate::{input, queries};
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Query {
+    #[serde(rename = "do")]
+    pub(super) action: String,
+    id: String,
+    /// The epoch or revision that the previous page showed.
+    pub(super) seen: u64,
+    /// A value of the place selector.
+    to: String,
+    overcommit: bool,
+    pub(super) accept_no_lever: bool,
+    pub(super) now: bool,
+    pub(super) stragglers: Option<u64>,
+}
+
+/// The fields of the confirmation form.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Change {
+    /// The page sets this, so a form that is sent twice is applied once.
+    pub(super) request_id: String,
+    pub(super) reason: String,
+    #[serde(skip)]
+    pub(super) dry_run: bool,
+}
+
+/// An action and the result of running it, or of its dry run.
+pub(super) struct Proposal {
+    pub(super) title: String,
+    pub(super) button: &'static str,
+    pub(super) is_dangerous: bool,
+    pub(super) back: String,
+    /// Form fields that modify the action.
+    pub(super) options: Option<Markup>,
+    /// `None` while a required option is missing.
+    pub(super) result: Option<Result<Done, Problem>>,
+}
+
+pub(super) struct Done {
+    pub(super) effect: Markup,
+    /// The page to open after the change. Without it, the effect is shown.
+    pub(super) next: Option<String>,
+}
+
+pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
+    let query: Query = visit.query()?;
+    let change = match &visit.form {
+        Some(form) => input::form(&form.data)?,
+        None => Change { dry_run: true, ..Change::default() },
+    };
+    let proposal = match query.action.as_str() {
+        "cordon" => set_state(visit, &query, change.clone(), v1::AcceptState::Cordoned, "Cordon").await?,
+        "uncordon" => set_state(visit, &query, change.clone(), v1::AcceptState::Active, "Uncordon").await?,
+        "evacuate" => Box::pin(evacuate(visit, &query, change.clone())).await?,
+        "assign" => assign(visit, &query, change.clone()).await?,
+        "compare" => compare(visit, &query, change.dry_run).await,
+        "adopt" => resolve(visit, &query, change.clone(), v1::DriftResolution::Adopt, "Adopt").await,
+        "enforce" => resolve(visit, &query, change.clone(), v1::DriftResolution::Enforce, "Enforce").await,
+        "dismiss" => resolve(visit, &query, change.clone(), v1::DriftResolution::Dismiss, "Dismiss").await,
+        "sweep" => sweep(visit, change.clone()).await,
+        other => {
+            Box::pin(migration_action::propose(visit, &query, change.clone())).await?.ok_or_else(|| {
+                Problem::new(
+                    StatusCode::NOT_FOUND,
+                    "PATH_UNKNOWN",
+                    format!("the console has no action `{other}`"),
+                )
+            })?
+        }
+    };
+    if let (false, Some(Ok(Done { next: Some(next), .. }))) = (change.dry_run, &proposal.result) {
+        return Ok(View::Redirect(next.clone()));
+    }
+    let problem = proposal.result.as_ref().and_then(|result| result.as_ref().err());
+    Ok(View::still(&proposal.title, page(&proposal, &query, &change), problem))
+}
+
+fn page(proposal: &Proposal, query: &Query, change: &Change) -> Markup {
+    html! {
+        (heading(Some(("Back", &proposal.back)), &proposal.title, html! {}, html! {}))
+        div.narrow {
+            @if let Some(options) = &proposal.options {
+                (card("Options", html! { form.body action="action" {
+                    input type="hidden" name="do" value=(query.action);
+                    input type="hidden" name="id" value=(query.id);
+                    input type="hidden" name="seen" value=(query.seen);
+                    (options)
+                    button { "Show the dry run" }
+                } }))
+            }
+            @match &proposal.result {
+                None => {}
+                Some(Ok(done)) if change.dry_run => {
+                    (card("Dry run", html! { div.body { (done.effect) p.muted { "Nothing has changed yet." } } }))
+                    (confirmation(proposal, change))
+                }
+                Some(Ok(done)) => (card("Result", html! { div.body { (done.effect) a.button href=(proposal.back) { "Back" } } })),
+                Some(Err(problem)) => {
+                    (widgets::problem(if change.dry_run { "This change would fail" } else { "The change failed" }, problem))
+                    @if !change.dry_run && can_resend(problem) { (confirmation(proposal, change)) }
+                }
+            }
+        }
+    }
+}
+
+/// Returns true if sending the form again can help. It keeps its request ID, because the outcome may be unknown.
+pub(super) fn can_resend(problem: &Problem) -> bool {
+    problem.status().is_server_error() || problem.extra.fields.iter().any(|entry| entry.field == "reason")
+}
+
+fn confirmation(proposal: &Proposal, change: &Change) -> Markup {
+    let class = if proposal.is_dangerous { "danger solid" } else { "primary" };
+    card(
+        "Confirm",
+        html! { form.body method="post" { (confirm_fields(change, proposal.button, class, &proposal.back)) } },
+    )
+}
+
+/// The reason, the request ID and the buttons of a form that applies a change.
+pub(super) fn confirm_fields(change: &Change, button: &str, class: &str, back: &str) -> Markup {
+    let request_id =
+        berth_json::format::text(&change.request_id).unwrap_or_else(|| uuid::Uuid::now_v7().to_string());
+    html! {
+        input type="hidden" name="request_id" value=(request_id);
+        (widgets::field("reason", "Reason", &change.reason, "The audit log records it with your name."))
+        div.actions { button class=(class) { (button) } a.button href=(back) { "Go back" } }
+    }
+}
+
+fn place_link(place: &Place) -> String {
+    link(if matches!(place, Place::Hub(_)) { "hub" } else { "stamp" }, &[("id", place.name())])
+}
+
+async fn set_state(
+    visit: &Visit,
+    query: &Query,
+    Change { request_id, reason, dry_run }: Change,
+    state: v1::AcceptState,
+    button: &'static str,
+) -> Result<Proposal, Problem> {
+    let place = parse_place("id", &query.id)?;
+    let (title, back) = (format!("{button} {}", place.name()), place_link(&place));
+    let target = Some(match place {
+        Place::Hub(name) => Target::Hub(name),
+        Place::Stamp(name) => Target::Stamp(name),
+    });
+    let request =
+        v1::SetStateRequest { request_id, reason, validate_only: dry_run, target, state: state.into() };
+    let result = visit.rpc.call(request).await.map(|response| {
+        let effect = match (response.changed, state) {
+            (false, _) => "It already has this state.",
+            (true, v1::AcceptState::Active) => "It accepts new devices again.",
+            (true, _) => "It keeps its devices and accepts no new ones.",
+        };
+        Done { effect: html! { p { (effect) } }, next: Some(back.clone()) }
+    });
+    Ok(Proposal { title, button, is_dangerous: false, back, options: None, result: Some(result) })
+}
+
+async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Proposal, Problem> {
+    let source = parse_place("id", &query.id)?;
+    let (title, back) = (format!("Evacuate {}", source.name()), place_link(&source));
+    let run = async {
+        let request = v1::EvacuateRequest {
+            request_id: change.request_id,
+            // An evacuation requires a reason, which the form asks for after the dry run.
+            reason: if change.dry_run { "dry run".to_owned() } else { change.reason },
+            validate_only: change.dry_run,
+            source: Some(source.into_message()),
+            target: Some(parse_place("to", &query.to)?.into_message()),
+            overcommit: query.overcommit,
+            ..Default::default()
+        };
+        let spec = evacuation_spec(&request);
+        if let Some(migration) = visit.rpc.call(request).await?.migration.filter(|_| !change.dry_run) {
+            return Ok(Done { effect: html! {}, next: Some(migration_link(&migration.name)) });
+        }
+        let planned = queries::plan(&visit.rpc, spec, &[], None).await?;
+        let effect = html! {
+            p { "The source is closed, and all its mappings switch to the target at once. You can roll back for 15 minutes." }
+            p { "A manual IoT Hub failover keeps the hub's host name and needs no migration. Consider it if the hub's region is down." }
+            (plan::show(&planned))
+        };
+        Ok(Done { effect, next: None })
+    };
+    let result = if query.to.is_empty() { None } else { Some(run.await) };
+    let options = Some(html! {
+        (place_select(("to", "Target"), &query.to, &queries::capacity(&visit.rpc, "").await?, true))
+        (widgets::checkbox("overcommit", "Exceed the target's hard limit if necessary", query.overcommit))
+    });
+    Ok(Proposal { title, button: "Evacuate", is_dangerous: true, back, options, result })
+}
+
+async fn assign(visit: &Visit, query: &Query, change: Change) -> Result<Proposal, Problem> {
+    let back = || link("device", &[("id", &query.id)]);
+    let run = async {
+        let hub = parse_place("to", &query.to)?.name().to_owned();
+        let precondition = Some(v1::Precondition { condition: Some(Condition::Epoch(query.seen)) });
+        let assignment = v1::DeviceAssignment {
+            device_id: query.id.clone(),
+            hub: hub.clone(),
+            precondition,
+            ..Default::default()
+        };
+        let Change { request_id, reason, dry_run } = change;
+        let request =
+            v1::AssignRequest { request_id, reason, validate_only: dry_run, assignment: Some(assignment) };
+        let response = visit.rpc.call(request).await?;
+        let effect = html! {
+            @if response.moved {
+                p { "Lookups return " (hub) " from epoch " (response.epoch) " on. This changes only the directory. Use a migration to move the device in Azure." }
+            } @else {
+                p { "The device is already on " (hub) "." }
+            }
+            @for warning in &response.warnings {
+                (widgets::notice(Tone::Warning, "Over the soft limit", html! { p { (warning.name) " would hold " (count(warning.used)) " of " (count(warning.limit)) " devices." } }))
+            }
+        };
+        Ok(Done { effect, next: Some(back()) })
+    };
+    let result = if query.to.is_empty() { None } else { Some(run.await) };
+    let options =
+        Some(place_select(("to", "Hub"), &query.to, &queries::capacity(&visit.rpc, "").await?, false));
+    Ok(Proposal {
+        title: format!("Assign {}", query.id),
+        button: "Assign",
+        is_dangerous: false,
+        back: back(),
+        options,
+        result,
+    })
+}
+
+/// The comparison has no dry run, because only Azure's response decides its effect.
+async fn compare(visit: &Visit, query: &Query, dry_run: bool) -> Proposal {
+    let run = async {
+        if dry_run {
+            let effect = "Berth queries DPS and the hub. If the device registered elsewhere after its mapping was written, \
+                          Berth corrects the mapping. It lists other differences as drift.";
+            return Ok(Done { effect: html! { p { (effect) } }, next: None });
+        }
+        let response = visit.rpc.call(v1::ReconcileDeviceRequest { device_id: query.id.clone() }).await?;
+        let effect = html! { dl.facts {
+            (widgets::fact("Finding", words(names::finding(response.finding))))
+            @if let Some(mapping) = &response.mapping { (widgets::fact("Hub now", widgets::or_none(&mapping.hub))) }
+            @if let Some(record) = &response.drift { (widgets::fact("In Azure", drift::side(record.theirs.as_ref()))) }
+            @if !response.problem.is_empty() { (widgets::fact("Problem", message(&response.problem))) }
+        } };
+        Ok(Done { effect, next: None })
+    };
+    let (title, back) = (format!("Compare {} with Azure", query.id), link("device", &[("id", &query.id)]));
+    Proposal { title, button: "Compare", is_dangerous: false, back, options: None, result: Some(run.await) }
+}
+
+async fn resolve(
+    visit: &Visit,
+    query: &Query,
+    Change { request_id, reason, dry_run }: Change,
+    how: v1::DriftResolution,
+    button: &'static str,
+) -> Proposal {
+    let request = v1::ResolveDriftRequest {
+        request_id,
+        reason,
+        validate_only: dry_run,
+        device_id: query.id.clone(),
+        how: how.into(),
+    };
+    let result = visit.rpc.call(request).await.map(|response| Done {
+        effect: html! { p { "Expected result: " (describe_end(response.end())) "." } },
+        next: Some("drift".to_owned()),
+    });
+    let title = format!("{button} the drift of {}", query.id);
+    Proposal {
+        title,
+        button,
+        is_dangerous: false,
+        back: "drift".to_owned(),
+        options: None,
+        result: Some(result),
+    }
+}
+
+async fn sweep(visit: &Visit, Change { request_id, reason, dry_run }: Change) -> Proposal {
+    let request = v1::StartSweepRequest { request_id, reason, validate_only: dry_run, ..Default::default() };
+    let result = visit.rpc.call(request).await.map(|response| {
+        let takes = text::duration(response.takes.map_or(0, |takes| takes.seconds.unsigned_abs()));
+        let effect = html! { p { "The sweep makes about " (counted(response.calls, "call")) " to Azure and takes at least " (takes) "." } };
+        Done { effect, next: Some("drift".to_owned()) }
+    });
+    let (title, back) = ("Start a sweep".to_owned(), "drift".to_owned());
+    Proposal {
+        title,
+        button: "Start the sweep",
+        is_dangerous: false,
+        back,
+        options: None,
+        result: Some(result),
+    }
+}

@@ -1,0 +1,184 @@
+//! The fleet overview, and the page of one hub or stamp.
+
+use std::collections::BTreeMap;
+
+use berth_core::limits::HUB_DEVICES_MAX;
+use berth_json::format::amount;
+use berth_proto::v1;
+use http::StatusCode;
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::text::{count, counted, link, percent};
+use super::widgets::{self, Tone, action, bar, card, empty, fact, heading, object, stat, state_badge, table};
+use super::{PAGE_SIZE, View, Visit, cluster, migrations};
+use crate::problem::Problem;
+use crate::queries;
+
+/// Usage in percent of the hard limit at which a bar becomes a warning.
+const NEARLY_FULL_PERCENT: u64 = 90;
+/// Maximum number of conditions and of migrations on the overview.
+const HIGHLIGHTS_MAX: usize = 3;
+const COLUMNS: [&str; 6] = ["Name", "State", "Usage", "#Devices", "#Reserved", "#Limit"];
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Query {
+    /// The hub or stamp of a place's page.
+    id: String,
+    /// Part of a name.
+    filter: String,
+    /// The number of rows to skip.
+    page_token: usize,
+}
+
+pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
+    let (query, status) = (visit.query::<Query>()?, &visit.overview.status);
+    let places = queries::capacity(&visit.rpc, "").await?;
+    let request =
+        v1::ListMigrationsRequest { open: true, page_size: HIGHLIGHTS_MAX as u32, ..Default::default() };
+    let active = visit.rpc.call(request).await?.migrations;
+    let (tone, health) = cluster::health(status);
+    let reachable = status.nodes.iter().filter(|node| !node.unreachable).count();
+    let size = format!(
+        "on {} in {}",
+        counted(places.hubs.len() as u64, "hub"),
+        counted(places.stamps.len() as u64, "stamp")
+    );
+    let actions =
+        html! { @if visit.can_operate() { a.button.primary href="new-migration" { "New migration" } } };
+    let content = html! {
+        (heading(None, "Fleet", html! {}, actions))
+        (widgets::conditions(&status.conditions, HIGHLIGHTS_MAX))
+        dl.stats {
+            (stat("Devices", count(status.devices), size))
+            (stat("Migrations", count(status.migrations.len() as u64), html! { a href="migrations" { "in progress" } }))
+            (stat("Drift", visit.overview.drift_total().map_or("–".to_owned(), count), html! { a href="drift" { "differences from Azure" } }))
+            (stat("Cluster", html! { span.(tone.class()) { (health) } }, html! {
+                a href="cluster" { (reachable) " of " (counted(status.nodes.len() as u64, "node")) " reachable" }
+            }))
+        }
+        @if !active.is_empty() { (card("Migrations in progress", migrations::table_of(&active))) }
+        section.card {
+            div.toolbar {
+                h2 { "Stamps and hubs" }
+                form action="./" {
+                    input #filter type="search" name="filter" value=(query.filter) aria-label="Filter by name" placeholder="Filter by name";
+                    button { "Filter" }
+                }
+            }
+            (places_table(visit, &places, &query))
+        }
+    };
+    Ok(View::live("Fleet", content))
+}
+
+/// Lists each stamp with its hubs.
+fn places_table(visit: &Visit, places: &v1::GetCapacityResponse, query: &Query) -> Markup {
+    let filter = query.filter.trim().to_lowercase();
+    let mut groups: BTreeMap<_, _> = places.stamps.iter().map(|stamp| (&stamp.name, vec![stamp])).collect();
+    for hub in places.hubs.iter().filter(|hub| hub.name.contains(&filter) || hub.stamp.contains(&filter)) {
+        groups.entry(&hub.stamp).or_default().push(hub);
+    }
+    groups.retain(|stamp, rows| rows.len() > 1 || stamp.contains(&filter));
+    let mut rows = groups.into_values().flatten().skip(query.page_token);
+    let shown: Vec<_> = rows.by_ref().take(PAGE_SIZE as usize).collect();
+    let next = rows.next().map(|_| (query.page_token + shown.len()).to_string()).unwrap_or_default();
+    html! {
+        @if places.stamps.is_empty() {
+            (empty("No stamps yet", html! {
+                p { "Describe your stamps and hubs with " code { "berth apply -f topology.toml" } "." }
+                p { "Then load the devices with " code { "berth import" } "." }
+            }))
+        } @else if shown.is_empty() {
+            (empty("No stamp or hub matches", html! { p { a href="./" { "Show all" } } }))
+        } @else {
+            (table("Capacity", &COLUMNS, html! { @for usage in shown { (row(usage)) } }))
+            (widgets::next_page(visit, &next))
+        }
+    }
+}
+
+fn row(usage: &v1::Usage) -> Markup {
+    let kind = kind_name(usage.kind());
+    html! {
+        tr.(kind) {
+            th scope="row" { (object(kind, &usage.name)) }
+            td { (state_badge(usage.state())) }
+            td { (usage_bar(usage)) }
+            td.n { (count(usage.devices)) }
+            td.n { @if usage.reserved > 0 { (count(usage.reserved)) } }
+            td.n { @if let Some(limit) = limit(usage) { (count(limit)) } }
+        }
+    }
+}
+
+fn kind_name(kind: v1::TopologyKind) -> &'static str {
+    if kind == v1::TopologyKind::Stamp { "stamp" } else { "hub" }
+}
+
+/// The hard limit, or else the soft one, or else Azure's limit for a hub.
+fn limit(usage: &v1::Usage) -> Option<u64> {
+    let azure = (usage.kind() == v1::TopologyKind::Hub).then_some(HUB_DEVICES_MAX);
+    usage.capacity.and_then(|capacity| capacity.hard.or(capacity.soft)).or(azure)
+}
+
+fn usage_bar(usage: &v1::Usage) -> Markup {
+    let Some(limit) = limit(usage) else { return html! { span.muted { "No limit" } } };
+    let (used, capacity) = (usage.devices + usage.reserved, usage.capacity.unwrap_or_default());
+    let (tone, note) = match () {
+        () if capacity.hard.is_some_and(|hard| used >= hard) => (Tone::Bad, " full"),
+        () if capacity.soft.is_some_and(|soft| used > soft) => (Tone::Warning, " over soft limit"),
+        () if percent(used, limit) >= NEARLY_FULL_PERCENT => (Tone::Warning, " nearly full"),
+        () => (Tone::Busy, ""),
+    };
+    html! { div.meter { (bar(tone, usage.devices, usage.reserved, limit.max(1))) (percent(used, limit)) "%" (note) } }
+}
+
+pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View, Problem> {
+    let (query, noun, is_stamp) = (visit.query::<Query>()?, kind_name(kind), kind == v1::TopologyKind::Stamp);
+    let places = queries::capacity(&visit.rpc, if is_stamp { &query.id } else { "" }).await?;
+    let candidates = if is_stamp { &places.stamps } else { &places.hubs };
+    let Some(usage) = candidates.iter().find(|usage| usage.name.eq_ignore_ascii_case(&query.id)) else {
+        let (reason, detail) =
+            (format!("{}_UNKNOWN", noun.to_uppercase()), format!("there is no {noun} `{}`", query.id));
+        return Err(Problem::new(StatusCode::NOT_FOUND, &reason, detail));
+    };
+    let (place, capacity) = (format!("{noun}:{}", usage.name), usage.capacity.unwrap_or_default());
+    let actions = html! {
+        a.button href=(link("devices", &[(noun, &usage.name)])) { "List devices" }
+        @if visit.can_operate() {
+            @if usage.state() == v1::AcceptState::Active {
+                (action("Cordon", "", &[("do", "cordon"), ("id", &place)]))
+            } @else {
+                (action("Uncordon", "", &[("do", "uncordon"), ("id", &place)]))
+            }
+            a.button href=(link("new-migration", &[("from", &place)])) { "Move devices…" }
+            (action("Evacuate", "danger", &[("do", "evacuate"), ("id", &place)]))
+        }
+    };
+    let details = html! {
+        (state_badge(usage.state()))
+        @if is_stamp { span { "Stamp" } } @else { span { "Hub in stamp " (object("stamp", &usage.stamp)) } }
+    };
+    let or_unlimited = |limit: Option<u64>| limit.map_or("Unlimited".to_owned(), count);
+    let content = html! {
+        (heading(Some(("Fleet", "./")), &usage.name, details, actions))
+        dl.stats {
+            (stat("Devices", count(usage.devices), "mapped here"))
+            (stat("Reserved", count(usage.reserved), "by migrations"))
+            (stat("Headroom", or_unlimited(usage.headroom), "below the hard limit"))
+        }
+        (card("Capacity", html! { dl.facts {
+            (fact("Usage", usage_bar(usage)))
+            (fact("Soft limit", or_unlimited(capacity.soft)))
+            (fact("Hard limit", or_unlimited(capacity.hard)))
+            @if !is_stamp { (fact("Azure's limit", count(HUB_DEVICES_MAX))) }
+            @if let Some(cost) = usage.cost.as_ref().filter(|_| usage.total_micros_per_month > 0) {
+                (fact("Cost per month", format!("{} {}", amount(usage.total_micros_per_month), cost.currency)))
+            }
+        } }))
+        @if is_stamp { (card("Hubs", places_table(visit, &places, &query))) }
+    };
+    Ok(View::live(&usage.name, content))
+}

@@ -1,0 +1,172 @@
+//! The page of one migration.
+
+use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, selector, wave_members};
+use berth_json::next_steps::unsettled_members;
+use berth_json::{format, names, parse};
+use berth_proto::v1;
+use maud::{Markup, html};
+use serde::Deserialize;
+use v1::MigrationPhase as Phase;
+
+use super::text::{self, count, link, percent, words};
+use super::widgets::{self, Tone, card, fact, heading, object, phase_badge, stat, table};
+use super::{View, Visit, migration_action};
+use crate::problem::Problem;
+use crate::queries;
+
+/// A shorter run gives no useful rate.
+const PACE_SECONDS_MIN: u64 = 5;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Query {
+    id: String,
+}
+
+/// Reads the migration that the query string names.
+pub(super) async fn read(visit: &Visit) -> Result<v1::Migration, Problem> {
+    let name =
+        parse::migration(&visit.query::<Query>()?.id).map_err(|problem| Problem::invalid("id", problem))?;
+    queries::migration(&visit.rpc, &name).await
+}
+
+pub(super) fn title(migration: &v1::Migration) -> String {
+    match migration.display_name.as_str() {
+        "" => format!("Migration {}", number(&migration.name)),
+        name => format!("#{} {name}", number(&migration.name)),
+    }
+}
+
+/// Returns the number of members, and the number at the target.
+pub(super) fn progress(migration: &v1::Migration) -> (u64, u64) {
+    migration.waves.iter().map(wave_members).fold((0, 0), |sum, wave| (sum.0 + wave.0, sum.1 + wave.1))
+}
+
+/// Shows the members at the target, followed by the instructed ones.
+pub(super) fn bar(migration: &v1::Migration, waves: &[v1::MigrationWave]) -> Markup {
+    let sum = |part: fn(&v1::MigrationWave) -> u64| waves.iter().map(part).sum::<u64>();
+    let (total, arrived) = (sum(|wave| wave_members(wave).0), sum(|wave| wave_members(wave).1));
+    let tone = match migration.phase() {
+        Phase::Paused | Phase::RollingBack => Tone::Warning,
+        _ if arrived == total => Tone::Good,
+        _ => Tone::Busy,
+    };
+    widgets::bar(tone, arrived, sum(|wave| wave.members.unwrap_or_default().instructed), total)
+}
+
+pub(super) fn route(migration: &v1::Migration) -> Markup {
+    let spec = migration.spec.as_ref();
+    let source = match spec.and_then(selector) {
+        None => html! { "Listed devices" },
+        Some(selector) if !selector.hub.is_empty() => object("hub", &selector.hub),
+        Some(selector) if !selector.stamp.is_empty() => object("stamp", &selector.stamp),
+        Some(_) => html! { "Any hub" },
+    };
+    let target = match spec.and_then(|spec| Place::from_message(spec.target.as_ref()?)) {
+        Some(Place::Hub(name)) => object("hub", &name),
+        Some(Place::Stamp(name)) => object("stamp", &name),
+        None => widgets::none(),
+    };
+    html! { span.route { (source) " → " (target) } }
+}
+
+pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
+    let migration = read(visit).await?;
+    let ((total, arrived), id) = (progress(&migration), number(&migration.name));
+    let (members, outcomes) = (migration.members.unwrap_or_default(), migration.outcomes.unwrap_or_default());
+    let details = html! { (phase_badge(migration.phase())) (route(&migration)) };
+    let actions = html! { @if visit.can_operate() { (migration_action::buttons(&migration)) } };
+    let member_list =
+        |tab: &str, label: &str| html! { a href=(link("members", &[("id", id), ("show", tab)])) { (label) } };
+    let content = html! {
+        (heading(Some(("Migrations", "migrations")), title(&migration), details, actions))
+        @if let Some(last) = migration.history.last().filter(|_| migration.phase() == Phase::Paused) {
+            (widgets::notice(Tone::Warning, "Paused", html! { p { "By " (last.actor) @if !last.reason.is_empty() { ": " (last.reason) } } }))
+        }
+        dl.stats {
+            (stat("At target", format!("{}%", percent(arrived, total)), member_list("All", &format!("{} of {} members", count(arrived), count(total)))))
+            (stat("Settled", count(members.settled + outcomes.settled), member_list("Settled", "confirmed by Azure")))
+            @if outcomes.stragglers > 0 {
+                (stat("Stragglers", count(outcomes.stragglers), member_list("Stragglers", "left behind")))
+            } @else {
+                (stat("Pending", count(unsettled_members(&migration)), member_list("Pending", "see why")))
+            }
+            (pace(&migration))
+        }
+        (card("Waves", waves(&migration)))
+        div.columns {
+            (card("History", history(&migration)))
+            @if let Some(spec) = &migration.spec { (card("Settings", settings(&migration, spec))) }
+        }
+    };
+    Ok(View::live(title(&migration), content))
+}
+
+/// Shows the average rate since the start, and the time left at that rate.
+fn pace(migration: &v1::Migration) -> Markup {
+    let started = migration
+        .history
+        .iter()
+        .find(|change| change.phase() == Phase::Moving)
+        .and_then(|change| change.time);
+    let (seconds, (total, arrived)) = (started.map_or(0, text::seconds_since), progress(migration));
+    // A cut-over moves the mappings at once, and Azure follows.
+    let done = if is_cut_over(migration) { migration.members.unwrap_or_default().settled } else { arrived };
+    let is_running = matches!(migration.phase(), Phase::Moving | Phase::Settling);
+    if !is_running || seconds < PACE_SECONDS_MIN || done == 0 || done >= total {
+        return stat("Time left", "–", if is_running { "no estimate" } else { "not moving" });
+    }
+    let left = text::duration((total - done).saturating_mul(seconds) / done);
+    stat("Time left", left, format!("at {} a minute so far", count(done * 60 / seconds)))
+}
+
+fn waves(migration: &v1::Migration) -> Markup {
+    let columns = ["Wave", "State", "At target", "#Staged", "#Instructed", "#Arrived", "#Settled"];
+    table(
+        "Wave progress",
+        &columns,
+        html! { @for (index, wave) in migration.waves.iter().enumerate() {
+            @let ((total, arrived), members) = (wave_members(wave), wave.members.unwrap_or_default());
+            tr {
+                th scope="row" { "Wave " (index) }
+                td { @if wave.released { (widgets::badge(Tone::Busy, "Released")) } @else { (widgets::badge(Tone::Neutral, "Not released")) } }
+                td { div.meter { (bar(migration, std::slice::from_ref(wave))) (count(arrived)) " of " (count(total)) } }
+                @for number in [members.staged, members.instructed, members.arrived, members.settled] { td.n { (count(number)) } }
+            }
+        } },
+    )
+}
+
+fn history(migration: &v1::Migration) -> Markup {
+    html! { ol.history { @for change in migration.history.iter().rev() {
+        li {
+            strong { (words(names::migration_phase(change.phase))) } " by " (change.actor)
+            @if !change.reason.is_empty() { p { (change.reason) } }
+            small { (widgets::time(change.time)) }
+        }
+    } } }
+}
+
+fn settings(migration: &v1::Migration, spec: &v1::MigrationSpec) -> Markup {
+    let ramp = spec.ramp.clone().unwrap_or_default();
+    html! { dl.facts {
+        (fact("Mode", if is_cut_over(migration) { "Cut-over" } else { "Handover" }))
+        (fact("Control", if spec.automatic { "Automatic" } else { "Manual" }))
+        @if let Some(selector) = selector(spec) {
+            @if !selector.labels.is_empty() { (fact("Labels", widgets::labels(&selector.labels))) }
+            @if !selector.scope.is_empty() { (fact("DPS scope", &selector.scope)) }
+            @if selector.basis_points > 0 { (fact("Sample", format::percent(selector.basis_points))) }
+        }
+        @if ramp.devices_per_minute > 0 { (fact("Rate limit", format!("{} a minute", count(ramp.devices_per_minute.into())))) }
+        @if !ramp.nudge_method.is_empty() { (fact("Nudge method", &ramp.nudge_method)) }
+        @if spec.cordon_source { (fact("Source", "Cordoned by this migration")) }
+        @if migration.without_lever > 0 { (fact("Without DPS control", text::counted(migration.without_lever, "member"))) }
+        @for key in &spec.routes { (fact("Route", key)) }
+        @for traffic in &migration.traffic {
+            (fact("Traffic Manager", html! {
+                (traffic.step.as_ref().map(format_traffic_step).unwrap_or_default())
+                small { (words(names::traffic_stage(traffic.stage))) " " (traffic.trouble) }
+            }))
+        }
+    } }
+}

@@ -1,0 +1,155 @@
+//! The buttons of a migration, and what each of them does.
+
+use berth_json::migration::{is_cut_over, is_listed, number, wave_members};
+use berth_json::next_steps::{pending_members, uncordon_command};
+use berth_proto::v1;
+use http::StatusCode;
+use maud::{Markup, html};
+use v1::MigrationVerb as Verb;
+
+use super::action::{Change, Done, Proposal, Query};
+use super::text::{counted, utc, words};
+use super::widgets::{self, migration_link};
+use super::{Visit, migration};
+use crate::problem::Problem;
+use crate::steps::{self, Step, StepContext};
+
+/// Each verb's name in a link, its label and its button's class.
+const VERBS: [(Verb, &str, &str, &str); 10] = [
+    (Verb::Stage, "stage", "Stage", "primary"),
+    (Verb::Seal, "seal", "Seal", ""),
+    (Verb::Start, "start", "Start", "primary"),
+    (Verb::Release, "release", "Release next wave", "primary"),
+    (Verb::Resume, "resume", "Resume", "primary"),
+    (Verb::Pause, "pause", "Pause", ""),
+    (Verb::Complete, "complete", "Complete", ""),
+    (Verb::Cancel, "cancel", "Cancel", "danger"),
+    (Verb::RollBack, "rollback", "Roll back", "danger"),
+    (Verb::Forget, "forget", "Delete", "danger"),
+];
+
+/// The revision of the last history entry. The migration's own revision also changes with each member's progress.
+fn last_change(migration: &v1::Migration) -> u64 {
+    migration.history.last().map_or(0, |change| change.revision)
+}
+
+pub(super) fn buttons(migration: &v1::Migration) -> Markup {
+    let seen = last_change(migration).to_string();
+    // Listed members are staged when the console creates the migration.
+    let applies = |verb: Verb| {
+        migration.next_steps.contains(&verb.into()) && !(verb == Verb::Stage && is_listed(migration))
+    };
+    html! { @for (_, name, label, class) in VERBS.into_iter().filter(|(verb, ..)| applies(*verb)) {
+        (widgets::action(label, class, &[("do", name), ("id", number(&migration.name)), ("seen", &seen)]))
+    } }
+}
+
+/// Returns `None` if the query names no migration verb.
+pub(super) async fn propose(
+    visit: &Visit,
+    query: &Query,
+    change: Change,
+) -> Result<Option<Proposal>, Problem> {
+    let Some((verb, _, label, class)) = VERBS.into_iter().find(|(_, name, ..)| *name == query.action) else {
+        return Ok(None);
+    };
+    let migration = migration::read(visit).await?;
+    let (step, effect, options) = describe(verb, &migration, query);
+    let back = migration_link(&migration.name);
+    let run = async {
+        let Change { request_id, reason, dry_run } = change;
+        let context =
+            StepContext { name: migration.name.clone(), request_id, reason, dry_run, expected_revision: 0 };
+        check_unchanged(&migration, query.seen)?;
+        steps::run(&visit.rpc, step, context).await?;
+        let next = if verb == Verb::Forget { "migrations".to_owned() } else { back.clone() };
+        Ok(Done { effect, next: Some(next) })
+    };
+    let result = Some(run.await);
+    let title = format!("{label}: {}", migration::title(&migration));
+    Ok(Some(Proposal { title, button: label, is_dangerous: class == "danger", back, options, result }))
+}
+
+fn check_unchanged(migration: &v1::Migration, seen: u64) -> Result<(), Problem> {
+    let Some(last) = migration.history.last().filter(|last| last.revision != seen) else { return Ok(()) };
+    let detail = format!(
+        "the migration was changed by {} at {}, after this page was opened. Its phase is now {}. Go back and review it",
+        last.actor,
+        utc(last.time.unwrap_or_default()),
+        words(berth_json::names::migration_phase(migration.phase)).to_lowercase(),
+    );
+    Err(Problem::new(StatusCode::PRECONDITION_FAILED, "REVISION_MISMATCH", detail))
+}
+
+/// Returns the step, its effect and the form fields that modify it.
+fn describe(verb: Verb, migration: &v1::Migration, query: &Query) -> (Step, Markup, Option<Markup>) {
+    let wave = steps::next_wave(migration);
+    let size = counted(migration.waves.get(wave as usize).map_or(0, |wave| wave_members(wave).0), "device");
+    let release = match is_cut_over(migration) {
+        true => format!(
+            "Wave {wave} switches {size} to the target at once. Berth then updates their enrollments."
+        ),
+        false => format!(
+            "Berth updates the enrollments of {size} in wave {wave}. Each mapping moves when its device registers at the target."
+        ),
+    };
+    let mut options = None;
+    let (step, effect) = match verb {
+        Verb::Stage | Verb::Unspecified => (
+            Step::Stage { ids: None, on_error: 0, seal: false },
+            "The leader selects the members and reserves capacity for them. No device moves yet.".to_owned(),
+        ),
+        Verb::Seal => (
+            Step::Seal,
+            format!("The member list becomes final with {}.", counted(migration.population, "device")),
+        ),
+        Verb::Start => {
+            let label = format!(
+                "Accept that Berth cannot control the DPS assignment of {}",
+                counted(migration.without_lever, "member")
+            );
+            let is_needed = migration.without_lever > 0 && is_cut_over(migration);
+            options = is_needed.then(|| widgets::checkbox("accept_no_lever", &label, query.accept_no_lever));
+            (Step::Start { accept_no_lever: query.accept_no_lever }, release)
+        }
+        Verb::Release => (Step::Release { wave: Some(wave) }, release),
+        Verb::Pause => (
+            Step::Pause,
+            "Berth stops instructing members. Devices that were already instructed may still move."
+                .to_owned(),
+        ),
+        Verb::Resume => (Step::Resume, "The migration continues where it was paused.".to_owned()),
+        Verb::Cancel => (Step::Cancel, "The migration ends and releases its reserved capacity.".to_owned()),
+        Verb::RollBack => {
+            let label = "Switch all mappings back now, without waiting for devices to register";
+            options = (!is_cut_over(migration)).then(|| widgets::checkbox("now", label, query.now));
+            let moved = counted(migration::progress(migration).1, "device");
+            (
+                Step::RollBack { at_once: query.now },
+                format!("All members return to their source hubs, including {moved} at the target."),
+            )
+        }
+        Verb::Complete => {
+            let (pending, allowed) = (pending_members(migration), query.stragglers.unwrap_or(0));
+            let hint = format!("Pending now: {}.", counted(pending, "member"));
+            options = (pending > 0).then(|| {
+                widgets::field("stragglers", "Members that may be left behind", &allowed.to_string(), &hint)
+            });
+            let effect = format!(
+                "The migration ends with {}. It cannot be rolled back afterwards.",
+                counted(pending, "straggler")
+            );
+            (Step::Complete { stragglers_max: allowed }, effect)
+        }
+        Verb::Forget => (
+            Step::Forget,
+            "Berth deletes the migration's history and member list. No device moves.".to_owned(),
+        ),
+    };
+    let keeps_cordon = matches!(verb, Verb::Cancel | Verb::RollBack) && uncordon_command(migration).is_some();
+    (
+        step,
+        html! { p { (effect) } @if keeps_cordon { p { "The source stays cordoned until you uncordon it." } } },
+        options,
+    )
+}

@@ -1,0 +1,148 @@
+//! The lists of migrations and of their members.
+
+use berth_json::format::each;
+use berth_json::migration::number;
+use berth_json::names;
+use berth_proto::v1;
+use maud::{Markup, html};
+use serde::Deserialize;
+use v1::{MemberOutcome, MemberPhase};
+
+use super::migration::{self, progress, route, title};
+use super::text::{count, link, percent, words};
+use super::widgets::{self, card, empty, heading, migration_link, object, phase_badge, table};
+use super::{PAGE_SIZE, View, Visit};
+use crate::problem::Problem;
+use crate::queries;
+
+/// The tabs of the member list: name, phases and outcomes.
+const MEMBER_TABS: [(&str, &[MemberPhase], &[MemberOutcome]); 4] = [
+    ("All", &[], &[]),
+    ("Pending", &[MemberPhase::Staged, MemberPhase::Instructed, MemberPhase::Arrived], &[]),
+    ("Settled", &[MemberPhase::Settled], &[MemberOutcome::Settled]),
+    ("Stragglers", &[], &[MemberOutcome::Straggler, MemberOutcome::Diverted]),
+];
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Query {
+    show: String,
+    page_token: String,
+}
+
+pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
+    let Query { show, page_token } = visit.query()?;
+    let open = show != "All";
+    let page = visit
+        .rpc
+        .call(v1::ListMigrationsRequest { page_size: PAGE_SIZE, page_token, open, ..Default::default() })
+        .await?;
+    let create =
+        html! { @if visit.can_operate() { a.button.primary href="new-migration" { "New migration" } } };
+    let tabs = [
+        ("In progress", "migrations".to_owned(), open),
+        ("All", link("migrations", &[("show", "All")]), !open),
+    ];
+    let content = html! {
+        (heading(None, "Migrations", html! {}, create))
+        section.card {
+            (widgets::tabs("Migration filter", tabs))
+            @if page.migrations.is_empty() {
+                (empty(if open { "No migration is in progress" } else { "No migrations yet" }, html! {
+                    p { "A migration moves devices to another hub in waves. You can roll it back until you complete it." }
+                }))
+            } @else {
+                (table_of(&page.migrations))
+                (widgets::next_page(visit, &page.next_page_token))
+            }
+        }
+    };
+    Ok(View::live("Migrations", content))
+}
+
+pub(super) fn table_of(migrations: &[v1::Migration]) -> Markup {
+    table(
+        "Migration list",
+        &["Migration", "Phase", "Source and target", "At target", "#Members"],
+        html! {
+            @for entry in migrations {
+                @let (total, arrived) = progress(entry);
+                tr {
+                    th scope="row" { a href=(migration_link(&entry.name)) { (title(entry)) } }
+                    td { (phase_badge(entry.phase())) }
+                    td { (route(entry)) }
+                    td { div.meter { (migration::bar(entry, &entry.waves)) (percent(arrived, total)) "%" } }
+                    td.n { (count(entry.population)) }
+                }
+            }
+        },
+    )
+}
+
+pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
+    let (Query { show, page_token }, entry) = (visit.query()?, migration::read(visit).await?);
+    let (current, phases, outcomes) =
+        MEMBER_TABS.into_iter().find(|tab| tab.0 == show).unwrap_or(MEMBER_TABS[0]);
+    let waiting =
+        if current == "Pending" { queries::waiting(&visit.rpc, &entry, None).await } else { Vec::new() };
+    let request = v1::ListMembersRequest {
+        parent: entry.name.clone(),
+        page_size: PAGE_SIZE,
+        page_token,
+        phases: each(phases, |phase| (*phase).into()),
+        outcomes: each(outcomes, |outcome| (*outcome).into()),
+        consistency: None,
+    };
+    let page = visit.rpc.call(request).await?;
+    let tab = |(name, ..): (&'static str, _, _)| {
+        (name, link("members", &[("id", number(&entry.name)), ("show", name)]), name == current)
+    };
+    let content = html! {
+        (heading(Some((&title(&entry), &migration_link(&entry.name))), "Members", phase_badge(entry.phase()), html! {}))
+        @if !waiting.is_empty() {
+            (card("Why members are waiting", table("Reasons", &["Reason", "Example", "#In the sample"], html! {
+                @for group in &waiting { tr {
+                    td { (widgets::message(&group.reason)) }
+                    td { (object("device", &group.example)) }
+                    td.n { (count(group.members.into())) }
+                } }
+            })))
+        }
+        section.card {
+            (widgets::tabs("Member filter", MEMBER_TABS.map(tab)))
+            @if page.members.is_empty() {
+                (empty("No members on this page", html! {}))
+            } @else {
+                (table("Member list", &["Device", "#Wave", "State", "From", "To"], html! {
+                    @for member in &page.members { (member_row(member)) }
+                }))
+            }
+            (widgets::next_page(visit, &page.next_page_token))
+        }
+    };
+    // Each listing pins a snapshot on the node, so this page does not reload itself.
+    Ok(View::still("Members", content, None))
+}
+
+fn member_row(member: &v1::MigrationMember) -> Markup {
+    let state = if member.outcome == 0 {
+        names::member_phase(member.phase)
+    } else {
+        names::member_outcome(member.outcome)
+    };
+    let reason = match member.straggler_reason() {
+        v1::StragglerReason::Unspecified => member.hindrance.as_str(),
+        v1::StragglerReason::NotTold => "its enrollment was not updated",
+        v1::StragglerReason::NotCome => "it did not register again",
+        v1::StragglerReason::NotAgreed => "Azure did not confirm the target",
+        v1::StragglerReason::NoLever => "Berth cannot control its DPS assignment",
+        v1::StragglerReason::CameOnline => "it first registered during the migration, so it stays assigned",
+    };
+    html! { tr {
+        th scope="row" { (object("device", &member.device_id)) }
+        td.n { (member.wave) }
+        td { (words(state)) @if !reason.is_empty() { small { (widgets::message(reason)) } } }
+        td { (member.from) }
+        td { (member.to) }
+    } }
+}

@@ -1,0 +1,171 @@
+//! The web console. Pages are rendered on the server and work without JavaScript.
+//!
+//! All pages are in one folder and all links are relative, so a proxy can mount the console at any path.
+
+mod action;
+mod assets;
+mod cluster;
+mod device;
+mod drift;
+mod fleet;
+mod layout;
+mod migration;
+mod migration_action;
+mod migrations;
+mod new_migration;
+mod plan;
+mod text;
+mod widgets;
+
+use berth_proto::v1;
+use http::header::{ALLOW, CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use maud::Markup;
+use serde::de::DeserializeOwned;
+use tonic::body::Body;
+
+use crate::problem::Problem;
+use crate::rpc::Rpc;
+use crate::{Content, input, respond, set_header};
+use layout::{Overview, Section};
+
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+/// Maximum rows of a table.
+const PAGE_SIZE: u32 = 100;
+/// The drift count needs the leader, and must not delay the pages that explain a missing leader.
+const DRIFT_TIMEOUT_MS: u32 = 500;
+
+/// One request and its caller.
+struct Visit {
+    rpc: Rpc,
+    uri: Uri,
+    /// The body of a POST request.
+    form: Option<input::Buffered>,
+    overview: Overview,
+}
+
+impl Visit {
+    fn query<T: DeserializeOwned>(&self) -> Result<T, Problem> {
+        input::form(self.uri.query().unwrap_or_default().as_bytes())
+    }
+
+    /// Decides which buttons to show. The node checks the role again for each call.
+    fn can_operate(&self) -> bool {
+        self.overview.caller.roles.iter().any(|role| role == "operator" || role == "admin")
+    }
+}
+
+enum View {
+    Page(Page),
+    Redirect(String),
+}
+
+struct Page {
+    title: String,
+    content: Markup,
+    /// A live page reloads its content every few seconds.
+    is_live: bool,
+    status: StatusCode,
+}
+
+impl View {
+    fn live(title: impl Into<String>, content: Markup) -> Self {
+        Self::Page(Page { title: title.into(), content, is_live: true, status: StatusCode::OK })
+    }
+
+    /// A page that does not reload. It has the status of `problem`, if it shows one.
+    fn still(title: impl Into<String>, content: Markup, problem: Option<&Problem>) -> Self {
+        let status = problem.map_or(StatusCode::OK, Problem::status);
+        Self::Page(Page { title: title.into(), content, is_live: false, status })
+    }
+}
+
+pub(crate) fn serves(path: &str) -> bool {
+    path == "/" || path == "/console" || path.starts_with("/console/")
+}
+
+pub(crate) async fn serve(request: Request<Body>, rpc: Rpc) -> Response<Content> {
+    let (parts, body) = request.into_parts();
+    let Some(name) = parts.uri.path().strip_prefix("/console/") else {
+        return redirect("console/".to_owned());
+    };
+    let is_post = parts.method == Method::POST && matches!(name, "action" | "new-migration");
+    if !is_post && !parts.method.is_safe() {
+        let detail = format!("this page does not support {}; open it with a link", parts.method);
+        let mut response =
+            refuse(&Problem::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", detail));
+        set_header(&mut response, ALLOW, "GET".to_owned());
+        return response;
+    }
+    if let Some(asset) = assets::serve(name, &parts.headers) {
+        return asset;
+    }
+    let prepare = async {
+        let overview = read_overview(&rpc).await?;
+        let form = input::read_body(&parts.headers, body, "application/x-www-form-urlencoded", &rpc).await?;
+        Ok(Visit { rpc: rpc.clone(), uri: parts.uri.clone(), form: is_post.then_some(form), overview })
+    };
+    let visit = match prepare.await {
+        Ok(visit) => visit,
+        Err(problem) => return refuse(&problem),
+    };
+    let (section, view) = render(name, &visit).await;
+    match view {
+        Ok(View::Page(page)) => html(page, section, Some(&visit.overview)),
+        Ok(View::Redirect(location)) => redirect(location),
+        Err(problem) => {
+            let page = layout::error_page(&problem);
+            html(Page { is_live: page.is_live && !is_post, ..page }, section, Some(&visit.overview))
+        }
+    }
+}
+
+async fn render(name: &str, visit: &Visit) -> (Section, Result<View, Problem>) {
+    match name {
+        "" => (Section::Fleet, fleet::overview(visit).await),
+        "hub" => (Section::Fleet, fleet::place(visit, v1::TopologyKind::Hub).await),
+        "stamp" => (Section::Fleet, fleet::place(visit, v1::TopologyKind::Stamp).await),
+        "devices" => (Section::Devices, device::list(visit).await),
+        "device" => (Section::Devices, Box::pin(device::show(visit)).await),
+        "migrations" => (Section::Migrations, migrations::list(visit).await),
+        "migration" => (Section::Migrations, migration::show(visit).await),
+        "members" => (Section::Migrations, Box::pin(migrations::members(visit)).await),
+        "new-migration" => (Section::Migrations, Box::pin(new_migration::serve(visit)).await),
+        "drift" => (Section::Drift, drift::list(visit).await),
+        "cluster" => (Section::Cluster, Ok(cluster::show(&visit.overview.status))),
+        "action" => (Section::None, Box::pin(action::serve(visit)).await),
+        _ => {
+            let detail = format!("the console has no page `{name}`");
+            (Section::None, Err(Problem::new(StatusCode::NOT_FOUND, "PATH_UNKNOWN", detail)))
+        }
+    }
+}
+
+async fn read_overview(rpc: &Rpc) -> Result<Overview, Problem> {
+    let status = rpc.call(v1::StatusRequest {}).await?;
+    let caller = rpc.call(v1::WhoAmIRequest {}).await?;
+    let request = v1::GetDriftSummaryRequest::default();
+    let drift = rpc.clone().with_timeout(DRIFT_TIMEOUT_MS).call(request).await.ok();
+    Ok(Overview { status, caller, drift: drift.map(|summary| summary.counts) })
+}
+
+/// Renders a problem that prevents all pages.
+pub(crate) fn refuse(problem: &Problem) -> Response<Content> {
+    html(layout::error_page(problem), Section::None, None)
+}
+
+fn html(page: Page, section: Section, overview: Option<&Overview>) -> Response<Content> {
+    let document = layout::document(&page, section, overview).into_string();
+    let mut response = respond(page.status, "text/html; charset=utf-8", document);
+    response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    // `no-referrer` would also hide the origin of the console's own forms.
+    response.headers_mut().insert(REFERRER_POLICY, HeaderValue::from_static("same-origin"));
+    response
+}
+
+fn redirect(location: String) -> Response<Content> {
+    let mut response = respond(StatusCode::SEE_OTHER, "text/plain", "");
+    set_header(&mut response, LOCATION, location);
+    response
+}

@@ -1,0 +1,216 @@
+//! The form that plans and creates a migration.
+
+use berth_json::migration::Place;
+use berth_json::parse;
+use berth_json::plan::Plan;
+use berth_proto::v1;
+use maud::{Markup, html};
+use serde::{Deserialize, Serialize};
+use v1::migration_spec::Population;
+
+use super::action::{Change, can_resend, confirm_fields};
+use super::widgets::{
+    self, card, checkbox, empty, field, heading, migration_link, parse_place, place_select,
+};
+use super::{View, Visit, plan};
+use crate::problem::Problem;
+use crate::steps::{self, Step, StepContext};
+use crate::{input, queries};
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Form {
+    name: String,
+    from: String,
+    labels: String,
+    percent: String,
+    device_ids: String,
+    to: String,
+    cut_over: bool,
+    waves: String,
+    rate: String,
+    nudge: String,
+    cordon_source: bool,
+    automatic: bool,
+    /// Only the form that creates the migration has this.
+    plan_token: String,
+}
+
+impl Form {
+    fn ids(&self) -> Vec<String> {
+        // IDs may contain commas.
+        self.device_ids.split_whitespace().map(str::to_owned).collect()
+    }
+
+    fn spec(&self) -> Result<v1::MigrationSpec, Problem> {
+        let invalid = |field: &'static str| move |problem: String| Problem::invalid(field, problem);
+        let mut selector = v1::DeviceSelector {
+            labels: input::labels("labels", input::words(&self.labels))?,
+            ..Default::default()
+        };
+        match Some(&self.from)
+            .filter(|from| !from.is_empty())
+            .map(|from| parse_place("source", from))
+            .transpose()?
+        {
+            Some(Place::Hub(name)) => selector.hub = name,
+            Some(Place::Stamp(name)) => selector.stamp = name,
+            None => {}
+        }
+        if !self.percent.trim().is_empty() {
+            selector.basis_points = parse::percent(self.percent.trim()).map_err(invalid("sample"))?;
+        }
+        let population = match (selector == v1::DeviceSelector::default(), self.ids().is_empty()) {
+            (false, true) => Population::Selector(selector),
+            (true, false) => Population::Listed(v1::ListedPopulation {}),
+            _ => {
+                return Err(Problem::invalid(
+                    "devices",
+                    "either select them by source and labels, or list their IDs",
+                ));
+            }
+        };
+        let devices_per_minute = match self.rate.trim() {
+            "" => 0,
+            rate => rate.parse().map_err(|_| {
+                Problem::invalid("rate limit", format_args!("`{rate}` is not a whole number"))
+            })?,
+        };
+        let ramp = v1::MigrationRamp {
+            devices_per_minute,
+            nudge_method: self.nudge.trim().to_owned(),
+            ..Default::default()
+        };
+        Ok(v1::MigrationSpec {
+            mode: if self.cut_over { v1::MigrationMode::CutOver } else { v1::MigrationMode::Handover }.into(),
+            population: Some(population),
+            target: Some(parse_place("target", &self.to)?.into_message()),
+            waves: parse::waves(input::words(&self.waves)).map_err(invalid("waves"))?,
+            cordon_source: self.cordon_source,
+            automatic: self.automatic,
+            ramp: (ramp != v1::MigrationRamp::default()).then_some(ramp),
+            ..Default::default()
+        })
+    }
+}
+
+pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
+    let (mut form, mut change): (Form, Change) = match &visit.form {
+        Some(body) => (input::form(&body.data)?, input::form(&body.data)?),
+        None => (visit.query()?, Change::default()),
+    };
+    let mut failure = None;
+    if visit.form.is_some() && !form.plan_token.is_empty() {
+        match Box::pin(create(visit, &form, &change)).await {
+            Ok(name) => return Ok(View::Redirect(migration_link(&name))),
+            Err(problem) => failure = Some(problem),
+        }
+    }
+    let planned = match visit.form {
+        Some(_) => Some(async { queries::plan(&visit.rpc, form.spec()?, &form.ids(), None).await }.await),
+        None => None,
+    };
+    // A retry must repeat the first request exactly. Any other request needs a new ID.
+    if !failure.as_ref().is_some_and(can_resend) {
+        change.request_id.clear();
+        form.plan_token =
+            planned.iter().flatten().find_map(|plan| plan.plan_token.clone()).unwrap_or_default();
+    }
+    let places = queries::capacity(&visit.rpc, "").await?;
+    let content = html! {
+        (heading(Some(("Migrations", "migrations")), "New migration", html! {}, html! {}))
+        div.columns.form-first {
+            (card("Specification", fields(&form, &places)))
+            div #plan {
+                @if let Some(problem) = &failure { (widgets::problem("The change failed", problem)) }
+                @match &planned {
+                    None => (card("Plan", empty("No plan yet", html! {
+                        p { "The plan is a dry run. It shows the members, conflicts, capacity and duration." }
+                    }))),
+                    Some(Err(problem)) => (widgets::problem("The migration cannot be planned", problem)),
+                    Some(Ok(planned)) => (result(visit, planned, &form, &change)),
+                }
+            }
+        }
+    };
+    let problem = failure.as_ref().or(planned.as_ref().and_then(|planned| planned.as_ref().err()));
+    Ok(View::still("New migration", content, problem))
+}
+
+/// Returns the name of the new migration. Listed devices are staged, except those that the plan showed as excluded.
+async fn create(visit: &Visit, form: &Form, change: &Change) -> Result<String, Problem> {
+    let Change { request_id, reason, .. } = change.clone();
+    let request = v1::CreateMigrationRequest {
+        request_id: request_id.clone(),
+        reason: reason.clone(),
+        validate_only: false,
+        display_name: form.name.trim().to_owned(),
+        spec: Some(form.spec()?),
+        plan_token: form.plan_token.clone(),
+    };
+    let migration = visit.rpc.call(request).await?.migration.ok_or_else(Problem::incomplete)?;
+    let accepts_members =
+        matches!(migration.phase(), v1::MigrationPhase::Planned | v1::MigrationPhase::Staging);
+    if accepts_members && !form.ids().is_empty() {
+        let step = Step::Stage { ids: Some(form.ids()), on_error: v1::OnError::Continue.into(), seal: true };
+        let context = StepContext {
+            name: migration.name.clone(),
+            request_id,
+            reason,
+            dry_run: false,
+            expected_revision: 0,
+        };
+        steps::run(&visit.rpc, step, context).await?;
+    }
+    Ok(migration.name)
+}
+
+fn fields(form: &Form, places: &v1::GetCapacityResponse) -> Markup {
+    html! { form.body method="post" action="new-migration#plan" {
+        (field("name", "Name", &form.name, ""))
+        fieldset {
+            legend { "Devices" }
+            (place_select(("from", "Source"), &form.from, places, true))
+            div.pair {
+                (field("labels", "Labels", &form.labels, "Such as ring=1, region=west"))
+                (field("percent", "Sample", &form.percent, "Such as 5%"))
+            }
+            details open[!form.device_ids.is_empty()] {
+                summary { "List device IDs instead" }
+                div.field {
+                    label for="device_ids" { "Device IDs, one on each line" }
+                    textarea #device_ids name="device_ids" rows="5" spellcheck="false" { (form.device_ids) }
+                }
+            }
+        }
+        fieldset {
+            legend { "Move" }
+            (place_select(("to", "Target"), &form.to, places, true))
+            div.pair {
+                (field("waves", "Waves", &form.waves, "Such as 100, 5%, rest"))
+                (field("rate", "Rate limit", &form.rate, "Devices per minute"))
+            }
+            (field("nudge", "Nudge method", &form.nudge, "A direct method that makes a device register again"))
+            (checkbox("cut_over", "Cut over: switch each wave at once instead of handing devices over", form.cut_over))
+            (checkbox("cordon_source", "Cordon the source", form.cordon_source))
+            (checkbox("automatic", "Stage, start and complete automatically", form.automatic))
+        }
+        button.primary { "Show the plan" }
+    } }
+}
+
+fn result(visit: &Visit, planned: &Plan, form: &Form, change: &Change) -> Markup {
+    let values = serde_json::to_value(form).unwrap_or_default();
+    html! {
+        (card("Plan", html! { div.body { (plan::show(planned)) p.muted { "Nothing has changed yet." } } }))
+        @if visit.can_operate() && !form.plan_token.is_empty() && planned.obstacles.is_empty() {
+            (card("Confirm", html! { form.body method="post" action="new-migration#plan" {
+                // These are the planned values. Later edits in the other form do not change them.
+                @for (name, value) in values.as_object().into_iter().flatten() {
+                    input type="hidden" name=(name) value=(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+                }
+                (confirm_fields(change, "Create the migration", "primary", "migrations"))
+            } }))
+        }
+    }
+}

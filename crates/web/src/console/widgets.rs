@@ -1,0 +1,261 @@
+//! Parts that several pages use.
+
+use berth_json::migration::number;
+use berth_json::names;
+use berth_proto::v1;
+use maud::{Markup, Render, html};
+
+use super::Visit;
+use super::text::{self, link, sentence_case, words};
+use crate::api::query_with_token;
+use crate::problem::Problem;
+
+/// The color of a state. The state is always also written as a word.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tone {
+    Neutral,
+    Good,
+    Busy,
+    Warning,
+    Bad,
+}
+
+impl Tone {
+    pub(super) fn class(self) -> &'static str {
+        match self {
+            Self::Neutral => "neutral",
+            Self::Good => "good",
+            Self::Busy => "busy",
+            Self::Warning => "warning",
+            Self::Bad => "bad",
+        }
+    }
+}
+
+pub(super) fn badge(tone: Tone, label: &str) -> Markup {
+    html! { span.badge.(tone.class()) { (label) } }
+}
+
+pub(super) fn state_badge(state: v1::AcceptState) -> Markup {
+    let tone = match state {
+        v1::AcceptState::Active => Tone::Good,
+        v1::AcceptState::Offline => Tone::Bad,
+        _ => Tone::Warning,
+    };
+    badge(tone, &words(names::accept_state(state.into())))
+}
+
+pub(super) fn phase_badge(phase: v1::MigrationPhase) -> Markup {
+    use v1::MigrationPhase::*;
+    let tone = match phase {
+        Completed => Tone::Good,
+        Staging | Moving | Settling | Completing => Tone::Busy,
+        Paused | RollingBack | Cancelling => Tone::Warning,
+        Unspecified | Planned | Staged | RolledBack | Cancelled => Tone::Neutral,
+    };
+    badge(tone, &words(names::migration_phase(phase.into())))
+}
+
+/// The top of a page. `parent` is the label and link of the page above it.
+pub(super) fn heading(
+    parent: Option<(&str, &str)>,
+    title: impl Render,
+    details: Markup,
+    actions: Markup,
+) -> Markup {
+    html! {
+        div.heading {
+            div {
+                @if let Some((label, href)) = parent { a.parent href=(href) { (label) } }
+                h1 { (title) }
+                div.details { (details) }
+            }
+            div.actions { (actions) }
+        }
+    }
+}
+
+pub(super) fn card(title: &str, content: Markup) -> Markup {
+    html! { section.card { h2 { (title) } (content) } }
+}
+
+pub(super) fn stat(label: &str, value: impl Render, note: impl Render) -> Markup {
+    html! { div.stat { dt { (label) } dd.value { (value) } dd.note { (note) } } }
+}
+
+pub(super) fn fact(label: &str, value: impl Render) -> Markup {
+    html! { div { dt { (label) } dd { (value) } } }
+}
+
+/// A column name that starts with `#` is for numbers, which are aligned to the right.
+pub(super) fn table(name: &str, columns: &[&str], rows: Markup) -> Markup {
+    html! {
+        // A keyboard must be able to scroll a wide table.
+        div.scroll tabindex="0" role="region" aria-label=(name) {
+            table {
+                thead { tr { @for column in columns {
+                    th.n[column.starts_with('#')] scope="col" { (column.trim_start_matches('#')) }
+                } } }
+                tbody { (rows) }
+            }
+        }
+    }
+}
+
+/// A bar with a solid part and a lighter part after it. The figures must also appear as text.
+pub(super) fn bar(tone: Tone, solid: u64, light: u64, whole: u64) -> Markup {
+    let width = |part: u64| format!("{}%", text::percent(part, whole).clamp((part > 0).into(), 100));
+    html! {
+        svg.bar.(tone.class()) aria-hidden="true" {
+            @if light > 0 { rect.light width=(width(solid + light)) {} }
+            rect width=(width(solid)) {}
+        }
+    }
+}
+
+pub(super) fn empty(title: &str, explanation: Markup) -> Markup {
+    html! { div.empty { p.title { (title) } (explanation) } }
+}
+
+pub(super) fn notice(tone: Tone, title: &str, content: Markup) -> Markup {
+    html! { div.notice.(tone.class()) { strong { (title) } (content) } }
+}
+
+pub(super) fn problem(title: &str, problem: &Problem) -> Markup {
+    html! { div role="alert" { (notice(Tone::Bad, title, html! { p { (message(&problem.detail)) } })) } }
+}
+
+/// Shows the critical conditions, then the others. Each group lists at most `limit`.
+pub(super) fn conditions(conditions: &[v1::Condition], limit: usize) -> Markup {
+    html! { @for (is_critical, tone, title) in [(true, Tone::Bad, "Critical"), (false, Tone::Warning, "Warning")] {
+        @let group = Vec::from_iter(conditions.iter().filter(|condition| condition.critical == is_critical));
+        @if !group.is_empty() {
+            (notice(tone, title, html! { ul {
+                @for entry in group.iter().take(limit) { li { (message(&entry.problem)) " " (message(&entry.fix)) } }
+                @if group.len() > limit { li { a href="cluster" { (group.len() - limit) " more" } } }
+            } }))
+        }
+    } }
+}
+
+/// Shows related messages in one notice.
+pub(super) fn messages(tone: Tone, title: &str, messages: &[String]) -> Markup {
+    html! { @if !messages.is_empty() { (notice(tone, title, html! { ul { @for text in messages { li { (message(text)) } } } })) } }
+}
+
+/// Renders a message as a sentence, with its `quoted` parts as code.
+pub(super) fn message(message: &str) -> Markup {
+    // A name at the start keeps its case.
+    let is_word = message
+        .split([' ', ':'])
+        .next()
+        .is_some_and(|word| word.bytes().all(|byte| byte.is_ascii_lowercase()));
+    let sentence = if is_word { sentence_case(message) } else { message.to_owned() };
+    let sentence = format!("{}.", sentence.trim_end_matches('.'));
+    html! {
+        @for (index, part) in sentence.split('`').enumerate() {
+            @if index % 2 == 1 { code { (part) } } @else { (part) }
+        }
+    }
+}
+
+/// A link that looks like a button, and leads to the dry run of an action.
+pub(super) fn action(label: &str, class: &str, query: &[(&str, &str)]) -> Markup {
+    html! { a.button.(class) href=(link("action", query)) { (label) "…" } }
+}
+
+pub(super) fn tabs<'a>(name: &str, tabs: impl IntoIterator<Item = (&'a str, String, bool)>) -> Markup {
+    html! {
+        nav.tabs aria-label=(name) {
+            @for (label, href, is_current) in tabs { a href=(href) aria-current=[is_current.then_some("true")] { (label) } }
+        }
+    }
+}
+
+pub(super) fn next_page(visit: &Visit, token: &str) -> Markup {
+    html! { @if !token.is_empty() { div.pager { a.button href=(query_with_token(&visit.uri, token)) { "Next page" } } } }
+}
+
+pub(super) fn labels(labels: &std::collections::BTreeMap<String, String>) -> Markup {
+    html! { @for (key, value) in labels { span.label { (key) "=" (value) } " " } }
+}
+
+pub(super) fn time(time: Option<prost_types::Timestamp>) -> Markup {
+    html! { @match time { Some(time) => time datetime=(time) { (text::utc(time)) }, None => (none()) } }
+}
+
+pub(super) fn none() -> Markup {
+    html! { span.muted { "–" } }
+}
+
+pub(super) fn or_none(text: &str) -> Markup {
+    html! { @if text.is_empty() { (none()) } @else { (text) } }
+}
+
+/// Links to the page of a `device`, `hub` or `stamp`.
+pub(super) fn object(page: &str, name: &str) -> Markup {
+    html! { @if name.is_empty() { (none()) } @else { a href=(link(page, &[("id", name)])) { (name) } } }
+}
+
+pub(super) fn migration_link(name: &str) -> String {
+    link("migration", &[("id", number(name))])
+}
+
+/// A labelled text input.
+pub(super) fn field(name: &str, label: &str, value: &str, hint: &str) -> Markup {
+    let hint_id = (!hint.is_empty()).then(|| format!("{name}-hint"));
+    html! {
+        div.field {
+            label for=(name) { (label) }
+            input id=(name) name=(name) value=(value) aria-describedby=[&hint_id] autocomplete="off" spellcheck="false";
+            @if let Some(id) = &hint_id { small id=(id) { (hint) } }
+        }
+    }
+}
+
+pub(super) fn checkbox(name: &str, label: &str, is_checked: bool) -> Markup {
+    html! { label.check { input type="checkbox" name=(name) value="true" checked[is_checked]; span { (label) } } }
+}
+
+/// Selects a hub, or a stamp if `with_stamps` is set. The values are `hub:NAME` and `stamp:NAME`.
+pub(super) fn place_select(
+    (name, label): (&str, &str),
+    selected: &str,
+    places: &v1::GetCapacityResponse,
+    with_stamps: bool,
+) -> Markup {
+    let groups = [("Hubs", "hub", &places.hubs[..]), ("Stamps", "stamp", &places.stamps[..])];
+    html! {
+        div.field {
+            label for=(name) { (label) }
+            select id=(name) name=(name) {
+                option value="" { "Choose…" }
+                @for (group, kind, entries) in groups.iter().take(1 + usize::from(with_stamps)) {
+                    optgroup label=(group) { @for entry in *entries {
+                        @let value = format!("{kind}:{}", entry.name);
+                        option value=(value) selected[value == selected] { (entry.name) }
+                    } }
+                }
+            }
+        }
+    }
+}
+
+/// Parses a value of [`place_select`].
+pub(super) fn parse_place(field: &str, value: &str) -> Result<berth_json::migration::Place, Problem> {
+    match value.split_once(':') {
+        Some(("hub", name)) => Ok(berth_json::migration::Place::Hub(name.to_owned())),
+        Some(("stamp", name)) => Ok(berth_json::migration::Place::Stamp(name.to_owned())),
+        _ => Err(Problem::invalid(field, "choose a hub or stamp")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_keeps_markup_as_text() {
+        assert_eq!(message("no `<b>` & <i>").into_string(), "No <code>&lt;b&gt;</code> &amp; &lt;i&gt;.");
+    }
+}

@@ -1,0 +1,108 @@
+//! The HTTP/JSON API under `/v1/` and the web console under `/console/`.
+//!
+//! Both only make `berth.v1` calls through a [`Transport`], with the caller's credentials. On a node, those calls pass
+//! the same layers as gRPC calls from the network, so roles, limits, metrics and audit records are the same.
+
+mod api;
+mod console;
+mod guard;
+mod input;
+mod methods;
+mod problem;
+mod queries;
+mod rpc;
+mod steps;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{Full, StreamBody};
+use tonic::Status;
+use tonic::body::Body;
+
+pub use api::openapi;
+pub use guard::AllowedHosts;
+use problem::Problem;
+use rpc::Rpc;
+
+/// Holds buffer space until it is dropped.
+pub type Reservation = Box<dyn Send + Sync>;
+
+/// Connects one HTTP client to the gRPC services.
+pub trait Transport: Send + Sync {
+    /// Runs a gRPC call. The request's body holds all its messages.
+    fn call(&self, request: Request<Bytes>) -> BoxFuture<'static, Response<Body>>;
+
+    /// Returns true if the client's connection uses TLS.
+    fn is_tls(&self) -> bool {
+        false
+    }
+
+    /// Reserves space for a request body.
+    fn reserve(&self, _bytes: usize) -> Result<Reservation, Status> {
+        Ok(Box::new(()))
+    }
+
+    /// Counts response bytes against the client until they are dropped.
+    fn meter(&self, data: Bytes) -> Bytes {
+        data
+    }
+}
+
+/// Returns true if `path` belongs to the API or the console. No gRPC method has such a path.
+pub fn owns_path(path: &str) -> bool {
+    path.starts_with("/v1/") || console::serves(path)
+}
+
+/// Answers an HTTP request. The future is boxed so that other crates do not compile it again.
+pub fn serve(
+    request: Request<Body>,
+    transport: Arc<dyn Transport>,
+    hosts: &AllowedHosts,
+) -> BoxFuture<'static, Response<Body>> {
+    let checked = guard::check(&request, transport.is_tls(), hosts);
+    Box::pin(async move {
+        let rpc = checked.and_then(|()| Rpc::new(Arc::clone(&transport), request.headers()));
+        let mut response = match (console::serves(request.uri().path()), rpc) {
+            (true, Ok(rpc)) => Box::pin(console::serve(request, rpc)).await,
+            (true, Err(problem)) => console::refuse(&problem),
+            (false, Ok(rpc)) => api::serve(request, rpc).await.unwrap_or_else(Problem::into_response),
+            (false, Err(problem)) => problem.into_response(),
+        };
+        let headers = response.headers_mut();
+        headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        response.map(|content| match content {
+            Content::Full(data) => Body::new(Full::new(transport.meter(data))),
+            Content::Stream(chunks) => Body::new(StreamBody::new(
+                chunks.map(move |data| Ok::<_, Status>(Frame::data(transport.meter(data)))),
+            )),
+        })
+    })
+}
+
+/// The body of a response.
+enum Content {
+    Full(Bytes),
+    Stream(BoxStream<'static, Bytes>),
+}
+
+fn respond(status: StatusCode, content_type: &'static str, data: impl Into<Bytes>) -> Response<Content> {
+    let mut response = Response::new(Content::Full(data.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// Sets a header, unless `value` has characters that a header cannot carry.
+fn set_header(response: &mut Response<Content>, name: HeaderName, value: String) {
+    if let Ok(value) = HeaderValue::try_from(value) {
+        response.headers_mut().insert(name, value);
+    }
+}

@@ -1,0 +1,153 @@
+//! Makes gRPC calls on behalf of one HTTP request.
+
+use std::sync::Arc;
+
+use berth_proto::convert::ACTOR_KEY;
+use bytes::{Buf, Bytes};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, TE};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
+use http_body_util::BodyExt;
+use prost::Message;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use crate::Transport;
+use crate::methods::Method;
+use crate::problem::Problem;
+
+/// Size of the gRPC message prefix: a compression flag and a length.
+const PREFIX_BYTES: usize = 5;
+pub(crate) const TIMEOUT_HEADER: &str = "berth-timeout-ms";
+pub(crate) const TIMEOUT_MS_MAX: u32 = 3_600_000;
+/// The only request headers that reach the gRPC layers.
+static COPIED_HEADERS: [HeaderName; 5] = [
+    AUTHORIZATION,
+    HeaderName::from_static(berth_auth::TOKEN_HEADER),
+    HeaderName::from_static(ACTOR_KEY),
+    HeaderName::from_static("traceparent"),
+    HeaderName::from_static("tracestate"),
+];
+
+#[derive(Clone)]
+pub(crate) struct Rpc {
+    pub(crate) transport: Arc<dyn Transport>,
+    headers: HeaderMap,
+}
+
+impl Rpc {
+    pub(crate) fn new(transport: Arc<dyn Transport>, from: &HeaderMap) -> Result<Self, Problem> {
+        let mut headers = HeaderMap::with_capacity(4);
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+        headers
+            .extend(COPIED_HEADERS.iter().filter_map(|name| Some((name.clone(), from.get(name)?.clone()))));
+        let rpc = Self { transport, headers };
+        let Some(timeout) = from.get(TIMEOUT_HEADER) else { return Ok(rpc) };
+        match timeout.to_str().unwrap_or_default().parse() {
+            Ok(millis @ 1..=TIMEOUT_MS_MAX) => Ok(rpc.with_timeout(millis)),
+            _ => Err(Problem::invalid(
+                TIMEOUT_HEADER,
+                format_args!("{timeout:?} is not a number of milliseconds from 1 to {TIMEOUT_MS_MAX}"),
+            )),
+        }
+    }
+
+    pub(crate) fn with_timeout(mut self, millis: u32) -> Self {
+        if let Ok(value) = HeaderValue::try_from(format!("{millis}m")) {
+            self.headers.insert("grpc-timeout", value);
+        }
+        self
+    }
+
+    pub(crate) async fn call<M: Method>(&self, request: M) -> Result<M::Response, Problem> {
+        self.call_at(M::PATH, &[request]).await
+    }
+
+    /// Calls a method that returns one message.
+    pub(crate) async fn call_at<R: Message + Default>(
+        &self,
+        path: &'static str,
+        requests: &[impl Message],
+    ) -> Result<R, Problem> {
+        decode(self.open(path, encode(requests)).await?.only_message().await?)
+    }
+
+    /// Calls a method that returns a stream.
+    pub(crate) async fn stream<M: Method>(&self, requests: &[M]) -> Result<Responses, Problem> {
+        self.open(M::PATH, encode(requests)).await
+    }
+
+    async fn open(&self, path: &'static str, messages: Bytes) -> Result<Responses, Problem> {
+        let mut request = Request::new(messages);
+        *request.method_mut() = http::Method::POST;
+        *request.uri_mut() = Uri::from_static(path);
+        *request.headers_mut() = self.headers.clone();
+        let (parts, body) = self.transport.call(request).await.into_parts();
+        Ok(Responses { is_complete: has_ended(&parts.headers)?, body, unread: Bytes::new() })
+    }
+}
+
+/// The response messages of a call.
+pub(crate) struct Responses {
+    body: Body,
+    unread: Bytes,
+    is_complete: bool,
+}
+
+impl Responses {
+    /// Returns `None` after a successful end.
+    pub(crate) async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Problem> {
+        self.next_bytes().await?.map(decode).transpose()
+    }
+
+    /// Also reads the status, so that the call's metrics show it as complete.
+    async fn only_message(mut self) -> Result<Bytes, Problem> {
+        let message = self.next_bytes().await?.ok_or_else(Problem::incomplete)?;
+        self.next_bytes().await.map(|_| message)
+    }
+
+    async fn next_bytes(&mut self) -> Result<Option<Bytes>, Problem> {
+        loop {
+            if let [_, a, b, c, d, rest @ ..] = &*self.unread
+                && let length = u32::from_be_bytes([*a, *b, *c, *d]) as usize
+                && length <= rest.len()
+            {
+                self.unread.advance(PREFIX_BYTES);
+                return Ok(Some(self.unread.split_to(length)));
+            }
+            if self.is_complete {
+                return Ok(None);
+            }
+            match self.body.frame().await.ok_or_else(Problem::incomplete)??.into_data() {
+                Ok(data) if self.unread.is_empty() => self.unread = data,
+                Ok(data) => self.unread = [&*self.unread, &*data].concat().into(),
+                Err(frame) => self.is_complete = frame.trailers_ref().map_or(Ok(false), has_ended)?,
+            }
+        }
+    }
+}
+
+/// Returns true if `headers` carry the status OK, and an error if they carry another one.
+fn has_ended(headers: &HeaderMap) -> Result<bool, Status> {
+    if headers.get(Status::GRPC_STATUS).is_some_and(|code| code == "0") {
+        return Ok(true);
+    }
+    Status::from_header_map(headers).filter(|status| status.code() != Code::Ok).map_or(Ok(false), Err)
+}
+
+fn encode(messages: &[impl Message]) -> Bytes {
+    let mut buffer = Vec::new();
+    for message in messages {
+        let length = message.encoded_len();
+        buffer.reserve(PREFIX_BYTES + length);
+        buffer.push(0);
+        buffer.extend((length as u32).to_be_bytes());
+        // A vector grows as needed, so this cannot fail.
+        let _ = message.encode(&mut buffer);
+    }
+    buffer.into()
+}
+
+fn decode<R: Message + Default>(message: Bytes) -> Result<R, Problem> {
+    R::decode(message).map_err(|_| Problem::incomplete())
+}
