@@ -1,0 +1,401 @@
+// The web console in Chromium, against real nodes and the emulator.
+//
+// BERTH_DEVICES sets the size of the large fleet. BERTH_SCREENSHOTS names a folder for a picture of each checked page.
+'use strict';
+
+const assert = require('node:assert/strict');
+const { once } = require('node:events');
+const http = require('node:http');
+const https = require('node:https');
+const { after, before, test } = require('node:test');
+
+const { AxeBuilder } = require('@axe-core/playwright');
+const { chromium } = require('playwright-core');
+
+const { Cluster, DPS, HUBS, WAIT_MS, eventually, meter } = require('./cluster.js');
+
+/** @typedef {import('playwright-core').Page} Page */
+
+const MARKUP = '<script>alert(1)</script>"><img src=x onerror=alert(2)>';
+const RULES = ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa', 'best-practice'];
+const cluster = new Cluster();
+const base = `https://${cluster.address(0)}/console/`;
+/** @type {Record<string, string>} */
+const tokens = {};
+/** @type {import('playwright-core').Browser} */
+let browser;
+
+/**
+ * Opens a window. The test fails if a page runs injected code, breaks its policy or contacts another address.
+ * @param {import('node:test').TestContext} t
+ * @param {string} caller
+ * @param {string} url
+ * @param {import('playwright-core').BrowserContextOptions} options
+ * @returns {Promise<Page>}
+ */
+async function open(t, caller, url, options = {}) {
+  const extraHTTPHeaders = caller ? { authorization: `Bearer ${tokens[caller]}` } : undefined;
+  const viewport = { width: 1360, height: 860 };
+  const context = await browser.newContext({ extraHTTPHeaders, viewport, ignoreHTTPSErrors: true, ...options });
+  const page = await context.newPage();
+  /** @type {string[]} */
+  const problems = [];
+  page.setDefaultTimeout(WAIT_MS);
+  page.on('dialog', (dialog) => problems.push(`dialog: ${dialog.message()}`));
+  page.on('pageerror', (error) => problems.push(error.message));
+  page.on('console', (line) => /Content Security Policy/i.test(line.text()) && problems.push(line.text()));
+  page.on('request', (request) => request.url().startsWith(new URL('.', url).href) || problems.push(request.url()));
+  t.after(async () => {
+    await context.close();
+    assert.deepEqual(problems, []);
+  });
+  await page.goto(url);
+  return page;
+}
+
+/**
+ * Runs axe in both color schemes.
+ * @param {Page} page
+ * @param {string} name
+ * @returns {Promise<void>}
+ */
+async function audit(page, name) {
+  // A reload in the middle of an analysis would detach the elements that axe is checking.
+  const toggle = page.locator('#live:visible');
+  const isLive = (await toggle.count()) > 0;
+  if (isLive) await toggle.dispatchEvent('click');
+  for (const colorScheme of /** @type {const} */ (['dark', 'light'])) {
+    await page.emulateMedia({ colorScheme });
+    const { violations } = await new AxeBuilder({ page }).setLegacyMode().withTags(RULES).analyze();
+    const findings = violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html}`));
+    assert.deepEqual(findings, [], `${name}, ${colorScheme}`);
+    const folder = process.env.BERTH_SCREENSHOTS;
+    if (folder) await page.screenshot({ path: `${folder}/${name}-${colorScheme}.png`, fullPage: true, caret: 'initial' });
+  }
+  if (isLive) await toggle.dispatchEvent('click');
+}
+
+/**
+ * Waits for an element. A failure quotes the page.
+ * @param {import('playwright-core').Locator} element
+ * @returns {Promise<void>}
+ */
+async function waitFor(element) {
+  await element.first().waitFor().catch(async () => {
+    assert.fail(`${element} is not on this page:\n${await element.page().locator('main').innerText()}`);
+  });
+}
+
+/**
+ * @param {Page} page
+ * @param {string | RegExp} text
+ * @returns {Promise<void>}
+ */
+function sees(page, text) {
+  return waitFor(page.locator('main').getByText(text).filter({ visible: true }));
+}
+
+/**
+ * Activates a link or button with the mouse.
+ * @param {Page} page
+ * @param {string} label
+ * @returns {Promise<void>}
+ */
+function click(page, label) {
+  return page.locator('a, button').getByText(label, { exact: true }).first().click();
+}
+
+/**
+ * Presses Tab until the control with this label has the focus.
+ * @param {Page} page
+ * @param {string} label
+ * @returns {Promise<void>}
+ */
+async function tabTo(page, label) {
+  await waitFor(page.locator('a, button, label').getByText(label, { exact: true }));
+  for (let presses = 0; presses < 100; presses++) {
+    await page.keyboard.press('Tab');
+    const focused = await page.evaluate(() => {
+      const control = /** @type {HTMLInputElement} */ (document.activeElement);
+      return (control.labels?.[0] ?? control).textContent;
+    });
+    if (focused === label) return;
+  }
+  assert.fail(`the keyboard does not reach "${label}"`);
+}
+
+/**
+ * Activates a link or button with the keyboard.
+ * @param {Page} page
+ * @param {string} label
+ * @returns {Promise<void>}
+ */
+async function press(page, label) {
+  await tabTo(page, label);
+  await Promise.all([page.waitForEvent('load'), page.keyboard.press('Enter')]);
+}
+
+/**
+ * Opens an action's dry run, and confirms it.
+ * @param {Page} page
+ * @param {string} label
+ * @param {typeof click} activate
+ * @returns {Promise<void>}
+ */
+async function confirm(page, label, activate = click) {
+  await activate(page, `${label}…`);
+  await sees(page, 'Nothing has changed yet');
+  await activate(page, label);
+}
+
+/**
+ * @param {Page} page
+ * @param {string} id
+ * @returns {Promise<void>}
+ */
+async function find(page, id) {
+  await page.getByLabel('Device ID or registration ID').fill(id);
+  await Promise.all([page.waitForEvent('load'), click(page, 'Find')]);
+}
+
+before(async () => {
+  for (const [name, role] of [['anna', 'operator'], ['ben', 'operator'], ['vera', 'viewer']]) {
+    tokens[name] = await cluster.addCaller(name, role);
+  }
+  await cluster.berth('certs create certs');
+  cluster.env.BERTH_TLS = 'certs/node';
+  // The resolver rule keeps the browser's own background requests on this machine.
+  const args = ['--disable-quic', '--no-proxy-server', '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*'];
+  [browser] = await Promise.all([
+    chromium.launch({ executablePath: process.env.BERTH_CHROMIUM, args }),
+    cluster.startFleet({ nodes: 3, devices: 40, moreArguments: () => ['--tls', 'certs/node', '--access', 'access.toml'] }),
+  ]);
+  await cluster.berth(`hub update ${HUBS.test} --hard 50`);
+});
+after(() => Promise.all([browser?.close(), cluster.stop()]));
+
+test('the search finds devices and shows other input as text', async (t) => {
+  const page = await open(t, 'anna', base);
+  await audit(page, 'fleet');
+  await find(page, meter(1));
+  await sees(page, HUBS.test);
+  await audit(page, 'device');
+  await find(page, meter(1).toUpperCase());
+  assert.equal(await page.locator('h1').textContent(), meter(1), 'a registration ID ignores case');
+  await find(page, 'nope');
+  await sees(page, /looked for nope among the device IDs and among the registration IDs/);
+  await find(page, MARKUP);
+  await sees(page, MARKUP);
+  await audit(page, 'not-found');
+  await cluster.berth(`device assign a:b%c#1' --create --hub ${HUBS.other} --label ring=1 --label`, `note=${MARKUP}`);
+  await click(page, 'Browse devices');
+  await page.getByLabel('Labels').fill('ring=1');
+  await click(page, 'Filter');
+  await page.waitForURL(/ring/);
+  await audit(page, 'devices');
+  await click(page, "a:b%c#1'");
+  await sees(page, `note=${MARKUP}`);
+});
+
+test('a migration runs by mouse, and its waves move without a reload', async (t) => {
+  const page = await open(t, 'anna', `${base}migrations`);
+  await sees(page, 'No migration is in progress');
+  await click(page, 'New migration');
+  await click(page, 'Show the plan');
+  await sees(page, 'either select them');
+  await page.getByLabel('Name', { exact: true }).fill(MARKUP);
+  await page.getByText('List device IDs instead').click();
+  await page.getByLabel('Device IDs, one on each line').fill([11, 12, 13, 14].map(meter).join('\n') + '\nnope');
+  await page.getByLabel('Target').selectOption(`hub:${HUBS.prod}`);
+  await page.getByLabel('Waves').fill('2');
+  await click(page, 'Show the plan');
+  await sees(page, 'Not in the directory');
+  await audit(page, 'new-migration');
+  assert.deepEqual(await cluster.json('migrate list'), [], 'a plan creates nothing');
+  await page.getByLabel('Reason').fill(MARKUP);
+  await click(page, 'Create the migration');
+  await click(page, 'Start…');
+  await sees(page, 'enrollments of 2 devices in wave 0');
+  await audit(page, 'action');
+  assert.equal((await cluster.json('migrate status 1')).phase, 'STAGED', 'a dry run starts nothing');
+  await click(page, 'Start');
+  await sees(page, '0 of 4 members');
+  assert.equal(await page.locator('h1').textContent(), `#1 ${MARKUP}`);
+  assert.ok((await page.locator('.history p').last().textContent())?.startsWith(MARKUP));
+
+  page.on('load', () => assert.fail('the page reloaded'));
+  await tabTo(page, 'Pause…');
+  const instructed = () => cluster.json('migrate members 1 --phase instructed');
+  const [member] = await eventually('a member is instructed', async () => (await instructed()).length && instructed());
+  await cluster.berth(`emulator place ${DPS} ${member.device_id} ${HUBS.prod}`);
+  await sees(page, '1 of 4 members');
+  assert.equal(await page.locator(':focus').textContent(), 'Pause…', 'an update keeps the focus');
+  const { phase, members } = await cluster.json('migrate status 1');
+  assert.deepEqual([phase, members.arrived + members.settled], ['MOVING', 1]);
+  await audit(page, 'migration');
+  page.removeAllListeners('load');
+  await click(page, 'see why');
+  await sees(page, 'Why members are waiting');
+  await audit(page, 'members');
+  await page.goto(`${base}migrations`);
+  await audit(page, 'migrations');
+});
+
+test('a viewer gets no buttons, and cannot send the form', async (t) => {
+  const page = await open(t, 'vera', `${base}migration?id=1`);
+  await sees(page, 'Moving');
+  assert.equal(await page.locator('main .button').count(), 0);
+  const seen = (await cluster.json('migrate status 1')).history.at(-1).revision;
+  const response = await page.request.post(`${base}action?do=pause&id=1&seen=${seen}`, { form: { reason: 'x' } });
+  assert.equal(response.status(), 403);
+  assert.equal((await cluster.json('migrate status 1')).phase, 'MOVING');
+  const anonymous = await open(t, '', base);
+  await sees(anonymous, 'berth console');
+  await audit(anonymous, 'error');
+});
+
+test('the second of two pauses names the first caller', async (t) => {
+  const pages = await Promise.all(['anna', 'ben'].map((caller) => open(t, caller, `${base}migration?id=1`)));
+  for (const page of pages) await click(page, 'Pause…');
+  await sees(pages[1], 'Nothing has changed yet');
+  await click(pages[0], 'Pause');
+  await sees(pages[0], 'By anna');
+  await click(pages[1], 'Pause');
+  await sees(pages[1], /changed by anna .* phase is now paused/);
+});
+
+test('a migration runs by keyboard', async (t) => {
+  for (const id of [21, 22, 23].map(meter)) await cluster.berth(`device assign ${id} --label ring=2`);
+  const page = await open(t, 'ben', base);
+  await press(page, 'New migration');
+  for (const [label, keys] of [['Source', 'test-1.'], ['Labels', 'ring=2'], ['Target', 'prod-2.']]) {
+    await tabTo(page, label);
+    await page.keyboard.type(keys);
+  }
+  await tabTo(page, 'Cut over: switch each wave at once instead of handing devices over');
+  await page.keyboard.press('Space');
+  await press(page, 'Show the plan');
+  await press(page, 'Create the migration');
+  await confirm(page, 'Stage', press);
+  await confirm(page, 'Start', press);
+  await sees(page, '100%');
+  const { spec, members } = await cluster.json('migrate status 2');
+  assert.deepEqual([spec.mode, spec.target.hub, members.arrived + members.settled], ['CUT_OVER', HUBS.other, 3]);
+  await confirm(page, 'Roll back', press);
+  assert.match((await cluster.json('migrate status 2')).phase, /^ROLL/);
+});
+
+test('links and forms work without scripts, behind a proxy that strips a path', async (t) => {
+  const proxy = http.createServer((request, response) => {
+    const target = `https://${cluster.address(1)}${request.url?.replace('/iot/berth/', '/')}`;
+    const trust = { ca: cluster.read('certs/node/ca.crt'), servername: 'node.berth.internal' };
+    const forwarded = https.request(target, { method: request.method, headers: request.headers, ...trust }, (answer) => {
+      answer.pipe(response.writeHead(answer.statusCode ?? 502, answer.headers));
+    });
+    request.pipe(forwarded.on('error', () => response.destroy()));
+  });
+  await once(proxy.listen(0, '127.0.0.1'), 'listening');
+  const { port } = /** @type {import('node:net').AddressInfo} */ (proxy.address());
+  const page = await open(t, 'anna', `http://127.0.0.1:${port}/iot/berth/`, { javaScriptEnabled: false });
+  t.after(() => proxy.close().closeAllConnections());
+  for (const section of ['Devices', 'Migrations', 'Drift', 'Cluster', 'Fleet']) {
+    await page.locator('#sections').getByText(section, { exact: true }).click();
+    await page.getByRole('heading', { name: section, exact: true }).waitFor();
+  }
+  await click(page, HUBS.prod);
+  await confirm(page, 'Cordon');
+  await sees(page, 'Cordoned');
+  assert.equal((await cluster.json(`hub get ${HUBS.prod}`)).state, 'CORDONED');
+  await confirm(page, 'Uncordon');
+  await find(page, meter(1));
+  await sees(page, 'Epoch');
+});
+
+test('an assignment causes drift, which the console resolves', async (t) => {
+  const page = await open(t, 'anna', base);
+  await cluster.berth(`emulator seed ${DPS} ${HUBS.test} 1 --prefix pump-`);
+  await cluster.berth(`import --hub ${HUBS.test} --scope 0ne00112233`, cluster.write('pump.txt', 'pump-000000'));
+  await find(page, 'pump-000000');
+  await click(page, 'Assign…');
+  await page.getByLabel('Hub', { exact: true }).selectOption(`hub:${HUBS.prod}`);
+  await click(page, 'Show the dry run');
+  await sees(page, 'This changes only the directory');
+  await click(page, 'Assign');
+  await confirm(page, 'Compare with Azure', (page, label) => click(page, label.replace(/ with Azure$/, '')));
+  await sees(page, 'In Azure');
+  await page.goto(`${base}drift?class=PENDING`);
+  await audit(page, 'drift');
+  await page.locator('tr', { hasText: 'pump-000000' }).getByText('Adopt…').click();
+  await click(page, 'Adopt');
+  await page.waitForURL(/drift$/);
+  assert.equal((await cluster.json('lookup pump-000000')).hub, HUBS.test);
+  await click(page, 'Start a sweep…');
+  await click(page, 'Start the sweep');
+  await sees(page, 'Devices compared');
+});
+
+test('an evacuation shows its plan first', async (t) => {
+  await cluster.berth(`device assign lone --create --hub ${HUBS.other}`);
+  const page = await open(t, 'anna', `${base}stamp?id=prod-2`);
+  await audit(page, 'stamp');
+  await click(page, 'Evacuate…');
+  await page.getByLabel('Target', { exact: true }).selectOption('stamp:prod-1');
+  await click(page, 'Show the dry run');
+  await sees(page, 'Capacity at the target');
+  assert.equal((await cluster.json('lookup lone')).hub, HUBS.other);
+  await click(page, 'Evacuate');
+  await sees(page, 'Reason: is missing');
+  await page.getByLabel('Reason').fill('outage');
+  await click(page, 'Evacuate');
+  await sees(page, '100%');
+  assert.equal((await cluster.json('lookup lone')).hub, HUBS.prod);
+});
+
+test('a page reports the loss of its node, and recovers', async (t) => {
+  const page = await open(t, 'vera', `${base}cluster`);
+  const observer = await open(t, 'vera', `https://${cluster.address(1)}/console/cluster`);
+  await cluster.kill('n1');
+  await sees(page, /No answer for \d+ s/);
+  assert.match(await page.locator('#content').evaluate((part) => getComputedStyle(part).filter), /grayscale/);
+  await sees(observer, 'Unreachable');
+  await audit(observer, 'cluster');
+  await cluster.startNode(0);
+  await page.locator('body:not(.stale)').waitFor();
+  await observer.getByText('Unreachable').waitFor({ state: 'detached' });
+});
+
+test('the first page of a fleet with 200 hubs is under 100 KB', async (t) => {
+  const large = new Cluster();
+  t.after(() => large.stop());
+  await large.startNodes(1);
+  const empty = await open(t, '', `http://${large.address(0)}/console/`);
+  await sees(empty, 'No stamps yet');
+  await audit(empty, 'empty');
+  const devices = Number(process.env.BERTH_DEVICES ?? 10_000);
+  const hubs = Array.from({ length: 200 }, (_, index) => ({
+    name: `contoso-production-${index}.azure-devices.net`,
+    stamp: `production-${index >> 2}`,
+    capacity: { hard: Math.ceil((devices / 200) * (1 + (index % 7) / 4)) },
+  }));
+  const stamps = [...new Set(hubs.map((hub) => hub.stamp))].map((name) => ({ name }));
+  await large.berth('apply -f', large.write('topology.json', JSON.stringify({ stamps, hubs })));
+  const rows = Array.from({ length: devices }, (_, index) => `d${index},${hubs[index % 200].name}\n`);
+  await large.berth('import', large.write('devices.csv', `device_id,hub\n${rows.join('')}`));
+
+  const page = await open(t, '', `http://${large.address(0)}/console/`);
+  await sees(page, devices.toLocaleString('en-US'));
+  const loads = await page.evaluate(() => {
+    const entries = [...performance.getEntriesByType('navigation'), ...performance.getEntriesByType('resource')];
+    const timings = /** @type {PerformanceResourceTiming[]} */ (entries).filter((entry) => entry.initiatorType !== 'fetch');
+    return timings.map((entry) => ({ bytes: entry.transferSize, ms: entry.responseEnd - entry.requestStart }));
+  });
+  const bytes = loads.reduce((sum, load) => sum + load.bytes, 0);
+  t.diagnostic(`${devices} devices: ${bytes} bytes in ${loads.length} requests, HTML in ${loads[0].ms.toFixed(0)} ms`);
+  assert.ok(loads.length >= 3 && bytes < 100_000, `${bytes} bytes`);
+  const names = new Set(await page.locator('tr.hub th').allTextContents());
+  while (await page.getByText('Next page').count()) {
+    await Promise.all([page.waitForEvent('load'), click(page, 'Next page')]);
+    for (const name of await page.locator('tr.hub th').allTextContents()) names.add(name);
+  }
+  assert.equal(names.size, 200);
+});
