@@ -5,7 +5,7 @@ use berth_proto::v1;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::text::{count, link, words};
+use super::text::{count, duration, link, seconds_since, words};
 use super::widgets::{self, Tone, action, badge, card, empty, fact, heading, object, table};
 use super::{PAGE_SIZE, View, Visit};
 use crate::problem::Problem;
@@ -56,7 +56,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
 }
 
 pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
-    let columns = ["Device", "Class", "In the directory", "In Azure", "Since", "Resolve"];
+    let columns = ["Device", "Class", "In the directory", "In Azure", "Resolve"];
     let columns = &columns[..columns.len() - usize::from(!visit.can_operate())];
     table(
         "Drift records",
@@ -64,10 +64,9 @@ pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
         html! { @for record in records {
             tr {
                 th scope="row" { (object("device", &record.device_id)) }
-                td { (badge(Tone::Warning, &words(names::drift(record.class)))) }
+                td { (badge(Tone::Warning, &words(names::drift(record.class)))) small { "for " (duration(record.since.map_or(0, seconds_since))) } }
                 td { (side(record.ours.as_ref())) }
                 td { (side(record.theirs.as_ref())) }
-                td { (widgets::time(record.since)) }
                 @if visit.can_operate() { td { div.actions { @for how in &record.resolutions {
                     @let verb = names::resolution(*how).to_lowercase();
                     (action(&words(&verb), "small", &[("do", &verb), ("id", &record.device_id)]))
@@ -79,7 +78,7 @@ pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
 
 pub(super) fn side(side: Option<&v1::DriftSide>) -> Markup {
     let (hub, status) = side.map_or(("", None), |side| (side.hub.as_str(), side.status));
-    html! { (widgets::or_none(hub)) @if let Some(status) = status { small { (words(names::status(status))) } } }
+    html! { (object("hub", hub)) @if let Some(status) = status { small { (words(names::status(status))) } } }
 }
 
 fn no_sweep() -> Markup {
