@@ -6,7 +6,7 @@ use berth_web::{AllowedHosts, Reservation, Transport};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http::{Request, Response, Version};
+use http::{Method, Request, Response, Version};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use tokio::time::Instant;
@@ -18,7 +18,9 @@ use super::{Handler, RequestBody, ResponseFuture, send};
 
 /// Returns true unless the request may be gRPC.
 pub(super) fn serves<B>(request: &Request<B>) -> bool {
-    request.version() < Version::HTTP_2 || berth_web::owns_path(request.uri().path())
+    request.version() < Version::HTTP_2
+        || request.method() != Method::POST
+        || berth_web::owns_path(request.uri().path())
 }
 
 pub(super) fn serve(
