@@ -351,7 +351,7 @@ test('an evacuation shows its plan first', async (t) => {
   assert.equal((await cluster.json('lookup lone')).hub, HUBS.prod);
 });
 
-test('a page reports the loss of its node, and recovers', async (t) => {
+test('a page reports the loss of its node or of the quorum, and recovers', async (t) => {
   const page = await open(t, 'vera', `${base}cluster`);
   const observer = await open(t, 'vera', `https://${cluster.address(1)}/console/cluster`);
   await cluster.kill('n1');
@@ -359,9 +359,13 @@ test('a page reports the loss of its node, and recovers', async (t) => {
   assert.match(await page.locator('#content').evaluate((part) => getComputedStyle(part).filter), /grayscale/);
   await sees(observer, 'Unreachable');
   await audit(observer, 'cluster');
-  await cluster.startNode(0);
+  await cluster.kill('n3');
+  await observer.goto(`https://${cluster.address(1)}/console/`);
+  await sees(observer, 'The cluster cannot answer');
+  await waitFor(observer.locator('#sections').getByText('Critical'));
+  await Promise.all([cluster.startNode(0), cluster.startNode(2)]);
   await page.locator('body:not(.stale)').waitFor();
-  await observer.getByText('Unreachable').waitFor({ state: 'detached' });
+  await sees(observer, '3 of 3 nodes reachable');
 });
 
 test('the first page of a fleet with 200 hubs is under 100 KB', async (t) => {

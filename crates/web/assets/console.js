@@ -58,14 +58,13 @@ function isInUse(part) {
 async function refresh() {
   const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
   const page = new DOMParser().parseFromString(await response.text(), 'text/html');
-  // During an outage, the last figures are more useful than an error page.
-  if (response.status >= 500 || response.status === 429 || !page.getElementById('content')) {
-    throw new Error(page.querySelector('.empty .title + p')?.textContent ?? '', { cause: response });
-  }
-  for (const fresh of page.querySelectorAll('[data-refresh]')) {
+  // During an outage, the last figures are more useful than an error page. The navigation still shows the health.
+  const hasFailed = response.status >= 500 || response.status === 429 || !page.getElementById('content');
+  for (const fresh of page.querySelectorAll(hasFailed ? '#sections' : '[data-refresh]')) {
     const part = document.getElementById(fresh.id);
     if (part && received.get(part.id) !== fresh.innerHTML && !isInUse(part)) replace(part, fresh);
   }
+  if (hasFailed) throw new Error(page.querySelector('.empty .title + p')?.textContent ?? '', { cause: response });
   document.title = page.title;
 }
 
