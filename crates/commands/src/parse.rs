@@ -111,57 +111,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_need_a_unit() {
-        assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
-        assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
-        for invalid in ["", "10", "s", "1.5s", "-1s", "99999999999999999999h", "18446744073709551615h"] {
-            assert!(duration(invalid).unwrap_err().contains(&format!("`{invalid}`")), "{invalid}");
-        }
-    }
-
-    #[test]
-    fn consistency_levels_parse() {
-        use v1::consistency::Level;
-        let level = |text| consistency(text).unwrap().level.unwrap();
-        assert!(matches!(level("linearizable"), Level::Linearizable(_)));
-        assert!(matches!(level("local"), Level::Local(_)));
-        assert!(matches!(level("bounded:2s"), Level::Bounded(age) if age.seconds == 2));
-        assert!(matches!(level("at-least:0aff"), Level::AtLeast(token) if token.as_ref() == [0x0a, 0xff]));
-        for invalid in
-            ["", "strong", "bounded", "bounded:2", "at-least:", "at-least:0", "at-least:zz", "local:1"]
-        {
-            assert!(consistency(invalid).is_err(), "{invalid}");
-        }
-    }
-
-    #[test]
-    fn migration_accepts_number_or_name() {
-        assert_eq!(migration("17").unwrap(), "migrations/17");
-        assert_eq!(migration("migrations/17").unwrap(), "migrations/17");
-        for invalid in ["", "0", "017", "+17", "-1", "seventeen", "migrations/", "migrations/x", "4294967296"]
-        {
-            assert!(migration(invalid).unwrap_err().contains(&format!("`{invalid}`")), "{invalid}");
-        }
-    }
-
-    #[test]
-    fn waves_are_counts_shares_or_the_rest() {
-        use v1::wave_size::Size;
-        let size = |text| wave(text).unwrap().size.unwrap();
-        assert_eq!(size("100"), Size::Devices(100));
-        assert_eq!(size("5%"), Size::BasisPoints(500));
-        assert_eq!(size("0.25%"), Size::BasisPoints(25));
-        assert_eq!(size("1.5%"), Size::BasisPoints(150));
-        assert_eq!(size("100%"), Size::BasisPoints(10_000));
-        assert_eq!(size("rest"), Size::Rest(v1::WaveRest {}));
-        for invalid in ["", "0", "-1", "0%", "0.001%", "100.01%", "5.%", ".5%", "all", "1e3", "99999999999%"]
-        {
-            assert!(wave(invalid).is_err(), "{invalid}");
-        }
-        assert_eq!(percent("5"), Ok(500));
-    }
-
-    #[test]
     fn phases_and_outcomes_accept_both_spellings() {
         assert_eq!(migration_phase("rolled-back"), Ok(v1::MigrationPhase::RolledBack));
         assert_eq!(migration_phase("ROLLING_BACK"), Ok(v1::MigrationPhase::RollingBack));

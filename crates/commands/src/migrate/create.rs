@@ -249,8 +249,7 @@ impl SpecArgs {
             mode: mode.into(),
             population: Some(population),
             target: Some(v1::MigrationPlace { place: target }),
-            waves: berth_json::parse::with_rest(self.waves)
-                .map_err(|problem| Failure::usage(format!("--wave {problem}")))?,
+            waves: with_rest(self.waves)?,
             routes: self.routes,
             traffic: self.traffic,
             cordon_source: self.cordon_source,
@@ -293,6 +292,10 @@ impl SelectorArgs {
             everything: self.all,
         })
     }
+}
+
+fn with_rest(waves: Vec<v1::WaveSize>) -> Result<Vec<v1::WaveSize>, Failure> {
+    berth_json::parse::with_rest(waves).map_err(|problem| Failure::usage(format!("--wave {problem}")))
 }
 
 #[cfg(test)]
