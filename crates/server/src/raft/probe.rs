@@ -24,18 +24,22 @@ const INTERVAL: Duration = Duration::from_millis(200);
 const SAMPLES: usize = 6;
 /// A voter is unreachable after this long without a response.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1_500);
+/// A link must be slow for this many probes in a row before the node warns. A busy machine delays them for a second or two.
+const SLOW_SAMPLES_MIN: usize = 30;
 /// Minimum interval between warnings about one link.
 const WARN_INTERVAL: Duration = Duration::from_secs(300);
 
 struct Link {
     samples: VecDeque<Duration>,
+    /// Number of consecutive samples that were too slow for the timers.
+    slow_samples: usize,
     last_response: Instant,
     last_warning: Option<Instant>,
 }
 
 impl Link {
     fn new() -> Self {
-        Self { samples: VecDeque::new(), last_response: Instant::now(), last_warning: None }
+        Self { samples: VecDeque::new(), slow_samples: 0, last_response: Instant::now(), last_warning: None }
     }
 
     fn record(&mut self, sample: Duration) {
@@ -53,8 +57,11 @@ impl Link {
     }
 
     fn warn_if_slow(&mut self, peer: u64, timing: &Timing) {
-        let is_slow = self.samples.len() == SAMPLES && self.round_trip() > timing.round_trip_max();
-        if !is_slow || self.last_warning.is_some_and(|at| at.elapsed() < WARN_INTERVAL) {
+        let is_slow = self.samples.front().is_some_and(|sample| *sample > timing.round_trip_max());
+        self.slow_samples = if is_slow { self.slow_samples + 1 } else { 0 };
+        if self.slow_samples < SLOW_SAMPLES_MIN
+            || self.last_warning.is_some_and(|at| at.elapsed() < WARN_INTERVAL)
+        {
             return;
         }
         self.last_warning = Some(Instant::now());
@@ -128,5 +135,19 @@ mod tests {
         assert_eq!(link.round_trip(), slow);
         link.record(fast);
         assert_eq!(link.round_trip(), fast);
+    }
+
+    #[test]
+    fn short_delay_causes_no_warning() {
+        let mut link = Link::new();
+        let mut has_warned_after = |count, millis| {
+            for _ in 0..count {
+                link.record(Duration::from_millis(millis));
+                link.warn_if_slow(1, &Timing::default());
+            }
+            link.last_warning.is_some()
+        };
+        assert!(!has_warned_after(2 * SAMPLES, 230) && !has_warned_after(100, 150));
+        assert!(has_warned_after(SLOW_SAMPLES_MIN, 230));
     }
 }
