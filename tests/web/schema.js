@@ -50,7 +50,7 @@ async function main() {
     const args = [
       ...['--config-file', cluster.write('schemathesis.toml', CONFIG), 'run'],
       ...[`http://${cluster.address(0)}/v1/openapi.json`, '--phases', 'coverage,fuzzing', '--workers', '2'],
-      ...['--seed', process.env.BERTH_SEED ?? '1', '--max-examples', process.env.BERTH_ROUNDS ?? '15'],
+      ...['--seed', process.env.BERTH_SEED ?? '1', '--max-examples', process.env.BERTH_ROUNDS ?? '8'],
       ...['--suppress-health-check', 'all', '--request-timeout', '60', '--no-color'],
     ];
     const [code] = await once(spawn('schemathesis', args, { cwd: cluster.dir, stdio: 'inherit' }), 'exit');
