@@ -80,17 +80,20 @@ fn get(bed: &TestBed, path: &str) -> Response {
     send(bed, &format!("GET {path}"), &[], "")
 }
 
-/// Compares a response with a command's JSON output, except for the staleness of the read.
+/// Compares a response with a command's JSON output, except for values that change with time.
 #[track_caller]
 fn assert_same(bed: &TestBed, response: Response, command: &str) {
-    let without_age = |mut document: Value| {
+    let stable = |mut document: Value| {
         if let Some(header) = document.get_mut("header") {
             header["age_bound_ms"].take();
+        }
+        for row in document.as_array_mut().into_iter().flatten().filter(|row| row.get("left").is_some()) {
+            row["left"].take();
         }
         document
     };
     let printed = bed.json(&command.split(' ').collect::<Vec<_>>());
-    assert_eq!(without_age(response.ok()), without_age(printed), "{command}");
+    assert_eq!(stable(response.ok()), stable(printed), "{command}");
 }
 
 #[test]
