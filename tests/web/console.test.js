@@ -334,6 +334,19 @@ test('an assignment causes drift, which the console resolves', async (t) => {
   await sees(page, 'Devices compared');
 });
 
+test('a handover without DPS control starts only after consent', async (t) => {
+  await cluster.berth(`device assign no-scope --create --hub ${HUBS.test}`);
+  const { name } = await cluster.json(`migrate create no-scope --to ${HUBS.prod}`);
+  const page = await open(t, 'anna', `${base}migration?id=${name}`);
+  await click(page, 'Start…');
+  await sees(page, 'This change would fail');
+  await page.getByLabel('Accept that Berth cannot control').check();
+  await click(page, 'Show the dry run');
+  await click(page, 'Start');
+  await sees(page, '0 of 1 members');
+  assert.equal((await cluster.json(`migrate status ${name}`)).phase, 'MOVING');
+});
+
 test('an evacuation shows its plan first', async (t) => {
   await cluster.berth(`device assign lone --create --hub ${HUBS.other}`);
   const page = await open(t, 'anna', `${base}stamp?id=prod-2`);

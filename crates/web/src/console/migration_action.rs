@@ -108,7 +108,7 @@ fn describe(verb: Verb, migration: &v1::Migration, query: &Query) -> (Step, Mark
                 "Accept that Berth cannot control the DPS assignment of {}",
                 counted(migration.without_lever, "member")
             );
-            let is_needed = migration.without_lever > 0 && is_cut_over(migration);
+            let is_needed = migration.without_lever > 0;
             options = is_needed.then(|| widgets::checkbox("accept_no_lever", &label, query.accept_no_lever));
             (Step::Start { accept_no_lever: query.accept_no_lever }, release)
         }
