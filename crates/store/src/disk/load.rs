@@ -6,7 +6,7 @@ use super::keys::{self, ObjectKind, PartKey};
 use super::manifest::{Manifest, ManifestError};
 use super::snapshot::DiskHandle;
 use super::staging::GENERATION_GAP;
-use super::tree::{PageTree, ScanMode, dir_size, run_with_watchdog};
+use super::tree::{PageTree, dir_size, run_with_watchdog};
 use super::{DiskError, seal};
 use crate::pages::{HashKey, LoadedTables, RowHash, TableId};
 use std::path::{Path, PathBuf};
@@ -296,7 +296,7 @@ impl StoredManifest {
 /// Every manifest in the tree, oldest first.
 fn read_manifests(tree: &PageTree) -> Result<Vec<StoredManifest>, DiskError> {
     let mut versions = Vec::new();
-    tree.walk(keys::manifests_start(), ScanMode::Fast, |key, value| {
+    tree.walk(keys::manifests_start(), |key, value| {
         ObjectVersion::add(&mut versions, key, value);
         Ok(true)
     })?;
@@ -363,7 +363,7 @@ fn read_generation(
     on_disk.orphans = newer.to_vec();
     let mut damage = None;
     let mut page_counts = [0_u32; TableId::COUNT];
-    walk_pages(tree, keys::page_start(TableId::Devices, 0), ScanMode::Fast, |(table, page), versions| {
+    walk_pages(tree, keys::page_start(TableId::Devices, 0), |(table, page), versions| {
         let kind = ObjectKind::Page(table, page);
         let (older, newer) =
             versions.split_at(versions.partition_point(|v| v.generation <= manifest.generation));
@@ -447,7 +447,7 @@ pub(super) fn verify(
 /// Marks all pages of a tree without a manifest for removal by the first checkpoint.
 fn index_orphans(tree: &PageTree) -> Result<TreeIndex, DiskError> {
     let mut on_disk = TreeIndex::default();
-    walk_pages(tree, keys::page_start(TableId::Devices, 0), ScanMode::Fast, |(table, page), versions| {
+    walk_pages(tree, keys::page_start(TableId::Devices, 0), |(table, page), versions| {
         on_disk.orphans.extend(versions.iter().map(|version| version.stored(ObjectKind::Page(table, page))));
         Ok(true)
     })?;
@@ -459,13 +459,12 @@ fn index_orphans(tree: &PageTree) -> Result<TreeIndex, DiskError> {
 pub(crate) fn walk_pages(
     tree: &PageTree,
     from: [u8; keys::KEY_BYTES],
-    mode: ScanMode,
     mut visit: impl FnMut((TableId, u32), &[ObjectVersion]) -> Result<bool, DiskError>,
 ) -> Result<(), DiskError> {
     let mut current: Option<(TableId, u32)> = None;
     let mut versions = Vec::new();
     let mut stopped = false;
-    tree.walk(from, mode, |key, value| {
+    tree.walk(from, |key, value| {
         let ObjectKind::Page(table, page) = key.kind else { return Ok(false) };
         if current != Some((table, page)) {
             if let Some(page_id) = current.replace((table, page)) {

@@ -12,7 +12,7 @@ use super::keys::{self, ObjectKind, PartKey};
 use super::load::{as_damage, walk_pages};
 use super::manifest::Manifest;
 use super::stats::DiskStats;
-use super::tree::{PageTree, ScanMode, run_with_watchdog};
+use super::tree::{PageTree, run_with_watchdog};
 use super::{DiskError, SnapshotCheck, seal};
 use crate::pages::{PAGE_BYTES_MAX, TableId};
 use parking_lot::Mutex;
@@ -278,7 +278,7 @@ impl SnapshotReader {
         let generation = self.manifest.generation;
         let mut chunk = vec![FORMAT];
         let (mut next, mut damage) = (None, None);
-        walk_pages(&self.tree, from, ScanMode::LowMemory, |(table, page), versions| {
+        walk_pages(&self.tree, from, |(table, page), versions| {
             if page >= self.manifest.page_counts[table.index()] {
                 return Ok(true);
             }

@@ -12,6 +12,11 @@ use std::time::{Duration, Instant};
 
 /// sled's cache size. Startup, snapshots and scrubs read each value once, so a larger cache would only hold memory.
 const CACHE_BYTES: u64 = 1 << 20;
+/// Extra lookups per scanned value, to make sled enforce its cache limit.
+///
+/// sled checks the limit only after 64 node accesses in one of its 256 cache shards. A scan accesses a node
+/// once for all 16 values. Without extra lookups, a scan of 3 million devices leaves every node in memory.
+const EXTRA_LOOKUPS: usize = 2;
 /// Interval of sled's background flush and garbage collection. Without that thread, the file only grows.
 const FLUSH_MS: u64 = 200;
 /// Maximum wait for sled to unlock its file after a drop. sled defers its cleanup.
@@ -21,18 +26,6 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const EINVAL: i32 = rustix::io::Errno::INVAL.raw_os_error();
 /// Large enough to amortize the cost of a batch, and small enough not to stall readers.
 pub(crate) const BATCH_OPS_MAX: usize = 256;
-
-/// Sets the number of extra lookups per scanned value, which make sled enforce its cache limit.
-///
-/// sled checks the limit only after 64 node accesses in one of its 256 cache shards. A scan accesses a node
-/// once for all 16 values. Without extra lookups, a scan of 3 million devices leaves every node in memory.
-#[derive(Clone, Copy)]
-pub(crate) enum ScanMode {
-    /// For startup. The cache grows by about 14 MiB.
-    Fast = 2,
-    /// For scans beside a serving node. It takes twice as long, and the cache grows by about 6 MiB.
-    LowMemory = 8,
-}
 
 pub(crate) struct PageTree {
     db: sled::Db,
@@ -132,12 +125,11 @@ impl PageTree {
     pub(crate) fn walk(
         &self,
         from: [u8; KEY_BYTES],
-        mode: ScanMode,
         mut visit: impl FnMut(PartKey, sled::IVec) -> Result<bool, DiskError>,
     ) -> Result<(), DiskError> {
         for item in self.db.range(from..) {
             let (raw, value) = item.map_err(|e| store_error("read", &self.dir, &e))?;
-            for _ in 0..mode as u8 {
+            for _ in 0..EXTRA_LOOKUPS {
                 self.db.contains_key(&raw).map_err(|e| store_error("read", &self.dir, &e))?;
             }
             let Some(key) = PartKey::decode(&raw) else {
