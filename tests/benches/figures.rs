@@ -69,11 +69,8 @@ fn binary() -> String {
 
 fn production_options() -> ClusterOptions {
     ClusterOptions {
-        checkpoint_seconds: 300,
-        checkpoint_log_mib: 64,
-        checkpoint_mib_per_second: 0,
         environment: vec![("BERTH_LOG".to_owned(), "warn,berth::audit=off".to_owned())],
-        ..ClusterOptions::default()
+        ..ClusterOptions::production()
     }
 }
 
@@ -214,7 +211,7 @@ async fn devices() {
         fill(&cluster, count, target).await;
         count = target;
         wait_for_checkpoints(&cluster).await;
-        resident.push((0..3).map(|index| cluster.resident_bytes(index)).collect::<Vec<u64>>());
+        resident.push((0..3).map(|index| cluster.memory(index).resident).collect::<Vec<u64>>());
         for index in 0..3 {
             let disk =
                 cluster.status(index).await.and_then(|status| status.disk).expect("a status with disk usage");

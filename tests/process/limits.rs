@@ -36,7 +36,7 @@ async fn start() -> Cluster {
 async fn assert_healthy(cluster: &Cluster, case: &str) {
     let mut lookups = LookupServiceClient::new(cluster.long_timeout_channel(0));
     let served = lookups.batch_lookup(batch(10)).await;
-    let peak = cluster.peak_resident_bytes(0) >> 20;
+    let peak = cluster.memory(0).peak >> 20;
     println!("{case}: peak {peak} MiB");
     assert!(peak < 512, "{case}: peak {peak} MiB");
     assert_eq!(served.unwrap().into_inner().epochs.len(), 10);

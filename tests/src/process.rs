@@ -8,6 +8,7 @@ mod cli;
 mod data;
 mod network;
 mod security;
+mod usage;
 mod watch;
 
 use std::fs::{self, File, OpenOptions};
@@ -27,6 +28,7 @@ pub use data::{copy_dir, files_below, flip_bit, pages_dirs};
 pub use network::Network;
 pub(crate) use security::admin_channel;
 pub use security::{Certs, ROLES, Security, channel_to, role_file};
+pub use usage::Memory;
 pub use watch::{Health, eventually};
 
 /// Returns the path in `BERTH_BINARY` if it is set, or else `built`.
@@ -81,6 +83,18 @@ impl Default for ClusterOptions {
             security: Security::Plain,
             access: None,
             settings: String::new(),
+        }
+    }
+}
+
+impl ClusterOptions {
+    /// Uses the server's default checkpoint settings.
+    pub fn production() -> Self {
+        Self {
+            checkpoint_seconds: 300,
+            checkpoint_log_mib: 64,
+            checkpoint_mib_per_second: 0,
+            ..Self::default()
         }
     }
 }
@@ -270,23 +284,9 @@ impl Cluster {
         self.exit_status(index).is_none() && self.nodes[index].child.is_some()
     }
 
-    /// Resident memory of the node's process.
-    pub fn resident_bytes(&self, index: usize) -> u64 {
-        self.memory_bytes(index, "VmRSS:")
-    }
-
-    /// Peak resident memory of the node's process.
-    pub fn peak_resident_bytes(&self, index: usize) -> u64 {
-        self.memory_bytes(index, "VmHWM:")
-    }
-
-    fn memory_bytes(&self, index: usize, field: &str) -> u64 {
+    fn pid(&self, index: usize) -> u32 {
         let node = &self.nodes[index];
-        let child = node.child.as_ref().unwrap_or_else(|| panic!("{} is not running", node.name));
-        let status = fs::read_to_string(format!("/proc/{}/status", child.id()))
-            .expect("cannot read the process status");
-        let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("a resident size");
-        1_024 * line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number of kB")
+        node.child.as_ref().unwrap_or_else(|| panic!("{} is not running", node.name)).id()
     }
 
     /// Returns the exit status if the process has exited.
@@ -310,8 +310,7 @@ impl Cluster {
 
     fn signal(&self, index: usize, signal: Signal) {
         let node = &self.nodes[index];
-        let child = node.child.as_ref().unwrap_or_else(|| panic!("{} is not running", node.name));
-        let pid = i32::try_from(child.id()).expect("a process ID");
+        let pid = i32::try_from(self.pid(index)).expect("a process ID");
         kill(Pid::from_raw(pid), signal)
             .unwrap_or_else(|error| panic!("cannot signal {}: {error}", node.name));
     }

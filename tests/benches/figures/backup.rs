@@ -94,7 +94,7 @@ async fn load_during(cluster: &Cluster, task: JoinHandle<()>) -> [f64; 3] {
     let reader = async {
         while latencies.is_empty() || !task.is_finished() {
             latencies.push(seconds(caller.look_up(0, &[0], read_at::linearizable())).await * 1_000.0);
-            resident = resident.max(cluster.resident_bytes(0));
+            resident = resident.max(cluster.memory(0).resident);
         }
     };
     let (writes, ()) = tokio::join!(join_all((0..WRITERS).map(&writer)), reader);

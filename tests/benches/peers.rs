@@ -1,0 +1,113 @@
+//! Compares Berth with etcd, Redis and a bare gRPC service, and measures it at scale.
+//!
+//! ```text
+//! cargo bench -p berth-tests --bench peers                  # the default measurements
+//! cargo bench -p berth-tests --bench peers -- unary batch   # selected ones
+//! ```
+//!
+//! `etcd` and `redis-server` must be on `PATH`. All servers use loopback TCP and a temporary directory.
+//! `BERTH_BINARY` selects another build of Berth.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a benchmark prints its results and panics on failure"
+)]
+
+#[path = "peers/compare.rs"]
+mod compare;
+#[path = "peers/directory.rs"]
+mod directory;
+#[path = "peers/echo.rs"]
+mod echo;
+#[path = "peers/etcd.rs"]
+mod etcd;
+#[path = "peers/fleet.rs"]
+mod fleet;
+#[path = "peers/links.rs"]
+mod links;
+#[path = "peers/load.rs"]
+mod load;
+#[path = "peers/redis.rs"]
+mod redis;
+#[path = "peers/scale.rs"]
+mod scale;
+#[path = "peers/server.rs"]
+mod server;
+
+use clap::{Parser, ValueEnum};
+
+/// The load generator shares the CPUs with the servers, so it uses the faster allocator too.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Compare Berth with etcd, Redis and a bare gRPC service
+#[derive(Parser)]
+struct Options {
+    /// Measurements to run; by default, all except `huge`
+    measurements: Vec<Measurement>,
+    /// Number of devices
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    devices: u64,
+    /// Rounds per comparison
+    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Another `berth` binary to include in the comparisons
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<String>,
+    /// `cargo bench` passes this flag.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Measurement {
+    /// Memory of a node, against Redis
+    Memory,
+    /// Lookups by one caller, against etcd
+    Single,
+    /// Concurrent lookups, against the echo service
+    Unary,
+    /// Batch lookups, against Redis MGET
+    Batch,
+    /// `Resolver`, against Redis GET
+    Resolver,
+    /// Concurrent writes, against etcd
+    Writes,
+    /// Lookup latency when the nodes are 20 ms apart
+    Links,
+    /// The leader's CPU time for each learner that serves lookups
+    Learners,
+    /// Import, restart and catch-up with 10 times the devices
+    Large,
+    /// One node with 100 times the devices
+    Huge,
+}
+
+impl Options {
+    fn includes(&self, measurement: Measurement) -> bool {
+        self.measurements.contains(&measurement)
+            || (self.measurements.is_empty() && measurement != Measurement::Huge)
+    }
+}
+
+#[tokio::main]
+async fn main() {
+    let options = Options::parse();
+    let binary = berth_tests::process::binary_under_test(env!("CARGO_BIN_EXE_berth_under_test"));
+    compare::run(&binary, &options).await;
+    if options.includes(Measurement::Links) {
+        links::latency(&binary).await;
+    }
+    if options.includes(Measurement::Learners) {
+        scale::learners(&binary).await;
+    }
+    if options.includes(Measurement::Large) {
+        scale::large(&binary, options.devices).await;
+    }
+    if options.includes(Measurement::Huge) {
+        scale::huge(&binary, &options).await;
+    }
+}

@@ -1,0 +1,37 @@
+//! The devices that every system stores.
+
+use std::sync::LazyLock;
+
+pub const HUBS: u64 = 16;
+
+pub fn device_id(device: u64) -> String {
+    str::from_utf8(&id_bytes(device)).unwrap().to_owned()
+}
+
+/// Returns a device's ID without allocating or formatting, which would take much of the load generator's CPU time.
+pub fn id_bytes(mut device: u64) -> [u8; 16] {
+    let mut id = *b"device-000000000";
+    for digit in id.iter_mut().rev().take(9) {
+        *digit = b'0' + (device % 10) as u8;
+        device /= 10;
+    }
+    id
+}
+
+/// Returns the hub of a device.
+pub fn hub(device: u64) -> &'static str {
+    static NAMES: LazyLock<Vec<String>> =
+        LazyLock::new(|| (0..HUBS).map(|hub| format!("hub-{hub}.example.net")).collect());
+    &NAMES[(device % HUBS) as usize]
+}
+
+/// Returns the value that etcd and Redis store for a device: its hub, stamp, epoch and revision.
+pub fn record(device: u64) -> String {
+    format!("{},load,1,{device}", hub(device))
+}
+
+/// Panics unless `value` starts with the device's hub.
+#[track_caller]
+pub fn assert_hub(device: u64, value: &[u8]) {
+    assert!(value.starts_with(hub(device).as_bytes()), "device {device}: {}", value.escape_ascii());
+}
