@@ -285,6 +285,7 @@ fn mutated_peer_messages_never_panic() {
                 previous: position(index - 1),
                 committed: position(index - 1),
                 entries: vec![entry],
+                confirm_only: false,
             }
             .encode_to_vec()
         })

@@ -85,6 +85,7 @@ goldens! {
         previous: position(4, 300),
         committed: position(3, 299),
         entries: vec![entry(4, 301, 0, b""), entry(4, 302, 1, b"\x01\x02"), entry(5, 303, 2, b"\x03")],
+        confirm_only: false,
     } => "080112060805100218011a05080410ac022205080310ab022a05080410ad022a0b080410ae021801220201022a0a\
         080510af021802220103";
     heartbeat: internal::AppendRequest {
@@ -93,7 +94,10 @@ goldens! {
         previous: position(4, 300),
         committed: position(4, 300),
         entries: Vec::new(),
+        confirm_only: false,
     } => "080112060805100218011a05080410ac022205080410ac02";
+    confirmation: internal::AppendRequest { format: 1, vote: Some(VOTE), confirm_only: true, ..Default::default() }
+        => "080112060805100218013001";
     append_stored: append_response(internal::append_response::Result::Stored(internal::Empty {})) => "0a00";
     append_matched: append_response(internal::append_response::Result::Matched(internal::Matched {
         upto: position(4, 300),
@@ -152,7 +156,8 @@ goldens! {
         client_addr: text("10.0.0.1:7400"),
     } => "0a100000000000000000000000000000000212066e6f64652d311a0d31302e302e302e313a37343031220d31302e\
         302e302e313a37343030";
-    read_index_request: internal::ReadIndexRequest {} => "";
+    read_index_request: internal::ReadIndexRequest { term: 0 } => "";
+    read_index_request_with_term: internal::ReadIndexRequest { term: 5 } => "0805";
     forward_request: internal::ForwardRequest {
         call: Some(internal::forward_request::Call::Report(v1::ReportRequest {
             device_id: text("d"),

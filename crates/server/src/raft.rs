@@ -4,12 +4,13 @@
 //!
 //! - [`node`] starts and stops Raft on a dedicated runtime.
 //! - [`bootstrap`] forms or joins a cluster. [`membership`] changes it.
-//! - [`grouper`] packs commands into entries and [`read_index`] confirms reads. `quorum` connects both to
-//!   openraft.
+//! - [`grouper`] packs commands into entries and `quorum` replicates them.
+//! - [`read_index`] batches reads and `barrier` confirms them.
 //! - [`network`] is the peer client and [`peer_service`] is the server. [`identity`] checks each caller.
 //! - `probe` measures the links; `election` uses the result to time elections.
 //! - `vote_guard` restricts votes after a restart. `discovery` finds members that have moved.
 
+mod barrier;
 pub mod bootstrap;
 pub mod dial;
 mod discovery;

@@ -18,6 +18,7 @@ mod torn;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -37,9 +38,9 @@ pub use storage::LogReader;
 const FLUSH_BATCH_WAIT: Duration = Duration::from_micros(50);
 /// Maximum size of a log file. This also bounds memory, because the cache cannot evict the open file's
 /// entries. Smaller files would be created and synced more often, on the Raft task.
-const CHUNK_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Size of the cache of recent entries, which serves replication and apply.
-const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
+const CHUNK_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Size of the cache of recent entries, which serves replication and apply. It fits the entries in flight.
+const CACHE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Limits the per-entry overhead of many small cached entries.
 const CACHE_ENTRIES_MAX: usize = 100_000;
 const REPLAY_BUFFER_BYTES: usize = 1024 * 1024;
@@ -76,9 +77,26 @@ pub enum LogError {
 pub struct LogStore {
     log: Arc<RwLock<RaftLog<RecordTypes>>>,
     gate: PurgeGate,
+    term: CurrentTerm,
     /// The first write error. All later writes fail because of it.
     first_error: Arc<OnceLock<(io::ErrorKind, String)>>,
     sync_observer: record::SyncObserver,
+}
+
+/// The term of the latest vote. It rises before that vote is written, and reading it never waits for the log.
+#[derive(Clone)]
+pub struct CurrentTerm(Arc<AtomicU64>);
+
+impl CurrentTerm {
+    /// Returns 0 before the first vote.
+    #[must_use]
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::SeqCst)
+    }
+
+    fn raise(&self, term: u64) {
+        self.0.fetch_max(term, Ordering::SeqCst);
+    }
 }
 
 /// Limits how far the log can be purged.
@@ -103,9 +121,11 @@ impl LogStore {
             .map_err(|error| classify_error(dir, "open", error))?;
         validate(&log).map_err(|detail| LogError::Damaged { dir: dir.to_path_buf(), detail })?;
         sync_all(dir).map_err(|source| io_error("sync", dir, source))?;
+        let term = log.log_state().vote().map_or(0, |vote| vote.0.leader_id.term);
         Ok(Self {
             log: Arc::new(RwLock::new(log)),
             gate,
+            term: CurrentTerm(Arc::new(AtomicU64::new(term))),
             first_error: Arc::default(),
             sync_observer: Arc::default(),
         })
@@ -148,6 +168,11 @@ impl LogStore {
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         self.log.read().log_state().vote().map(|vote| vote.0)
+    }
+
+    #[must_use]
+    pub fn current_term(&self) -> CurrentTerm {
+        self.term.clone()
     }
 
     #[must_use]

@@ -46,25 +46,22 @@ impl HeartbeatAcks {
     }
 
     /// Waits until a majority of every voter set has accepted `vote` in a heartbeat sent at or after `since`.
-    /// Returns false on timeout. The leader, `own_id`, always counts.
+    /// Returns the nodes that have, or `None` on timeout. The leader, `own_id`, always counts.
     pub async fn wait_for_quorum(
         &self,
         since: Instant,
         (own_id, vote): (u64, &Vote),
         voters: &[BTreeSet<u64>],
-    ) -> bool {
-        let has_accepted = |last: &BTreeMap<u64, HeartbeatAck>, peer: u64| {
-            let ack = last.get(&peer).filter(|ack| ack.sent_at >= since);
-            peer == own_id || ack.is_some_and(|ack| ack.vote == *vote)
-        };
-        let is_quorum = |last: &BTreeMap<u64, HeartbeatAck>| {
-            voters.iter().all(|set| {
-                let accepted = set.iter().filter(|peer| has_accepted(last, **peer)).count();
-                2 * accepted > set.len()
-            })
-        };
+    ) -> Option<BTreeSet<u64>> {
+        let mut accepted = BTreeSet::from([own_id]);
         let mut last = self.0.subscribe();
-        matches!(tokio::time::timeout(QUORUM_TIMEOUT, last.wait_for(is_quorum)).await, Ok(Ok(_)))
+        let waiting = last.wait_for(|last| {
+            let recent = last.iter().filter(|(_, ack)| ack.sent_at >= since && ack.vote == *vote);
+            accepted.extend(recent.map(|(peer, _)| *peer));
+            is_quorum(voters, |voter| accepted.contains(&voter))
+        });
+        let has_quorum = matches!(tokio::time::timeout(QUORUM_TIMEOUT, waiting).await, Ok(Ok(_)));
+        has_quorum.then_some(accepted)
     }
 
     /// Returns the latest time after which a majority of every voter set is known to have accepted `vote`.
@@ -84,6 +81,13 @@ impl HeartbeatAcks {
         // `None` sorts first, so the result is `None` if any set lacks a majority.
         voters.iter().map(quorum_time).min().flatten()
     }
+}
+
+/// Returns whether the nodes that `includes` accepts are a majority of every voter set.
+pub(super) fn is_quorum(voters: &[BTreeSet<u64>], includes: impl Fn(u64) -> bool) -> bool {
+    let is_majority =
+        |set: &BTreeSet<u64>| 2 * set.iter().filter(|voter| includes(**voter)).count() > set.len();
+    voters.iter().all(is_majority)
 }
 
 /// Returns the current vote and the voter sets. A joint configuration has two sets.
@@ -108,8 +112,9 @@ mod tests {
         let (acks, before) = (HeartbeatAcks::default(), Instant::now());
         let since = before + Duration::from_millis(1);
         let three = [BTreeSet::from([1, 2, 3])];
-        let has_quorum =
-            async |voters: &[BTreeSet<u64>]| acks.wait_for_quorum(since, (1, &vote(1)), voters).await;
+        let has_quorum = async |voters: &[BTreeSet<u64>]| {
+            acks.wait_for_quorum(since, (1, &vote(1)), voters).await.is_some()
+        };
         assert!(has_quorum(&[BTreeSet::from([1])]).await, "a sole voter is a quorum");
         acks.record(2, vote(1), before);
         assert!(!has_quorum(&three).await, "an earlier heartbeat does not count");

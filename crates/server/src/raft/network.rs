@@ -11,11 +11,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use berth_proto::internal as pb;
 use berth_proto::internal::peer_service_client::PeerServiceClient;
-use berth_store::raft::{BerthNode, LogId};
+use berth_store::raft::{BerthNode, LogId, Vote};
+use openraft::raft::AppendEntriesResponse;
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -25,7 +26,7 @@ pub use self::hello::probe_peer;
 use self::reversions::LogReversions;
 use super::dial::{Dial, lazy_channel};
 use super::discovery::AddressBook;
-use super::heartbeats::HeartbeatAcks;
+use super::heartbeats::{HeartbeatAcks, QUORUM_TIMEOUT};
 use super::identity::SharedIdentity;
 use super::machine::MachineView;
 use super::wire;
@@ -166,9 +167,10 @@ impl PeerLinks {
         with_timeout(JOIN_TIMEOUT, client.join(request)).await
     }
 
-    pub async fn read_index(&self, leader: u64, node: &BerthNode) -> Result<LogId, Status> {
+    /// Requests a read index. A `term` other than 0 lets this node count toward the quorum.
+    pub async fn read_index(&self, leader: u64, node: &BerthNode, term: u64) -> Result<LogId, Status> {
         let mut client = self.client(&node.peer_addr, Lane::Control).map_err(Status::invalid_argument)?;
-        let request = self.with_envelope(leader, pb::ReadIndexRequest {});
+        let request = self.with_envelope(leader, pb::ReadIndexRequest { term });
         let response = with_timeout(READ_INDEX_TIMEOUT, client.read_index(request)).await;
         let response = response.inspect_err(|status| self.identity_store.detect_removal(status))?;
         response
@@ -176,6 +178,23 @@ impl PeerLinks {
             .as_ref()
             .map(wire::from_position)
             .ok_or_else(|| Status::internal("the response has no log position"))
+    }
+
+    /// Sends a heartbeat that only confirms reads, and records its acknowledgement in [`Self::acks`].
+    pub(super) fn request_confirmation(self: &Arc<Self>, peer: u64, node: &BerthNode, vote: Vote) {
+        // An older release treats this as a normal heartbeat, which an isolated leader must withhold.
+        let client = self.member_client(peer, &node.peer_addr, Lane::Control);
+        let (Ok(mut client), false) = (client, self.health.is_isolated()) else { return };
+        let (links, sent_at) = (Arc::clone(self), Instant::now());
+        let request = self.with_envelope(peer, wire::confirmation_request(vote));
+        // The call outlives its barrier, because HTTP/2 closes a connection with many cancelled calls.
+        tokio::spawn(async move {
+            if let Ok(response) = with_timeout(QUORUM_TIMEOUT, client.append(request)).await
+                && let Ok(AppendEntriesResponse::Success) = wire::from_append_response(response)
+            {
+                links.acks.record(peer, vote, sent_at);
+            }
+        });
     }
 
     pub async fn forward(
@@ -213,6 +232,12 @@ impl PeerLinks {
         let mut client = self.client(addr, Lane::Snapshots).map_err(Status::invalid_argument)?;
         let request = self.with_envelope(peer, pb::FetchSnapshotRequest {});
         with_timeout(STREAM_OPEN_TIMEOUT, client.fetch_snapshot(request)).await
+    }
+
+    /// Connects to the newest known address of a member. `addr` is its address in the membership.
+    fn member_client(&self, id: u64, addr: &str, lane: Lane) -> Result<Client, String> {
+        let known = self.addresses.moved(id).or_else(|| self.identity_store.peer_addr(id));
+        self.client(known.as_deref().unwrap_or(addr), lane)
     }
 
     fn client(&self, addr: &str, lane: Lane) -> Result<Client, String> {

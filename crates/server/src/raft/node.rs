@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use uuid::Uuid;
 
+use super::barrier::RaftBarrier;
 use super::bootstrap::{BootstrapError, ResolvedNode, StartMode, resolve_node};
 use super::dial::Dial;
 use super::discovery::Discovery;
@@ -29,7 +30,7 @@ use super::maintenance::MaintenanceTask;
 use super::membership::{JoiningNode, MembershipError, MembershipManager};
 use super::network::{PeerLinks, PeerNetwork};
 use super::peer_service::{ForwardHandlers, PeerPort, RaftHandles};
-use super::quorum::{RaftBarrier, RaftReplicate, current_role};
+use super::quorum::{RaftReplicate, current_role};
 use super::read_index::{ReadError, ReadIndex, ReadPoint, Role};
 use super::status::{Leadership, MemberStatus, NodeStatus, current_leader};
 use super::timing::Timing;
@@ -536,20 +537,21 @@ async fn assemble<SM: RaftMachine>(
 
     let ResolvedNode { node_id, initial_members } =
         resolve_node(&links, &start, &node, seed.cluster_id, !log.is_blank(), || port.enable_hello()).await?;
-    let network = PeerNetwork(Arc::clone(&links));
+    let (network, term) = (PeerNetwork(Arc::clone(&links)), log.current_term());
     let raft = Raft::new(node_id, config, network, log, machine)
         .await
         .map_err(|fatal| RaftStartError::Fatal(fatal.to_string()))?;
     let membership =
         MembershipManager::new(raft.clone(), Arc::clone(&view), Arc::clone(&clock), audit.clone());
-    let barrier = RaftBarrier { raft: raft.clone(), links: Arc::clone(&links), id: node_id };
-    let reads = ReadIndex::start(barrier, view.applied(), Arc::clone(&work));
+    let barrier = Arc::new(RaftBarrier::new(raft.clone(), Arc::clone(&links), term));
+    let reads = ReadIndex::start(Arc::clone(&barrier), view.applied(), Arc::clone(&work));
     let guard = VoteGuard::start(&raft, Arc::clone(&links), reads.clone()).await;
     port.enable_raft(RaftHandles {
         guard: Arc::clone(&guard),
         raft: raft.clone(),
         membership: membership.clone(),
         reads: reads.clone(),
+        barrier,
     });
     if let Some(founders) = initial_members {
         raft.initialize(founders).await.map_err(|error| RaftStartError::Fatal(error.to_string()))?;

@@ -14,6 +14,7 @@ use futures_util::stream::{BoxStream, StreamExt};
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
+use openraft::raft::AppendEntriesResponse;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
@@ -22,6 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::Service;
 use uuid::Uuid;
 
+use super::barrier::RaftBarrier;
 use super::disk_space::LocalDiskSpace;
 use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
 use super::machine::{Clock, RaftMachine};
@@ -82,6 +84,7 @@ pub struct RaftHandles<SM: RaftMachine> {
     pub raft: Raft<BerthConfig, SM>,
     pub membership: MembershipManager<SM>,
     pub reads: ReadIndex,
+    pub barrier: Arc<RaftBarrier<SM>>,
     pub guard: Arc<VoteGuard>,
 }
 
@@ -306,9 +309,14 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
         request: Request<pb::AppendRequest>,
     ) -> Result<Response<pb::AppendResponse>, Status> {
         let handles = self.check_peer(&request)?;
+        let confirm_only = request.get_ref().confirm_only;
         let request = wire::from_append_request(request.into_inner()).map_err(invalid)?;
-        if !handles.guard.allows_leader(request.vote.leader_id.term) {
+        let term = request.vote.leader_id.term;
+        if !handles.guard.allows_leader(term) {
             return Err(Status::unavailable("another voter has entries of a later term"));
+        }
+        if confirm_only && term == handles.barrier.term() {
+            return Ok(Response::new(wire::append_response(AppendEntriesResponse::Success)));
         }
         self.links.health().record_leader_contact();
         *self.last_heartbeat.lock() = Instant::now();
@@ -391,20 +399,25 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
         if current_role(&handles.raft) != Role::Leader {
             return Err(no_leader());
         }
-        // Requests from all nodes share one confirmation round.
-        let point = handles.reads.confirm().await.map_err(|error| match error {
+        let to_status = |error| match error {
             ReadError::NoLeader => no_leader(),
             error => Status::unavailable(error.to_string()),
-        })?;
-        if point.role != Role::Leader {
-            return Err(no_leader());
-        }
+        };
+        let confirmed = handles.barrier.confirm_with(caller.id, request.get_ref().term).await;
+        let log_id = match confirmed.map_err(to_status)? {
+            Some(log_id) => log_id,
+            // Requests from all nodes share one confirmation round.
+            None => match handles.reads.confirm().await.map_err(to_status)? {
+                point if point.role == Role::Leader => point.log_id,
+                _ => return Err(no_leader()),
+            },
+        };
         // A quorum has just confirmed this leader, so its membership is the latest.
         if is_removed(&handles.raft, caller.id) {
             return Err(rejection_status(&PeerRejection::Removed { from: caller.id }));
         }
         self.work.record_peer_read();
-        let at = wire::position(&point.log_id);
+        let at = wire::position(&log_id);
         Ok(Response::new(pb::ReadIndexResponse { at: Some(at) }))
     }
 

@@ -14,6 +14,7 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::MissedTickBehavior;
 
+use super::heartbeats::is_quorum;
 use super::machine::RaftMachine;
 use super::network::PeerLinks;
 use super::timing::Timing;
@@ -106,8 +107,8 @@ pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc
             }
         }
         let slowest = peers.values().filter(|link| link.is_reachable()).map(Link::round_trip).max();
-        let is_reachable = |voter: &&u64| **voter == id || peers.get(*voter).is_some_and(Link::is_reachable);
-        let isolated = voter_sets.iter().any(|set| 2 * set.iter().filter(is_reachable).count() <= set.len());
+        let is_reachable = |voter| voter == id || peers.get(&voter).is_some_and(Link::is_reachable);
+        let isolated = !is_quorum(&voter_sets, is_reachable);
         links.health().update(slowest.unwrap_or_default(), isolated);
     }
 }

@@ -2,16 +2,11 @@
 //!
 //! A *barrier* obtains a log position that a quorum confirmed after the reads arrived. A node may serve the
 //! reads once it has applied that position. The leader confirms the position itself, and other nodes request
-//! it from the leader. Reads that arrive while a barrier is in flight share the next one. Barriers overlap
-//! only when they are slow.
-//!
-//! A barrier costs two peer calls. If confirmed reads have to wait for a CPU, barriers are spaced in
-//! proportion to that delay. More reads then share each barrier, which frees CPU time and adds little
-//! latency.
+//! it from the leader. Reads that arrive while a barrier is in flight share the next one. On slow links,
+//! barriers overlap, so a read waits for little more than one round trip.
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_store::raft::{BerthNode, LogId};
@@ -24,17 +19,13 @@ use crate::metrics::WorkMetrics;
 pub const READ_WAITERS_MAX: usize = 16_384;
 /// Timeout for the local state to reach a log position.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The next barrier starts after this long even if the last is in flight. This saves reads a round trip on slow links.
-const OVERLAP_AFTER: Duration = Duration::from_millis(25);
+/// While a barrier is in flight, the next one starts after the usual duration divided by this.
+const OVERLAP_SHARE: u32 = 16;
+/// Limits of that delay. Barriers on a local network end before the lower limit.
+const OVERLAP_MIN: Duration = Duration::from_millis(2);
+const OVERLAP_MAX: Duration = Duration::from_millis(25);
 /// Maximum barriers in flight.
-const BARRIERS_MAX: usize = 16;
-
-/// Minimum scheduling delay that enables spacing. This is the timer's resolution.
-const DELAY_MIN: Duration = Duration::from_millis(1);
-/// Maximum spacing between the starts of two barriers.
-const SPACING_MAX: Duration = Duration::from_millis(4);
-/// Each sample contributes one part in this many to the moving average.
-const DELAY_SHARE: u32 = 8;
+const BARRIERS_MAX: usize = 32;
 
 /// The guarantee of a confirmed read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,50 +68,26 @@ pub trait ReadBarrier: Send + Sync + 'static {
     fn confirm(&self) -> impl Future<Output = Result<(LogId, Role), ReadError>> + Send;
 }
 
-/// A barrier's result and the time at which it was sent to the reader.
-type BarrierReply = (Result<ReadPoint, ReadError>, Instant);
-type ReadWaiter = oneshot::Sender<BarrierReply>;
-
-/// Moving average of the time that confirmed reads wait for a CPU, in microseconds.
-#[derive(Debug, Default)]
-struct SchedulingDelay(AtomicU32);
-
-impl SchedulingDelay {
-    /// Concurrent updates can overwrite each other, which is acceptable for an average.
-    fn record(&self, delay: Duration) {
-        // Cap the sample. A long delay usually means that the caller did not poll, not that the CPU is busy.
-        let sample = u32::try_from(delay.min(SPACING_MAX).as_micros()).unwrap_or(u32::MAX) / DELAY_SHARE;
-        let average = self.0.load(Ordering::Relaxed);
-        self.0.store(average - average / DELAY_SHARE + sample, Ordering::Relaxed);
-    }
-
-    /// Returns the minimum time between the starts of two barriers.
-    fn spacing(&self) -> Duration {
-        let delay = Duration::from_micros(self.0.load(Ordering::Relaxed).into());
-        if delay < DELAY_MIN { Duration::ZERO } else { (2 * delay).min(SPACING_MAX) }
-    }
-}
+type ReadWaiter = oneshot::Sender<Result<ReadPoint, ReadError>>;
 
 /// A handle to the barrier task. Clones share its queue.
 #[derive(Clone)]
 pub struct ReadIndex {
     waiters: mpsc::Sender<ReadWaiter>,
     fresh_as_of: Arc<Mutex<Option<Instant>>>,
-    delay: Arc<SchedulingDelay>,
 }
 
 impl ReadIndex {
     /// Spawns the barrier task on the current runtime. The task ends when the last handle is dropped.
     pub fn start<B: ReadBarrier>(
-        barrier: B,
+        barrier: Arc<B>,
         applied: watch::Receiver<Option<LogId>>,
         work: Arc<WorkMetrics>,
     ) -> Self {
         let (waiters, queue) = mpsc::channel(READ_WAITERS_MAX);
         let fresh_as_of = Arc::new(Mutex::new(None));
-        let delay = Arc::<SchedulingDelay>::default();
-        tokio::spawn(run(barrier, queue, applied, Arc::clone(&fresh_as_of), Arc::clone(&delay), work));
-        Self { waiters, fresh_as_of, delay }
+        tokio::spawn(run(barrier, queue, applied, Arc::clone(&fresh_as_of), work));
+        Self { waiters, fresh_as_of }
     }
 
     /// Waits until the local state can serve a linearizable read that starts now.
@@ -130,9 +97,7 @@ impl ReadIndex {
             mpsc::error::TrySendError::Full(_) => ReadError::Overloaded,
             mpsc::error::TrySendError::Closed(_) => ReadError::Stopped,
         })?;
-        let (confirmed, notified_at) = receiver.await.map_err(|_| ReadError::Stopped)?;
-        self.delay.record(notified_at.elapsed());
-        confirmed
+        receiver.await.map_err(|_| ReadError::Stopped)?
     }
 
     /// Returns the start of the latest barrier whose position is applied, if any. The local state includes
@@ -144,38 +109,32 @@ impl ReadIndex {
 }
 
 async fn run<B: ReadBarrier>(
-    barrier: B,
+    barrier: Arc<B>,
     mut queue: mpsc::Receiver<ReadWaiter>,
     applied: watch::Receiver<Option<LogId>>,
     fresh_as_of: Arc<Mutex<Option<Instant>>>,
-    delay: Arc<SchedulingDelay>,
     work: Arc<WorkMetrics>,
 ) {
-    let (barrier, permits) = (Arc::new(barrier), Arc::new(Semaphore::new(BARRIERS_MAX)));
+    let permits = Arc::new(Semaphore::new(BARRIERS_MAX));
+    let last_duration = Arc::new(Mutex::new(Duration::ZERO));
     let mut batch = Vec::new();
-    let mut last_start = None::<Instant>;
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await
-        && queue.recv_many(&mut batch, READ_WAITERS_MAX).await > 0
+        && (!batch.is_empty() || queue.recv_many(&mut batch, READ_WAITERS_MAX).await > 0)
     {
         let mut waiters = std::mem::take(&mut batch);
-        let elapsed = last_start.map_or(SPACING_MAX, |last_start| last_start.elapsed());
-        if let Some(remaining) = delay.spacing().checked_sub(elapsed).filter(|remaining| !remaining.is_zero())
-        {
-            tokio::time::sleep(remaining).await;
-            while waiters.len() < READ_WAITERS_MAX {
-                let Ok(waiter) = queue.try_recv() else { break };
-                waiters.push(waiter);
-            }
-        }
+        let free = READ_WAITERS_MAX - waiters.len();
+        waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(free));
         let sent_at = Instant::now();
-        last_start = Some(sent_at);
-        let (barrier, work) = (Arc::clone(&barrier), Arc::clone(&work));
+        let overlap_at = sent_at + (*last_duration.lock() / OVERLAP_SHARE).clamp(OVERLAP_MIN, OVERLAP_MAX);
+        let (barrier, work, last_duration) =
+            (Arc::clone(&barrier), Arc::clone(&work), Arc::clone(&last_duration));
         let (applied, fresh_as_of) = (applied.clone(), Arc::clone(&fresh_as_of));
         let mut round = Box::pin(async move {
             let _permit = permit;
             match barrier.confirm().await {
                 Err(error) => notify_waiters(waiters, &Err(error)),
                 Ok((log_id, role)) => {
+                    *last_duration.lock() = sent_at.elapsed();
                     work.record_read_round(waiters.len() as u64);
                     let point = ReadPoint { log_id, sent_at, role };
                     if *applied.borrow() >= Some(log_id) {
@@ -193,8 +152,15 @@ async fn run<B: ReadBarrier>(
                 }
             }
         });
-        if tokio::time::timeout(OVERLAP_AFTER, &mut round).await.is_err() {
-            tokio::spawn(round);
+        // A short timer can wake another thread, so it starts only when a read is waiting.
+        let overlap = async {
+            queue.recv_many(&mut batch, READ_WAITERS_MAX).await;
+            tokio::time::sleep_until(overlap_at.into()).await;
+        };
+        tokio::select! {
+            biased;
+            () = &mut round => {}
+            () = overlap => drop(tokio::spawn(round)),
         }
     }
 }
@@ -208,10 +174,9 @@ fn complete_reads(waiters: Vec<ReadWaiter>, point: ReadPoint, fresh_as_of: &Mute
 }
 
 fn notify_waiters(waiters: Vec<ReadWaiter>, result: &Result<ReadPoint, ReadError>) {
-    let now = Instant::now();
     for waiter in waiters {
         // The reader may have cancelled.
-        let _ = waiter.send((result.clone(), now));
+        let _ = waiter.send(result.clone());
     }
 }
 
@@ -230,6 +195,7 @@ mod tests {
 
     use super::*;
     use crate::metrics::Metrics;
+    use crate::raft::tests::until;
 
     /// Confirms one barrier per permit, each at the next index.
     #[derive(Clone)]
@@ -251,7 +217,8 @@ mod tests {
         let barrier = MockBarrier { permits: Arc::new(Semaphore::new(0)), rounds: Arc::default() };
         let applied = watch::Sender::new(Some(log_id(1, 100)));
         let metrics = Metrics::new(UNIX_EPOCH);
-        let reads = ReadIndex::start(barrier.clone(), applied.subscribe(), Arc::clone(&metrics.work));
+        let reads =
+            ReadIndex::start(Arc::new(barrier.clone()), applied.subscribe(), Arc::clone(&metrics.work));
         let first = tokio::spawn({
             let reads = reads.clone();
             async move { reads.confirm().await }
@@ -291,25 +258,27 @@ mod tests {
         }
     }
 
-    #[test]
-    fn barrier_spacing_follows_scheduling_delay() {
-        let delay = SchedulingDelay::default();
-        for _ in 0..100 {
-            delay.record(Duration::from_micros(300));
+    #[tokio::test]
+    async fn slow_barrier_does_not_delay_the_next() {
+        let barrier = Arc::new(MockBarrier { permits: Arc::new(Semaphore::new(0)), rounds: Arc::default() });
+        let applied = watch::Sender::new(Some(log_id(1, 100)));
+        let work = Arc::clone(&Metrics::new(UNIX_EPOCH).work);
+        let reads = ReadIndex::start(Arc::clone(&barrier), applied.subscribe(), work);
+        let mut pending = Vec::new();
+        for count in 1..=3 {
+            let reads = reads.clone();
+            pending.push(tokio::spawn(async move { reads.confirm().await }));
+            // The test, the task and each barrier in flight hold a reference.
+            until("another barrier starts", || Arc::strong_count(&barrier) == 2 + count).await;
         }
-        assert_eq!(delay.spacing(), Duration::ZERO);
-        for _ in 0..100 {
-            delay.record(Duration::from_micros(1_500));
+        barrier.permits.add_permits(3);
+        for (index, read) in (0..).zip(pending) {
+            assert_eq!(
+                read.await.unwrap().unwrap().log_id,
+                log_id(1, index),
+                "a read joined an earlier barrier"
+            );
         }
-        assert!((Duration::from_millis(2)..=Duration::from_millis(3)).contains(&delay.spacing()));
-        for _ in 0..100 {
-            delay.record(Duration::from_secs(9_999));
-        }
-        assert_eq!(delay.spacing(), SPACING_MAX);
-        for _ in 0..300 {
-            delay.record(Duration::ZERO);
-        }
-        assert_eq!(delay.spacing(), Duration::ZERO);
     }
 
     #[tokio::test]
@@ -318,7 +287,7 @@ mod tests {
             MockBarrier { permits: Arc::new(Semaphore::new(9)), rounds: Arc::new(AtomicUsize::new(7)) };
         let applied = watch::Sender::new(Some(log_id(1, 3)));
         let work = Arc::clone(&Metrics::new(UNIX_EPOCH).work);
-        let reads = ReadIndex::start(barrier, applied.subscribe(), work);
+        let reads = ReadIndex::start(Arc::new(barrier), applied.subscribe(), work);
         assert_eq!(reads.confirm().await, Err(ReadError::Behind { index: 7 }));
         assert_eq!(reads.fresh_as_of(), None, "an unconfirmed state is not fresh");
         applied.send_replace(Some(log_id(1, 20)));

@@ -37,7 +37,7 @@ pub(super) async fn watch<SM: RaftMachine>(
         }
         for (peer, peer_addr) in links.identity_store().identity().peers.into_iter().take(PEERS_QUERIED_MAX) {
             // `read_index` records a removal in the identity store. Other results are irrelevant.
-            let _ = links.read_index(peer, &BerthNode { peer_addr, ..BerthNode::default() }).await;
+            let _ = links.read_index(peer, &BerthNode { peer_addr, ..BerthNode::default() }, 0).await;
         }
     }
 }

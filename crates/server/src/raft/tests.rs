@@ -3,6 +3,7 @@
 mod cluster;
 mod links;
 mod machine;
+mod reads;
 mod scenarios;
 
 pub(crate) use cluster::{free_address, until};

@@ -49,7 +49,14 @@ pub fn append_request(request: AppendEntriesRequest<BerthConfig>) -> pb::AppendR
         previous: request.prev_log_id.as_ref().map(position),
         committed: request.leader_commit.as_ref().map(position),
         entries: request.entries.iter().map(entry).collect(),
+        confirm_only: false,
     }
+}
+
+/// Builds a heartbeat without log positions. An older release accepts it as a normal heartbeat.
+pub fn confirmation_request(vote: Vote) -> pb::AppendRequest {
+    let request = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+    pb::AppendRequest { confirm_only: true, ..append_request(request) }
 }
 
 pub fn from_append_request(

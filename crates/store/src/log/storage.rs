@@ -42,6 +42,7 @@ impl RaftLogStorage<BerthConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.term.raise(vote.leader_id.term);
         let vote = StoredVote(*vote);
         self.write_durably(|log| log.save_vote(vote).map(drop)).await
     }

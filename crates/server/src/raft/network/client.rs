@@ -269,10 +269,8 @@ impl PeerClient {
     }
 
     fn client(&self, lane: Lane) -> Result<Client, RPCError<BerthConfig>> {
-        let moved = self.links.addresses.moved(self.target);
-        let known = moved.or_else(|| self.links.identity_store.peer_addr(self.target));
         self.links
-            .client(known.as_deref().unwrap_or(&self.addr), lane)
+            .member_client(self.target, &self.addr, lane)
             .map_err(|error| RPCError::Unreachable(Unreachable::from_string(error)))
     }
 

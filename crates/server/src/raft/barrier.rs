@@ -1,0 +1,193 @@
+//! Implements [`ReadBarrier`]: obtains a read index and confirms it with a quorum, without trusting clocks.
+//!
+//! # Safety argument
+//!
+//! A read arrives. Afterwards, the leader of term `T` supplies a read index, and each member of a quorum shows that
+//! its own term is still `T`. The order of these steps does not matter.
+//!
+//! - The read index covers every entry that was committed in a term up to `T` before the read arrived.
+//! - A commit in a later term needs a quorum that has stored that term. Two quorums intersect, and a node's term never
+//!   falls. No such commit can therefore precede the read.
+//!
+//! The leader shows its term by supplying the index. Another voter shows its term in one of two ways:
+//!
+//! - It acknowledges a heartbeat that was sent after the read arrived. [`CurrentTerm`] rises before a vote is stored,
+//!   so the voter can respond without waiting for its log.
+//! - It received the read itself, and sends its term with the request for the index. With three voters, the follower
+//!   and the leader are then a quorum, and the read takes one round trip.
+//!
+//! A quorum is a majority of every voter set in the leader's membership, so the argument also holds during a
+//! membership change. A restarted node may have forgotten a term (see `vote_guard`). It does not send its term until
+//! it has completed a barrier without it.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use berth_store::log::CurrentTerm;
+use berth_store::raft::{BerthConfig, BerthNode, LogId, Vote};
+use openraft::Raft;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
+use parking_lot::Mutex;
+
+use super::heartbeats::{is_quorum, vote_and_voters};
+use super::machine::RaftMachine;
+use super::network::PeerLinks;
+use super::quorum::current_role;
+use super::read_index::{ReadBarrier, ReadError, Role};
+
+/// Maximum successive leaders that one read tries.
+const LEADERS_MAX: usize = 8;
+/// If the preferred voters have not responded after this long, the leader also asks the others.
+const HEDGE_AFTER: Duration = Duration::from_millis(25);
+
+pub struct RaftBarrier<SM: RaftMachine> {
+    raft: Raft<BerthConfig, SM>,
+    links: Arc<PeerLinks>,
+    id: u64,
+    term: CurrentTerm,
+    /// True once a barrier has succeeded in this process.
+    has_confirmed: AtomicBool,
+    /// The quorum that responded first to the last barrier. Regular heartbeats let a faster voter take its place.
+    preferred: Mutex<BTreeSet<u64>>,
+}
+
+impl<SM: RaftMachine> ReadBarrier for RaftBarrier<SM> {
+    async fn confirm(&self) -> Result<(LogId, Role), ReadError> {
+        for _ in 0..LEADERS_MAX {
+            let (id, leader) = self.leader().ok_or(ReadError::NoLeader)?;
+            let attempt = async {
+                if id == self.id {
+                    self.confirm_as_leader().await
+                } else {
+                    self.query_leader(id, leader).await
+                }
+            };
+            // Stop waiting if the leader changes. A dead leader never responds, and a replaced one may be
+            // waiting for this node.
+            tokio::select! {
+                biased;
+                result = attempt => {
+                    self.has_confirmed.fetch_or(result.is_ok(), Ordering::Relaxed);
+                    return result;
+                }
+                () = self.wait_for_new_leader(id) => {}
+            }
+        }
+        Err(ReadError::NoLeader)
+    }
+}
+
+impl<SM: RaftMachine> RaftBarrier<SM> {
+    pub(super) fn new(raft: Raft<BerthConfig, SM>, links: Arc<PeerLinks>, term: CurrentTerm) -> Self {
+        let id = *raft.node_id();
+        Self { raft, links, id, term, has_confirmed: AtomicBool::new(false), preferred: Mutex::default() }
+    }
+
+    /// Returns this node's current term.
+    pub(super) fn term(&self) -> u64 {
+        self.term.get()
+    }
+
+    /// Returns a read index if this node leads in `term`, and forms a quorum with `follower`, which is in that term.
+    pub(super) async fn confirm_with(&self, follower: u64, term: u64) -> Result<Option<LogId>, ReadError> {
+        let is_pair_quorum =
+            || is_quorum(&vote_and_voters(&self.raft).1, |voter| voter == self.id || voter == follower);
+        if term != self.term() || !is_pair_quorum() {
+            return Ok(None);
+        }
+        let read_at = self.unconfirmed_index().await?;
+        // The term or the membership may have changed meanwhile.
+        Ok((read_at.committed_leader_id().term == term && is_pair_quorum()).then_some(read_at))
+    }
+
+    /// Returns the leader's read index, which is in its own term.
+    ///
+    /// openraft skips its quorum round while the lease is valid. Safety does not depend on that lease, because the
+    /// caller confirms the index.
+    async fn unconfirmed_index(&self) -> Result<LogId, ReadError> {
+        let linearizer = self.raft.get_read_linearizer(LinearizerOption::new(None, true)).await;
+        Ok(*linearizer.map_err(read_error)?.read_log_id().log_id())
+    }
+
+    async fn confirm_as_leader(&self) -> Result<(LogId, Role), ReadError> {
+        let since = Instant::now();
+        let read_at = self.unconfirmed_index().await?;
+        let vote = Vote::new_committed(read_at.committed_leader_id().term, self.id);
+        let stored = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
+        let (membership, preferred) = (stored.membership(), self.preferred.lock().clone());
+        let voters = membership.get_joint_config();
+        let has_preference = is_quorum(voters, |voter| preferred.contains(&voter));
+        let ask = |first: bool| {
+            for peer in membership.voter_ids().filter(|voter| *voter != self.id) {
+                if first == (!has_preference || preferred.contains(&peer))
+                    && let Some(node) = membership.get_node(&peer)
+                {
+                    self.links.request_confirmation(peer, node, vote);
+                }
+            }
+        };
+        ask(true);
+        let mut waiting = pin!(self.links.acks().wait_for_quorum(since, (self.id, &vote), voters));
+        let quorum = match tokio::time::timeout(HEDGE_AFTER, &mut waiting).await {
+            Ok(quorum) => quorum,
+            Err(_) => {
+                ask(false);
+                waiting.await
+            }
+        };
+        let cause = "no quorum has acknowledged a heartbeat since the read arrived";
+        *self.preferred.lock() = quorum.ok_or_else(|| ReadError::NoQuorum(cause.to_owned()))?;
+        Ok((read_at, Role::Leader))
+    }
+
+    async fn query_leader(&self, id: u64, leader: BerthNode) -> Result<(LogId, Role), ReadError> {
+        let term = if self.has_confirmed.load(Ordering::Relaxed) { self.term() } else { 0 };
+        match self.links.read_index(id, &leader, term).await {
+            // A node that has moved can reach the leader, but receives no entries until the leader finds it.
+            Ok(_) if !self.links.health().has_leader_contact() => {
+                let cause = "it has not connected to this node's peer address yet".to_owned();
+                Err(ReadError::LeaderUnreachable { leader, cause })
+            }
+            // Another node confirmed the read. Do not report `Leader`, even if this node has since been
+            // elected.
+            Ok(log_id) => match current_role(&self.raft) {
+                Role::Learner => Ok((log_id, Role::Learner)),
+                Role::Leader | Role::Follower => Ok((log_id, Role::Follower)),
+            },
+            Err(status) => Err(ReadError::LeaderUnreachable { leader, cause: status.message().to_owned() }),
+        }
+    }
+
+    /// Reads the leader from the same channel as [`Self::wait_for_new_leader`]. Other metrics channels may be
+    /// out of step with it.
+    fn leader(&self) -> Option<(u64, BerthNode)> {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = metrics.current_leader?;
+        Some((leader, metrics.membership_config.membership().get_node(&leader)?.clone()))
+    }
+
+    /// Waits until a node other than `id` is known to lead.
+    async fn wait_for_new_leader(&self, id: u64) {
+        let mut metrics = self.raft.server_metrics();
+        while metrics.borrow_watched().current_leader.is_none_or(|leader| leader == id) {
+            if metrics.changed().await.is_err() {
+                // Raft has stopped. The other `select!` branch has its own timeout.
+                return std::future::pending().await;
+            }
+        }
+    }
+}
+
+fn read_error(error: RaftError<BerthConfig, LinearizableReadError<BerthConfig>>) -> ReadError {
+    match error {
+        RaftError::Fatal(_) => ReadError::Stopped,
+        RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => ReadError::NoLeader,
+        RaftError::APIError(_) => ReadError::NoQuorum("the leader cannot reach a majority".to_owned()),
+    }
+}
