@@ -5,6 +5,7 @@
 //! not ready ─▶ transfer leadership ─▶ drain ─▶ checkpoint ─▶ stop Raft
 //! ```
 
+mod checkpoints;
 mod descriptors;
 mod machine;
 mod open;
@@ -25,9 +26,9 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+pub(crate) use checkpoints::checkpoint_all;
 pub use machine::MachineAdaptor;
 pub use open::{Dependencies, Entropy, StartError};
-pub(crate) use tasks::checkpoint_all;
 
 use crate::access::Authenticator;
 use crate::audit::AuditLog;
@@ -371,7 +372,7 @@ impl Node {
     }
 
     async fn final_checkpoint(&self) {
-        let done = tasks::checkpoint_all(&self.machine, || self.raft.checkpoint());
+        let done = checkpoint_all(&self.machine, || self.raft.checkpoint());
         if tokio::time::timeout(FINAL_CHECKPOINT_TIMEOUT, done).await.is_err() {
             tracing::warn!("the final checkpoint timed out; the next start will replay the log");
         }

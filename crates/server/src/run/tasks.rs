@@ -1,4 +1,4 @@
-//! Background tasks: readiness, checkpoints, disk space monitoring, scrubbing and memory reclamation.
+//! Background tasks: readiness, disk space monitoring, scrubbing and memory reclamation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,28 +10,20 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use super::checkpoints::take_checkpoints;
 use super::readiness;
 use crate::config::CheckpointConfig;
 use crate::directory::{Directory, GateState, SpaceGate, UNCONFIRMED_MAX};
 use crate::health::{Health, Readiness};
 use crate::metrics::{Metrics, ScrubMetrics, gauge_value};
-use crate::raft::timing::KEPT_ENTRIES;
 use crate::raft::{RaftNode, VoterDiskSpace};
 use crate::reconcile::Reconciler;
 
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Interval between the barriers that check for a quorum.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between checks for a due checkpoint and for free disk space.
+/// Interval between checks for free disk space.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A checkpoint is deferred for a lagging follower for at most this time, or until the log reaches
-/// `DEFER_LOG_FACTOR_MAX` times its threshold.
-const DEFER_MAX: Duration = Duration::from_secs(1_800);
-const DEFER_LOG_FACTOR_MAX: u64 = 16;
-/// Raft ignores a checkpoint request while another checkpoint is running, so the request is repeated.
-const CHECKPOINT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// A follower that has been silent for this long does not defer a checkpoint.
-const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Interval at which the leader polls its peers' free disk space.
 const PEER_SPACE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between attempts to recreate the ballast file.
@@ -209,61 +201,6 @@ async fn report_write_readiness(directory: Directory, health: Health) {
         ticks.tick().await;
         health.set_write(readiness(directory.check_writes()));
     }
-}
-
-/// If `urgent` is set, the first checkpoint is taken immediately, because no fallback checkpoint is left.
-async fn take_checkpoints(
-    raft: Arc<RaftNode<Machine>>,
-    machine: MachineHandle,
-    checkpoint: CheckpointConfig,
-    mut urgent: bool,
-) {
-    let mut ticks = interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut last = Instant::now();
-    let mut due_since = None;
-    loop {
-        ticks.tick().await;
-        let log_growth = machine.bytes_since_checkpoint();
-        let due = urgent
-            || log_growth >= checkpoint.log_bytes
-            || (log_growth > 0 && last.elapsed() >= checkpoint.interval);
-        if !due {
-            continue;
-        }
-        // A checkpoint purges the log. A lagging follower, including one that is still receiving a snapshot,
-        // would then need another snapshot. Under steady load it would never catch up.
-        let since = *due_since.get_or_insert_with(Instant::now);
-        let may_defer = since.elapsed() < DEFER_MAX
-            && log_growth < checkpoint.log_bytes.saturating_mul(DEFER_LOG_FACTOR_MAX);
-        if !urgent && may_defer && raft.status().has_lagging_member(KEPT_ENTRIES, FOLLOWER_SILENCE_MAX) {
-            continue;
-        }
-        due_since = None;
-        if !checkpoint_all(&machine, || raft.checkpoint()).await {
-            return;
-        }
-        (last, urgent) = (Instant::now(), false);
-    }
-}
-
-/// Requests checkpoints until one covers all entries applied before this call. Returns false if Raft has
-/// stopped.
-///
-/// Raft silently drops a request while the previous checkpoint is running, and for a moment afterwards.
-pub(crate) async fn checkpoint_all<Fut, E>(machine: &MachineHandle, request: impl Fn() -> Fut) -> bool
-where
-    Fut: Future<Output = Result<(), E>>,
-{
-    let applied = *machine.applied().borrow();
-    let mut checkpointed = machine.checkpointed();
-    while *checkpointed.borrow_and_update() < applied {
-        if request().await.is_err() {
-            return false;
-        }
-        let _ = timeout(CHECKPOINT_RETRY_INTERVAL, checkpointed.changed()).await;
-    }
-    true
 }
 
 /// Monitors free disk space. When it runs low, blocks writes, deletes the ballast file and transfers the leadership.

@@ -23,7 +23,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use tempfile::TempDir;
 use tonic::Code;
 
-use super::{Dependencies, Entropy, Node, StartError, tasks};
+use super::{Dependencies, Entropy, Node, StartError, checkpoint_all};
 use crate::config::{Config, Settings};
 use crate::health::Readiness;
 use crate::raft::tests::{LinkFaults, free_address, until};
@@ -337,8 +337,7 @@ async fn dropped_checkpoint_request_is_retried() {
             _ => node.raft().checkpoint().await,
         }
     };
-    let done =
-        tokio::time::timeout(Duration::from_secs(60), tasks::checkpoint_all(&node.machine, request)).await;
+    let done = tokio::time::timeout(Duration::from_secs(60), checkpoint_all(&node.machine, request)).await;
     assert_eq!(done, Ok(true), "the retry must produce a checkpoint");
     assert!(*node.machine.checkpointed().borrow() >= applied);
     node.shutdown().await;

@@ -40,8 +40,16 @@ pub(super) struct MachineShared {
     staged: Mutex<Option<(PathBuf, VerifiedSnapshot)>>,
     /// A checkpoint must not be announced if an install began after its root was captured.
     installs_started: AtomicU64,
-    bytes_applied: AtomicU64,
-    bytes_checkpointed: AtomicU64,
+    applied_work: Mutex<ApplyWork>,
+    checkpointed_work: Mutex<ApplyWork>,
+}
+
+/// The work of applying a part of the log. A replay repeats it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ApplyWork {
+    pub payload_bytes: u64,
+    /// Determines the replay time. A small command, such as a migration step, can write many rows.
+    pub row_writes: u64,
 }
 
 #[derive(Clone)]
@@ -71,8 +79,8 @@ impl MachineShared {
             checkpoint: Mutex::new(None),
             staged: Mutex::new(None),
             installs_started: AtomicU64::new(0),
-            bytes_applied: AtomicU64::new(0),
-            bytes_checkpointed: AtomicU64::new(0),
+            applied_work: Mutex::default(),
+            checkpointed_work: Mutex::default(),
         }
     }
 
@@ -91,21 +99,25 @@ impl MachineShared {
     }
 
     /// Notifies watchers that the root at `position` is published.
-    pub(super) fn notify_published(&self, position: MachinePosition, bytes: u64) {
-        self.bytes_applied.fetch_add(bytes, Ordering::Relaxed);
+    pub(super) fn notify_published(&self, position: MachinePosition, work: ApplyWork) {
+        {
+            let mut total = self.applied_work.lock();
+            total.payload_bytes += work.payload_bytes;
+            total.row_writes += work.row_writes;
+        }
         self.position.send_replace(position);
         self.applied.send_replace(position.applied);
     }
 
-    pub(super) fn bytes_applied(&self) -> u64 {
-        self.bytes_applied.load(Ordering::Relaxed)
+    pub(super) fn applied_work(&self) -> ApplyWork {
+        *self.applied_work.lock()
     }
 
-    /// Announces a completed checkpoint. `bytes` is the value of `bytes_applied` when its root was captured.
-    pub(super) fn notify_checkpoint(&self, meta: SnapshotMeta, generation: u64, bytes: u64) {
+    /// Announces a completed checkpoint. `work` is the value of `applied_work` when its root was captured.
+    pub(super) fn notify_checkpoint(&self, meta: SnapshotMeta, generation: u64, work: ApplyWork) {
         let position = meta.last_log_id;
         *self.checkpoint.lock() = Some(CheckpointInfo { meta, generation, completed_at: Instant::now() });
-        self.bytes_checkpointed.store(bytes, Ordering::Relaxed);
+        *self.checkpointed_work.lock() = work;
         self.checkpointed.send_replace(position);
     }
 
@@ -172,9 +184,13 @@ impl MachineHandle {
         self.shared.checkpoint_deferrals.subscribe()
     }
 
-    /// Payload bytes applied since the root of the last checkpoint was taken.
-    pub fn bytes_since_checkpoint(&self) -> u64 {
-        self.shared.bytes_applied().saturating_sub(self.shared.bytes_checkpointed.load(Ordering::Relaxed))
+    /// The work since the root of the last checkpoint was taken.
+    pub fn work_since_checkpoint(&self) -> ApplyWork {
+        let (saved, total) = (*self.shared.checkpointed_work.lock(), self.shared.applied_work());
+        ApplyWork {
+            payload_bytes: total.payload_bytes.saturating_sub(saved.payload_bytes),
+            row_writes: total.row_writes.saturating_sub(saved.row_writes),
+        }
     }
 
     /// Time since the last checkpoint was completed or loaded.

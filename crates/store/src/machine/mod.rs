@@ -17,7 +17,7 @@ mod view;
 mod writer;
 
 pub use checkpoint::CheckpointError;
-pub use handle::{MachineHandle, SnapshotDownload};
+pub use handle::{ApplyWork, MachineHandle, SnapshotDownload};
 pub use hold::AzureHold;
 pub use image::{CheckpointSummary, Image, ImageLoader};
 pub use level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};

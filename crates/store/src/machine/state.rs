@@ -9,7 +9,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 
 use super::checkpoint::{CheckpointError, decode_meta, encode_meta};
-use super::handle::{CheckpointInfo, MachineHandle, MachineShared};
+use super::handle::{ApplyWork, CheckpointInfo, MachineHandle, MachineShared};
 use super::keys;
 use super::level::{FeatureLevels, UnsupportedLevel};
 use super::meta::MachineMeta;
@@ -172,7 +172,7 @@ impl Machine {
         let disk = checkpointer.disk();
         let shared = MachineShared::new(Arc::clone(dir), disk, writer, position(&meta, 0));
         if generation > 0 {
-            shared.notify_checkpoint(snapshot_meta(&meta), generation, 0);
+            shared.notify_checkpoint(snapshot_meta(&meta), generation, ApplyWork::default());
         }
         let fell_back = match source {
             GenerationSource::FellBack { reason } => Some(reason),
@@ -192,15 +192,17 @@ impl Machine {
         if group.entries.is_empty() {
             return Ok(());
         }
-        let (responses, position) = {
+        let (responses, position, row_writes) = {
             let mut writer = self.shared.writer.lock();
+            let before = writer.pages.row_writes;
             let responses = writer.apply(&group.entries).map_err(|error| {
                 tracing::error!(%error, "the log cannot be applied; this node stops");
                 io::Error::other(error)
             })?;
-            (responses, position(writer.pages.root().meta(), self.shared.installs()))
+            let position = position(writer.pages.root().meta(), self.shared.installs());
+            (responses, position, writer.pages.row_writes - before)
         };
-        self.shared.notify_published(position, group.bytes as u64);
+        self.shared.notify_published(position, ApplyWork { payload_bytes: group.bytes as u64, row_writes });
         // Respond only after publishing, so callers can read their own writes.
         for (responder, response) in group.responders.drain(..).zip(responses) {
             if let Some(responder) = responder {
@@ -239,8 +241,8 @@ impl Machine {
         *self.checkpoints.lock() = Some(CheckpointWriter::start(checkpointer)?);
         self.shared.writer.lock().pages.adopt(contents, decoded.clone());
         let installs = self.shared.installs() + 1;
-        self.shared.notify_published(position(&decoded, installs), 0);
-        self.shared.notify_checkpoint(snapshot_meta(&decoded), generation, self.shared.bytes_applied());
+        self.shared.notify_published(position(&decoded, installs), ApplyWork::default());
+        self.shared.notify_checkpoint(snapshot_meta(&decoded), generation, self.shared.applied_work());
         self.log.record_checkpoint_blocking(Watermark { generation, position: decoded.applied })?;
         if let Some(position) = decoded.applied {
             self.log.gate().advance(position);
@@ -320,8 +322,8 @@ pub struct CheckpointBuilder {
 /// The state captured for a checkpoint.
 struct CheckpointInput {
     root: Arc<Root<MachineMeta>>,
-    /// Payload bytes applied at the time of capture.
-    bytes: u64,
+    /// The total at the time of capture.
+    work: ApplyWork,
     installs_finished: u64,
 }
 
@@ -331,7 +333,7 @@ impl CheckpointInput {
             // Read this before the root, so that the root includes every counted install.
             installs_finished: shared.installs(),
             root: Arc::clone(shared.writer.lock().pages.root()),
-            bytes: shared.bytes_applied(),
+            work: shared.applied_work(),
         }
     }
 
@@ -402,7 +404,7 @@ impl CheckpointBuilder {
         if let Some(synced) = self.run_unless_superseded(&input, || self.log.record_checkpoint(watermark)) {
             synced.await?;
         }
-        let announce = || self.shared.notify_checkpoint(meta.clone(), completed.generation, input.bytes);
+        let announce = || self.shared.notify_checkpoint(meta.clone(), completed.generation, input.work);
         if self.run_unless_superseded(&input, announce).is_none() {
             return self.newest().await.map(Ok);
         }

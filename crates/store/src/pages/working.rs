@@ -182,6 +182,7 @@ struct PageEdit<'a> {
 
 impl<M> Pages<M> {
     fn edit_page(&mut self, table: TableId, number: u32, copy: CopyMode) -> PageEdit<'_> {
+        self.row_writes += 1;
         let newest = &self.newest;
         let Overlay { tables, digest, spare } = &mut self.overlay;
         let TableOverlay { size, changed, positions } = &mut tables[table.index()];

@@ -14,6 +14,8 @@ pub struct Pages<M> {
     pub(crate) newest: Arc<Root<M>>,
     published: Arc<ArcSwap<Root<M>>>,
     pub(crate) overlay: Overlay,
+    /// Counts the changes to rows, and the few changes that page splits add.
+    pub(crate) row_writes: u64,
     /// Replaced roots that readers may still hold, oldest first.
     retained: Vec<RetainedRoot<M>>,
 }
@@ -40,6 +42,7 @@ impl<M> Pages<M> {
             published: Arc::new(ArcSwap::new(Arc::clone(&newest))),
             newest,
             overlay: Overlay::new(),
+            row_writes: 0,
             retained: Vec::new(),
         }
     }
