@@ -172,7 +172,7 @@ impl Directory {
             }
             Consistency::AtLeast(token) => {
                 self.inner.serving.check()?;
-                self.wait_for_token(token).await
+                Box::pin(self.wait_for_token(token)).await
             }
         }
     }

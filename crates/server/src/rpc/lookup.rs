@@ -144,7 +144,8 @@ impl Api {
             let negative = negative_message(negative, entry.mapping.as_ref(), false);
             return Ok(self.lookup_response(&fresh, UnaryResult::Negative(negative)));
         }
-        let (fresh, entry) = self.consult_azure(&key, fresh, entry).await?;
+        // Boxing this rare path keeps the future of every other lookup small.
+        let (fresh, entry) = Box::pin(self.consult_azure(&key, fresh, entry)).await?;
         match (names::negative(entry.mapping.as_ref()), &entry.mapping) {
             (None, Some(mapping)) => {
                 on_found(&fresh.snapshot, mapping);
@@ -234,12 +235,21 @@ impl Api {
         &self,
         request: &BatchLookupRequest,
     ) -> Result<(BatchLookupResponse, FreshSnapshot), ApiError> {
-        let count = check_batch(request)?;
+        self.look_up_ids(request, &Vec::from_iter(request.device_ids.iter().map(String::as_str))).await
+    }
+
+    /// Looks up a batch, with `device_ids` in place of the request's own field.
+    pub(super) async fn look_up_ids(
+        &self,
+        request: &BatchLookupRequest,
+        device_ids: &[&str],
+    ) -> Result<(BatchLookupResponse, FreshSnapshot), ApiError> {
+        let count = check_batch(device_ids, &request.packed_device_ids)?;
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let fresh = self.directory.read(consistency).await?;
         let mut batch = BatchBuilder::new(&fresh.snapshot, consistency == Consistency::Linearizable, count);
         let mut parsed = Vec::with_capacity(count.min(YIELD_EVERY));
-        for (chunk_no, ids) in request.device_ids.chunks(YIELD_EVERY).enumerate() {
+        for (chunk_no, ids) in device_ids.chunks(YIELD_EVERY).enumerate() {
             for (n, id) in ids.iter().enumerate() {
                 let id = DeviceIdRef::parse(id);
                 parsed.push(id.map_err(|e| invalid_id("device_ids", chunk_no * YIELD_EVERY + n, e))?);
@@ -371,10 +381,10 @@ fn no_hub(entry: DeviceEntry, negative: &Negative) -> ApiError {
 }
 
 /// Checks the batch size and returns the number of IDs.
-fn check_batch(request: &BatchLookupRequest) -> Result<usize, ApiError> {
-    let count = request.device_ids.len() + PackedIds::new(&request.packed_device_ids).count_ids();
-    if count > BATCH_IDS_MAX || count == 0 && request.packed_device_ids.is_empty() {
-        let field = if request.device_ids.is_empty() { "packed_device_ids" } else { "device_ids" };
+fn check_batch(device_ids: &[&str], packed: &[u8]) -> Result<usize, ApiError> {
+    let count = device_ids.len() + PackedIds::new(packed).count_ids();
+    if count > BATCH_IDS_MAX || count == 0 && packed.is_empty() {
+        let field = if device_ids.is_empty() { "packed_device_ids" } else { "device_ids" };
         return Err(ApiError::invalid(field, format_args!("{count} IDs; 1 to {BATCH_IDS_MAX} are allowed")));
     }
     Ok(count)

@@ -15,6 +15,7 @@ mod fleet;
 mod import;
 mod list;
 mod lookup;
+mod lookup_router;
 mod migration;
 mod moves;
 mod names;
@@ -23,7 +24,6 @@ mod replies;
 mod report;
 mod routing;
 mod scan;
-mod size;
 mod sweep;
 mod topology;
 mod walk;
@@ -35,14 +35,13 @@ use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1;
 use berth_proto::v1::device_service_server::DeviceServiceServer;
-use berth_proto::v1::lookup_service_server::LookupServiceServer;
 use berth_proto::v1::migration_service_server::MigrationServiceServer;
 use berth_proto::v1::reconcile_service_server::ReconcileServiceServer;
 use berth_proto::v1::topology_service_server::TopologyServiceServer;
 use tokio::task::JoinSet;
 
 pub use cluster::ClusterApi;
-pub use size::SizedLookup;
+pub use lookup_router::LookupRouter;
 
 use crate::directory::Directory;
 use crate::edge::REQUEST_BYTES_MAX;
@@ -53,8 +52,6 @@ use replies::LocalReplies;
 
 /// Request size limit for a single lookup: an ID, a token and headroom for future fields.
 const LOOKUP_BYTES_MAX: usize = 64 * 1024;
-/// Request size limit for a batch lookup. 10,000 IDs of 128 bytes take 1.3 MB.
-const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Fits 10,000 results that each name a different hub.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -155,13 +152,8 @@ impl Api {
         Ok(peer::ForwardResponse { answer: Some(response), no_leave: None })
     }
 
-    /// The lookup service, with a small limit for single lookups and a larger one for batches.
-    pub fn lookup_service(&self) -> SizedLookup<Self> {
-        let server = || LookupServiceServer::new(self.clone()).max_encoding_message_size(RESPONSE_BYTES_MAX);
-        SizedLookup::new(
-            server().max_decoding_message_size(LOOKUP_BYTES_MAX),
-            server().max_decoding_message_size(BATCH_BYTES_MAX),
-        )
+    pub fn lookup_service(&self) -> LookupRouter {
+        LookupRouter(Arc::new(self.clone()))
     }
 
     pub fn device_service(&self) -> DeviceServiceServer<Self> {

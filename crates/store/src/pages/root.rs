@@ -100,6 +100,7 @@ impl<M> Root<M> {
             // Run each step for the whole group before the next step uses the loaded memory.
             let group_slots = map_group(|nth| slots.slot(page_of(group.get(nth)?.0, size.pages)));
             let guards = group_slots.map(|slot| slot.map(Slot::load));
+            std::hint::black_box(guards.iter().flatten().fold(0, |sum, guard| sum ^ guard.prefetch()));
             let pages = guards.map(|guard| guard?.at(self.version));
             let mut scans = map_group(|nth| {
                 let page = pages[nth].as_ref()?.bytes();

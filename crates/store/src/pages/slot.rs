@@ -169,6 +169,12 @@ impl Slot {
 pub(crate) struct SlotGuard(Guard<Option<PageVersion>>);
 
 impl SlotGuard {
+    /// Reads the cache lines that usually hold the newest version's header, fingerprints and lengths.
+    pub(crate) fn prefetch(&self) -> u8 {
+        let page: &[u8] = self.0.as_ref().map_or(&[], |page| &page.slice);
+        [0, 64, 128].into_iter().fold(0, |sum, offset| sum ^ page.get(offset).copied().unwrap_or_default())
+    }
+
     /// The newest page version that is visible to a root of `version`.
     pub(crate) fn at(self, version: u64) -> Option<PageGuard> {
         let newest = self.0;
