@@ -29,6 +29,9 @@ const BATCH_MAX: usize = 1_024;
 /// Limit on queued plus detached lookups. It bounds memory use.
 pub(super) const WAITERS_MAX: usize = 100_000;
 
+/// Maximum yields between the end of a batch and the start of the next.
+const YIELDS_MAX: usize = 4;
+
 /// A single lookup that takes this long can be detached from its slot.
 const DETACH_AFTER: Duration = Duration::from_millis(50);
 
@@ -203,7 +206,7 @@ impl Batcher {
             let trace = waiters.iter().find_map(|waiter| waiter.trace.clone());
             let task = async move {
                 permit.shared.lookup_waiters(waiters, is_batch).await;
-                drop(permit);
+                permit.release_after_callers().await;
             };
             runtime.spawn(trace::scope(trace, task));
             state = batcher.state.lock();
@@ -266,6 +269,20 @@ impl BatcherState {
             }
         }
         Vec::new()
+    }
+}
+
+impl CallPermit {
+    /// Yields while the queue grows. Callers that have just received their results can then join the next batch.
+    async fn release_after_callers(self) {
+        let queued = || self.shared.batchers.get(self.class).state.lock().queue.len();
+        for _ in 0..YIELDS_MAX {
+            let before = queued();
+            tokio::task::yield_now().await;
+            if queued() <= before {
+                break;
+            }
+        }
     }
 }
 

@@ -47,7 +47,7 @@ impl ResolverState {
             Admission::Probe => self.probe(device_id, consistency),
             Admission::Reject => {}
         }
-        let fallback = self.try_fallbacks(device_id, consistency, deadline, last_resort).await;
+        let fallback = Box::pin(self.try_fallbacks(device_id, consistency, deadline, last_resort)).await;
         if let Some(pending) = timed_out_call {
             if matches!(fallback, Some(Err(ResolveError::NoHub(_)))) {
                 // The nodes are up. The first lookup timed out on a read-through, so give it more time.

@@ -41,7 +41,8 @@ impl ResolverState {
         let consistency = consistency.filter(|requested| !is_linearizable(requested));
         let result = match Batcher::submit(self, device_id, consistency, deadline) {
             Dispatch::Immediate(permit) => {
-                let result = self.lookup_single(device_id, consistency, deadline).await;
+                // Boxing keeps the futures of queued lookups small.
+                let result = Box::pin(self.lookup_single(device_id, consistency, deadline)).await;
                 drop(permit);
                 return result;
             }
@@ -57,7 +58,7 @@ impl ResolverState {
             // A batch does not read through to DPS, so repeat the lookup for this device alone.
             Ok(Ok(QueuedResult::Batch(Err(ResolveError::NoHub(no_hub))))) if no_hub.confirmed => {
                 match timeout_at(deadline, self.read_through_permits.acquire()).await {
-                    Ok(Ok(_permit)) => self.lookup_single(device_id, consistency, deadline).await,
+                    Ok(Ok(_permit)) => Box::pin(self.lookup_single(device_id, consistency, deadline)).await,
                     // No permit became available in time. DPS may still know the device.
                     _ => Err(NoHub { confirmed: false, ..no_hub }.into()),
                 }
