@@ -45,6 +45,9 @@ where
     I: IntoIterator<Item = T>,
     T: Into<OsString> + Clone,
 {
+    // With 2 MiB pages, the allocator's partly used blocks add about 70 MB to a node. The call can only fail on old kernels.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     ExitCode::from(run_with(args, Box::new(std::io::stdout()), Box::new(std::io::stderr())))
 }
 
