@@ -14,7 +14,7 @@ use crate::names::Name;
 /// Maximum number of enrollments that a plan samples.
 pub const ENROLLMENTS_MAX: u32 = 50;
 
-/// What a plan's document needs besides the response.
+/// The inputs of a plan document, apart from the response.
 pub struct PlanContext<'a> {
     /// Returns the input line of a listed device, from its ordinal.
     pub line: &'a dyn Fn(u64) -> Option<u64>,

@@ -10,7 +10,7 @@ use super::text::count;
 use super::widgets::{empty, heading, message};
 use crate::problem::Problem;
 
-/// What the frame shows.
+/// The cluster summary that every page shows.
 pub(super) struct Overview {
     pub(super) caller: v1::WhoAmIResponse,
     pub(super) status: v1::StatusResponse,
