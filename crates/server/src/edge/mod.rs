@@ -59,6 +59,7 @@ pub use method::{CallClass, Method, MethodTable};
 pub use origin::{FORWARDED_FOR, Origin};
 pub use protocol::Http2Settings;
 pub use receive::REQUEST_BYTES_MAX;
+pub(crate) use receive::{PREFIX_BYTES, full_body, message_size};
 pub use registry::ListenerLimits;
 pub(crate) use secure::Acceptor;
 pub use secure::{Listener, ListenerSecurity};

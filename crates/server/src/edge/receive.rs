@@ -24,7 +24,7 @@ use super::method::Method;
 use super::send::Backlog;
 
 /// Size of the gRPC message prefix: a compression flag and a length.
-pub(super) const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 /// Maximum encoded size of a request message. Some services have a lower limit.
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Estimated memory of a call that waits for its message.
@@ -125,7 +125,7 @@ pub(super) fn header_bytes<B>(request: &Request<B>) -> usize {
 }
 
 /// Creates a body from one message and its prefix.
-pub(super) fn full_body(message: Bytes) -> Body {
+pub(crate) fn full_body(message: Bytes) -> Body {
     Body::new(Full::new(message))
 }
 
@@ -258,7 +258,7 @@ impl MessageReader {
 }
 
 /// Returns the size of the first message, including its prefix, if `data` contains the prefix.
-pub(super) fn message_size(data: &[u8]) -> Option<usize> {
+pub(crate) fn message_size(data: &[u8]) -> Option<usize> {
     let [_, a, b, c, d, ..] = *data else { return None };
     Some(PREFIX_BYTES.saturating_add(u32::from_be_bytes([a, b, c, d]) as usize))
 }

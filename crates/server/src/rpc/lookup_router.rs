@@ -19,16 +19,13 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
-use super::{Api, LOOKUP_BYTES_MAX};
-use crate::edge::ResponseFuture;
+use super::{Api, LOOKUP_BYTES_MAX, RESPONSE_BYTES_MAX};
+use crate::edge::{PREFIX_BYTES, ResponseFuture, full_body, message_size};
 
 const LOOKUP_PATH: &str = "/berth.v1.LookupService/Lookup";
 const BATCH_PATH: &str = "/berth.v1.LookupService/BatchLookup";
 /// Field number of `BatchLookupRequest.device_ids`.
 const DEVICE_IDS_FIELD: u32 = 2;
-/// Size of the gRPC message prefix: a compression flag and a length.
-const PREFIX_BYTES: usize = 5;
-
 /// Request size limit for a batch lookup. 10,000 IDs of 128 bytes take 1.3 MB.
 const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 
@@ -57,7 +54,7 @@ impl Service<Request<Body>> for LookupRouter {
         if is_batch {
             return Box::pin(async move {
                 let Some((batch, ids)) = payload(&data, bytes_max).and_then(decode_batch) else {
-                    return call_generated(api, request.map(|_| Body::new(Full::new(data))), bytes_max).await;
+                    return call_generated(api, request.map(|_| full_body(data)), bytes_max).await;
                 };
                 let result = api.look_up_ids(&batch, &ids).await;
                 Ok(respond(result.map(|(response, _)| response).map_err(Status::from)))
@@ -65,7 +62,7 @@ impl Service<Request<Body>> for LookupRouter {
         }
         let Some(lookup) = payload(&data, bytes_max).and_then(|bytes| LookupRequest::decode(bytes).ok())
         else {
-            return call_generated(api, request.map(|_| Body::new(Full::new(data))), bytes_max);
+            return call_generated(api, request.map(|_| full_body(data)), bytes_max);
         };
         Box::pin(async move {
             let result = api.look_up(lookup, |_, _| ()).await;
@@ -75,13 +72,17 @@ impl Service<Request<Body>> for LookupRouter {
 }
 
 fn call_generated(api: Arc<Api>, request: Request<Body>, bytes_max: usize) -> ResponseFuture {
-    LookupServiceServer::from_arc(api).max_decoding_message_size(bytes_max).call(request)
+    LookupServiceServer::from_arc(api)
+        .max_decoding_message_size(bytes_max)
+        .max_encoding_message_size(RESPONSE_BYTES_MAX)
+        .call(request)
 }
 
 /// Returns the payload if `data` is one uncompressed message within the limit.
 fn payload(data: &Bytes, bytes_max: usize) -> Option<&[u8]> {
-    let (&[0, ref length @ ..], payload) = data.split_first_chunk::<PREFIX_BYTES>()? else { return None };
-    (u32::from_be_bytes(*length) as usize == payload.len() && payload.len() <= bytes_max).then_some(payload)
+    let ([compressed, ..], payload) = data.split_first_chunk::<PREFIX_BYTES>()?;
+    (*compressed == 0 && message_size(data) == Some(data.len()) && payload.len() <= bytes_max)
+        .then_some(payload)
 }
 
 /// Decodes a request, but returns its `device_ids` as slices of the input.
@@ -105,9 +106,13 @@ fn respond(result: Result<impl Message, Status>) -> Response<Body> {
         Err(status) => return status.into_http(),
     };
     let length = message.encoded_len();
+    if length > RESPONSE_BYTES_MAX {
+        let problem =
+            format!("the response has {length} bytes (maximum {RESPONSE_BYTES_MAX}); send fewer IDs");
+        return Status::out_of_range(problem).into_http();
+    }
     let mut data = Vec::with_capacity(PREFIX_BYTES + length);
     data.put_u8(0);
-    // The batch limit keeps a response below 4 MiB.
     data.put_u32(length as u32);
     message.encode_raw(&mut data);
     let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
@@ -122,6 +127,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn oversized_response_is_refused() {
+        let response = respond(Ok("x".repeat(RESPONSE_BYTES_MAX)));
+        assert_eq!(Status::from_header_map(response.headers()).unwrap().code(), tonic::Code::OutOfRange);
+    }
 
     proptest! {
         #[test]
