@@ -122,21 +122,22 @@ impl<SM: RaftMachine> RaftBarrier<SM> {
         let (membership, preferred) = (stored.membership(), self.preferred.lock().clone());
         let voters = membership.get_joint_config();
         let has_preference = is_quorum(voters, |voter| preferred.contains(&voter));
-        let ask = |first: bool| {
-            for peer in membership.voter_ids().filter(|voter| *voter != self.id) {
-                if first == (!has_preference || preferred.contains(&peer))
-                    && let Some(node) = membership.get_node(&peer)
-                {
+        let peers = membership.voter_ids().filter(|voter| *voter != self.id);
+        let (first, others): (Vec<_>, Vec<_>) =
+            peers.partition(|peer| !has_preference || preferred.contains(peer));
+        let ask = |peers: Vec<u64>| {
+            for peer in peers {
+                if let Some(node) = membership.get_node(&peer) {
                     self.links.request_confirmation(peer, node, vote);
                 }
             }
         };
-        ask(true);
+        ask(first);
         let mut waiting = pin!(self.links.acks().wait_for_quorum(since, (self.id, &vote), voters));
         let quorum = match tokio::time::timeout(HEDGE_AFTER, &mut waiting).await {
             Ok(quorum) => quorum,
             Err(_) => {
-                ask(false);
+                ask(others);
                 waiting.await
             }
         };

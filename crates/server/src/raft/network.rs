@@ -183,8 +183,10 @@ impl PeerLinks {
     /// Sends a heartbeat that only confirms reads, and records its acknowledgement in [`Self::acks`].
     pub(super) fn request_confirmation(self: &Arc<Self>, peer: u64, node: &BerthNode, vote: Vote) {
         // An older release treats this as a normal heartbeat, which an isolated leader must withhold.
-        let client = self.member_client(peer, &node.peer_addr, Lane::Control);
-        let (Ok(mut client), false) = (client, self.health.is_isolated()) else { return };
+        if self.health.is_isolated() {
+            return;
+        }
+        let Ok(mut client) = self.member_client(peer, &node.peer_addr, Lane::Control) else { return };
         let (links, sent_at) = (Arc::clone(self), Instant::now());
         let request = self.with_envelope(peer, wire::confirmation_request(vote));
         // The call outlives its barrier, because HTTP/2 closes a connection with many cancelled calls.
