@@ -91,7 +91,10 @@ impl<K: Hash + Eq + Clone, V> SingleFlight<K, V> {
 
 impl<K: Hash + Eq, V> FlightOwner<K, V> {
     pub fn publish(self, result: V) {
-        self.result.send_replace(Some(result));
+        // Remove the query first. Otherwise a woken caller's next call could join it and get the old result.
+        let flight = Arc::clone(&self.result);
+        drop(self);
+        flight.send_replace(Some(result));
     }
 }
 
