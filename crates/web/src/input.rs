@@ -22,7 +22,7 @@ use crate::rpc::Rpc;
 const BODY_BYTES_MAX: usize = 4 << 20;
 /// Only a caller with a role may send a larger body.
 const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
-/// An oversized body is read up to this length, because a client that is still sending would miss the response.
+/// A refused body is read up to this length, because a client that is still sending would miss the response.
 const DISCARDED_BYTES_MAX: usize = 16 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of device IDs in a request.
@@ -33,6 +33,26 @@ pub(crate) const IDS_MAX: usize = 10_000;
 pub(crate) struct Buffered {
     pub(crate) data: Vec<u8>,
     _space: Option<Reservation>,
+}
+
+impl Buffered {
+    /// Fails if the caller may not send this much, or if the node has no space for it.
+    async fn append(mut self, data: &[u8], declared: usize, rpc: &Rpc) -> Result<Self, Problem> {
+        let length = self.data.len() + data.len();
+        if length > self.data.capacity() {
+            let capacity = if length <= declared { declared } else { length.next_power_of_two() };
+            if capacity > ANONYMOUS_BYTES_MAX && self.data.capacity() <= ANONYMOUS_BYTES_MAX {
+                // Every role may read the status, so this call is refused like the real one would be.
+                if rpc.call(v1::WhoAmIRequest {}).await?.roles.is_empty() {
+                    rpc.call(v1::StatusRequest {}).await?;
+                }
+            }
+            self._space = Some(rpc.transport.reserve(capacity)?);
+            self.data.reserve_exact(capacity - self.data.len());
+        }
+        self.data.extend_from_slice(data);
+        Ok(self)
+    }
 }
 
 /// Reads a body, which must be empty or have the given media type.
@@ -62,7 +82,7 @@ pub(crate) async fn read_body(
 
 async fn collect(mut body: Body, rpc: &Rpc) -> Result<Buffered, Problem> {
     let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    let (mut buffered, mut received, mut is_known_caller) = (Buffered::default(), 0, false);
+    let (mut result, mut received) = (Ok(Buffered::default()), 0);
     while declared.max(received) <= DISCARDED_BYTES_MAX
         && let Some(frame) = body.frame().await
     {
@@ -70,27 +90,16 @@ async fn collect(mut body: Body, rpc: &Rpc) -> Result<Buffered, Problem> {
         let data = frame.into_data().unwrap_or_default();
         received += data.len();
         if declared.max(received) > BODY_BYTES_MAX {
-            buffered = Buffered::default();
-            continue;
+            result = Ok(Buffered::default());
+        } else if let Ok(buffered) = result {
+            result = buffered.append(&data, declared, rpc).await;
         }
-        if received > buffered.data.capacity() {
-            let capacity = if received <= declared { declared } else { received.next_power_of_two() };
-            if capacity > ANONYMOUS_BYTES_MAX && !std::mem::replace(&mut is_known_caller, true) {
-                // Every role may read the status, so this call is refused like the real one would be.
-                if rpc.call(v1::WhoAmIRequest {}).await?.roles.is_empty() {
-                    rpc.call(v1::StatusRequest {}).await?;
-                }
-            }
-            buffered._space = Some(rpc.transport.reserve(capacity)?);
-            buffered.data.reserve_exact(capacity - buffered.data.len());
-        }
-        buffered.data.extend_from_slice(&data);
     }
     if declared.max(received) > BODY_BYTES_MAX {
         let detail = format!("the body is larger than {BODY_BYTES_MAX} bytes; split the request");
         return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "BODY_TOO_LARGE", detail));
     }
-    Ok(buffered)
+    result
 }
 
 /// Decodes a JSON object. An empty body counts as `{}`.
