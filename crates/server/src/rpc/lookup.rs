@@ -1,6 +1,5 @@
 //! LookupService: the hot path.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use berth_proto::v1::{
     LookupStreamResponse, Negative, NegativeKind, ReportRequest, ReportResponse,
 };
 use berth_store::machine::Snapshot;
+use foldhash::HashMap;
 use futures_util::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
 
@@ -405,9 +405,7 @@ struct BatchBuilder<'a> {
     snapshot: &'a Snapshot,
     confirmed: bool,
     response: BatchLookupResponse,
-    hub_numbers: BTreeMap<HubNo, u32>,
-    /// Caches the last entry of `hub_numbers`. Adjacent devices are usually on the same hub.
-    last_hub: Option<(HubNo, u32)>,
+    hub_numbers: HashMap<HubNo, u32>,
     moves: BatchMoves,
 }
 
@@ -419,8 +417,8 @@ impl<'a> BatchBuilder<'a> {
             revisions: Vec::with_capacity(count),
             ..BatchLookupResponse::default()
         };
-        let (hub_numbers, moves) = (BTreeMap::new(), BatchMoves::default());
-        Self { snapshot, confirmed, response, hub_numbers, last_hub: None, moves }
+        let (hub_numbers, moves) = (HashMap::default(), BatchMoves::default());
+        Self { snapshot, confirmed, response, hub_numbers, moves }
     }
 
     /// Drains `ids` and appends their results.
@@ -447,14 +445,9 @@ impl<'a> BatchBuilder<'a> {
 
     /// Returns the hub's 1-based index in the response's hub table, and adds the hub if needed.
     fn hub_number(&mut self, hub: HubNo) -> u32 {
-        if let Some((last, number)) = self.last_hub
-            && last == hub
-        {
-            return number;
-        }
         let hubs = &mut self.response.hubs;
         let topology = self.snapshot.topology();
-        let number = *self.hub_numbers.entry(hub).or_insert_with(|| {
+        *self.hub_numbers.entry(hub).or_insert_with(|| {
             let found = topology.hub(hub);
             let stamp = found.and_then(|hub| topology.stamp(hub.stamp));
             hubs.push(BatchHub {
@@ -463,8 +456,6 @@ impl<'a> BatchBuilder<'a> {
                 state: found.map_or(AcceptState::Unspecified, |hub| state_message(hub.state)) as i32,
             });
             u32::try_from(hubs.len()).unwrap_or(u32::MAX)
-        });
-        self.last_hub = Some((hub, number));
-        number
+        })
     }
 }

@@ -2,7 +2,6 @@
 
 mod file;
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,6 +9,7 @@ use std::time::Duration;
 
 use berth_azure::KeySource;
 use berth_proto::v1::AcceptState;
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -379,7 +379,8 @@ impl CacheShard {
 
     fn put(&mut self, device_id: Box<str>, entry: CacheEntry, devices_max: usize) {
         if self.newer.len() >= devices_max.div_ceil(2) && !self.newer.contains_key(&device_id) {
-            self.older = std::mem::take(&mut self.newer);
+            std::mem::swap(&mut self.newer, &mut self.older);
+            self.newer.clear();
             self.locations.retain(|_, location| Arc::strong_count(location) > 1);
         }
         self.newer.insert(device_id, entry);
