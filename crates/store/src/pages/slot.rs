@@ -31,83 +31,37 @@ pub(crate) fn version_of(page: &PageVersion) -> u64 {
     page.header.header.version
 }
 
-/// An unpublished copy of a page. While its length is unchanged, it is edited in the allocation that will be
-/// published. The most common update therefore copies the page only once.
-#[derive(Default)]
-pub(crate) struct PageDraft {
-    /// The next version, while the length is unchanged.
-    fixed: Option<PageVersion>,
-    /// The page bytes, after the length has changed.
-    buffer: Vec<u8>,
-    /// The version that `buffer` will replace.
-    previous: Option<PageVersion>,
-}
+/// An unpublished version of a page, in the allocation that will be published.
+pub(crate) struct PageDraft(PageVersion);
 
 impl PageDraft {
-    /// Creates an empty draft without a predecessor. Reuses a buffer from `spare` if possible.
-    pub(crate) fn empty(spare: &mut Vec<Vec<u8>>) -> Self {
-        let mut buffer = spare.pop().unwrap_or_default();
-        buffer.clear();
-        Self { buffer, ..Self::default() }
-    }
-
-    /// Copies `page` into a buffer, for a change that alters its length.
-    pub(crate) fn resizable(page: PageVersion, spare: &mut Vec<Vec<u8>>) -> Self {
-        let mut draft = Self::empty(spare);
-        draft.buffer.extend_from_slice(&page.slice);
-        draft.previous = Some(page);
-        draft
-    }
-
-    /// Copies `page` into its final allocation, for a change that keeps its length.
-    pub(crate) fn same_length(version: u64, page: PageVersion) -> Self {
-        let bytes = page.clone();
-        Self { fixed: Some(new_version(version, Some(page), &bytes.slice)), ..Self::default() }
+    pub(crate) fn new(version: u64, previous: Option<PageVersion>, bytes: &[u8]) -> Self {
+        Self(new_version(version, previous, bytes))
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        self.fixed.as_ref().map_or(&self.buffer, |page| &page.slice)
+        &self.0.slice
+    }
+
+    /// Replaces the bytes, which can have another length.
+    pub(crate) fn replace(&mut self, bytes: &[u8]) {
+        let previous = self.0.header.header.previous.lock().take();
+        self.0 = new_version(version_of(&self.0), previous, bytes);
     }
 
     pub(crate) fn overwrite(&mut self, offset: usize, value: &[u8]) {
-        let write = |bytes: &mut [u8]| {
-            if let Some(target) = bytes.get_mut(offset..offset + value.len()) {
+        self.0.with_arc_mut(|page| {
+            // The draft is unpublished, so this is the only reference.
+            let bytes = triomphe::Arc::get_mut(page).map(|page| page.slice_mut());
+            if let Some(target) = bytes.and_then(|bytes| bytes.get_mut(offset..offset + value.len())) {
                 target.copy_from_slice(value);
             }
-        };
-        match &mut self.fixed {
-            Some(page) => page.with_arc_mut(|page| {
-                // The draft is unpublished, so this is the only reference.
-                if let Some(page) = triomphe::Arc::get_mut(page) {
-                    write(page.slice_mut());
-                }
-            }),
-            None => write(&mut self.buffer),
-        }
+        });
     }
 
-    /// Returns a resizable buffer, moving the bytes into it first if necessary.
-    pub(crate) fn buffer_mut(&mut self, spare: &mut Vec<Vec<u8>>) -> &mut Vec<u8> {
-        if let Some(page) = self.fixed.take() {
-            self.buffer = spare.pop().unwrap_or_default();
-            self.buffer.clear();
-            self.buffer.extend_from_slice(&page.slice);
-            self.previous = page.header.header.previous.lock().take();
-        }
-        &mut self.buffer
-    }
-
-    /// The version to publish.
-    pub(crate) fn finish(&mut self, version: u64) -> PageVersion {
-        match self.fixed.take() {
-            Some(page) => page,
-            None => new_version(version, self.previous.take(), &self.buffer),
-        }
-    }
-
-    /// Returns the buffer for reuse.
-    pub(crate) fn into_spare(self) -> Vec<u8> {
-        self.buffer
+    /// Returns the version to publish. Do not change the draft after cloning it.
+    pub(crate) fn page(&self) -> &PageVersion {
+        &self.0
     }
 }
 

@@ -148,11 +148,14 @@ proptest! {
                 assert_root_holds(root, expected);
             }
         }
+        pages.release();
+        prop_assert!(published.retained_bytes() >= pages.old_version_count() as u64 * PAGE_TARGET_BYTES);
         let pin_count = pins.len();
         drop(pins);
         pages.release();
         prop_assert_eq!(pages.retained_root_count(), 0, "{} pins released", pin_count);
         prop_assert_eq!(pages.old_version_count(), 0, "{} pins released", pin_count);
+        prop_assert_eq!(published.retained_bytes(), 0);
     }
 
     #[test]

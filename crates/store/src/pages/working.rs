@@ -10,10 +10,6 @@ use super::{
 };
 use std::sync::Arc;
 
-/// Buffers retained for reuse. This covers the pages that one log entry usually changes.
-const SPARE_BUFFERS_MAX: usize = 4_096;
-/// Larger buffers are freed, so an oversized page does not retain memory forever.
-const SPARE_BUFFER_BYTES_MAX: usize = 16_384;
 /// Worst-case page growth for a new row, excluding its key and value. It counts the fingerprint, the key
 /// length, a two-byte length, and one byte per row for widening the lengths.
 const ROW_OVERHEAD_BYTES_MAX: usize = 4 + layout::ROWS_MAX;
@@ -30,7 +26,8 @@ pub struct WorkingSet<'a, M> {
 pub(crate) struct Overlay {
     pub(crate) tables: [TableOverlay; TableId::COUNT],
     pub(crate) digest: u128,
-    spare: Vec<Vec<u8>>,
+    /// Changes that resize a page are made here. Reusing one buffer keeps it in the CPU cache.
+    scratch: Vec<u8>,
 }
 
 pub(crate) struct TableOverlay {
@@ -89,55 +86,45 @@ impl<'a, M> WorkingSet<'a, M> {
         if value.len() > VALUE_BYTES_MAX {
             return Err(PageError::ValueTooLong { table, bytes: value.len() });
         }
-        let number = page_of(hash, self.pages.overlay.tables[table.index()].size.pages);
-        // Find the row first, to choose how to copy the page. Its location is the same in the copy.
-        let existing = self.page_bytes(table, hash).and_then(|page| layout::find(page.bytes(), hash, key));
-        let copy = match existing {
-            Some(location) if location.end - location.value == value.len() => CopyMode::SameLength,
-            _ => CopyMode::Resize,
-        };
-        let PageEdit { draft, digest, size, spare } = self.pages.edit_page(table, number, copy);
-        let before = draft.bytes().len();
-        let rows = layout::row_count(draft.bytes());
-        let worst_case_bytes = before + value.len() + key.len() + ROW_OVERHEAD_BYTES_MAX;
+        let number = self.pages.page_number(table, hash);
+        let (rows, bytes, existing) = self.pages.page_bytes(table, number).map_or((0, 0, None), |page| {
+            let page = page.bytes();
+            let existing = layout::find(page, hash, key).map(|row| (row, digest_at(table, page, row)));
+            (layout::row_count(page), page.len(), existing)
+        });
+        let worst_case_bytes = bytes + value.len() + key.len() + ROW_OVERHEAD_BYTES_MAX;
         if worst_case_bytes > PAGE_BYTES_MAX || (existing.is_none() && rows >= layout::ROWS_MAX) {
             return Err(PageError::PageFull { table, page: number, rows });
         }
-        let location = match existing {
-            Some(location) => {
-                *digest = digest.wrapping_sub(digest_at(table, draft.bytes(), location));
-                if location.end - location.value == value.len() {
-                    draft.overwrite(location.value, value);
-                    location
-                } else {
-                    layout::set_value(draft.buffer_mut(spare), location, value)
-                }
+        let row = match existing {
+            Some((row, _)) if row.end - row.value == value.len() => {
+                self.pages.overwrite(table, number, row.value, value);
+                row
             }
-            None => {
-                size.rows += 1;
-                layout::append(draft.buffer_mut(spare), hash, key, value)
-            }
+            Some((row, _)) => self.pages.edit_page(table, number, |page| layout::set_value(page, row, value)),
+            None => self.pages.edit_page(table, number, |page| layout::append(page, hash, key, value)),
         };
-        *digest = digest.wrapping_add(digest_at(table, draft.bytes(), location));
-        size.bytes = size.bytes + draft.bytes().len() as u64 - before as u64;
+        let new_digest =
+            self.pages.page_bytes(table, number).map_or(0, |page| digest_at(table, page.bytes(), row));
+        let overlay = &mut self.pages.overlay;
+        let old_digest = existing.map_or(0, |(_, digest)| digest);
+        overlay.digest = overlay.digest.wrapping_sub(old_digest).wrapping_add(new_digest);
+        overlay.tables[table.index()].size.rows += u64::from(existing.is_none());
         while self.pages.split_one_if_large(table) {}
         Ok(existing.is_some())
     }
 
     /// Removes `key` and returns true if it existed.
     pub fn remove(&mut self, table: TableId, hash: u64, key: &[u8]) -> bool {
-        if self.get(table, hash, key).is_none() {
-            return false;
-        }
-        let number = page_of(hash, self.pages.overlay.tables[table.index()].size.pages);
-        let PageEdit { draft, digest, size, spare } = self.pages.edit_page(table, number, CopyMode::Resize);
-        let Some(location) = layout::find(draft.bytes(), hash, key) else { return false };
-        let page = draft.buffer_mut(spare);
-        let before = page.len() as u64;
-        *digest = digest.wrapping_sub(digest_at(table, page, location));
-        layout::remove(page, location);
-        size.rows -= 1;
-        size.bytes = size.bytes + page.len() as u64 - before;
+        let number = self.pages.page_number(table, hash);
+        let existing = self.pages.page_bytes(table, number).and_then(|page| {
+            layout::find(page.bytes(), hash, key).map(|row| (row, digest_at(table, page.bytes(), row)))
+        });
+        let Some((row, digest)) = existing else { return false };
+        self.pages.edit_page(table, number, |page| layout::remove(page, row));
+        let overlay = &mut self.pages.overlay;
+        overlay.digest = overlay.digest.wrapping_sub(digest);
+        overlay.tables[table.index()].size.rows -= 1;
         true
     }
 
@@ -147,12 +134,7 @@ impl<'a, M> WorkingSet<'a, M> {
     }
 
     fn page_bytes(&self, table: TableId, hash: u64) -> Option<PageBytes<'_>> {
-        let overlay = &self.pages.overlay.tables[table.index()];
-        let number = page_of(hash, overlay.size.pages);
-        match overlay.changed_page(number) {
-            Some(bytes) => Some(PageBytes::Borrowed(bytes)),
-            None => self.pages.newest.page(table, number).map(PageBytes::Page),
-        }
+        self.pages.page_bytes(table, self.pages.page_number(table, hash))
     }
 }
 
@@ -163,51 +145,59 @@ impl<M> Drop for WorkingSet<'_, M> {
     }
 }
 
-/// Chooses how a page is copied on its first change.
-#[derive(Clone, Copy)]
-enum CopyMode {
-    /// Copy into the allocation that will be published.
-    SameLength,
-    /// Copy into a resizable buffer.
-    Resize,
-}
-
-/// A page draft and the totals that must be updated with it.
-struct PageEdit<'a> {
-    draft: &'a mut PageDraft,
-    digest: &'a mut u128,
-    size: &'a mut TableSize,
-    spare: &'a mut Vec<Vec<u8>>,
-}
-
 impl<M> Pages<M> {
-    fn edit_page(&mut self, table: TableId, number: u32, copy: CopyMode) -> PageEdit<'_> {
+    fn page_number(&self, table: TableId, hash: u64) -> u32 {
+        page_of(hash, self.overlay.tables[table.index()].size.pages)
+    }
+
+    /// Returns a page, changes included, or `None` if it was never written.
+    fn page_bytes(&self, table: TableId, number: u32) -> Option<PageBytes<'_>> {
+        let overlay = &self.overlay.tables[table.index()];
+        match overlay.position(number) {
+            Some(index) => Some(PageBytes::Borrowed(overlay.changed[index].1.bytes())),
+            None => self.newest.page(table, number).map(PageBytes::Page),
+        }
+    }
+
+    /// Overwrites bytes of an existing page. This is the most common update, and it copies the page only once.
+    fn overwrite(&mut self, table: TableId, number: u32, offset: usize, value: &[u8]) {
         self.row_writes += 1;
-        let newest = &self.newest;
-        let Overlay { tables, digest, spare } = &mut self.overlay;
-        let TableOverlay { size, changed, positions } = &mut tables[table.index()];
-        let page_index = number as usize;
-        if page_index >= positions.len() {
-            positions.resize((page_index + 1).next_power_of_two(), 0);
+        let overlay = &mut self.overlay.tables[table.index()];
+        let index = overlay.position(number).or_else(|| {
+            let page = self.newest.newest_page(table, number)?;
+            Some(
+                overlay.add(number, PageDraft::new(self.newest.version + 1, Some(page.clone()), &page.slice)),
+            )
+        });
+        if let Some(index) = index {
+            overlay.changed[index].1.overwrite(offset, value);
         }
-        if positions[page_index] == 0 {
-            let draft = match newest.newest_page(table, number) {
-                Some(page) => match copy {
-                    CopyMode::SameLength => PageDraft::same_length(newest.version + 1, page),
-                    CopyMode::Resize => PageDraft::resizable(page, spare),
-                },
-                None => {
-                    let mut draft = PageDraft::empty(spare);
-                    layout::clear(draft.buffer_mut(spare));
-                    size.bytes += draft.bytes().len() as u64;
-                    draft
-                }
-            };
-            changed.push((number, draft));
-            positions[page_index] = changed.len() as u32;
+    }
+
+    /// Changes a page in a way that can alter its length. A page that was never written starts empty.
+    fn edit_page<T>(&mut self, table: TableId, number: u32, edit: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+        self.row_writes += 1;
+        let Overlay { tables, scratch, .. } = &mut self.overlay;
+        let overlay = &mut tables[table.index()];
+        let position = overlay.position(number);
+        let previous = position.is_none().then(|| self.newest.newest_page(table, number)).flatten();
+        scratch.clear();
+        match (position, &previous) {
+            (Some(index), _) => scratch.extend_from_slice(overlay.changed[index].1.bytes()),
+            (None, Some(page)) => scratch.extend_from_slice(&page.slice),
+            (None, None) => {}
         }
-        let index = positions[page_index] as usize - 1;
-        PageEdit { draft: &mut changed[index].1, digest, size, spare }
+        let old_bytes = scratch.len() as u64;
+        if scratch.is_empty() {
+            layout::clear(scratch);
+        }
+        let result = edit(scratch);
+        overlay.size.bytes = overlay.size.bytes + scratch.len() as u64 - old_bytes;
+        match position {
+            Some(index) => overlay.changed[index].1.replace(scratch),
+            None => _ = overlay.add(number, PageDraft::new(self.newest.version + 1, previous, scratch)),
+        }
+        result
     }
 
     /// Splits the next page and returns true if the mean page size exceeds the target.
@@ -218,35 +208,30 @@ impl<M> Pages<M> {
         }
         let (source, target) = (split_source(size.pages), size.pages);
         let (row_hash, hash_key) = (self.newest.row_hash, self.newest.hash_key);
-        let mut remaining = self.overlay.spare.pop().unwrap_or_default();
-        layout::clear(&mut remaining);
-        let PageEdit { draft, spare, .. } = self.edit_page(table, target, CopyMode::Resize);
-        let mut moved = std::mem::take(draft.buffer_mut(spare));
-        let PageEdit { draft, size, spare, .. } = self.edit_page(table, source, CopyMode::Resize);
-        let page = draft.bytes();
-        let mut cursor = RowCursor::all(page);
-        while let Some(RowLocation { start, value, end, .. }) = cursor.next(page) {
-            let key = &page[start + 1..value];
-            let hash = row_hash(&hash_key, table, key);
-            let half = if page_of(hash, target + 1) == target { &mut moved } else { &mut remaining };
-            layout::append(half, hash, key, &page[value..end]);
-        }
-        // `edit_page` already counted the header of the empty target page.
-        size.bytes = size.bytes + (remaining.len() + moved.len()) as u64
-            - page.len() as u64
-            - layout::HEADER_BYTES as u64;
-        size.pages += 1;
-        std::mem::swap(draft.buffer_mut(spare), &mut remaining);
-        spare.push(remaining);
-        let PageEdit { draft, spare, .. } = self.edit_page(table, target, CopyMode::Resize);
-        *draft.buffer_mut(spare) = moved;
+        let [mut remaining, mut moved] = [(); 2].map(|()| {
+            let mut half = Vec::with_capacity(2 * PAGE_TARGET_BYTES as usize);
+            layout::clear(&mut half);
+            half
+        });
+        self.edit_page(table, source, |page| {
+            let mut cursor = RowCursor::all(page);
+            while let Some(RowLocation { start, value, end, .. }) = cursor.next(page) {
+                let key = &page[start + 1..value];
+                let hash = row_hash(&hash_key, table, key);
+                let half = if page_of(hash, target + 1) == target { &mut moved } else { &mut remaining };
+                layout::append(half, hash, key, &page[value..end]);
+            }
+            page.clone_from(&remaining);
+        });
+        self.edit_page(table, target, |page| page.clone_from(&moved));
+        self.overlay.tables[table.index()].size.pages += 1;
         true
     }
 }
 
 impl Overlay {
     pub(crate) fn new() -> Self {
-        Self { tables: std::array::from_fn(|_| TableOverlay::new()), digest: 0, spare: Vec::new() }
+        Self { tables: std::array::from_fn(|_| TableOverlay::new()), digest: 0, scratch: Vec::new() }
     }
 
     fn start<M>(&mut self, root: &Root<M>) {
@@ -256,18 +241,11 @@ impl Overlay {
         }
     }
 
-    /// Discards all changes and keeps their buffers for reuse.
+    /// Discards all changes.
     pub(crate) fn discard(&mut self) {
         for table in &mut self.tables {
-            for (number, draft) in table.changed.drain(..) {
-                let buffer = draft.into_spare();
-                if let Some(position) = table.positions.get_mut(number as usize) {
-                    *position = 0;
-                }
-                let reusable = 1..=SPARE_BUFFER_BYTES_MAX;
-                if self.spare.len() < SPARE_BUFFERS_MAX && reusable.contains(&buffer.capacity()) {
-                    self.spare.push(buffer);
-                }
+            for (number, _) in table.changed.drain(..) {
+                table.positions[number as usize] = 0;
             }
         }
     }
@@ -278,8 +256,19 @@ impl TableOverlay {
         Self { size: TableSize { pages: 1, rows: 0, bytes: 0 }, changed: Vec::new(), positions: Vec::new() }
     }
 
-    fn changed_page(&self, number: u32) -> Option<&[u8]> {
-        let position = *self.positions.get(number as usize)? as usize;
-        Some(self.changed.get(position.checked_sub(1)?)?.1.bytes())
+    /// Returns the page's index in `changed`.
+    fn position(&self, number: u32) -> Option<usize> {
+        (*self.positions.get(number as usize)? as usize).checked_sub(1)
+    }
+
+    /// Adds the first draft of a page and returns its index in `changed`.
+    fn add(&mut self, number: u32, draft: PageDraft) -> usize {
+        let page = number as usize;
+        if page >= self.positions.len() {
+            self.positions.resize((page + 1).next_power_of_two(), 0);
+        }
+        self.changed.push((number, draft));
+        self.positions[page] = self.changed.len() as u32;
+        self.changed.len() - 1
     }
 }

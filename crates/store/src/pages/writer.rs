@@ -4,15 +4,15 @@ use super::contents::LoadedTables;
 use super::root::{Root, TableRoot};
 use super::slot::{self, PageDraft, PageVersion};
 use super::working::{Overlay, WorkingSet};
-use super::{HashKey, PageError, RowHash, TableId};
+use super::{HashKey, PAGE_TARGET_BYTES, PageError, RowHash, TableId};
 use arc_swap::ArcSwap;
 use std::sync::Arc;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 /// The tables, owned by their only writer.
 pub struct Pages<M> {
     pub(crate) newest: Arc<Root<M>>,
-    published: Arc<ArcSwap<Root<M>>>,
+    published: RootReader<M>,
     pub(crate) overlay: Overlay,
     /// Counts the changes to rows, and the few changes that page splits add.
     pub(crate) row_writes: u64,
@@ -29,6 +29,7 @@ struct RetainedRoot<M> {
 /// A cheaply cloneable handle that loads the newest published root.
 pub struct RootReader<M> {
     newest: Arc<ArcSwap<Root<M>>>,
+    retained_pages: Arc<AtomicU64>,
 }
 
 impl<M> Pages<M> {
@@ -39,7 +40,10 @@ impl<M> Pages<M> {
     pub fn from_contents(contents: LoadedTables, meta: M) -> Self {
         let newest = Arc::new(contents.into_root(1, meta));
         Self {
-            published: Arc::new(ArcSwap::new(Arc::clone(&newest))),
+            published: RootReader {
+                newest: Arc::new(ArcSwap::new(Arc::clone(&newest))),
+                retained_pages: Arc::default(),
+            },
             newest,
             overlay: Overlay::new(),
             row_writes: 0,
@@ -49,7 +53,7 @@ impl<M> Pages<M> {
 
     /// Returns a read handle. It remains valid after [`Pages::adopt`].
     pub fn published(&self) -> RootReader<M> {
-        RootReader { newest: Arc::clone(&self.published) }
+        self.published.clone()
     }
 
     /// The newest root.
@@ -73,7 +77,7 @@ impl<M> Pages<M> {
         // The old slot arrays own the old page versions. They are freed with their last root.
         self.retained.clear();
         self.newest = Arc::new(root);
-        self.published.store(Arc::clone(&self.newest));
+        self.published.newest.store(Arc::clone(&self.newest));
         Arc::clone(&self.newest)
     }
 
@@ -90,9 +94,8 @@ impl<M> Pages<M> {
     pub(crate) fn publish(&mut self, meta: M) -> Arc<Root<M>> {
         let version = self.newest.version + 1;
         let mut tables = self.newest.tables.clone();
-        let mut written = Vec::new();
-        for (table, overlay) in tables.iter_mut().zip(&mut self.overlay.tables) {
-            write_pages(table, version, &mut overlay.changed, &mut written);
+        for (table, overlay) in tables.iter_mut().zip(&self.overlay.tables) {
+            write_pages(table, &overlay.changed);
             table.size = overlay.size;
         }
         let root = Arc::new(Root {
@@ -103,10 +106,10 @@ impl<M> Pages<M> {
             row_hash: self.newest.row_hash,
             meta,
         });
-        self.published.store(Arc::clone(&root));
+        self.published.newest.store(Arc::clone(&root));
         let root = std::mem::replace(&mut self.newest, Arc::clone(&root));
         self.retained.push(RetainedRoot { root, pages: Vec::new() });
-        self.release_after_publish(written);
+        self.release_after_publish();
         self.overlay.discard();
         Arc::clone(&self.newest)
     }
@@ -131,8 +134,8 @@ impl<M> Pages<M> {
         released
     }
 
-    /// Frees unneeded page versions, including those that `written` has just replaced.
-    fn release_after_publish(&mut self, written: Vec<PageVersion>) {
+    /// Frees unneeded page versions, including those that the drafts have just replaced.
+    fn release_after_publish(&mut self) {
         let released = self.take_released();
         let retained = self.retained_versions();
         // If the previous root still has a reader, retain the replaced versions for it.
@@ -140,12 +143,12 @@ impl<M> Pages<M> {
         match retained.last() {
             Some(&newest) if newest == replaced => {
                 if let Some(newest) = self.retained.last_mut() {
-                    newest.pages = changed_pages(&self.overlay).collect();
+                    newest.pages = changed_pages(&self.overlay).map(|(page, _)| page).collect();
                 }
             }
             _ => {
-                for (page, newest) in changed_pages(&self.overlay).zip(written) {
-                    release(&mut self.retained, &retained, replaced, page, newest);
+                for (page, draft) in changed_pages(&self.overlay) {
+                    release(&mut self.retained, &retained, replaced, page, draft.page().clone());
                 }
             }
         }
@@ -165,6 +168,8 @@ impl<M> Pages<M> {
                 }
             }
         }
+        let pages = self.retained.iter().map(|retained| retained.pages.len() as u64).sum();
+        self.published.retained_pages.store(pages, Ordering::Relaxed);
     }
 }
 
@@ -184,17 +189,23 @@ impl<M> RootReader<M> {
     pub fn root(&self) -> Arc<Root<M>> {
         self.newest.load_full()
     }
+
+    /// Estimates the size of the replaced pages that are kept for older roots.
+    pub fn retained_bytes(&self) -> u64 {
+        self.retained_pages.load(Ordering::Relaxed) * PAGE_TARGET_BYTES
+    }
 }
 
 impl<M> Clone for RootReader<M> {
     fn clone(&self) -> Self {
-        Self { newest: Arc::clone(&self.newest) }
+        Self { newest: Arc::clone(&self.newest), retained_pages: Arc::clone(&self.retained_pages) }
     }
 }
 
-fn changed_pages(overlay: &Overlay) -> impl Iterator<Item = (TableId, u32)> {
+fn changed_pages(overlay: &Overlay) -> impl Iterator<Item = ((TableId, u32), &PageDraft)> {
     let tables = TableId::ALL.into_iter().zip(&overlay.tables);
-    tables.flat_map(|(table, overlay)| overlay.changed.iter().map(move |(page, _)| (table, *page)))
+    tables
+        .flat_map(|(table, overlay)| overlay.changed.iter().map(move |(page, draft)| ((table, *page), draft)))
 }
 
 fn release<M>(
@@ -210,20 +221,12 @@ fn release<M>(
 }
 
 /// Stores the changed pages in their slots. Each links to its predecessor for readers of older roots.
-fn write_pages(
-    table: &mut TableRoot,
-    version: u64,
-    changed: &mut [(u32, PageDraft)],
-    written: &mut Vec<PageVersion>,
-) {
+fn write_pages(table: &mut TableRoot, changed: &[(u32, PageDraft)]) {
     let Some(last) = changed.iter().map(|(page, _)| *page).max() else { return };
     table.slots.grow(last + 1);
-    written.reserve(changed.len());
     for (page, draft) in changed {
         if let Some(slot) = table.slots.slot(*page) {
-            let next = draft.finish(version);
-            written.push(next.clone());
-            slot.put(next);
+            slot.put(draft.page().clone());
         }
     }
 }
