@@ -25,7 +25,10 @@ impl CheckpointWriter {
         let mut checkpointer = checkpointer;
         let thread = std::thread::Builder::new().name("berth-pages".to_owned()).spawn(move || {
             for job in queue {
-                job(&mut checkpointer);
+                // The allocator keeps the free memory of an idle thread, but releases that of a finished one.
+                std::thread::scope(|scope| {
+                    scope.spawn(|| job(&mut checkpointer));
+                });
             }
             checkpointer
         });
