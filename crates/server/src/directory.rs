@@ -143,6 +143,11 @@ impl Directory {
         self.inner.reader.snapshot()
     }
 
+    /// See [`DirectoryReader::checkpoint_overhead`].
+    pub fn checkpoint_overhead(&self) -> u64 {
+        self.inner.reader.checkpoint_overhead()
+    }
+
     pub fn azure_hold(&self) -> Option<AzureHold> {
         self.newest().meta().azure_hold
     }

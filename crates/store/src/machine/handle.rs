@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -35,6 +35,7 @@ pub(super) struct MachineShared {
     applied: watch::Sender<Option<LogId>>,
     checkpointed: watch::Sender<Option<LogId>>,
     pub(super) checkpoint_deferrals: watch::Sender<()>,
+    pub(super) is_checkpointing: Arc<AtomicBool>,
     checkpoint: Mutex<Option<CheckpointInfo>>,
     /// The received snapshot that awaits installation, and its directory.
     staged: Mutex<Option<(PathBuf, VerifiedSnapshot)>>,
@@ -76,6 +77,7 @@ impl MachineShared {
             applied: watch::Sender::new(position.applied),
             checkpointed: watch::Sender::new(None),
             checkpoint_deferrals: watch::Sender::new(()),
+            is_checkpointing: Arc::default(),
             checkpoint: Mutex::new(None),
             staged: Mutex::new(None),
             installs_started: AtomicU64::new(0),
@@ -162,7 +164,11 @@ impl MachineHandle {
     }
 
     pub fn reader(&self) -> DirectoryReader {
-        DirectoryReader::new(self.shared.published.clone(), self.shared.position.subscribe())
+        DirectoryReader::new(
+            self.shared.published.clone(),
+            self.shared.position.subscribe(),
+            Arc::clone(&self.shared.is_checkpointing),
+        )
     }
 
     pub fn feature_levels(&self) -> FeatureLevels {

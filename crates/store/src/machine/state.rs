@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -390,7 +391,10 @@ impl CheckpointBuilder {
         };
         let Some(outcome) = submitted else { return self.newest().await.map(Ok) };
         tracing::debug!(index = meta.last_log_id.map_or(0, |id| id.index), "a checkpoint begins");
-        let completed = match outcome.await.map_err(io::Error::other)? {
+        self.shared.is_checkpointing.store(true, Ordering::Relaxed);
+        let outcome = outcome.await;
+        self.shared.is_checkpointing.store(false, Ordering::Relaxed);
+        let completed = match outcome.map_err(io::Error::other)? {
             Ok(completed) => completed,
             Err(error @ DiskError::NoSpace { .. }) => return Ok(Err(error)),
             Err(error) => {
