@@ -91,5 +91,4 @@ pub(super) fn requeue_future_replies(
 }
 
 #[cfg(test)]
-#[path = "clock_tests.rs"]
 mod tests;

@@ -100,7 +100,7 @@ pub(crate) fn describe_caller(claims: &Claims) -> String {
 
 #[cfg(test)]
 #[allow(dead_code, reason = "these tests use only part of the shared mock")]
-#[path = "../../../auth/src/token/mock.rs"]
+#[path = "../../auth/src/token/mock.rs"]
 mod mock;
 #[cfg(test)]
 mod tests;

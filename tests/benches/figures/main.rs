@@ -15,9 +15,7 @@
     reason = "a benchmark prints its results and panics on failure"
 )]
 
-#[path = "figures/backup.rs"]
 mod backup;
-#[path = "figures/balance.rs"]
 mod balance;
 
 use std::sync::Arc;

@@ -16,25 +16,15 @@
     reason = "a benchmark prints its results and panics on failure"
 )]
 
-#[path = "peers/compare.rs"]
 mod compare;
-#[path = "peers/directory.rs"]
 mod directory;
-#[path = "peers/echo.rs"]
 mod echo;
-#[path = "peers/etcd.rs"]
 mod etcd;
-#[path = "peers/fleet.rs"]
 mod fleet;
-#[path = "peers/links.rs"]
 mod links;
-#[path = "peers/load.rs"]
 mod load;
-#[path = "peers/redis.rs"]
 mod redis;
-#[path = "peers/scale.rs"]
 mod scale;
-#[path = "peers/server.rs"]
 mod server;
 
 use clap::{Parser, ValueEnum};

@@ -20,7 +20,7 @@ use self::control::ControlCommand;
 
 /// One DPS instance, two hubs and 1,000 devices. The file is a symlink to `deploy/emulator.toml`, so that
 /// `cargo package` includes it.
-const DEFAULT_CONFIG: &str = include_str!("../../emulator.toml");
+const DEFAULT_CONFIG: &str = include_str!("../emulator.toml");
 
 /// Flags of `berth emulator`. They override the configuration file.
 #[derive(Debug, Args)]

@@ -1,29 +1,17 @@
 //! Tests the output and exit codes of commands against an in-process node, over loopback TCP.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
-#[path = "commands/bench.rs"]
 mod bench;
-#[path = "commands/emulator.rs"]
 mod emulator;
-#[path = "commands/entra.rs"]
 mod entra;
-#[path = "commands/environment.rs"]
 mod environment;
-#[path = "commands/files.rs"]
 mod files;
-#[path = "commands/first_steps.rs"]
 mod first_steps;
-#[path = "commands/http.rs"]
 mod http;
-#[path = "commands/migrate.rs"]
 mod migrate;
-#[path = "commands/operators.rs"]
 mod operators;
-#[path = "commands/plan.rs"]
 mod plan;
-#[path = "commands/reference.rs"]
 mod reference;
-#[path = "commands/warnings.rs"]
 mod warnings;
 
 use std::io::Write;
