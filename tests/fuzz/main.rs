@@ -26,11 +26,11 @@ use std::sync::Once;
 
 use berth_tests::strategies::{TimedProposal, histories};
 use mutate::InputDump;
-use nix::sys::resource::{Resource, setrlimit};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 /// Default number of rounds. Expensive tests run a fraction of them.
 const ROUNDS: u32 = 800;
@@ -52,7 +52,8 @@ impl Fuzzer {
         static LIMIT: Once = Once::new();
         LIMIT.call_once(|| {
             // An allocation over the limit aborts the process and prints the requested size.
-            setrlimit(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX, MEMORY_BYTES_MAX).unwrap();
+            let limit = Some(MEMORY_BYTES_MAX);
+            setrlimit(Resource::Data, Rlimit { current: limit, maximum: limit }).unwrap();
         });
         let env_number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
         let seed = env_number("BERTH_SEED").unwrap_or_else(rand::random);

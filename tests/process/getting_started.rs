@@ -8,8 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use berth_tests::process::copy_dir;
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::common::binary;
 
@@ -97,7 +96,7 @@ fn run(script: &str) -> String {
         std::thread::sleep(Duration::from_millis(50));
     }
     // Stops the services if the script failed. The group is empty otherwise.
-    let _ = killpg(Pid::from_raw(shell.id().try_into().unwrap()), Signal::SIGKILL);
+    let _ = kill_process_group(Pid::from_raw(shell.id().try_into().unwrap()).unwrap(), Signal::KILL);
     let status = shell.wait().unwrap();
     let output = fs::read_to_string(dir.join("output")).unwrap();
     let logs = ["emulator.log", "server.log", "gateway.log"]

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt, stream};
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use prost::Message;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -163,8 +163,8 @@ async fn incomplete_requests_are_bounded() {
 
 #[tokio::test]
 async fn idle_connections_do_not_lock_out_their_address() {
-    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let mut cluster = start().await;
     let node = &cluster.nodes()[0];
     let mut idle = Vec::new();

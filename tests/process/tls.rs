@@ -14,7 +14,7 @@ use berth_tests::load::{Caller, Load};
 use berth_tests::process::{
     Certs, Cluster, ClusterOptions, Security, WAIT_TIMEOUT, copy_dir, eventually, role_file,
 };
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -272,8 +272,8 @@ async fn cluster_moves_to_tls_and_back_under_load() {
 
 #[tokio::test]
 async fn silent_connections_block_no_caller_and_are_closed() {
-    let (_, open_max) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, open_max, open_max).unwrap();
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let mut cluster = start(1, tls_options()).await;
     let (node, mut silent) = (&cluster.nodes()[0], Vec::new());
     for addr in [node.client, node.peer, node.http] {

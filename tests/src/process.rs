@@ -19,8 +19,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 pub use cli::{Cli, CliOutput};
@@ -267,17 +266,17 @@ impl Cluster {
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(&mut self, index: usize) -> ExitStatus {
-        self.signal(index, Signal::SIGTERM);
+        self.signal(index, Signal::TERM);
         self.wait_for_exit(index)
             .unwrap_or_else(|| panic!("{} did not exit\n{}", self.nodes[index].name, self.logs()))
     }
 
     pub fn pause(&self, index: usize) {
-        self.signal(index, Signal::SIGSTOP);
+        self.signal(index, Signal::STOP);
     }
 
     pub fn resume(&self, index: usize) {
-        self.signal(index, Signal::SIGCONT);
+        self.signal(index, Signal::CONT);
     }
 
     pub fn is_running(&mut self, index: usize) -> bool {
@@ -310,9 +309,8 @@ impl Cluster {
 
     fn signal(&self, index: usize, signal: Signal) {
         let node = &self.nodes[index];
-        let pid = i32::try_from(self.pid(index)).expect("a process ID");
-        kill(Pid::from_raw(pid), signal)
-            .unwrap_or_else(|error| panic!("cannot signal {}: {error}", node.name));
+        let pid = i32::try_from(self.pid(index)).ok().and_then(Pid::from_raw).expect("a process ID");
+        kill_process(pid, signal).unwrap_or_else(|error| panic!("cannot signal {}: {error}", node.name));
     }
 
     /// Returns a node's log, including earlier runs.

@@ -106,7 +106,7 @@ pub(crate) async fn run(
         return token::run(token, settings, screen);
     }
     let config = Config::from_settings(settings).map_err(|error| Failure::usage(error.to_string()))?;
-    berth_commands::logging::start().map_err(Failure::usage)?;
+    berth_commands::logging::start();
     let mut signals = Signals::new().map_err(|error| Failure::refused(error.to_string()))?;
     let notifier = Notifier::new(std::env::var_os("NOTIFY_SOCKET"));
     let gateway = Gateway::start(config).await.map_err(|error| Failure::refused(error.to_string()))?;

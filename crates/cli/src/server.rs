@@ -108,7 +108,7 @@ pub(crate) async fn run(common: &GlobalArgs, args: Box<ServerArgs>) -> Result<u8
     let config = args.config(common)?;
     let requires_tls = config.requires_tls();
     let (scheme, advertised) = (if requires_tls { "https" } else { "http" }, config.advertise.clone());
-    berth_commands::logging::start().map_err(Failure::usage)?;
+    berth_commands::logging::start();
     let failure = |error: &dyn std::fmt::Display| Failure::refused(error.to_string());
     // Install the handlers first, so that a node can be stopped while it waits for its peers.
     let mut signals = Signals::new().map_err(|error| failure(&error))?;

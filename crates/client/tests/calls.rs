@@ -15,6 +15,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
+use tower::Service;
 
 #[derive(Clone)]
 enum MockReply {
@@ -64,10 +65,15 @@ impl MockNode {
     async fn serve(&self) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address: SocketAddr = listener.local_addr().unwrap();
-        let server = tonic::transport::Server::builder()
-            .add_service(DeviceServiceServer::new(self.clone()))
-            .add_service(LookupServiceServer::new(self.clone()))
-            .serve_with_incoming(TcpListenerStream::new(listener));
+        let mock = self.clone();
+        let router = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
+            match request.uri().path().starts_with("/berth.v1.DeviceService/") {
+                true => DeviceServiceServer::new(mock.clone()).call(request),
+                false => LookupServiceServer::new(mock.clone()).call(request),
+            }
+        });
+        let server =
+            tonic::transport::Server::builder().serve_with_incoming(router, TcpListenerStream::new(listener));
         tokio::spawn(server);
         address.to_string()
     }

@@ -52,8 +52,7 @@ impl MockNode {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = tonic::transport::Server::builder()
-            .add_service(MigrationServiceServer::new(self.clone()))
-            .serve_with_incoming(TcpListenerStream::new(listener));
+            .serve_with_incoming(MigrationServiceServer::new(self.clone()), TcpListenerStream::new(listener));
         tokio::spawn(server);
         address.to_string()
     }

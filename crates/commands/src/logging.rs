@@ -2,10 +2,11 @@
 
 use std::io::{self, Write};
 
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::fmt::format::{FmtSpan, Writer};
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+use tracing_subscriber::layer::{Layer, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::screen::stderr_is_terminal;
 
@@ -43,26 +44,23 @@ const TARGETS: &[&str] = &[
     "tower",
 ];
 
-/// Installs the global subscriber, unless one exists. Fails if `BERTH_LOG` has invalid syntax.
-pub fn start() -> Result<(), String> {
+/// Installs the global subscriber, unless one exists. Logs a warning for each mistake in `BERTH_LOG`.
+pub fn start() {
     let text = std::env::var(FILTER_VARIABLE).unwrap_or_default();
     let (directives, unknown) = normalize(&text);
-    let filter = EnvFilter::try_new(keep_audit(directives))
-        .map_err(|e| format!("{FILTER_VARIABLE} is `{text}`, which is not a log filter: {e}; try `info`"))?;
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(|| SingleLine(io::stderr()))
-        .with_span_events(FmtSpan::NONE);
+    // `normalize` returns only valid directives.
+    let filter: Targets = keep_audit(directives).parse().unwrap_or_default();
+    let log = tracing_subscriber::fmt::layer().with_writer(|| SingleLine(io::stderr()));
+    let log = if stderr_is_terminal() { log.boxed() } else { log.json().boxed() };
     // An in-process test may have installed a subscriber already.
-    let _ = if stderr_is_terminal() { log.try_init() } else { log.json().try_init() };
+    let _ = tracing_subscriber::registry().with(log).with(filter).try_init();
     for word in unknown {
         tracing::warn!(
             target: "berth::logging",
             "{FILTER_VARIABLE} contains `{word}`, which is not a log level or a known module; use off, error, warn, \
-             info, debug or trace"
+             info, debug or trace, alone or as module=level"
         );
     }
-    Ok(())
 }
 
 /// Enables audit lines at every level, unless the filter names their target.
@@ -87,18 +85,22 @@ impl<W: Write> Write for SingleLine<W> {
     }
 }
 
-/// Returns the filter to use and the unknown targets in `text`.
+/// Returns the filter to use, and the unknown targets and unsupported directives in `text`.
 ///
-/// `EnvFilter` reads a misspelled level as a target, which disables all other logs. The default filter stays in effect
+/// `Targets` reads a misspelled level as a target, which disables all other logs. The default filter stays in effect
 /// in that case.
 fn normalize(text: &str) -> (String, Vec<&str>) {
     let (mut directives, mut unknown, mut has_level) = (Vec::new(), Vec::new(), false);
     for directive in text.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
         let directive = if directive.eq_ignore_ascii_case("warning") { "warn" } else { directive };
-        let target = directive.split([':', '=', '[']).next().unwrap_or_default();
+        if directive.contains(['[', ']']) || directive.parse::<Targets>().is_err() {
+            unknown.push(directive);
+            continue;
+        }
+        let target = directive.split([':', '=']).next().unwrap_or_default();
         if directive.parse::<LevelFilter>().is_ok() {
             has_level = true;
-        } else if !target.is_empty() && !TARGETS.contains(&target) {
+        } else if !TARGETS.contains(&target) {
             unknown.push(target);
         }
         directives.push(directive);
@@ -125,9 +127,7 @@ mod tests {
 
     #[test]
     fn valid_filters_are_unchanged() {
-        for text in
-            ["off", "WARN", "3", "berth_server", "berth_store::machine=debug", "[call]=trace", FILTER_DEFAULT]
-        {
+        for text in ["off", "WARN", "3", "berth_server", "berth_store::machine=debug", FILTER_DEFAULT] {
             assert_eq!(normalize(text), (text.to_owned(), vec![]));
         }
         assert_eq!(normalize(" Warning, h2=off").0, "warn,h2=off");
@@ -151,5 +151,13 @@ mod tests {
             assert_eq!(normalize(text), (format!("{FILTER_DEFAULT},{text}"), vec![word]));
         }
         assert_eq!(normalize("warn,typo"), ("warn,typo".to_owned(), vec!["typo"]));
+    }
+
+    #[test]
+    fn unsupported_directives_are_dropped_with_a_warning() {
+        for text in ["[call]=trace", "h2=loud", "h2=warn=warn"] {
+            assert_eq!(normalize(text), (FILTER_DEFAULT.to_owned(), vec![text]));
+        }
+        assert_eq!(normalize("warn,berth[call]=trace"), ("warn".to_owned(), vec!["berth[call]=trace"]));
     }
 }

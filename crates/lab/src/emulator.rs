@@ -73,7 +73,7 @@ fn read_config(args: &EmulatorArgs) -> Result<Config, Failure> {
 
 async fn serve(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let config = read_config(&args)?;
-    berth_commands::logging::start().map_err(Failure::usage)?;
+    berth_commands::logging::start();
     let ca_file = config.ca_file.clone();
     let hosts: Vec<String> = config
         .dps

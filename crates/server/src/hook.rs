@@ -18,12 +18,10 @@ mod tests;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::Request;
-use axum::http::Uri;
-use axum::response::Response;
 use berth_azure::KeySource;
+use http::{Request, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::body::Incoming;
 
 pub use allocate::{AllocateError, Allocator, HubAllocation};
 pub use call::{HookCall, MalformedCall};
@@ -31,7 +29,7 @@ pub(crate) use secret::load_secrets;
 
 use crate::edge::ConcurrencyLimit;
 use crate::metrics::HookMetrics;
-use response::HookError;
+use response::{HookError, Response};
 use secret::{HookSecret, SecretCheck};
 
 pub const PATH: &str = "/hooks/dps/allocate";
@@ -71,7 +69,7 @@ impl Hook {
         let _ = self.allocator.set(allocator);
     }
 
-    pub async fn handle(&self, request: Request) -> Response {
+    pub async fn handle(&self, request: Request<Incoming>) -> Response {
         let result = match self.calls.try_acquire(1) {
             None => Err(HookError::Overloaded { limit: self.calls.limit() }),
             Some(_permit) => match tokio::time::timeout(CALL_TIMEOUT, self.allocate(request)).await {
@@ -93,7 +91,7 @@ impl Hook {
         }
     }
 
-    async fn allocate(&self, request: Request) -> Result<(HookCall, HubAllocation), HookError> {
+    async fn allocate(&self, request: Request<Incoming>) -> Result<(HookCall, HubAllocation), HookError> {
         let (parts, body) = request.into_parts();
         self.check_secret(&parts.uri).await?;
         let body = read_body(body).await?;
@@ -118,7 +116,7 @@ impl Hook {
     }
 }
 
-async fn read_body(body: Body) -> Result<bytes::Bytes, HookError> {
+async fn read_body(body: Incoming) -> Result<bytes::Bytes, HookError> {
     match Limited::new(body, BODY_BYTES_MAX).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(HookError::TooLarge),

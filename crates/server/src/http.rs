@@ -8,18 +8,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::extract::{DefaultBodyLimit, Extension, Request, State};
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
 use berth_auth::tls::Protocol;
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, StatusCode, header};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tower::Service;
 
 use crate::audit::{AuditLog, CallInfo};
 use crate::edge::accept::{AcceptedConnection, accept};
@@ -37,9 +34,9 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buffer size per connection, including headers.
 const BUFFER_BYTES_MAX: usize = 64 * 1_024;
-/// Only the hook reads a request body, and it has its own limit.
-const BODY_BYTES_MAX: usize = 4 * 1_024;
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+type Response = http::Response<Full<Bytes>>;
 
 /// State shared by the route handlers.
 #[derive(Debug, Clone)]
@@ -84,7 +81,7 @@ pub async fn serve(
         }
     };
     let wrong_port = ApiError::NotServing { state };
-    let routes = router(routes).layer(DefaultBodyLimit::max(BODY_BYTES_MAX)).with_state(context);
+    let routes = Arc::new(Router { routes, context });
     let limits = ListenerLimits {
         connections: ConcurrencyLimit::new(CONNECTIONS_MAX),
         per_address: CONNECTIONS_PER_ADDRESS,
@@ -92,26 +89,31 @@ pub async fn serve(
     };
     let Listener { socket, acceptor } = listener;
     let serve =
-        |accepted| detect_protocol(Arc::clone(&acceptor), accepted, routes.clone(), wrong_port.clone());
+        |accepted| detect_protocol(Arc::clone(&acceptor), accepted, Arc::clone(&routes), wrong_port.clone());
     accept(socket, limits, stop, serve).await;
 }
 
-fn router(routes: HttpRoutes) -> Router<HttpContext> {
-    let not_found =
-        |hint: &'static str| move || async move { (StatusCode::NOT_FOUND, format!("not found; {hint}\n")) };
-    let monitoring = Router::new()
-        .route("/metrics", get(show_metrics))
-        .route("/healthz", get(healthz))
-        .route("/readyz", get(readyz))
-        .fallback(not_found("try /metrics, /healthz or /readyz"));
-    match routes {
-        HttpRoutes::All => monitoring.route(hook::PATH, post(allocate)),
-        HttpRoutes::Monitoring => {
-            monitoring.route(hook::PATH, post(not_found("use the address in `hook_listen`")))
+struct Router {
+    routes: HttpRoutes,
+    context: HttpContext,
+}
+
+impl Router {
+    async fn respond(self: Arc<Self>, caller: HookCaller, request: Request<Incoming>) -> Response {
+        let Self { routes, context } = &*self;
+        let not_found = |hint: &str| text(StatusCode::NOT_FOUND, format!("not found; {hint}\n"));
+        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+        match (request.uri().path(), routes) {
+            (hook::PATH, _) if request.method() != Method::POST => method_not_allowed("POST"),
+            (hook::PATH, HttpRoutes::Monitoring) => not_found("use the address in `hook_listen`"),
+            (hook::PATH, _) => allocate(context, caller, request).await,
+            (_, HttpRoutes::Hook) => not_found("this port serves only the allocation hook"),
+            ("/metrics" | "/healthz" | "/readyz", _) if !is_read => method_not_allowed("GET,HEAD"),
+            ("/metrics", _) => show_metrics(context),
+            ("/healthz", _) => text(StatusCode::OK, "alive\n"),
+            ("/readyz", _) => readyz(context),
+            _ => not_found("try /metrics, /healthz or /readyz"),
         }
-        HttpRoutes::Hook => Router::new()
-            .route(hook::PATH, post(allocate))
-            .fallback(not_found("this port serves only the allocation hook")),
     }
 }
 
@@ -119,7 +121,7 @@ fn router(routes: HttpRoutes) -> Router<HttpContext> {
 async fn detect_protocol(
     acceptor: Arc<Acceptor>,
     accepted: AcceptedConnection,
-    routes: Router,
+    routes: Arc<Router>,
     wrong_port: ApiError,
 ) {
     let Some((accepted, _)) = acceptor.establish(accepted, Protocol::Http1).await else { return };
@@ -134,25 +136,18 @@ async fn detect_protocol(
     serve_connection(accepted, routes, caller).await;
 }
 
-async fn serve_connection(accepted: AcceptedConnection<MaybeTls>, routes: Router, caller: HookCaller) {
+async fn serve_connection(accepted: AcceptedConnection<MaybeTls>, routes: Arc<Router>, caller: HookCaller) {
     let AcceptedConnection { stream, mut stopping, account, .. } = accepted;
     let peer = account.remote();
-    let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(caller.clone());
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         account.record_call(tokio::time::Instant::now());
         let active = account.charge(BUFFER_BYTES_MAX, WaitsFor::Server);
-        // Routes are always ready.
-        let response = routes.clone().call(request);
+        let response = Arc::clone(&routes).respond(caller.clone(), request);
         async move {
             let result = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
             drop(active);
-            Ok::<_, Infallible>(match result {
-                Ok(Ok(response)) => response,
-                Ok(Err(never)) => match never {},
-                Err(_) => {
-                    (StatusCode::SERVICE_UNAVAILABLE, "the request timed out; try again\n").into_response()
-                }
-            })
+            let timed_out = |_| text(StatusCode::SERVICE_UNAVAILABLE, "the request timed out; try again\n");
+            Ok::<_, Infallible>(result.unwrap_or_else(timed_out))
         }
     });
     let mut connection = pin!(
@@ -179,34 +174,43 @@ async fn serve_connection(accepted: AcceptedConnection<MaybeTls>, routes: Router
     }
 }
 
-async fn show_metrics(State(context): State<HttpContext>) -> Response {
+fn respond(status: StatusCode, content_type: &'static str, body: Bytes) -> Response {
+    let mut response = Response::new(Full::new(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+fn text(status: StatusCode, body: impl Into<Bytes>) -> Response {
+    respond(status, "text/plain; charset=utf-8", body.into())
+}
+
+fn method_not_allowed(allowed: &'static str) -> Response {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "");
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
+    response
+}
+
+fn show_metrics(context: &HttpContext) -> Response {
     match context.metrics.text() {
-        Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS_CONTENT_TYPE)], text).into_response(),
+        Ok(text) => respond(StatusCode::OK, OPENMETRICS_CONTENT_TYPE, text.into()),
         Err(error) => {
             tracing::error!(%error, "cannot encode metrics");
-            (StatusCode::INTERNAL_SERVER_ERROR, "cannot encode metrics; see the node's log\n").into_response()
+            text(StatusCode::INTERNAL_SERVER_ERROR, "cannot encode metrics; see the node's log\n")
         }
     }
 }
 
-async fn healthz() -> &'static str {
-    "alive\n"
-}
-
-async fn readyz(State(context): State<HttpContext>) -> Response {
+fn readyz(context: &HttpContext) -> Response {
     match context.health.read() {
-        Readiness::Ready => "ready\n".into_response(),
+        Readiness::Ready => text(StatusCode::OK, "ready\n"),
         Readiness::NotReady(reason) => {
-            (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")).into_response()
+            text(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"))
         }
     }
 }
 
-async fn allocate(
-    State(context): State<HttpContext>,
-    Extension(caller): Extension<HookCaller>,
-    request: Request,
-) -> Response {
+async fn allocate(context: &HttpContext, caller: HookCaller, request: Request<Incoming>) -> Response {
     let call = CallInfo::new(None, caller.address, hook::PATH, request.headers());
     let record_refusal = move |reason, message: &str| {
         caller
@@ -215,7 +219,7 @@ async fn allocate(
     };
     if !caller.is_allowed {
         record_refusal(ErrorReason::TlsRequired, "the allocation hook takes TLS only");
-        return (StatusCode::FORBIDDEN, "the allocation hook takes TLS only; use https://\n").into_response();
+        return text(StatusCode::FORBIDDEN, "the allocation hook takes TLS only; use https://\n");
     }
     let mut response = context.hook.handle(request).await;
     if response.status() == StatusCode::UNAUTHORIZED {

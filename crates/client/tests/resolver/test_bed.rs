@@ -14,6 +14,7 @@ use berth_proto::v1::consistency::Level;
 use berth_proto::v1::lookup_service_server::{LookupService, LookupServiceServer};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
+use tower::Service;
 
 use crate::link::Link;
 
@@ -409,10 +410,15 @@ impl TestBed {
             let node = MockNode::new(&directory);
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             links.push(Link::new(listener.local_addr().unwrap()).await);
+            let mock = node.clone();
+            let router = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
+                match request.uri().path().starts_with("/berth.v1.LookupService/") {
+                    true => LookupServiceServer::new(mock.clone()).call(request),
+                    false => ClusterServiceServer::new(mock.clone()).call(request),
+                }
+            });
             let server = tonic::transport::Server::builder()
-                .add_service(LookupServiceServer::new(node.clone()))
-                .add_service(ClusterServiceServer::new(node.clone()))
-                .serve_with_incoming(TcpListenerStream::new(listener));
+                .serve_with_incoming(router, TcpListenerStream::new(listener));
             tokio::spawn(server);
             nodes.push(node);
         }

@@ -97,8 +97,7 @@ pub async fn serve(args: EchoArgs, screen: &mut Screen) -> Result<u8, Failure> {
         .max_concurrent_streams(STREAMS_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .add_service(echo)
-        .serve_with_incoming(incoming);
+        .serve_with_incoming(echo, incoming);
     tokio::select! {
         served = serving => served.map_err(|e| Failure::refused(format!("the echo service failed: {e}")))?,
         _ = parent_exited => {}

@@ -3,10 +3,11 @@
 use std::fmt;
 use std::time::Duration;
 
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
 use berth_proto::error::ApiError;
 use berth_proto::internal::AllocationRefusal;
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode, header};
+use http_body_util::Full;
 use serde_json::{Value, json};
 
 use super::allocate::AllocateError;
@@ -17,6 +18,8 @@ use super::{BODY_BYTES_MAX, PATH};
 const RETRY_TRANSIENT: Duration = Duration::from_secs(1);
 /// `Retry-After` if all hubs are full. An operator must add capacity.
 const RETRY_NO_CAPACITY: Duration = Duration::from_secs(60);
+
+pub(super) type Response = http::Response<Full<Bytes>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HookError {
@@ -147,5 +150,9 @@ pub(super) fn error(error: &HookError) -> Response {
 }
 
 fn json_response(status: StatusCode, body: &Value) -> Response {
-    (status, [(header::CONTENT_TYPE, "application/json; charset=utf-8")], body.to_string()).into_response()
+    let mut response = Response::new(body.to_string().into());
+    *response.status_mut() = status;
+    let content_type = HeaderValue::from_static("application/json; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
 }

@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::Request;
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::IntoResponse;
 use berth_proto::v1::{DriftClass, HubObservation, NegativeKind, ReportFinding};
 use berth_server::config::{AzureSettings, Settings};
 use berth_server::run::Dependencies;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 
 use super::test_bed::{SCOPE, hub_of, negative_of, topology};
@@ -26,7 +24,7 @@ type StubResponses = Arc<Mutex<BTreeMap<String, (u16, &'static str, String)>>>;
 async fn start_stub(responses: StubResponses) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let handler = move |request: Request| {
+    let handler = move |request: http::Request<Incoming>| {
         let host = request.headers().get("host").and_then(|host| host.to_str().ok()).unwrap_or_default();
         let is_signed = request.headers().get("authorization").is_some_and(|value| {
             value.to_str().is_ok_and(|text| text.starts_with("SharedAccessSignature sr="))
@@ -42,16 +40,22 @@ async fn start_stub(responses: StubResponses) -> String {
                     (404, "", format!(r#"{{"errorCode":{code},"trackingId":"t","message":"none"}}"#))
                 }
             };
-            let mut headers = HeaderMap::new();
-            headers.insert("content-type", "application/json; charset=utf-8".parse().unwrap());
+            let mut response = http::Response::builder()
+                .status(status)
+                .header("content-type", "application/json; charset=utf-8");
             if !retry_after.is_empty() {
-                headers.insert("retry-after", retry_after.parse().unwrap());
+                response = response.header("retry-after", retry_after);
             }
-            (StatusCode::from_u16(status).unwrap(), headers, body).into_response()
+            response.body(body)
         }
     };
-    let service = Router::new().fallback(handler);
-    tokio::spawn(async move { axum::serve(listener, service).await.unwrap() });
+    let service = hyper::service::service_fn(handler);
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = listener.accept().await {
+            let http = hyper::server::conn::http1::Builder::new();
+            tokio::spawn(http.serve_connection(TokioIo::new(socket), service.clone()));
+        }
+    });
     address
 }
 
